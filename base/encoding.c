@@ -6,8 +6,6 @@
 #include "base/base.h"
 
 #define SCALE_BYTES 2
-/* Below this a scale's reciprocal may be infinite; such gradients are nothing to any optimizer. */
-#define MAGNITUDE_MIN 1e-30f
 
 static const struct {
     uint32_t group, bits;
@@ -49,7 +47,7 @@ static uint16_t scale_of(uint32_t magnitude, float largest)
     if (magnitude >= infinity)
         return (uint16_t)(infinity >> 16);
     memcpy(&value, &magnitude, sizeof value);
-    if (value < MAGNITUDE_MIN)
+    if (value < ENCODING_MAGNITUDE_MIN)
         return 0;
     value /= largest;
     uint32_t bits;
@@ -95,7 +93,7 @@ static inline uint16_t mean_scale(const float *from, uint32_t count)
         return 0x7fc0; /* a NaN */
     uint32_t bits;
     memcpy(&bits, &mean, sizeof bits);
-    return mean < MAGNITUDE_MIN ? 0 : (uint16_t)((bits + 0x8000) >> 16);
+    return mean < ENCODING_MAGNITUDE_MIN ? 0 : (uint16_t)((bits + 0x8000) >> 16);
 }
 
 /* count is a constant for all groups but the last. */

@@ -24,6 +24,8 @@ enum encoding {
 #define CODECS 3 /* that a run may have for its gradients: all but the last */
 /* A part of a block that is decoded by itself begins at a multiple of this. */
 #define ENCODING_GROUP_MAX 128
+/* A group below this magnitude becomes zero: the reciprocal of its scale could be infinite. */
+#define ENCODING_MAGNITUDE_MIN 1e-30f
 
 /* Size of an encoded block in bytes: a multiple of 4. */
 size_t encoding_bytes(enum encoding e, uint64_t elems);

@@ -16,4 +16,13 @@ struct optim_config {
 };
 #define STATE_MOMENTUM 0.1f /* PyTorch's */
 
+/* What all elements of one step share. optim_factors_of computes it for the CPU and the GPU. */
+struct optim_factors {
+    float inverse;   /* 1 / samples */
+    float scale;     /* inverse * clip */
+    float keep;      /* AdamW: 1 - lr * weight_decay */
+    float step_size; /* Adam and AdamW: lr / (1 - beta1^step) */
+    float root;      /* Adam and AdamW: sqrt(1 - beta2^step) */
+};
+
 #endif

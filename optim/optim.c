@@ -124,29 +124,36 @@ void optim_add_mean(float *state, const float *sum, uint64_t n, uint32_t samples
         state[i] = sum[i] == 0 ? state[i] : state[i] + sum[i] / divisor;
 }
 
+struct optim_factors optim_factors_of(const struct optim_config *c, double samples, float lr,
+                                      float clip, uint64_t step)
+{
+    struct optim_factors f = {.inverse = (float)(1 / samples)};
+    f.scale = f.inverse * clip;
+    if (c->kind == OPTIM_SGD)
+        return f;
+    f.keep = (float)(1 - (double)lr * (double)c->weight_decay);
+    f.step_size = (float)((double)lr / (1 - pow((double)c->beta1, (double)step)));
+    f.root = (float)sqrt(1 - pow((double)c->beta2, (double)step));
+    return f;
+}
+
 void optim_apply(const struct optim_config *c, enum tensor_kind kind, float *weights,
                  float *const *slots, const float *sum, uint64_t n, double samples, float lr,
                  float clip, uint64_t step)
 {
-    float inv = (float)(1 / samples), scale = inv * clip;
-    if (kind == TENSOR_STATE) {
-        average(weights, sum, n, inv, c->state_momentum);
-    } else if (c->kind != OPTIM_SGD) {
-        double t = (double)step, correction1 = 1 - pow((double)c->beta1, t),
-               correction2 = 1 - pow((double)c->beta2, t);
-        float step_size = (float)((double)lr / correction1), root = (float)sqrt(correction2);
-        if (c->kind == OPTIM_ADAM)
-            adam(weights, slots[0], slots[1], sum, n, scale, c->weight_decay, c->beta1, c->beta2,
-                 step_size, root, c->eps);
-        else
-            adamw(weights, slots[0], slots[1], sum, n, scale,
-                  (float)(1 - (double)lr * (double)c->weight_decay), c->beta1, c->beta2, step_size,
-                  root, c->eps);
-    } else if (c->momentum != 0) {
-        sgd(weights, slots[0], sum, n, scale, c->weight_decay, lr, c->momentum, c->nesterov);
-    } else {
-        plain(weights, sum, n, scale, c->weight_decay, lr);
-    }
+    struct optim_factors f = optim_factors_of(c, samples, lr, clip, step);
+    if (kind == TENSOR_STATE)
+        average(weights, sum, n, f.inverse, c->state_momentum);
+    else if (c->kind == OPTIM_ADAM)
+        adam(weights, slots[0], slots[1], sum, n, f.scale, c->weight_decay, c->beta1, c->beta2,
+             f.step_size, f.root, c->eps);
+    else if (c->kind == OPTIM_ADAMW)
+        adamw(weights, slots[0], slots[1], sum, n, f.scale, f.keep, c->beta1, c->beta2, f.step_size,
+              f.root, c->eps);
+    else if (c->momentum != 0)
+        sgd(weights, slots[0], sum, n, f.scale, c->weight_decay, lr, c->momentum, c->nesterov);
+    else
+        plain(weights, sum, n, f.scale, c->weight_decay, lr);
 }
 
 /* The ordinary step runs over all elements, so that kept ones get its very bits; then the masked

@@ -28,7 +28,10 @@ void optim_add_mean(float *state, const float *sum, uint64_t n, uint32_t samples
 void optim_apply(const struct optim_config *c, enum tensor_kind kind, float *weights,
                  float *const *slots, const float *sum, uint64_t n, double samples, float lr,
                  float clip, uint64_t step);
-/* The same for a block of a pruned tensor. Its mask is the set of its zeros: first weights below
+/* The factors that optim_apply uses with these arguments. */
+struct optim_factors optim_factors_of(const struct optim_config *c, double samples, float lr,
+                                      float clip, uint64_t step);
+/* optim_apply for a block of a pruned tensor. Its zeros are its mask: first weights below
  * `threshold` (0: none) become zero, then whatever is exactly zero stays so, with its moments. The
  * mask thus needs no memory, file or message of its own, and cannot disagree with the weights. */
 void optim_apply_masked(const struct optim_config *c, float *weights, float *const *slots,
