@@ -1,0 +1,67 @@
+/* What host code and CUDA kernels share: the first argument of every kernel, and the parameters of
+ * the data-path kernels. This header compiles as C and as CUDA C++. */
+#ifndef VIADUCT_DEVICE_KERNEL_ABI_H
+#define VIADUCT_DEVICE_KERNEL_ABI_H
+
+#include <stdint.h>
+#include "base/lanes.h"
+#include "base/optimizer.h"
+
+/* The lane sum has the most pointers: a result and one part per lane. Unused pointers are NULL. */
+#define KERNEL_ARGUMENTS (LANES_MAX + 2)
+struct kernel_pointers {
+    void *at[KERNEL_ARGUMENTS];
+};
+
+enum block_update {
+    UPDATE_NONE,
+    UPDATE_PARAMETER, /* optim_apply with TENSOR_PARAMETER */
+    UPDATE_PRUNED,    /* optim_apply_masked */
+    UPDATE_AVERAGE    /* optim_apply with TENSOR_STATE */
+};
+
+/* One row of a table in device memory. One launch handles all blocks of a table. */
+struct kernel_block {
+    uint64_t offset;       /* of the first element in the float arrays; a multiple of 4 */
+    uint64_t offset_bytes; /* codecs: of the encoded block; a multiple of 4 */
+    uint32_t elems;        /* 1 to BLOCK_ELEMS */
+    uint16_t encoding;     /* codecs: enum encoding */
+    uint16_t update;       /* optimizers: enum block_update */
+};
+
+/* The arguments of optim_apply and optim_apply_masked that all blocks of a step share. */
+struct kernel_step {
+    struct optim_config config;
+    double samples;
+    uint64_t step;
+    float lr, clip, threshold;
+};
+
+/* ---- between kernels.c and the kernels ---- */
+#define PATH_THREADS 256u
+#define PATH_SWEEP (PATH_THREADS * 4) /* elements when each thread takes one float4 */
+#define PATH_SWEEPS 4u
+#define PATH_TILE (PATH_SWEEP * PATH_SWEEPS) /* elements of one thread block */
+#define PATH_TILES 16u                       /* per row of a table */
+
+/* The lane tree as a program. held[d] is the finished left child of the open node at depth d. Part
+ * i takes the held sums in the bits of add[i], deepest first. The result becomes held[keep[i]]. */
+#define SUM_LEVELS (LANE_DEPTH_MAX - 1)
+struct sum_params {
+    uint64_t n;
+    uint32_t count;
+    uint8_t add[LANES_MAX], keep[LANES_MAX]; /* keep: SUM_LEVELS for the last part */
+    uint8_t lanes, edge[LANES_MAX + 1];      /* for the twin: part i is [edge[i], edge[i + 1]) */
+};
+
+struct table_params {
+    uint32_t count;
+};
+
+struct optimize_params {
+    struct kernel_step step;
+    struct optim_factors factors;
+    uint32_t count, slots;
+};
+
+#endif

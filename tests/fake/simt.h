@@ -1,0 +1,63 @@
+/* The execution layer: runs CUDA kernels that were compiled for the host (simt_kernel.h). */
+#ifndef VIADUCT_TESTS_FAKE_SIMT_H
+#define VIADUCT_TESTS_FAKE_SIMT_H
+
+#include <stdbool.h>
+#include <stddef.h>
+#include "device/kernel_abi.h"
+
+struct simt_kernel {
+    const char *name;
+    size_t params_bytes;
+    void (*thread)(const void *params);
+    struct simt_kernel *next;
+};
+
+/* An argument in host memory. The kernel may access [begin, end). All NULL: no argument. */
+struct simt_pointer {
+    void *at, *begin, *end;
+};
+
+/* NULL: no kernel has this name. */
+const struct simt_kernel *simt_find(const char *name);
+/* Runs the whole grid on the calling thread. Several threads may call it at once. Returns false at
+ * the first fault, and `why` names the kernel, the block, the thread and the fault. */
+bool simt_run(const struct simt_kernel *k, const unsigned grid[3], const unsigned block[3],
+              const struct simt_pointer pointer[KERNEL_ARGUMENTS], const void *params, char *why,
+              size_t why_size);
+
+/* ---- for simt_kernel.h ---- */
+struct simt_index {
+    unsigned x, y, z;
+};
+/* An epoch is the time between two barriers of a block. Epochs only grow. */
+struct simt_state {
+    struct simt_index thread, block, block_size, grid_size;
+    unsigned number; /* of the thread in its block */
+    uint64_t epoch, first_epoch;
+    const struct simt_pointer *pointer;
+};
+extern __thread struct simt_state simt __attribute__((visibility("hidden")));
+
+/* The last accesses to one element of shared memory. */
+struct simt_shadow {
+    uint64_t write_epoch, read_epoch;
+    unsigned writer, reader; /* reader: SIMT_SEVERAL if more than one thread read in the epoch */
+};
+#define SIMT_SEVERAL (~0u)
+struct simt_array {
+    const char *name;
+    void *data;
+    struct simt_shadow *shadow;
+    size_t count;
+};
+
+void simt_register(struct simt_kernel *k);
+/* The address of `name` identifies the array. */
+const struct simt_array *simt_shared(const char *name, size_t count, size_t element_bytes);
+void simt_barrier(unsigned line);
+/* Waits for the warp and returns the 32 values of its threads. */
+const uint64_t *simt_exchange(unsigned mask, uint64_t value, unsigned line);
+__attribute__((noreturn, cold, format(printf, 1, 2))) void simt_fault(const char *format, ...);
+
+#endif

@@ -1,0 +1,15 @@
+# The execution layer, and the CUDA kernels compiled for the host. This needs no nvcc.
+# ASan cannot follow the layer's stacks; the layer checks bounds itself. UBSan stays on. TSan sees
+# the memory accesses of kernels, but keeps no call stack for them.
+SIMT_FLAGS_asan := -fno-sanitize=address
+SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0
+CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none
+SIMT_CXXFLAGS := -x c++ -std=c++17 -I. -fPIC -fvisibility=hidden -ffp-contract=off -fno-math-errno \
+    -fno-strict-aliasing -fno-exceptions -fno-rtti -Wall -Wextra -Werror -Wshadow \
+    -Wno-unknown-pragmas $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
+SIMT_OBJ := $B/tests/fake/simt.o $(patsubst %.cu,$B/simt/%.o,$(wildcard device/cuda/*.cu))
+
+$B/simt/%.o: %.cu
+	@mkdir -p $(@D)
+	@echo "  CXX $<"
+	@$(CXX) $(SIMT_CXXFLAGS) -MMD -MP -c -o $@ $<
