@@ -342,10 +342,7 @@ void viaduct_leave(struct viaduct *v)
         loop_free(v->loop);
     ps_member_close(v->member);
     ps_peers_close(v->peers);
-    rounds_forget(v);
-    client_forget_streams(v);
-    if (v->coll)
-        coll_close(v->coll);
+    client_close_memory(v);
     coll_port_close(v->port);
     ps_host_close(v->host);
     ps_ram_close(v->ram);

@@ -25,6 +25,7 @@ struct viaduct {
     uint32_t every; /* local steps of a round at most; 0: none */
     char kernels[16];
     char transport[16];   /* "": as the ranks' hosts ask for */
+    char device[24];      /* viaduct_config.device; "": the host */
     uint32_t model_ranks; /* that hold one model together; 0, 1: one */
     uint32_t lanes_at_once;
     /* calls of the trainer in its steps: one that computes for hours gets on */
@@ -67,8 +68,8 @@ struct viaduct {
     bool touched;                     /* its memory */
     char segment[COLL_SEGMENT_BYTES]; /* of coll; set while it is being opened too */
     struct lane_range lanes;          /* of this rank */
-    /* by lane: gradients on their way out of a device; each written by the thread that put it */
-    struct handle put[LANES_MAX];
+    /* With `device`, by lane and tensor: whether it was put in this step. */
+    atomic_bool *put;
     /* of a GPU, that the trainer has named; locked */
     struct {
         void *native;
@@ -152,10 +153,10 @@ int client_error(struct viaduct_error *out, const struct err *err);
 int client_misused(const struct viaduct *v, struct viaduct_error *out, const char *when);
 
 /* memory.c */
-int client_memory(struct viaduct *v, struct viaduct_memory m, struct memory *out, struct err *err);
-void client_forget_streams(struct viaduct *v);
-/* the trainer's thread: what was put and not contributed is over with */
-void rounds_forget(struct viaduct *v);
+int client_begin_puts(struct viaduct *v, struct err *err);       /* at the start of a step */
+int client_check_puts(const struct viaduct *v, struct err *err); /* names a missing gradient */
+void client_close_memory(struct viaduct *v); /* after all copies: the gang and the streams */
+
 /* times.c: where the step's time goes. The first two in the trainer's thread; the others locked. */
 void times_start(struct viaduct *v); /* a step begins now */
 /* the time since the last of these calls was spent so */

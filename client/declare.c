@@ -39,6 +39,10 @@ int config_take(const struct viaduct_config *from, struct viaduct_config *out, s
             "viaduct_config.init is not set; it must write the initial value of each tensor");
     if (!out->tensor || out->tensor_count == 0)
         return err_set(err, ERR_USAGE, "viaduct_config.tensor has no tensors");
+    if (out->device && *out->device && strcmp(out->device, "cpu") != 0 && out->model_ranks > 1)
+        return err_set(err, ERR_USAGE,
+                       "ranks that hold one model together write their parts into host memory; "
+                       "set viaduct_config.device to NULL");
     return 0;
 }
 

@@ -90,6 +90,8 @@ static int join(struct viaduct *v, const struct viaduct_config *c, struct err *e
     v->every = c->every > 1 ? c->every : 0;
     snprintf(v->kernels, sizeof v->kernels, "%s", c->kernels ? c->kernels : "");
     snprintf(v->transport, sizeof v->transport, "%s", c->transport ? c->transport : "");
+    if (c->device && strcmp(c->device, "cpu") != 0)
+        snprintf(v->device, sizeof v->device, "%s", c->device);
     v->model_ranks = c->model_ranks;
     v->lanes_at_once = c->lanes_at_once;
     TRY(identify(v, c, err));

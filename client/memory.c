@@ -1,5 +1,7 @@
 /* Where a trainer's tensors lie. A GPU's stream is wrapped when it is first named and kept until
  * the end: a trainer has a few. */
+#include <stdlib.h>
+
 #include "client/client.h"
 
 /* as struct viaduct_memory says */
@@ -22,7 +24,8 @@ static int find_stream(struct viaduct *v, void *native, struct stream **out, str
     return 0;
 }
 
-int client_memory(struct viaduct *v, struct viaduct_memory m, struct memory *out, struct err *err)
+static int memory_of(struct viaduct *v, struct viaduct_memory m, struct memory *out,
+                     struct err *err)
 {
     int rc = 0;
     *out = (struct memory){.pointer = m.pointer};
@@ -42,8 +45,138 @@ int client_memory(struct viaduct *v, struct viaduct_memory m, struct memory *out
     return rc;
 }
 
-void client_forget_streams(struct viaduct *v)
+void client_close_memory(struct viaduct *v)
 {
+    struct err unused = ERR_INIT;
+    if (v->coll)
+        coll_wait_lanes(v->coll, &unused); /* an aborted stream writes no more either */
+    coll_close(v->coll);
     while (v->stream_count > 0)
         stream_close(v->stream[--v->stream_count].stream);
+    free(v->put);
+}
+
+static int part_of(const struct layout *l, uint32_t first, uint32_t count, struct coll_run *out,
+                   struct err *err)
+{
+    if (count == 0 || first >= l->tensor_count || count > l->tensor_count - first)
+        return err_set(err, ERR_USAGE,
+                       "cannot copy %u tensors from index %u on: the model has tensors 0 to %u",
+                       count, first, l->tensor_count - 1);
+    const struct tensor_desc *t = &l->tensors[first];
+    if (t->alias)
+        return err_set(err, ERR_USAGE, "tensor '%s' is an alias; copy '%s' instead", t->name,
+                       l->tensors[t->alias - 1].name);
+    uint32_t end = t->first_block;
+    for (uint32_t i = 0; i < count; i++)
+        end += t[i].block_count;
+    *out = coll_blocks(l, t->first_block, end);
+    return 0;
+}
+
+/* ---- weights ---- */
+static int fetch(struct viaduct *v, struct coll_run part, struct viaduct_memory to, struct err *err)
+{
+    struct memory at;
+    if (memory_of(v, to, &at, err) < 0 || coll_get_weights(v->coll, part, at, err) < 0)
+        return err_wrap(err, "copying the weights of step %llu",
+                        (unsigned long long)v->step.step + 1);
+    return 0;
+}
+
+int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory to, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    if (!v || !v->coll)
+        return client_misused(v, error, "viaduct_fetch_weights: call viaduct_next first");
+    return fetch(v, coll_whole(&v->layout), to, &err) < 0 ? client_error(error, &err) : 0;
+}
+
+int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_t count,
+                          struct viaduct_memory to, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct coll_run part = {0};
+    if (!v || !v->coll)
+        return client_misused(v, error, "viaduct_fetch_tensors: call viaduct_next first");
+    if (part_of(&v->layout, first, count, &part, &err) < 0 || fetch(v, part, to, &err) < 0)
+        return client_error(error, &err);
+    return 0;
+}
+
+/* ---- gradients ---- */
+static atomic_bool *was_put(const struct viaduct *v, uint32_t lane, uint32_t tensor)
+{
+    return &v->put[(size_t)(lane - v->lanes.lo) * v->layout.tensor_count + tensor];
+}
+
+static bool needs_gradient(const struct tensor_desc *t)
+{
+    return !t->alias && !(t->rules & TENSOR_FROZEN);
+}
+
+int client_begin_puts(struct viaduct *v, struct err *err)
+{
+    free(v->put);
+    v->put = NULL;
+    if (!v->device[0] || v->lanes.lo == v->lanes.hi)
+        return 0;
+    v->put = calloc((size_t)(v->lanes.hi - v->lanes.lo) * v->layout.tensor_count, sizeof *v->put);
+    return v->put ? 0 : err_set(err, ERR_NO_MEMORY, "no memory for the list of gradients");
+}
+
+int client_check_puts(const struct viaduct *v, struct err *err)
+{
+    for (uint32_t lane = v->lanes.lo; v->put && lane < v->lanes.hi; lane++)
+        for (uint32_t t = 0; t < v->layout.tensor_count; t++)
+            if (needs_gradient(&v->layout.tensors[t]) && !atomic_load(was_put(v, lane, t)))
+                return err_set(err, ERR_USAGE,
+                               "lane %u has no gradient for tensor '%s'; put zeros if it is unused",
+                               lane, v->layout.tensors[t].name);
+    return 0;
+}
+
+static int put(struct viaduct *v, uint32_t lane, struct coll_run part, struct viaduct_memory from,
+               struct err *err)
+{
+    const struct layout *l = &v->layout;
+    struct memory at;
+    if (lane < v->lanes.lo || lane >= v->lanes.hi)
+        return err_set(err, ERR_USAGE, "lane %u does not belong to this rank in this step", lane);
+    uint32_t first = l->blocks[part.first_block].tensor,
+             last = l->blocks[part.first_block + part.block_count - 1].tensor;
+    /* The first copy may already be part of a sum. */
+    for (uint32_t t = first; v->put && t <= last; t++)
+        if (needs_gradient(&l->tensors[t]) && atomic_load(was_put(v, lane, t)))
+            return err_set(err, ERR_USAGE,
+                           "lane %u already has a gradient for tensor '%s'; add up its parts "
+                           "first, and put it once",
+                           lane, l->tensors[t].name);
+    atomic_fetch_add(&v->progress, 1);
+    TRY(memory_of(v, from, &at, err));
+    TRY(coll_put_lane(v->coll, lane, part, at, err));
+    for (uint32_t t = first; v->put && t <= last; t++)
+        atomic_store(was_put(v, lane, t), true);
+    return 0;
+}
+
+int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
+                         struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    if (!v || !v->in_step)
+        return client_misused(v, error, "viaduct_put_gradient: call viaduct_next first");
+    return put(v, lane, coll_whole(&v->layout), from, &err) < 0 ? client_error(error, &err) : 0;
+}
+
+int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32_t count,
+                        struct viaduct_memory from, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct coll_run part = {0};
+    if (!v || !v->in_step)
+        return client_misused(v, error, "viaduct_put_tensors: call viaduct_next first");
+    if (part_of(&v->layout, first, count, &part, &err) < 0 || put(v, lane, part, from, &err) < 0)
+        return client_error(error, &err);
+    return 0;
 }

@@ -7,8 +7,6 @@
 
 #include "client/client.h"
 
-#define COPY_TIMEOUT_MS 60000 /* of one copy into or out of a device */
-
 /* Locked on entry and return. Where the ranks of this gang are is told when all have joined. A host
  * may be long in coming back: when a gang is not whole in time, the coordinator names another
  * launch, and that is no death. */
@@ -242,7 +240,7 @@ static void fill_step(struct viaduct *v, bool stop, struct viaduct_step *out)
                                  .count = round.samples.count,
                                  .lane_lo = v->lanes.lo,
                                  .lane_hi = v->lanes.hi,
-                                 .weights = v->coll ? coll_weights(v->coll) : NULL,
+                                 .weights = v->coll && !v->device[0] ? coll_weights(v->coll) : NULL,
                                  .norm = -1};
     if (v->past.version == version) {
         out->norm = v->past.norm;
@@ -263,6 +261,7 @@ static int begin_step(struct viaduct *v, struct err *err)
 {
     if (v->tells_past)
         TRY(agree_on_past(v, err));
+    TRY(client_begin_puts(v, err));
     bool own = rank_compute(&v->core);
     TRY(check_moves(v, err));
     /* made again if a rollback to the start ever needs it */
@@ -341,56 +340,6 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
     return rc < 0 ? client_error(error, &err) : 0;
 }
 
-int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory to, struct viaduct_error *error)
-{
-    struct err err = ERR_INIT;
-    struct handle h;
-    struct memory at;
-    if (!v || !v->coll)
-        return client_misused(v, error, "viaduct_fetch_weights: call viaduct_next first");
-    int rc = client_memory(v, to, &at, &err);
-    if (rc == 0)
-        rc = coll_get_weights(v->coll, at, &h, &err);
-    if (rc == 0)
-        rc = handle_wait(h, COPY_TIMEOUT_MS, &err);
-    return rc < 0                    ? err_wrap(&err, "copying the weights of step %llu",
-                                                (unsigned long long)v->step.step + 1),
-           client_error(error, &err) : 0;
-}
-
-int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
-                         struct viaduct_error *error)
-{
-    struct err err = ERR_INIT;
-    if (!v || !v->in_step)
-        return client_misused(v, error, "viaduct_put_gradient: call viaduct_next first");
-    if (!viaduct_gradient(v, lane))
-        return err_set(&err, ERR_USAGE, "lane %u does not belong to this rank in this step", lane),
-               client_error(error, &err);
-    struct memory at;
-    return client_memory(v, from, &at, &err) < 0 ||
-                   coll_put_lane(v->coll, lane, at, &v->put[lane], &err) < 0
-               ? client_error(error, &err)
-               : 0;
-}
-
-static int wait_for_gradients(struct viaduct *v, struct err *err)
-{
-    for (unsigned l = v->lanes.lo; l < v->lanes.hi; l++)
-        if (handle_wait(v->put[l], COPY_TIMEOUT_MS, err) < 0)
-            return err_wrap(err, "copying the gradient of lane %u from its device", l);
-    memset(v->put, 0, sizeof v->put);
-    return 0;
-}
-
-void rounds_forget(struct viaduct *v)
-{
-    struct err unused = ERR_INIT;
-    for (unsigned l = 0; l < LANES_MAX; l++)
-        /* an aborted stream writes no more either */
-        handle_wait(v->put[l], COPY_TIMEOUT_MS, &unused);
-}
-
 /* No other launch would do better: the job ends, with these words. */
 static int give_up(struct viaduct *v, const struct err *why, struct viaduct_error *error)
 {
@@ -409,7 +358,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
         return client_misused(v, error,
                               "viaduct_contribute: call it once after each viaduct_next that "
                               "returns a step, with the totals of the lanes");
-    if (settings_check(v, totals, &err) < 0)
+    if (settings_check(v, totals, &err) < 0 || client_check_puts(v, &err) < 0)
         return give_up(v, &err, error);
     for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
         t[i] = (struct lane_totals){.loss_sum = totals[i].loss_sum,
@@ -419,7 +368,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
                                     .weight = totals[i].weight,
                                     .settings = v->settings.hash};
     failpoint(FAIL_WORKER_REDUCE);
-    int rc = wait_for_gradients(v, &err);
+    int rc = coll_wait_lanes(v->coll, &err);
     times_add(v, TIME_COMPUTE);
     if (rc == 0)
         rc = coll_reduce(v->coll, t, &sums, &err);
@@ -477,7 +426,7 @@ void viaduct_lane(const struct viaduct *v, uint32_t lane, uint64_t *first, uint3
 
 float *viaduct_gradient(struct viaduct *v, uint32_t lane)
 {
-    if (!v || !v->in_step || lane < v->lanes.lo || lane >= v->lanes.hi)
+    if (!v || !v->in_step || v->device[0] || lane < v->lanes.lo || lane >= v->lanes.hi)
         return NULL;
     atomic_fetch_add(&v->progress, 1);
     return coll_lane_buffer(v->coll, lane);

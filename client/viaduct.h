@@ -136,6 +136,11 @@ struct viaduct_config {
      * N: each lane makes up to N steps by itself, and contributes what changed; viaduct_step says
      * how many. Needs an `optimizer` of one's own, which the servers apply to the mean change. */
     uint32_t every;
+    /* "cuda:N": gradients are summed and encoded on this GPU, by NCCL if the site has several ranks.
+     * Then viaduct_step.weights and viaduct_gradient() are NULL: fetch the weights, and put each
+     * tensor's gradient exactly once per lane. Frozen tensors may be left out. Not with model_ranks.
+     * NULL, "" and "cpu": sums are made in host memory. */
+    const char *device;
 };
 
 /* Blocks until the coordinator has accepted this rank and told the plan. What `config` points to
@@ -216,6 +221,15 @@ VIADUCT_API int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory t
  * viaduct_contribute waits for it, at most a minute. */
 VIADUCT_API int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
                                      struct viaduct_error *error);
+/* The same two for tensors [first, first + count), of which the first is no alias. The pointer is
+ * that of its first fp32 element, and the others follow as in the flat arena. Any thread may put, in
+ * any order. With viaduct_config.device, tensors that all lanes have put are summed, encoded and
+ * copied to the host while the backward pass continues. */
+VIADUCT_API int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_t count,
+                                      struct viaduct_memory to, struct viaduct_error *error);
+VIADUCT_API int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first,
+                                    uint32_t count, struct viaduct_memory from,
+                                    struct viaduct_error *error);
 /* Of the present step: seconds that the trainer stood still for want of data, over its threads the
  * longest; without it that time counts as computing. */
 VIADUCT_API void viaduct_data_wait(struct viaduct *v, double seconds);

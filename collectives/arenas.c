@@ -5,8 +5,6 @@
 #include "base/base.h"
 #include "collectives/transport.h"
 
-#define COPY_TIMEOUT_MS 60000
-
 static void begin(struct arenas *a)
 {
     a->over = false;
@@ -116,6 +114,39 @@ struct arena_slot *arenas_take(struct arenas *a, unsigned lane)
                                      .node = {(uint16_t)lane, (uint16_t)(lane + 1)}};
     pthread_mutex_unlock(&a->lock);
     return found;
+}
+
+int arenas_refused(unsigned lane, struct err *err)
+{
+    return err_set(err, ERR_USAGE,
+                   "the gradient of lane %u is late, or the program works on more lanes at once "
+                   "than it declared",
+                   lane);
+}
+
+int arenas_copying(struct arenas *a, struct arena_slot *slot, struct handle copy, struct err *err)
+{
+    if (!copy.ticket)
+        return 0;
+    pthread_mutex_lock(&a->lock);
+    struct handle before = slot->copy;
+    if (before.stream != copy.stream || before.ticket < copy.ticket)
+        slot->copy = copy;
+    pthread_mutex_unlock(&a->lock);
+    return before.stream == copy.stream ? 0 : handle_wait(before, COPY_TIMEOUT_MS, err);
+}
+
+int arenas_wait(struct arenas *a, struct err *err)
+{
+    int rc = 0;
+    for (unsigned i = 0; i < a->count; i++) {
+        struct arena_slot *s = &a->slot[i];
+        if (handle_wait(s->copy, COPY_TIMEOUT_MS, err) < 0)
+            rc = err_wrap(err, "copying the gradient of lane %u from its device", s->node.lo);
+        else
+            s->copy = (struct handle){0};
+    }
+    return rc;
 }
 
 void arenas_done(struct arenas *a, unsigned lane)

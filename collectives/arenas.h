@@ -10,6 +10,8 @@
 #include "base/lanes.h"
 #include "device/device.h"
 
+#define COPY_TIMEOUT_MS 60000 /* of one copy into or out of a device */
+
 enum arena_state { ARENA_FREE, ARENA_OPEN, ARENA_WHOLE };
 struct arena_slot {
     enum arena_state state;
@@ -33,6 +35,10 @@ void arenas_close(struct arenas *a);
 /* The memory of an own lane. NULL: more lanes are open than was said, or it is done already. */
 struct arena_slot *arenas_take(struct arenas *a, unsigned lane);
 float *arenas_memory(const struct arenas *a, const struct arena_slot *slot);
+int arenas_refused(unsigned lane, struct err *err); /* the error for a NULL of arenas_take */
+/* Notes a copy into the slot. Waits for an earlier one that runs on another stream. */
+int arenas_copying(struct arenas *a, struct arena_slot *slot, struct handle copy, struct err *err);
+int arenas_wait(struct arenas *a, struct err *err); /* for all noted copies */
 void arenas_done(struct arenas *a, unsigned lane);
 /* The round's reduce begins: every lane is whole. ERR_USAGE names one that was never filled. */
 int arenas_finish(struct arenas *a, struct err *err);

@@ -113,25 +113,29 @@ void coll_lane_done(struct coll *c, unsigned lane)
     arenas_done(&c->arenas, lane);
 }
 
-int coll_put_lane(struct coll *c, unsigned lane, struct memory from, struct handle *out,
+int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                   struct err *err)
 {
+    struct handle copy;
     struct arena_slot *slot = arenas_take(&c->arenas, lane);
     if (!slot)
-        return err_set(err, ERR_USAGE,
-                       "the gradient of lane %u is late, or the program works on more lanes at "
-                       "once than it declared",
-                       lane);
-    TRY(memory_copy((struct memory){.pointer = arenas_memory(&c->arenas, slot)}, from,
-                    c->cfg.layout->elems * sizeof(float), out, err));
-    slot->copy = *out;
-    return 0;
+        return arenas_refused(lane, err);
+    struct memory to = {.pointer = arenas_memory(&c->arenas, slot) + part.first_offset};
+    TRY(memory_copy(to, from, part.elems * sizeof(float), &copy, err));
+    return arenas_copying(&c->arenas, slot, copy, err);
 }
 
-int coll_get_weights(struct coll *c, struct memory to, struct handle *out, struct err *err)
+int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, struct err *err)
 {
-    return memory_copy(to, (struct memory){.pointer = c->weights},
-                       c->cfg.layout->elems * sizeof(float), out, err);
+    struct handle copy;
+    TRY(memory_copy(to, (struct memory){.pointer = c->weights + part.first_offset},
+                    part.elems * sizeof(float), &copy, err));
+    return handle_wait(copy, COPY_TIMEOUT_MS, err);
+}
+
+int coll_wait_lanes(struct coll *c, struct err *err)
+{
+    return arenas_wait(&c->arenas, err);
 }
 
 void coll_owned_blocks(const struct coll *c, uint32_t *first, uint32_t *count)

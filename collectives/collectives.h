@@ -108,12 +108,27 @@ void coll_lane_done(struct coll *c, unsigned lane);
 /* The shared weights: layout->elems floats, 4096-aligned. Written (own blocks only) between
  * coll_reduce and coll_gather. */
 float *coll_weights(struct coll *c);
-/* The same two for a trainer whose memory is a device's (or elsewhere on the host): layout->elems
- * floats, copied in the order of the place's stream. What is put may be overwritten by later calls
- * of that stream; coll_reduce comes when *out is done. Nothing is copied onto itself. */
-int coll_put_lane(struct coll *c, unsigned lane, struct memory from, struct handle *out,
+
+/* Consecutive blocks, and the elements of the arena that cover them. */
+struct coll_run {
+    uint32_t first_block, block_count;
+    uint64_t first_offset, elems;
+};
+/* Blocks [first, end), without the padding after the last; empty if end <= first. */
+struct coll_run coll_blocks(const struct layout *l, uint32_t first, uint32_t end);
+static inline struct coll_run coll_whole(const struct layout *l)
+{
+    return (struct coll_run){0, l->block_count, 0, l->elems};
+}
+/* For a trainer whose tensors lie on a device or elsewhere on the host. Both calls copy part.elems
+ * floats in the order of the memory's stream, and copy nothing onto itself. Later calls of that
+ * stream may overwrite the source of a put. Any thread may put. The weights are complete when
+ * coll_get_weights returns. */
+int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                   struct err *err);
-int coll_get_weights(struct coll *c, struct memory to, struct handle *out, struct err *err);
+int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, struct err *err);
+/* Waits for the copies of all puts. Call it before coll_reduce, and before their streams close. */
+int coll_wait_lanes(struct coll *c, struct err *err);
 void coll_owned_blocks(const struct coll *c, uint32_t *first, uint32_t *count);
 
 struct coll_sums {  /* of the own blocks, valid until the next coll_reduce */

@@ -33,6 +33,15 @@ struct lane_range coll_kept_by(const struct coll_config *c, unsigned rank)
     return rank == first ? coll_lanes_of(c, rank) : (struct lane_range){0, 0};
 }
 
+struct coll_run coll_blocks(const struct layout *l, uint32_t first, uint32_t end)
+{
+    if (end <= first)
+        return (struct coll_run){0};
+    uint64_t offset = l->blocks[first].offset;
+    const struct block_desc *last = &l->blocks[end - 1];
+    return (struct coll_run){first, end - first, offset, last->offset + last->elems - offset};
+}
+
 int coll_runs(const struct coll_config *c, struct coll_run *out, struct err *err)
 {
     const struct layout *l = c->layout;

@@ -103,11 +103,7 @@ static inline bool coll_is_before(const struct coll_config *c, unsigned r)
     return r < c->rank - c->rank % coll_model_ranks(c);
 }
 
-/* Blocks that a rank owns, and the arena run that covers them. */
-struct coll_run {
-    uint32_t first_block, block_count;
-    uint64_t first_offset, elems;
-};
+/* The blocks that each rank owns. */
 int coll_runs(const struct coll_config *c, struct coll_run *out /* one a rank */, struct err *err);
 
 /* Terms of a sum: lane-tree nodes in lane order, and where they lie. */

@@ -38,7 +38,7 @@ class Config(c.Structure):
                 ("kernels", c.c_char_p), ("optimizer", c.c_uint32), ("group_count", c.c_uint32),
                 ("nesterov", c.c_bool), ("skip_nonfinite", c.c_bool), ("momentum", c.c_bool),
                 ("reserved", c.c_uint8 * 1), ("model_ranks", c.c_uint32),
-                ("lanes_at_once", c.c_uint32), ("every", c.c_uint32)]
+                ("lanes_at_once", c.c_uint32), ("every", c.c_uint32), ("device", c.c_char_p)]
 
 
 class Step(c.Structure):

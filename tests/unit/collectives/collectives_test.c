@@ -80,8 +80,13 @@ static void far_put(struct far *f, struct coll *k, unsigned lane, unsigned round
         f->host[i] = value(lane, i, round);
     assert_ok(memory_copy(f->gradient, (struct memory){.pointer = f->host},
                           layout.elems * sizeof(float), &h, &e));
-    assert_ok(coll_put_lane(k, lane, f->gradient, &h, &e));
-    assert_ok(handle_wait(h, 5000, &e));
+    /* The last blocks come from the host. */
+    struct coll_run front = coll_blocks(&layout, 0, 2);
+    struct coll_run rest = {2, layout.block_count - 2, front.elems, layout.elems - front.elems};
+    assert_ok(coll_put_lane(k, lane, front, f->gradient, &e));
+    assert_ok(
+        coll_put_lane(k, lane, rest, (struct memory){.pointer = f->host + rest.first_offset}, &e));
+    assert_ok(coll_wait_lanes(k, &e));
 }
 
 /* The weights that the device got are the gang's. */
@@ -89,7 +94,7 @@ static void far_check(struct far *f, struct coll *k)
 {
     struct err e = ERR_INIT;
     struct handle h;
-    assert_ok(coll_get_weights(k, f->weights, &h, &e));
+    assert_ok(coll_get_weights(k, coll_whole(&layout), f->weights, &e));
     assert_ok(memory_copy((struct memory){.pointer = f->host}, f->weights,
                           layout.elems * sizeof(float), &h, &e));
     assert_ok(handle_wait(h, 5000, &e));
