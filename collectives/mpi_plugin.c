@@ -14,6 +14,7 @@
 
 #include "base/arena.h"
 #include "base/fs.h"
+#include "base/plugin.h"
 #include "collectives/transport.h"
 
 #define YIELDS 100 /* tests in a row before a wait sleeps */
@@ -294,6 +295,4 @@ static int mpi_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct err
 
 static const struct coll_ops ops = {"mpi",      mpi_open,   mpi_close,    mpi_abort,
                                     mpi_reduce, mpi_gather, mpi_exchange, NULL};
-extern const struct coll_plugin viaduct_coll_plugin;
-__attribute__((visibility("default")))
-const struct coll_plugin viaduct_coll_plugin = {COLL_PLUGIN_ABI, &ops};
+PLUGIN(COLL_BUILD_ID, &ops);

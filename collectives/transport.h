@@ -46,18 +46,6 @@ struct coll_ops {
 };
 extern const struct coll_ops coll_shm, coll_tcp;
 
-/* A plugin's only symbol. The loader compares abi with its own before it looks at anything else. */
-#define COLL_PLUGIN_SYMBOL "viaduct_coll_plugin"
-#define COLL_PLUGIN_VERSION 1u
-/* the build id: a hash of the shared sources, by the Makefile */
-#define COLL_PLUGIN_ABI                                                \
-    {                                                                  \
-        sizeof(struct coll_plugin), COLL_PLUGIN_VERSION, COLL_BUILD_ID \
-    }
-struct coll_plugin {
-    struct coll_plugin_abi abi;
-    const struct coll_ops *ops;
-};
 /* ERR_NOT_FOUND when there is no such plugin, ERR_CONFLICT naming both builds when it belongs to
  * another program. */
 int coll_plugin_open(const char *transport, const struct coll_ops **out, struct err *err);
