@@ -69,9 +69,11 @@ CFLAGS_FILE_collectives/mpi_plugin := -include $B/build_id.h $(if $(OMPI),$(shel
 #: all            what plain `make` does: ./viaduct, libviaduct.so, plugins (MODE=asan or tsan: sanitizer builds below build/)
 all: viaduct $(PLUGINS) libviaduct.so
 
+include device/cuda/cuda.mk
+
 #: help           this list
 help:
-	@sed -n 's/^#: //p' Makefile tests/sim/sim.mk packaging/packaging.mk
+	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/sim/sim.mk packaging/packaging.mk
 
 define FOLDER_RULES
 SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c),$$(wildcard $1/*.c))

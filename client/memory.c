@@ -7,16 +7,19 @@
 /* as struct viaduct_memory says */
 enum { OF_HOST, OF_GPU, OF_TESTS };
 
-static int find_stream(struct viaduct *v, void *native, struct stream **out, struct err *err)
+/* Each GPU has a default stream, and all of them are NULL. */
+static int find_stream(struct viaduct *v, unsigned gpu, void *native, struct stream **out,
+                       struct err *err)
 {
     unsigned i = 0;
-    while (i < v->stream_count && v->stream[i].native != native)
+    while (i < v->stream_count && (v->stream[i].native != native ||
+                                   device_index(stream_device(v->stream[i].stream)) != gpu))
         i++;
     if (i == ARRAY_LEN(v->stream))
         return err_set(err, ERR_USAGE, "the program uses more than %u GPU streams",
                        (unsigned)ARRAY_LEN(v->stream));
     if (i == v->stream_count) {
-        TRY(stream_of_gpu(native, &v->stream[i].stream, err));
+        TRY(stream_of_gpu(gpu, native, &v->stream[i].stream, err));
         v->stream[i].native = native;
         v->stream_count++;
     }
@@ -39,8 +42,10 @@ static int memory_of(struct viaduct *v, struct viaduct_memory m, struct memory *
         out->stream = m.stream;
         return 0;
     }
+    unsigned gpu;
+    TRY(gpu_of_pointer(m.pointer, &gpu, err));
     pthread_mutex_lock(&v->lock);
-    rc = find_stream(v, m.stream, &out->stream, err);
+    rc = find_stream(v, gpu, m.stream, &out->stream, err);
     pthread_mutex_unlock(&v->lock);
     return rc;
 }

@@ -9,13 +9,17 @@
 #include <stddef.h>
 #include <stdint.h>
 #include "base/err.h"
+#include "device/kernel_ids.h"
+#include "device/kernels.h"
 
 enum mem_space { SPACE_HOST = 0, SPACE_DEVICE = 1 };
 
-struct device; /* opaque; one per process and physical device */
-struct stream; /* calls on one stream run in order */
+struct device;    /* A process may open one GPU several times; its memory is valid in all. */
+struct stream;    /* Calls on one stream run in order. Any thread may submit and wait. */
+struct recording; /* calls that a GPU replays with one launch: a CUDA graph */
 
-/* completion of one submitted call; by value, owned by the caller */
+/* The completion of a call and of all earlier calls on its stream. It is valid until the stream is
+ * closed. On a GPU it costs an event, so pass NULL for `out` where no handle is needed. */
 struct handle {
     struct stream *stream;
     uint64_t ticket; /* 0: already complete */
@@ -34,23 +38,86 @@ struct memory {
  * nothing, cannot fail. */
 typedef void (*kernel_fn)(void *const *pointer, const void *params);
 
-/* kind: "cpu" or "fake". */
+#define GPUS_MAX 64
+struct gpu_info {
+    char name[96];
+    char pci[16]; /* as sysfs and hwloc write it: "0000:3b:00.0" */
+    uint8_t uuid[16];
+    uint64_t memory_bytes;
+    unsigned capability; /* 90 for compute capability 9.0 */
+    unsigned multiprocessors;
+};
+struct gpu_list {
+    unsigned count;
+    /* The CUDA versions of the driver and of the plugin, 13000 for 13.0; 0: unknown. */
+    unsigned driver_version, toolkit_version;
+    struct gpu_info gpu[GPUS_MAX]; /* gpu[N] is "cuda:N" */
+};
+/* Lists the visible GPUs and creates no context. Success means at least one GPU. An error gives the
+ * reason and the remedy: ERR_NOT_FOUND without driver, plugin or GPU, ERR_CONFLICT if one of them
+ * is too old. `out` then has what is known. A forked child needs exec before it uses a GPU. */
+int device_list_gpus(struct gpu_list *out, struct err *err);
+/* The GPU that holds this memory, whoever allocated it. ERR_USAGE: it is no GPU memory. */
+int gpu_of_pointer(const void *pointer, unsigned *index, struct err *err);
+
+/* kind: "cpu", "fake" or "cuda:N". A fault of a GPU is ERR_IO in all later calls of the process. */
 int device_open(const char *kind, struct device **out, struct err *err);
 void device_close(struct device *d);
 enum mem_space device_space(const struct device *d);
-const char *device_kind(const struct device *d);
+const char *device_kind(const struct device *d);           /* without ":N" */
+unsigned device_index(const struct device *d);             /* N, or 0 */
+const struct gpu_info *device_gpu(const struct device *d); /* NULL: not a GPU */
 
-/* Zeroed, 4096-aligned, kept for ever; device_free only at the end. */
+/* Zeroed and 4096-aligned; on a GPU 256-aligned. To free or unpin memory waits for the whole GPU,
+ * so do it only at the end, after stream_close. */
 int device_alloc(struct device *d, size_t size_bytes, void **out, struct err *err);
 void device_free(struct device *d, void *p, size_t size_bytes);
+/* Zeroed host memory that a GPU copies at full speed. A copy from or to other host memory may block
+ * the caller, without a deadline, until the stream reaches it. */
+int device_alloc_pinned(struct device *d, size_t size_bytes, void **out, struct err *err);
+void device_free_pinned(struct device *d, void *p, size_t size_bytes);
+/* Pins existing writable memory. Ranges must not share a page, and no copy may cross the end of a
+ * range. Some systems refuse; copies still work then. Unpin the range before it is unmapped. */
+int device_pin(struct device *d, void *p, size_t size_bytes, struct err *err);
+void device_unpin(struct device *d, void *p);
+/* Lets kernels and copies of d access the memory of peer directly. ERR_NOT_FOUND: the two have no
+ * such link; copies between them then pass through the host. */
+int device_enable_peer(struct device *d, struct device *peer, struct err *err);
 
 int stream_open(struct device *d, struct stream **out, struct err *err);
-void stream_close(struct stream *s); /* waits for what was submitted */
-/* A stream that another library made on a GPU: native is a cudaStream_t, NULL the default stream.
- * It takes copies only, from any thread. To close it leaves the native one alone. */
-int stream_of_gpu(void *native, struct stream **out, struct err *err);
+void stream_close(struct stream *s); /* waits for what was submitted; after an abort at most 2 s */
+/* Wraps a stream that another library made on "cuda:index". native is a cudaStream_t, and NULL is
+ * the default stream. It takes kernels once the process has opened that device. stream_close waits
+ * for the last handle and leaves the native stream alone. */
+int stream_of_gpu(unsigned index, void *native, struct stream **out, struct err *err);
+struct device *stream_device(const struct stream *s);
+void *stream_native(const struct stream *s); /* the cudaStream_t; NULL on other devices */
+/* A handle for all that the stream has received so far, also from other libraries. */
+int stream_mark(struct stream *s, struct handle *out, struct err *err);
+/* Later calls on s run after h. Between GPU streams the caller does not wait; otherwise it does. */
+int stream_after(struct stream *s, struct handle h, struct err *err);
+int stream_zero(struct stream *s, void *p, size_t size_bytes, struct handle *out, struct err *err);
+
+struct kernel_grid {
+    unsigned blocks[3]; /* each at least 1 */
+    unsigned threads;   /* per block */
+};
+/* Submits a kernel over device pointers, which may be NULL. params are copied, at most 256 bytes.
+ * Devices other than GPUs call the CPU twin once and ignore the grid. */
+int stream_kernel(struct stream *s, enum device_kernel id, struct kernel_grid grid,
+                  void *const *pointer, unsigned count, const void *params, size_t params_bytes,
+                  struct handle *out, struct err *err);
+
+/* GPUs only. Records what `submit` submits to s, and runs none of it. Meanwhile no other thread may
+ * submit to s, no call may ask for a handle or wait for one, and host memory must be pinned. */
+typedef int (*record_fn)(struct stream *s, void *arg, struct err *err);
+int stream_record(struct stream *s, record_fn submit, void *arg, struct recording **out,
+                  struct err *err);
+int stream_replay(struct stream *s, struct recording *r, struct handle *out, struct err *err);
+void recording_free(struct device *d, struct recording *r);
+
 /* Submits fn over the pointers (device pointers, or host pointers marked by bit i of host_mask).
- * params are copied, at most 256 bytes. */
+ * params are copied, at most 256 bytes. A GPU runs no host function: ERR_USAGE. */
 int stream_launch(struct stream *s, kernel_fn fn, void *const *pointer, unsigned count,
                   uint32_t host_mask, const void *params, size_t params_bytes, struct handle *out,
                   struct err *err);
@@ -60,11 +127,13 @@ int stream_copy(struct stream *s, void *dst, enum mem_space dst_space, const voi
 /* The same between two memories, one of which may be of a device: in the order of its stream. */
 int memory_copy(struct memory to, struct memory from, size_t size_bytes, struct handle *out,
                 struct err *err);
+/* Stays false after a fault. handle_wait with a timeout of 0 polls and reports faults. */
 bool handle_done(struct handle h);
-/* ERR_ABORTED when the deadline passes (timeout_ms; UINT64_MAX: none) or the stream was aborted. */
+/* ERR_ABORTED when the deadline passes (timeout_ms; UINT64_MAX: none) or the stream was aborted.
+ * The stream stays usable after a deadline. */
 int handle_wait(struct handle h, uint64_t timeout_ms, struct err *err);
-/* Everything waiting on the stream returns ERR_ABORTED; queued calls are dropped. The stream is
- * dead afterwards. */
+/* All waits and later calls return ERR_ABORTED. A GPU still runs the queued calls, so their memory
+ * must stay until stream_close. Other devices drop them. */
 void stream_abort(struct stream *s);
 
 /* What this process and those that it starts may use: what the machine has, less what control

@@ -136,7 +136,7 @@ static void *run_stream(void *arg)
         struct launch_call call = s->queue[s->finished % QUEUE_MAX];
         pthread_mutex_unlock(&s->lock);
         for (unsigned i = 0; i < call.count; i++)
-            if (!(call.host_mask >> i & 1) && call.pointer[i])
+            if (!(i < KERNEL_POINTERS_MAX && call.host_mask >> i & 1) && call.pointer[i])
                 call.pointer[i] = translate(s->fake, call.pointer[i]);
         call.fn(call.pointer, call.params);
         pthread_mutex_lock(&s->lock);
