@@ -12,6 +12,7 @@ FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run cli
 
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))
+CLOSURE_device += optim
 $(foreach f,$(L2),$(eval CLOSURE_$f := $f $(L1) base))
 $(foreach f,$(L3),$(eval CLOSURE_$f := $f $(L2) $(L1) base))
 CLOSURE_coordinator := coordinator $(L3) $(L2) $(L1) base

@@ -4,7 +4,12 @@
 
 /* TWIN(id, name): `name` is the CUDA kernel, and the kernel_fn `name_twin` is its CPU twin.
  * GPU(id, name): the kernel runs on GPUs only. */
-#define DEVICE_KERNELS(TWIN, GPU)
+#define DEVICE_KERNELS(TWIN, GPU)              \
+    TWIN(KERNEL_LANE_SUM, path_lane_sum)       \
+    TWIN(KERNEL_SQUARE_SUMS, path_square_sums) \
+    TWIN(KERNEL_OPTIMIZE, path_optimize)       \
+    TWIN(KERNEL_ENCODE, path_encode)           \
+    TWIN(KERNEL_DECODE, path_decode)
 
 #define KERNEL_ID(id, name) id,
 enum device_kernel { DEVICE_KERNEL_NONE, DEVICE_KERNELS(KERNEL_ID, KERNEL_ID) DEVICE_KERNEL_END };

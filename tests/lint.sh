@@ -9,7 +9,7 @@ say() { echo "lint: $*"; bad=1; }
 # ---- 1. includes go leftward only, across folders through the public header ----
 declare -A left=(
     [base]=""
-    [device]="base" [net]="base" [model]="base" [jobs]="base" [report]="base" [optim]="base"
+    [device]="base optim" [net]="base" [model]="base" [jobs]="base" [report]="base" [optim]="base"
 )
 l1="base device net model jobs report optim"
 for f in data engine ckpt launch; do left[$f]=$l1; done

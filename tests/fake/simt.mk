@@ -13,3 +13,6 @@ $B/simt/%.o: %.cu
 	@mkdir -p $(@D)
 	@echo "  CXX $<"
 	@$(CXX) $(SIMT_CXXFLAGS) -MMD -MP -c -o $@ $<
+
+$B/tests/fake/simt_test: $B/simt/tests/fake/simt_test.o $B/tests/fake/simt.o
+	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -lpthread
