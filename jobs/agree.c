@@ -171,7 +171,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
 
 /* ---- a site that joins ---- */
 struct joining {
-    const char *own[10];
+    const char *own[11];
     struct err *err;
 };
 
@@ -186,15 +186,16 @@ static void on_joining(void *arg, const char *path, const char *run, const char 
 
 int job_agree(const struct job *run, const struct job *here, const char *site, struct err *err)
 {
-    char ranks[40];
+    char ranks[40], gpus[40];
     unsigned s = 0;
     while (s < run->spec.site_count && strcmp(run->spec.sites[s].name, site) != 0)
         s++;
     snprintf(ranks, sizeof ranks, "sites[%u].ranks", s);
+    snprintf(gpus, sizeof gpus, "sites[%u].gpus", s);
     struct err found = ERR_INIT;
     struct joining j = {
         .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
-                "worker.program", "worker.folder", "coordinator", ranks,
+                "worker.program", "worker.folder", "coordinator", ranks, gpus,
                 here->lanes_follow_ranks ? "train.lanes" : NULL},
         .err = &found};
     TRY(compare_jobs(&(struct comparison){on_joining, &j}, run, here, err));

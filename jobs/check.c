@@ -76,10 +76,10 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
 {
     void *to = (char *)into + k->at;
     bool truth;
-    double v = k->type == KEY_ENUM ? choice_of(k, t)
-               : k->type == KEY_LIST
-                   ? choices_of(k, t)
-                   : bounded(t, k->path, k->fallback ? strtod(k->fallback, NULL) : 0);
+    double fallback = k->word ? KEY_UNSET : k->fallback ? strtod(k->fallback, NULL) : 0;
+    double v = k->type == KEY_ENUM   ? choice_of(k, t)
+               : k->type == KEY_LIST ? choices_of(k, t)
+                                     : bounded(t, k->path, fallback);
     if (k->type == KEY_MAP)
         v = t != NULL;
     else if (k->type == KEY_BOOL)
@@ -154,6 +154,7 @@ static void read_sites(struct job *job, const struct tree *root)
                                         .via = VIA_LOCAL,
                                         .ranks = 1,
                                         .threads = 1,
+                                        .gpus = GPUS_AUTO,
                                         .ps_shards = 0,
                                         .nodes = 1,
                                         .reads_data = true};
@@ -247,6 +248,12 @@ static void read_parallel(struct job *job, const struct tree *root)
                        job_text(job, "set the site's ranks to %u, or a multiple", together),
                        "%u ranks hold one model together (%s), and site '%.60s' has %u ranks",
                        together, line_of(job, parallel), site->name, site->ranks);
+        uint32_t on_node = MIN(together, job_node_ranks(site));
+        if (site->gpus && site->gpus < on_node)
+            problem_at(job, tree_get(t, "gpus"), job_text(job, "sites[%u].gpus", i),
+                       job_text(job, "set it to %u or more", on_node),
+                       "ranks that hold one model together (%s) cannot share a GPU",
+                       line_of(job, parallel));
         if (site->via == VIA_MPIRUN)
             problem_at(job, parallel, "parallel", NULL,
                        "ranks that mpirun starts (site '%.60s') cannot hold one model together in "

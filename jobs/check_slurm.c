@@ -83,6 +83,19 @@ static void check_times(struct job *job, const struct job_slurm *s, const struct
                    seconds(drain), seconds(drain) + EARLY_S, s->time_s, line_of(job, time));
 }
 
+/* `gpus: N` becomes --gpus-per-task. Slurm refuses a job whose requests for GPUs disagree. */
+static void check_gpus(struct job *job, const struct tree *site, uint32_t index)
+{
+    const struct tree *map = given(site, "slurm"), *other = given(map, "gpus-per-node");
+    const char *gres = word(given(map, "gres"));
+    if (!other && gres && strstr(gres, "gpu:"))
+        other = given(map, "gres");
+    if (other && job_required_gpus(&job->spec.sites[index]))
+        problem_at(job, given(site, "gpus"), job_text(job, "sites[%u].gpus", index),
+                   "remove one of them; without `gpus`, the ranks use all GPUs of the job",
+                   "an option of sbatch (%s) also requests GPUs", line_of(job, other));
+}
+
 static void read_site(struct job *job, const struct tree *site, uint32_t index,
                       const struct tree **first)
 {
@@ -97,6 +110,7 @@ static void read_site(struct job *job, const struct tree *site, uint32_t index,
     if (!s->drain_s)
         s->drain_s = s->time_s ? MIN((uint32_t)DRAIN_S, s->time_s / 2) : DRAIN_S;
     check_times(job, s, site, index);
+    check_gpus(job, site, index);
     s->given = job->spec.sites[index].via == VIA_SLURM; /* its resolved text has them all */
     for (unsigned k = 0; k < ARRAY_LEN(site_keys); k++)
         s->given = s->given || given(site, site_keys[k]);

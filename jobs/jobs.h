@@ -19,6 +19,8 @@
 #define MODEL_INPUT_DIMS_MAX 4
 #define MODEL_CHANNELS_MAX 8
 #define RANKS_MAX 64 /* per site, this version; nodes are not more */
+#define NODE_GPUS_MAX 16
+#define GPUS_AUTO UINT32_MAX /* `gpus: auto`: the GPUs that a node has, possibly none */
 
 enum job_family { FAMILY_MLP, FAMILY_CNN };
 enum job_schedule { SCHEDULE_CONSTANT, SCHEDULE_LINEAR, SCHEDULE_COSINE, SCHEDULE_STEP };
@@ -111,11 +113,23 @@ struct job_site {
     const char *name;
     enum job_via via;
     uint32_t ranks, threads, ps_shards, nodes; /* ranks: of all nodes; threads: of a rank */
+    uint32_t gpus;                             /* per node, or GPUS_AUTO */
     /* HOST:PORT of its front door, and as others see it; or NULL */
     const char *door, *door_address;
     bool reads_data; /* named by data.residency */
     struct job_slurm slurm;
 };
+
+/* The most ranks that one node of the site has. */
+static inline uint32_t job_node_ranks(const struct job_site *site)
+{
+    return (site->ranks + site->nodes - 1) / site->nodes;
+}
+/* The GPUs that each node of the site must have. */
+static inline uint32_t job_required_gpus(const struct job_site *site)
+{
+    return site->gpus == GPUS_AUTO ? 0 : site->gpus;
+}
 
 struct job_quantize {
     bool on;

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #define BIG 1e15
+_Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
 
 /* Where the value goes, and as what. */
 #define FIELD_OF(value) \
@@ -162,6 +163,9 @@ const struct key keys[] = {
      .doc = "number of worker processes of the site, over all its nodes"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
      .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
+    {"sites[].gpus", KEY_INT, 0, NODE_GPUS_MAX, .word = "auto", SITE(gpus),
+     .doc = "number of GPUs per node; 0: train on CPUs; default: auto, which uses the GPUs that "
+            "a node has and requests none from Slurm"},
     {"sites[].ps_shards", KEY_INT, 0, 16, SITE(ps_shards),
      .doc = "number of parameter-server processes, default: 1 per site, or 0 if the run has one "
             "site; with 2 or more at the only site, each part has a replica"},
@@ -276,7 +280,9 @@ const struct key keys[] = {
     {"sites[].slurm.wait", KEY_WORD, .refused = "it is an option of the command line"},
     {"sites[].slurm.hold", KEY_WORD, .refused = "it is an option of the command line"},
     {"sites[].slurm.bcast", KEY_WORD, .refused = "it is an option of srun"},
-    {"sites[].slurm.gpus", KEY_WORD, .refused = "set the number per node: gpus-per-node or gres"},
+    {"sites[].slurm.gpus", KEY_WORD, .refused = "set it as a key of the site, beside `via`"},
+    {"sites[].slurm.gpus-per-task", KEY_WORD,
+     .refused = "set `gpus` as a key of the site, beside `via`"},
 
     {"parallel", KEY_MAP, .word = "auto",
      .doc = "with `worker`: how many ranks of a site hold one model together, for FSDP and tensor "

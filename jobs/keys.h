@@ -45,7 +45,8 @@ struct key {
     bool beside;             /* a relative path counts from the spec's folder */
     /* the key that may be given instead: then this one is not required, and an error */
     const char *instead;
-    /* a map: the one word that may stand instead of it, as if it were not there */
+    /* A map or an integer: the one word that may stand instead of it, as if it were not there.
+     * Such an integer is then KEY_UNSET. */
     const char *word;
     const char *fallback; /* default as it would be written; NULL: none, or derived */
     /* enum: "a|b|c" that this version does, and each of them */
@@ -59,6 +60,7 @@ struct key {
     const char *later;
     const char *doc;
 };
+#define KEY_UNSET UINT32_MAX
 #define KEY_CHILDREN_MAX 96
 #define WORD_MAX 120            /* bytes of a KEY_WORD */
 #define WORD_NUMBER_MAX 1e15    /* one that is an integer */

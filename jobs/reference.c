@@ -36,10 +36,11 @@ static void choices(char *out, size_t size, const char *words)
 
 static void takes(char *out, size_t size, const struct key *k)
 {
+    size_t used = k->word ? (size_t)snprintf(out, size, "%s or ", k->word) : 0;
+    out += used;
+    size -= used;
     switch (k->type) {
-    case KEY_MAP:
-        snprintf(out, size, "%s%sa map", k->word ? k->word : "", k->word ? " or " : "");
-        break;
+    case KEY_MAP: snprintf(out, size, "a map"); break;
     case KEY_LIST: snprintf(out, size, "a list of %.0f to %.0f", k->min, k->max); break;
     case KEY_NAME: snprintf(out, size, "a name: lowercase letters, digits, dashes"); break;
     case KEY_ADDRESS: snprintf(out, size, "HOST:PORT"); break;

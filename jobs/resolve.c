@@ -126,6 +126,8 @@ static bool has_value(const struct key *k, const void *from)
     v = number_of(k, from);
     if (k->type == KEY_MAP)
         return v != 0;
+    if (k->word)
+        return v != KEY_UNSET;
     return (k->type != KEY_INT && k->type != KEY_NUMBER && k->type != KEY_STEPS) ||
            (k->exclusive_min ? v > k->min : v >= k->min);
 }

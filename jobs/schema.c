@@ -53,13 +53,10 @@ static void print_limits(FILE *out, const struct key *k)
 static void print_type(FILE *out, const struct key *k, unsigned indent)
 {
     char item[200];
+    if (k->word)
+        fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\"]}, {", k->word);
     switch (k->type) {
-    case KEY_MAP:
-        if (k->word)
-            fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\"]}, {", k->word);
-        print_children(out, k->path, indent);
-        fprintf(out, "%s", k->word ? "}]" : "");
-        break;
+    case KEY_MAP: print_children(out, k->path, indent); break;
     case KEY_LIST:
         snprintf(item, sizeof item, "%s[]", k->path);
         fprintf(out,
@@ -119,6 +116,7 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
                 k->min, k->max);
         break;
     }
+    fprintf(out, "%s", k->word ? "}]" : "");
 }
 
 static void print_key(FILE *out, const struct key *k, unsigned indent)

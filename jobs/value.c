@@ -157,7 +157,8 @@ static void check_int(struct job *job, const struct key *k, const struct tree *t
 {
     double v;
     if (!scalar_number(t, &v) || v != floor(v) || strpbrk(t->text, ".eE"))
-        wrong_number(job, k, t, path, "an integer");
+        wrong_number(job, k, t, path,
+                     k->word ? job_text(job, "%s or an integer", k->word) : "an integer");
     else
         check_range(job, k, t, path, v);
 }
@@ -411,11 +412,10 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
     bool b;
     if (!is_given(job, k, t, path))
         return;
+    if (k->word && t->kind == TREE_SCALAR && strcmp(t->text, k->word) == 0)
+        return;
     switch (k->type) {
-    case KEY_MAP:
-        if (!k->word || t->kind != TREE_SCALAR || strcmp(t->text, k->word) != 0)
-            check_map(job, t, path, k->path);
-        break;
+    case KEY_MAP: check_map(job, t, path, k->path); break;
     case KEY_LIST: check_list(job, k, t, path); break;
     case KEY_NAME: check_name(job, t, path); break;
     case KEY_PATH: check_path(job, t, path); break;

@@ -45,6 +45,8 @@ struct launch_variables {
     struct launch_number host_index; /* at a site of several hosts */
     const char *host_address;        /* where others reach this host */
     const char *transport;           /* between the ranks of a site: "mpi", "shm", "tcp" */
+    const char *device;              /* where a rank computes: "cpu", "cuda:N" */
+    const char *nic;                 /* the RDMA device that is nearest to its GPU: "mlx5_1" */
     const char *shm_dir;             /* in place of /dev/shm */
     const char *agent_socket;        /* its end means that the agent is gone */
     struct launch_number parent_fd;  /* its end means that `viaduct run` is gone */

@@ -25,6 +25,8 @@ const struct launch_variable launch_variable_table[] = {
     NUMBER(host_index, "VIADUCT_HOST_INDEX"),
     TEXT(host_address, "VIADUCT_HOST_ADDRESS"),
     TEXT(transport, "VIADUCT_COLLECTIVES"),
+    TEXT(device, "VIADUCT_DEVICE"),
+    TEXT(nic, "VIADUCT_NIC"),
     TEXT(shm_dir, "VIADUCT_SHM_DIR"),
     TEXT(agent_socket, "VIADUCT_AGENT_SOCKET"),
     NUMBER(parent_fd, "VIADUCT_PARENT_FD"),

@@ -82,12 +82,15 @@ static void print_sites(const struct world *w, char *out, size_t size)
     size_t n = (size_t)snprintf(out, size, "sites=[");
     for (unsigned i = 0; i < spec->site_count && n < size; i++) {
         const struct job_site *s = &spec->sites[i];
+        char gpus[24] = "";
+        if (s->gpus != GPUS_AUTO)
+            snprintf(gpus, sizeof gpus, ", gpus: %u", s->gpus);
         n += (size_t)snprintf(
             out + n, size - n,
-            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s}",
+            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s%s}",
             i ? ", " : "", s->name,
             job_via_word(i == w->site_index && s->via == VIA_SLURM ? VIA_MPIRUN : s->via),
-            i == w->site_index ? w->mpi.ranks : s->ranks, s->threads, s->ps_shards,
+            i == w->site_index ? w->mpi.ranks : s->ranks, s->threads, s->ps_shards, gpus,
             s->door ? ", door: \"" : "", s->door ? s->door : "", s->door ? "\"" : "",
             s->door_address ? ", door_address: \"" : "", s->door_address ? s->door_address : "",
             s->door_address ? "\"" : "");

@@ -36,7 +36,7 @@ static uint32_t cores_a_node(const struct job_site *site)
     for (uint32_t i = 0; i < site->slurm.option_count; i++)
         if (strcmp(site->slurm.option[i].name, "cpus-per-task") == 0)
             return (uint32_t)strtoul(site->slurm.option[i].value, NULL, 10);
-    return (site->ranks + site->nodes - 1) / site->nodes * site->threads;
+    return job_node_ranks(site) * site->threads;
 }
 
 /* ---- the script ---- */
@@ -93,6 +93,8 @@ static void print_site(FILE *out, const struct job_site *site)
             "#SBATCH --nodes=%u\n#SBATCH --ntasks=%u\n#SBATCH --ntasks-per-node=1\n#SBATCH "
             "--cpus-per-task=%u\n",
             site->nodes, site->nodes, cores_a_node(site));
+    if (job_required_gpus(site)) /* the one task of a node is its agent */
+        fprintf(out, "#SBATCH --gpus-per-task=%u\n", site->gpus);
     if (s->time_s)
         print_time(out, s->time_s);
     for (uint32_t i = 0; i < s->option_count; i++)
@@ -294,6 +296,10 @@ void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bo
     /* srun takes it from the job in some versions only */
     snprintf(out->text[t], sizeof out->text[t], "--cpus-per-task=%u", cores_a_node(s));
     out->argv[n++] = out->text[t++];
+    if (job_required_gpus(s)) {
+        snprintf(out->text[t], sizeof out->text[t], "--gpus-per-task=%u", s->gpus);
+        out->argv[n++] = out->text[t++];
+    }
     /* The agents of a site must outlive each other: no MPI bootstrap, and no end of all when one
      * ends. */
     static const char *const always[] = {
