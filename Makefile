@@ -74,7 +74,7 @@ include device/cuda/cuda.mk
 
 #: help           this list
 help:
-	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/sim/sim.mk packaging/packaging.mk
+	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/fake/cuda.mk tests/sim/sim.mk packaging/packaging.mk
 
 define FOLDER_RULES
 SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c),$$(wildcard $1/*.c))
@@ -209,6 +209,7 @@ deps:
 	@bash tests/deps.sh
 
 -include tests/sim/sim.mk
+include tests/fake/cuda.mk
 include packaging/packaging.mk
 SIM_TESTS := build/release/tests/sim/model/model build/release/tests/sim/sim tests/sim/rules.sh
 SIM_PROGRAMS := $B/tests/sim/model/model $B/tests/sim/sim $(RULES_PROGRAMS)
@@ -227,8 +228,8 @@ test:
 	@export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) tests/lint_test.sh tests/run_test.sh $(PYTHON_UNITS) \
 	    $(TSAN_UNITS:build/$(MODE)/%=build/tsan/%) $(UNITS:build/$(MODE)/%=build/asan/%) $(UNITS)
 
-UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f))
-TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f))
+UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)
+TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f)) $B/tests/gpu/device_test.fake
 test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRIVERS) $(PLUGINS) $(TRAINERS),$(PROGRAM))
 tsan-programs: $(TSAN_UNITS) $(PROGRAM)
 .PHONY: test-programs tsan-programs fuzz fuzz-smoke

@@ -5,3 +5,54 @@ $B/device_id.h: $(DEVICE_HEADERS) $(sort $(wildcard device/cuda/*.cu device/cuda
 	@mkdir -p $(@D)
 	@echo '#define DEVICE_BUILD_ID "'"$$(cat $^ | sha256sum | cut -c1-32)"'"' >$@
 $B/device/gpu.o: $B/device_id.h
+
+ifeq ($(origin NVCC),undefined)
+NVCC := $(firstword $(wildcard $(CUDA_HOME:%=%/bin/nvcc) $(addsuffix /nvcc,$(subst :, ,$(PATH))) \
+    /usr/local/cuda/bin/nvcc))
+endif
+# Compute capabilities that get machine code, oldest first. It also runs on later minor versions.
+# For newer GPUs the driver compiles the PTX of the first.
+CUDA_ARCHS ?= 75 80 90
+
+.PHONY: cuda
+#: cuda           the plugin for NVIDIA GPUs; part of `make` where nvcc is found (NVCC, CUDA_ARCHS)
+ifeq ($(NVCC),)
+cuda:
+	@echo "no nvcc: install the CUDA Toolkit, or set NVCC or CUDA_HOME" >&2; exit 1
+else
+CUDA_PLUGIN := $B/plugins/viaduct-cuda.so
+PLUGINS += $(CUDA_PLUGIN)
+all cuda: $(CUDA_PLUGIN)
+
+# nvcc knows where its headers are, also behind a link or a wrapper.
+CUDA_CFLAGS := $(addprefix -isystem ,$(shell $(NVCC) --dryrun -x cu -E /dev/null 2>&1 | \
+    sed -n 's/^.. INCLUDES="-I\([^"]*\)".*/\1/p'))
+CUDA_OLDEST := $(firstword $(CUDA_ARCHS))
+CUDA_SRC := $(wildcard device/cuda/*.c)
+CUDA_IMAGES := $(patsubst device/cuda/%.cu,build/cuda/%.fatbin,$(sort $(wildcard device/cuda/*.cu)))
+$(foreach f,$(CUDA_SRC:.c=),$(eval CFLAGS_FILE_$f += $(CUDA_CFLAGS)))
+CFLAGS_FILE_device/cuda/row += -include $B/device_id.h
+CFLAGS_FILE_device/cuda/driver += -DCUDA_OLDEST_ARCH=$(CUDA_OLDEST)
+$B/device/cuda/row.o: $B/device_id.h
+$B/device/cuda/driver.o: build/cuda/flags
+
+# No fused multiply-add, as on the CPU. No compression: drivers differ in what they decompress, and
+# the fake driver reads the PTX.
+NVCC_FLAGS := -std=c++17 -I. -fmad=false -Werror all-warnings -Wno-deprecated-gpu-targets \
+    --no-compress -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
+build/cuda/flags: always
+	@mkdir -p $(@D)
+	@echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' | cmp -s - $@ || echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' >$@
+build/cuda/%.fatbin: device/cuda/%.cu build/cuda/flags
+	@echo "  NVCC $<"
+	@$(NVCC) $(NVCC_FLAGS) -MMD -MP -MF $(@:.fatbin=.d) -fatbin -o $@ $<
+-include $(wildcard build/cuda/*.d)
+build/cuda/images.o: device/cuda/images.sh $(CUDA_IMAGES)
+	@bash $^ | $(CC) -x assembler -c -o $@ -
+
+# NVIDIA's libraries are not linked: the plugin opens each one when it needs it.
+CUDA_OBJ := $(CUDA_SRC:%.c=$B/%.o) build/cuda/images.o $B/lib/device.a $B/lib/optim.a $B/lib/base.a
+$(CUDA_PLUGIN): $(CUDA_OBJ)
+	@echo "  LD $@"
+	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -shared -Wl,-z,defs,--gc-sections -o $@ $^ $(LIBS)
+endif

@@ -31,11 +31,12 @@ int cuda_library_load(struct cuda_library *library, struct err *err);
     F(cuDeviceGetCount) F(cuDeviceGet) F(cuDeviceGetName) F(cuDeviceGetAttribute) \
     F(cuDeviceTotalMem) F(cuDeviceGetPCIBusId) F(cuDeviceGetUuid) F(cuDeviceCanAccessPeer) \
     F(cuDevicePrimaryCtxRetain) F(cuCtxPushCurrent) F(cuCtxPopCurrent) F(cuCtxEnablePeerAccess) \
-    F(cuMemAlloc) F(cuMemFree) F(cuMemGetInfo) F(cuPointerGetAttribute) \
+    F(cuMemAlloc) F(cuMemFree) F(cuMemGetInfo) F(cuPointerGetAttributes) \
     F(cuMemHostAlloc) F(cuMemFreeHost) F(cuMemHostRegister) F(cuMemHostUnregister) \
     F(cuMemcpyAsync) F(cuMemcpyHtoDAsync) F(cuMemcpyDtoHAsync) F(cuMemcpyDtoDAsync) \
     F(cuMemsetD8Async) F(cuModuleLoadData) F(cuModuleGetFunction) F(cuLaunchKernel) \
     F(cuStreamCreate) F(cuStreamDestroy) F(cuStreamGetCtx) F(cuStreamSynchronize) \
+    F(cuCtxGetStreamPriorityRange) F(cuStreamCreateWithPriority) \
     F(cuStreamWaitEvent) F(cuEventCreate) F(cuEventDestroy) F(cuEventRecord) F(cuEventQuery) \
     F(cuThreadExchangeStreamCaptureMode) F(cuStreamBeginCapture) F(cuStreamEndCapture) \
     F(cuGraphInstantiateWithFlags) F(cuGraphLaunch) F(cuGraphDestroy) F(cuGraphExecDestroy)
@@ -60,6 +61,7 @@ struct cuda_gpu {
 extern const struct device_ops device_cuda;
 /* One fatbin per .cu file, then NULL. device/cuda/cuda.mk generates the array. */
 extern const void *const cuda_images[];
+extern const char *const cuda_kernel_names[DEVICE_KERNEL_END];
 
 /* ---- driver.c ---- */
 int cuda_list(struct gpu_list *out, struct err *err);

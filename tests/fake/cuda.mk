@@ -1,0 +1,41 @@
+# Fakes of NVIDIA's libraries, and the tests that run on them or on a real GPU.
+include tests/fake/simt.mk
+
+GPU_TESTS := $(patsubst %.c,$B/%,$(wildcard tests/gpu/*_test.c))
+# Tests of failures, which only the fakes can produce.
+FAKE_TESTS := $(patsubst %.c,$B/%,$(wildcard tests/fake/*_test.c))
+$(GPU_TESTS) $(FAKE_TESTS): $B/%: $B/%.o $(CLOSURE_worker:%=$B/lib/%.a)
+	@$(CC) $(ALL_LDFLAGS) -o $@ $(filter %.o,$^) -Wl,--start-group $(filter %.a,$^) \
+	    -Wl,--end-group $(LIBS) -lcmocka
+# PROGRAM.fake is a script that runs PROGRAM on the fakes.
+ON_FAKES := $(addsuffix .fake,$(GPU_TESTS) $(FAKE_TESTS))
+.PHONY: fakes unit-gpu
+#: unit-gpu       the tests of GPU code, on a fake driver (`make fakes` only builds the fakes)
+unit-gpu: $(ON_FAKES)
+	@tests/run.sh $^
+
+ifeq ($(NVCC),)
+$(ON_FAKES): always
+	@mkdir -p $(@D) && printf '#!/bin/sh\necho "ok 1 # SKIP no nvcc"\necho 1..1\n' >$@ && chmod +x $@
+else
+$(ON_FAKES): %.fake: % fakes
+	@printf '#!/bin/sh\nexport %s\nexport %s\nexec "%s" "$$@"\n' \
+	    'VIADUCT_CUDA_LIBRARIES="$(CURDIR)/$B/fake"' 'VIADUCT_PLUGINS="$(CURDIR)/$B/plugins"' \
+	    '$(CURDIR)/$<' >$@ && chmod +x $@
+fakes: $(CUDA_PLUGIN)
+
+# $1: how the names of the sources begin; $2: the soname; $3: what else it links
+define FAKE_LIBRARY
+FAKE_SRC_$1 := $$(filter-out %_test.c,$$(wildcard tests/fake/$1*.c))
+$$(foreach f,$$(FAKE_SRC_$1:.c=),$$(eval CFLAGS_FILE_$$f += $$(CUDA_CFLAGS)))
+fakes: $$(if $$(FAKE_SRC_$1),$B/fake/$2)
+$B/fake/$2: $$(FAKE_SRC_$1:%.c=$B/%.o) $3 $B/lib/base.a
+	@echo "  LD $$@"
+	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) -shared -Wl,-z,defs,-Bsymbolic,-soname,$2 \
+	    -Wl,-rpath,'$$$$ORIGIN' -o $$@ $$^ $$(LIBS)
+endef
+$(eval $(call FAKE_LIBRARY,driver,libcuda.so.1,$(SIMT_OBJ)))
+$(eval $(call FAKE_LIBRARY,nccl,libnccl.so.2,$B/fake/libcuda.so.1))
+$(eval $(call FAKE_LIBRARY,cublasLt,libcublasLt.so.13,$B/fake/libcuda.so.1))
+$(eval $(call FAKE_LIBRARY,cudnn,libcudnn.so.9,$B/fake/libcuda.so.1))
+endif
