@@ -78,6 +78,7 @@ void segments_sweep(const char *job, const char *site, int host,
 void segments_end_run(const char *job, const char *site, unsigned first, unsigned end)
 {
     char name[160];
+    shm_remove_snapshots(job, site);
     for (unsigned r = first; r < end; r++) {
         snprintf(name, sizeof name, "/viaduct-%s-%s-ram-%u", job, site, r);
         shm_remove(name);

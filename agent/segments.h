@@ -14,7 +14,7 @@ void segments_end_gang(const char *job, const char *site, int host, uint32_t inc
 void segments_sweep(const char *job, const char *site, int host,
                     bool (*lives)(void *arg, uint32_t incarnation), void *arg);
 /* The end of the run: versions of ranks `first` to `end` - 1 that were kept for a relaunched
- * gang. */
+ * gang, and the snapshots of the site's lanes. */
 void segments_end_run(const char *job, const char *site, unsigned first, unsigned end);
 
 #endif

@@ -6,6 +6,26 @@
 
 #include "base/err.h"
 
+struct xxh64 *xxh64_begin(uint64_t seed)
+{
+    XXH3_state_t *s = XXH3_createState();
+    if (s)
+        XXH3_64bits_reset_withSeed(s, seed);
+    return (struct xxh64 *)s;
+}
+
+void xxh64_add(struct xxh64 *s, const void *p, size_t n)
+{
+    XXH3_64bits_update((XXH3_state_t *)s, p, n);
+}
+
+uint64_t xxh64_end(struct xxh64 *s)
+{
+    uint64_t sum = XXH3_64bits_digest((XXH3_state_t *)s);
+    XXH3_freeState((XXH3_state_t *)s);
+    return sum;
+}
+
 uint64_t xxh64_of(const void *p, size_t n, uint64_t seed)
 {
     return XXH3_64bits_withSeed(p, n, seed);

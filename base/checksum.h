@@ -10,6 +10,11 @@
 uint32_t crc32c_of(const void *p, size_t n);
 uint32_t crc32c_masked(const void *p, size_t n);
 uint64_t xxh64_of(const void *p, size_t n, uint64_t seed);
+/* The same over several pieces. xxh64_begin returns NULL without memory; xxh64_end frees. */
+struct xxh64;
+struct xxh64 *xxh64_begin(uint64_t seed);
+void xxh64_add(struct xxh64 *s, const void *p, size_t n);
+uint64_t xxh64_end(struct xxh64 *s);
 
 #define SHA256_BYTES 32
 #define SHA256_HEX 65 /* 64 digits and the terminator */

@@ -17,6 +17,8 @@ static const char *const names[FAILPOINTS] = {
     "worker-contribute",
     "worker-pull",
     "worker-gather",
+    "worker-step",
+    "worker-snapshot",
     "ps-join",
     "ps-store",
     "ps-prepared",

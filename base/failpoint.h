@@ -14,6 +14,8 @@ enum failpoint {
     FAIL_WORKER_CONTRIBUTE,
     FAIL_WORKER_PULL,
     FAIL_WORKER_GATHER,
+    FAIL_WORKER_STEP,     /* after a local step */
+    FAIL_WORKER_SNAPSHOT, /* before its snapshot is complete */
     FAIL_PS_JOIN,
     FAIL_PS_STORE,
     FAIL_PS_PREPARED,

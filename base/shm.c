@@ -49,7 +49,7 @@ int shm_file(const char *name, int flags)
         return -1;
     }
     int fd = open(path, flags | O_CLOEXEC | O_NOFOLLOW, 0600);
-    if (fd < 0 || !(flags & O_CREAT) || (fstat(fd, &st) == 0 && st.st_uid == geteuid()))
+    if (fd < 0 || (fstat(fd, &st) == 0 && st.st_uid == geteuid()))
         return fd;
     /* another user created it, who could read and change the weights */
     close(fd);
@@ -184,6 +184,18 @@ static void remove_from(const char *dir, const char *prefix)
             unlink(path);
     if (d)
         closedir(d);
+}
+
+size_t shm_snapshot_prefix(char out[SHM_NAME_BYTES], const char *job, const char *site)
+{
+    return (size_t)snprintf(out, SHM_NAME_BYTES, PREFIX "%.*s-%.64s+lane-", JOB_MAX, job, site);
+}
+
+void shm_remove_snapshots(const char *job, const char *site)
+{
+    char prefix[SHM_NAME_BYTES];
+    shm_snapshot_prefix(prefix, job, site);
+    remove_from(shm_dir(), prefix);
 }
 
 void shm_remove_run(const char *job)

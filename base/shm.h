@@ -5,6 +5,7 @@
 #ifndef VIADUCT_BASE_SHM_H
 #define VIADUCT_BASE_SHM_H
 
+#include <stddef.h>
 #include <stdint.h>
 
 #include "base/err.h"
@@ -32,6 +33,10 @@ struct shm_hold shm_hold(const char *job, const char *sockets);
  * memory at the logout. */
 void shm_hold_on(struct shm_hold *h, const char *job, const char *sockets);
 void shm_let_go(struct shm_hold *h);
+/* How the names of a site's lane snapshots begin; returns the length. */
+#define SHM_NAME_BYTES 200
+size_t shm_snapshot_prefix(char out[SHM_NAME_BYTES], const char *job, const char *site);
+void shm_remove_snapshots(const char *job, const char *site);
 /* Segments of this run: nobody else of it lives. */
 void shm_remove_run(const char *job);
 /* Segments and socket folders of all runs of this user that no process holds. */

@@ -17,6 +17,14 @@
 #include "net/net.h"
 #include "ps/ps.h"
 
+/* Of one lane in the open round; only the thread that computes the lane uses it. */
+struct lane_progress {
+    uint32_t steps, saved_steps;
+    uint64_t saved_ms, due_ms; /* when it was last saved, and last asked whether to be */
+    uint64_t cost_ms;          /* of a snapshot; 0: not measured */
+    bool has_files;
+};
+
 struct viaduct {
     /* what init() needs; all else that the trainer said is in `declaration` or below */
     void (*init)(void *arg, uint64_t seed, float *arena);
@@ -88,7 +96,11 @@ struct viaduct {
         float clip_norm;
         uint64_t hash;
     } settings;
-    _Atomic float local_lr; /* of the newest local step */
+    _Atomic float local_lr;    /* of the newest local step */
+    struct rank_origin origin; /* of the step under way */
+    struct lane_progress lane[LANES_MAX];
+    atomic_uint steps_done, steps_saved; /* sums over `lane` */
+    atomic_bool snapshots_fit, snapshots_off;
     /* what became of the step that made `version`; some ranks own nothing and have to be told */
     struct {
         uint64_t version;
@@ -168,6 +180,9 @@ void values_tell(struct viaduct *v);
 /* With local steps the weights of the sites differ until they meet: each site's loss is a value
  * "loss/SITE". */
 void values_take_loss(struct viaduct *v, const struct coll_sums *sums);
+
+/* snapshots.c; locked, in the trainer's thread */
+void snapshots_begin_round(struct viaduct *v);
 
 /* embedded.c */
 int embedded_open(struct viaduct *v, struct err *err);

@@ -354,6 +354,8 @@ bool rank_level(const struct rank_core *c)
 uint64_t rank_vote(struct rank_core *c, bool stopping)
 {
     rank_enter(c, RANK_AGREEING);
+    c->origin = (struct rank_origin){c->target, c->view.generation,
+                                     c->config.embedded && c->view.base == c->target};
     bool last = RULE_LASTW && c->target >= c->config.rounds && rank_level(c);
     return stopping && !last ? UINT64_MAX : c->target << 1 | rank_other_lanes(c);
 }

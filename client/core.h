@@ -102,6 +102,15 @@ struct rank_piece { /* what this rank owns of one shard */
     uint64_t received; /* over its source's link at the last tick */
 };
 
+/* Which weights a step begins with. */
+struct rank_origin {
+    uint64_t version;
+    uint32_t generation;
+    /* Ranks that store the shards restart with a rollback. This version survived it, so it had the
+     * same weights in the generation before. */
+    bool inherited;
+};
+
 /* Read by shells, written here, but for `config` and `has_seed`. */
 struct rank_core {
     struct rank_config config;
@@ -113,8 +122,9 @@ struct rank_core {
     struct lane_range lanes; /* of the gang as opened */
     unsigned turn;           /* counts openings: all ranks of a gang open together */
     struct rank_piece piece[SHARDS_LIMIT];
-    uint32_t held_generation; /* of pieces that are `fixed` */
-    uint64_t target;          /* version wanted */
+    uint32_t held_generation;  /* of pieces that are `fixed` */
+    uint64_t target;           /* version wanted */
+    struct rank_origin origin; /* as of the newest vote */
     /* the sums `name` belong to round target - 1 and stay until target is here */
     bool contributed;
     unsigned name_count;

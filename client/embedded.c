@@ -115,8 +115,7 @@ int embedded_open(struct viaduct *v, struct err *err)
     char name[160];
     embedded_ram_name(v, name);
     struct err no_copy = ERR_INIT; /* it saves steps after a death, and no more */
-    if (v->plan.ram_every &&
-        ps_ram_open(name, layout_hash(&v->layout), ps_state_floats(&v->plan, &v->declaration, rank),
+    if (ps_ram_open(name, layout_hash(&v->layout), ps_state_floats(&v->plan, &v->declaration, rank),
                     &v->ram, &no_copy) < 0)
         log_warn(&v->log,
                  "cannot keep a copy of the weights in memory, so the run returns to its last "

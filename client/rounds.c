@@ -301,6 +301,7 @@ static int next(struct viaduct *v, struct viaduct_step *out, struct err *err)
         TRY(begin_step(v, err));
     times_start(v);
     fill_step(v, accord == RANK_STOP, &v->step);
+    snapshots_begin_round(v);
     if (v->step.finished)
         stay_if_embedded(v);
     *out = v->step;

@@ -19,5 +19,8 @@
 #define RULE_TURN RULE(TURN)   /* a gang that opens anew gives its sums new names */
 /* with other lanes it computes the open round again */
 #define RULE_BACK RULE(BACK)
+#define RULE_SNAPVER RULE(SNAPVER) /* a snapshot belongs to one version of the weights */
+#define RULE_SNAPGEN RULE(SNAPGEN) /* a rollback voids the snapshots of later versions */
+#define RULE_SNAPTWO RULE(SNAPTWO) /* a snapshot never overwrites the newest one */
 
 #endif

@@ -234,6 +234,36 @@ VIADUCT_API int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t f
  * longest; without it that time counts as computing. */
 VIADUCT_API void viaduct_data_wait(struct viaduct *v, double seconds);
 
+/* Snapshots let a restarted rank continue a round of local steps instead of repeating it. They are
+ * optional. A snapshot is any bytes that describe a lane: weights, optimizer state, totals. The
+ * library keeps them in the host's shared memory until the round is over. `steps` counts the local
+ * steps of the lane in this round. The thread that computes the lane makes these calls:
+ *
+ *   steps = viaduct_snapshot_find(v, lane, UINT32_MAX, NULL);
+ *   if (!viaduct_snapshot_load(v, lane, steps, state, n)) { steps = 0; begin from step.weights }
+ *   while (steps < step.local_steps) {
+ *       make a step
+ *       if (viaduct_snapshot_due(v, lane, ++steps)) viaduct_snapshot_save(v, lane, steps, state, n);
+ *   }
+ *
+ * Ranks that hold one model together must agree on the steps that they save and load. */
+struct viaduct_buffer {
+    void *data; /* host memory */
+    uint64_t size_bytes;
+};
+/* Reports the lane's progress. Returns whether checkpoint.ram_every asks for a snapshot now. */
+VIADUCT_API bool viaduct_snapshot_due(struct viaduct *v, uint32_t lane, uint32_t steps);
+/* Saves the buffers one after the other. If memory is short, the rank logs that and saves no more. */
+VIADUCT_API void viaduct_snapshot_save(struct viaduct *v, uint32_t lane, uint32_t steps,
+                                       const struct viaduct_buffer *part, uint32_t count);
+/* Steps of the newest snapshot that has `max_steps` at most; 0: none. size_bytes may be NULL. */
+VIADUCT_API uint32_t viaduct_snapshot_find(struct viaduct *v, uint32_t lane, uint32_t max_steps,
+                                           uint64_t *size_bytes);
+/* Fills the buffers, which together have the snapshot's size, and drops newer snapshots. False:
+ * there is no such snapshot or it is damaged; the content of the buffers is then undefined. */
+VIADUCT_API bool viaduct_snapshot_load(struct viaduct *v, uint32_t lane, uint32_t steps,
+                                       const struct viaduct_buffer *part, uint32_t count);
+
 /* Settings of a group of an optimizer of one's own. */
 struct viaduct_settings {
     float lr, weight_decay;

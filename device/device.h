@@ -151,6 +151,8 @@ struct machine {
 int machine_probe(struct machine *m, struct err *err);
 /* Threads that may run at the same time: affinity, cpuset and CPU quota. At least 1. */
 unsigned machine_cpus(void);
+/* Memory that is still available now, on the machine and within its control groups. */
+uint64_t machine_free_bytes(void);
 /* Did the kernel kill a child because memory was short? It counts such kills by control group, so
  * whoever has children looks at the count at the start, every second or so, and when one died of
  * SIGKILL. Zeroed at first. */

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "device/device.h"
 
 #define UNLIMITED ((uint64_t)1 << 60) /* version 1 writes a number near 2^63 */
 
@@ -136,6 +137,15 @@ static double read_cpus(const struct group *g)
     return of > 0 && each > 0 ? of / each : 0;
 }
 
+static uint64_t memory_limit(const struct group *g)
+{
+    if (!g->v2)
+        return read_bytes(g->dir, "memory.limit_in_bytes");
+    /* above memory.high the kernel slows a process down until it stands still */
+    uint64_t max = read_bytes(g->dir, "memory.max"), high = read_bytes(g->dir, "memory.high");
+    return MIN(max, high);
+}
+
 void group_limits_read(const char *root, struct group_limits *out)
 {
     struct group g;
@@ -143,11 +153,7 @@ void group_limits_read(const char *root, struct group_limits *out)
     if (group_of(root, "memory", &g)) {
         out->slurm = strstr(g.dir + strlen(g.mount), "slurm") != NULL;
         do {
-            uint64_t most = read_bytes(g.dir, g.v2 ? "memory.max" : "memory.limit_in_bytes");
-            if (g.v2)
-                /* above it the kernel slows a process down until it stands still */
-                most = MIN(most, read_bytes(g.dir, "memory.high"));
-            out->memory_bytes = MIN(out->memory_bytes, most);
+            out->memory_bytes = MIN(out->memory_bytes, memory_limit(&g));
         } while (go_up(&g));
     }
     if (group_of(root, "cpu", &g))
@@ -158,13 +164,14 @@ void group_limits_read(const char *root, struct group_limits *out)
         } while (go_up(&g));
 }
 
-static bool count_in(const char *path, uint64_t *out)
+static bool count_in(const char *path, const char *key, uint64_t *out)
 {
     char line[256];
     bool found = false;
     FILE *f = fopen(path, "re");
     while (f && !found && fgets(line, sizeof line, f))
-        found = sscanf(line, "oom_kill %" SCNu64, out) == 1;
+        found = strncmp(line, key, strlen(key)) == 0 &&
+                sscanf(line + strlen(key), "%" SCNu64, out) == 1;
     if (f)
         fclose(f);
     return found;
@@ -177,9 +184,33 @@ uint64_t group_oom_kills(const char *root)
     uint64_t n = 0;
     if (group_of(root, "memory", &g)) {
         snprintf(path, sizeof path, "%s/%s", g.dir, g.v2 ? "memory.events" : "memory.oom_control");
-        if (count_in(path, &n))
+        if (count_in(path, "oom_kill ", &n))
             return n;
     }
     snprintf(path, sizeof path, "%.4000s/proc/vmstat", root);
-    return count_in(path, &n) ? n : 0;
+    return count_in(path, "oom_kill ", &n) ? n : 0;
+}
+
+uint64_t group_free_bytes(const char *root)
+{
+    struct group g;
+    char path[PATH_MAX + 64];
+    uint64_t kib;
+    snprintf(path, sizeof path, "%.4000s/proc/meminfo", root);
+    uint64_t left = count_in(path, "MemAvailable:", &kib) ? kib * 1024 : UINT64_MAX;
+    for (bool more = group_of(root, "memory", &g); more; more = go_up(&g)) {
+        /* cached files do not count: the kernel drops them */
+        uint64_t limit = memory_limit(&g), anonymous = 0, shared = 0;
+        snprintf(path, sizeof path, "%s/memory.stat", g.dir);
+        count_in(path, g.v2 ? "anon " : "total_rss ", &anonymous);
+        count_in(path, g.v2 ? "shmem " : "total_shmem ", &shared);
+        limit -= MIN(limit, anonymous + shared);
+        left = MIN(left, limit);
+    }
+    return left;
+}
+
+uint64_t machine_free_bytes(void)
+{
+    return group_free_bytes("");
 }

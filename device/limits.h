@@ -17,5 +17,6 @@ void group_limits_read(const char *root, struct group_limits *out);
 /* Processes of the own group that the kernel killed because memory was short; where groups do not
  * count them, of the whole machine. */
 uint64_t group_oom_kills(const char *root);
+uint64_t group_free_bytes(const char *root); /* see machine_free_bytes */
 
 #endif

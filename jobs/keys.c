@@ -323,9 +323,9 @@ const struct key keys[] = {
     {"checkpoint.replicas", KEY_INT, 1, SITES_MAX, SPEC(checkpoint_replicas),
      .doc = "number of sites that must store a checkpoint before it counts as durable, default "
             "min(2, sites)"},
-    {"checkpoint.ram_every", KEY_INT, 1, 1000000, .fallback = "1", SPEC(ram_every),
-     .doc = "number of steps, or of rounds with local steps, between two copies of the state in "
-            "memory"},
+    {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
+     .doc = "steps between two snapshots in memory, from which a restarted worker continues; "
+            "default 1, and between local steps as often as 1 % of the time allows"},
 
     {"export", KEY_MAP, .nullable = true, .doc = "export of the trained model; null: none"},
     {"export.prune", KEY_MAP,

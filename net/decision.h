@@ -139,7 +139,7 @@ struct msg_plan {
     uint16_t lanes;
     bool deterministic;
     uint64_t seed;
-    uint32_t checkpoint_every, ram_every;
+    uint32_t checkpoint_every, ram_every; /* steps; ram_every 0: the spec does not say */
     uint8_t shard_count, slot_count, site_count;
     bool embedded;    /* ps_shards: 0: slot i is rank i of the only gang */
     uint8_t encoding; /* enum encoding, of parameters' gradients in contributions */

@@ -65,8 +65,8 @@ static unsigned names_of_round(const struct run_plan *p)
     return n;
 }
 
-static int take_shards(struct run_plan *p, const struct job_spec *spec, const struct view *v,
-                       const struct layout *l, struct err *err)
+static int take_shards(struct run_plan *p, const struct view *v, const struct layout *l,
+                       struct err *err)
 {
     uint32_t *owner = calloc(l->block_count, sizeof *owner);
     if (!owner)
@@ -105,7 +105,7 @@ static int take_shards(struct run_plan *p, const struct job_spec *spec, const st
                 to->slot[to->copy_count++] = v->shard[s].copy[k].slot;
         to->state_bytes = to->bytes * (1 + p->optimizer_slots);
         to->memory_bytes = to->state_bytes + to->bytes + to->sum_bytes * names_of_round(p);
-        if (p->embedded && spec->ram_every)
+        if (p->embedded)
             /* the two newest versions, for ranks that are started again */
             to->memory_bytes += 2 * to->state_bytes;
     }
@@ -166,6 +166,16 @@ static unsigned gradients_of(const struct run_plan *p, const struct plan_site *s
     return n;
 }
 
+/* Each lane of a node has two snapshots, which ranks that hold one model together share. */
+static uint64_t snapshot_memory(const struct run_plan *p, const struct plan_site *s, unsigned node,
+                                uint64_t flat)
+{
+    uint64_t lanes = 0;
+    for (unsigned r = s->first_rank[node]; p->snapshots && r < s->first_rank[node + 1]; r++)
+        lanes += (uint64_t)(s->rank_lanes[r].hi - s->rank_lanes[r].lo);
+    return 2 * flat * lanes / p->model_ranks;
+}
+
 /* Weights and gradients lie on each node once, sums at the ranks that own the blocks: those that
  * they make, and those that other nodes send. */
 static uint64_t node_memory(const struct run_plan *p, const struct plan_site *s, unsigned node,
@@ -175,7 +185,7 @@ static uint64_t node_memory(const struct run_plan *p, const struct plan_site *s,
     for (uint32_t n = 0; n < s->nodes; n++)
         sums += n == node ? 0 : s->node_sums[n];
     return ranks * rank_bytes + flat * (1u + gradients_of(p, s, node)) +
-           flat * sums * ranks / s->ranks;
+           flat * sums * ranks / s->ranks + snapshot_memory(p, s, node, flat);
 }
 
 static void count_memory(struct run_plan *p, const struct layout *l)
@@ -304,10 +314,9 @@ int placement_shared_memory(const struct job_spec *spec, unsigned site, unsigned
         uint64_t ranks = (uint64_t)(first[host + 1] - first[host]),
                  lanes = (spec->lanes * s->threads + all - 1) / all, /* of a rank */
             gradients = ranks * most_buffers(spec->lanes, (unsigned)lanes, s->threads);
-        *bytes =
-            ranks ? flat * (1 + gradients) + SEGMENT_HEAD_BYTES +
-                        (placement->plan.embedded && spec->ram_every ? state * ranks / s->ranks : 0)
-                  : 0;
+        *bytes = ranks ? flat * (1 + gradients) + SEGMENT_HEAD_BYTES +
+                             (placement->plan.embedded ? state * ranks / s->ranks : 0)
+                       : 0;
     }
     layout_fini(&l);
     graph_free(g);
@@ -381,7 +390,7 @@ static int fill_costs(struct run_plan *p, const struct job_spec *spec, const str
         TRY(take_data(p, spec, err));
     take_model(p, &s->layout);
     const struct layout *held = s->held.tensor_count ? &s->held : &s->layout;
-    TRY(take_shards(p, spec, view, held, err));
+    TRY(take_shards(p, view, held, err));
     TRY(measure(p, spec, s, err));
     count_bytes(p);
     count_memory(p, held);
@@ -420,6 +429,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;
     if (pace_is_local(p->pace)) /* the servers apply changes, by SGD */
         p->optimizer_slots = spec->between.momentum > 0;
+    p->snapshots = spec->ram_every && pace_is_local(p->pace) && spec->ram_every <= p->pace.every;
     p->embedded = placement->plan.embedded;
     p->encoding = placement->plan.encoding;
     p->batch = spec->batch;

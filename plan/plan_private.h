@@ -79,6 +79,7 @@ struct run_plan {
     bool embedded;
     enum encoding encoding; /* of contributions */
     struct pace pace;
+    bool snapshots;  /* of lanes, also where memory is short: the spec asks for them */
     uint64_t rounds; /* of the run; synchronous: steps */
     /* Tensors as large as the model that local steps exchange beside it: moments. Of a synchronous
      * run, those that it would have. */

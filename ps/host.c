@@ -29,8 +29,9 @@ static size_t contribution_bytes(const struct ps_host *h)
 static void publish(struct ps_host *h)
 {
     uint64_t v = shard_version(h->core);
-    uint32_t every = h->config.plan->ram_every;
-    if (h->config.ram && every && v % every == 0)
+    const struct msg_plan *p = h->config.plan;
+    uint32_t every = MAX(p->ram_every, 1u);
+    if (h->config.ram && (!v || plan_steps(p, v) / every > plan_steps(p, v - 1) / every))
         ps_ram_save(h->config.ram, v, shard_generation(h->core), host_past(h), h->weights,
                     h->floats, h->slots, h->floats * h->slot_count);
     failpoint(FAIL_PS_PUBLISH);

@@ -124,6 +124,16 @@ void local_begin(struct local *l, unsigned slot, const float *published)
     take_moments(l, published, own);
 }
 
+unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out)
+{
+    const struct own *own = &l->own[slot];
+    uint64_t bytes = l->t->layout.elems * sizeof(float);
+    out[0] = (struct viaduct_buffer){own->weights, bytes};
+    for (unsigned k = 0; k < l->moments; k++)
+        out[1 + k] = (struct viaduct_buffer){own->moment[k], bytes};
+    return 1 + l->moments;
+}
+
 int local_step(struct local *l, unsigned slot, const struct local_batch *batch, float *lr,
                struct lane_metrics *out, struct err *err)
 {

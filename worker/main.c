@@ -60,29 +60,52 @@ static int put(struct rank *r, unsigned lane, struct memory at, struct err *err)
     return viaduct_put_gradient(r->v, lane, memory_at(at), &why) < 0 ? from_client(&why, err) : 0;
 }
 
+/* What the local steps of a lane have summed up so far. */
+struct tally {
+    struct viaduct_totals totals;
+    float lr; /* of the newest step */
+};
+
+static int step_lane(struct rank *r, unsigned lane, unsigned slot, uint64_t step, struct tally *t,
+                     struct err *err)
+{
+    struct lane_metrics m;
+    struct lane_request q = request_of(r, step, lane);
+    struct local_batch b = {.step = step, .steps = r->step.steps, .count = q.count};
+    if (!q.count)
+        return 0;
+    uint64_t since_ns = clock_now_ns();
+    feeder_take(r->feeder, q, slot, &b.pixels, &b.labels);
+    r->waited_ns[slot] += clock_now_ns() - since_ns;
+    TRY(local_step(r->local, slot, &b, &t->lr, &m, err));
+    viaduct_local_step(r->v, t->lr);
+    t->totals.loss_sum += m.loss_sum;
+    t->totals.correct += m.correct;
+    t->totals.samples += m.samples;
+    t->totals.nonfinite += m.nonfinite;
+    return 0;
+}
+
 static int local_steps(struct rank *r, unsigned lane, unsigned slot, struct viaduct_totals *totals,
                        struct err *err)
 {
-    struct lane_metrics m;
-    float lr;
-    local_begin(r->local, slot, r->step.weights);
-    for (uint64_t s = r->step.step; s < r->step.step + r->step.local_steps; s++) {
-        struct lane_request q = request_of(r, s, lane);
-        struct local_batch b = {.step = s, .steps = r->step.steps, .count = q.count};
-        if (!q.count)
-            continue;
-        uint64_t since_ns = clock_now_ns();
-        feeder_take(r->feeder, q, slot, &b.pixels, &b.labels);
-        r->waited_ns[slot] += clock_now_ns() - since_ns;
-        TRY(local_step(r->local, slot, &b, &lr, &m, err));
-        viaduct_local_step(r->v, lr);
-        totals->loss_sum += m.loss_sum;
-        totals->correct += m.correct;
-        totals->samples += m.samples;
-        totals->nonfinite += m.nonfinite;
-        if (m.nonfinite)
-            return 0;
+    struct tally t;
+    struct viaduct_buffer state[1 + LOCAL_STATE_MAX] = {{&t, sizeof t}};
+    unsigned parts = 1 + local_state(r->local, slot, state + 1);
+    uint32_t done = viaduct_snapshot_find(r->v, lane, UINT32_MAX, NULL);
+    if (!viaduct_snapshot_load(r->v, lane, done, state, parts)) {
+        done = 0;
+        memset(&t, 0, sizeof t);
+        local_begin(r->local, slot, r->step.weights);
+    } else if (t.totals.samples) {
+        viaduct_local_step(r->v, t.lr);
     }
+    while (done < r->step.local_steps && !t.totals.nonfinite) {
+        TRY(step_lane(r, lane, slot, r->step.step + done++, &t, err));
+        if (viaduct_snapshot_due(r->v, lane, done))
+            viaduct_snapshot_save(r->v, lane, done, state, parts);
+    }
+    *totals = t.totals;
     return 0;
 }
 

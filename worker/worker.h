@@ -52,6 +52,9 @@ void local_close(struct local *l);
 /* The tensors that the run holds for the optimizer of a lane. Returns how many. */
 unsigned local_moments(const struct trainee *t, struct viaduct_tensor out[LOCAL_MOMENTS_MAX]);
 void local_begin(struct local *l, unsigned slot, const float *published);
+/* The memory that a snapshot of the lane has to hold. Returns the number of buffers. */
+enum { LOCAL_STATE_MAX = 1 + LOCAL_MOMENTS_MAX };
+unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out);
 /* lr: the rate that it was made with */
 int local_step(struct local *l, unsigned slot, const struct local_batch *batch, float *lr,
                struct lane_metrics *out, struct err *err);

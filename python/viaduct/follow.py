@@ -230,7 +230,11 @@ class Followers:
 
     def go_on(self, data: bytes, skipped: bool) -> None:
         """Takes up ahead()'s bytes of the step before, which was skipped or not."""
+        self.restore(data, skipped)
+        self.begin()
+
+    def restore(self, data: bytes, skipped: bool = False) -> None:
+        """The same in the middle of a round: rewind() still returns to its beginning."""
         script, scale = _Reader(data, self._known).load()
         self._optimizer._opt_called = True      # in the process that made that step
         self._put(_Reader(script, self._known), scale and scale_after(scale, skipped))
-        self.begin()

@@ -58,6 +58,11 @@ class Totals(c.Structure):
                 ("nonfinite", c.c_uint64), ("weight", c.c_double), ("reserved", c.c_uint64 * 2)]
 
 
+class Buffer(c.Structure):
+    _fields_ = [("data", c.c_void_p), ("size_bytes", c.c_uint64)]
+
+
+LANE_STEPS = [c.c_void_p, c.c_uint32, c.c_uint32]
 FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_api_version", c.c_uint32, []),
     ("viaduct_join", c.c_int, [c.POINTER(Config), c.POINTER(c.c_void_p), c.POINTER(Error)]),
@@ -75,6 +80,10 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_lane_done", None, [c.c_void_p, c.c_uint32]),
     ("viaduct_steps_ahead", c.c_uint64, [c.c_void_p, c.c_uint64]),
     ("viaduct_local_step", None, [c.c_void_p, c.c_float]),
+    ("viaduct_snapshot_due", c.c_bool, LANE_STEPS),
+    ("viaduct_snapshot_save", None, [*LANE_STEPS, c.POINTER(Buffer), c.c_uint32]),
+    ("viaduct_snapshot_find", c.c_uint32, [*LANE_STEPS, c.POINTER(c.c_uint64)]),
+    ("viaduct_snapshot_load", c.c_bool, [*LANE_STEPS, c.POINTER(Buffer), c.c_uint32]),
     ("viaduct_data_wait", None, [c.c_void_p, c.c_double]),
     ("viaduct_set_optimizer", c.c_int, [c.c_void_p, c.POINTER(Group), c.c_uint32, c.c_float,
                                         c.POINTER(Error)]),
@@ -181,6 +190,24 @@ class Rank:
     def local_step(self, lr: float) -> None:
         """A lane has made one."""
         self._lib.viaduct_local_step(self._handle, lr)
+
+    def snapshot_due(self, lane: int, steps: int) -> bool:
+        return self._lib.viaduct_snapshot_due(self._handle, lane, steps)
+
+    def snapshot_save(self, lane: int, steps: int, parts: Sequence[Tuple[int, int]]) -> None:
+        """parts: address and size in bytes of each."""
+        self._lib.viaduct_snapshot_save(self._handle, lane, steps, (Buffer * len(parts))(*parts),
+                                        len(parts))
+
+    def snapshot_find(self, lane: int, max_steps: int) -> Tuple[int, int]:
+        """Steps and size in bytes of the newest one; (0, 0): none."""
+        size = c.c_uint64()
+        steps = self._lib.viaduct_snapshot_find(self._handle, lane, max_steps, c.byref(size))
+        return steps, size.value
+
+    def snapshot_load(self, lane: int, steps: int, parts: Sequence[Tuple[int, int]]) -> bool:
+        return self._lib.viaduct_snapshot_load(self._handle, lane, steps,
+                                               (Buffer * len(parts))(*parts), len(parts))
 
     def gradient(self, lane: int) -> int:
         """Address of the lane's sums."""

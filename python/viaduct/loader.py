@@ -165,6 +165,10 @@ class Fetcher:
             self._batches = None
         self._ahead = None
 
+    def plan_again(self) -> None:
+        """Drops what was fetched ahead, because the caller skips some parts."""
+        self._batches = None
+
     def passed(self, following: int, lanes: range) -> None:
         """All parts before step `following` were taken."""
         self._ahead = following, lanes

@@ -5,12 +5,13 @@ with the run's weights and makes up to `every` steps with the script's own optim
 servers take the mean change of all lanes for a gradient, and make one step of SGD with Nesterov
 momentum.
 
-Nothing that a process has for itself outlives a round, so a killed one makes its round again with
-the same result. Adam's moments are part of the run, as buffers are. The state of other optimizers
-begins anew with each round.
+Nothing that a process has for itself outlives a round. So a restarted process gets the same result,
+from its newest snapshot or from the start of the round. Adam's moments are part of the run, as
+buffers are. The state of other optimizers begins anew with each round.
 """
 from __future__ import annotations
 
+import itertools
 import os
 from typing import Any, Callable, Iterator, List, Optional, Tuple
 
@@ -19,7 +20,8 @@ import torch
 from . import parallel
 from .loader import Fetcher
 from .optimizer import KINDS, Rules, Settings
-from .parts import parts_of_lane, steps_of_pass
+from .parts import Part, parts_of_lane, steps_of_pass
+from .snapshots import Snapshots
 from .steps import Steps, Window
 from .tensors import DELTA, ROUNDED, STATE, Held
 
@@ -89,7 +91,9 @@ class LocalSteps(Steps):
     def __init__(self, *arguments: Any, outer: Outer, **options: Any) -> None:
         self._outer = outer
         self.turn = 0           # of the lane under way, from 0
+        self._lane_now, self._lr = 0, 0.0
         super().__init__(*arguments, **options)
+        self._snapshots = Snapshots(self.rank, [p for _, p in self.weights.trained])
         index = {h.name: i for i, h in enumerate(self._held)}
         # of a parameter: its place among the trained ones, and the places of its moments
         self._moments: List[Tuple[int, int, int, torch.Tensor]] = [
@@ -113,6 +117,43 @@ class LocalSteps(Steps):
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
                                "and begun anew. Let it run to its end.")
         super().start()
+
+    def plan(self, size: int) -> Iterator[Part]:
+        """Without the turns that snapshots have made unnecessary."""
+        here = self._lane_now, self.now.step + self.turn
+        return itertools.dropwhile(lambda p: (p.lane, p.step) < here, super().plan(size))
+
+    # ---- snapshots ----
+    def _tensors(self) -> List[torch.Tensor]:
+        """All that a local step changes in the model."""
+        own = self.weights.trained + self.weights.buffers + self.weights.integers
+        return [parallel.local(t.detach()) for _, t in own]
+
+    def _state(self) -> Any:
+        self.weights.adopt()
+        self._losses = [(float(loss), factor) for loss, factor in self._losses]
+        params = [(self.optimizer.state.get(p), p.grad is not None)
+                  for _, p in self.weights.trained]
+        tensors = [t.cpu() for t in self._tensors()]
+        return tensors, params, self._followers.ahead(), self._losses, self._lr
+
+    def _restore(self, lane: int) -> int:
+        """Returns how many steps of the round the lane has made already."""
+        steps, state = self._snapshots.load(lane)
+        if not steps:
+            return 0
+        tensors, params, followers, self._losses, self._lr = state
+        for own, saved in zip(self._tensors(), tensors):
+            own.copy_(saved)
+        self.optimizer.state.clear()
+        for (_, param), (saved, had_gradient) in zip(self.weights.trained, params):
+            if saved is not None:
+                self.optimizer.state[param] = saved
+            # after zero_grad(set_to_none=False), the optimizer also moves unused parameters
+            param.grad = torch.zeros_like(param) if had_gradient else None
+        self._followers.restore(followers)
+        self.rank.local_step(self._lr)
+        return steps
 
     # ---- a lane ----
     def _begin_lane(self, again: bool) -> None:
@@ -145,7 +186,10 @@ class LocalSteps(Steps):
         self._sum.open(address)
         self._losses, self._divisor = [], 0.0
         self._begin_lane(lane != self.now.lanes[0])
-        for self.turn in range(self.now.local_steps):
+        self._lane_now, done = lane, self._restore(lane)
+        if done:
+            fetcher.plan_again()
+        for self.turn in range(done, self.now.local_steps):
             step = self.now.step + self.turn
             for part in parts_of_lane(step, lane, self.rank.span(step, lane), size, self._share,
                                       self._undivided):
@@ -155,6 +199,8 @@ class LocalSteps(Steps):
                 self.seed()
                 yield batch
                 self._part = None
+            if not self._window.samples:        # no gradient is half accumulated
+                self._snapshots.after_step(lane, self.turn + 1, self._state)
         self.turn = 0
         self.weights.adopt()
         if self._window.samples:
@@ -209,7 +255,8 @@ class LocalSteps(Steps):
             raise RuntimeError("optimizer.step() was called outside of the loop over "
                                "run.loader(...), where its change would be lost.")
         self._check_groups()
-        self.rank.local_step(float(self.optimizer.param_groups[0]["lr"]))
+        self._lr = float(self.optimizer.param_groups[0]["lr"])
+        self.rank.local_step(self._lr)
         losses = [window.told] if window.told is not None else window.losses
         if losses and window.samples:
             self.loss = sum(losses) / len(losses)

@@ -219,6 +219,16 @@ def mean(value: float) -> float:
                                                                           dtype=torch.float64)))
 
 
+def minimum(value: int) -> int:
+    """Over all ranks that hold this model."""
+    if model_ranks() == 1:
+        return int(value)
+    import torch.distributed as dist
+    least = torch.tensor(int(value), device=mesh().device_type)
+    dist.all_reduce(least, op=dist.ReduceOp.MIN)
+    return int(least)
+
+
 def first_weights(whole: Dict[int, torch.Tensor]) -> Dict[int, torch.Tensor]:
     """Tensors as this process made them, by index, as whole fp32 tensors that last.
 

@@ -42,14 +42,15 @@ exec nsenter --net=/run/netns/$net python3 "$@"
 '''
 
 
-def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sync=None, **parallel):
+def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sync=None,
+          failpoint=None, **parallel):
     """What went wrong, and the final weights by name. kill: which rank of the first site. host: network namespace and address of the run."""
     samples, batch = EVEN if sync else UNEVEN
     directory, spec = w / name, w / f"{name}.yaml"
-    spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5},
+    spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5, "ram_every": 1},
                                 "sites": sites, "coordinator": {"listen": f"{host[1] if host else '127.0.0.1'}:0"},
                                 "train": {"steps": 20, "batch": batch, "lanes": 4}, "sync": sync, **({"parallel": parallel} if parallel else {})}))
-    p = start(spec, directory, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **ENV)
+    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **ENV)
     if kill is not None:
         wait_for(lambda: step_of(directory) >= 7 or p.poll() is not None, LIMIT)
         os.kill(next(pid for pid in script_ranks(directory, SCRIPT) if {f"VIADUCT_RANK={kill}", f"VIADUCT_SITE={sites[0]['name']}"}
@@ -82,12 +83,17 @@ def two_hosts(w, wanted):
 def local_steps(w, one, pair, four):
     wrong, wanted = train(w, "local-plain", [one], kind="plain", sync=LOCAL)
     test("local steps, a model in one rank", not wrong and wanted, wrong)
-    for name, site, kill, parallel in (("FSDP, a rank killed", pair, 1, {"shard": 2}), ("FSDP and tensor parallelism", four, None, {"shard": 2, "tensor": 2})):
+    for name, site, parallel in (("FSDP", pair, {"shard": 2}),
+                                 ("FSDP and tensor parallelism", four, {"shard": 2, "tensor": 2})):
         ranks = parallel["shard"] * parallel.get("tensor", 1)
         if MODEL_RANKS < ranks:
             skip(f"local steps, {name}", f"needs {ranks} GPUs, one for each rank; there are {MODEL_RANKS}")
             continue
-        wrong, got = train(w, f"local-{ranks}", [site], kill, sync=LOCAL, **parallel)
+        wrong, got = train(w, f"local-{ranks}", [site], sync=LOCAL,
+                           failpoint="worker-snapshot:kill:28", **parallel)
+        said = viaduct("logs", w / f"local-{ranks}").stdout
+        test(f"local steps, {name}, a rank killed in its snapshot: all load the one before",
+             said.count("lane 1 continues from its snapshot of step 7") == ranks, said[-2000:])
         apart = max(float((wanted[k] - got[k]).abs().max()) for k in wanted) if got.keys() == wanted.keys() else 9.0
         test(f"local steps, {name}: the weights of the plain model, but for rounding", not wrong and apart < 1e-4, f"{apart}\n{wrong}")
 

@@ -57,14 +57,14 @@ def plain(kind, data, optimizer_of, size):
 
 
 def local(servers, kind=GPT, data=None, optimizer_of=adamw, until=None, **options):
-    """The same script with local steps; until: the local step at which the process dies."""
+    """The same script with local steps; until: the step, or (lane, step), at which the process dies."""
     serve(servers)
     data = data or Text()
     model, optimizer, schedule = make(kind, optimizer_of)
     run = Run(model, optimizer, SAMPLES, every=EVERY, **options)
     losses = []
     for x, y in run.loader(data, batch_size=BATCH // servers.lane_count):
-        if run.step == until:
+        if until in (run.step, (run._steps._part.lane, run.step)):
             run._let_go()
             return losses, model
         losses.append(learn(model, optimizer, schedule, x, y))
@@ -102,6 +102,16 @@ for until in (5, 22, 40):
     local(dying, until=until)
     local(dying)
     test(f"a process that dies in local step {until}: the same bits", torch.equal(dying.weights, first.weights))
+for name, kind, data, optimizer_of in (
+        ("a GPT by AdamW", GPT, Text(), adamw),
+        ("a ResNet by RMSprop", ResNet, Pictures(), lambda p: torch.optim.RMSprop(p, lr=1e-3))):
+    whole, dying = (Servers(SAMPLES, BATCH, 2, 3 * EVERY, EVERY) for _ in range(2))
+    wanted, _ = local(whole, kind, data, optimizer_of)
+    dying.record, dying.ram_every = dict(whole.record), 2
+    turns = [len(local(dying, kind, data, optimizer_of, until)[0])
+             for until in ((0, 3), (1, 7), (1, 8), None)]
+    test(f"{name}, three deaths: only the steps after a snapshot are repeated, with the same bits",
+         sum(turns) == len(wanted) + 2 and torch.equal(dying.weights, whole.weights), turns)
 moved = servers()
 moved.record = dict(first.record)
 moved.lanes_of = lambda step: (range(0, 1), range(0, 2), range(1, 2), range(0))[step % 4]

@@ -2,6 +2,7 @@
 
 A lane's contribution must not depend on which lanes its rank has, nor on restarts. So every contribution is recorded by (step, lane); a rank with fewer lanes gets
 the others' from the record, and one that is made again must have the same bits."""
+import ctypes
 import math
 
 import torch
@@ -21,6 +22,7 @@ class Servers:
         self.version, self.skipped, self.norm = 0, False, -1.0
         self.weights, self.slots = None, {}
         self.lanes_of = lambda step: range(lanes)       # of the only rank
+        self.ram_every, self.snapshots = 0, {}          # by (version, lane): steps, bytes
         self.again = 0          # how many contributions come too late
 
     def span(self, step, lane):
@@ -75,6 +77,22 @@ class Rank:
 
     def local_step(self, lr):
         self.s.lr = lr
+
+    def snapshot_due(self, lane, steps):
+        return self.s.ram_every and steps % self.s.ram_every == 0
+
+    def snapshot_save(self, lane, steps, parts):
+        data = b"".join(ctypes.string_at(*part) for part in parts)
+        self.s.snapshots[self.s.version, lane] = steps, data
+
+    def snapshot_find(self, lane, max_steps):
+        steps, data = self.s.snapshots.get((self.s.version, lane), (0, b""))
+        return steps, len(data)
+
+    def snapshot_load(self, lane, steps, parts):
+        for address, size in parts:
+            ctypes.memmove(address, self.s.snapshots[self.s.version, lane][1], size)
+        return steps > 0
 
     def span(self, step, lane):
         return self.s.span(step, lane)

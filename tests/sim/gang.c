@@ -171,7 +171,12 @@ static void begin_step(struct world *w, struct proc *p)
         leave(w, p);
         return;
     }
-    at(w, 1000 + chance(w, w->k.compute_us), EV_COMPUTED, p->pid, ++g->compute_token, 0, 0);
+    uint64_t compute_us = 1000 + chance(w, w->k.compute_us);
+    g->compute_token++;
+    if (pace_is_local(w->k.pace))
+        local_steps_begin(w, p, compute_us);
+    else
+        at(w, compute_us, EV_COMPUTED, p->pid, g->compute_token, 0, 0);
 }
 
 /* False: a rank has not heard of the newest view yet, and all wait for it. */

@@ -171,6 +171,7 @@ static void lose_site(struct world *w, unsigned site)
     s->back_us = w->now_us + between(w, 200, 3 * w->k.relaunch_ms) * 1000;
     s->gone_for_good = site > 0 && w->k.copies > 1 && !w->site[1].gone_for_good && odds(w, 300);
     memset(s->ram, 0, sizeof s->ram);
+    memset(&s->snapshots, 0, sizeof s->snapshots);
     if (site == 0)
         log_lose_tail(w);
     for (int i = 1; i <= w->proc_count; i++)
@@ -412,6 +413,7 @@ static void handle(struct world *w, const struct event *e)
     case EV_SYNC: coordinator_synced(w, p, e->a); break;
     case EV_LOADED: host_loaded(w, p, (unsigned)e->a, e->b, e->c); break;
     case EV_COMPUTED: gang_computed(w, p, e->a, e->b); break;
+    case EV_LOCAL_STEP: local_step(w, p, e->a); break;
     case EV_PART: host_part(w, p, e->a); break;
     case EV_VIEW: gang_rank_view(w, p, (unsigned)e->a); break;
     case EV_START: start_process(w, e); break;

@@ -18,6 +18,7 @@
 #include <stdint.h>
 
 #include "client/core.h"
+#include "client/snapshot_core.h"
 #include "coordinator/core.h"
 #include "net/msg.h"
 #include "ps/shard.h"
@@ -89,6 +90,9 @@ struct gang {
     uint64_t round; /* version held whole, + 1; 0: none */
     struct node *node;
     uint64_t digest, compute_token;
+    uint32_t steps, saved_steps; /* local ones of this round */
+    uint64_t step_us;
+    int writing; /* the slot of a snapshot; -1: none */
     struct rank_core core[SIM_RANKS];
     struct rank_block block[SIM_BLOCKS];
     uint64_t held[SIM_RANKS][SIM_BLOCKS], vote[SIM_RANKS];
@@ -126,7 +130,15 @@ struct proc {
     uint64_t stuck_us;
 };
 
+struct snapshots {
+    struct snapshot_label label[SNAPSHOT_SLOTS];
+    uint64_t digest[SNAPSHOT_SLOTS]; /* of the weights that each began with */
+    struct snapshot_label newest;    /* that was ever complete */
+    int writer_pid;
+};
+
 struct site {
+    struct snapshots snapshots;
     bool up, gone_for_good;
     uint64_t back_us;
     /* host1: the newest gang of which the agent of the second host launched its ranks */
@@ -168,6 +180,7 @@ enum event_kind {
     EV_SYNC,
     EV_LOADED,
     EV_COMPUTED,
+    EV_LOCAL_STEP,
     EV_PART,
     EV_START,
     EV_FAULT,
@@ -442,5 +455,9 @@ void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */
 void world_restart(struct world *w);
+
+/* snapshots.c */
+void local_steps_begin(struct world *w, struct proc *p, uint64_t round_us);
+void local_step(struct world *w, struct proc *p, uint64_t token);
 
 #endif

@@ -72,6 +72,11 @@ static void test_version_1_nested(void **state)
     assert_true(g.cpus > 1.49 && g.cpus < 1.51);
     assert_true(g.slurm);
     assert_int_equal(group_oom_kills(root), 4);
+    put("/sys/fs/cgroup/memory/slurm/uid_0/job_7/memory.stat",
+        "total_cache 99999\ntotal_rss 200000000\ntotal_shmem 9000000\n");
+    assert_int_equal(group_free_bytes(root), 715200);
+    put("/proc/meminfo", "MemFree: 1 kB\nMemAvailable:   100 kB\n");
+    assert_int_equal(group_free_bytes(root), 102400);
 }
 
 /* docker with version 1: the path is the host's, and only the own group is mounted. */

@@ -1,0 +1,98 @@
+"""A worker that dies between local steps continues from its snapshot, with the same weights."""
+import os
+import re
+import signal
+from pathlib import Path
+from subprocess import CompletedProcess
+
+from harness import (complete, finish, one_site, processes, report, run, spec, start, test,
+                     wait_for, workspace)
+
+TRAIN = {"steps": 60, "batch": 32, "lanes": 2, "seed": 7,
+         "optimizer": {"name": "adamw", "lr": 0.005, "schedule": "cosine"}}
+SYNC = {"between": {"mode": "local", "every": 20, "growth": 0}}
+
+
+def make(w, name, **top):
+    folder = Path(w) / name
+    folder.mkdir()
+    keys = {"train": TRAIN, "sync": SYNC, "export": None, "checkpoint": {"ram_every": 3}, **top}
+    return spec(folder, **keys), folder / "run"
+
+
+def worker_logs(directory):
+    return "".join(f.read_text() for f in sorted((directory / "log").glob("worker*.jsonl")))
+
+
+def continued(directory):
+    return [int(n) for n in re.findall(r"snapshot of step (\d+)", worker_logs(directory))]
+
+
+def ended(process):
+    out, err = process.communicate(timeout=120)
+    return CompletedProcess([], process.returncode, out, err)
+
+
+def stopped_worker(directory):
+    for pid, _ in processes(directory, "worker"):
+        if Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T":
+            return pid
+    return None
+
+
+def kills(w, wanted):
+    cases = [
+        ("killed after step 31", "worker-step:kill:31", {}, [29]),
+        ("killed while it saves step 9", "worker-snapshot:kill:3", {}, [6]),
+        ("killed before it contributes", "worker-reduce:kill:2", {}, [40]),
+        ("killed in its second lane, with the shards", "worker-step:kill:68",
+         {"sites": one_site(1)}, [40, 26]),
+        ("ram_every longer than a round", "worker-step:kill:31",
+         {"checkpoint": {"ram_every": 21}}, []),
+    ]
+    for i, (name, point, keys, steps) in enumerate(cases):
+        job, directory = make(w, f"kill-{i}", **keys)
+        wrong = complete(directory, run(job, directory, failpoint=point), wanted)
+        test(f"{name}: continues from {steps or 'no snapshot'}, the same weights",
+             not wrong and report(directory)["restarts"] and continued(directory) == steps,
+             wrong or continued(directory))
+
+
+def by_time(w, wanted):
+    job, directory = make(w, "default", checkpoint={"keep": 1})
+    result = run(job, directory, failpoint="worker-step:slow:70,worker-reduce:kill:1")
+    wrong = complete(directory, result, wanted)
+    test("without ram_every, slow steps get snapshots", not wrong and continued(directory), wrong)
+
+
+def damaged(w, wanted):
+    job, directory = make(w, "damaged")
+    process = start(job, directory, failpoint="worker-step:stop:31")
+    pid = wait_for(lambda: stopped_worker(directory))
+    run_id = re.search(r"/viaduct-([0-9a-f]+)-", Path(f"/proc/{pid}/maps").read_text())[1]
+
+    def files():
+        return list(Path("/dev/shm").glob(f"viaduct-{run_id}-*+lane-*"))
+
+    for path in files():
+        with open(path, "r+b") as f:
+            f.seek(1000)
+            f.write(b"damage")
+    os.kill(pid, signal.SIGKILL)
+    wrong = complete(directory, ended(process), wanted)
+    test("a damaged snapshot is named and not used",
+         not wrong and "is damaged" in worker_logs(directory) and not continued(directory), wrong)
+    test("no snapshot outlives the run", not files(), files())
+
+
+def main():
+    with workspace() as w:
+        job, directory = make(w, "plain")
+        wrong = complete(directory, run(job, directory))
+        test("undisturbed: complete", not wrong and not continued(directory), wrong)
+        for check in (kills, by_time, damaged):
+            check(w, report(directory)["weights_sha256"])
+    finish()
+
+
+main()
