@@ -17,14 +17,15 @@ struct top_event {
 struct top_state {
     /* phase: "" when no coordinator answers; status: of report.json */
     char name[100], phase[24], status[24];
-    bool lives;           /* the run goes on, although no coordinator answers */
-    uint64_t quiet;       /* unanswered_lives */
-    double round, rounds; /* with local steps, else NAN or 0 */
+    bool lives;                        /* the run goes on, although no coordinator answers */
+    uint64_t quiet;                    /* unanswered_lives */
+    double round, rounds, local_steps; /* with local steps, else NAN or 0 */
     double step, steps, epoch, epochs, loss, lr, rate, eta, wan_rate; /* NAN: not known */
     unsigned site_count, restarts;
     struct {
         char name[80];
-        unsigned ranks, up, shards, shards_up;
+        char activity[16]; /* with local steps */
+        unsigned ranks, up, shards, shards_up, local_step;
         double sent;
     } site[REPORT_SITES_MAX];
     struct metric tail[TOP_TAIL];

@@ -314,7 +314,7 @@ static void draw_ranks(struct canvas *c, unsigned up, unsigned ranks)
 static void draw_sites(struct canvas *c, const struct top_state *s)
 {
     unsigned name = 8;
-    bool answers = s->phase[0];
+    bool answers = s->phase[0], local = answers && s->local_steps > 0;
     char sent[40];
     for (unsigned i = 0; i < s->site_count; i++)
         name = MAX(name, MIN((unsigned)strlen(s->site[i].name), 24u));
@@ -326,6 +326,10 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
     put(c, answers ? "shards up" : "");
     pad_to(c, name + 38);
     put(c, s->site_count > 1 ? "sent to others" : "");
+    if (local) {
+        pad_to(c, name + 54);
+        put(c, "local step");
+    }
     end_line(c);
     for (unsigned i = 0; i < s->site_count; i++) {
         print(c, "%.*s", (int)name, s->site[i].name);
@@ -341,6 +345,10 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
         bytes_text(s->site[i].sent, sent, sizeof sent);
         if (s->site_count > 1)
             put(c, sent);
+        if (local) {
+            pad_to(c, name + 54);
+            print(c, "%u/%.0f %s", s->site[i].local_step, s->local_steps, s->site[i].activity);
+        }
         end_line(c);
     }
 }

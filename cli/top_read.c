@@ -52,6 +52,7 @@ void top_take_status(const char *json, struct top_state *out)
     out->steps = number(s, "steps");
     out->round = number(s, "round");
     out->rounds = number(s, "rounds");
+    out->local_steps = number(s, "local_steps");
     out->epoch = number(s, "epoch");
     out->epochs = number(s, "epochs");
     out->loss = number(s, "loss");
@@ -66,6 +67,8 @@ void top_take_status(const char *json, struct top_state *out)
         out->site_count = (unsigned)i + 1;
         copy_text(site, "name", out->site[i].name, sizeof out->site[i].name);
         out->site[i].ranks = count_of(site, "ranks");
+        copy_text(site, "activity", out->site[i].activity, sizeof out->site[i].activity);
+        out->site[i].local_step = count_of(site, "local_step");
         out->site[i].up = count_of(site, "up");
         out->site[i].shards = count_of(site, "shards");
         out->site[i].shards_up = count_of(site, "shards_up");

@@ -206,6 +206,7 @@ static void heartbeat(void *arg, struct msg_heartbeat *m)
     m->version = v->step.finished ? v->plan.rounds : v->version;
     m->wan_sent_bytes = ps_peers_wan_bytes(v->peers);
     m->progress = atomic_load(&v->progress) + (v->host ? ps_host_saved(v->host) : 0);
+    snapshots_tell(v, true);
     struct msg_stuck stuck = {.who = v->hello.who};
     stuck.slots = ps_peers_stuck(v->peers, rank_needs(&v->core), &stuck.ms);
     if (stuck.slots)
@@ -259,6 +260,7 @@ static void on_tick(void *arg)
     if (v->host)
         ps_host_tick(v->host);
     rounds_tick(v);
+    snapshots_tell(v, false);
     times_tell(v);
     pthread_mutex_unlock(&v->lock);
 }

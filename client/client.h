@@ -100,6 +100,7 @@ struct viaduct {
     struct rank_origin origin; /* of the step under way */
     struct lane_progress lane[LANES_MAX];
     atomic_uint steps_done, steps_saved; /* sums over `lane` */
+    struct msg_progress told;
     atomic_bool snapshots_fit, snapshots_off;
     /* what became of the step that made `version`; some ranks own nothing and have to be told */
     struct {
@@ -180,9 +181,13 @@ void values_tell(struct viaduct *v);
 /* With local steps the weights of the sites differ until they meet: each site's loss is a value
  * "loss/SITE". */
 void values_take_loss(struct viaduct *v, const struct coll_sums *sums);
+/* Likewise "wait_seconds/SITE": from its contribution to the next weights. */
+void values_take_wait(struct viaduct *v, double seconds);
 
 /* snapshots.c; locked, in the trainer's thread */
 void snapshots_begin_round(struct viaduct *v);
+/* The loop's thread. Tells the coordinator how far the round is; again: also without news. */
+void snapshots_tell(struct viaduct *v, bool again);
 
 /* embedded.c */
 int embedded_open(struct viaduct *v, struct err *err);

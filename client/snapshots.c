@@ -165,6 +165,22 @@ void snapshots_begin_round(struct viaduct *v)
     }
 }
 
+void snapshots_tell(struct viaduct *v, bool again)
+{
+    struct msg_progress m = {.version = v->origin.version,
+                             .generation = v->origin.generation,
+                             .steps = atomic_load(&v->steps_done),
+                             .saved = atomic_load(&v->steps_saved),
+                             .lanes = (uint16_t)(v->step.lane_hi - v->step.lane_lo),
+                             .contributed = v->core.contributed};
+    bool news = m.version != v->told.version || m.saved != v->told.saved ||
+                m.contributed != v->told.contributed;
+    if (!pace_is_local(v->plan.pace) || !m.generation || v->step.finished || !(news || again))
+        return;
+    v->told = m;
+    ps_member_send(v->member, MSG_PROGRESS, v->view.view.number, &m, NULL, 0);
+}
+
 static void note_steps(struct viaduct *v, uint32_t lane, uint32_t steps)
 {
     atomic_fetch_add(&v->steps_done, steps - v->lane[lane].steps);

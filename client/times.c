@@ -52,6 +52,7 @@ void times_keep(struct viaduct *v, uint64_t round)
     for (unsigned k = 0; k < TIME_PARTS; k++)
         t->seconds[k] = (float)v->spent.seconds[k];
     t->seconds[TIME_COMPUTE] = (float)MAX(v->spent.seconds[TIME_COMPUTE] - data, 0.0);
+    values_take_wait(v, v->spent.seconds[TIME_BETWEEN]);
     /* quick steps: the next tick would find more than a message holds */
     if (m->count == TIMES_LIMIT / 2)
         loop_post(v->loop, tell_now, v);

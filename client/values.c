@@ -85,19 +85,29 @@ int viaduct_value(struct viaduct *v, const char *name, double value, struct viad
     return rc < 0 ? client_error(error, &err) : 0;
 }
 
+static void keep_of_site(struct viaduct *v, const char *what, double value)
+{
+    char name[VALUE_NAME_BYTES + sizeof v->site];
+    snprintf(name, sizeof name, "%s/%s", what, v->site);
+    if (pace_is_local(v->plan.pace) && isfinite(value) && value_name_is_sound(name))
+        keep(v, name, value);
+}
+
+void values_take_wait(struct viaduct *v, double seconds)
+{
+    keep_of_site(v, "wait_seconds", seconds);
+}
+
 void values_take_loss(struct viaduct *v, const struct coll_sums *sums)
 {
-    char name[sizeof "loss/" + sizeof v->site];
     double sum = 0, weight = 0;
     for (unsigned i = 0; i < sums->count; i++) {
         const struct lane_totals *of = &sums->totals[i];
         sum += of->loss_sum;
         weight += of->weight > 0 ? of->weight : (double)of->samples;
     }
-    snprintf(name, sizeof name, "loss/%s", v->site);
-    if (pace_is_local(v->plan.pace) && weight > 0 && isfinite(sum / weight) &&
-        value_name_is_sound(name))
-        keep(v, name, sum / weight);
+    if (weight > 0)
+        keep_of_site(v, "loss", sum / weight);
 }
 
 void values_tell(struct viaduct *v)

@@ -336,6 +336,15 @@ void core_on_heartbeat(struct core *c, uint64_t now_ms, const struct msg_heartbe
     settle(c, out);
 }
 
+void core_on_progress(struct core *c, uint64_t now_ms, struct process_id from,
+                      const struct msg_progress *m, struct core_out *out)
+{
+    begin(c, now_ms, out);
+    if (rank_is(c, &from))
+        local_heard(c, from, m);
+    settle(c, out);
+}
+
 void core_on_ready(struct core *c, uint64_t now_ms, const struct msg_ready *m, struct core_out *out)
 {
     begin(c, now_ms, out);

@@ -195,6 +195,8 @@ void core_on_busy(struct core *c, uint64_t now_ms, const uint32_t busy_us[SITES_
 void core_on_prepared(struct core *c, uint64_t now_ms, struct process_id from,
                       const struct msg_prepared *m, const double *norms2, const uint32_t *bins,
                       struct core_out *out);
+void core_on_progress(struct core *c, uint64_t now_ms, struct process_id from,
+                      const struct msg_progress *m, struct core_out *out);
 void core_on_part(struct core *c, uint64_t now_ms, const struct msg_part *m, struct core_out *out);
 void core_on_published(struct core *c, uint64_t now_ms, const struct msg_published *m,
                        struct core_out *out);
@@ -224,5 +226,21 @@ const struct msg_plan *core_plan(const struct core *c);
 uint64_t core_round(const struct core *c); /* next round to commit */
 /* rounds that were ready to commit and had to wait for a sync of the log */
 uint64_t core_log_waits(const struct core *c);
+/* With local steps: what a site does in the open round. */
+enum site_activity {
+    SITE_IDLE,     /* it has no lanes */
+    SITE_STARTING, /* not all of its ranks have joined */
+    SITE_FETCHING, /* the weights that the round begins with */
+    SITE_COMPUTING,
+    SITE_WAITING,    /* it has contributed, and another site has not */
+    SITE_EXCHANGING, /* all sites have contributed */
+};
+struct site_progress {
+    enum site_activity activity;
+    uint32_t steps; /* mean over the lanes of its slowest rank */
+};
+struct site_progress core_site_progress(const struct core *c, unsigned site);
+/* After a stop: local steps of the open round, which a resume repeats. */
+uint32_t core_discarded_steps(const struct core *c);
 
 #endif

@@ -39,6 +39,21 @@ void deaths_committed(struct core *c, struct line *l, const struct record *recor
     c->deaths.ckpt_due = c->deaths.ckpt_due || record->flags & RECORD_CHECKPOINT;
 }
 
+/* A round of local steps may take longer than a worker lives. Its snapshots are progress, if they
+ * reach further than all before. */
+void deaths_saved(struct core *c, struct process_id who, uint64_t round, uint32_t steps)
+{
+    struct saved_steps *most = &c->deaths.saved[who.site][who.index];
+    bool further = round > most->round || (round == most->round && steps > most->steps);
+    if (!further || !RULE_SNAPSHOT)
+        return;
+    most->round = round;
+    most->steps = steps;
+    c->gang[who.site].relaunches = 0;
+    if (c->plan.embedded) /* each of their deaths is a rollback */
+        c->deaths.rollbacks = 0;
+}
+
 void deaths_durable(struct core *c)
 {
     forget(c);

@@ -10,6 +10,13 @@
 static void end(struct core *c, struct core_out *out, enum stop_why why, const char *text)
 {
     struct log_entry entry = {.kind = LOG_END};
+    uint32_t open = why == STOP_REQUESTED ? local_open_steps(c) : 0;
+    if (open)
+        core_event(c, out, "round discarded", (struct process_id){.role = ROLE_COORDINATOR},
+                   "the sites had made up to %u local steps since their last exchange; a resume "
+                   "repeats them",
+                   open);
+    c->discarded_steps = open;
     entry.u.end.why = (uint8_t)why;
     snprintf(entry.u.end.text, sizeof entry.u.end.text, "%s", text);
     core_append(c, out, &entry, true);
@@ -67,6 +74,11 @@ void core_refuse(struct core *c, struct core_out *out, unsigned site, const char
     vsnprintf(text, sizeof text, fmt, args);
     va_end(args);
     end_refused(c, out, site, ERR_JOB, text);
+}
+
+uint32_t core_discarded_steps(const struct core *c)
+{
+    return c->discarded_steps;
 }
 
 int core_failure(const struct core *c)

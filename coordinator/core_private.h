@@ -74,6 +74,7 @@ struct gang_state {
     char last_words[TEXT_LIMIT];
     struct stuck stuck[LANES_MAX];
     uint64_t sent[LANES_MAX], progress[LANES_MAX]; /* as of a slot */
+    struct msg_progress local[LANES_MAX];          /* the newest of each rank */
 };
 /* A site that no data reached: others have its lanes and copies, until then at least. */
 struct aside {
@@ -150,6 +151,11 @@ struct deaths {
     bool ckpt_due;
     /* checkpoints that deaths interrupted since the last durable one */
     uint32_t ckpts;
+    /* by site and rank: the most that any launch had in snapshots */
+    struct saved_steps {
+        uint64_t round;
+        uint32_t steps;
+    } saved[SITES_LIMIT][LANES_MAX];
     char last[TEXT_LIMIT];
 };
 /* core_silence.c: how long the run has been waiting. */
@@ -210,6 +216,7 @@ struct core {
     uint32_t export_attempt;
     bool export_running, export_done;
     uint64_t end_ms;
+    uint32_t discarded_steps; /* by a stop */
     uint8_t end_why;
     char end_text[TEXT_LIMIT];
     int failure; /* what it gave up with: ERR_JOB, ERR_DIVERGED */
@@ -360,6 +367,7 @@ bool record_is_sound(struct core *c, const struct line *l, struct core_out *out,
 
 /* core_deaths.c */
 void deaths_committed(struct core *c, struct line *l, const struct record *record);
+void deaths_saved(struct core *c, struct process_id who, uint64_t round, uint32_t steps);
 void deaths_durable(struct core *c);
 void deaths_one(struct core *c, struct core_out *out, struct process_id who, const char *why);
 
@@ -386,5 +394,10 @@ static inline uint64_t gang_ms(const struct core *c)
 {
     return c->config.gang_ms ? c->config.gang_ms : c->config.relaunch_ms;
 }
+
+/* core_local.c */
+void local_heard(struct core *c, struct process_id who, const struct msg_progress *m);
+/* Local steps that the fastest site has made and that no commit holds. */
+uint32_t local_open_steps(const struct core *c);
 
 #endif

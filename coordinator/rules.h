@@ -50,6 +50,7 @@
 #define RULE_HEAD RULE(HEAD)
 /* a round that is committed again is no progress between deaths */
 #define RULE_PROGRESS RULE(PROGRESS)
+#define RULE_SNAPSHOT RULE(SNAPSHOT) /* a new snapshot of a lane is progress between deaths */
 /* a job whose checkpoints are all interrupted by deaths ends */
 #define RULE_CKDEATH RULE(CKDEATH)
 /* an agent that beats again over the same link is joined again */

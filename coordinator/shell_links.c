@@ -232,6 +232,7 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
             return "reports step times, but does not train";
         shell_metrics_times(s, me->who, m);
         return NULL;
+    case MSG_PROGRESS: core_on_progress(s->core, now, me->who, m, s->out); return NULL;
     case MSG_VALUES:
         if (me->who.role != ROLE_WORKER)
             return "reports values, but does not train";

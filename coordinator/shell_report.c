@@ -244,8 +244,15 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
     struct site_up is = shell_site_up(s, site);
     char name[140];
     json_quote(name, sizeof name, s->job.spec.sites[site].name);
-    add(t, "%s{\"name\":%s,\"ranks\":%u,\"up\":%u,\"shards\":%u,\"shards_up\":%u}", site ? "," : "",
+    add(t, "%s{\"name\":%s,\"ranks\":%u,\"up\":%u,\"shards\":%u,\"shards_up\":%u", site ? "," : "",
         name, core_view(s->core)->gang[site].ranks, is.ranks, is.shards, is.shards_up);
+    if (pace_is_local(core_plan(s->core)->pace)) {
+        static const char *const words[] = {"idle",      "starting", "fetching",
+                                            "computing", "waiting",  "exchanging"};
+        struct site_progress p = core_site_progress(s->core, site);
+        add(t, ",\"activity\":\"%s\",\"local_step\":%u", words[p.activity], p.steps);
+    }
+    add(t, "}");
 }
 
 static void add_checkpoint(const struct shell *s, struct text *t)
@@ -294,7 +301,8 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
         ",\"view\":%u,\"generation\":%u,",
         words[core_phase(s->core)], shell_outcome(s), step, steps, v->number, v->generation);
     if (pace_is_local(p->pace))
-        add(&t, "\"round\":%" PRIu64 ",\"rounds\":%" PRIu64 ",", round, p->rounds);
+        add(&t, "\"round\":%" PRIu64 ",\"rounds\":%" PRIu64 ",\"local_steps\":%u,", round,
+            p->rounds, plan_round(p, round).count);
     add_number(&t, "epoch", known ? last->pass + 1 : NAN);
     add_number(&t, "epochs", ledger_epochs(ledger, steps));
     add_number(&t, "loss", known && last->weight > 0 ? last->loss_sum / last->weight : NAN);
@@ -350,6 +358,7 @@ static void fill(struct shell *s, const char *status)
     r->error = s->error[0] ? s->error : NULL;
     r->error_code = s->error[0] ? err_code_name(s->error_code) : NULL;
     r->steps = history_steps(&s->history, s->history.count);
+    r->discarded_steps = s->core ? core_discarded_steps(s->core) : 0;
     r->planned_steps = plan_steps(p, p->rounds);
     r->samples = history_samples(&s->history, p);
     r->epochs = p->samples_per_pass ? (double)r->samples / (double)p->samples_per_pass : NAN;

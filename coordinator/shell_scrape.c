@@ -135,6 +135,9 @@ static void fill_sites(struct shell *s, struct scrape *out)
         out->lanes[i] = v->gang[i].lanes.hi - v->gang[i].lanes.lo;
         out->site_up[i] = wanted ? agents_there(s, i) : NAN;
         out->wan_sent[i] = shell_wan_sent(s, i);
+        struct site_progress local = core_site_progress(s->core, i);
+        out->local_step[i] = local.steps;
+        out->waiting[i] = local.activity == SITE_WAITING;
     }
 }
 
@@ -154,6 +157,7 @@ static void fill_progress(struct shell *s, struct scrape *out)
     const struct phase *training = phases_find(&p->phases, core_round(s->core), &first);
     bool known = s->history.count && history_metric(&s->history, s->history.count - 1, &m);
     out->step = (double)history_steps(&s->history, s->history.count);
+    out->round = (double)s->history.count;
     out->steps_planned = p->rounds ? (double)plan_steps(p, p->rounds) : NAN;
     out->epoch = known ? (double)m.epoch : NAN;
     out->epochs_planned = ledger_epochs(plan_ledger(p), plan_steps(p, p->rounds));

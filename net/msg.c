@@ -379,6 +379,16 @@ static void code_stuck(struct codec *c, struct msg_stuck *m)
     u32(c, &m->ms);
 }
 
+static void code_progress(struct codec *c, struct msg_progress *m)
+{
+    u64(c, &m->version);
+    u32(c, &m->generation);
+    u32(c, &m->steps);
+    u32(c, &m->saved);
+    count16(c, &m->lanes, LANES_MAX);
+    flag(c, &m->contributed);
+}
+
 /* ---- dispatch ---- */
 typedef void (*code_fn)(struct codec *c, void *m);
 /* Each row's shim gives the typed function the table's signature. */
@@ -394,7 +404,7 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_ENROLLED, enrolled) X(MSG_DRAIN, drain) X(MSG_GANG, gang) X(MSG_INSITE, insite) \
     X(MSG_TIMES, times) X(MSG_BRINGS, brings) X(MSG_READY, ready) X(MSG_WARM, warm) \
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
-    X(MSG_WANTED, wanted) X(MSG_VALUES, values)
+    X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

@@ -85,6 +85,7 @@ enum msg_type {
     MSG_OFFER,
     MSG_WANTED,
     MSG_VALUES,
+    MSG_PROGRESS,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -366,6 +367,16 @@ struct msg_times {
     struct step_times step[TIMES_LIMIT];
 };
 
+/* rank -> coordinator with FEATURE_PROGRESS: how far it is in the round of local steps that begins
+ * with this version */
+struct msg_progress {
+    uint64_t version;
+    uint32_t generation;
+    uint32_t steps, saved; /* sums over its lanes: steps made, and steps in snapshots */
+    uint16_t lanes;
+    bool contributed;
+};
+
 /* Values that a trainer gives itself (viaduct_value), beside the protocol like the times. Only to a
  * coordinator that has FEATURE_VALUES. */
 #define VALUE_NAME_BYTES 64
@@ -419,7 +430,8 @@ enum feature {
     FEATURE_READY = 4,
     FEATURE_WARM = 8,
     FEATURE_SILENCE = 16,
-    FEATURE_VALUES = 32
+    FEATURE_VALUES = 32,
+    FEATURE_PROGRESS = 64
 };
 struct msg_hello {
     uint16_t version_min, version_max;

@@ -235,6 +235,8 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
                   number_or_null(r->samples_per_second));
     if (r->error)
         set_error(all, r->error, r->error_code);
+    if (r->discarded_steps)
+        json_object_set_new(all, "discarded_steps", json_integer(r->discarded_steps));
     json_object_set_new(all, "world", world_of(r));
     json_object_set_new(all, "final", final_of(r, result));
     json_object_set_new(all, "weights_sha256", from_result(result, "weights_sha256"));

@@ -15,6 +15,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     /* error: NULL when none; its code: err_code_name's */
     const char *name, *status, *error, *error_code;
     uint64_t steps, samples, planned_steps; /* planned 0: not known yet, null */
+    uint32_t discarded_steps;               /* local ones, by a stop; 0: no such key */
     double epochs, wall_seconds;            /* NAN: not produced */
     /* samples after the newest start's first commit, over the time from that commit to the last
      * one; NAN when that is shorter than REPORT_RATE_MS: a rate over less says nothing */
@@ -196,6 +197,7 @@ struct scrape {
     double ranks[REPORT_SITES_MAX], ranks_wanted[REPORT_SITES_MAX], shards[REPORT_SITES_MAX],
         shards_wanted[REPORT_SITES_MAX], lanes[REPORT_SITES_MAX];
     double site_up[REPORT_SITES_MAX], wan_sent[REPORT_SITES_MAX], durable[REPORT_SITES_MAX];
+    double round, local_step[REPORT_SITES_MAX], waiting[REPORT_SITES_MAX];
     double view, generation, log_waits, rollbacks, lost_steps, restarts[SCRAPE_ROLES],
         anomalies[ANOMALY_KINDS];
     double checkpoint_step, checkpoint_time, checkpoint_every, start_time;

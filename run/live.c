@@ -76,6 +76,31 @@ static void sites_text(const json_t *sites, int how, char *out, size_t size)
         snprintf(out + n, size - n, "  ps %.0f/%.0f", shards_up, shards);
 }
 
+/* With local steps: the step of the slowest site, and whether others wait for it. */
+static void round_text(const json_t *status, char *out, size_t size)
+{
+    json_t *site, *slowest = NULL;
+    bool waiting = false, exchanging = false;
+    size_t i;
+    json_array_foreach(json_object_get(status, "sites"), i, site)
+    {
+        const char *does = string(site, "activity");
+        if (strcmp(does, "waiting") == 0)
+            waiting = true;
+        else if (strcmp(does, "exchanging") == 0)
+            exchanging = true;
+        else if (*does && strcmp(does, "idle") != 0 &&
+                 (!slowest || number(site, "local_step") < number(slowest, "local_step")))
+            slowest = site;
+    }
+    if (slowest)
+        snprintf(out, size, "  local %.0f/%.0f%s%.60s", number(slowest, "local_step"),
+                 number(status, "local_steps"), waiting ? ", waiting for " : "",
+                 waiting ? string(slowest, "name") : "");
+    else
+        snprintf(out, size, "%s", exchanging ? "  exchanging" : "");
+}
+
 void live_line(const char *json, unsigned width, char *out, size_t size)
 {
     /* Most columns first; each further row does without one thing more. */
@@ -89,7 +114,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], sites[400], phase[48];
+    char eta[32], sites[400], phase[48], local[128];
     double step = number(s, "step"), steps = number(s, "steps"), loss = number(s, "loss"),
            rate = number(s, "samples_per_second"), wan = number(s, "wan_bytes_per_second"),
            round = number(s, "round"), rounds = number(s, "rounds"); /* with local steps */
@@ -101,6 +126,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
              running && *string(s, "training_phase") ? " " : "",
              running ? string(s, "training_phase") : "");
     eta_text(number(s, "eta_seconds"), eta, sizeof eta);
+    round_text(s, local, sizeof local);
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
         size_t n = (size_t)snprintf(out, size, "%s", s && !isnan(step) ? phase : "starting");
 #define ADD(have, ...)                                             \
@@ -110,6 +136,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     } while (0)
         ADD(steps > 0, "  step %.0f/%.0f", step, steps);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
+        ADD(rows[i].loss && running, "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
         ADD(rows[i].eta && running && rate > 0, "  ETA %s", eta);
@@ -400,6 +427,7 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
                                            {"error", "error"},
                                            {"error_code", "error_code"},
                                            {"stopped_by", "stopped_by"},
+                                           {"discarded_steps", "discarded_steps"},
                                            {"samples", "samples"},
                                            {"epochs", "epochs"},
                                            {"wall_seconds", "wall_seconds"},
@@ -521,6 +549,8 @@ void live_summary(const char *run_dir, FILE *out)
     if (*string(r, "stopped_by"))
         fprintf(out, "  %-18s %s\n", "stopped by", string(r, "stopped_by"));
     print_steps(out, r);
+    print_number(out, "discarded", number(r, "discarded_steps"),
+                 "%.0f local steps of the open round; a resume repeats them");
     print_number(out, "samples/s", number(r, "samples_per_second"), "%.0f");
     print_number(out, "duration in s", number(r, "wall_seconds"), "%.1f");
     print_number(out, "train loss", number(final, "train_loss"), "%.4f");

@@ -37,7 +37,9 @@ def compare(w):
     test("rounds begin with one step and grow, to `every` at most", lengths[:16] == [1] * 16 and max(lengths) == EVERY and [m["round"] for m in told] == list(range(1, len(told) + 1)),
          lengths)
     test("report and checkpoint count steps", STEPS <= own["steps"] == own["planned_steps"] == own["checkpoint"]["step"] == steps[-1] < STEPS + EVERY, own)
-    each = [m["values"] for m in told]
+    test("metrics say how long each site waited",
+         {"wait_seconds/onprem", "wait_seconds/cloud"} <= set(told[5]["values"]), told[5])
+    each = [{k: v for k, v in m["values"].items() if k.startswith("loss/")} for m in told]
     test("metrics have the loss of each site; their mean is the run's",
          all(set(v) == {"loss/onprem", "loss/cloud"} and abs(sum(v.values()) / 2 / m["loss"] - 1) < 0.05 for m, v in zip(told, each)), each[-1])
     rate = TRAIN["optimizer"]["lr"] * TRAIN["optimizer"]["final"]

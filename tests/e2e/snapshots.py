@@ -1,12 +1,13 @@
 """A worker that dies between local steps continues from its snapshot, with the same weights."""
+import json
 import os
 import re
 import signal
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from harness import (complete, finish, one_site, processes, report, run, spec, start, test,
-                     wait_for, workspace)
+from harness import (complete, events, finish, one_site, processes, report, run, spec, start, test,
+                     viaduct, wait_for, workspace)
 
 TRAIN = {"steps": 60, "batch": 32, "lanes": 2, "seed": 7,
          "optimizer": {"name": "adamw", "lr": 0.005, "schedule": "cosine"}}
@@ -85,13 +86,59 @@ def damaged(w, wanted):
     test("no snapshot outlives the run", not files(), files())
 
 
+def status(directory):
+    return json.loads(viaduct("status", directory, "--json").stdout or "{}")
+
+
+def many_deaths(w):
+    job, directory = make(w, "many", checkpoint={"ram_every": 1},
+                          sync={"between": {**SYNC["between"], "every": 60}})
+    process = start(job, directory, failpoint="worker-step:slow:100")
+    for step in (4, 9, 14, 19, 24):
+        wait_for(lambda: (status(directory).get("sites") or [{}])[-1].get("local_step", 0) >= step)
+        for pid, words in processes(directory, "worker"):
+            if "cloud" in words:
+                os.kill(pid, signal.SIGKILL)
+    wrong = complete(directory, ended(process))
+    test("five deaths in one round do not fail a job that makes progress",
+         not wrong and len(continued(directory)) >= 4, wrong or continued(directory))
+
+
+def seen_and_stopped(w, wanted):
+    job, directory = make(w, "seen")
+    process = start(job, directory, failpoint="worker-step:stop:31,worker-snapshot:slow:100")
+    pid = wait_for(lambda: stopped_worker(directory))
+
+    def sites():
+        return sorted((s["activity"], s["local_step"], s["name"])
+                      for s in status(directory)["sites"])
+
+    wait_for(lambda: sites()[1][0] == "waiting", 5)
+    slow, quick = sites()
+    test("status: one site computes, the other waits",
+         slow[0] == "computing" and slow[1] <= 11 and quick[:2] == ("waiting", 20), (slow, quick))
+    line, top = viaduct("status", directory).stdout, viaduct("top", directory, "--once").stdout
+    test("the live line names the slow site",
+         f"local {slow[1]}/20, waiting for {slow[2]}" in line, line)
+    test("top shows both", f"{slow[1]}/20 computing" in top and "20/20 waiting" in top, top)
+    process.send_signal(signal.SIGINT)
+    wait_for(lambda: events(directory, "round discarded"), 8)
+    os.kill(pid, signal.SIGCONT)
+    said = ended(process).stderr
+    test("after a stop, report and summary say which steps a resume repeats",
+         report(directory).get("discarded_steps") == 20 and "a resume repeats" in said, said)
+    wrong = complete(directory, run(job, directory, "--resume"), wanted)
+    test("resumed: the same weights", not wrong, wrong)
+
+
 def main():
     with workspace() as w:
         job, directory = make(w, "plain")
         wrong = complete(directory, run(job, directory))
         test("undisturbed: complete", not wrong and not continued(directory), wrong)
-        for check in (kills, by_time, damaged):
+        for check in (kills, by_time, damaged, seen_and_stopped):
             check(w, report(directory)["weights_sha256"])
+        many_deaths(w)
     finish()
 
 

@@ -236,6 +236,22 @@ static void test_a_gang_that_keeps_dying_fails_the_job(void **state)
     assert_non_null(strstr(find(CORE_FAIL)->u.text, "killed"));
 }
 
+/* Ten launches each save more of one round. Then the next ones all die at the same step. */
+static void test_new_snapshots_are_progress(void **state)
+{
+    (void)state;
+    struct core *c = start();
+    everyone_joins(c, 0);
+    for (uint32_t i = 1; i <= 13; i++) {
+        struct msg_progress m = {.generation = 1, .lanes = 1, .steps = i, .saved = i < 10 ? i : 10};
+        assert_int_not_equal(core_phase(c), CORE_FAILED);
+        join(c, i, ROLE_WORKER, 1, 0, i);
+        core_on_progress(c, i, (struct process_id){ROLE_WORKER, 1, 0, i}, &m, out);
+        dies(c, i, ROLE_WORKER, 1, 0, i);
+    }
+    assert_int_equal(core_phase(c), CORE_FAILED);
+}
+
 /* Over a link that breaks again and again an agent joins anew each time and lists nothing: no
  * reason to fail. */
 static void test_an_agent_that_keeps_joining_fails_nothing(void **state)
@@ -251,6 +267,7 @@ static void test_an_agent_that_keeps_joining_fails_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(test_new_snapshots_are_progress, setup, teardown),
         cmocka_unit_test_setup_teardown(test_a_dead_primary_is_replaced_and_copied_afresh, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(test_both_copies_dead_is_a_rollback, setup, teardown),

@@ -195,6 +195,7 @@ static void test_golden_version_7(void **state)
     static struct msg_warm warm = {.back = 65536};
     static struct msg_silent silent = {
         .who = {ROLE_PS, 1, 2, 3}, .to = {ROLE_WORKER, 0, 1, 4}, .text = "dead"};
+    static struct msg_progress progress = {41, 2, 30, 24, 2, true};
     static struct msg_stuck stuck = {.who = {ROLE_WORKER, 1, 2, 3}, .slots = 5, .ms = 4000};
     static struct msg_contribute contribute = {.view = 7,
                                                .generation = 2,
@@ -276,7 +277,8 @@ static void test_golden_version_7(void **state)
                {MSG_PULL, &pull},
                {MSG_SEED, &seed},
                {MSG_OFFER, &offer},
-               {MSG_WANTED, &wanted}};
+               {MSG_WANTED, &wanted},
+               {MSG_PROGRESS, &progress}};
     for (unsigned i = 0; i < ARRAY_LEN(all); i++) {
         struct writer w = writer_over(bytes, sizeof bytes);
         assert_true(msg_encode(all[i].type, all[i].m, &w));
