@@ -113,19 +113,23 @@ static int forward_norm_of(const struct lowering *w, uint16_t x)
 }
 
 /* ---- forward ---- */
+void pixel_normalization(const struct model_config *c, float scale[4], float shift[4])
+{
+    for (unsigned i = 0; i < 4; i++) {
+        float deviation = c->deviation[i] != 0 ? c->deviation[i] : 1;
+        scale[i] = 1 / (255 * deviation);
+        shift[i] = -c->mean[i] / deviation;
+    }
+}
+
 static void lower_normalize(struct lowering *w, const struct node *n)
 {
-    const struct model_config *c = &w->g->config;
     bool floats = w->out->kind == PROGRAM_INFER;
     struct call *k = add(w, floats ? K_NORMALIZE_F32 : K_NORMALIZE, 2,
                          (struct operand[]){value(w, n->in[0]), value(w, n->out[0])});
     k->params.normalize = (struct normalize_params){.shape = shape_of(&w->g->edge[n->out[0]]),
                                                     .count = w->out->samples};
-    for (unsigned i = 0; i < 4; i++) {
-        float deviation = c->deviation[i] != 0 ? c->deviation[i] : 1;
-        k->params.normalize.scale[i] = 1 / (255 * deviation);
-        k->params.normalize.shift[i] = -c->mean[i] / deviation;
-    }
+    pixel_normalization(&w->g->config, k->params.normalize.scale, k->params.normalize.shift);
 }
 
 static void lower_conv(struct lowering *w, const struct node *n)
@@ -331,19 +335,12 @@ static void place_buffers(struct lowering *w)
 {
     struct program *p = w->out;
     for (uint32_t c = 0; c < p->call_count; c++)
-        for (unsigned i = 0; i < p->call[c].count; i++)
-            if (p->call[c].operand[i].place == AT_ARENA) {
-                struct interval *b = &w->buffer[p->call[c].operand[i].offset];
-                b->first = b->first < c ? b->first : c;
-                b->last = c;
-            }
+        operands_use(p->call[c].operand, p->call[c].count, c, w->buffer);
     int logits = w->edge_buffer[w->g->logits];
     w->buffer[logits].last = p->call_count; /* read after the program */
     p->arena_bytes = memory_plan(w->buffer, w->buffer_count);
     for (uint32_t c = 0; c < p->call_count; c++)
-        for (unsigned i = 0; i < p->call[c].count; i++)
-            if (p->call[c].operand[i].place == AT_ARENA)
-                p->call[c].operand[i].offset = w->buffer[p->call[c].operand[i].offset].offset;
+        operands_place(p->call[c].operand, p->call[c].count, w->buffer);
     p->logits_offset = w->buffer[logits].offset;
 }
 

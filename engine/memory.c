@@ -50,3 +50,20 @@ uint64_t memory_plan(struct interval *intervals, uint32_t count)
     }
     return total;
 }
+
+void operands_use(const struct operand *o, unsigned count, uint32_t call, struct interval *buffers)
+{
+    for (unsigned i = 0; i < count; i++)
+        if (o[i].place == AT_ARENA) {
+            struct interval *b = &buffers[o[i].offset];
+            b->first = b->first < call ? b->first : call;
+            b->last = call;
+        }
+}
+
+void operands_place(struct operand *o, unsigned count, const struct interval *buffers)
+{
+    for (unsigned i = 0; i < count; i++)
+        if (o[i].place == AT_ARENA)
+            o[i].offset = buffers[o[i].offset].offset;
+}

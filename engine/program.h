@@ -75,5 +75,12 @@ struct interval {
     uint64_t offset;
 };
 uint64_t memory_plan(struct interval *intervals, uint32_t count);
+/* While a program is lowered, the offset of an operand in the arena is the number of its buffer.
+ * operands_use extends the buffers' lives to a call. operands_place sets the planned offsets. */
+void operands_use(const struct operand *o, unsigned count, uint32_t call, struct interval *buffers);
+void operands_place(struct operand *o, unsigned count, const struct interval *buffers);
+
+/* The model's input is pixel * scale + shift, per channel. */
+void pixel_normalization(const struct model_config *c, float scale[4], float shift[4]);
 
 #endif
