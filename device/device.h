@@ -11,6 +11,7 @@
 #include "base/err.h"
 #include "device/kernel_ids.h"
 #include "device/kernels.h"
+#include "device/layers.h"
 
 enum mem_space { SPACE_HOST = 0, SPACE_DEVICE = 1 };
 

@@ -45,6 +45,9 @@ struct device_ops {
     int (*zero)(struct stream *s, void *p, size_t size_bytes, struct handle *out, struct err *err);
     int (*kernel)(struct stream *s, enum device_kernel id, struct kernel_grid grid,
                   struct launch_call *call, struct handle *out, struct err *err);
+    /* stream_layer for convolutions and dense layers */
+    int (*product)(struct stream *s, enum layer_op op, const struct layer_params *p,
+                   void *const *pointer, struct err *err);
     int (*mark)(struct stream *s, struct handle *out, struct err *err);
     int (*after)(struct stream *s, struct handle h, struct err *err);
     int (*record)(struct stream *s, record_fn submit, void *arg, struct recording **out,
@@ -62,6 +65,7 @@ struct device {
 struct stream {
     struct device *device;
     void *state;
+    struct products *products; /* what `product` keeps until the stream closes */
 };
 
 extern const struct device_ops device_cpu, device_fake;

@@ -4,12 +4,20 @@
 
 /* TWIN(id, name): `name` is the CUDA kernel, and the kernel_fn `name_twin` is its CPU twin.
  * GPU(id, name): the kernel runs on GPUs only. */
-#define DEVICE_KERNELS(TWIN, GPU)              \
-    TWIN(KERNEL_LANE_SUM, path_lane_sum)       \
-    TWIN(KERNEL_SQUARE_SUMS, path_square_sums) \
-    TWIN(KERNEL_OPTIMIZE, path_optimize)       \
-    TWIN(KERNEL_ENCODE, path_encode)           \
-    TWIN(KERNEL_DECODE, path_decode)
+#define DEVICE_KERNELS(TWIN, GPU)                \
+    TWIN(KERNEL_LANE_SUM, path_lane_sum)         \
+    TWIN(KERNEL_SQUARE_SUMS, path_square_sums)   \
+    TWIN(KERNEL_OPTIMIZE, path_optimize)         \
+    TWIN(KERNEL_ENCODE, path_encode)             \
+    TWIN(KERNEL_DECODE, path_decode)             \
+    GPU(KERNEL_LAYER_CONV_DW, layer_conv_dw)     \
+    GPU(KERNEL_LAYER_NORMALIZE, layer_normalize) \
+    GPU(KERNEL_LAYER_NORM_SUMS, layer_norm_sums) \
+    GPU(KERNEL_LAYER_POOL, layer_pool)           \
+    GPU(KERNEL_LAYER_POOL_SUMS, layer_pool_sums) \
+    GPU(KERNEL_LAYER_POOL_GRAD, layer_pool_grad) \
+    GPU(KERNEL_LAYER_BIAS_GRAD, layer_bias_grad) \
+    GPU(KERNEL_LAYER_LOSS, layer_loss)
 
 #define KERNEL_ID(id, name) id,
 enum device_kernel { DEVICE_KERNEL_NONE, DEVICE_KERNELS(KERNEL_ID, KERNEL_ID) DEVICE_KERNEL_END };

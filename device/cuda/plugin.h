@@ -93,4 +93,10 @@ void cuda_abort(struct stream *s);
 int cuda_record(struct stream *s, record_fn submit, void *arg, struct recording **out,
                 struct err *err);
 
+/* ---- products.c ---- */
+int cuda_product(struct stream *s, enum layer_op op, const struct layer_params *p,
+                 void *const *pointer, struct err *err);
+/* The stream must be idle and still exist. */
+void cuda_products_free(struct device *d, struct products *all);
+
 #endif

@@ -217,6 +217,7 @@ const struct device_ops device_cuda = {
     .copy = gpu_copy,
     .zero = gpu_zero,
     .kernel = gpu_kernel,
+    .product = cuda_product,
     .mark = cuda_mark,
     .after = cuda_after,
     .record = cuda_record,

@@ -242,6 +242,7 @@ void cuda_stream_close(struct stream *s)
     struct err ignored;
     if (cuda_enter(s->device, &ignored) == 0) {
         drain(s);
+        cuda_products_free(s->device, s->products);
         for (uint64_t i = 0; i < c->capacity; i++)
             if (c->ring[i])
                 cu.cuEventDestroy(c->ring[i]);
