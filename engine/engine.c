@@ -1,25 +1,28 @@
 /* The engine: programs cached by (samples, kind), one arena and one stream per slot, packed weights
  * shared by all slots. */
 #include <pthread.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/arena.h"
-#include "engine/program.h"
+#include "engine/gpu.h"
 
 #define PROGRAMS_MAX 64
-#define CALL_TIMEOUT_MS 600000
 
 struct slot {
     struct stream *stream;
     void *arena;
     uint64_t arena_bytes;
+    struct lane_metrics metrics; /* of the lane that began last */
 };
 
 struct engine {
     const struct graph *g;
     const struct layout *l;
     struct device *device;
+    struct gpu_engine *gpu; /* on a GPU it replaces programs, packing and slots */
+    char name[16];
     const engine_kernel *kernels;
     unsigned threads;
     uint32_t batch_max;
@@ -53,6 +56,11 @@ static struct kernel_set choose_kernels(void)
 const char *engine_kernels(void)
 {
     return choose_kernels().name;
+}
+
+const char *engine_name(const struct engine *e)
+{
+    return e->gpu ? e->name : engine_kernels();
 }
 
 static int find_program(struct engine *e, uint32_t samples, enum program_kind kind,
@@ -128,11 +136,16 @@ static int run_calls(struct engine *e, struct slot *s, const struct bases *b,
         TRY(stream_launch(s->stream, e->kernels[k->kernel], pointer, k->count, host, &k->params,
                           sizeof k->params, &last, err));
     }
-    return handle_wait(last, CALL_TIMEOUT_MS, err);
+    return handle_wait(last, ENGINE_TIMEOUT_MS, err);
 }
 
 static int set_up(struct engine *e, struct err *err)
 {
+    const struct gpu_info *gpu = device_gpu(e->device);
+    if (gpu) {
+        snprintf(e->name, sizeof e->name, "sm%ux%u", gpu->capability, gpu->multiprocessors);
+        return gpu_engine_open(e->g, e->l, e->device, e->threads, e->batch_max, &e->gpu, err);
+    }
     TRY(packing_plan(e->g, e->l, &e->packing, err));
     TRY(device_alloc(e->device, e->packing.bytes, &e->packed, err));
     uint64_t bytes = 0;
@@ -180,6 +193,7 @@ void engine_close(struct engine *e)
 {
     if (!e)
         return;
+    gpu_engine_close(e->gpu);
     for (unsigned i = 0; i < e->threads; i++) {
         stream_close(e->slot[i].stream);
         device_free(e->device, e->slot[i].arena, e->slot[i].arena_bytes);
@@ -194,6 +208,8 @@ void engine_close(struct engine *e)
 
 uint64_t engine_memory_bytes(const struct engine *e)
 {
+    if (e->gpu)
+        return gpu_engine_memory_bytes(e->gpu);
     uint64_t n = e->packing.bytes;
     for (unsigned i = 0; i < e->threads; i++)
         n += e->slot[i].arena_bytes;
@@ -222,25 +238,47 @@ double engine_flops_per_sample(const struct engine *e)
 
 int engine_set_weights(struct engine *e, const float *arena, struct err *err)
 {
+    struct handle written;
     e->weights = arena;
+    if (e->gpu)
+        return gpu_engine_set_weights(e->gpu, arena, err);
+    TRY(stream_mark(e->slot[0].stream, &written, err));
+    TRY(handle_wait(written, ENGINE_TIMEOUT_MS, err));
     return run_calls(e, &e->slot[0], &(struct bases){0}, e->packing.call, e->packing.call_count,
                      err);
+}
+
+int engine_lane_begin(struct engine *e, unsigned slot, const uint8_t *pixels, const uint8_t *labels,
+                      uint32_t count, float *grad, struct err *err)
+{
+    CHECK(slot < e->threads && count > 0 && count <= e->batch_max && e->weights && grad);
+    if (e->gpu)
+        return gpu_engine_lane_begin(e->gpu, slot, pixels, labels, count, grad, err);
+    const struct program *p;
+    TRY(find_program(e, count, PROGRAM_TRAIN, &p, err));
+    TRY(fit_arena(e, &e->slot[slot], p->arena_bytes, err));
+    struct bases b = {pixels, labels, grad, &e->slot[slot].metrics};
+    return run_calls(e, &e->slot[slot], &b, p->call, p->call_count, err);
+}
+
+int engine_lane_end(struct engine *e, unsigned slot, struct lane_metrics *out, struct err *err)
+{
+    if (e->gpu)
+        return gpu_engine_lane_end(e->gpu, slot, out, err);
+    *out = e->slot[slot].metrics;
+    return 0;
 }
 
 int engine_lane(struct engine *e, unsigned slot, const uint8_t *pixels, const uint8_t *labels,
                 uint32_t count, float *grad, struct lane_metrics *out, struct err *err)
 {
-    CHECK(slot < e->threads && count > 0 && count <= e->batch_max && e->weights);
-    const struct program *p;
-    TRY(find_program(e, count, PROGRAM_TRAIN, &p, err));
-    TRY(fit_arena(e, &e->slot[slot], p->arena_bytes, err));
-    struct bases b = {pixels, labels, grad, out};
-    return run_calls(e, &e->slot[slot], &b, p->call, p->call_count, err);
+    TRY(engine_lane_begin(e, slot, pixels, labels, count, grad, err));
+    return engine_lane_end(e, slot, out, err);
 }
 
 struct stream *engine_stream(const struct engine *e, unsigned slot)
 {
-    return e->slot[slot].stream;
+    return e->gpu ? gpu_engine_stream(e->gpu, slot) : e->slot[slot].stream;
 }
 
 static uint8_t best_class(const float *z, uint32_t classes)
@@ -264,11 +302,26 @@ static int read_classes(struct engine *e, const struct program *p, uint8_t *pred
                          (uint8_t *)e->slot[0].arena + p->logits_offset, device_space(e->device),
                          sizeof *logits * classes * p->samples, &h, err);
     if (rc == 0)
-        rc = handle_wait(h, CALL_TIMEOUT_MS, err);
+        rc = handle_wait(h, ENGINE_TIMEOUT_MS, err);
     for (uint32_t n = 0; n < p->samples && rc == 0; n++)
         predicted[n] = best_class(logits + (size_t)n * classes, classes);
     free(logits);
     return rc;
+}
+
+static int evaluate(struct engine *e, const struct bases *b, uint32_t count, uint8_t *predicted,
+                    struct err *err)
+{
+    const struct program *p;
+    if (e->gpu) {
+        CHECK(!predicted);
+        TRY(gpu_engine_lane_begin(e->gpu, 0, b->pixels, b->labels, count, NULL, err));
+        return gpu_engine_lane_end(e->gpu, 0, b->metrics, err);
+    }
+    TRY(find_program(e, count, PROGRAM_EVAL, &p, err));
+    TRY(fit_arena(e, &e->slot[0], p->arena_bytes, err));
+    TRY(run_calls(e, &e->slot[0], b, p->call, p->call_count, err));
+    return predicted ? read_classes(e, p, predicted, err) : 0;
 }
 
 int engine_predict(struct engine *e, const uint8_t *pixels, const uint8_t *labels, uint64_t count,
@@ -279,14 +332,9 @@ int engine_predict(struct engine *e, const uint8_t *pixels, const uint8_t *label
     size_t sample = (size_t)x->dims[0] * x->dims[1] * x->dims[2];
     for (uint64_t at = 0; at < count;) {
         uint32_t n = count - at < e->batch_max ? (uint32_t)(count - at) : e->batch_max;
-        const struct program *p;
         struct lane_metrics part;
-        TRY(find_program(e, n, PROGRAM_EVAL, &p, err));
-        TRY(fit_arena(e, &e->slot[0], p->arena_bytes, err));
         struct bases b = {pixels + at * sample, labels + at, NULL, &part};
-        TRY(run_calls(e, &e->slot[0], &b, p->call, p->call_count, err));
-        if (predicted)
-            TRY(read_classes(e, p, predicted + at, err));
+        TRY(evaluate(e, &b, n, predicted ? predicted + at : NULL, err));
         total.loss_sum += part.loss_sum;
         total.correct += part.correct;
         total.samples += part.samples;
@@ -309,6 +357,7 @@ int engine_infer(struct engine *e, const float *pixels, uint32_t count, float *l
     const struct edge *x = &e->g->edge[e->g->pixels];
     uint32_t classes = e->g->edge[e->g->logits].dims[0];
     size_t sample = (size_t)x->dims[0] * x->dims[1] * x->dims[2];
+    CHECK(!e->gpu);
     for (uint32_t at = 0; at < count;) {
         uint32_t n = count - at < e->batch_max ? count - at : e->batch_max;
         const struct program *p;
@@ -320,7 +369,7 @@ int engine_infer(struct engine *e, const float *pixels, uint32_t count, float *l
         TRY(stream_copy(e->slot[0].stream, logits + (size_t)at * classes, SPACE_HOST,
                         (uint8_t *)e->slot[0].arena + p->logits_offset, device_space(e->device),
                         (size_t)n * classes * sizeof(float), &h, err));
-        TRY(handle_wait(h, CALL_TIMEOUT_MS, err));
+        TRY(handle_wait(h, ENGINE_TIMEOUT_MS, err));
         at += n;
     }
     return 0;

@@ -14,6 +14,8 @@
  * the CPU has; VIADUCT_KERNELS names a lower one. */
 const char *engine_kernels(void);
 
+#define ENGINE_TIMEOUT_MS 600000 /* of each wait for a device */
+
 struct engine; /* compiled model for one rank: one lane arena per thread */
 
 struct lane_metrics { /* of one lane, sums over samples; loss in double */
@@ -27,12 +29,19 @@ struct lane_metrics { /* of one lane, sums over samples; loss in double */
 int engine_open(const struct graph *g, const struct layout *l, struct device *d, unsigned threads,
                 uint32_t lane_batch_max, struct engine **out, struct err *err);
 void engine_close(struct engine *e);
+/* What the bits of its gradients depend on: engine_kernels(), or a GPU's compute capability and
+ * number of multiprocessors, such as "sm90x132". */
+const char *engine_name(const struct engine *e);
+/* How many lanes one thread should keep running to fill the device. 1 except on a GPU. */
+unsigned engine_overlap(const struct graph *g, const struct layout *l, const struct device *d,
+                        uint32_t lane_batch_max);
 uint64_t engine_memory_bytes(const struct engine *e);
 /* forward and backward, multiply-add = 2 */
 double engine_flops_per_sample(const struct engine *e);
 
 /* Weights: the flat arena in layout order (host memory; SPACE_DEVICE when the device's space is
- * that). Packed forms that kernels want are made here, once per step, before any lane runs. */
+ * that). Packed forms that kernels want are made here, once per step, before any lane runs.
+ * Calls on the stream of slot 0 may still be writing the arena: all lanes run after them. */
 int engine_set_weights(struct engine *e, const float *arena, struct err *err);
 
 /* One lane: forward and backward of `count` samples (0 < count <= lane_batch_max), on thread slot
@@ -42,6 +51,11 @@ int engine_set_weights(struct engine *e, const float *arena, struct err *err);
  * threads. */
 int engine_lane(struct engine *e, unsigned slot, const uint8_t *pixels, const uint8_t *labels,
                 uint32_t count, float *grad, struct lane_metrics *out, struct err *err);
+/* The same in two halves. A GPU computes between them, so one thread can use several slots. pixels
+ * and labels are free after the first half. A slot's lane must end before its next one begins. */
+int engine_lane_begin(struct engine *e, unsigned slot, const uint8_t *pixels, const uint8_t *labels,
+                      uint32_t count, float *grad, struct err *err);
+int engine_lane_end(struct engine *e, unsigned slot, struct lane_metrics *out, struct err *err);
 
 /* On which a slot's calls follow one another. */
 struct stream *engine_stream(const struct engine *e, unsigned slot);
@@ -50,7 +64,8 @@ struct stream *engine_stream(const struct engine *e, unsigned slot);
  * uses slot 0.. of all threads in order. */
 int engine_eval(struct engine *e, const uint8_t *pixels, const uint8_t *labels, uint64_t count,
                 struct lane_metrics *out, struct err *err);
-/* The same, and the class each sample is taken for (predicted[count], NULL: not wanted). */
+/* The same, and the class each sample is taken for (predicted[count], NULL: not wanted).
+ * This and engine_infer serve the export, and are not for GPUs. */
 int engine_predict(struct engine *e, const uint8_t *pixels, const uint8_t *labels, uint64_t count,
                    uint8_t *predicted, struct lane_metrics *out, struct err *err);
 /* Logits (count * classes floats) with running statistics; pixels as floats in [0, 1], N x C x H x
