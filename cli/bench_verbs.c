@@ -1,6 +1,6 @@
 /* `viaduct bench train`: one process trains a spec and measures itself. With --full it trains the
  * whole run, evaluates, and prints the hash of the weights, which is the same for every number of
- * threads. */
+ * threads. VIADUCT_DEVICE selects a GPU. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -48,6 +48,9 @@ static int measure(struct solo *s, const struct trainee *t, const struct bench *
         if (rc == 0 && b->full && !b->json && (i + 1) % 100 == 0)
             fprintf(stderr, "step %" PRIu64 "/%" PRIu64 "  loss %.4f\n", i + 1, steps, loss);
     }
+    const float *weights = NULL;
+    if (rc == 0) /* waits for the last step */
+        rc = solo_weights(s, &weights, err);
     double seconds = (double)(clock_now_ns() - begin) / 1e9;
     if (rc == 0) {
         qsort(ms, steps, sizeof *ms, by_value);
@@ -60,8 +63,9 @@ static int measure(struct solo *s, const struct trainee *t, const struct bench *
                          "%llu\nloss: %.6f\ngflops: %.2f\n",
                rate, ms[steps / 2], (unsigned long long)use.ru_maxrss * 1024, loss, gflops);
         char hash[SHA256_HEX];
-        weights_sha256(&t->layout, solo_weights(s), TENSOR_PARAMETER, hash);
+        weights_sha256(&t->layout, weights, TENSOR_PARAMETER, hash);
         printf(b->json ? ", \"weights_sha256\": \"%s\"" : "weights_sha256: %s\n", hash);
+        printf(b->json ? ", \"kernels\": \"%s\"" : "kernels: %s\n", solo_kernels(s));
         if (b->full && t->eval.count && (rc = solo_eval(s, &m, err)) == 0)
             printf(b->json ? ", \"eval_loss\": %.6f, \"eval_accuracy\": %.4f"
                            : "eval_loss: %.6f\neval_accuracy: %.4f\n",
@@ -77,7 +81,7 @@ static int train(const struct job *job, const struct bench *b, struct err *err)
 {
     struct trainee t;
     struct solo *s;
-    TRY(trainee_open(&t, &job->spec, "cpu", err));
+    TRY(trainee_open(&t, &job->spec, getenv("VIADUCT_DEVICE"), err));
     int rc = solo_open(&t, &job->spec, b->threads, &s, err);
     if (rc == 0) {
         rc = measure(s, &t, b, err);

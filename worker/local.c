@@ -9,13 +9,11 @@
 
 #include "base/base.h"
 #include "optim/optim.h"
-#include "worker/worker.h"
-
-#define SLOTS_MAX 2 /* of an optimizer: first moment or momentum, second moment */
+#include "worker/learner.h"
 
 struct own { /* of the lane that computes on a slot */
     struct engine *engine;
-    float *weights, *gradient, *moment[SLOTS_MAX];
+    struct learner learner;
 };
 struct local {
     const struct trainee *t;
@@ -61,7 +59,7 @@ static float least_square(const struct optim_config *c)
     return fmaxf(share, 0);
 }
 
-static void take_moments(const struct local *l, const float *published, struct own *own)
+static void take_moments(const struct local *l, const float *published, struct learner_state *own)
 {
     uint64_t n = l->t->layout.elems;
     const float *first = published + n, *second = first + n;
@@ -74,21 +72,6 @@ static void take_moments(const struct local *l, const float *published, struct o
 }
 
 /* ---- steps ---- */
-static float clip_factor(const struct local *l, const float *gradient, uint32_t samples)
-{
-    const struct layout *layout = &l->t->layout;
-    double squares = 0;
-    uint32_t nonfinite;
-    if (l->spec->optimizer.clip == 0)
-        return 1;
-    for (uint32_t b = 0; b < layout->block_count; b++)
-        if (layout->tensors[layout->blocks[b].tensor].kind == TENSOR_PARAMETER)
-            squares += block_square_sum(gradient + layout->blocks[b].offset,
-                                        layout->blocks[b].elems, &nonfinite);
-    double factor = l->spec->optimizer.clip / (sqrt(squares) / samples + 1e-6);
-    return factor < 1 ? (float)factor : 1;
-}
-
 static float rate_of(const struct local *l, uint64_t step, uint64_t steps)
 {
     const struct job_optim *o = &l->spec->optimizer;
@@ -97,36 +80,16 @@ static float rate_of(const struct local *l, uint64_t step, uint64_t steps)
                        : job_prune_lr(o, step - l->train_steps, steps - l->train_steps));
 }
 
-/* In phase prune, weights that are exactly zero stay zero. */
-static void apply(const struct local *l, struct own *own, uint32_t samples, float lr, uint64_t step)
-{
-    const struct layout *layout = &l->t->layout;
-    float clip = clip_factor(l, own->gradient, samples);
-    for (uint32_t b = 0; b < layout->block_count; b++) {
-        const struct block_desc *d = &layout->blocks[b];
-        const struct tensor_desc *t = &layout->tensors[d->tensor];
-        float *slots[SLOTS_MAX] = {l->moments > 0 ? own->moment[0] + d->offset : NULL,
-                                   l->moments > 1 ? own->moment[1] + d->offset : NULL},
-              *weights = own->weights + d->offset, *sum = own->gradient + d->offset;
-        if (step >= l->train_steps && tensor_prunable(t))
-            optim_apply_masked(&l->t->optim, weights, slots, sum, d->elems, samples, lr, clip,
-                               step + 1, 0);
-        else
-            optim_apply(&l->t->optim, t->kind, weights, slots, sum, d->elems, samples, lr, clip,
-                        step + 1);
-    }
-}
-
 void local_begin(struct local *l, unsigned slot, const float *published)
 {
-    struct own *own = &l->own[slot];
+    struct learner_state *own = &l->own[slot].learner.host;
     memcpy(own->weights, published, l->t->layout.elems * sizeof(float));
     take_moments(l, published, own);
 }
 
 unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out)
 {
-    const struct own *own = &l->own[slot];
+    const struct learner_state *own = &l->own[slot].learner.host;
     uint64_t bytes = l->t->layout.elems * sizeof(float);
     out[0] = (struct viaduct_buffer){own->weights, bytes};
     for (unsigned k = 0; k < l->moments; k++)
@@ -139,18 +102,29 @@ int local_step(struct local *l, unsigned slot, const struct local_batch *batch, 
 {
     struct own *own = &l->own[slot];
     *lr = rate_of(l, batch->step, batch->steps);
-    TRY(engine_set_weights(own->engine, own->weights, err));
-    TRY(engine_lane(own->engine, 0, batch->pixels, batch->labels, batch->count, own->gradient, out,
-                    err));
-    if (!out->nonfinite)
-        apply(l, own, batch->count, *lr, batch->step);
-    return 0;
+    TRY(engine_set_weights(own->engine, own->learner.device.weights, err));
+    TRY(engine_lane(own->engine, 0, batch->pixels, batch->labels, batch->count,
+                    own->learner.gradient, out, err));
+    if (out->nonfinite)
+        return 0;
+    bool pruning = batch->step >= l->train_steps;
+    return learner_step(&own->learner, batch->step, batch->count, *lr, pruning, err);
+}
+
+int local_upload(const struct local *l, unsigned slot, struct err *err)
+{
+    return learner_upload(&l->own[slot].learner, err);
+}
+
+int local_download(const struct local *l, unsigned slot, struct err *err)
+{
+    return learner_download(&l->own[slot].learner, err);
 }
 
 void local_end(const struct local *l, unsigned slot, const float *published, uint64_t samples,
                float *sum)
 {
-    const struct own *own = &l->own[slot];
+    const struct learner_state *own = &l->own[slot].learner.host;
     const struct layout *layout = &l->t->layout;
     uint64_t n = layout->elems;
     float count = (float)samples;
@@ -182,13 +156,9 @@ unsigned local_moments(const struct trainee *t, struct viaduct_tensor out[LOCAL_
 
 static int open_own(const struct local *l, struct own *own, uint32_t lane_max, struct err *err)
 {
-    float **wanted[] = {&own->weights, &own->gradient, &own->moment[0], &own->moment[1]};
-    for (unsigned i = 0; i < 2 + l->moments; i++) {
-        *wanted[i] = pages_alloc(l->t->layout.elems * sizeof(float), err);
-        if (!*wanted[i])
-            return ERR_NO_MEMORY;
-    }
-    return engine_open(l->t->graph, &l->t->layout, l->t->device, 1, lane_max, &own->engine, err);
+    TRY(engine_open(l->t->graph, &l->t->layout, l->t->device, 1, lane_max, &own->engine, err));
+    return learner_open(&own->learner, l->t, l->spec->optimizer.clip, engine_stream(own->engine, 0),
+                        err);
 }
 
 int local_open(const struct trainee *t, const struct job_spec *spec, unsigned slots,
@@ -197,9 +167,6 @@ int local_open(const struct trainee *t, const struct job_spec *spec, unsigned sl
     struct pace pace = job_pace(spec);
     struct ledger ledger = job_ledger(spec, t->train.count);
     struct phases phases = job_phases(spec, t->train.count, pace);
-    if (device_space(t->device) != SPACE_HOST)
-        return err_set(err, ERR_USAGE,
-                       "the built-in models make local steps on the CPU only in this version");
     struct local *l = calloc(1, sizeof *l);
     CHECK(l != NULL);
     *l = (struct local){.t = t,
@@ -218,13 +185,8 @@ int local_open(const struct trainee *t, const struct job_spec *spec, unsigned sl
 void local_close(struct local *l)
 {
     for (unsigned i = 0; l && i < l->slots; i++) {
-        struct own *own = &l->own[i];
-        size_t bytes = l->t->layout.elems * sizeof(float);
-        engine_close(own->engine);
-        pages_free(own->weights, bytes);
-        pages_free(own->gradient, bytes);
-        pages_free(own->moment[0], bytes);
-        pages_free(own->moment[1], bytes);
+        engine_close(l->own[i].engine);
+        learner_close(&l->own[i].learner);
     }
     if (l)
         free(l->own);

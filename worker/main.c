@@ -15,13 +15,14 @@
 struct rank {
     struct job job;
     struct trainee t;
-    const char *run, *site;
+    const char *run, *site, *device;
     uint32_t threads;
     int64_t index, incarnation;
     char model_json[4096], data_sha256[SHA256_HEX];
     struct viaduct_tensor *tensors;
     uint32_t tensor_count;
     struct viaduct *v;
+    struct lane_slots slots;
     struct engine *engine;
     struct staging *staging;
     struct local *local; /* NULL: synchronous */
@@ -30,7 +31,8 @@ struct rank {
     /* of the step under way */
     struct viaduct_step step;
     struct viaduct_totals totals[LANES_MAX];
-    uint64_t waited_ns[LANES_MAX]; /* for data, by slot */
+    struct memory gradient[LANES_MAX];
+    uint64_t waited_ns[LANES_MAX]; /* for data, by thread */
     int lane_rc[LANES_MAX];
     struct err lane_err[LANES_MAX];
 };
@@ -50,7 +52,7 @@ static struct lane_request request_of(const struct rank *r, uint64_t step, unsig
 
 static struct viaduct_memory memory_at(struct memory p)
 {
-    /* the fake device of tests is the only one that this trainer computes on */
+    /* space 2: the stream is a struct stream */
     return (struct viaduct_memory){p.pointer, p.space == SPACE_DEVICE ? 2 : 0, p.stream};
 }
 
@@ -100,13 +102,16 @@ static int local_steps(struct rank *r, unsigned lane, unsigned slot, struct viad
     } else if (t.totals.samples) {
         viaduct_local_step(r->v, t.lr);
     }
+    TRY(local_upload(r->local, slot, err));
     while (done < r->step.local_steps && !t.totals.nonfinite) {
         TRY(step_lane(r, lane, slot, r->step.step + done++, &t, err));
-        if (viaduct_snapshot_due(r->v, lane, done))
+        if (viaduct_snapshot_due(r->v, lane, done)) {
+            TRY(local_download(r->local, slot, err));
             viaduct_snapshot_save(r->v, lane, done, state, parts);
+        }
     }
     *totals = t.totals;
-    return 0;
+    return local_download(r->local, slot, err);
 }
 
 /* Many steps of a lane, and then what they changed. */
@@ -124,31 +129,37 @@ static void run_local_lane(void *arg, unsigned item, unsigned slot)
     viaduct_lane_done(r->v, lane);
 }
 
-static void run_lane(void *arg, unsigned item, unsigned slot)
+static void begin_lane(void *arg, unsigned item, unsigned slot)
 {
     struct rank *r = arg;
     unsigned lane = r->step.lane_lo + item;
     struct lane_request q = request_of(r, r->step.step, lane);
-    struct lane_metrics m = {0};
     const uint8_t *pixels, *labels;
-    float *gradient = viaduct_gradient(r->v, lane);
-    r->lane_rc[item] = 0;
-    r->totals[item] = (struct viaduct_totals){0};
+    struct err *err = &r->lane_err[item];
+    r->gradient[item] = staging_gradient(r->staging, slot, r->v, lane);
+    float *gradient = r->gradient[item].pointer;
     if (q.count == 0) {
         /* an empty lane contributes nothing, under its name */
-        memset(gradient, 0, viaduct_elements(r->v) * sizeof(float));
-        viaduct_lane_done(r->v, lane);
+        r->lane_rc[item] = stream_zero(engine_stream(r->engine, slot), gradient,
+                                       r->t.layout.elems * sizeof(float), NULL, err);
         return;
     }
     failpoint(FAIL_WORKER_LANES);
     uint64_t since_ns = clock_now_ns();
     feeder_take(r->feeder, q, slot, &pixels, &labels);
-    r->waited_ns[slot] += clock_now_ns() - since_ns;
-    struct memory at = staging_gradient(r->staging, slot, gradient);
-    r->lane_rc[item] =
-        engine_lane(r->engine, slot, pixels, labels, q.count, at.pointer, &m, &r->lane_err[item]);
+    r->waited_ns[slot / r->slots.overlap] += clock_now_ns() - since_ns;
+    r->lane_rc[item] = engine_lane_begin(r->engine, slot, pixels, labels, q.count, gradient, err);
+}
+
+static void end_lane(void *arg, unsigned item, unsigned slot)
+{
+    struct rank *r = arg;
+    unsigned lane = r->step.lane_lo + item;
+    struct lane_metrics m = {0};
+    if (r->lane_rc[item] == 0 && request_of(r, r->step.step, lane).count > 0)
+        r->lane_rc[item] = engine_lane_end(r->engine, slot, &m, &r->lane_err[item]);
     if (r->lane_rc[item] == 0)
-        r->lane_rc[item] = put(r, lane, at, &r->lane_err[item]);
+        r->lane_rc[item] = put(r, lane, r->gradient[item], &r->lane_err[item]);
     viaduct_lane_done(r->v, lane);
     r->totals[item] = (struct viaduct_totals){.loss_sum = m.loss_sum,
                                               .correct = m.correct,
@@ -220,7 +231,8 @@ static int train_step(struct rank *r, struct err *err)
         return from_client(&why, err);
     TRY(engine_set_weights(r->engine, weights.pointer, err));
     memset(r->waited_ns, 0, sizeof r->waited_ns);
-    pool_run(r->pool, r->step.lane_hi - r->step.lane_lo, run_lane, r);
+    pool_run_halves(r->pool, r->step.lane_hi - r->step.lane_lo,
+                    (struct pool_halves){begin_lane, end_lane, r, r->slots.overlap});
     tell_data_wait(r);
     ask_ahead(r);
     TRY(check_lanes(r, err));
@@ -305,8 +317,8 @@ static int load(struct rank *r, struct err *err)
      * again. */
     if (own && !launch_variables_read().incarnation.set)
         return become_script(r, &script, err);
-    const char *device = getenv("VIADUCT_DEVICE");
-    TRY(trainee_open(&r->t, &r->job.spec, device && *device ? device : "cpu", err));
+    r->device = getenv("VIADUCT_DEVICE");
+    TRY(trainee_open(&r->t, &r->job.spec, r->device, err));
     hex_of(r->t.train.sha256, SHA256_BYTES, r->data_sha256);
     if (r->job.spec.has_eval) {
         char eval[SHA256_HEX];
@@ -318,10 +330,28 @@ static int load(struct rank *r, struct err *err)
     return 0;
 }
 
+static int open_engine(struct rank *r, struct err *err)
+{
+    const struct job_spec *spec = &r->job.spec;
+    struct lane_slots s = trainee_slots(&r->t, spec, r->threads);
+    if (job_every(spec)) /* a thread makes all local steps of a lane */
+        s = (struct lane_slots){r->threads, r->threads, 1, s.samples_max};
+    r->slots = s;
+    TRY(engine_open(r->t.graph, &r->t.layout, r->t.device, s.count, s.samples_max, &r->engine,
+                    err));
+    TRY(staging_open(r->t.device, r->engine, r->t.layout.elems, s.count, &r->staging, err));
+    TRY(pool_open(s.threads, &r->pool, err));
+    return feeder_open(&r->t.train, spec->seed, s.samples_max, 2 * s.count + spec->lanes,
+                       &r->feeder, err);
+}
+
 static int set_up(struct rank *r, struct err *err)
 {
     struct viaduct_error why;
     TRY(load(r, err));
+    TRY(open_engine(r, err));
+    /* Local steps exchange their results in host memory, once per round. */
+    bool sums_on_gpu = device_gpu(r->t.device) && !job_every(&r->job.spec);
     struct viaduct_config c = {.size = sizeof c,
                                .run_dir = r->run,
                                .site = r->site,
@@ -335,8 +365,9 @@ static int set_up(struct rank *r, struct err *err)
                                .model_json = r->model_json,
                                .init = initial_weights,
                                .arg = r,
-                               .kernels = engine_kernels(),
-                               .lanes_at_once = r->threads};
+                               .kernels = engine_name(r->engine),
+                               .lanes_at_once = r->slots.threads,
+                               .device = sums_on_gpu ? r->device : NULL};
     if (job_every(&r->job.spec)) {
         c.every = job_every(&r->job.spec);
         c.optimizer = VIADUCT_SGD;
@@ -344,13 +375,6 @@ static int set_up(struct rank *r, struct err *err)
         c.momentum = c.nesterov = r->job.spec.between.momentum > 0;
         TRY(local_open(&r->t, &r->job.spec, r->threads, &r->local, err));
     }
-    uint32_t lane_max =
-        ledger_lane_max(job_ledger(&r->job.spec, r->t.train.count), r->job.spec.lanes);
-    TRY(engine_open(r->t.graph, &r->t.layout, r->t.device, r->threads, lane_max, &r->engine, err));
-    TRY(staging_open(r->t.device, r->engine, r->t.layout.elems, r->threads, &r->staging, err));
-    TRY(pool_open(r->threads, &r->pool, err));
-    TRY(feeder_open(&r->t.train, r->job.spec.seed, lane_max, 2 * r->threads + r->job.spec.lanes,
-                    &r->feeder, err));
     if (viaduct_join(&c, &r->v, &why) < 0)
         return from_client(&why, err);
     /* local.c finds the moments there */

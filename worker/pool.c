@@ -112,3 +112,24 @@ void pool_run(struct pool *p, unsigned items, void (*job)(void *arg, unsigned it
         pthread_cond_wait(&p->done, &p->lock);
     pthread_mutex_unlock(&p->lock);
 }
+
+static void both_halves(void *arg, unsigned item, unsigned slot)
+{
+    const struct pool_halves *job = arg;
+    job->begin(job->arg, item, slot);
+    job->end(job->arg, item, slot);
+}
+
+void pool_run_halves(struct pool *p, unsigned items, struct pool_halves job)
+{
+    if (job.overlap <= 1) {
+        pool_run(p, items, both_halves, &job);
+        return;
+    }
+    for (unsigned i = 0; i < items + job.overlap; i++) {
+        if (i >= job.overlap)
+            job.end(job.arg, i - job.overlap, i % job.overlap);
+        if (i < items)
+            job.begin(job.arg, i, i % job.overlap);
+    }
+}

@@ -11,4 +11,14 @@ void pool_close(struct pool *p);
 void pool_run(struct pool *p, unsigned items, void (*job)(void *arg, unsigned item, unsigned slot),
               void *arg);
 
+/* For jobs that a device computes between `begin` and `end`. With an overlap above 1, the caller
+ * alone keeps that many running, on as many slots. Otherwise the pool's threads run whole jobs. */
+struct pool_halves {
+    void (*begin)(void *arg, unsigned item, unsigned slot);
+    void (*end)(void *arg, unsigned item, unsigned slot);
+    void *arg;
+    unsigned overlap;
+};
+void pool_run_halves(struct pool *p, unsigned items, struct pool_halves job);
+
 #endif

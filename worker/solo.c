@@ -1,11 +1,9 @@
 /* One training step, whole: lanes -> sum in tree order -> optimizer. The steps of a gang are the
  * same ones with other processes in between. */
-#include <math.h>
 #include <stdlib.h>
-#include <string.h>
 
 #include "base/base.h"
-#include "optim/optim.h"
+#include "worker/learner.h"
 #include "worker/pool.h"
 #include "worker/worker.h"
 
@@ -15,9 +13,10 @@ struct solo {
     struct engine *engine;
     struct pool *pool;
     struct feeder *feeder;
-    unsigned threads;
+    struct lane_slots slots;
     uint64_t step, steps;
-    float *weights, *slots[2], *lane, *sum, *scratch; /* lane: one flat gradient for each lane */
+    struct learner learner;
+    float *lane; /* on the device: one flat gradient per lane */
     /* of the step under way */
     uint32_t pass, count;
     uint64_t first;
@@ -31,32 +30,18 @@ static size_t flat_bytes(const struct solo *s)
     return s->t->layout.elems * sizeof(float);
 }
 
-static int allocate(struct solo *s, struct err *err)
-{
-    struct {
-        float **to;
-        size_t copies;
-    } wanted[] = {{&s->weights, 1},           {&s->slots[0], 1}, {&s->slots[1], 1},
-                  {&s->lane, s->spec->lanes}, {&s->sum, 1},      {&s->scratch, LANE_DEPTH_MAX}};
-    for (unsigned i = 0; i < ARRAY_LEN(wanted); i++) {
-        *wanted[i].to = pages_alloc(flat_bytes(s) * wanted[i].copies, err);
-        if (!*wanted[i].to)
-            return ERR_NO_MEMORY;
-    }
-    return 0;
-}
-
 static int set_up(struct solo *s, struct err *err)
 {
-    uint32_t lane_max = ledger_lane_max(job_ledger(s->spec, s->t->train.count), s->spec->lanes);
-    TRY(allocate(s, err));
-    TRY(engine_open(s->t->graph, &s->t->layout, s->t->device, s->threads, lane_max, &s->engine,
-                    err));
-    TRY(pool_open(s->threads, &s->pool, err));
-    TRY(feeder_open(&s->t->train, s->spec->seed, lane_max, 2 * s->threads + s->spec->lanes,
-                    &s->feeder, err));
-    graph_init_weights(s->t->graph, &s->t->layout, s->spec->seed, s->weights);
-    return 0;
+    const struct trainee *t = s->t;
+    TRY(device_alloc(t->device, flat_bytes(s) * s->spec->lanes, (void **)&s->lane, err));
+    TRY(engine_open(t->graph, &t->layout, t->device, s->slots.count, s->slots.samples_max,
+                    &s->engine, err));
+    TRY(learner_open(&s->learner, t, s->spec->optimizer.clip, engine_stream(s->engine, 0), err));
+    TRY(pool_open(s->slots.threads, &s->pool, err));
+    TRY(feeder_open(&t->train, s->spec->seed, s->slots.samples_max,
+                    2 * s->slots.count + s->spec->lanes, &s->feeder, err));
+    graph_init_weights(t->graph, &t->layout, s->spec->seed, s->learner.host.weights);
+    return learner_upload(&s->learner, err);
 }
 
 int solo_open(const struct trainee *t, const struct job_spec *spec, unsigned threads,
@@ -65,8 +50,10 @@ int solo_open(const struct trainee *t, const struct job_spec *spec, unsigned thr
     struct solo *s = calloc(1, sizeof *s);
     if (!s)
         return err_set(err, ERR_NO_MEMORY, "no memory to train");
-    *s = (struct solo){
-        .t = t, .spec = spec, .threads = threads, .steps = job_steps(spec, t->train.count)};
+    *s = (struct solo){.t = t,
+                       .spec = spec,
+                       .slots = trainee_slots(t, spec, threads),
+                       .steps = job_steps(spec, t->train.count)};
     int rc = set_up(s, err);
     if (rc < 0) {
         solo_close(s);
@@ -83,12 +70,8 @@ void solo_close(struct solo *s)
     feeder_close(s->feeder);
     pool_close(s->pool);
     engine_close(s->engine);
-    pages_free(s->weights, flat_bytes(s));
-    pages_free(s->slots[0], flat_bytes(s));
-    pages_free(s->slots[1], flat_bytes(s));
-    pages_free(s->lane, flat_bytes(s) * s->spec->lanes);
-    pages_free(s->sum, flat_bytes(s));
-    pages_free(s->scratch, flat_bytes(s) * LANE_DEPTH_MAX);
+    learner_close(&s->learner);
+    device_free(s->t->device, s->lane, flat_bytes(s) * s->spec->lanes);
     free(s);
 }
 
@@ -99,22 +82,29 @@ static struct lane_request request_of(const struct solo *s, uint64_t step, unsig
     return (struct lane_request){samples.pass, samples.first, samples.count};
 }
 
-static void run_lane(void *arg, unsigned lane, unsigned slot)
+static void begin_lane(void *arg, unsigned lane, unsigned slot)
 {
     struct solo *s = arg;
     float *gradient = s->lane + (size_t)lane * s->t->layout.elems;
     struct lane_request r = request_of(s, s->step, lane);
     const uint8_t *pixels, *labels;
     s->metrics[lane] = (struct lane_metrics){0};
-    s->lane_rc[lane] = 0;
     if (r.count == 0) {
         /* an empty lane contributes nothing, under its name */
-        memset(gradient, 0, flat_bytes(s));
+        s->lane_rc[lane] = stream_zero(engine_stream(s->engine, 0), gradient, flat_bytes(s), NULL,
+                                       &s->lane_err[lane]);
         return;
     }
     feeder_take(s->feeder, r, slot, &pixels, &labels);
-    s->lane_rc[lane] = engine_lane(s->engine, slot, pixels, labels, r.count, gradient,
-                                   &s->metrics[lane], &s->lane_err[lane]);
+    s->lane_rc[lane] =
+        engine_lane_begin(s->engine, slot, pixels, labels, r.count, gradient, &s->lane_err[lane]);
+}
+
+static void end_lane(void *arg, unsigned lane, unsigned slot)
+{
+    struct solo *s = arg;
+    if (s->lane_rc[lane] == 0 && request_of(s, s->step, lane).count > 0)
+        s->lane_rc[lane] = engine_lane_end(s->engine, slot, &s->metrics[lane], &s->lane_err[lane]);
 }
 
 static void ask_ahead(struct solo *s)
@@ -154,45 +144,25 @@ static int gather_metrics(struct solo *s, struct lane_metrics *out, struct err *
     return 0;
 }
 
-static float clip_factor(const struct solo *s, uint64_t samples)
-{
-    const struct layout *l = &s->t->layout;
-    double squares = 0;
-    uint32_t nonfinite;
-    if (s->spec->optimizer.clip == 0)
-        return 1;
-    /* in block-id order, as the coordinator adds them */
-    for (uint32_t b = 0; b < l->block_count; b++)
-        if (l->tensors[l->blocks[b].tensor].kind == TENSOR_PARAMETER)
-            squares +=
-                block_square_sum(s->sum + l->blocks[b].offset, l->blocks[b].elems, &nonfinite);
-    double factor = s->spec->optimizer.clip / (sqrt(squares) / (double)samples + 1e-6);
-    return factor < 1 ? (float)factor : 1;
-}
-
 int solo_step(struct solo *s, struct lane_metrics *out, struct err *err)
 {
     const struct layout *l = &s->t->layout;
     struct lane_range leaf[LANES_MAX];
     const float *part[LANES_MAX];
-    TRY(engine_set_weights(s->engine, s->weights, err));
-    pool_run(s->pool, s->spec->lanes, run_lane, s);
+    TRY(engine_set_weights(s->engine, s->learner.device.weights, err));
+    pool_run_halves(s->pool, s->spec->lanes,
+                    (struct pool_halves){begin_lane, end_lane, s, s->slots.overlap});
     ask_ahead(s);
     TRY(gather_metrics(s, out, err));
     for (unsigned k = 0; k < s->spec->lanes; k++) {
         leaf[k] = (struct lane_range){(uint16_t)k, (uint16_t)(k + 1)};
         part[k] = s->lane + (size_t)k * l->elems;
     }
-    lane_sum_f32(s->spec->lanes, (struct lane_range){0, (uint16_t)s->spec->lanes}, leaf, part,
-                 s->spec->lanes, s->sum, l->elems, s->scratch);
-    float lr = (float)job_lr(&s->spec->optimizer, s->step, s->steps),
-          clip = clip_factor(s, out->samples);
-    for (uint32_t b = 0; b < l->block_count; b++) {
-        const struct block_desc *d = &l->blocks[b];
-        float *slots[2] = {s->slots[0] + d->offset, s->slots[1] + d->offset};
-        optim_apply(&s->t->optim, l->tensors[d->tensor].kind, s->weights + d->offset, slots,
-                    s->sum + d->offset, d->elems, (double)out->samples, lr, clip, s->step + 1);
-    }
+    TRY(stream_lane_sum(engine_stream(s->engine, 0), s->spec->lanes,
+                        (struct lane_range){0, (uint16_t)s->spec->lanes}, leaf, part,
+                        s->spec->lanes, s->learner.gradient, l->elems, NULL, err));
+    float lr = (float)job_lr(&s->spec->optimizer, s->step, s->steps);
+    TRY(learner_step(&s->learner, s->step, out->samples, lr, false, err));
     s->step++;
     return 0;
 }
@@ -201,7 +171,7 @@ int solo_eval(struct solo *s, struct lane_metrics *out, struct err *err)
 {
     if (!s->t->eval.count)
         return err_set(err, ERR_USAGE, "the spec has no data.eval");
-    TRY(engine_set_weights(s->engine, s->weights, err));
+    TRY(engine_set_weights(s->engine, s->learner.device.weights, err));
     return engine_eval(s->engine, s->t->eval.pixels, s->t->eval.labels, s->t->eval.count, out, err);
 }
 
@@ -213,9 +183,14 @@ uint64_t solo_step_now(const struct solo *s)
 {
     return s->step;
 }
-const float *solo_weights(const struct solo *s)
+int solo_weights(const struct solo *s, const float **out, struct err *err)
 {
-    return s->weights;
+    *out = s->learner.host.weights;
+    return learner_download(&s->learner, err);
+}
+const char *solo_kernels(const struct solo *s)
+{
+    return engine_name(s->engine);
 }
 double solo_flops_per_sample(const struct solo *s)
 {

@@ -51,7 +51,8 @@ struct memory staging_weights(const struct staging *s, const float *host)
                    : (struct memory){.pointer = (void *)(uintptr_t)host};
 }
 
-struct memory staging_gradient(const struct staging *s, unsigned slot, float *host)
+struct memory staging_gradient(const struct staging *s, unsigned slot, struct viaduct *v,
+                               unsigned lane)
 {
-    return s->slot ? s->slot[slot] : (struct memory){.pointer = host};
+    return s->slot ? s->slot[slot] : (struct memory){.pointer = viaduct_gradient(v, lane)};
 }

@@ -1,6 +1,7 @@
 /* What a spec trains. */
 #include <string.h>
 
+#include "base/base.h"
 #include "worker/worker.h"
 
 static void configure(struct trainee *t, const struct job_spec *s)
@@ -34,7 +35,7 @@ static int open_parts(struct trainee *t, const struct job_spec *s, const char *d
     configure(t, s);
     TRY(graph_build(&t->model, &t->graph, err));
     TRY(graph_layout(t->graph, &t->layout, err));
-    return device_open(device, &t->device, err);
+    return device_open(device && *device ? device : "cpu", &t->device, err);
 }
 
 int trainee_open(struct trainee *t, const struct job_spec *spec, const char *device,
@@ -58,4 +59,14 @@ void trainee_close(struct trainee *t)
     graph_free(t->graph);
     device_close(t->device);
     *t = (struct trainee){0};
+}
+
+struct lane_slots trainee_slots(const struct trainee *t, const struct job_spec *spec,
+                                unsigned threads)
+{
+    uint32_t samples_max = ledger_lane_max(job_ledger(spec, t->train.count), spec->lanes);
+    unsigned overlap = engine_overlap(t->graph, &t->layout, t->device, samples_max);
+    overlap = MIN(overlap, spec->lanes);
+    threads = device_gpu(t->device) ? 1 : threads;
+    return (struct lane_slots){threads * overlap, threads, overlap, samples_max};
 }

@@ -21,10 +21,19 @@ struct trainee {
     struct device *device;
     struct optim_config optim;
 };
-/* device: "cpu", or "fake" in tests (device.h). */
+/* device: a name for device_open. NULL or "" is the CPU. */
 int trainee_open(struct trainee *t, const struct job_spec *spec, const char *device,
                  struct err *err);
 void trainee_close(struct trainee *t);
+
+/* How a process computes several lanes at a time. On a CPU each thread computes one lane. On a GPU
+ * one thread keeps `overlap` lanes running. */
+struct lane_slots {
+    unsigned count, threads, overlap; /* count = threads * overlap */
+    uint32_t samples_max;             /* of a lane */
+};
+struct lane_slots trainee_slots(const struct trainee *t, const struct job_spec *spec,
+                                unsigned threads);
 
 /* Where a rank's weights and gradients lie while it computes: where the gang has them (`host`) when
  * the device is the host, else in device memory, into and out of which the client copies. Slots as
@@ -34,7 +43,8 @@ int staging_open(struct device *d, const struct engine *e, uint64_t elems, unsig
                  struct staging **out, struct err *err);
 void staging_close(struct staging *s);
 struct memory staging_weights(const struct staging *s, const float *host);
-struct memory staging_gradient(const struct staging *s, unsigned slot, float *host);
+struct memory staging_gradient(const struct staging *s, unsigned slot, struct viaduct *v,
+                               unsigned lane);
 
 /* Lanes that train by themselves between two exchanges (sync.between.mode: local). published: the
  * run's arena, where the model's tensors are followed by what local_moments() names. Slots as the
@@ -55,6 +65,10 @@ void local_begin(struct local *l, unsigned slot, const float *published);
 /* The memory that a snapshot of the lane has to hold. Returns the number of buffers. */
 enum { LOCAL_STATE_MAX = 1 + LOCAL_MOMENTS_MAX };
 unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out);
+/* local_step works in the device's memory, and the other functions in host memory. These two copy
+ * the lane's state to the device and back. */
+int local_upload(const struct local *l, unsigned slot, struct err *err);
+int local_download(const struct local *l, unsigned slot, struct err *err);
 /* lr: the rate that it was made with */
 int local_step(struct local *l, unsigned slot, const struct local_batch *batch, float *lr,
                struct lane_metrics *out, struct err *err);
@@ -73,7 +87,9 @@ int solo_step(struct solo *s, struct lane_metrics *out, struct err *err);
 int solo_eval(struct solo *s, struct lane_metrics *out, struct err *err);
 uint64_t solo_steps(const struct solo *s); /* of the whole run by the spec */
 uint64_t solo_step_now(const struct solo *s);
-const float *solo_weights(const struct solo *s);
+/* In host memory, valid until the next step. */
+int solo_weights(const struct solo *s, const float **out, struct err *err);
+const char *solo_kernels(const struct solo *s); /* engine_name */
 double solo_flops_per_sample(const struct solo *s);
 
 #endif

@@ -64,7 +64,9 @@ static void train(const char *override, unsigned threads, uint64_t steps, float 
     assert_int_equal(rc, want);
     *bytes = t.layout.elems * sizeof(float);
     *weights = malloc(*bytes);
-    memcpy(*weights, solo_weights(s), *bytes);
+    const float *final;
+    assert_int_equal(solo_weights(s, &final, e), 0);
+    memcpy(*weights, final, *bytes);
     solo_close(s);
     trainee_close(&t);
     job_fini(&job);
