@@ -210,6 +210,7 @@ deps:
 
 -include tests/sim/sim.mk
 include tests/fake/cuda.mk
+include tests/fake/verbs.mk
 include packaging/packaging.mk
 SIM_TESTS := build/release/tests/sim/model/model build/release/tests/sim/sim tests/sim/rules.sh
 SIM_PROGRAMS := $B/tests/sim/model/model $B/tests/sim/sim $(RULES_PROGRAMS)
