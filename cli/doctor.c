@@ -19,12 +19,14 @@
 #include "collectives/collectives.h"
 #include "device/device.h"
 #include "launch/launch.h"
+#include "net/net.h"
 #include "slurm/slurm.h"
 
 enum state { OK, MISSING, TOO_OLD, TOO_SMALL };
 static const char *const state_names[] = {"ok", "missing", "too old", "too small"};
 
 #define COMMAND_MS 3000
+#define RDMA_LOCKED_MIB 256 /* enough for the links of a rank in the largest site */
 #define MIB (1024.0 * 1024.0)
 
 /* What a probe looks at, and what it found, in words. */
@@ -279,26 +281,17 @@ static enum state probe_nccl(struct look *l)
 
 static enum state probe_rdma(struct look *l)
 {
-    int devices = 0;
+    char port[128];
+    struct err err = ERR_INIT;
     struct rlimit r = {0, 0};
-    void **(*list)(int *) = NULL, (*give_back)(void **) = NULL;
-    void *library = dlopen("libibverbs.so.1", RTLD_LAZY | RTLD_LOCAL | RTLD_NODELETE);
-    *(void **)&list = function(library, "ibv_get_device_list");
-    *(void **)&give_back = function(library, "ibv_free_device_list");
-    if (!list || !give_back)
-        return FOUND(l, "no libibverbs.so.1"), MISSING;
-    void **found = list(&devices);
-    if (found)
-        give_back(found);
+    if (net_rdma_check(port, sizeof port, &err) < 0)
+        return FOUND(l, "%.230s", err.text), MISSING;
     getrlimit(RLIMIT_MEMLOCK, &r);
-    if (!found || devices == 0)
-        return FOUND(l, "libibverbs found, but no device"), MISSING;
     if (r.rlim_cur == RLIM_INFINITY)
-        return FOUND(l, "%d device%s, no limit on locked memory", devices, devices == 1 ? "" : "s"),
-               OK;
-    FOUND(l, "%d device%s, but the limit on locked memory is %llu MiB (ulimit -l)", devices,
-          devices == 1 ? "" : "s", (unsigned long long)(r.rlim_cur >> 20));
-    return TOO_SMALL;
+        return FOUND(l, "%s, no limit on locked memory", port), OK;
+    FOUND(l, "%s, locked memory is limited to %llu MiB (ulimit -l)", port,
+          (unsigned long long)(r.rlim_cur >> 20));
+    return r.rlim_cur >= RDMA_LOCKED_MIB * MIB ? OK : TOO_SMALL;
 }
 
 /* ---- commands ---- */
@@ -382,7 +375,7 @@ static const struct check {
      "apt-get install nvidia-cuda-toolkit (non-free), or NVIDIA's cuda-toolkit"},
     {"NCCL", probe_nccl, false, "GPUs, which only PyTorch scripts use",
      "NVIDIA's repository: apt-get install libnccl2"},
-    {"RDMA verbs", probe_rdma, false, "RDMA between hosts, which this version does not use yet",
+    {"RDMA verbs", probe_rdma, false, "RDMA between the hosts of a site, which otherwise use TCP",
      "apt-get install libibverbs1 ibverbs-providers, and set memlock to unlimited in limits.conf"},
     {"namespaces", probe_netns, false,
      "tests that simulate several hosts (hosts.sh, door.sh, join.sh)",

@@ -74,6 +74,7 @@ static int open_port(struct viaduct *v, struct err *err)
                                  .identity = v->identity,
                                  .job = v->run.job,
                                  .site_name = v->site,
+                                 .log = &v->log,
                                  .site = v->hello.who.site,
                                  .rank = v->hello.who.index,
                                  .incarnation = v->hello.who.instance};

@@ -56,8 +56,8 @@ void link_set_interest(struct link *link)
     if (!link->watch)
         return;
     bool in = link->state >= LINK_TLS && link->state != LINK_ENDING && !link->no_more_in;
-    watch_set(link->watch, in,
-              link->state == LINK_CONNECT || (link->blocked && !link->no_more_out));
+    bool out = link->blocked && !link->no_more_out && !link->wire.sends_rdma;
+    watch_set(link->watch, in, link->state == LINK_CONNECT || out);
 }
 
 void link_drop_socket(struct link *link)
@@ -77,6 +77,7 @@ void link_destroy(struct link *link)
     timer_stop(link->timer);
     timer_stop(link->look);
     link_drop_socket(link);
+    link_rdma_drop(link);
     inbox_free(&link->in);
     outbox_clear(&link->out);
     owned_remove(&link->waiting);
@@ -87,6 +88,7 @@ void link_destroy(struct link *link)
 
 void link_drop_owned(struct owned *o)
 {
+    link_rdma_settle((struct link *)o);
     link_destroy((struct link *)o);
 }
 
@@ -223,7 +225,7 @@ static void linger(struct link *link)
         tls_goodbye(link->tls);
         tls_flush(link->tls, &ignored);
     }
-    shutdown(link->wire.fd, SHUT_WR);
+    wire_shutdown(&link->wire);
     link_arm(link, LINGER_MS);
     link_set_interest(link);
 }
@@ -240,6 +242,8 @@ void link_discard(struct link *link)
 {
     uint8_t bytes[16384];
     struct err ignored = ERR_INIT;
+    if (link->wire.sends_rdma)
+        wire_shutdown(&link->wire);
     for (unsigned i = 0; i < READS_PER_TURN; i++) {
         ssize_t n = wire_recv(&link->wire, bytes, sizeof bytes, &ignored);
         if (n == 0)
@@ -258,6 +262,9 @@ static void on_timer(void *arg)
     link->timer = NULL;
     if (link->state == LINK_ENDING) {
         report(link);
+    } else if (link->state == LINK_OVER && wire_rdma_sending(&link->wire) &&
+               loop_now_ms(link->loop) - link->moved_ms < SILENT_MS) {
+        link_arm(link, LINGER_MS); /* the device repeats a lost packet only while the link exists */
     } else if (link->state == LINK_OVER) {
         link_destroy(link);
     } else if (link->state >= LINK_HELLO && link->no_more_out) {
@@ -309,6 +316,8 @@ const char *link_silence(const struct link *link)
 {
     if (link->wire.timed_out)
         return "the connection is dead: the other machine did not answer for " WIRE_KEEP_TEXT;
+    if (link->wire.rdma_lost)
+        return "the RDMA connection failed; if this repeats, set VIADUCT_RDMA=off";
     return link->silence[0] ? link->silence : NULL;
 }
 

@@ -88,6 +88,7 @@ static void on_hello(struct link *link, const struct msg_hello *peer)
     }
     link_push(link);
     link->ops.opened(link->arg, link, &link->peer);
+    link_rdma_offer(link);
 }
 
 static void on_refusal(struct link *link, const struct msg_failed *m)
@@ -166,6 +167,8 @@ static int take_frame(struct link *link, struct err *err)
     link->in.start += link->need;
     link->need = 0;
     link->next_in++;
+    if (type == MSG_RDMA)
+        return link_rdma_message(link, link->msg, err);
     if (link->state == LINK_OPEN)
         link->ops.message(link->arg, link, type, link->msg, body + frame_padded(h.body_size),
                           h.payload_size);
@@ -214,6 +217,8 @@ static int pull(struct link *link, struct err *err)
 void link_receive(struct link *link)
 {
     struct err err = ERR_INIT;
-    if (pull(link, &err) < 0)
-        link_end(link, &err, false);
+    do {
+        if (pull(link, &err) < 0)
+            link_end(link, &err, false);
+    } while (link->state < LINK_ENDING && wire_pending(&link->wire));
 }

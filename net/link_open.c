@@ -7,8 +7,6 @@
 
 #include "net/link_private.h"
 
-static void on_ready(void *arg, bool readable, bool writable);
-
 /* ---- the way to HELLO ---- */
 struct msg_hello hello_from(struct process_id who, const char *job)
 {
@@ -66,7 +64,7 @@ static int try_target(struct link *link, unsigned i, struct err *err)
                           &link->wire.fd);
     if (rc < 0)
         return err_set(err, ERR_TEMPORARY, "cannot connect: %s", strerror(-rc));
-    rc = watch_start(link->loop, link->wire.fd, on_ready, link, &link->watch, err);
+    rc = watch_start(link->loop, link->wire.fd, link_on_ready, link, &link->watch, err);
     if (rc < 0) {
         close(link->wire.fd);
         link->wire.fd = -1;
@@ -113,7 +111,7 @@ static void finish_connect(struct link *link)
     try_next(link, &err);
 }
 
-static void on_ready(void *arg, bool readable, bool writable)
+void link_on_ready(void *arg, bool readable, bool writable)
 {
     struct link *link = arg;
     switch (link->state) {
@@ -151,6 +149,8 @@ static struct link *link_new(struct loop *l, const char *address, bool local,
     link->local = local;
     link->identity = identity;
     link->hello = *hello;
+    if (!local && loop_rdma(l)->site[0])
+        link->hello.features |= FEATURE_RDMA;
     link->ops = *ops;
     link->arg = arg;
     link->wire.fd = -1;
@@ -170,7 +170,7 @@ int link_accepted(struct loop *l, int fd, bool local, const char *address,
     if (!link)
         return err_set(err, ERR_NO_MEMORY, "no memory for a link");
     link->accepted = true;
-    int rc = watch_start(l, fd, on_ready, link, &link->watch, err);
+    int rc = watch_start(l, fd, link_on_ready, link, &link->watch, err);
     if (rc < 0) {
         link_destroy(link);
         return rc;

@@ -1,5 +1,5 @@
-/* The inside of a link: link.c (timers, sending, the end), link_open.c (how it begins) and
- * link_in.c (what arrives). */
+/* The inside of a link: link.c (timers, sending, the end), link_open.c (how it begins),
+ * link_in.c (what arrives) and link_rdma.c (the move from TCP to RDMA). */
 #ifndef VIADUCT_NET_LINK_PRIVATE_H
 #define VIADUCT_NET_LINK_PRIVATE_H
 
@@ -7,6 +7,7 @@
 #include "net/frame.h"
 #include "net/link.h"
 #include "net/queue.h"
+#include "net/rdma_stream.h"
 #include "net/tls.h"
 #include "net/wire.h"
 
@@ -23,6 +24,21 @@ enum link_state {
     LINK_OPEN,
     LINK_ENDING, /* `why` is known; closed() comes */
     LINK_OVER,   /* closed() was called; what remains is nobody's */
+};
+
+enum upgrade_state {
+    UPGRADE_WAITING, /* for the peer's endpoint */
+    UPGRADE_PROBING,
+    UPGRADE_READY, /* this end has sent READY */
+    UPGRADE_DECLINED,
+};
+
+struct link_rdma {
+    enum upgrade_state state;
+    bool peer_ready;
+    struct rdma_stream *stream;
+    struct watch *watch;
+    char port[RDMA_PORT_TEXT_BYTES];
 };
 
 struct link {
@@ -43,6 +59,7 @@ struct link {
     struct wire wire;
     struct watch *watch;
     struct tls *tls;
+    struct link_rdma rdma;
     struct timer *timer, *look;
     char silence[280];   /* it ended because nothing passed: what was seen */
     char host[128];      /* dialled; "" on a local link, and on an accepted one */
@@ -81,6 +98,17 @@ void link_drop_socket(struct link *link);
 void link_destroy(struct link *link);
 void link_drop_owned(struct owned *o);
 void link_drop_waiting(struct owned *o);
+
+/* link_open.c */
+void link_on_ready(void *arg, bool readable, bool writable); /* may free a link that is over */
+
+/* link_rdma.c */
+void link_rdma_offer(struct link *link); /* once, when the link has opened */
+int link_rdma_message(struct link *link, const struct msg_rdma *m, struct err *err);
+/* For loop_free: blocks until posted sends have completed, 0.5 s at most for all links. A closed
+ * socket still delivers its bytes, but a destroyed queue pair does not. */
+void link_rdma_settle(struct link *link);
+void link_rdma_drop(struct link *link);
 
 /* link_in.c */
 void link_receive(struct link *link); /* everything that is there, or some of it */

@@ -44,6 +44,7 @@ struct loop {
     bool stopping;
     struct owned owned; /* list head */
     struct paths paths;
+    struct loop_rdma rdma;
     pthread_mutex_t lock; /* of the posts */
     unsigned first_post, post_count;
     struct post posts[POSTS_MAX];
@@ -223,6 +224,11 @@ void loop_own(struct loop *l, struct owned *o, void (*drop)(struct owned *o))
 struct paths *loop_paths(struct loop *l)
 {
     return &l->paths;
+}
+
+struct loop_rdma *loop_rdma(struct loop *l)
+{
+    return &l->rdma;
 }
 
 /* ---- timers ---- */

@@ -7,6 +7,7 @@
 
 #include "net/net.h"
 #include "net/paths.h"
+#include "net/rdma_choice.h"
 
 /* Calls fn while the descriptor is ready for what was asked. An error or hangup counts as ready for
  * both: the next call on the descriptor tells. */
@@ -32,6 +33,16 @@ void owned_drop_all(struct owned *list);
 /* until loop_free */
 void loop_own(struct loop *l, struct owned *o, void (*drop)(struct owned *o));
 struct paths *loop_paths(struct loop *l); /* what the links of this loop have learned */
+
+/* What the links of a loop share for RDMA. */
+struct loop_rdma {
+    char site[64]; /* "": they do not use it */
+    struct log *log;
+    unsigned warnings;
+    uint64_t settled_ms; /* how long loop_free has waited for sends */
+    struct rdma_choice choice;
+};
+struct loop_rdma *loop_rdma(struct loop *l);
 
 #define RESOLVED_MAX 4
 struct resolved {

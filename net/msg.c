@@ -389,6 +389,25 @@ static void code_progress(struct codec *c, struct msg_progress *m)
     flag(c, &m->contributed);
 }
 
+static void code_rdma(struct codec *c, struct msg_rdma *m)
+{
+    struct rdma_endpoint *e = &m->endpoint;
+    choice(c, &m->step, RDMA_DECLINE);
+    if (m->step == RDMA_DECLINE)
+        text(c, m->reason, sizeof m->reason);
+    if (m->step != RDMA_ENDPOINT)
+        return;
+    choice(c, &e->address.fabric, FABRIC_INFINIBAND);
+    choice(c, &e->address.mtu, RDMA_MTU_MAX);
+    flag(c, &e->address.global);
+    u16(c, &e->address.lid);
+    raw(c, e->address.gid, sizeof e->address.gid);
+    u32(c, &e->qp);
+    u32(c, &e->psn);
+    if (e->address.mtu == 0 || e->qp > RDMA_NUMBER_MAX || e->psn > RDMA_NUMBER_MAX)
+        refuse(c);
+}
+
 /* ---- dispatch ---- */
 typedef void (*code_fn)(struct codec *c, void *m);
 /* Each row's shim gives the typed function the table's signature. */
@@ -404,7 +423,7 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_ENROLLED, enrolled) X(MSG_DRAIN, drain) X(MSG_GANG, gang) X(MSG_INSITE, insite) \
     X(MSG_TIMES, times) X(MSG_BRINGS, brings) X(MSG_READY, ready) X(MSG_WARM, warm) \
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
-    X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress)
+    X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

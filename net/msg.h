@@ -86,6 +86,7 @@ enum msg_type {
     MSG_WANTED,
     MSG_VALUES,
     MSG_PROGRESS,
+    MSG_RDMA,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -424,6 +425,30 @@ struct msg_stuck {
     uint32_t slots, ms; /* bit per slot; of the longest */
 };
 
+/* Between the two ends of a link, if both have FEATURE_RDMA (net/link_rdma.c). The owner of the
+ * link never sees it. */
+enum rdma_step { RDMA_ENDPOINT, RDMA_READY, RDMA_DECLINE };
+/* In rising order of preference. Both ends need the same. */
+enum rdma_fabric { FABRIC_ROCE1, FABRIC_ROCE2_IPV6, FABRIC_ROCE2_IPV4, FABRIC_INFINIBAND };
+#define RDMA_NUMBER_MAX 0xffffffu
+#define RDMA_MTU_MAX 5
+struct rdma_address {
+    uint8_t fabric; /* enum rdma_fabric */
+    uint8_t mtu;    /* 128 << mtu bytes; 1 to RDMA_MTU_MAX */
+    bool global;    /* packets need a global route header */
+    uint16_t lid;
+    uint8_t gid[16];
+};
+struct rdma_endpoint {
+    struct rdma_address address;
+    uint32_t qp, psn; /* numbers of the queue pair and its first packet, to RDMA_NUMBER_MAX */
+};
+struct msg_rdma {
+    uint8_t step;                  /* enum rdma_step */
+    struct rdma_endpoint endpoint; /* with RDMA_ENDPOINT */
+    char reason[TEXT_LIMIT];       /* with RDMA_DECLINE */
+};
+
 enum feature {
     FEATURE_TIMES = 1,
     FEATURE_BRINGS = 2,
@@ -431,7 +456,8 @@ enum feature {
     FEATURE_WARM = 8,
     FEATURE_SILENCE = 16,
     FEATURE_VALUES = 32,
-    FEATURE_PROGRESS = 64
+    FEATURE_PROGRESS = 64,
+    FEATURE_RDMA = 128
 };
 struct msg_hello {
     uint16_t version_min, version_max;

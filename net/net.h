@@ -161,6 +161,16 @@ void link_own_host(const struct link *link, char *out, size_t size);
  * TLS. HELLO's site index is the peer's word only. */
 const char *link_peer_site(const struct link *link);
 
+/* ---- RDMA inside a site ----
+ * Later TLS links of this loop move to InfiniBand or RoCE if the peer has called this too, its
+ * certificate names `site`, and a probe passes. Otherwise they stay on TCP. Owners see no
+ * difference. The variable VIADUCT_RDMA is auto, off or DEVICE[:PORT[:GID]]. log: gets the outcome
+ * for each link; NULL, or valid until loop_free returns. */
+void loop_use_rdma(struct loop *l, const char *site, struct log *log);
+/* Creates a queue pair as a link would, and describes its port. ERR_NOT_FOUND: RDMA is absent or
+ * off. */
+int net_rdma_check(char *port_text, size_t size, struct err *err);
+
 /* ---- front door: one TLS port for all processes of a host ----
  * It looks at each caller's ClientHello and passes the connection on, unread, to the process
  * registered under its server name; TLS is between that process and the caller. When the door dies,

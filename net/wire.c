@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/host.h"
+#include "net/rdma_stream.h"
 #include "net/wire.h"
 
 #define LOCAL_BUFFER (1 << 20)
@@ -435,7 +436,7 @@ int wire_take(int over, int *fd)
 }
 
 /* ---- bytes ---- */
-ssize_t wire_recv(struct wire *w, void *p, size_t n, struct err *err)
+static ssize_t socket_recv(struct wire *w, void *p, size_t n, struct err *err)
 {
     ssize_t got = recv(w->fd, p, n, 0);
     if (got > 0) {
@@ -450,7 +451,7 @@ ssize_t wire_recv(struct wire *w, void *p, size_t n, struct err *err)
     return err_set(err, ERR_TEMPORARY, "connection lost: %s", strerror(errno));
 }
 
-ssize_t wire_send(struct wire *w, const struct iovec *v, unsigned count, struct err *err)
+static ssize_t socket_send(struct wire *w, const struct iovec *v, unsigned count, struct err *err)
 {
     /* the kernel only reads it */
     struct msghdr m = {.msg_iov = (struct iovec *)(uintptr_t)v, .msg_iovlen = count};
@@ -465,10 +466,62 @@ ssize_t wire_send(struct wire *w, const struct iovec *v, unsigned count, struct 
     return err_set(err, ERR_TEMPORARY, "connection lost: %s", strerror(errno));
 }
 
+static int stream_error(const struct wire *w, struct err *err)
+{
+    const char *why = rdma_failure(w->rdma);
+    return why ? err_set(err, ERR_TEMPORARY, "RDMA connection lost: %s", why) : 0;
+}
+
+ssize_t wire_recv(struct wire *w, void *p, size_t n, struct err *err)
+{
+    if (!w->rdma)
+        return socket_recv(w, p, n, err);
+    if (!rdma_readable(w->rdma, w->received)) {
+        struct err end = ERR_INIT;
+        ssize_t got = socket_recv(w, p, n, &end);
+        w->rdma_lost = got == 0 && rdma_failure(w->rdma);
+        if (got >= 0)
+            return got > 0 ? got : stream_error(w, err);
+        rdma_finish(w->rdma);
+        if (!rdma_readable(w->rdma, w->received))
+            return *err = end, got;
+    }
+    size_t got = rdma_read(w->rdma, w->received, p, n);
+    w->received += got;
+    return (ssize_t)got;
+}
+
+ssize_t wire_send(struct wire *w, const struct iovec *v, unsigned count, struct err *err)
+{
+    if (!w->sends_rdma)
+        return socket_send(w, v, count, err);
+    size_t put = rdma_write(w->rdma, w->sent, v->iov_base, v->iov_len);
+    w->sent += put;
+    TRY(stream_error(w, err));
+    return (ssize_t)put;
+}
+
+bool wire_pending(const struct wire *w)
+{
+    return w->rdma && (rdma_readable(w->rdma, w->received) || rdma_failure(w->rdma));
+}
+
+bool wire_rdma_sending(const struct wire *w)
+{
+    return w->rdma && rdma_counts(w->rdma).unconfirmed > 0 && !rdma_failure(w->rdma);
+}
+
+void wire_shutdown(const struct wire *w)
+{
+    if (!wire_rdma_sending(w))
+        shutdown(w->fd, SHUT_WR);
+}
+
 size_t wire_unconfirmed(const struct wire *w)
 {
     int bytes = 0;
-    return w->fd >= 0 && ioctl(w->fd, SIOCOUTQ, &bytes) == 0 && bytes > 0 ? (size_t)bytes : 0;
+    bool known = w->fd >= 0 && ioctl(w->fd, SIOCOUTQ, &bytes) == 0 && bytes > 0;
+    return (known ? (size_t)bytes : 0) + (w->rdma ? rdma_counts(w->rdma).unconfirmed : 0);
 }
 
 bool wire_in_flight(const struct wire *w, uint64_t *confirmed)
@@ -476,6 +529,8 @@ bool wire_in_flight(const struct wire *w, uint64_t *confirmed)
     struct tcp_info info = {0};
     socklen_t size = sizeof info;
     *confirmed = w->sent - wire_unconfirmed(w);
+    if (wire_rdma_sending(w))
+        return true;
     return getsockopt(w->fd, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 && info.tcpi_unacked > 0;
 }
 

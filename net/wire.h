@@ -41,18 +41,29 @@ int wire_pass(int over, int fd);
 int wire_take(int over, int *fd);
 
 #define WIRE_KEEP_TEXT "20 s" /* an idle connection is dead after this time without an answer */
+struct rdma_stream;
 struct wire {
     int fd;
     uint64_t sent, received;
-    bool timed_out;
-}; /* timed_out: the other end's machine answered nothing */
+    bool timed_out; /* the other end's machine answered nothing */
+    /* If set, bytes can also arrive over this stream. The link owns it. */
+    struct rdma_stream *rdma;
+    bool sends_rdma; /* bytes leave over the stream, not over the socket */
+    bool rdma_lost;  /* the stream failed while the socket was open */
+};
 /* Our end's address as a number, without the port; empty: not an internet connection. */
 void wire_own_host(const struct wire *w, char *out, size_t size);
 /* Bytes moved; 0: not now; ERR_TEMPORARY: the connection is over. */
 ssize_t wire_recv(struct wire *w, void *p, size_t n, struct err *err);
 ssize_t wire_send(struct wire *w, const struct iovec *v, unsigned count, struct err *err);
-size_t wire_unconfirmed(const struct wire *w); /* bytes in the kernel's hands */
-/* Whether TCP waits for the other machine to confirm data. Bytes that wait because the other
+/* wire_recv has bytes or an error that no descriptor will announce */
+bool wire_pending(const struct wire *w);
+bool wire_rdma_sending(const struct wire *w); /* the RDMA device still works on sent bytes */
+/* Tells the other end that nothing follows. That must not overtake data, so it has no effect while
+ * wire_rdma_sending: call it again after the next completion. */
+void wire_shutdown(const struct wire *w);
+size_t wire_unconfirmed(const struct wire *w); /* bytes that the kernel or the device holds */
+/* Whether it waits for the other machine to confirm data. Bytes that wait because the other
  * process does not read are not counted: it may be busy or stopped. *confirmed: bytes confirmed so
  * far. */
 bool wire_in_flight(const struct wire *w, uint64_t *confirmed);

@@ -257,28 +257,32 @@ static void test_golden_version_7(void **state)
     const struct {
         enum msg_type type;
         const void *m;
-    } all[] = {{MSG_HELLO, &hello},
-               {MSG_VIEW, &view},
-               {MSG_COMMIT, &commit},
-               {MSG_PLAN, &plan},
-               {MSG_PREPARED, &prepared},
-               {MSG_JOIN, &join},
-               {MSG_GANG, &gang},
-               {MSG_INSITE, &insite},
-               {MSG_TIMES, &times},
-               {MSG_READY, &ready},
-               {MSG_WARM, &warm},
-               {MSG_SILENT, &silent},
-               {MSG_STUCK, &stuck},
-               {MSG_CONTRIBUTE, &contribute},
-               {MSG_REPLICATE, &replicate},
-               {MSG_BLOCK, &block},
-               {MSG_ACK, &ack},
-               {MSG_PULL, &pull},
-               {MSG_SEED, &seed},
-               {MSG_OFFER, &offer},
-               {MSG_WANTED, &wanted},
-               {MSG_PROGRESS, &progress}};
+    } all[] = {
+        {MSG_HELLO, &hello},
+        {MSG_VIEW, &view},
+        {MSG_COMMIT, &commit},
+        {MSG_PLAN, &plan},
+        {MSG_PREPARED, &prepared},
+        {MSG_JOIN, &join},
+        {MSG_GANG, &gang},
+        {MSG_INSITE, &insite},
+        {MSG_TIMES, &times},
+        {MSG_READY, &ready},
+        {MSG_WARM, &warm},
+        {MSG_SILENT, &silent},
+        {MSG_STUCK, &stuck},
+        {MSG_CONTRIBUTE, &contribute},
+        {MSG_REPLICATE, &replicate},
+        {MSG_BLOCK, &block},
+        {MSG_ACK, &ack},
+        {MSG_PULL, &pull},
+        {MSG_SEED, &seed},
+        {MSG_OFFER, &offer},
+        {MSG_WANTED, &wanted},
+        {MSG_PROGRESS, &progress},
+        {MSG_RDMA,
+         &(struct msg_rdma){
+             .endpoint = {{FABRIC_INFINIBAND, 5, true, 7, {0xfe, 0x80}}, 0x123456, 0xabcdef}}}};
     for (unsigned i = 0; i < ARRAY_LEN(all); i++) {
         struct writer w = writer_over(bytes, sizeof bytes);
         assert_true(msg_encode(all[i].type, all[i].m, &w));
