@@ -60,6 +60,10 @@ unsigned device_index(const struct device *d)
     return d->index;
 }
 
+const struct comm_ops *device_comm(const struct device *d)
+{
+    return d->ops->comm;
+}
 const struct gpu_info *device_gpu(const struct device *d)
 {
     return d->gpu;

@@ -9,6 +9,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include "base/err.h"
+#include "device/comm.h"
 #include "device/kernel_ids.h"
 #include "device/kernels.h"
 #include "device/layers.h"

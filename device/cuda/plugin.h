@@ -59,6 +59,7 @@ struct cuda_gpu {
 };
 
 extern const struct device_ops device_cuda;
+extern const struct comm_ops cuda_comm;
 /* One fatbin per .cu file, then NULL. device/cuda/cuda.mk generates the array. */
 extern const void *const cuda_images[];
 extern const char *const cuda_kernel_names[DEVICE_KERNEL_END];

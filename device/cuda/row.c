@@ -205,6 +205,7 @@ const struct device_ops device_cuda = {
     .done = cuda_done,
     .wait = cuda_wait,
     .abort = cuda_abort,
+    .comm = &cuda_comm,
     .list = cuda_list,
     .locate = cuda_locate,
     .alloc_pinned = gpu_alloc_pinned,
