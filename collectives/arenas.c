@@ -71,7 +71,10 @@ static bool add_up(struct arenas *a, struct lane_range node)
         if (handle_wait(part[i]->copy, COPY_TIMEOUT_MS, &unused) < 0)
             return false; /* whoever contributes waits for it too, and says so */
     }
-    coll_sum(a->lanes, node, nodes, at, n, arenas_memory(a, part[0]), a->elems);
+    if (!a->add)
+        coll_sum(a->lanes, node, nodes, at, n, arenas_memory(a, part[0]), a->elems);
+    else if (!a->add(a->add_arg, node, nodes, at, n, arenas_memory(a, part[0])))
+        return false;
     part[0]->node = node;
     part[0]->copy = (struct handle){0};
     for (unsigned i = 1; i < n; i++)

@@ -18,6 +18,9 @@ struct arena_slot {
     struct lane_range node;
     struct handle copy; /* into it, out of a device */
 };
+/* Adds arenas that lie on a device, as coll_sum does. False: it failed. */
+typedef bool arenas_add_fn(void *arg, struct lane_range total, const struct lane_range *nodes,
+                           const float *const *parts, unsigned count, float *sum);
 struct arenas {
     unsigned lanes, count; /* lanes: of the job */
     bool fixed;            /* one for each lane, always the same */
@@ -25,6 +28,8 @@ struct arenas {
     struct lane_range mine;
     uint64_t elems, stride;
     float *memory;
+    arenas_add_fn *add; /* NULL: host memory */
+    void *add_arg;
     pthread_mutex_t lock; /* threads may fill different lanes at the same time */
     struct arena_slot slot[LANES_MAX];
 };

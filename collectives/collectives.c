@@ -1,10 +1,11 @@
 /* What does not depend on the transport: opening, where sums lie, totals of nodes. */
+#include <signal.h>
 #include <stdlib.h>
 #include <stdio.h>
 #include <string.h>
 
 #include "base/arena.h"
-#include "collectives/transport.h"
+#include "collectives/gpu.h"
 
 /* ---- opening ---- */
 static int place_sums(struct coll *c, struct err *err)
@@ -17,6 +18,19 @@ static int place_sums(struct coll *c, struct err *err)
         c->sum[n] = n == 0 && c->cfg.sums_in_weights ? c->weights + c->first_offset
                                                      : c->own_sums + c->owned_elems * k++;
     return 0;
+}
+
+/* Without NCCL, whole gradients and weights cross to the host. Pinning makes those copies fast and
+ * asynchronous. They also work where the system refuses it. */
+static void pin(struct coll *c)
+{
+    struct device *d = c->cfg.gpu->device;
+    struct err unused = ERR_INIT;
+    size_t flat_bytes = coll_flat_bytes(&c->cfg);
+    if (c->arenas.count == 0)
+        return;
+    c->pinned_weights = device_pin(d, c->weights, flat_bytes, &unused) == 0;
+    c->pinned_arenas = device_pin(d, c->arenas.memory, c->arenas.count * flat_bytes, &unused) == 0;
 }
 
 static int set_up(struct coll *c, struct err *err)
@@ -35,12 +49,18 @@ static int set_up(struct coll *c, struct err *err)
     c->arenas.elems = c->cfg.layout->elems;
     arenas_open(&c->arenas, c->cfg.lanes, c->mine, coll_at_once(&c->cfg));
     TRY(c->ops->open(c, err));
+    if (c->ops->device)
+        return 0;
+    if (c->cfg.gpu)
+        pin(c);
     return place_sums(c, err);
 }
 
 int coll_open(const struct coll_config *config, struct coll **out, struct err *err)
 {
-    const struct coll_ops *ops = strcmp(config->transport, "tcp") == 0 ? &coll_tcp : &coll_shm;
+    const struct coll_ops *ops = strcmp(config->transport, "tcp") == 0    ? &coll_tcp
+                                 : strcmp(config->transport, "nccl") == 0 ? &coll_nccl
+                                                                          : &coll_shm;
     if (strcmp(config->transport, ops->name) != 0)
         TRY(coll_plugin_open(config->transport, &ops, err));
     if (config->rank >= config->ranks || config->ranks > LANES_MAX || config->lanes == 0 ||
@@ -74,17 +94,42 @@ void coll_close(struct coll *c)
 {
     if (!c)
         return;
+    if (c->pinned_weights)
+        device_unpin(c->cfg.gpu->device, c->weights);
+    if (c->pinned_arenas)
+        device_unpin(c->cfg.gpu->device, c->arenas.memory);
     c->ops->close(c);
     pages_free(c->own_sums, c->own_sums_bytes);
     arenas_close(&c->arenas);
     free(c);
 }
 
+int coll_thread(pthread_t *out, void *(*run)(void *), void *arg)
+{
+    sigset_t all, before;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    int rc = pthread_create(out, NULL, run, arg);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    return rc;
+}
+
 /* ---- rounds ---- */
 void coll_abort(struct coll *c)
 {
-    c->ops->abort(c);
+    c->ops->abort(c, NULL);
 }
+
+int coll_fail(struct coll *c, const struct err *why)
+{
+    struct err named = ERR_INIT;
+    if (c->ops->watch(c, &named) == 0) { /* else `why` is only a consequence */
+        err_set(&named, why->code, "rank %u: %s", c->cfg.rank, why->text);
+        c->ops->abort(c, named.text);
+    }
+    return why->code;
+}
+
 struct lane_range coll_rank_lanes(const struct coll *c)
 {
     return c->mine;
@@ -94,8 +139,19 @@ float *coll_weights(struct coll *c)
     return c->weights;
 }
 
+int coll_store_block(struct coll *c, uint32_t block, const void *from, struct err *err)
+{
+    const struct block_desc *d = &c->cfg.layout->blocks[block];
+    if (c->ops->device)
+        return c->ops->device->store(c, block, from, err);
+    memcpy(c->weights + d->offset, from, d->elems * sizeof(float));
+    return 0;
+}
+
 void coll_touch(struct coll *c)
 {
+    if (c->ops->device)
+        return;
     pages_touch(c->own_sums, c->own_sums_bytes);
     if (c->kept.lo < c->kept.hi)
         pages_touch(c->arenas.memory, c->arenas.count * c->arenas.stride * sizeof(float));
@@ -103,20 +159,25 @@ void coll_touch(struct coll *c)
 
 float *coll_lane_buffer(struct coll *c, unsigned lane)
 {
-    CHECK(lane >= c->mine.lo && lane < c->mine.hi);
+    CHECK(lane >= c->mine.lo && lane < c->mine.hi && !c->ops->device);
     struct arena_slot *slot = arenas_take(&c->arenas, lane);
     return slot ? arenas_memory(&c->arenas, slot) : NULL;
 }
 
 void coll_lane_done(struct coll *c, unsigned lane)
 {
-    arenas_done(&c->arenas, lane);
+    if (c->ops->device)
+        c->ops->device->lane_done(c, lane);
+    else
+        arenas_done(&c->arenas, lane);
 }
 
 int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                   struct err *err)
 {
     struct handle copy;
+    if (c->ops->device)
+        return c->ops->device->put(c, lane, part, from, err);
     struct arena_slot *slot = arenas_take(&c->arenas, lane);
     if (!slot)
         return arenas_refused(lane, err);
@@ -128,6 +189,8 @@ int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct me
 int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, struct err *err)
 {
     struct handle copy;
+    if (c->ops->device)
+        return c->ops->device->get(c, part, to, err);
     TRY(memory_copy(to, (struct memory){.pointer = c->weights + part.first_offset},
                     part.elems * sizeof(float), &copy, err));
     return handle_wait(copy, COPY_TIMEOUT_MS, err);
@@ -135,7 +198,7 @@ int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, str
 
 int coll_wait_lanes(struct coll *c, struct err *err)
 {
-    return arenas_wait(&c->arenas, err);
+    return c->ops->device ? c->ops->device->wait_lanes(c, err) : arenas_wait(&c->arenas, err);
 }
 
 void coll_owned_blocks(const struct coll *c, uint32_t *first, uint32_t *count)
@@ -168,7 +231,8 @@ static struct lane_totals node_totals(const struct coll *c, struct lane_range no
 int coll_reduce(struct coll *c, const struct lane_totals *totals, struct coll_sums *out,
                 struct err *err)
 {
-    TRY(arenas_finish(&c->arenas, err));
+    if (!c->ops->device)
+        TRY(arenas_finish(&c->arenas, err));
     TRY(c->ops->reduce(c, totals, err));
     *out = (struct coll_sums){
         .count = c->node_count, .first_offset = c->first_offset, .elems = c->owned_elems};

@@ -1,7 +1,7 @@
 /* collectives: the ranks of one gang combine their lanes. Transports: "shm", own shared memory on
- * one host; "tcp", shared memory on each host and TLS links between hosts; and "mpi", a plugin.
- * No library adds floats: every rank sums its own blocks over all lanes, in tree order
- * (base/lanes.h).
+ * one host; "tcp", shared memory on each host and TLS links between hosts; "mpi", a plugin; and
+ * "nccl", between GPUs. Unless `any_order` is set, no library adds floats: every rank sums its own
+ * blocks over all lanes, in tree order (base/lanes.h).
  *
  * A gang owns a contiguous lane range; rank r of R owns part r of it (coll_rank_lanes). Of the flat
  * arena, rank r owns the blocks with layout_shards(layout, R) == r, a contiguous run. A round is:
@@ -42,6 +42,18 @@ const char *coll_port_address(const struct coll_port *p); /* with the real port 
 /* after coll_close of what used it; NULL is none */
 void coll_port_close(struct coll_port *p);
 
+/* ---- a GPU: streams, memory and the NCCL communicator, for one gang after another ---- */
+struct coll_gpu;
+/* device: as for device_open. timeout_ms: of a transfer once all ranks have their data; large
+ * models and the start of NCCL get more. */
+int coll_gpu_open(const char *device, uint64_t timeout_ms, struct coll_gpu **out, struct err *err);
+/* Starts NCCL. Every rank of `host`, a gang on a host transport, calls it once; g may be NULL. On
+ * entry `why` is ERR_INIT, or this rank's reason against NCCL. On return all ranks have the same
+ * `why`: with code 0 they may open the transport "nccl". A single rank loads no library. */
+int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err);
+/* After coll_close; NULL is none. It returns within seconds, also if NCCL hangs. */
+void coll_gpu_close(struct coll_gpu *g);
+
 struct lane_totals { /* rides with a contribution: sums over samples */
     double loss_sum;
     uint64_t correct, samples;
@@ -55,8 +67,15 @@ struct lane_totals { /* rides with a contribution: sums over samples */
 
 struct coll_config {
     /* "shm": one host; "tcp": one host or many; "mpi": the ranks of MPI_COMM_WORLD, by the
-     * plugin */
+     * plugin; "nccl": GPUs on one host or many */
     const char *transport;
+    const char *control; /* nccl: one of the other transports, for votes and totals */
+    /* nccl: connected. Others: NULL, or the GPU to pin their memory for. Kept by the caller. */
+    struct coll_gpu *gpu;
+    enum encoding encoding; /* nccl: of parameters in coll_staged_block */
+    bool any_order;         /* nccl: NCCL may add, so the bits depend on the ranks */
+    /* shm, tcp: ranks notice and name a dead rank of their own host, without coll_abort_segment */
+    bool watch_ranks;
     /* shm, tcp: name of this host's POSIX segment, by coll_segment_name; made by whoever comes
      * first */
     const char *segment;
@@ -102,13 +121,15 @@ void coll_touch(struct coll *c);
 struct lane_range coll_rank_lanes(const struct coll *c);
 /* layout->elems floats; valid until the lane is done, or the round's coll_reduce. Threads may fill
  * different lanes at the same time, and ranks that hold one model together different parts of the
- * same lane. NULL: the lane is done, or `at_once` others are not. */
+ * same lane. NULL: the lane is done, or `at_once` others are not. Not with nccl. */
 float *coll_lane_buffer(struct coll *c, unsigned lane);
 /* The gradient is whole (or on its way, by coll_put_lane): nobody writes there any more. */
 void coll_lane_done(struct coll *c, unsigned lane);
 /* The shared weights: layout->elems floats, 4096-aligned. Written (own blocks only) between
- * coll_reduce and coll_gather. */
+ * coll_reduce and coll_gather. NULL with nccl. */
 float *coll_weights(struct coll *c);
+/* Writes the weights of an own block, with any transport. `from` needs no alignment. */
+int coll_store_block(struct coll *c, uint32_t block, const void *from, struct err *err);
 
 /* Consecutive blocks, and the elements of the arena that cover them. */
 struct coll_run {
@@ -124,7 +145,7 @@ static inline struct coll_run coll_whole(const struct layout *l)
 /* For a trainer whose tensors lie on a device or elsewhere on the host. Both calls copy part.elems
  * floats in the order of the memory's stream, and copy nothing onto itself. Later calls of that
  * stream may overwrite the source of a put. Any thread may put. The weights are complete when
- * coll_get_weights returns. */
+ * coll_get_weights returns. With nccl each lane puts each block that is not frozen exactly once. */
 int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                   struct err *err);
 int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, struct err *err);
@@ -135,7 +156,7 @@ void coll_owned_blocks(const struct coll *c, uint32_t *first, uint32_t *count);
 struct coll_sums {  /* of the own blocks, valid until the next coll_reduce */
     unsigned count; /* the gang's maximal nodes, in lane order */
     struct lane_range node[LANE_NODES_MAX];
-    /* [i] + (offset - first_offset): element `offset` of the arena */
+    /* [i] + (offset - first_offset): element `offset` of the arena. NULL with nccl. */
     const float *sum[LANE_NODES_MAX];
     uint64_t first_offset, elems; /* arena run that covers the own blocks */
     /* of the node over the whole gang, the same on every rank */
@@ -145,6 +166,10 @@ struct coll_sums {  /* of the own blocks, valid until the next coll_reduce */
  * one's count. A barrier of the gang. */
 int coll_reduce(struct coll *c, const struct lane_totals *totals, struct coll_sums *out,
                 struct err *err);
+/* nccl: an own block of sum `node`, encoded as layout_block_encoding says, in pinned memory. Waits
+ * for its copy from the GPU. Not for frozen blocks. Valid until the next put or coll_reduce. */
+int coll_staged_block(struct coll *c, unsigned node, uint32_t block, const void **out,
+                      struct err *err);
 /* After the own blocks of coll_weights were written: a barrier, then all of it may be read by
  * everyone until the next coll_reduce. */
 int coll_gather(struct coll *c, struct err *err);

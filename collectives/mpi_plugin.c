@@ -108,12 +108,14 @@ static int start_mpi(struct coll *c, struct err *err)
     int started = 0, level = 0, rank, ranks;
     MPI_Initialized(&started);
     if (!started) {
-        int rc = MPI_Init_thread(NULL, NULL, MPI_THREAD_FUNNELED, &level);
+        int rc = MPI_Init_thread(NULL, NULL, MPI_THREAD_SERIALIZED, &level);
         if (rc != MPI_SUCCESS)
             return err_set(err, ERR_FAILED,
                            "MPI does not start (code %d); start the ranks with mpirun", rc);
         atexit(finish_mpi);
     }
+    MPI_Query_thread(&level);
+    c->one_thread = level < MPI_THREAD_SERIALIZED;
     MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     MPI_Comm_size(MPI_COMM_WORLD, &ranks);
@@ -214,9 +216,20 @@ static void mpi_close(struct coll *c)
     free(w);
 }
 
-static void mpi_abort(struct coll *c)
+/* The other ranks get no reason: mpirun ends them, and names the rank that left. */
+static void mpi_abort(struct coll *c, const char *why)
 {
     atomic_store(&((struct world *)c->state)->aborted, true);
+    if (why) /* they may wait for this rank, so MPI_Finalize would not return */
+        atomic_store(&given_up, true);
+}
+
+static int mpi_watch(struct coll *c, struct err *err)
+{
+    if (!atomic_load(&((struct world *)c->state)->aborted))
+        return 0;
+    atomic_store(&given_up, true);
+    return err_set(err, ERR_ABORTED, "MPI: aborted, because a rank died or failed");
 }
 
 /* ---- rounds ---- */
@@ -293,6 +306,12 @@ static int mpi_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct err
     return 0;
 }
 
-static const struct coll_ops ops = {"mpi",      mpi_open,   mpi_close,    mpi_abort,
-                                    mpi_reduce, mpi_gather, mpi_exchange, NULL};
+static const struct coll_ops ops = {.name = "mpi",
+                                    .open = mpi_open,
+                                    .close = mpi_close,
+                                    .abort = mpi_abort,
+                                    .reduce = mpi_reduce,
+                                    .gather = mpi_gather,
+                                    .exchange = mpi_exchange,
+                                    .watch = mpi_watch};
 PLUGIN(COLL_BUILD_ID, &ops);

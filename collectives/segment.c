@@ -80,6 +80,41 @@ void coll_abort_segment(const char *segment)
     shm_remove(segment);
 }
 
+static void rank_text(const struct segment *s, unsigned rank, char out[256])
+{
+    if (s->name_rank)
+        s->name_rank(s->arg, rank, out);
+    else
+        snprintf(out, 256, "rank %u", rank);
+}
+
+static struct flock lock_of(unsigned rank)
+{
+    return (struct flock){.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = rank, .l_len = 1};
+}
+
+static void find_dead(struct segment *s)
+{
+    char who[256], why[SEGMENT_WHY_BYTES];
+    uint64_t others = s->fd < 0 ? 0 : atomic_load(&s->head->locking) & ~(1ull << s->rank);
+    for (; others; others &= others - 1) {
+        unsigned r = (unsigned)__builtin_ctzll(others);
+        struct flock lock = lock_of(r);
+        if (fcntl(s->fd, F_OFD_GETLK, &lock) < 0 || lock.l_type != F_UNLCK ||
+            !(atomic_load(&s->head->locking) >> r & 1))
+            continue;
+        rank_text(s, r, who);
+        snprintf(why, sizeof why, "%.200s: its process died", who);
+        segment_abort(s, why, true);
+    }
+}
+
+int segment_watch(struct segment *s, struct err *err)
+{
+    find_dead(s);
+    return segment_aborted(s) ? segment_given_up(s, err) : 0;
+}
+
 /* ---- waiting ---- */
 static void give_up_waiting(struct segment *s, unsigned phase, uint64_t timeout_ms)
 {
@@ -89,10 +124,8 @@ static void give_up_waiting(struct segment *s, unsigned phase, uint64_t timeout_
     while (r < LANES_MAX &&
            (!(atomic_load(&h->here) >> r & 1) || atomic_load(&h->at[r]) == phase + 1))
         r++;
-    if (r < LANES_MAX && s->name_rank)
-        s->name_rank(s->arg, r, who);
-    else
-        snprintf(who, sizeof who, "rank %u", r);
+    if (r < LANES_MAX)
+        rank_text(s, r, who);
     if (r < LANES_MAX)
         snprintf(why, sizeof why, "%.200s: exceeded the time limit of %llu ms", who,
                  (unsigned long long)timeout_ms);
@@ -111,7 +144,7 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
         atomic_store(&h->arrived, 0);
         atomic_fetch_add(&h->phase, 1);
         syscall(SYS_futex, &h->phase, FUTEX_WAKE, INT32_MAX, NULL, NULL, 0);
-        return segment_aborted(s) ? segment_given_up(s, err) : 0;
+        return segment_aborted(s) ? segment_watch(s, err) : 0;
     }
     for (int i = 0; i < SPINS && atomic_load(&h->phase) == phase; i++)
         __builtin_ia32_pause();
@@ -119,10 +152,12 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
     while (atomic_load(&h->phase) == phase && !segment_aborted(s)) {
         struct timespec look = {0, SEGMENT_LOOK_MS * 1000000};
         syscall(SYS_futex, &h->phase, FUTEX_WAIT, phase, &look, NULL, 0);
+        if (atomic_load(&h->phase) == phase)
+            find_dead(s);
         if (clock_now_ms() > until && atomic_load(&h->phase) == phase)
             give_up_waiting(s, phase, timeout_ms);
     }
-    return segment_aborted(s) ? segment_given_up(s, err) : 0;
+    return segment_aborted(s) ? segment_watch(s, err) : 0;
 }
 
 /* ---- opening ---- */
@@ -140,7 +175,10 @@ static int map(struct segment *s, const struct segment_shape *shape, struct err 
         s->memory = mmap(NULL, s->size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         rc = s->memory == MAP_FAILED ? errno : 0;
     }
-    close(fd);
+    struct flock lock = lock_of(shape->rank);
+    s->fd = rc == 0 && shape->watched && fcntl(fd, F_OFD_SETLK, &lock) == 0 ? fd : -1;
+    if (s->fd < 0)
+        close(fd);
     if (rc != 0) {
         s->memory = NULL;
         shm_remove(s->name);
@@ -165,6 +203,8 @@ static int agree(struct segment *s, const struct segment_shape *shape, uint64_t 
     struct segment_head *h = s->head;
     uint64_t none = 0;
     atomic_fetch_add(&h->users, 1);
+    if (s->fd >= 0)
+        atomic_fetch_or(&h->locking, 1ull << shape->rank);
     atomic_fetch_or(&h->here, 1ull << shape->rank);
     if (__atomic_compare_exchange_n(&h->magic, &none, MAGIC ^ 1, false, __ATOMIC_ACQ_REL,
                                     __ATOMIC_ACQUIRE)) {
@@ -206,6 +246,9 @@ void segment_close(struct segment *s)
 {
     if (!s->memory)
         return;
+    atomic_fetch_and(&s->head->locking, ~(1ull << s->rank));
+    if (s->fd >= 0)
+        close(s->fd);
     if (atomic_fetch_sub(&s->head->users, 1) == 1)
         shm_remove(s->name);
     munmap(s->memory, s->size_bytes);

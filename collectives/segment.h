@@ -21,7 +21,8 @@ struct segment_head {
      * rank that is the cause */
     atomic_uint aborted, arrived, phase, users, told;
     char why[SEGMENT_WHY_BYTES];
-    atomic_ullong here; /* bit per rank of this host that has come */
+    atomic_ullong here;    /* bit per rank of this host that has come */
+    atomic_ullong locking; /* bit per rank that holds its lock, unless it died */
     /* by rank: phases it has entered, so that a deadline names who has not */
     atomic_uint at[LANES_MAX];
     /* By arena: what it holds. Told before the barrier of a reduce, as arenas are filled before
@@ -37,6 +38,9 @@ struct segment {
     uint8_t *memory;           /* NULL: not open */
     size_t size_bytes, stride; /* stride: floats from one arena to the next */
     unsigned members, rank;
+    /* If watched, each rank locks byte `rank` of this file, and the kernel unlocks it when the rank
+     * ends. Unlike a pid, that also works between containers. Otherwise -1. */
+    int fd;
     /* for people; NULL: by its number */
     void (*name_rank)(const void *arg, unsigned rank, char out[256]);
     const void *arg;
@@ -48,6 +52,7 @@ struct segment {
 struct segment_shape {
     unsigned members, lanes, arenas, rank;
     uint64_t elems;
+    bool watched; /* the same on all ranks */
 };
 
 /* Maps the segment, which whoever comes first makes, and waits for all members. segment_close
@@ -66,6 +71,8 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err);
 /* Any thread. why: the first reason stays, and every member tells it; NULL: none is known.
  * blames: it begins with the rank that is the cause. */
 void segment_abort(struct segment *s, const char *why, bool blames);
+/* Any thread. ERR_ABORTED if the gang is over, or a rank of a watched segment is gone. */
+int segment_watch(struct segment *s, struct err *err);
 bool segment_aborted(const struct segment *s);
 bool segment_blames(const struct segment *s);                   /* its reason names a rank */
 int segment_given_up(const struct segment *s, struct err *err); /* ERR_ABORTED and why */

@@ -15,6 +15,7 @@ static int shm_open_gang(struct coll *c, struct err *err)
     struct segment_shape shape = {.members = c->cfg.ranks,
                                   .lanes = c->cfg.lanes,
                                   .rank = c->cfg.rank,
+                                  .watched = c->cfg.watch_ranks,
                                   .elems = c->cfg.layout->elems};
     unsigned before = 0;
     for (unsigned r = 0; r < c->cfg.ranks; r++) {
@@ -34,9 +35,14 @@ static void shm_close(struct coll *c)
     free(c->state);
 }
 
-static void shm_abort(struct coll *c)
+static void shm_abort(struct coll *c, const char *why)
 {
-    segment_abort(c->state, NULL, false);
+    segment_abort(c->state, why, why != NULL);
+}
+
+static int shm_watch(struct coll *c, struct err *err)
+{
+    return segment_watch(c->state, err);
 }
 
 static int shm_reduce(struct coll *c, const struct lane_totals *totals, struct err *err)
@@ -70,5 +76,11 @@ static int shm_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct err
     return segment_barrier(s, c->cfg.timeout_ms, err);
 }
 
-const struct coll_ops coll_shm = {"shm",      shm_open_gang, shm_close,    shm_abort,
-                                  shm_reduce, shm_gather,    shm_exchange, NULL};
+const struct coll_ops coll_shm = {.name = "shm",
+                                  .open = shm_open_gang,
+                                  .close = shm_close,
+                                  .abort = shm_abort,
+                                  .reduce = shm_reduce,
+                                  .gather = shm_gather,
+                                  .exchange = shm_exchange,
+                                  .watch = shm_watch};

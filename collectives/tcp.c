@@ -411,6 +411,7 @@ static int share_memory(struct coll *c, struct tcp *t, struct err *err)
     struct segment_shape shape = {.members = t->hosts.size[t->host],
                                   .lanes = c->cfg.lanes,
                                   .rank = c->cfg.rank,
+                                  .watched = c->cfg.watch_ranks,
                                   .elems = c->cfg.layout->elems};
     t->segment.name_rank = tcp_rank_text;
     t->segment.arg = t;
@@ -457,14 +458,26 @@ static int tcp_open(struct coll *c, struct err *err)
     return meet(c, t, err);
 }
 
-static void tcp_abort(struct coll *c)
+static void tcp_abort(struct coll *c, const char *reason)
 {
     struct tcp *t = c->state;
     char who[256], why[SEGMENT_WHY_BYTES];
     struct err unused = ERR_INIT;
     tcp_rank_text(t, c->cfg.rank, who);
     snprintf(why, sizeof why, "%.140s disconnected", who);
-    tcp_give_up(t, why, &unused);
+    tcp_give_up(t, reason ? reason : why, &unused);
+}
+
+static int tcp_watch(struct coll *c, struct err *err)
+{
+    struct tcp *t = c->state;
+    char why[SEGMENT_WHY_BYTES];
+    if (segment_watch(&t->segment, err) < 0)
+        return tcp_give_up(t, NULL, err);
+    pthread_mutex_lock(&t->lock);
+    memcpy(why, t->first_gone, sizeof why);
+    pthread_mutex_unlock(&t->lock);
+    return why[0] ? tcp_give_up(t, why, err) : 0;
 }
 
 static void tcp_close(struct coll *c)
@@ -487,5 +500,12 @@ static void tcp_traffic(const struct coll *c, unsigned to_rank, struct coll_traf
     port_traffic(c->cfg.port, to_rank, out);
 }
 
-const struct coll_ops coll_tcp = {"tcp",      tcp_open,   tcp_close,    tcp_abort,
-                                  tcp_reduce, tcp_gather, tcp_exchange, tcp_traffic};
+const struct coll_ops coll_tcp = {.name = "tcp",
+                                  .open = tcp_open,
+                                  .close = tcp_close,
+                                  .abort = tcp_abort,
+                                  .reduce = tcp_reduce,
+                                  .gather = tcp_gather,
+                                  .exchange = tcp_exchange,
+                                  .traffic = tcp_traffic,
+                                  .watch = tcp_watch};

@@ -27,8 +27,20 @@ struct coll {
     struct lane_totals totals[LANES_MAX]; /* by lane, of the whole gang: filled by ops->reduce */
     /* of the own lanes' gradients; ops->open sets its memory and stride */
     struct arenas arenas;
-    float *weights; /* set by ops->open */
-    void *state;    /* of the transport */
+    float *weights;  /* set by ops->open */
+    bool one_thread; /* set by ops->open: only the opening thread may call the transport */
+    bool pinned_weights, pinned_arenas;
+    void *state; /* of the transport */
+};
+
+/* The calls of collectives.h that touch gradients and weights, if those lie on a device. */
+struct coll_device_ops {
+    int (*put)(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
+               struct err *err);
+    void (*lane_done)(struct coll *c, unsigned lane);
+    int (*wait_lanes)(struct coll *c, struct err *err);
+    int (*store)(struct coll *c, uint32_t block, const void *from, struct err *err);
+    int (*get)(struct coll *c, struct coll_run part, struct memory to, struct err *err);
 };
 
 struct coll_ops {
@@ -36,15 +48,24 @@ struct coll_ops {
     /* everything above it is set; ops->close follows in any case */
     int (*open)(struct coll *c, struct err *err);
     void (*close)(struct coll *c);
-    void (*abort)(struct coll *c); /* any thread */
+    /* Any thread. why: NULL, or a reason that begins with the rank at fault; the first one stays */
+    void (*abort)(struct coll *c, const char *why);
     /* fills c->sum and c->totals */
     int (*reduce)(struct coll *c, const struct lane_totals *totals, struct err *err);
     int (*gather)(struct coll *c, struct err *err);
     int (*exchange)(struct coll *c, uint64_t mine, uint64_t *all, struct err *err);
     /* NULL: nothing is counted */
     void (*traffic)(const struct coll *c, unsigned to_rank, struct coll_traffic *out);
+    /* Host transports, any thread, no wait: ERR_ABORTED if the gang is over or a rank is gone. */
+    int (*watch)(struct coll *c, struct err *err);
+    const struct coll_device_ops *device; /* NULL: a host transport */
 };
-extern const struct coll_ops coll_shm, coll_tcp;
+extern const struct coll_ops coll_shm, coll_tcp, coll_nccl;
+
+/* Ends the gang because of this rank's error, which the others then report. Returns its code. */
+int coll_fail(struct coll *c, const struct err *why);
+/* pthread_create for a thread that takes no signals: those belong to the trainer. */
+int coll_thread(pthread_t *out, void *(*run)(void *), void *arg);
 
 /* ERR_NOT_FOUND when there is no such plugin, ERR_CONFLICT naming both builds when it belongs to
  * another program. */

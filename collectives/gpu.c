@@ -1,0 +1,338 @@
+/* NCCL has no deadlines, and it does not notice a dead rank on its own host. So every wait here
+ * polls both NCCL and a host transport, which knows who is alive. */
+#include "collectives/gpu.h"
+
+#include <sched.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+
+#include "base/base.h"
+
+#define POLL_MS 10
+#define YIELD_POLLS 200
+#define CAUSE_MS 300   /* NCCL may report a broken link before the host transport names the rank */
+#define ANSWER_MS 3000 /* after a deadline, for a living rank to report its state */
+#define ABORT_MS 3000
+#define START_TIMEOUTS 3 /* NCCL probes the topology and opens all links at its start */
+#define SLOWEST_BYTES_PER_MS 50000
+
+static void sleep_us(long us)
+{
+    nanosleep(&(struct timespec){0, us * 1000}, NULL);
+}
+
+/* ---- memory ---- */
+static void release(struct coll_gpu *g, struct gpu_pool *p)
+{
+    if (p->memory)
+        (p->pinned ? device_free_pinned : device_free)(g->device, p->memory, p->size_bytes);
+    p->memory = NULL;
+    p->size_bytes = 0;
+}
+
+int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err *err)
+{
+    struct gpu_pool *p = &g->pool[pool];
+    size_bytes = MAX(size_bytes, sizeof(float));
+    if (size_bytes <= p->size_bytes)
+        return 0;
+    release(g, p);
+    TRY((p->pinned ? device_alloc_pinned : device_alloc)(g->device, size_bytes, &p->memory, err));
+    p->size_bytes = size_bytes;
+    return 0;
+}
+
+/* ---- the end of the communicator ---- */
+static void *run_abort(void *arg)
+{
+    struct coll_gpu *g = arg;
+    g->ops->abort(g->device, g->comm);
+    atomic_store(&g->aborted, true);
+    return NULL;
+}
+
+static void begin_abort(struct coll_gpu *g)
+{
+    if (g->comm && !g->aborting)
+        g->aborting = coll_thread(&g->aborter, run_abort, g) == 0;
+}
+
+/* False: NCCL's kernels may still run. */
+static bool finish_abort(struct coll_gpu *g)
+{
+    if (!g->comm)
+        return true;
+    begin_abort(g);
+    for (uint64_t until = coll_deadline(ABORT_MS); !atomic_load(&g->aborted); sleep_us(1000))
+        if (clock_now_ms() > until)
+            return false;
+    pthread_join(g->aborter, NULL);
+    g->comm = NULL;
+    return true;
+}
+
+int coll_gpu_open(const char *device, uint64_t timeout_ms, struct coll_gpu **out, struct err *err)
+{
+    struct coll_gpu *g = calloc(1, sizeof *g);
+    if (!g)
+        return err_set(err, ERR_NO_MEMORY, "no memory for a communicator");
+    g->timeout_ms = timeout_ms;
+    g->pool[POOL_HOST_WEIGHTS].pinned = g->pool[POOL_HOST_SUMS].pinned = true;
+    int rc = device_open(device, &g->device, err);
+    for (unsigned s = 0; s < STREAMS && rc == 0; s++)
+        rc = stream_open(g->device, &g->stream[s], err);
+    if (rc < 0) {
+        coll_gpu_close(g);
+        return rc;
+    }
+    g->ops = device_comm(g->device);
+    *out = g;
+    return 0;
+}
+
+/* A graceful end aborts too: no transfer is left then, and ncclCommDestroy may wait for ranks that
+ * work for another hour. */
+void coll_gpu_close(struct coll_gpu *g)
+{
+    if (!g)
+        return;
+    if (!finish_abort(g)) {
+        /* NCCL still uses the stream and the memory. The end of the process frees them. */
+        if (g->aborting)
+            pthread_detach(g->aborter);
+        return;
+    }
+    for (unsigned s = 0; s < STREAMS && g->stream[s]; s++)
+        stream_close(g->stream[s]);
+    for (unsigned p = 0; p < POOLS; p++)
+        release(g, &g->pool[p]);
+    if (g->device)
+        device_close(g->device);
+    free(g);
+}
+
+/* ---- transfers ---- */
+struct progress {
+    unsigned polls;
+    bool launched, done;
+    struct handle end;
+};
+
+/* Waits at most POLL_MS for the last call of the communicator. */
+static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
+{
+    bool busy;
+    TRY(g->ops->poll(g->comm, &busy, err));
+    if (busy) {
+        if (p->polls++ < YIELD_POLLS)
+            sched_yield();
+        else
+            sleep_us(MIN(p->polls - YIELD_POLLS, POLL_MS * 1000u));
+        return 0;
+    }
+    if (!p->launched)
+        TRY(stream_mark(g->stream[STREAM_WORK], &p->end, err));
+    p->launched = true;
+    struct err why = ERR_INIT;
+    int rc = handle_wait(p->end, POLL_MS, &why);
+    if (rc < 0 && rc != ERR_ABORTED)
+        return *err = why, rc;
+    p->done = rc == 0;
+    return g->ops->poll(g->comm, &busy, err); /* a kernel also ends after an error */
+}
+
+static int blame(struct coll *control, struct err *err)
+{
+    for (uint64_t until = coll_deadline(CAUSE_MS); clock_now_ms() < until; sleep_us(POLL_MS * 1000))
+        TRY(control->ops->watch(control, err));
+    return coll_fail(control, err);
+}
+
+/* A stalled transfer stalls on many ranks. The cause is the rank that does not answer here. */
+static int compare_states(struct coll *control, bool done, uint64_t until_ms, uint64_t timeout_ms,
+                          struct err *err)
+{
+    uint64_t all[LANES_MAX], now_ms = clock_now_ms(), usual_ms = control->cfg.timeout_ms;
+    control->cfg.timeout_ms = MAX(until_ms, now_ms) - now_ms + ANSWER_MS;
+    int rc = coll_exchange(control, done, all, err);
+    control->cfg.timeout_ms = usual_ms;
+    unsigned first = 0, stalled = 0;
+    for (unsigned r = 0; rc == 0 && r < control->cfg.ranks; r++)
+        if (!all[r] && stalled++ == 0)
+            first = r;
+    if (stalled == 0)
+        return rc;
+    err_set(err, ERR_ABORTED,
+            "rank %u: NCCL did not finish a transfer within %llu ms (%u of %u ranks wait, all are "
+            "alive); check the links between the GPUs with NCCL_DEBUG=INFO, or raise "
+            "VIADUCT_NCCL_TIMEOUT",
+            first, (unsigned long long)timeout_ms, stalled, control->cfg.ranks);
+    control->ops->abort(control, err->text);
+    return err->code;
+}
+
+static int transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
+                    unsigned count, uint64_t timeout_ms, struct err *err)
+{
+    struct progress p = {.done = count == 0};
+    uint64_t until_ms = coll_deadline(timeout_ms);
+    if (count && g->ops->submit(g->comm, g->stream[STREAM_WORK], move, count, err) < 0)
+        return blame(control, err);
+    while (!p.done && clock_now_ms() <= until_ms) {
+        if (advance(g, &p, err) < 0)
+            return blame(control, err);
+        TRY(control->ops->watch(control, err));
+    }
+    return compare_states(control, p.done, until_ms, timeout_ms, err);
+}
+
+int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
+                 unsigned count, struct err *err)
+{
+    if (control->cfg.ranks == 1)
+        return 0;
+    /* by the size of the model, so that all ranks have the same deadline */
+    uint64_t timeout_ms = g->timeout_ms + g->pool[POOL_WEIGHTS].size_bytes / SLOWEST_BYTES_PER_MS;
+    int rc = transfer(g, control, move, count, timeout_ms, err);
+    if (rc < 0)
+        begin_abort(g); /* now: the trainer may wait for the whole GPU */
+    return rc;
+}
+
+/* ---- the start ----
+ * `why` is a reason against NCCL. Each function leaves the same one on all ranks. */
+static int broadcast(struct coll *host, unsigned root, char *bytes, size_t size, struct err *err)
+{
+    uint64_t word, all[LANES_MAX];
+    for (size_t at = 0; at + sizeof word <= size; at += sizeof word) {
+        memcpy(&word, bytes + at, sizeof word);
+        TRY(coll_exchange(host, word, all, err));
+        memcpy(bytes + at, &all[root], sizeof word);
+    }
+    return 0;
+}
+
+/* Exchanges values, unless a rank has a reason. */
+static int vote(struct coll *host, uint64_t value, uint64_t *all, struct err *why, struct err *err)
+{
+    TRY(coll_exchange(host, why->code < 0 ? UINT64_MAX : value, all, err));
+    for (unsigned r = 0; r < host->cfg.ranks; r++) {
+        if (all[r] != UINT64_MAX)
+            continue;
+        TRY(broadcast(host, r, why->text, sizeof why->text, err));
+        why->text[sizeof why->text - 1] = '\0';
+        why->code = ERR_CONFLICT;
+        err_wrap(why, "rank %u", r);
+        break;
+    }
+    return 0;
+}
+
+static int compare_gpus(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    uint64_t all[LANES_MAX], id = 0;
+    const struct gpu_info *gpu = g ? device_gpu(g->device) : NULL;
+    if (gpu)
+        id = xxh64_of(gpu->uuid, sizeof gpu->uuid, 0) >> 1 | 1;
+    TRY(vote(host, id, all, why, err));
+    for (unsigned r = 0; r < host->cfg.ranks && why->code == 0; r++) {
+        if (all[r] == 0)
+            err_set(why, ERR_CONFLICT, "rank %u has no GPU", r);
+        for (unsigned other = 0; other < r && why->code == 0; other++)
+            if (all[other] == all[r])
+                err_set(why, ERR_CONFLICT, "ranks %u and %u share a GPU; NCCL needs one per rank",
+                        other, r);
+    }
+    return 0;
+}
+
+static int load_library(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    uint64_t all[LANES_MAX];
+    int version = 0;
+    g->ops->load(&version, why);
+    TRY(vote(host, (uint64_t)version, all, why, err));
+    for (unsigned r = 1; r < host->cfg.ranks && why->code == 0; r++)
+        if (all[r] != all[0])
+            err_set(why, ERR_CONFLICT,
+                    "rank 0 has NCCL %d, rank %u has %d; install the same version on all nodes",
+                    (int)all[0], r, (int)all[r]);
+    return 0;
+}
+
+/* The ranks poll in step, so none waits inside NCCL for a rank that has given up. */
+static int wait_together(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    struct progress p = {0};
+    uint64_t all[LANES_MAX], limit_ms = START_TIMEOUTS * g->timeout_ms;
+    for (uint64_t until_ms = coll_deadline(limit_ms);;) {
+        unsigned done = 0;
+        if (why->code == 0 && advance(g, &p, why) == 0 && !p.done && clock_now_ms() > until_ms)
+            err_set(why, ERR_ABORTED,
+                    "NCCL did not connect within %llu ms; check NCCL_SOCKET_IFNAME and the "
+                    "firewall, or run with NCCL_DEBUG=INFO",
+                    (unsigned long long)limit_ms);
+        TRY(vote(host, p.done, all, why, err));
+        for (unsigned r = 0; r < host->cfg.ranks; r++)
+            done += all[r] == 1;
+        if (why->code < 0 || done == host->cfg.ranks)
+            return 0;
+    }
+}
+
+static int open_comm(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    uint64_t all[LANES_MAX];
+    struct comm_id id = {{0}};
+    if (host->cfg.rank == 0)
+        g->ops->make_id(&id, why);
+    TRY(vote(host, 0, all, why, err));
+    if (why->code < 0)
+        return 0;
+    TRY(broadcast(host, 0, id.bytes, sizeof id.bytes, err));
+    g->ops->open(g->device, &id, host->cfg.rank, host->cfg.ranks, &g->comm, why);
+    return wait_together(host, g, why, err);
+}
+
+static int try_moves(struct coll *host, struct coll_gpu *g, const struct comm_move *move,
+                     unsigned count, struct err *why, struct err *err)
+{
+    g->ops->submit(g->comm, g->stream[STREAM_WORK], move, count, why);
+    return wait_together(host, g, why, err);
+}
+
+/* NCCL opens a link at its first use. That happens here, while the ranks can still fall back, and
+ * before a backward pass takes the GPU's free memory. */
+static int try_links(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    struct comm_move move[2 * LANES_MAX];
+    unsigned count = 0, self = host->cfg.rank;
+    TRY(gpu_reserve(g, POOL_SUMS, LANES_MAX * sizeof(float), err));
+    float *at = g->pool[POOL_SUMS].memory;
+    for (unsigned r = 0; r < host->cfg.ranks; r++) {
+        if (r == self)
+            continue;
+        move[count++] = (struct comm_move){COMM_SEND, r, at + self, 1};
+        move[count++] = (struct comm_move){COMM_RECEIVE, r, at + r, 1};
+    }
+    TRY(try_moves(host, g, move, count, why, err));
+    move[0] = (struct comm_move){COMM_BROADCAST, 0, at, 1};
+    return why->code < 0 ? 0 : try_moves(host, g, move, 1, why, err);
+}
+
+int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+{
+    static int (*const step[])(struct coll *, struct coll_gpu *, struct err *, struct err *) = {
+        compare_gpus, load_library, open_comm, try_links};
+    if (g && host->one_thread)
+        err_set(why, ERR_CONFLICT, "MPI must be initialized with MPI_THREAD_SERIALIZED or higher");
+    if (g && host->cfg.ranks == 1)
+        return 0;
+    for (unsigned i = 0; i < ARRAY_LEN(step) && (i == 0 || why->code == 0); i++)
+        TRY(step[i](host, g, why, err));
+    if (g && why->code < 0 && !finish_abort(g))
+        return err_set(err, ERR_JOB, "%.500s. NCCL cannot be stopped either; set VIADUCT_NCCL=off",
+                       why->text);
+    return 0;
+}
