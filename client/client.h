@@ -72,6 +72,10 @@ struct viaduct {
 
     struct rank_core core;
     struct rank_out out;
+    struct coll_gpu *gpu; /* of `device` */
+    bool nccl_off;        /* by the user */
+    bool over_nccl;       /* as the gang agreed at its first opening */
+    unsigned openings;
     struct coll *coll;
     bool touched;                     /* its memory */
     char segment[COLL_SEGMENT_BYTES]; /* of coll; set while it is being opened too */
@@ -166,6 +170,7 @@ int client_error(struct viaduct_error *out, const struct err *err);
 int client_misused(const struct viaduct *v, struct viaduct_error *out, const char *when);
 
 /* memory.c */
+int client_open_gpu(struct viaduct *v, struct err *err);
 int client_begin_puts(struct viaduct *v, struct err *err);       /* at the start of a step */
 int client_check_puts(const struct viaduct *v, struct err *err); /* names a missing gradient */
 void client_close_memory(struct viaduct *v); /* after all copies: the gang and the streams */

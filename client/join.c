@@ -97,6 +97,7 @@ static int join(struct viaduct *v, const struct viaduct_config *c, struct err *e
     v->lanes_at_once = c->lanes_at_once;
     TRY(identify(v, c, err));
     TRY(declare(v, c, err));
+    TRY(client_open_gpu(v, err));
     TRY(open_port(v, err));
     failpoint(FAIL_WORKER_JOIN);
     TRY(client_start(v, err));

@@ -1,8 +1,11 @@
 /* Where a trainer's tensors lie. A GPU's stream is wrapped when it is first named and kept until
  * the end: a trainer has a few. */
 #include <stdlib.h>
+#include <string.h>
 
 #include "client/client.h"
+
+#define NCCL_TIMEOUT_S 30
 
 /* as struct viaduct_memory says */
 enum { OF_HOST, OF_GPU, OF_TESTS };
@@ -50,12 +53,31 @@ static int memory_of(struct viaduct *v, struct viaduct_memory m, struct memory *
     return rc;
 }
 
+int client_open_gpu(struct viaduct *v, struct err *err)
+{
+    const char *use = getenv("VIADUCT_NCCL"), *limit = getenv("VIADUCT_NCCL_TIMEOUT");
+    char *end = NULL;
+    if (!v->device[0])
+        return 0;
+    v->nccl_off = use && strcmp(use, "off") == 0;
+    if (use && *use && !v->nccl_off && strcmp(use, "auto") != 0)
+        return err_set(err, ERR_USAGE, "VIADUCT_NCCL is '%.40s'; set it to auto or off", use);
+    long seconds = limit && *limit ? strtol(limit, &end, 10) : NCCL_TIMEOUT_S;
+    if ((end && *end) || seconds < 1 || seconds > 86400)
+        return err_set(
+            err, ERR_USAGE,
+            "VIADUCT_NCCL_TIMEOUT is '%.40s'; set it to a number of seconds from 1 to 86400",
+            limit);
+    return coll_gpu_open(v->device, (uint64_t)seconds * 1000, &v->gpu, err);
+}
+
 void client_close_memory(struct viaduct *v)
 {
     struct err unused = ERR_INIT;
     if (v->coll)
         coll_wait_lanes(v->coll, &unused); /* an aborted stream writes no more either */
     coll_close(v->coll);
+    coll_gpu_close(v->gpu);
     while (v->stream_count > 0)
         stream_close(v->stream[--v->stream_count].stream);
     free(v->put);

@@ -40,6 +40,11 @@ static int choose_transport(struct viaduct *v, const char **out, struct err *err
     return 0;
 }
 
+static unsigned ranks_of(const struct viaduct *v)
+{
+    return v->view.view.gang[v->hello.who.site].ranks;
+}
+
 static bool some_own_nothing(const struct viaduct *v, unsigned ranks)
 {
     for (unsigned r = 0; r < ranks; r++) {
@@ -51,16 +56,19 @@ static bool some_own_nothing(const struct viaduct *v, unsigned ranks)
     return false;
 }
 
-/* Opened with no lanes at first: which lanes a gang has is agreed on by its ranks, who may have
- * heard of another view (agree_on_lanes). */
-static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err)
+/* Locked on entry and return. Sets v->coll. */
+static int open_transport(struct viaduct *v, struct lane_range lanes, struct err *err)
 {
     const struct view_gang *gang = &v->view.view.gang[v->hello.who.site];
     const char *transport;
     TRY(choose_transport(v, &transport, err));
-    coll_segment_name(v->segment, v->run.job, v->site, v->hello.who.instance, v->core.turn,
+    coll_segment_name(v->segment, v->run.job, v->site, v->hello.who.instance, v->openings++,
                       v->host_index);
-    struct coll_config c = {.transport = transport,
+    struct coll_config c = {.transport = v->over_nccl ? "nccl" : transport,
+                            .control = transport,
+                            .gpu = v->gpu,
+                            .encoding = v->plan.encoding,
+                            .any_order = !v->plan.deterministic,
                             .segment = v->segment,
                             .port = v->port,
                             .where = &v->gang,
@@ -85,12 +93,51 @@ static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err
     }
     v->coll = coll;
     v->touched = false;
+    if (v->gpu && v->openings == 1) /* only to agree on NCCL */
+        return 0;
     log_info(&v->log, "%u rank%s sum%s over %s, lanes [%u, %u)", c.ranks, c.ranks == 1 ? "" : "s",
              c.ranks == 1 ? "s" : "", c.transport, lanes.lo, lanes.hi);
-    v->lanes = coll_rank_lanes(coll);
-    v->tells_past = settings_own(v) && some_own_nothing(v, gang->ranks);
+    return 0;
+}
+
+static void close_transport(struct viaduct *v)
+{
+    struct coll *old = v->coll;
+    v->coll = NULL;
+    coll_close(old);
+}
+
+/* Ranks without a GPU take part too: all ranks use NCCL, or none. */
+static int try_nccl(struct viaduct *v, struct lane_range lanes, struct err *err)
+{
+    struct err why = ERR_INIT;
+    if (v->nccl_off)
+        err_set(&why, ERR_USAGE, "VIADUCT_NCCL is off");
+    pthread_mutex_unlock(&v->lock);
+    int rc = coll_gpu_connect(v->coll, v->gpu, &why, err);
+    pthread_mutex_lock(&v->lock);
+    if (rc == 0 && why.code < 0 && v->gpu)
+        log_warn(&v->log, "sums in host memory, which is slower than NCCL: %s", why.text);
+    if (rc < 0 || why.code < 0)
+        return rc;
+    v->over_nccl = true;
+    close_transport(v);
+    return open_transport(v, lanes, err);
+}
+
+/* Opened with no lanes at first: which lanes a gang has is agreed on by its ranks, who may have
+ * heard of another view (agree_on_lanes). */
+static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err)
+{
+    TRY(open_transport(v, lanes, err));
+    if (v->core.turn == 0 && try_nccl(v, lanes, err) < 0) {
+        close_transport(v);
+        return err->code;
+    }
+    v->lanes = coll_rank_lanes(v->coll);
+    v->tells_past = settings_own(v) && some_own_nothing(v, ranks_of(v));
     uint32_t first, count;
-    coll_owned_blocks(coll, &first, &count);
+    coll_owned_blocks(v->coll, &first, &count);
     rank_open(&v->core, lanes, first, count);
     return 0;
 }
@@ -147,11 +194,6 @@ static int exchange(struct viaduct *v, uint64_t mine, uint64_t *all, struct err 
     int rc = coll_exchange(v->coll, mine, all, err);
     pthread_mutex_lock(&v->lock);
     return rc;
-}
-
-static unsigned ranks_of(const struct viaduct *v)
-{
-    return v->view.view.gang[v->hello.who.site].ranks;
 }
 
 static int agree(struct viaduct *v, enum rank_accord *out, struct err *err)
@@ -216,10 +258,8 @@ static int change_lanes(struct viaduct *v, struct err *err)
     TRY(agree_on_lanes(v, &lanes, err));
     if (lane_range_eq(lanes, v->core.lanes))
         return 0;
-    struct coll *old = v->coll;
-    v->coll = NULL;
     rank_close(&v->core);
-    coll_close(old);
+    close_transport(v);
     return open_gang(v, lanes, err);
 }
 
@@ -318,6 +358,15 @@ static void say_finished(struct viaduct *v, bool whole)
         log_warn(&v->log, "%s", err.text);
 }
 
+/* The agent may end this rank before the program prints the error, and only the ranks know what
+ * NCCL reported. */
+static int step_error(struct viaduct *v, const struct err *why, struct viaduct_error *error)
+{
+    if (v->over_nccl && why->code != ERR_USAGE)
+        log_warn(&v->log, "%s", why->text);
+    return client_error(error, why);
+}
+
 int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
@@ -338,7 +387,7 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
     v->in_step = rc == 0 && !out->finished;
     if (rc == 0 && out->finished)
         say_finished(v, out->steps && out->step >= out->steps);
-    return rc < 0 ? client_error(error, &err) : 0;
+    return rc < 0 ? step_error(v, &err, error) : 0;
 }
 
 /* No other launch would do better: the job ends, with these words. */
@@ -394,7 +443,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
     }
     pthread_mutex_unlock(&v->lock);
     v->in_step = rc == ERR_USAGE; /* a lane without gradient, for example, may be mended */
-    return rc < 0 ? client_error(error, &err) : 0;
+    return rc < 0 ? step_error(v, &err, error) : 0;
 }
 
 void viaduct_lane_ahead(const struct viaduct *v, uint64_t step, uint32_t lane, uint32_t *pass,

@@ -78,26 +78,37 @@ static size_t bytes_of_blocks(const struct viaduct *v, const struct msg_pullrepl
     return bytes;
 }
 
-/* Pieces of payload: what a contribution has of these blocks. sum: of one node. */
-static unsigned gather_sums(const struct viaduct *v, const struct msg_contribute *m,
-                            const float *sum, struct bytes *out)
+/* Pieces of payload: what a contribution has of these blocks of one node's sum. */
+static int gather_sums(struct viaduct *v, const struct msg_contribute *m, unsigned node,
+                       struct bytes *out, unsigned *count, struct err *err)
 {
+    const float *sum = v->sums.sum[node]; /* NULL: the GPU has encoded it */
+    if (sum && !v->plan.encoding) {
+        *count = gather_blocks(v, m->shard, m->block_first, m->block_count, true, sum,
+                               v->sums.first_offset, out);
+        return 0;
+    }
+    if (sum && !v->encoded &&
+        !(v->encoded = malloc(PS_BLOCKS_AT_ONCE * BLOCK_ELEMS * sizeof(float))))
+        return err_set(err, ERR_NO_MEMORY, "no memory for compressed gradients");
     uint8_t *to = v->encoded;
-    unsigned n = 0;
-    if (!v->plan.encoding)
-        return gather_blocks(v, m->shard, m->block_first, m->block_count, true, sum,
-                             v->sums.first_offset, out);
+    *count = 0;
     for (uint32_t i = m->block_first; i < m->block_first + m->block_count; i++) {
         const struct block_desc *d = block_of(v, m->shard, i);
+        uint32_t block = v->core.config.shard[m->shard].first + i;
         if (frozen(v, m->shard, i))
             continue;
-        enum encoding e = layout_block_encoding(
-            &v->layout, v->core.config.shard[m->shard].first + i, v->plan.encoding);
-        out[n] = (struct bytes){to, encoding_bytes(e, d->elems)};
-        encoding_write(e, sum + (d->offset - v->sums.first_offset), d->elems, to);
-        to += out[n++].size;
+        enum encoding e = layout_block_encoding(&v->layout, block, v->plan.encoding);
+        struct bytes *piece = &out[(*count)++];
+        *piece = (struct bytes){to, encoding_bytes(e, d->elems)};
+        if (sum) {
+            encoding_write(e, sum + (d->offset - v->sums.first_offset), d->elems, to);
+            to += piece->size;
+        } else {
+            TRY(coll_staged_block(v->coll, node, block, &piece->data, err));
+        }
     }
-    return n;
+    return 0;
 }
 
 /* ---- what the core says ---- */
@@ -106,16 +117,14 @@ static void contribute(struct viaduct *v, const struct rank_action *a)
     struct bytes piece[PS_BLOCKS_AT_ONCE + 1];
     struct rank_cursor at = {0};
     struct msg_contribute m;
-    if (v->plan.encoding && !v->encoded &&
-        !(v->encoded = malloc(PS_BLOCKS_AT_ONCE * BLOCK_ELEMS * sizeof(float)))) {
-        struct err err = ERR_INIT;
-        err_set(&err, ERR_NO_MEMORY, "no memory for compressed gradients");
-        client_end(v, &err);
-        return;
-    }
+    struct err err = ERR_INIT;
     while (rank_contribution(&v->core, a, &at, &m)) {
         m.totals = settings_totals(v, &v->sums.totals[at.node]);
-        unsigned n = gather_sums(v, &m, v->sums.sum[at.node], piece);
+        unsigned n = 0;
+        if (gather_sums(v, &m, at.node, piece, &n, &err) < 0) {
+            client_end(v, &err);
+            return;
+        }
         n += settings_piece(v, &piece[n]);
         failpoint(FAIL_WORKER_CONTRIBUTE);
         ps_member_works(v->member); /* a large model keeps this thread for long */
@@ -183,14 +192,14 @@ static void execute(struct viaduct *v)
 }
 
 /* ---- events ---- */
-static void store(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload)
+static int store(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
+                 struct err *err)
 {
-    float *weights = coll_weights(v->coll);
     for (uint32_t i = m->block_first; i < m->block_first + m->block_count; i++) {
         const struct block_desc *d = block_of(v, m->shard, i);
         if (m->moving && frozen(v, m->shard, i))
             continue;
-        memcpy(weights + d->offset, payload, d->elems * sizeof(float));
+        TRY(coll_store_block(v->coll, v->core.config.shard[m->shard].first + i, payload, err));
         payload += d->elems * sizeof(float);
     }
     /* a copy without blocks has heard nothing of the steps before it came */
@@ -199,6 +208,7 @@ static void store(struct viaduct *v, const struct msg_pullreply *m, const uint8_
         v->past.norm = m->version > 0 && isfinite(m->record.norm) ? m->record.norm : -1;
         v->past.skipped = m->record.flags & RECORD_SKIPPED;
     }
+    return 0;
 }
 
 void rounds_reply(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
@@ -210,7 +220,11 @@ void rounds_reply(struct viaduct *v, const struct msg_pullreply *m, const uint8_
     execute(v);
     if (!mine || size != bytes_of_blocks(v, m))
         return;
-    store(v, m, payload);
+    struct err err = ERR_INIT;
+    if (store(v, m, payload, &err) < 0) {
+        client_end(v, &err);
+        return;
+    }
     rank_stored(&v->core, loop_now_ms(v->loop), m, &v->out);
     execute(v);
     pthread_cond_broadcast(&v->wake);

@@ -7,8 +7,9 @@
  * until viaduct_next says finished -> viaduct_leave
  *
  * A process is one rank of a site's gang. All calls of one handle come from one thread, except
- * viaduct_gradient, viaduct_put_gradient, viaduct_lane_done, viaduct_sample, viaduct_lane and
- * viaduct_value, which any thread may call between viaduct_next and viaduct_contribute.
+ * viaduct_gradient, viaduct_put_gradient, viaduct_put_tensors, viaduct_lane_done, viaduct_sample,
+ * viaduct_lane and viaduct_value, which any thread may call between viaduct_next and
+ * viaduct_contribute.
  *
  * Functions return 0 or a negative code and put a message into viaduct_error: -2 wrong arguments,
  * -3 or -12 the job failed (-12: not finite), -7 try again, -10 no memory, -11 the gang is over:
@@ -136,10 +137,10 @@ struct viaduct_config {
      * N: each lane makes up to N steps by itself, and contributes what changed; viaduct_step says
      * how many. Needs an `optimizer` of one's own, which the servers apply to the mean change. */
     uint32_t every;
-    /* "cuda:N": gradients are summed and encoded on this GPU, by NCCL if the site has several ranks.
-     * Then viaduct_step.weights and viaduct_gradient() are NULL: fetch the weights, and put each
-     * tensor's gradient exactly once per lane. Frozen tensors may be left out. Not with model_ranks.
-     * NULL, "" and "cpu": sums are made in host memory. */
+    /* "cuda:N": gradients are summed and encoded on this GPU, by NCCL if the site has several
+     * ranks. Then viaduct_step.weights and viaduct_gradient() are NULL: fetch the weights, and put
+     * each tensor's gradient exactly once per lane. Frozen tensors may be left out. Not with
+     * model_ranks. NULL, "" and "cpu": sums are made in host memory. */
     const char *device;
 };
 
@@ -218,12 +219,12 @@ struct viaduct_memory {
 VIADUCT_API int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory to,
                                       struct viaduct_error *error);
 /* Any thread. Submits the copy; later calls of the same stream may overwrite the memory.
- * viaduct_contribute waits for it, at most a minute. */
+ * viaduct_contribute waits for it; where sums are made in host memory, at most a minute. */
 VIADUCT_API int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
                                      struct viaduct_error *error);
 /* The same two for tensors [first, first + count), of which the first is no alias. The pointer is
- * that of its first fp32 element, and the others follow as in the flat arena. Any thread may put, in
- * any order. With viaduct_config.device, tensors that all lanes have put are summed, encoded and
+ * that of its first fp32 element, and the others follow as in the flat arena. Any thread may put,
+ * in any order. With viaduct_config.device, tensors that all lanes have put are summed, encoded and
  * copied to the host while the backward pass continues. */
 VIADUCT_API int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_t count,
                                       struct viaduct_memory to, struct viaduct_error *error);
@@ -243,8 +244,8 @@ VIADUCT_API void viaduct_data_wait(struct viaduct *v, double seconds);
  *   if (!viaduct_snapshot_load(v, lane, steps, state, n)) { steps = 0; begin from step.weights }
  *   while (steps < step.local_steps) {
  *       make a step
- *       if (viaduct_snapshot_due(v, lane, ++steps)) viaduct_snapshot_save(v, lane, steps, state, n);
- *   }
+ *       if (viaduct_snapshot_due(v, lane, ++steps)) viaduct_snapshot_save(v, lane, steps, state,
+ * n);   }
  *
  * Ranks that hold one model together must agree on the steps that they save and load. */
 struct viaduct_buffer {
@@ -253,7 +254,8 @@ struct viaduct_buffer {
 };
 /* Reports the lane's progress. Returns whether checkpoint.ram_every asks for a snapshot now. */
 VIADUCT_API bool viaduct_snapshot_due(struct viaduct *v, uint32_t lane, uint32_t steps);
-/* Saves the buffers one after the other. If memory is short, the rank logs that and saves no more. */
+/* Saves the buffers one after the other. If memory is short, the rank logs that and saves no
+ * more. */
 VIADUCT_API void viaduct_snapshot_save(struct viaduct *v, uint32_t lane, uint32_t steps,
                                        const struct viaduct_buffer *part, uint32_t count);
 /* Steps of the newest snapshot that has `max_steps` at most; 0: none. size_bytes may be NULL. */

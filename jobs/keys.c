@@ -134,8 +134,8 @@ const struct key keys[] = {
     {"train.seed", KEY_INT, 0, BIG, .fallback = "1", SPEC(seed),
      .doc = "seed of all random numbers of the run"},
     {"train.deterministic", KEY_BOOL, .fallback = "true", SPEC(deterministic),
-     .doc = "same weights for any number of ranks, threads and sites; this version always does "
-            "that and ignores the value"},
+     .doc = "same weights for any number of ranks, threads and sites; with false, NCCL adds the "
+            "gradients of a site's GPUs in its own order"},
 
     {"coordinator", KEY_MAP, .doc = "the coordinator, the process that controls the run"},
     {"coordinator.listen", KEY_ADDRESS, .fallback = "127.0.0.1:0", SPEC(listen),

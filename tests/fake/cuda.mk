@@ -14,6 +14,12 @@ ON_FAKES := $(addsuffix .fake,$(GPU_TESTS) $(FAKE_TESTS))
 unit-gpu: $(ON_FAKES)
 	@tests/run.sh $^
 
+# It reaches the run through libviaduct.so, and has its own GPU memory from device/.
+test-programs: $(if $(filter release,$(MODE)),$B/tests/e2e/gpu_trainer)
+$B/tests/e2e/gpu_trainer: $B/tests/e2e/gpu_trainer.o $(LIBVIADUCT) \
+    $(addprefix $B/lib/,device.a optim.a base.a) | fakes
+	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -Wl,-rpath,$(abspath $(dir $(LIBVIADUCT))) $(LIBS)
+
 ifeq ($(NVCC),)
 $(ON_FAKES): always
 	@mkdir -p $(@D) && printf '#!/bin/sh\necho "ok 1 # SKIP no nvcc"\necho 1..1\n' >$@ && chmod +x $@

@@ -1,0 +1,92 @@
+"""Whole runs on the fake driver and the fake NCCL end with the weights of the CPU path."""
+import shutil
+from pathlib import Path
+
+from harness import (ROOT, complete, driver, events, finish, logs, one_site, report, run, skip,
+                     spec, test, two_sites, workspace)
+
+FAKES = ROOT / "build/release/fake"
+TRAIN = {"steps": 6, "batch": 32, "lanes": 8, "seed": 7,
+         "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0.9}}
+OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+            "OMPI_MCA_rmaps_base_oversubscribe": "1"}
+
+
+def train(w, title, sites, devices, wanted, logged, *keys, **env):
+    """One test. logged: a text in the log of each rank with a GPU. Returns the run's folder."""
+    folder = Path(w) / str(len(list(Path(w).iterdir())))
+    folder.mkdir()
+    job, directory = spec(folder, train=TRAIN, sites=sites, export=None), folder / "run"
+    result = run(job, directory, *keys, "--worker", driver("gpu_trainer"), timeout=180,
+                 VIADUCT_CUDA_LIBRARIES=str(FAKES), VIADUCT_DEVICE="cpu", TRAINER_DEVICES=devices,
+                 VIADUCT_PLUGINS=str(FAKES.parent / "plugins"), **env)
+    wrong = complete(directory, result, wanted)
+    for rank, device in enumerate(devices):
+        log = directory / f"log/worker-onprem-{rank}.jsonl"
+        if not wrong and device != "c" and logged not in log.read_text():
+            wrong = f"rank {rank} does not log '{logged}'\n{logs(directory)}"
+    if bool(events(directory, "dead")) != ("TRAINER_FAULT" in env):
+        wrong += f"deaths: {events(directory, 'dead')}\n{logs(directory)}"
+    test(title, not wrong, wrong)
+    return directory
+
+
+def weights(directory):
+    return report(directory).get("weights_sha256", "none")
+
+
+def plain(w, wanted):
+    train(w, "one rank needs no NCCL", one_site(1), "0", wanted, "over nccl",
+          FAKE_NCCL_VERSION="1")
+    train(w, "two ranks", one_site(2), "01", wanted, "over nccl")
+    train(w, "three ranks on two hosts, and a second site", two_sites(3, 2), "012", wanted,
+          "over nccl", TRAINER_HOSTS="001")
+    loose = train(w, "three ranks without train.deterministic", one_site(3), "012", None,
+                  "over nccl", "train.deterministic=false")
+    test("... NCCL adds in its own order", weights(loose) != wanted)
+    if shutil.which("mpirun") and (FAKES.parent / "plugins/viaduct-mpi.so").exists():
+        train(w, "the ranks of an MPI job", [{**one_site(2)[0], "via": "mpirun"}], "01", wanted,
+              "over nccl", **OPEN_MPI)
+    else:
+        skip("the ranks of an MPI job", "no Open MPI")
+
+
+def fallbacks(w, wanted):
+    train(w, "ranks that share a GPU", one_site(2), "00", wanted, "share a GPU")
+    train(w, "a rank without a GPU", one_site(3), "0c1", wanted, "rank 1 has no GPU")
+    train(w, "VIADUCT_NCCL=off", one_site(1), "0", wanted, "is off", VIADUCT_NCCL="off")
+
+
+def faults(w, wanted):
+    directory = train(w, "kill -9 inside a transfer", two_sites(3, 1), "012", wanted, "over nccl",
+                      TRAINER_FAULT="die:1:8")
+    dead = events(directory, "dead")
+    test("... the event names the rank", dead and dead[0]["who"] == "worker onprem/1", dead)
+    directory = train(w, "an error of NCCL", one_site(2), "01", wanted, "over nccl",
+                      TRAINER_FAULT="fail:1:8")
+    log = "".join(f.read_text() for f in directory.glob("log/worker-*.jsonl"))
+    test("... its reason is logged", "injected fault" in log, log)
+
+
+def codecs(w):
+    for codec, devices in (("int8", "0"), ("int4", "012")):
+        key, sites = f"sync.between.codec={codec}", two_sites(len(devices), len(devices))
+        cpu = train(w, f"{codec} on CPUs", sites, "c" * len(devices), None, "", key)
+        train(w, f"{codec} on GPUs", sites, devices, weights(cpu), "over nccl", key)
+
+
+def main():
+    driver("gpu_trainer")
+    if not (FAKES / "libnccl.so.2").exists():
+        skip("runs over NCCL", "no nvcc, or no nccl.h")
+        finish()
+    with workspace() as w:
+        wanted = weights(train(w, "one rank on the CPU", one_site(1), "c", None, ""))
+        plain(w, wanted)
+        fallbacks(w, wanted)
+        faults(w, wanted)
+        codecs(w)
+    finish()
+
+
+main()
