@@ -74,7 +74,7 @@ include device/cuda/cuda.mk
 
 #: help           this list
 help:
-	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/fake/cuda.mk tests/sim/sim.mk packaging/packaging.mk
+	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
 define FOLDER_RULES
 SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c),$$(wildcard $1/*.c))
@@ -210,6 +210,7 @@ deps:
 
 -include tests/sim/sim.mk
 include tests/fake/cuda.mk
+include tests/fake/kernels.mk
 include tests/fake/verbs.mk
 include packaging/packaging.mk
 SIM_TESTS := build/release/tests/sim/model/model build/release/tests/sim/sim tests/sim/rules.sh
@@ -226,7 +227,7 @@ test:
 	@$(MAKE) --no-print-directory -j2 test-programs MODE=asan
 	@$(MAKE) --no-print-directory -j2 tsan-programs MODE=tsan
 	@$(MAKE) --no-print-directory -j2 fuzz
-	@export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) tests/lint_test.sh tests/run_test.sh $(PYTHON_UNITS) \
+	@export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) $(KERNEL_CHECKS) tests/lint_test.sh tests/run_test.sh $(PYTHON_UNITS) \
 	    $(TSAN_UNITS:build/$(MODE)/%=build/tsan/%) $(UNITS:build/$(MODE)/%=build/asan/%) $(UNITS)
 
 UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)

@@ -164,7 +164,7 @@ template <class T> struct shared {
     static char name##_name[] = #name; \
     const shared<type> name = {simt_shared(name##_name, count, sizeof(type))}
 
-/* ---- shuffles over the whole warp. A source outside the warp gives the thread's own value. ---- */
+/* ---- shuffles. A source outside the warp gives the thread's own value. ---- */
 template <class T> DEVICE T simt_shuffle(unsigned mask, T value, unsigned source, unsigned line)
 {
     static_assert(sizeof(T) == 4 || sizeof(T) == 8, "a shuffle moves 32 or 64 bits");
