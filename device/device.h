@@ -5,6 +5,7 @@
 #ifndef VIADUCT_DEVICE_DEVICE_H
 #define VIADUCT_DEVICE_DEVICE_H
 
+#include <sched.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -59,6 +60,9 @@ struct gpu_list {
  * reason and the remedy: ERR_NOT_FOUND without driver, plugin or GPU, ERR_CONFLICT if one of them
  * is too old. `out` then has what is known. A forked child needs exec before it uses a GPU. */
 int device_list_gpus(struct gpu_list *out, struct err *err);
+enum gpu_library { GPU_CUBLAS, GPU_CUDNN, GPU_NCCL };
+/* Loads the library as a rank would. *version: 22809 for 2.28.9. An error has the remedy. */
+int gpu_library_version(enum gpu_library library, unsigned *version, struct err *err);
 /* The GPU that holds this memory, whoever allocated it. ERR_USAGE: it is no GPU memory. */
 int gpu_of_pointer(const void *pointer, unsigned *index, struct err *err);
 
@@ -155,6 +159,13 @@ int machine_probe(struct machine *m, struct err *err);
 unsigned machine_cpus(void);
 /* Memory that is still available now, on the machine and within its control groups. */
 uint64_t machine_free_bytes(void);
+/* What is nearest to a GPU in the PCI tree. Both members are empty where hwloc does not know. */
+struct gpu_neighbours {
+    cpu_set_t cores;
+    char nic[64]; /* an RDMA device with an active port: "mlx5_1" */
+};
+void machine_neighbours(const struct gpu_list *gpus, struct gpu_neighbours out[GPUS_MAX]);
+void cores_text(const cpu_set_t *cores, char *out, size_t size); /* "0-15,32-47" */
 /* Did the kernel kill a child because memory was short? It counts such kills by control group, so
  * whoever has children looks at the count at the start, every second or so, and when one died of
  * SIGKILL. Zeroed at first. */

@@ -33,6 +33,7 @@ struct device_ops {
     /* The rest is for GPUs. For other rows device.c does the same with host functions. */
     const struct comm_ops *comm;
     int (*list)(struct gpu_list *out, struct err *err);
+    int (*library_version)(enum gpu_library library, unsigned *version, struct err *err);
     int (*locate)(const void *pointer, unsigned *index, struct err *err);
     int (*alloc_pinned)(struct device *d, size_t size_bytes, void **out, struct err *err);
     void (*free_pinned)(struct device *d, void *p);

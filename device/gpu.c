@@ -49,6 +49,13 @@ int device_list_gpus(struct gpu_list *out, struct err *err)
     return ops->list(out, err);
 }
 
+int gpu_library_version(enum gpu_library library, unsigned *version, struct err *err)
+{
+    const struct device_ops *ops = NULL;
+    TRY(gpu_row(&ops, err));
+    return ops->library_version(library, version, err);
+}
+
 int gpu_of_pointer(const void *pointer, unsigned *index, struct err *err)
 {
     const struct device_ops *ops = NULL;

@@ -3,9 +3,11 @@
  * limits.c says what control groups allow. */
 #include <hwloc.h>
 #include <inttypes.h>
+#include <limits.h>
 #include <math.h>
 #include <sched.h>
 #include <stdio.h>
+#include <string.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
@@ -139,4 +141,101 @@ int machine_probe(struct machine *m, struct err *err)
     snprintf(m->cpu_name, sizeof m->cpu_name, "%s", name ? name : "unknown CPU");
     hwloc_topology_destroy(t);
     return 0;
+}
+
+/* ---- what is near a GPU ---- */
+#define NICS_MAX 64
+
+static bool load_with_devices(hwloc_topology_t *t)
+{
+    /* These components are slow, and `gl` can hang on a port that looks like an X server's. */
+    static const char *const unused[] = {"gl", "opencl", "cuda", "nvml", "rsmi", "levelzero"};
+    if (hwloc_topology_init(t) < 0)
+        return false;
+    for (unsigned i = 0; i < ARRAY_LEN(unused); i++)
+        hwloc_topology_set_components(*t, HWLOC_TOPOLOGY_COMPONENTS_FLAG_BLACKLIST, unused[i]);
+    /* Else a GPU loses its place in the tree if a control group forbids all cores near it. */
+    hwloc_topology_set_flags(*t, HWLOC_TOPOLOGY_FLAG_INCLUDE_DISALLOWED);
+    hwloc_topology_set_io_types_filter(*t, HWLOC_TYPE_FILTER_KEEP_IMPORTANT);
+    if (hwloc_topology_load(*t) == 0)
+        return true;
+    hwloc_topology_destroy(*t);
+    return false;
+}
+
+static bool is_active_nic(hwloc_obj_t device)
+{
+    static const char *const ports[] = {"Port1State", "Port2State"};
+    for (unsigned i = 0; i < ARRAY_LEN(ports); i++) {
+        const char *state = hwloc_obj_get_info_by_name(device, ports[i]);
+        if (state && strcmp(state, "4") == 0) /* IBV_PORT_ACTIVE */
+            return device->attr->osdev.type == HWLOC_OBJ_OSDEV_OPENFABRICS;
+    }
+    return false;
+}
+
+/* The levels from a GPU up to the first switch, package or machine that also has the NIC. */
+static unsigned levels_between(hwloc_obj_t gpu, hwloc_obj_t nic)
+{
+    unsigned levels = 0;
+    for (; gpu; gpu = gpu->parent, levels++)
+        for (hwloc_obj_t above = nic; above; above = above->parent)
+            if (above == gpu)
+                return levels;
+    return levels;
+}
+
+/* Of equally near NICs, the one that the fewest GPUs have so far. */
+static const char *nearest_nic(hwloc_topology_t t, hwloc_obj_t gpu, unsigned users[NICS_MAX])
+{
+    const char *name = "";
+    unsigned count = 0, best = 0, least = UINT_MAX;
+    for (hwloc_obj_t nic = NULL; count < NICS_MAX && (nic = hwloc_get_next_osdev(t, nic));) {
+        if (!is_active_nic(nic))
+            continue;
+        unsigned cost = levels_between(gpu, nic) * GPUS_MAX + users[count];
+        if (cost < least) {
+            least = cost;
+            best = count;
+            name = nic->name;
+        }
+        count++;
+    }
+    users[best]++;
+    return name;
+}
+
+void machine_neighbours(const struct gpu_list *gpus, struct gpu_neighbours out[GPUS_MAX])
+{
+    hwloc_topology_t t;
+    unsigned users[NICS_MAX] = {0};
+    memset(out, 0, gpus->count * sizeof *out);
+    if (!load_with_devices(&t))
+        return;
+    for (unsigned i = 0; i < gpus->count; i++) {
+        hwloc_obj_t gpu = hwloc_get_pcidev_by_busidstring(t, gpus->gpu[i].pci);
+        if (!gpu)
+            continue;
+        hwloc_const_cpuset_t cores = hwloc_get_non_io_ancestor_obj(t, gpu)->cpuset;
+        for (unsigned core = 0; core < CPU_SETSIZE; core++)
+            if (hwloc_bitmap_isset(cores, core))
+                CPU_SET(core, &out[i].cores);
+        snprintf(out[i].nic, sizeof out[i].nic, "%s", nearest_nic(t, gpu, users));
+    }
+    hwloc_topology_destroy(t);
+}
+
+void cores_text(const cpu_set_t *cores, char *out, size_t size)
+{
+    size_t n = 0;
+    out[0] = '\0';
+    for (unsigned last = 0; last < CPU_SETSIZE && n < size; last++) {
+        unsigned first = last;
+        if (!CPU_ISSET(first, cores))
+            continue;
+        while (last + 1 < CPU_SETSIZE && CPU_ISSET(last + 1, cores))
+            last++;
+        n += (size_t)snprintf(out + n, size - n, first < last ? "%s%u-%u" : "%s%u", n ? "," : "",
+                              first, last);
+    }
 }

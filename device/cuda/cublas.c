@@ -10,6 +10,7 @@
 #define WORKSPACE_MAX_BYTES (32u << 20) /* NVIDIA's advice for Hopper */
 
 #define FUNCTIONS(X)                        \
+    X(cublasLtGetVersion)                   \
     X(cublasLtCreate)                       \
     X(cublasLtDestroy)                      \
     X(cublasLtGetStatusName)                \
@@ -166,5 +167,12 @@ static int run_plan(void *session, void *arg, void *const *pointer, void *worksp
                 &plan->chosen.algo, workspace, plan->chosen.workspaceSize, s->stream);
 }
 
-const struct layer_library library_cublas = {open_session, close_session, make_plan, drop_plan,
-                                             run_plan};
+static int version(unsigned *out, struct err *err)
+{
+    TRY(cuda_library_load(&library, err));
+    *out = (unsigned)lib.cublasLtGetVersion();
+    return 0;
+}
+
+const struct layer_library library_cublas = {open_session, close_session, make_plan,
+                                             drop_plan,    run_plan,      version};

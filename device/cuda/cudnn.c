@@ -13,6 +13,7 @@
 #define WORKSPACE_PREFERRED_BYTES (128 << 20)
 
 #define FUNCTIONS(X)                 \
+    X(cudnnGetVersion)               \
     X(cudnnCreate)                   \
     X(cudnnDestroy)                  \
     X(cudnnSetStream)                \
@@ -288,8 +289,15 @@ static int run_plan(void *handle, void *arg, void *const *pointer, void *workspa
     return rc;
 }
 
-const struct layer_library library_cudnn = {open_session, close_session, make_plan, drop_plan,
-                                            run_plan};
+static int version(unsigned *out, struct err *err)
+{
+    TRY(cuda_library_load(&library, err));
+    *out = (unsigned)lib.cudnnGetVersion();
+    return 0;
+}
+
+const struct layer_library library_cudnn = {open_session, close_session, make_plan,
+                                            drop_plan,    run_plan,      version};
 
 #else
 
@@ -301,6 +309,12 @@ static int open_session(void *native_stream, void **out, struct err *err)
                    "with `gpus: 0`");
 }
 
-const struct layer_library library_cudnn = {.open = open_session};
+static int version(unsigned *out, struct err *err)
+{
+    *out = 0;
+    return open_session(NULL, NULL, err);
+}
+
+const struct layer_library library_cudnn = {.open = open_session, .version = version};
 
 #endif

@@ -19,6 +19,7 @@ struct layer_library {
                 size_t *workspace_bytes, struct err *err);
     void (*drop)(void *plan);
     int (*run)(void *session, void *plan, void *const *pointer, void *workspace, struct err *err);
+    int (*version)(unsigned *out, struct err *err); /* needs no context */
 };
 
 extern const struct layer_library library_cublas, library_cudnn;

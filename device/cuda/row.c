@@ -4,6 +4,7 @@
 
 #include "base/plugin.h"
 #include "device/cuda/plugin.h"
+#include "device/cuda/products.h"
 
 #define MEGABYTE 1048576.0
 
@@ -193,6 +194,13 @@ static void gpu_recording_free(struct device *d, struct recording *graph)
     }
 }
 
+static int library_version(enum gpu_library library, unsigned *version, struct err *err)
+{
+    if (library == GPU_NCCL)
+        return cuda_comm.load((int *)version, err);
+    return (library == GPU_CUDNN ? &library_cudnn : &library_cublas)->version(version, err);
+}
+
 const struct device_ops device_cuda = {
     .kind = "cuda",
     .space = SPACE_DEVICE,
@@ -207,6 +215,7 @@ const struct device_ops device_cuda = {
     .abort = cuda_abort,
     .comm = &cuda_comm,
     .list = cuda_list,
+    .library_version = library_version,
     .locate = cuda_locate,
     .alloc_pinned = gpu_alloc_pinned,
     .free_pinned = gpu_free_pinned,
