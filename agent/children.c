@@ -406,6 +406,16 @@ static void look_at_script(struct children *c)
     c->script_ns = now;
 }
 
+static void place_rank(struct children *c, unsigned rank, struct rank_place *place)
+{
+    char text[320];
+    rank_place_of(&c->gpus, rank - c->first_rank, place);
+    if (place->gpu < 0)
+        return;
+    rank_place_text(&c->gpus, place, text, sizeof text);
+    log_info(c->log, "rank %u uses %s", rank, text);
+}
+
 int children_launch(struct children *c, struct process_id who, const char *const *extra_argv,
                     struct err *err)
 {
@@ -413,12 +423,12 @@ int children_launch(struct children *c, struct process_id who, const char *const
     if (!k)
         return err_set(err, ERR_CONFLICT, "site %s already runs %d processes", c->site,
                        CHILDREN_MAX);
-    char index[16], instance[16], path[700], gpus[540] = "CUDA_VISIBLE_DEVICES=";
+    char index[16], instance[16], path[700];
     snprintf(index, sizeof index, "%u", who.index);
     snprintf(instance, sizeof instance, "%u", who.instance);
-    if (c->gpus[0])
-        script_gpus_of(c->gpus, (unsigned)(who.index + c->gpu_shift), c->gpu_ranks,
-                       gpus + strlen(gpus), sizeof gpus - strlen(gpus));
+    struct rank_place place = {0};
+    if (who.role == ROLE_WORKER)
+        place_rank(c, who.index, &place);
     output_path_of(c, who, path, sizeof path);
     const char *argv[24] = {role_word(who.role), "--run", c->run_dir, "--site", c->site};
     unsigned n = 5;
@@ -433,7 +443,7 @@ int children_launch(struct children *c, struct process_id who, const char *const
     const struct worker_command *own = who.role == ROLE_WORKER ? c->worker : NULL;
     if (own)
         look_at_script(c);
-    const char *const script[] = {c->gpus[0] ? gpus : NULL, NULL};
+    const char *const script[] = {*place.visible ? place.visible : NULL, NULL};
     const char **env = own ? join_lists((const char *const *[]){script, own->env}, 2) : NULL;
     struct launch_variables tell = own ? own->tell : (struct launch_variables){0};
     tell.run = c->run_dir;
@@ -442,6 +452,8 @@ int children_launch(struct children *c, struct process_id who, const char *const
     tell.incarnation = LAUNCH_NUMBER(who.instance);
     tell.host_index = LAUNCH_NUMBER(c->hosts > 1 ? (int64_t)c->host : -1);
     tell.host_address = c->host_address[0] ? c->host_address : NULL;
+    tell.device = *place.device ? place.device : NULL;
+    tell.nic = place.nic;
     tell.agent_socket = c->socket_path;
     tell.parent_fd = LAUNCH_NUMBER(-1);
     if (own)
@@ -451,6 +463,7 @@ int children_launch(struct children *c, struct process_id who, const char *const
                           .argv = own ? own->argv : argv,
                           .env = env,
                           .folder = own ? own->folder : NULL,
+                          .cores = &place.cores,
                           .output_path = path,
                           .keep_fd = -1};
     int rc = launch(c, k, who, &what, err);

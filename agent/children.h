@@ -7,6 +7,7 @@
 #include "base/base.h"
 #include "device/device.h"
 #include "jobs/jobs.h"
+#include "launch/launch.h"
 #include "net/net.h"
 
 #define CHILDREN_MAX (LANES_MAX + SLOTS_LIMIT + 2)
@@ -35,12 +36,9 @@ struct children {
     /* the run has failed: only scripts that have trained all steps are behind their loops for good
      * reason */
     bool run_failed;
-    unsigned ranks; /* of the whole site */
-    /* GPUs of this host for scripts; empty: none, or the user decides. Rank r of the site is number
-     * r + gpu_shift of the gpu_ranks that share them */
-    char gpus[500];
-    int gpu_shift;
-    unsigned gpu_ranks;
+    unsigned ranks;      /* of the whole site */
+    unsigned first_rank; /* of this host */
+    struct node_gpus gpus;
     /* where mpirun lies, when it starts the ranks: a gang is one process here, index 0; NULL: ranks
      * are processes */
     const char *mpirun;

@@ -100,23 +100,18 @@ static int probe_folders(const struct agent *a, struct err *err)
     return known && stat(path, &ckpt) == 0 && ckpt.st_dev == state.st_dev ? 0 : fs_probe(path, err);
 }
 
-/* Local sites are on one host, and share what it has. */
-static void share_gpus(struct agent *a)
+/* The ranks of an MPI job place themselves. */
+static int find_gpus(struct agent *a, struct err *err)
 {
-    const struct job_spec *spec = &a->job.spec;
     struct children *c = &a->children;
-    c->gpu_shift = -(int)a->first_rank;
-    c->gpu_ranks = (unsigned)(a->end_rank - a->first_rank);
-    for (unsigned i = 0; i < spec->site_count && spec->sites[a->site_index].via == VIA_LOCAL; i++) {
-        bool other = spec->sites[i].via == VIA_LOCAL && i != a->site_index;
-        c->gpu_shift += other && i < a->site_index ? (int)spec->sites[i].ranks : 0;
-        c->gpu_ranks += other ? spec->sites[i].ranks : 0;
-    }
-    for (uint32_t i = 0; i < a->script.env_count; i++)
-        if (strncmp(a->script.env[i], "CUDA_VISIBLE_DEVICES=", 21) == 0)
-            return;
-    if (a->script.program)
-        script_gpus_here(c->gpus, sizeof c->gpus);
+    if (a->external_gang || a->job.spec.sites[a->site_index].via == VIA_MPIRUN)
+        return 0;
+    c->first_rank = a->first_rank;
+    TRY(node_gpus_open(&a->job.spec, a->site_index, (unsigned)(a->end_rank - a->first_rank),
+                       &c->gpus, err));
+    if (c->gpus.unusable.code)
+        log_warn(&a->log, "the ranks use CPUs: %s", c->gpus.unusable.text);
+    return 0;
 }
 
 static int take_over(struct agent *a, struct err *err)
@@ -139,7 +134,7 @@ static int take_over(struct agent *a, struct err *err)
                            .hosts = a->nodes,
                            .ended = agent_child_ended,
                            .arg = a};
-    share_gpus(a);
+    TRY(find_gpus(a, err));
     if (site->via == VIA_MPIRUN && !a->external_gang) {
         TRY(mpirun_find(a->mpirun, sizeof a->mpirun, err));
         c->mpirun = a->mpirun;

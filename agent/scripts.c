@@ -1,6 +1,5 @@
 #include "agent/scripts.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <math.h>
@@ -103,46 +102,6 @@ bool script_end_read(FILE *f, struct script_end *out)
         if (strcmp(when, when_words[i]) == 0)
             out->when = (enum script_when)i;
     return true;
-}
-
-/* ---- GPUs ---- */
-/* A container has the devices that were given to it, under their numbers of the host; CUDA counts
- * them from 0. */
-void script_gpus_here(char *out, size_t size)
-{
-    const char *told = getenv("CUDA_VISIBLE_DEVICES");
-    unsigned number, found = 0;
-    size_t n = 0;
-    out[0] = '\0';
-    if (told) {
-        snprintf(out, size, "%s", told);
-        return;
-    }
-    DIR *d = opendir("/dev");
-    for (struct dirent *e; d && (e = readdir(d));)
-        if (sscanf(e->d_name, "nvidia%u", &number) == 1 && n < size)
-            n += (size_t)snprintf(out + n, size - n, "%s%u", found ? "," : "", found), found++;
-    if (d)
-        closedir(d);
-}
-
-void script_gpus_of(const char *gpus, unsigned rank, unsigned ranks, char *out, size_t size)
-{
-    unsigned count = *gpus != '\0', at = 0;
-    size_t n = 0;
-    for (const char *p = gpus; *p; p++)
-        count += *p == ',';
-    unsigned first = count >= ranks ? count * rank / ranks
-                     : count        ? rank % count
-                                    : 0,
-             end = count >= ranks ? count * (rank + 1) / ranks : first + 1;
-    out[0] = '\0';
-    for (const char *p = gpus; *p && n < size; at++) {
-        size_t length = strcspn(p, ",");
-        if (at >= first && at < end)
-            n += (size_t)snprintf(out + n, size - n, "%s%.*s", n ? "," : "", (int)length, p);
-        p += length + (p[length] == ',');
-    }
 }
 
 /* ---- steps ---- */

@@ -17,10 +17,4 @@ uint64_t script_step_patience_ms(const char *run_dir);
 /* Size of a file, 0 when there is none. */
 uint64_t script_output_size(const char *path);
 
-/* The GPUs that CUDA shows to this process: "0,1", or what CUDA_VISIBLE_DEVICES says. Empty: none.
- */
-void script_gpus_here(char *out, size_t size);
-/* The share of one rank: of as many GPUs as ranks or more an even part, else one that it shares. */
-void script_gpus_of(const char *gpus, unsigned rank, unsigned ranks, char *out, size_t size);
-
 #endif

@@ -120,6 +120,11 @@ struct job_site {
     struct job_slurm slurm;
 };
 
+/* Whether the site runs on the host of `viaduct run`. */
+static inline bool job_site_is_local(const struct job_site *site)
+{
+    return site->via == VIA_LOCAL || site->via == VIA_MPIRUN;
+}
 /* The most ranks that one node of the site has. */
 static inline uint32_t job_node_ranks(const struct job_site *site)
 {
@@ -255,6 +260,7 @@ struct job_init {
     const char *name, *family;
     const char *train[2], *eval[2]; /* images, labels; eval[0] NULL: no held-out set */
     unsigned classes, channels, height, width, sites, ranks; /* ranks: of each site */
+    unsigned gpus;    /* of each site; 0: the key is left out */
     uint64_t samples; /* of the training set, from which batch and warm-up follow */
     enum job_via via; /* VIA_JOIN: the first site is local, the others join */
     const char *host; /* of this machine, as those that join reach it */

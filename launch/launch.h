@@ -8,6 +8,7 @@
 #include <stdint.h>
 #include <sys/types.h>
 #include "base/err.h"
+#include "device/device.h"
 
 /* ---- what a program that we start gets of our environment ---- */
 enum program_kind {
@@ -86,6 +87,7 @@ struct launch { /* one process */
     enum program_kind kind; /* which part of our environment it gets */
     /* it may use all cores that the mpirun above us may use, not only those of this rank */
     bool unbound;
+    const cpu_set_t *cores; /* it runs on these; NULL or empty: on ours */
 };
 /* fork and exec; exec failures come back as an error here, not as a dead child. */
 int launch_local(const struct launch *what, pid_t *pid, struct err *err);
@@ -112,10 +114,60 @@ pid_t process_parent(pid_t pid, char name[32]);
 /* The last non-empty line of a text file (for an exit's cause); empty when there is none. */
 void last_line_of(const char *path, char *out, size_t size);
 
+/* ---- the GPUs of a node (gpus.c) and their ranks (gpu_share.c) ---- */
+#define VISIBLE_GPUS "CUDA_VISIBLE_DEVICES"
+struct job_spec;
+/* A site uses `count` GPUs from `first` on, modulo node_gpus. `ranks` share them, of which
+ * ranks_before belong to earlier sites. */
+struct gpu_share {
+    unsigned node_gpus, first, count, ranks, ranks_before;
+};
+/* ranks: of the site on this node. Neither node_gpus nor the site's `gpus` may be 0. */
+struct gpu_share gpu_share_of(const struct job_spec *spec, unsigned site, unsigned ranks,
+                              unsigned node_gpus);
+unsigned gpu_of_rank(struct gpu_share share, unsigned local_rank);
+
+struct node_gpus {
+    bool script;          /* the ranks are not the built-in worker */
+    bool by_user;         /* VIADUCT_DEVICE or worker.env chooses the device */
+    bool hidden;          /* the ranks must see no GPU */
+    unsigned threads;     /* per rank */
+    const char *visible;  /* VISIBLE_GPUS of this process, or NULL */
+    struct gpu_list list; /* count 0: the ranks use CPUs */
+    struct err unusable;  /* why the ranks use CPUs although the node has a GPU; or code 0 */
+    /* only node_gpus_open fills these */
+    struct gpu_share share;
+    struct gpu_neighbours near[GPUS_MAX];
+    cpu_set_t allowed; /* empty: ranks are not bound */
+};
+/* ERR_NOT_FOUND: this node has fewer usable GPUs than the site requires. */
+int node_gpus_find(const struct job_spec *spec, unsigned site, struct node_gpus *out,
+                   struct err *err);
+/* The same, and prepares to place the site's `ranks` on this node. Nothing needs to be freed. */
+int node_gpus_open(const struct job_spec *spec, unsigned site, unsigned ranks,
+                   struct node_gpus *out, struct err *err);
+
+/* Empty members leave the rank's environment as it is. */
+struct rank_place {
+    int gpu; /* index into the node's list; -1: none */
+    char device[16];
+    const char *nic; /* points into struct node_gpus, or NULL */
+    /* For a script, "CUDA_VISIBLE_DEVICES=2,3,0,1". Its own GPU is the first, so `cuda` in PyTorch
+     * means that GPU. NCCL needs the others as peers. */
+    char visible[GPUS_MAX * 48];
+    cpu_set_t cores;
+};
+void rank_place_of(const struct node_gpus *gpus, unsigned local_rank, struct rank_place *out);
+/* For a place with a GPU: "GPU 2 (NVIDIA H100), cores 32-63, NIC mlx5_2". */
+void rank_place_text(const struct node_gpus *gpus, const struct rank_place *place, char *out,
+                     size_t size);
+/* Places this process, which mpirun started: sets its variables and binds the calling thread. */
+int mpi_take_place(const struct job_spec *spec, unsigned site, struct err *err);
+
 /* ---- MPI ---- */
 /* The world that Open MPI's mpirun put this process into; ranks = 0 when there is none. */
 struct mpi_environment {
-    unsigned rank, ranks, local_rank;
+    unsigned rank, ranks, local_rank, local_ranks;
 };
 struct mpi_environment mpi_environment_read(void);
 /* Another launcher started this process as one of several; launcher NULL: none did. variable: what

@@ -32,6 +32,8 @@ struct mpi_environment mpi_environment_read(void)
     if (!number_of("OMPI_COMM_WORLD_RANK", &m.rank) || !number_of("OMPI_COMM_WORLD_SIZE", &m.ranks))
         return (struct mpi_environment){0};
     number_of("OMPI_COMM_WORLD_LOCAL_RANK", &m.local_rank);
+    if (!number_of("OMPI_COMM_WORLD_LOCAL_SIZE", &m.local_ranks))
+        m.local_ranks = m.ranks;
     return m;
 }
 

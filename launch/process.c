@@ -63,7 +63,7 @@ static void child(const struct launch *what, const char *program, char **argv, c
                   (out >= 0 && dup2(out, STDOUT_FILENO) >= 0 && dup2(out, STDERR_FILENO) >= 0));
     if (ready && what->keep_fd >= 0)
         ready = fcntl(what->keep_fd, F_SETFD, 0) == 0;
-    if (cores) /* else it runs where we do */
+    if (cores && CPU_COUNT(cores)) /* else it runs where we do */
         (void)!sched_setaffinity(0, sizeof *cores, cores);
     if (ready && (!what->folder || chdir(what->folder) == 0))
         execve(program, argv, env);
@@ -116,7 +116,7 @@ int launch_local(const struct launch *what, pid_t *pid, struct err *err)
     pid_t made = process_fork();
     int no = errno;
     if (made == 0)
-        child(what, program, argv, env, widen ? &cores : NULL, report[1]);
+        child(what, program, argv, env, widen ? &cores : what->cores, report[1]);
     free(argv);
     free(env);
     free(told);
@@ -169,6 +169,12 @@ void last_line_of(const char *path, char *out, size_t size)
         n--;
     tail[n] = '\0';
     char *line = strrchr(tail, '\n'), *words;
+    /* srun repeats the exit code after the line that has the cause. */
+    if (line && strncmp(line, "\nsrun: error: ", 14) == 0 &&
+        strstr(line, "Exited with exit code")) {
+        *line = '\0';
+        line = strrchr(tail, '\n');
+    }
     line = line ? line + 1 : tail;
     /* "viaduct: worker: ...": who asks knows whose words these are */
     if (strncmp(line, "viaduct: ", 9) == 0 && (words = strstr(line + 9, ": ")))

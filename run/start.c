@@ -33,6 +33,21 @@ static int check_sites(const struct job_spec *spec, const struct run_request *q,
     return 0;
 }
 
+/* Agents check their own nodes. For this host, the error comes before the run directory exists. */
+static int check_gpus(const struct job_spec *spec, struct err *err)
+{
+    struct node_gpus gpus;
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        if (!job_site_is_local(&spec->sites[i]))
+            continue;
+        TRY(node_gpus_find(spec, i, &gpus, err));
+        if (gpus.unusable.code)
+            fprintf(stderr, "viaduct run: warning: site '%s' trains on CPUs: %s\n",
+                    spec->sites[i].name, gpus.unusable.text);
+    }
+    return 0;
+}
+
 /* --site names the site that an MPI world is the gang of; without one it would do nothing, and
  * nobody would notice. */
 static int check_site_option(const struct job_spec *spec, const char *site, struct err *err)
@@ -204,6 +219,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         *code = 0;
         return 0;
     }
+    TRY(check_gpus(&s->job.spec, err));
     TRY(rundirs_open(&s->dir, dir, &s->job, resume, err));
     s->opened = true;
     /* the lock may have been waited for while another `run` completed it */

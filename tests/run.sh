@@ -4,6 +4,8 @@
 # N passed, N failed, N skipped. Exit 1 if any failed. A program that dies, or whose plan ("1..N") has another number of tests than were run, counts as
 # one failure.
 set -u
+# These tests expect the weights of a CPU. tests/gpu/run.sh tests real GPUs.
+[ ! -e /dev/nvidiactl ] || export VIADUCT_DEVICE=${VIADUCT_DEVICE:-cpu}
 passed=0 failed=0 skipped=0 ended=0
 declare -A program=() began=()    # of what runs, by process id
 dir=$(mktemp -d) || exit 1

@@ -306,9 +306,13 @@ static int load(struct rank *r, struct err *err)
     struct job_worker script;
     snprintf(path, sizeof path, "%s/spec.yaml", r->run);
     TRY(job_load(&r->job, path, NULL, 0, false, err));
-    for (uint32_t i = 0; i < r->job.spec.site_count; i++)
-        if (strcmp(r->job.spec.sites[i].name, r->site) == 0)
-            r->threads = r->job.spec.sites[i].threads;
+    for (uint32_t i = 0; i < r->job.spec.site_count; i++) {
+        if (strcmp(r->job.spec.sites[i].name, r->site) != 0)
+            continue;
+        r->threads = r->job.spec.sites[i].threads;
+        if (mpi_environment_read().ranks) /* an agent has placed all other ranks */
+            TRY(mpi_take_place(&r->job.spec, i, err));
+    }
     if (!r->threads)
         return err_set(err, ERR_USAGE, "%s has no site named '%s'", path, r->site);
     bool own = job_worker_of(&r->job.spec, &script);

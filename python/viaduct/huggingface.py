@@ -79,6 +79,11 @@ class TrainerCallback(transformers.TrainerCallback):
         self._batches: Optional[Batches] = None
         self._loss = 0.0        # sum over the steps since the last log
 
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        # A rank sees the GPUs of the other ranks. The Trainer would spread each batch over them.
+        if os.environ.get("VIADUCT_RUN") and args.n_gpu > 1:
+            args._n_gpu = 1
+
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None,
                        optimizer: Any = None, train_dataloader: Any = None, **_: Any) -> None:
         if not os.environ.get("VIADUCT_RUN"):

@@ -82,29 +82,11 @@ static void test_ends_are_read_as_they_were_written(void **state)
     rmdir(dir);
 }
 
-static void test_gpus_are_shared_evenly(void **state)
-{
-    (void)state;
-    static const struct {
-        const char *gpus;
-        unsigned rank, ranks;
-        const char *share;
-    } shares[] = {{"0,1,2,3", 0, 4, "0"},  {"0,1,2,3", 3, 4, "3"}, {"0,1,2,3", 1, 2, "2,3"},
-                  {"0,1,2", 0, 2, "0"},    {"0,1,2", 1, 2, "1,2"}, {"4,GPU-a1", 3, 4, "GPU-a1"},
-                  {"4,GPU-a1", 2, 4, "4"}, {"7", 5, 6, "7"},       {"", 0, 2, ""}};
-    char got[100];
-    for (unsigned i = 0; i < ARRAY_LEN(shares); i++) {
-        script_gpus_of(shares[i].gpus, shares[i].rank, shares[i].ranks, got, sizeof got);
-        assert_string_equal(got, shares[i].share);
-    }
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_last_words),
         cmocka_unit_test(test_ends_are_read_as_they_were_written),
-        cmocka_unit_test(test_gpus_are_shared_evenly),
     };
     return cmocka_run_group_tests_name("scripts", tests, NULL, NULL);
 }
