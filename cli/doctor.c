@@ -237,46 +237,49 @@ static enum state probe_plugin(struct look *l)
     return rc == 0 ? OK : rc == ERR_CONFLICT ? TOO_OLD : MISSING;
 }
 
-static enum state probe_gpu(struct look *l)
+static enum state state_of(struct look *l, const struct err *why)
 {
-    int version = 0, devices = 0, (*init)(unsigned) = NULL, (*get_version)(int *) = NULL,
-        (*count)(int *) = NULL;
-    void *library = dlopen("libcuda.so.1", RTLD_LAZY | RTLD_LOCAL);
-    *(void **)&init = function(library, "cuInit");
-    *(void **)&get_version = function(library, "cuDriverGetVersion");
-    *(void **)&count = function(library, "cuDeviceGetCount");
-    if (!init || !get_version || !count)
-        return FOUND(l, "no NVIDIA driver: no libcuda.so.1"), MISSING;
-    int rc = init(0);
-    if (rc != 0 || get_version(&version) != 0 || count(&devices) != 0 || devices == 0)
-        return FOUND(l, "driver found, but no usable GPU (error code %d)", rc), MISSING;
-    FOUND(l, "%d GPU%s, driver for CUDA %d.%d", devices, devices == 1 ? "" : "s", version / 1000,
-          version % 1000 / 10);
-    return version >= 12000 ? OK : TOO_OLD;
+    FOUND(l, "%.239s", why->text);
+    return why->code == ERR_CONFLICT ? TOO_OLD : MISSING;
 }
 
-static enum state probe_toolkit(struct look *l)
+static enum state probe_gpu(struct look *l)
 {
-    static const char *const names[] = {"libcudart.so.13", "libcudart.so.12", "libcudart.so"};
-    int version = 0, (*get_version)(int *) = NULL;
-    for (unsigned i = 0; i < ARRAY_LEN(names) && !get_version; i++)
-        *(void **)&get_version =
-            function(dlopen(names[i], RTLD_LAZY | RTLD_LOCAL), "cudaRuntimeGetVersion");
-    if (!get_version || get_version(&version) != 0)
-        return FOUND(l, "no libcudart"), MISSING;
-    FOUND(l, "CUDA %d.%d", version / 1000, version % 1000 / 10);
-    return version >= 12000 ? OK : TOO_OLD;
+    struct gpu_list list;
+    struct err why = ERR_INIT;
+    if (device_list_gpus(&list, &why) < 0)
+        return state_of(l, &why);
+    FOUND(l, "%u GPU%s, driver for CUDA %u.%u, plugin built with CUDA %u.%u", list.count,
+          list.count == 1 ? "" : "s", list.driver_version / 1000, list.driver_version % 1000 / 10,
+          list.toolkit_version / 1000, list.toolkit_version % 1000 / 10);
+    return OK;
+}
+
+static enum state probe_gpu_library(struct look *l, enum gpu_library library, const char *name)
+{
+    unsigned v;
+    struct gpu_list list;
+    struct err why = ERR_INIT;
+    if (device_list_gpus(&list, &why) < 0)
+        return FOUND(l, "not checked without a usable GPU"), MISSING;
+    if (gpu_library_version(library, &v, &why) < 0)
+        return state_of(l, &why);
+    return FOUND(l, "%s %u.%u.%u", name, v / 10000, v % 10000 / 100, v % 100), OK;
+}
+
+static enum state probe_cublas(struct look *l)
+{
+    return probe_gpu_library(l, GPU_CUBLAS, "cuBLASLt");
+}
+
+static enum state probe_cudnn(struct look *l)
+{
+    return probe_gpu_library(l, GPU_CUDNN, "cuDNN");
 }
 
 static enum state probe_nccl(struct look *l)
 {
-    int v = 0, (*get_version)(int *) = NULL;
-    *(void **)&get_version =
-        function(dlopen("libnccl.so.2", RTLD_LAZY | RTLD_LOCAL), "ncclGetVersion");
-    if (!get_version || get_version(&v) != 0)
-        return FOUND(l, "no libnccl.so.2"), MISSING;
-    FOUND(l, "NCCL %d.%d.%d", v / 10000, v % 10000 / 100, v % 100);
-    return v >= 21800 ? OK : TOO_OLD;
+    return probe_gpu_library(l, GPU_NCCL, "NCCL");
 }
 
 static enum state probe_rdma(struct look *l)
@@ -369,18 +372,48 @@ static const struct check {
      "apt-get install slurm-client (22.05 or newer)"},
     {"Slurm cluster", probe_cluster, false, "`viaduct submit`",
      "run this command on a login node, with a slurm.conf (SLURM_CONF) and a running controller"},
-    {"GPU driver", probe_gpu, false, "GPUs, which only PyTorch scripts use",
-     "apt-get install nvidia-driver (non-free), for CUDA 12 or newer"},
-    {"CUDA", probe_toolkit, false, "GPUs, which only PyTorch scripts use",
-     "apt-get install nvidia-cuda-toolkit (non-free), or NVIDIA's cuda-toolkit"},
-    {"NCCL", probe_nccl, false, "GPUs, which only PyTorch scripts use",
-     "NVIDIA's repository: apt-get install libnccl2"},
+    {"GPU driver", probe_gpu, false, "training on GPUs",
+     "install NVIDIA's driver, and build Viaduct where nvcc is; for a container add --nv or --gpus "
+     "all"},
+    {"CUDA", probe_cublas, false, "the built-in models on GPUs",
+     "install cuBLAS from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
+    {"cuDNN", probe_cudnn, false, "the built-in cnn on GPUs",
+     "install cuDNN 9 from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
+    {"NCCL", probe_nccl, false, "summing gradients directly between GPUs",
+     "install libnccl2 from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
     {"RDMA verbs", probe_rdma, false, "RDMA between the hosts of a site, which otherwise use TCP",
      "apt-get install libibverbs1 ibverbs-providers, and set memlock to unlimited in limits.conf"},
     {"namespaces", probe_netns, false,
      "tests that simulate several hosts (hosts.sh, door.sh, join.sh)",
      "run them as root, in a container with --privileged"},
 };
+
+/* Each GPU with the cores and the NIC that its rank would get. */
+static void print_gpus(bool json)
+{
+    struct gpu_list list;
+    struct gpu_neighbours near[GPUS_MAX];
+    struct err none = ERR_INIT;
+    if (device_list_gpus(&list, &none) < 0)
+        return;
+    machine_neighbours(&list, near);
+    for (unsigned i = 0; i < list.count; i++) {
+        const struct gpu_info *g = &list.gpu[i];
+        char cores[120], name[600], nic[400];
+        cores_text(&near[i].cores, cores, sizeof cores);
+        json_quote(name, sizeof name, g->name);
+        json_quote(nic, sizeof nic, near[i].nic);
+        if (json)
+            printf("%s{\"name\":%s,\"memory_bytes\":%llu,\"capability\":%u,\"pci\":\"%s\","
+                   "\"cores\":\"%s\",\"nic\":%s}",
+                   i ? "," : "", name, (unsigned long long)g->memory_bytes, g->capability, g->pci,
+                   cores, nic);
+        else
+            printf("%26scuda:%u %s, %.0f GiB, capability %u.%u, cores %s, NIC %s\n", "", i, g->name,
+                   (double)g->memory_bytes / MIB / 1024, g->capability / 10, g->capability % 10,
+                   *cores ? cores : "unknown", *near[i].nic ? near[i].nic : "none");
+    }
+}
 
 static void print_json(const struct machine *m, const enum state *state, const struct look *look)
 {
@@ -402,6 +435,8 @@ static void print_json(const struct machine *m, const enum state *state, const s
                i ? "," : "", checks[i].name, state_names[state[i]],
                checks[i].needed ? "true" : "false", text[0], text[1], text[2]);
     }
+    printf("],\"gpus\":[");
+    print_gpus(true);
     printf("],\"failpoints\":[");
     for (unsigned f = 0; f < FAILPOINTS; f++)
         printf("%s\"%s\"", f ? "," : "", failpoint_name((enum failpoint)f));
@@ -412,6 +447,8 @@ static void print_table(const enum state *state, const struct look *look)
 {
     for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
         printf("%-9s  %-13s  %s\n", state_names[state[i]], checks[i].name, look[i].found);
+        if (checks[i].probe == probe_gpu)
+            print_gpus(false);
         if (state[i] != OK)
             printf("%26s%s for: %s\n"
                    "%26sfix: %s\n",

@@ -127,7 +127,14 @@ static int settle_sites(const struct args *a, struct job_init *what, struct err 
                        "and without --sites");
     unsigned cores = machine_cpus(), here = what->via == VIA_LOCAL ? (unsigned)sites : 1;
     what->sites = (unsigned)sites;
-    what->ranks = MAX(1u, MIN(cores / here, (unsigned)(LANES / sites)));
+    uint64_t gpus = 0;
+    TRY(args_number(a, "--gpus", NODE_GPUS_MAX, &gpus, err));
+    struct gpu_list list;
+    struct err none = ERR_INIT;
+    if (what->via != VIA_SLURM && device_list_gpus(&list, &none) == 0)
+        cores = list.count; /* ranks that share a GPU are slower than one */
+    what->gpus = (unsigned)gpus;
+    what->ranks = gpus ? what->gpus : MAX(1u, MIN(cores / here, (unsigned)(LANES / sites)));
     return 0;
 }
 

@@ -26,9 +26,13 @@ static int plan(const struct job_spec *spec, const struct args *a, struct err *e
 {
     const char *worker = args_value(a, "--worker"), *link = args_value(a, "--link");
     struct run_plan *p;
+    uint64_t gpu_gb = 0;
+    TRY(args_number(a, "--gpu-memory", 4096, &gpu_gb, err));
     TRY(run_use_worker(spec, worker, err));
     TRY(spec->worker.program ? plan_of_script(spec, &p, err) : run_plan_make(spec, &p, err));
     int rc = link ? run_plan_link(p, link, err) : 0;
+    if (rc == 0 && gpu_gb)
+        rc = run_plan_gpu_memory(p, gpu_gb * 1000000000, err);
     if (rc == 0 && args_value(a, "--json"))
         rc = run_print_plan_json(p, worker, stdout);
     else if (rc == 0)
@@ -43,9 +47,10 @@ int verb_plan(int argc, char **argv)
     struct err err = ERR_INIT;
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0)
-        rc = args_one_spec(
-            &a, "plan SPEC [--worker PROGRAM] [--link RATE,DELAY] [--json] [key.path=value ...]",
-            &err);
+        rc = args_one_spec(&a,
+                           "plan SPEC [--worker PROGRAM] [--link RATE,DELAY] [--gpu-memory GB] "
+                           "[--json] [key.path=value ...]",
+                           &err);
     if (rc < 0)
         return err_print("plan", &err);
     struct job *job = calloc(1, sizeof *job);

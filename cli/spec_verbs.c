@@ -5,7 +5,20 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "launch/launch.h"
 #include "net/net.h"
+
+/* The spec stays valid: it may be meant for another machine. */
+static void warn_of_missing_gpus(const struct job_spec *spec)
+{
+    struct node_gpus gpus;
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        struct err why = ERR_INIT;
+        if (job_site_is_local(&spec->sites[i]) && job_required_gpus(&spec->sites[i]) &&
+            node_gpus_find(spec, i, &gpus, &why) < 0)
+            fprintf(stderr, "viaduct validate: warning: %s\n", why.text);
+    }
+}
 
 int verb_validate(int argc, char **argv)
 {
@@ -23,6 +36,8 @@ int verb_validate(int argc, char **argv)
         problems_print(&job->problems, stderr);
     else if (rc < 0)
         err_print("validate", &err);
+    if (rc == 0)
+        warn_of_missing_gpus(&job->spec);
     if (rc == 0 && !args_value(&a, "--json"))
         printf("%s: valid\n", a.positional[0]);
     job_fini(job);

@@ -41,6 +41,8 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
         snprintf(number, sizeof number, "-%u", i);
     fprintf(out, "  - {name: %s%s, via: %s, ranks: %u%s", name, number, job_via_word(v), w->ranks,
             v == VIA_SLURM ? ", time: 4h" : "");
+    if (w->gpus)
+        fprintf(out, ", gpus: %u", w->gpus);
     if (i == 0 && w->relay)
         fprintf(out, ", door_address: \"%s\"", w->relay);
     fprintf(out, "}\n");

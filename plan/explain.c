@@ -229,6 +229,33 @@ static void explain_rank_memory(struct run_plan *p)
                MB(p->data_bytes));
 }
 
+void plan_explain_gpus(struct run_plan *p)
+{
+    bool any = false;
+    p->reason_count = p->first_gpu_reason;
+    for (uint32_t i = 0; i < p->site_count; i++) {
+        const struct plan_site *s = &p->site[i];
+        const struct plan_gpus *g = &s->gpus;
+        any = any || g->needed_bytes;
+        if (g->smallest.memory_bytes && g->needed_bytes > g->smallest.memory_bytes)
+            reason(p,
+                   "limit: does NOT fit: a GPU of %s needs about %.0f MB and has %.0f MB; use "
+                   "fewer ranks per GPU, or %s",
+                   s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
+                   p->script ? "a smaller batch_size in the script, or parallel.shard"
+                             : "fewer threads, or more train.lanes");
+        if (g->missing)
+            reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
+                   g->count, S(g->count));
+        if (g->count && s->ranks > g->count * s->nodes)
+            reason(p, "limit: ranks of %s share a GPU, so they sum in host memory, without NCCL",
+                   s->name);
+    }
+    if (any && !p->probe.gpu_bytes)
+        reason(p, "the model was measured on a CPU: the GPU memory is an estimate, and the times "
+                  "do not apply to GPUs");
+}
+
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why)
 {
     if (p->measured) {
@@ -250,4 +277,6 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
     explain_memory(p, spec);
     if (p->measured)
         explain_limits(p);
+    p->first_gpu_reason = p->reason_count;
+    plan_explain_gpus(p);
 }

@@ -441,6 +441,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     take_sites(p, spec, view);
     if (p->measured)
         TRY(fill_costs(p, spec, s, view, err));
+    plan_gpus(p, spec);
     plan_explain(p, spec, s->why);
     return 0;
 }

@@ -78,6 +78,7 @@ struct plan_script {
     uint32_t lane_samples;       /* what was measured */
     double lane_ms, lane_cpu_ms; /* by the clock, and of all cores together */
     uint64_t memory_bytes;       /* of the process */
+    uint64_t gpu_bytes;          /* the most that it had on its GPU; 0: it used none */
     unsigned optimizer_slots;    /* values a parameter that the servers keep beside it */
     uint32_t every;              /* local steps of a round at most; 0: none */
     const struct tensor_desc *tensors;
@@ -96,6 +97,8 @@ void run_plan_free(struct run_plan *p);
  * "100Mbit/s" or "100Mbit/s,50ms", the delay of one way. ERR_USAGE: it is something else; or
  * nothing was measured, or crosses. */
 int run_plan_link(struct run_plan *p, const char *text, struct err *err);
+/* Plans for GPUs with this much memory each. ERR_USAGE: no site has GPUs. */
+int run_plan_gpu_memory(struct run_plan *p, uint64_t bytes, struct err *err);
 /* for a person, with reasons */
 void run_plan_print(const struct run_plan *p, FILE *out);
 int run_plan_print_json(const struct run_plan *p, FILE *out); /* plan.json */

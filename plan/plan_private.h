@@ -15,7 +15,7 @@
 const uint32_t *lane_units(const struct placement *p, const uint32_t threads[SITES_LIMIT],
                            const uint32_t models[SITES_LIMIT]);
 
-#define PLAN_REASONS_MAX 24
+#define PLAN_REASONS_MAX 40
 #define PLAN_REASON_TEXT 320
 
 struct plan_probe {   /* measured in the call */
@@ -29,6 +29,7 @@ struct plan_probe {   /* measured in the call */
     /* through a local socket, both ends and both checksums on one core */
     double link_bytes_per_second;
     uint64_t engine_bytes, engine_bytes_per_slot; /* with one slot, and each further one */
+    uint64_t gpu_bytes; /* of a script that was measured on a GPU; else 0 */
 };
 /* lane_samples: of the largest lane. */
 int plan_probe(const struct job_spec *spec, const struct graph *g, const struct layout *l,
@@ -38,6 +39,13 @@ int plan_probe(const struct job_spec *spec, const struct graph *g, const struct 
 int plan_probe_script(const struct job_spec *spec, const struct plan_script *script,
                       const struct layout *l, uint32_t lane_samples, struct plan_probe *out,
                       struct err *err);
+
+struct plan_gpus {
+    unsigned count;           /* per node; 0: none, or `auto` on another machine */
+    bool missing;             /* the site is local, and this machine has too few */
+    uint64_t needed_bytes;    /* of the fullest GPU; 0: not measured */
+    struct gpu_info smallest; /* zero: unknown */
+};
 
 struct plan_site {
     char name[64];
@@ -52,6 +60,7 @@ struct plan_site {
     /* contributions that its lanes make: maximal nodes of the lane tree */
     unsigned names;
     uint64_t memory_per_rank_bytes;
+    struct plan_gpus gpus;
 };
 struct plan_shard {
     uint32_t blocks;
@@ -117,7 +126,7 @@ struct run_plan {
         double bytes_per_second, delay_ms; /* between two sites, one way */
         struct plan_way sync, best;
     } link;
-    unsigned reason_count;
+    unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
 };
 
@@ -138,5 +147,8 @@ unsigned plan_node_of(const struct plan_site *s, unsigned rank);
 unsigned plan_waves(const struct run_plan *p, const struct plan_site *s);
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why);
+void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs */
+/* gpus.c: fills `gpus` of each site */
+void plan_gpus(struct run_plan *p, const struct job_spec *spec);
 
 #endif

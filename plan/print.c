@@ -60,6 +60,21 @@ static void print_nodes(const struct plan_site *s, bool measured, FILE *out)
     }
 }
 
+static void print_gpus(const struct plan_gpus *g, FILE *out)
+{
+    char bytes[32];
+    if (!g->count)
+        return;
+    fprintf(out, "    GPUs: %u per node", g->count);
+    if (*g->smallest.name)
+        fprintf(out, ", %s", g->smallest.name);
+    if (g->needed_bytes)
+        fprintf(out, "; memory per GPU: about %s", bytes_text(g->needed_bytes, bytes));
+    if (g->needed_bytes && g->smallest.memory_bytes)
+        fprintf(out, " of %s", bytes_text(g->smallest.memory_bytes, bytes));
+    fprintf(out, "\n");
+}
+
 static void print_shards(const struct run_plan *p, FILE *out)
 {
     char bytes[32], memory[32];
@@ -148,6 +163,7 @@ void run_plan_print(const struct run_plan *p, FILE *out)
                 p->measured ? bytes_text(s->memory_per_rank_bytes, a) : "unknown");
         print_lanes(s, out);
         fprintf(out, "\n");
+        print_gpus(&s->gpus, out);
         print_nodes(s, p->measured, out);
     }
     if (p->measured) {
@@ -187,6 +203,13 @@ static void json_site(const struct plan_site *s, bool measured, FILE *out)
         fprintf(out, "%s[%u,%u]", r ? "," : "", s->rank_lanes[r].lo, s->rank_lanes[r].hi);
     fprintf(out, "],\"memory_per_rank_bytes\":");
     json_bytes(measured, s->memory_per_rank_bytes, out);
+    if (s->gpus.count) {
+        fprintf(out, ",\"gpus\":{\"per_node\":%u,\"needed_bytes\":", s->gpus.count);
+        json_bytes(measured, s->gpus.needed_bytes, out);
+        fprintf(out, ",\"memory_bytes\":");
+        json_bytes(s->gpus.smallest.memory_bytes > 0, s->gpus.smallest.memory_bytes, out);
+        fprintf(out, "}");
+    }
     fprintf(out, ",\"nodes\":[");
     for (uint32_t n = 0; n < s->nodes; n++) {
         fprintf(out, "%s{\"ranks\":[%u,%u],\"memory_bytes\":", n ? "," : "", s->first_rank[n],

@@ -84,6 +84,7 @@ class Probe(Alone):
         found = {"samples": self._samples, "lane_samples": lane_samples, "lane_ms": lane_ms,
                  "lane_cpu_ms": lane_cpu_ms,
                  "memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                 "gpu_bytes": torch.cuda.max_memory_reserved(),      # 0 if it used no GPU
                  "every": self._every, "optimizer": name,
                  "optimizer_slots": 2 if name != "sgd" else int(self._rules.momentum),
                  "tensors": [{"name": h.name, "dims": h.dims, "state": bool(h.flags & STATE),

@@ -86,9 +86,11 @@ def why_not():
 
 class Cluster:
     """partitions: {name: (nodes, more options)}; places: {node: (network namespace, address)} for nodes that are hosts of their own, of which the first has the
-    controller; none: all are on the loopback of this machine. login: a place that is no node, for the controller and for commands."""
+    controller; none: all are on the loopback of this machine. login: a place that is no node, for the controller and for commands.
+    gpus: per node; Slurm allocates device files that stand in for them."""
 
-    def __init__(self, directory, nodes, partitions, places=None, name="viaduct", login=None):
+    def __init__(self, directory, nodes, partitions, places=None, name="viaduct", login=None,
+                 gpus=0):
         self.dir = Path(directory)
         self.places = places or {}
         self.conf = self.dir / "slurm.conf"
@@ -99,11 +101,14 @@ class Cluster:
         (self.dir / "munge/key").write_bytes(os.urandom(1024))
         os.chmod(self.dir / "munge/key", 0o400)
         ports = free_ports(1 + len(nodes))
+        gres = f" Gres=gpu:{gpus}" if gpus else ""
         self.conf.write_text(CONF.format(
             dir=self.dir, host=socket.gethostname(), port=ports[0], name=name, address=self._address(login or nodes[0]),
             more="CommunicationParameters=EnableIPv6" if ":" in self._address(login or nodes[0]) else "",
-            nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs=4 RealMemory=2000 State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
+            nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs=4 RealMemory=2000{gres} State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
             partitions="\n".join(f"PartitionName={p} Nodes={','.join(on)} MaxTime=600 State=UP {more}" for p, (on, more) in partitions.items())))
+        if gpus:
+            self._make_gpus(gpus)
         m = self.dir / "munge"
         subprocess.check_call(["munged", "--force", f"--key-file={m}/key", f"--socket={m}/sock", f"--pid-file={m}/pid", f"--log-file={m}/log",
                                f"--seed-file={m}/seed"], stderr=subprocess.DEVNULL)
@@ -114,6 +119,12 @@ class Cluster:
         self._stop = threading.Event()
         self._hurry = threading.Thread(target=self._hurry_up, daemon=True)
         self._hurry.start()
+
+    def _make_gpus(self, count):
+        for n in range(count):
+            (self.dir / f"gpu{n}").symlink_to("/dev/null")
+        (self.dir / "gres.conf").write_text(f"Name=gpu File={self.dir}/gpu[0-{count - 1}]\n")
+        self.conf.write_text("GresTypes=gpu\n" + self.conf.read_text())
 
     def _address(self, node):
         return self.places.get(node, ("", "127.0.0.1"))[1]
