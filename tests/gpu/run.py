@@ -1,117 +1,162 @@
-"""What run.sh starts: the tests of tests/oracle one after the other, each with a time limit, and the table of their results."""
+"""What run.sh starts: runs the parts within their time limits and writes the table of results."""
 import argparse
+import collections
+import contextlib
 import importlib.util
 import os
-import platform
 import re
+import shlex
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import torch
+import machine
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = (       # title, seconds at most, test, and what is other for --device cpu; None: not then
-    ("Copies between the device and the host", 30, "pytorch_staging.py", {}),
-    ("The Python package, with the parameter servers in one process", 110, "pytorch_binding.py", None),
-    ("Scripts in runs: losses, kills, resume", 250, "pytorch.py", None),
-    ("FSDP2", 90, "parallel.py", {"MODEL_RANKS": "1"}),
-    ("A Hugging Face Trainer", 50, "pytorch_trainer.py", None))
+BEGAN = time.monotonic()
+TOTAL_S = 510           # leaves half a minute to start, and to end a part that hangs
+PROGRAM_S = 150
+AT_ONCE = 2             # parts spend most of their time starting processes
+ON_CPU = ("tests/oracle/pytorch_staging.py", "tests/oracle/parallel.py")
 PASSED, FAILED, NOT_RUN = "passed", "failed", "not run"
+Part = collections.namedtuple("Part", "seconds title command")
+interrupted = threading.Event()
 
 
-def text_of(*command):
-    try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=20).stdout.strip()
-    except (OSError, subprocess.TimeoutExpired):
+def all_parts():
+    parts = [Part(PROGRAM_S, source.stem, f"build/release/tests/gpu/{source.stem}")
+             for source in sorted(ROOT.glob("tests/gpu/*_test.c"))]
+    for line in (ROOT / "tests/gpu/parts.txt").read_text().splitlines():
+        if line.strip() and not line.startswith("#"):
+            seconds, title, command = (cell.strip() for cell in line.split("|", 2))
+            parts.append(Part(float(seconds), title, command))
+    return parts
+
+
+def reason_to_leave_out(part, device):
+    if device == "cpu" and part.command not in ON_CPU:
+        return "left out with --device cpu"
+    if not part.command.startswith("tests/oracle/"):
         return ""
+    version, sees_gpu = machine.pytorch()
+    if not version:
+        return f"{sys.executable} has no PyTorch; name another Python with --python"
+    if device == "cuda" and not sees_gpu:
+        return f"{version} sees no GPU"
+    if "pytorch_trainer" in part.command and not importlib.util.find_spec("transformers"):
+        return "transformers is not installed"
+    return ""
 
 
-def machine(device):
-    """Rows for the head of the table."""
-    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    rows = [("device", f"{cpu[1] if cpu else platform.machine()}, {os.cpu_count()} cores")]
-    versions = [text_of(os.environ["VIADUCT_PROGRAM"], "version").split("\n")[0], f"PyTorch {torch.__version__}", f"Python {platform.python_version()}"]
-    if device == "cuda":
-        names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
-        driver = text_of("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader") or text_of("cat", "/proc/driver/nvidia/version") or "not said"
-        rows = [("device", ", ".join(f"{names.count(n)} x {n}" for n in sorted(set(names)))),
-                ("driver", driver.split("\n")[0])]
-        nccl = torch.cuda.nccl.version() if torch.distributed.is_nccl_available() else "none"
-        versions += [f"CUDA {torch.version.cuda}", f"cuDNN {torch.backends.cudnn.version()}", f"NCCL {'.'.join(map(str, nccl)) if isinstance(nccl, tuple) else nccl}"]
-    return rows + [("versions", ", ".join(versions))]
+def execute(words, seconds):
+    """Returns the output and the exit code, which is None if the time ran out."""
+    until = time.monotonic() + seconds
+    # A file, not a pipe: a process that outlives the test must not keep us waiting.
+    with tempfile.TemporaryFile("a+", errors="replace") as out:
+        p = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=out, stderr=out, cwd=ROOT,
+                             start_new_session=True)
+        while (code := p.poll()) is None and time.monotonic() < until:
+            if interrupted.wait(0.05):
+                break
+        p.terminate()           # the test then ends the runs that it has started
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            p.wait(10)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(p.pid, signal.SIGKILL)
+        out.seek(0)
+        return out.read(), code
 
 
-def run(test, limit, env):
-    """Output of a test program, and whether it ended in time."""
-    p = subprocess.Popen([sys.executable, str(ROOT / "tests/oracle" / test)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
-                         env=dict(os.environ, **env), cwd=ROOT, start_new_session=True)
-    try:
-        return p.communicate(timeout=limit)[0], p.returncode, True
-    except subprocess.TimeoutExpired:
-        p.terminate()           # it ends the runs that it has started
-    try:
-        return p.communicate(timeout=10)[0], p.returncode, False
-    except subprocess.TimeoutExpired:
-        os.killpg(p.pid, signal.SIGKILL)
-        return p.communicate()[0], p.returncode, False
-
-
-def results_of(output, code, in_time, limit):
-    """(name, result, why) of each test."""
-    found = []
+def results_of(output, code):
+    """[name, result, why] of each test in TAP output."""
+    found, skipped = [], ""
     for line in output.splitlines():
-        if match := re.match(r"(not )?ok \d+ - (.*?)(?: # SKIP (.*))?$", line):
-            found.append([match[2], FAILED if match[1] else NOT_RUN if match[3] else PASSED, match[3] or ""])
-        elif found and found[-1][1] == FAILED and line.startswith("# "):
-            found[-1][2] += line[2:] + "\n"
-    if not in_time:
-        found.append(["the others", NOT_RUN, f"the time limit of {limit:.0f} s was over"])
-    elif code != 0 and not any(result == FAILED for _, result, _ in found):
-        found.append(["the others", FAILED, f"exit code {code}\n" + "\n".join(output.splitlines()[-30:])])
+        if line.startswith("# skipped: "):      # tests/unit/unit.h prints the reason first
+            skipped = line[11:]
+        elif match := re.match(r"(?:not )?ok \d+ # SKIP (.*)", line):
+            found.append([match[1], NOT_RUN, skipped])
+        elif match := re.match(r"(not )?ok \d+ - (.*?)(?: # SKIP (.*))?$", line):
+            result = FAILED if match[1] else NOT_RUN if match[3] else PASSED
+            found.append([match[2], result, match[3] or ""])
+    planned = sum(map(int, re.findall(r"^1\.\.(\d+)", output, re.M)))
+    explained = code == 0 or any(result == FAILED for _, result, _ in found)
+    if code is None:
+        found.append(["the rest", FAILED, "out of time; try --only and --patience"])
+    elif not explained or not found or planned > len(found) or not planned:
+        found.append(["the rest", FAILED, f"ended early, with exit code {code}"])
     return found
 
 
-def cell(text):
-    return " ".join(text.split()).replace("|", "\\|")
+def run_part(part, options):
+    """Returns the results and the output."""
+    if why := reason_to_leave_out(part, options.device):
+        return [["all", NOT_RUN, why]], ""
+    words, now = shlex.split(part.command), time.monotonic() - BEGAN
+    if not (ROOT / words[0]).exists():
+        return [["all", FAILED, "not built; run `make gpu-programs` where nvcc is"]], ""
+    seconds = min(part.seconds * options.patience, TOTAL_S * options.patience - now)
+    if seconds <= 0 or interrupted.is_set():
+        return results_of("", None), ""
+    sys.stderr.write(f"{now:4.0f} s  {part.title}\n")
+    output, code = execute([sys.executable] * words[0].endswith(".py") + words, seconds)
+    return results_of(output, code), output
+
+
+def section(part, results, output):
+    lines = ["", f"## {part.title}", "", f"`{part.command}`", "", "| test | result |",
+             "| --- | --- |"]
+    lines += [machine.row(name, result + (why and f": {why}")) for name, result, why in results]
+    if any(result == FAILED for _, result, _ in results):
+        shown = [line for line in output.splitlines() if not line.startswith("ok ")]
+        lines += ["", "```", *shown[:100], *shown[100:][-100:], "```"]
+    return lines
+
+
+def give_up(why):
+    print(f"tests/gpu/run.sh: {why}. Nothing was run.", file=sys.stderr)
+    sys.exit(2)
 
 
 def main():
     parser = argparse.ArgumentParser(prog="tests/gpu/run.sh")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--out", type=Path, default=ROOT / "build/gpu-tests.md")
+    parser.add_argument("--only", default="")
+    parser.add_argument("--patience", type=float, default=1)
     options = parser.parse_args()
-    if options.device == "cuda" and not torch.cuda.is_available():
-        print(f"tests/gpu/run.sh: PyTorch {torch.__version__} sees no GPU on this machine"
-              f"{'' if torch.version.cuda else ' (it was built without CUDA)'}. Nothing was run. `--device cpu` tries a few of the tests without one.", file=sys.stderr)
-        sys.exit(2)
-    env = {"DEVICE": options.device, **({"CUDA_VISIBLE_DEVICES": ""} if options.device == "cpu" else {})}
-    began, counts, tables, failures = time.monotonic(), dict.fromkeys((PASSED, FAILED, NOT_RUN), 0), [], []
-    for title, limit, test, on_cpu in PARTS:
-        print(f"{time.monotonic() - began:4.0f} s  {title}", file=sys.stderr, flush=True)
-        if options.device == "cpu" and on_cpu is None:
-            found = [("all", NOT_RUN, "left out with --device cpu")]
-        elif test == "pytorch_trainer.py" and not importlib.util.find_spec("transformers"):
-            found = [("all", NOT_RUN, "transformers is not installed")]
-        else:
-            limit *= 10 if options.device == "cpu" else 1       # machines without a GPU have other work
-            found = results_of(*run(test, limit, {**env, **(on_cpu if options.device == "cpu" else {})}), limit)
-        tables += ["", f"## {title}", "", f"`tests/oracle/{test}`", "", "| test | result |", "| --- | --- |"]
-        for name, result, why in found:
-            counts[result] += 1
-            tables.append(f"| {cell(name)} | {result}{f': {cell(why)}' if result == NOT_RUN else ''} |")
-            failures += ["", f"### {cell(name)}", "", "```", why.rstrip(), "```"] if result == FAILED else []
-    total = ", ".join(f"{count} {result}" for result, count in counts.items())
-    head = [("result", f"{total}, in {time.monotonic() - began:.0f} s"), *machine(options.device)]
-    lines = ["# PyTorch tests" + (" on a GPU" if options.device == "cuda" else " without a GPU"), "", "| | |", "| --- | --- |", *(f"| {a} | {cell(b)} |" for a, b in head), *tables]
-    lines += ["", "## Failures", *failures] if failures else []
-    options.out.parent.mkdir(parents=True, exist_ok=True)
+    os.environ.update(DEVICE=options.device, VIADUCT_REAL_GPU="1", CMOCKA_MESSAGE_OUTPUT="TAP")
+    if options.device == "cpu":
+        os.environ.update(CUDA_VISIBLE_DEVICES="", MODEL_RANKS="1")
+    elif not machine.doctor()["gpus"] and not machine.pytorch()[1]:
+        give_up(f"Viaduct sees no GPU on this machine: {machine.found('GPU driver')}")
+    try:
+        parts = [p for p in all_parts() if re.search(options.only, f"{p.title} {p.command}")]
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        options.out.touch()
+    except (re.error, OSError) as why:
+        give_up(f"check --only and --out: {why}")
+    if not parts:
+        give_up(f"no part matches '{options.only}'")
+    head = machine.rows()
+    for signo in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signo, lambda *_: interrupted.set())
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        done = list(pool.map(lambda part: run_part(part, options), parts))
+    counts = collections.Counter(result for results, _ in done for _, result, _ in results)
+    total = ", ".join(f"{counts[result]} {result}" for result in (PASSED, FAILED, NOT_RUN))
+    lines = ["# GPU tests", "", "| | |", "| --- | --- |",
+             machine.row("result", f"{total}, in {time.monotonic() - BEGAN:.0f} s"), *head]
+    for part, outcome in zip(parts, done):
+        lines += section(part, *outcome)
     options.out.write_text("\n".join(lines) + "\n")
-    print("\n".join(lines))
+    print("\n".join(lines), flush=True)
     print(f"{total}; written to {options.out}", file=sys.stderr)
-    sys.exit(1 if counts[FAILED] else 0)
+    sys.exit(1 if counts[FAILED] else 0 if counts[PASSED] else 2)
 
 
 main()

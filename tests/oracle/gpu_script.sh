@@ -13,7 +13,7 @@ CUDA_VISIBLE_DEVICES="" tests/gpu/run.sh --out "$dir/none.md" >"$dir/said" 2>&1
 rc=$?
 [ $rc -eq 2 ] && grep -q 'sees no GPU on this machine.*Nothing was run' "$dir/said" && [ ! -e "$dir/none.md" ]
 check "without a GPU it says so, with exit code 2" $? "$dir/said"
-tests/gpu/run.sh --device cpu --out "$dir/table.md" >"$dir/said" 2>&1
+tests/gpu/run.sh --device cpu --patience 10 --out "$dir/table.md" >"$dir/said" 2>&1
 rc=$?
 [ $rc -eq 0 ] && grep -qE '^\| result \| [0-9]+ passed, 0 failed, [0-9]+ not run' "$dir/table.md" && grep -q '^| versions | .*PyTorch' "$dir/table.md" &&
     grep -q '^| FSDP in one rank.* | passed |' "$dir/table.md"
