@@ -10,11 +10,19 @@ DESTDIR='' PREFIX=$(realpath -m "$root") LIBDIR=$(realpath -m "$root")/lib PC_PR
     PROGRAM=$BUNDLE/made/viaduct LIBRARY=$BUNDLE/made/libviaduct.so PLUGINS=$BUNDLE/made packaging/install.sh install >/dev/null
 rm -r "$root/lib/systemd"   # its paths are a system's
 
+# tests/gpu/run.sh and bench/gpu.sh find their files at the same paths as in the repository.
+read -ra programs <<<"$GPU_PROGRAMS"
+cp --parents -t "$root" tests/gpu/*.* tests/e2e/harness.py tests/oracle/*.py bench/*.* \
+    jobs/examples/*.yaml jobs/examples/gpt/*.* "${programs[@]}"
+ln -s lib/viaduct/python "$root/python"
+for program in "${programs[@]}"; do strip -R .note.gnu.build-id "$root/$program"; done
+
 # The host's own: what must fit its kernel, and the loader that the program names. MPI too: the plugin is loaded only inside a world of the host's MPI.
 glibc='^(ld-linux.*|lib(c|m|dl|rt|pthread|resolv|util|anl|mvec|nss_.*|BrokenLocale)\.so.*)$'
 licences=$root/share/doc/viaduct/licences
 mkdir -p "$licences"
-ldd "$BUNDLE/made/viaduct" "$BUNDLE/made/libviaduct.so" | awk '$2 == "=>" && $3 ~ "^/" {print $1, $3}' | sort -u | while read -r soname path; do
+ldd "$BUNDLE/made/viaduct" "$BUNDLE/made/libviaduct.so" "${programs[@]}" |
+    awk '$2 == "=>" && $3 ~ "^/" {print $1, $3}' | sort -u | while read -r soname path; do
     ! [[ $soname =~ $glibc ]] || continue
     install -m 755 "$path" "$root/lib/$soname"
     real=$(realpath "$path")

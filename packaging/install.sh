@@ -6,7 +6,7 @@ made=$BUILD/packaging
 share=$PREFIX/share
 real=$SONAME.$VERSION
 
-# MODE SOURCE TARGET; a link has its text as source. The plugin is passed over where there was no Open MPI to build it with.
+# MODE SOURCE TARGET; a link has its text as source. A plugin that was not built is left out.
 files() {
     echo "755 ${PROGRAM:-viaduct} $PREFIX/bin/viaduct"
     echo "644 ${LIBRARY:-libviaduct.so} $LIBDIR/$real"
@@ -14,7 +14,9 @@ files() {
     echo "link $SONAME $LIBDIR/libviaduct.so"
     echo "644 $made/viaduct.pc $LIBDIR/pkgconfig/viaduct.pc"
     echo "644 client/viaduct.h $PREFIX/include/viaduct/viaduct.h"
-    echo "644 ${PLUGINS:-$BUILD/plugins}/viaduct-mpi.so $PREFIX/lib/viaduct/viaduct-mpi.so"
+    for f in viaduct-mpi.so viaduct-cuda.so; do
+        echo "644 ${PLUGINS:-$BUILD/plugins}/$f $PREFIX/lib/viaduct/$f"
+    done
     for f in jobs/examples/*.yaml; do echo "644 $f $share/viaduct/examples/${f##*/}"; done
     echo "644 $made/own_trainer.c $share/viaduct/examples/own_trainer.c"
     for f in python/viaduct/*.py python/viaduct/py.typed; do echo "644 $f $PREFIX/lib/viaduct/$f"; done
@@ -50,7 +52,7 @@ EOF
 put() {
     if [ "$1" = link ]; then
         mkdir -p "$(dirname "$3")" && ln -sfn "$2" "$3"
-    elif [ -e "$2" ] || [ "${2##*/}" != viaduct-mpi.so ]; then
+    elif [ -e "$2" ] || [[ ${2##*/} != viaduct-*.so ]]; then
         install -D -m "$1" "$2" "$3"
     fi
 }

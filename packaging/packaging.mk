@@ -7,7 +7,7 @@ INSTALL_ENV := DESTDIR='$(DESTDIR)' PREFIX='$(PREFIX)' LIBDIR='$(LIBDIR)' VERSIO
 # An empty Debian 12: its packages, the Apptainer definition, the README's two commands (CHROOT_TEST=test: `make test` in there, too).
 PACKAGING_LONG := tests/long/debian.sh tests/long/apptainer.sh tests/long/chroot.sh
 
-.PHONY: install uninstall bundle wheel deb
+.PHONY: install uninstall bundle wheel deb gpu-programs
 #: install        into $(DESTDIR)$(PREFIX), /usr/local unless PREFIX= says so: program, library, header, viaduct.pc, plugins, examples, manual, completions, systemd unit
 install: all
 	@$(INSTALL_ENV) packaging/install.sh install
@@ -29,10 +29,19 @@ $(BUNDLE)/made/libviaduct.so: $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	    -Wl,--no-whole-archive -Wl,--start-group $(filter-out %/client.a,$^) -Wl,--end-group $(LIBS)
 $(BUNDLE)/made/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/lib/base.a
 	@mkdir -p $(@D) && $(BUNDLE_LINK) -shared -o $@ $^ $(shell pkg-config --libs ompi-c 2>/dev/null) $(LIBS)
+$(BUNDLE)/made/viaduct-cuda.so: $(CUDA_PLUGIN)
+	@mkdir -p $(@D) && strip -R .note.gnu.build-id -o $@ $<
+
+# Tests and benchmarks for GPUs travel with the bundle, where they use its libraries.
+GPU_PROGRAMS := $(if $(CUDA_PLUGIN),$(patsubst %.c,$B/%,\
+    $(wildcard tests/gpu/*_test.c tests/gpu/*_bench.c)))
+$(GPU_PROGRAMS): private ALL_LDFLAGS += -Wl,--disable-new-dtags,-rpath,'$$ORIGIN/../../../../lib'
+#: gpu-programs   what tests/gpu/run.sh and bench/gpu.sh run
+gpu-programs: all $(GPU_PROGRAMS)
 
 #: bundle         build/bundle/viaduct-VERSION and the same as .tar.zst: with its own libraries, for nodes where nothing may be installed
-bundle: all $(addprefix $(BUNDLE)/made/,viaduct libviaduct.so $(if $(OMPI),viaduct-mpi.so))
-	@$(INSTALL_ENV) BUNDLE=$(BUNDLE) packaging/bundle.sh
+bundle: gpu-programs $(addprefix $(BUNDLE)/made/,viaduct libviaduct.so $(notdir $(PLUGINS)))
+	@$(INSTALL_ENV) BUNDLE=$(BUNDLE) GPU_PROGRAMS='$(GPU_PROGRAMS)' packaging/bundle.sh
 
 #: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`
 wheel: bundle

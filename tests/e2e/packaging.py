@@ -11,6 +11,8 @@ from pathlib import Path
 from harness import ROOT, complete, environment, events, finish, one_site, report, skip, spec, test, two_sites, workspace
 
 BUNDLE_LIMIT = 40 << 20
+FAKES = ROOT / "build/release/fake"
+ON_FAKES = {"PATH": "/usr/bin:/bin", "VIADUCT_CUDA_LIBRARIES": str(FAKES)}
 UNIT_SCORE_LIMIT = 2.0
 GLIBC = ["ld-linux-x86-64.so.2", "libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libresolv.so.2"]
 INSTALLED = ["bin/viaduct", "include/viaduct/viaduct.h", "lib/multi/libviaduct.so", "lib/multi/libviaduct.so.1", "lib/multi/pkgconfig/viaduct.pc",
@@ -69,6 +71,7 @@ def installed(w):
         test(f"it runs with the installed library ({name} site)", not wrong, wrong)
     test("... with the same weights", hashes[0] and hashes[0] == hashes[1], hashes)
     plugin(w, prefix, job, bare)
+    finds_gpus("the installed program", prefix / "bin/viaduct")
     return report(run).get("weights_sha256")
 
 
@@ -185,6 +188,39 @@ def moved(w, bundle):
     test("every library in it is listed with its package, version and licence", {name for name, _, _ in listed} == there and not lacking, f"{listed} {lacking}")
 
 
+def finds_gpus(name, program):
+    if not (FAKES / "libcuda.so.1").exists():
+        skip(f"{name} finds the CUDA plugin", "needs nvcc")
+        return False
+    r = call(program, "doctor", "--json", env=ON_FAKES, cwd="/")
+    return test(f"{name} finds the CUDA plugin", json.loads(r.stdout)["gpus"], both(r))
+
+
+def gpu_tests(w, bundle):
+    """tests/gpu/run.sh of the unpacked bundle, on the fakes. `make test` runs the other parts."""
+    def rehearse(only, patience):
+        return call(bundle / "tests/gpu/run.sh", "--only", only, "--patience", patience,
+                    "--out", "table.md", env=ON_FAKES, cwd=w, timeout=800)
+
+    if not finds_gpus("the bundle", bundle / "bin/viaduct"):
+        return
+    r = rehearse("device_test|runs.py", 3)
+    table = (w / "table.md").read_text()
+    wanted = ("| device | 4 x ", "driver for CUDA", "cuDNN 9", "## device_test",
+              "NCCL with 4 ranks: bitwise identical weights | passed")
+    test("its GPU tests pass on the fakes; the table has device, driver and versions",
+         r.returncode == 0 and all(text in table for text in wanted), table + r.stderr)
+    needs = call("ldd", bundle / "build/release/tests/gpu/device_test").stdout
+    test("... with the bundle's own libraries", f"libcmocka.so.0 => {bundle}/" in needs, needs)
+    (bundle / "tests/gpu/parts.txt").write_text(
+        "0.2 | bad: hangs | /bin/sleep 100\n60 | bad: silent | /bin/true\n"
+        "60 | bad: absent | absent\n60 | bad: short | /usr/bin/printf '1..2\\nok 1 - a'\n"
+        "60 | bad: fails | /usr/bin/printf '1..1\\nnot ok 1 - a'\n")
+    r = rehearse("bad:", 1)
+    test("... a part fails if it hangs, prints nothing, is absent or ends early",
+         r.returncode == 1 and "1 passed, 5 failed" in r.stderr, both(r))
+
+
 def wheel(w):
     """Into an empty virtual environment, without an index: no compiler, no torch, no other package."""
     r = make("wheel")
@@ -197,6 +233,7 @@ def wheel(w):
     test("pip installs it into an empty environment", r.returncode == 0, both(r))
     r = call(w / "venv/bin/viaduct", "run", spec(w), "--dir", w / "by-wheel", "export=null", env={"PATH": "/usr/bin:/bin", "HOME": str(w)}, cwd="/")
     test("its command trains over two sites", not complete(w / "by-wheel", r), complete(w / "by-wheel", r))
+    finds_gpus("its command", w / "venv/bin/viaduct")
     path = w / "by-wheel/report.json"
     path.write_text(path.read_text().replace('"completed"', '"stopped"'))
     r = call(w / "venv/bin/viaduct", "stop", w / "by-wheel", env={"PATH": "/usr/bin:/bin", "HOME": str(w)}, cwd="/")
@@ -221,14 +258,14 @@ def unit(w):
     test(f"its exposure is {found and found[1]}, at most {UNIT_SCORE_LIMIT}", found and float(found[1]) <= UNIT_SCORE_LIMIT, both(r))
 
 
-def container():
+def container(file):
     """Apptainer is no package of Debian 12: its definition is read as apptainer reads it, and tests/long/debian.sh runs its commands."""
-    text = (ROOT / "packaging/viaduct.def").read_text()
+    text = (ROOT / "packaging" / file).read_text()
     header, *rest = re.split(r"^%(?=[a-z]+\b)", text, flags=re.M)
     keys = dict(re.match(r"(\w+):\s*(\S+)$", line).groups() for line in header.splitlines() if line.strip() and not line.startswith("#"))
     sections = dict((s.split("\n", 1)[0].strip(), s.split("\n", 1)[1]) for s in rest)
     broken = [name for name in ("post", "test", "runscript", "environment") if call("sh", "-n", input=sections.get(name, "(")).returncode != 0]
-    test("the Apptainer definition: a header, known sections, scripts that a shell takes", keys.get("Bootstrap") and keys.get("From") and not broken
+    test(f"{file}: a header, known sections, scripts that a shell takes", keys.get("Bootstrap") and keys.get("From") and not broken
          and set(sections) <= {"files", "post", "environment", "runscript", "test", "labels", "help"}, f"{keys} {list(sections)} {broken}")
 
 
@@ -239,11 +276,13 @@ def main():
         bundle = bundled(w)
         if bundle:
             moved(w, bundle)
+            gpu_tests(w, bundle)
             in_bare_root(w, bundle, wanted)
             wheel(w)
         uninstalled(w)
         unit(w)
-        container()
+        container("viaduct.def")
+        container("viaduct-cuda.def")
     finish()
 
 
