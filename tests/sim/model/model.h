@@ -24,6 +24,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <string.h>
 
 enum {
     SHARDS_MAX = 2,
@@ -76,7 +77,10 @@ enum { ZOMBIE = SLOTS_MAX, COORDINATOR, GANG0 };
     X(CKLOG, "a checkpoint is decided only when the log holds every commit below it; both are " \
              "synced together")                                                                 \
     X(SEEDCOPY, "an in-sync copy that missed its seeds gets blocks from its primary")           \
-    X(NEEDSEED, "a primary that waits for seeds answers contributions with NEED_SEED")
+    X(NEEDSEED, "a primary that waits for seeds answers contributions with NEED_SEED")          \
+    X(OFFER, "a gang offers what it has sent, and sends it again if a copy wants it")           \
+    X(SNAPGEN, "a snapshot of a lane counts only in its own generation")                        \
+    X(SNAPVER, "and only for the version that its round began with")
 #define MODEL_ENUM(name, text) name,
 enum rule { MODEL_RULES(MODEL_ENUM) RULE_COUNT };
 
@@ -86,7 +90,8 @@ struct bound {
     uint8_t faults; /* how many, of these kinds: */
     /* G gang, P shard process, Q live process wrongly excluded, Z the same, and it lives on under
      * its old view, C coordinator, H its host with the log's unsynced end, S a site (site 0 is that
-     * host), s site 0, B every copy of shard A */
+     * host), s site 0, B every copy of shard A. Two kinds happen any number of times: o a
+ * contribution is lost, and leaves only once without an offer; l gangs take and lose snapshots */
     const char *kinds;
     uint8_t late;          /* messages put aside at once: 0 or 1 */
     bool attempts;         /* a relaunched gang computes other bits */
@@ -137,6 +142,13 @@ struct gang {
     uint8_t computed;          /* 1 + version that it computed on */
     uint8_t piece[SHARDS_MAX]; /* 1 + version pulled */
     record last[SHARDS_MAX];   /* last record of that version */
+    uint8_t sent;              /* with offers: bit per slot that has been sent this contribution */
+    record origin;             /* with snapshots: last record of the version that it computed on */
+};
+
+struct snapshot { /* outlives its gang */
+    uint8_t computed, generation;
+    record origin;
 };
 
 enum message_type {
@@ -151,7 +163,8 @@ enum message_type {
     PREPARED,
     COMMIT,
     PULLREPLY,
-    PART
+    PART,
+    WANTED
 };
 struct message {
     uint8_t type, from, to, shard, view, generation, block, names, round;
@@ -176,6 +189,7 @@ struct state {
     struct report report[SHARDS_MAX];
     struct proc proc[SLOTS_MAX + 1];
     struct gang gang[GANGS_MAX];
+    struct snapshot snapshot[GANGS_MAX];
     /* ghost: what was published in this generation */
     record seen[ROUNDS_MAX];
     /* last: without a bound for late messages it is neither kept nor compared */
@@ -204,6 +218,10 @@ struct model {
 static inline bool on(const struct model *m, enum rule r)
 {
     return m->rules >> r & 1;
+}
+static inline bool has_kind(const struct model *m, char kind)
+{
+    return strchr(m->bound.kinds, kind) != NULL;
 }
 /* of one message */
 static inline uint8_t records_limit(const struct model *m)

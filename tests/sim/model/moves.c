@@ -4,8 +4,9 @@
 
 #include "model.h"
 
-const char *const type_names[] = {"",    "VIEW",  "CONTRIBUTE", "SEED",   "REPLICATE", "RECORDS",
-                                  "ACK", "BLOCK", "PREPARED",   "COMMIT", "PULLREPLY", "PART"};
+const char *const type_names[] = {"",          "VIEW", "CONTRIBUTE", "SEED",     "REPLICATE",
+                                  "RECORDS",   "ACK",  "BLOCK",      "PREPARED", "COMMIT",
+                                  "PULLREPLY", "PART", "WANTED"};
 
 const char *who_name(unsigned who)
 {
@@ -215,6 +216,41 @@ static bool must_seed(const struct model *m, const struct state *s, const struct
     return need;
 }
 
+/* With offers, data leave once, and may be lost. They leave again only after WANTED. An offer
+ * changes nothing at the copy, so its answer stands for both messages. */
+static void contributes(struct model *m, const struct state *s, struct message *msg, unsigned slot)
+{
+    unsigned index = msg->from - GANG0;
+    if (!has_kind(m, 'o')) {
+        send_to_slot(m, s, msg, slot);
+    } else if (!(s->gang[index].sent >> slot & 1)) {
+        struct state next = *s;
+        next.gang[index].sent |= (uint8_t)(1u << slot);
+        label(m, "CONTRIBUTE gang%u -> %s is lost", index, who_name(slot));
+        m->emit(m, &next, false);
+        send_to_slot(m, &next, msg, slot);
+    } else if (on(m, OFFER) && s->proc[slot].version == msg->round &&
+               !holds(m, &s->proc[slot], msg->names)) {
+        send(m, s,
+             &(struct message){
+                 .type = WANTED, .from = (uint8_t)slot, .to = msg->from, .round = msg->round});
+    }
+}
+
+static void snapshots(struct model *m, const struct state *s, unsigned index)
+{
+    const struct gang *g = &s->gang[index];
+    struct state next = *s;
+    next.snapshot[index] = (struct snapshot){0};
+    label(m, "the snapshot of gang%u is lost", index);
+    m->emit(m, &next, false);
+    if (!g->computed || g->computed > m->bound.rounds)
+        return;
+    next.snapshot[index] = (struct snapshot){g->computed, g->generation, g->origin};
+    label(m, "gang%u takes a snapshot", index);
+    m->emit(m, &next, false);
+}
+
 static void gang_sends(struct model *m, const struct state *s, unsigned index)
 {
     const struct gang *g = &s->gang[index];
@@ -235,7 +271,7 @@ static void gang_sends(struct model *m, const struct state *s, unsigned index)
             msg.names = names_of(m, g, index);
             if (g->computed && g->computed <= m->bound.rounds && msg.names &&
                 (g->role[sh][x] == PRIMARY || (g->role[sh][x] == SYNC && x == index)))
-                send_to_slot(m, s, &msg, slot_of(sh, x));
+                contributes(m, s, &msg, slot_of(sh, x));
         }
     }
 }
@@ -341,6 +377,8 @@ static void fault(struct model *m, const struct state *before, char kind)
             m->emit(m, &next, true);
         }
         break;
+    case 'o':
+    case 'l': break;
     default: fault_in_shards(m, &s, kind);
     }
 }
@@ -364,6 +402,8 @@ void moves(struct model *m, const struct state *s)
     }
     for (unsigned g = 0; g < m->bound.gangs; g++)
         gang_sends(m, s, g);
+    for (unsigned g = 0; has_kind(m, 'l') && g < m->bound.gangs; g++)
+        snapshots(m, s, g);
     late_arrives(m, s);
     for (const char *k = m->bound.kinds; s->faults < m->bound.faults && *k; k++)
         fault(m, s, *k);

@@ -368,7 +368,8 @@ static void gang_on_view(struct gang *g, unsigned index, const struct view *v)
     memset(g->last, 0, sizeof g->last);
 }
 
-static void gang_on_pull(struct model *m, struct gang *g, const struct message *msg)
+static void gang_on_pull(struct model *m, struct gang *g, const struct snapshot *saved,
+                         const struct message *msg)
 {
     const struct proc *from = &msg->sender;
     unsigned sh = msg->shard;
@@ -385,6 +386,12 @@ static void gang_on_pull(struct model *m, struct gang *g, const struct message *
     if (m->bound.shards == 2 && g->last[0] != g->last[1])
         broken(m, "S6: a forward pass combines blocks of two histories");
     g->computed = g->piece[0];
+    g->sent = 0;
+    g->origin = has_kind(m, 'l') ? g->last[0] : 0;
+    bool loads = saved->computed && (saved->computed == g->computed || !on(m, SNAPVER)) &&
+                 (saved->generation == g->generation || !on(m, SNAPGEN));
+    if (loads && (saved->computed != g->computed || !same_record(saved->origin, g->origin)))
+        broken(m, "A2: a gang continues from a snapshot of other weights");
     memset(g->piece, 0, sizeof g->piece);
     memset(g->last, 0, sizeof g->last);
 }
@@ -401,6 +408,8 @@ void deliver(struct model *m, struct state *s, const struct message *msg)
     } else if (msg->type == VIEW) {
         gang_on_view(&s->gang[msg->to - GANG0], msg->to - GANG0, &msg->plan);
     } else if (msg->type == PULLREPLY) {
-        gang_on_pull(m, &s->gang[msg->to - GANG0], msg);
+        gang_on_pull(m, &s->gang[msg->to - GANG0], &s->snapshot[msg->to - GANG0], msg);
+    } else if (msg->type == WANTED && s->gang[msg->to - GANG0].computed == msg->round + 1) {
+        s->gang[msg->to - GANG0].sent &= (uint8_t) ~(1u << msg->from);
     }
 }
