@@ -9,17 +9,23 @@
 
 #define PACE_EVERY_MAX 1000 /* so that the samples of a round fit into 32 bits */
 #define PACE_GROWTH_MAX 1000
+#define PACE_CUTS_MAX 32
 
 /* every: the most steps of a round; 0 and 1: synchronous. growth: a round that begins with step s,
  * counted from 0, has s / growth steps at most, and 1 at least; 0: no such limit. The end of an
- * epoch ends a round, too. */
+ * epoch ends a round, too, unless span_epochs is set. */
 struct pace {
     uint32_t every, growth;
+    bool span_epochs;
+    /* Steps that begin a round, ascending, so that phases have the steps that were asked for. A run
+     * that was resumed with more steps keeps its earlier ends here. */
+    uint8_t cut_count;
+    uint64_t cut[PACE_CUTS_MAX];
 };
 struct round_steps {
     uint64_t first; /* step, from 0 */
     uint32_t count;
-    struct ledger_span samples; /* of all its steps */
+    struct ledger_span samples; /* of all its steps; they may continue into later epochs */
 };
 
 /* How the servers apply the mean change of a round: SGD with Nesterov momentum. */
@@ -42,7 +48,11 @@ static inline bool pace_is_local(struct pace p)
 /* The steps of a round, which counts from 0; so .first is also how many steps `round` rounds
  * have. While the ledger is not known, a round is one step without samples. */
 struct round_steps pace_round(struct pace p, struct ledger l, uint64_t round);
-/* How many rounds a run of so many steps has. The last one is whole, so it may have steps more. */
+/* How many rounds hold so many steps. The last one may have steps more. */
 uint64_t pace_rounds(struct pace p, struct ledger l, uint64_t steps);
+/* Lets a round begin with `step`, which follows all cuts. A full list stays as it is. */
+void pace_cut(struct pace *p, struct ledger l, uint64_t step);
+/* Whether a decoded pace of local steps keeps the limits and the order of its cuts. */
+bool pace_is_sound(const struct pace *p);
 
 #endif

@@ -2,10 +2,29 @@
 
 #include <stddef.h>
 
+/* The servers prune between two rounds, and the model needs further ones to recover. */
+#define PRUNE_ROUNDS_MIN 4
+
 const char *phase_name(uint8_t kind)
 {
     static const char *const names[PHASE_KINDS] = {"train", "prune"};
     return kind < PHASE_KINDS ? names[kind] : "unknown";
+}
+
+struct pace phases_pace(struct pace pace, struct ledger ledger, uint64_t trained, uint64_t steps,
+                        uint64_t prune_steps)
+{
+    uint64_t done = pace_round(pace, ledger, trained).first;
+    while (pace.cut_count && pace.cut[pace.cut_count - 1] > done)
+        pace.cut[--pace.cut_count] = 0;
+    if (steps > done)
+        pace_cut(&pace, ledger, steps);
+    steps = pace_round(pace, ledger, pace_rounds(pace, ledger, steps)).first;
+    uint64_t parts = prune_steps < PRUNE_ROUNDS_MIN * pace.every ? PRUNE_ROUNDS_MIN : 1;
+    for (uint64_t i = 1; i <= parts; i++)
+        if (steps + prune_steps * i / parts > done)
+            pace_cut(&pace, ledger, steps + prune_steps * i / parts);
+    return pace;
 }
 
 void phases_plan(struct phases *p, struct pace pace, struct ledger ledger, uint64_t steps,
@@ -15,7 +34,7 @@ void phases_plan(struct phases *p, struct pace pace, struct ledger ledger, uint6
     p->at[0] = (struct phase){PHASE_TRAIN, pace_rounds(pace, ledger, steps)};
     if (!prune_steps)
         return;
-    /* the last round of phase train may have more steps than were asked for */
+    /* without a cut, the last round of phase train may have more steps than were asked for */
     steps = pace_round(pace, ledger, p->at[0].end).first + prune_steps;
     p->at[p->count++] = (struct phase){PHASE_PRUNE, pace_rounds(pace, ledger, steps)};
 }

@@ -26,6 +26,9 @@ struct phases {
 };
 
 const char *phase_name(uint8_t kind);
+/* The pace whose rounds end with the phases of such a run. Its first `trained` rounds stay. */
+struct pace phases_pace(struct pace pace, struct ledger ledger, uint64_t trained, uint64_t steps,
+                        uint64_t prune_steps);
 /* Of a run that makes so many steps, and then prunes in so many more; prune_steps 0: it does not.
  * sparsity stays. */
 void phases_plan(struct phases *p, struct pace pace, struct ledger ledger, uint64_t steps,

@@ -16,10 +16,10 @@ MODEL = {"family": "cnn", "classes": 10, "input": [1, 28, 28], "channels": [24, 
 TRAIN = {"steps": 1000000, "batch": 256, "lanes": 2, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.001}}
 
 
-def job_in(folder, every):
+def job_in(folder, way):
     sites = [{"name": "home", "via": "local", "ranks": 1, "ps_shards": 1}, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}]
     return spec(folder, images=60000, sites=sites, export=None, checkpoint={"every": "100000 steps"}, coordinator={"listen": f"{Wan.HOME}:{PORT}", "address": f"{Wan.HOME}:{PORT}"},
-                model=MODEL, train=TRAIN, sync={"between": {"mode": "local", "every": every, "growth": 0, "codec": "int4"}})
+                model=MODEL, train=TRAIN, sync={"between": {"mode": "local", "growth": 0, **{k: way[k] for k in ("every", "span_epochs", "codec")}}})
 
 
 def proposal(folder, mbits, rtt_ms):
@@ -33,7 +33,7 @@ def lines(run_dir):
     return [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
 
 
-def once(folder, link, every, rounds):
+def once(folder, link, way, rounds):
     """Samples per second over `rounds` rounds in which both sites work."""
     folder.mkdir()
     run_dir, edge_dir = folder / "run", folder / "edge"
@@ -42,13 +42,13 @@ def once(folder, link, every, rounds):
         return subprocess.Popen(inside(where, PROGRAM, *map(str, args)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(), cwd=ROOT, start_new_session=True)
 
     with Wan(*link) as wan:
-        run = start(wan.home, "run", job_in(folder, every), "--dir", run_dir)
+        run = start(wan.home, "run", job_in(folder, way), "--dir", run_dir)
         try:
             wait_for(lambda: (run_dir / "metrics.jsonl").exists() and lines(run_dir))
             start(wan.edge, "join", f"{wan.HOME}:{PORT}", "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", edge_dir)
             if not wait_for(lambda: events(run_dir, "site works"), 240):
                 raise RuntimeError("the second site never contributed")
-            first = events(run_dir, "site works")[0]["step"] + 2 * every     # one round more, in which it gets its replicas
+            first = events(run_dir, "site works")[0]["step"] + 2 * way["every"]     # one round more, in which it gets its replicas
             wait_for(lambda: lines(run_dir)[-1]["step"] >= first, 300)
             before = wan.crossed()
             began = lines(run_dir)[-1]
@@ -75,7 +75,7 @@ def main():
             folder = Path(directory) / str(link[0])
             folder.mkdir()
             way = proposal(folder, link[0], link[1])
-            found = {kind: once(folder / kind, LINKS["fast"] if kind == "fast" else link, way["every"], rounds) for kind in ("fast", "slow")}
+            found = {kind: once(folder / kind, LINKS["fast"] if kind == "fast" else link, way, rounds) for kind in ("fast", "slow")}
             out[name] = {"every": way["every"], **found["slow"], "share_of_the_speed": round(found["slow"]["samples_per_second"] / found["fast"]["samples_per_second"], 3)}
             print(json.dumps({name: out[name], "fast": found["fast"]}), file=sys.stderr, flush=True)
     print(json.dumps(out))

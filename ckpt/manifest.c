@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/base.h"
 #include "base/log.h"
 #include "ckpt/files.h"
 
@@ -52,13 +53,23 @@ static void add_quoted(struct text *t, const char *s)
     free(quoted);
 }
 
+static void add_pace(struct text *t, const struct ckpt_meta *m)
+{
+    const struct pace *p = &m->pace;
+    add(t, ",\"local_steps\":{");
+    for (unsigned i = 0; i < p->cut_count; i++)
+        add(t, "%s%" PRIu64 "%s", i ? "" : "\"cuts\":[", p->cut[i],
+            i + 1 < p->cut_count ? "," : "],");
+    add(t, "\"every\":%u,\"growth\":%u,%s\"trained\":%" PRIu64 "}", p->every, p->growth,
+        p->span_epochs ? "\"span_epochs\":true," : "", m->trained_steps);
+}
+
 static void add_meta(struct text *t, const struct ckpt_meta *m)
 {
     add(t, "\"data_sha256\":\"%s\",\"generation\":%u,\"job\":", m->data_sha256, m->generation);
     add_quoted(t, m->job_id);
     if (pace_is_local(m->pace))
-        add(t, ",\"local_steps\":{\"every\":%u,\"growth\":%u,\"trained\":%" PRIu64 "}",
-            m->pace.every, m->pace.growth, m->trained_steps);
+        add_pace(t, m);
     add(t, ",\"log_position\":%" PRIu64 ",\"model\":", m->log_position);
     add_quoted(t, m->model_json ? m->model_json : "");
     add(t, ",\"optimizer\":");
@@ -180,6 +191,18 @@ static const char *text_in(struct source *s, struct arena *a, const json_t *o, c
     return copy ? copy : "";
 }
 
+static void read_pace(struct source *s, const json_t *o, struct pace *p)
+{
+    const json_t *cuts = json_object_get(o, "cuts");
+    *p = (struct pace){.every = (uint32_t)number(s, o, "every", PACE_EVERY_MAX),
+                       .growth = (uint32_t)number(s, o, "growth", PACE_GROWTH_MAX),
+                       .span_epochs = json_is_true(json_object_get(o, "span_epochs")),
+                       .cut_count = (uint8_t)MIN(json_array_size(cuts), (size_t)PACE_CUTS_MAX)};
+    for (unsigned i = 0; i < p->cut_count; i++)
+        p->cut[i] = (uint64_t)MAX(json_integer_value(json_array_get(cuts, i)), 0);
+    s->bad = s->bad || !pace_is_sound(p) || json_array_size(cuts) > PACE_CUTS_MAX;
+}
+
 static void read_meta(struct source *s, struct arena *a, const json_t *o, struct ckpt_meta *m)
 {
     const json_t *slots = json_object_get(o, "slots");
@@ -200,10 +223,8 @@ static void read_meta(struct source *s, struct arena *a, const json_t *o, struct
     m->trained_steps = m->step;
     const json_t *local = json_object_get(o, "local_steps");
     if (local) {
-        m->pace = (struct pace){(uint32_t)number(s, local, "every", PACE_EVERY_MAX),
-                                (uint32_t)number(s, local, "growth", PACE_GROWTH_MAX)};
+        read_pace(s, local, &m->pace);
         m->trained_steps = number(s, local, "trained", INT64_MAX);
-        s->bad = s->bad || !pace_is_local(m->pace);
     }
     const json_t *past = json_object_get(o, "past");
     m->past.norm = -1;

@@ -176,7 +176,9 @@ struct viaduct_step {
     /* of the mean gradient over all tensors, in the step before; -1: not known */
     double norm;
     /* 1; or, with viaduct_config.every, the steps that each lane makes before it contributes:
-     * `step` is the first, and `first` and `count` are the samples of all */
+     * `step` is the first, and `first` and `count` are the samples of all. With
+     * sync.between.span_epochs, these may continue into later passes: use viaduct_lane_ahead and
+     * viaduct_order. */
     uint64_t local_steps;
     uint64_t reserved[3];
 };

@@ -128,6 +128,7 @@ struct core_config {
     uint64_t steps;
     double prune_epochs; /* of phase prune; 0: there is none */
     uint32_t growth;     /* of rounds with local steps; see base/pace.h */
+    bool span_epochs;    /* likewise */
     bool has_export;
     uint64_t lease_ms; /* 10000: silence that is death */
     /* 30000: lanes of a gang that is not back by then move to the others */

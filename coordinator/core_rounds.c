@@ -9,9 +9,11 @@ static void plan_phases(struct core *c)
 {
     struct phases *p = &c->plan.phases;
     struct ledger ledger = plan_ledger(&c->plan);
-    phases_plan(p, c->plan.pace, ledger,
-                ledger_run_steps(ledger, c->config.steps, c->config.epochs),
-                c->config.prune_epochs > 0 ? ledger_steps(ledger, c->config.prune_epochs) : 0);
+    uint64_t steps = ledger_run_steps(ledger, c->config.steps, c->config.epochs),
+             prune = c->config.prune_epochs > 0 ? ledger_steps(ledger, c->config.prune_epochs) : 0,
+             trained = c->config.checkpoint.have ? c->config.checkpoint.step : 0;
+    c->plan.pace = phases_pace(c->plan.pace, ledger, trained, steps, prune);
+    phases_plan(p, c->plan.pace, ledger, steps, prune);
     c->plan.rounds = p->at[p->count - 1].end;
 }
 
@@ -41,7 +43,9 @@ void rounds_fill_plan(struct core *c, const struct msg_join *m, struct core_out 
         }
         c->plan.layout_hash = m->layout_hash;
         c->plan.samples_per_pass = m->samples_per_pass;
-        c->plan.pace = (struct pace){m->every, m->every ? c->config.growth : 0};
+        c->plan.pace = (struct pace){.every = m->every,
+                                     .growth = m->every ? c->config.growth : 0,
+                                     .span_epochs = m->every && c->config.span_epochs};
         if (c->config.checkpoint.have && c->config.checkpoint.step > 0)
             c->plan.pace = c->config.checkpoint.pace;
         plan_phases(c);

@@ -109,20 +109,25 @@ static struct past round_at(const struct history *h, const struct msg_plan *plan
 }
 
 /* One pass, or its beginning: rounds [from, to), in which `due` samples from 0 on should have been
- * trained once each. */
+ * trained once each. A round may span passes; then its part in this one counts. */
 static void count_pass(const struct history *h, const struct msg_plan *plan, uint32_t pass,
                        uint64_t from, uint64_t to, uint64_t due, struct report *out)
 {
-    uint64_t samples_per_pass = plan->samples_per_pass;
+    uint64_t samples_per_pass = plan->samples_per_pass, begin = pass * samples_per_pass;
     uint8_t *seen = calloc(samples_per_pass, 1);
     CHECK(seen != NULL);
     for (uint64_t r = from; r < to; r++) {
         struct past round = round_at(h, plan, r);
-        for (uint64_t i = round.first; i < round.first + round.count; i++) {
-            bool belongs = round.pass == pass && i < samples_per_pass;
-            out->duplicated += !belongs || seen[i];
+        uint64_t first = round.pass * samples_per_pass + round.first, end = first + round.count;
+        if (plan->pace.span_epochs) {
+            first = MAX(first, begin);
+            end = MIN(end, begin + samples_per_pass);
+        }
+        for (uint64_t i = first; i < end; i++) {
+            bool belongs = i >= begin && i - begin < samples_per_pass;
+            out->duplicated += !belongs || seen[i - begin];
             if (belongs)
-                seen[i] = 1;
+                seen[i - begin] = 1;
         }
     }
     for (uint64_t i = 0; i < due; i++)
@@ -138,13 +143,21 @@ void history_ledger(const struct history *h, const struct msg_plan *plan, struct
         return;
     out->have_ledger = true;
     out->passes = out->missing = out->duplicated = 0;
-    for (uint64_t from = 0, to; from < h->count; from = to) {
-        uint64_t end = (out->passes + 1) * ledger_epoch_steps(plan_ledger(plan));
-        bool whole = pace_rounds(plan->pace, plan_ledger(plan), end) <= h->count;
-        to = whole ? pace_rounds(plan->pace, plan_ledger(plan), end) : h->count;
+    struct ledger ledger = plan_ledger(plan);
+    struct round_steps next = plan_round(plan, h->count);
+    for (uint64_t step = 0, each = ledger_epoch_steps(ledger); step < next.first; step += each) {
+        bool whole = step + each <= next.first;
+        uint64_t from = pace_rounds(plan->pace, ledger, step + 1) - 1,
+                 to = whole ? pace_rounds(plan->pace, ledger, step + each) : h->count;
         count_pass(h, plan, (uint32_t)out->passes++, from, to,
-                   whole ? plan->samples_per_pass : plan_round(plan, to).samples.first, out);
+                   whole ? plan->samples_per_pass : next.samples.first, out);
     }
+}
+
+uint32_t history_epoch(const struct history *h, const struct past *p)
+{
+    uint64_t more = h->pace.span_epochs ? (p->first + p->count - 1) / h->ledger.samples : 0;
+    return p->pass + (uint32_t)more + 1;
 }
 
 double history_last_pass_loss(const struct history *h, const struct msg_plan *plan)
@@ -271,7 +284,7 @@ bool history_metric(const struct history *h, uint64_t round, struct metric *out)
     *out = (struct metric){
         .step = history_steps(h, round + 1),
         .round = pace_is_local(h->pace) ? round + 1 : 0,
-        .epoch = p->pass + 1,
+        .epoch = history_epoch(h, p),
         .samples = p->samples,
         .loss = p->weight > 0 ? p->loss_sum / p->weight : NAN,
         .lr = (double)p->lr,

@@ -130,6 +130,7 @@ static int open_log(struct shell *s, struct err *err)
     s->config.steps = spec->steps;
     s->config.prune_epochs = spec->prune.sparsity > 0 ? spec->prune.epochs : 0;
     s->config.growth = spec->between.growth;
+    s->config.span_epochs = spec->between.span_epochs;
     s->config.has_export = true; /* it evaluates and hashes in every case */
     s->config.lease_ms = milliseconds("VIADUCT_LEASE_MS", LEASE_MS);
     s->config.relaunch_ms = milliseconds("VIADUCT_RELAUNCH_MS", RELAUNCH_MS);

@@ -43,6 +43,8 @@ struct history {
     unsigned checkpoint_count;
     bool counts_correct; /* the trainer says how many samples were right */
 };
+/* Of the last step of a round, from 1. */
+uint32_t history_epoch(const struct history *h, const struct past *p);
 void history_free(struct history *h);
 /* Every entry of the log in order, when it is replayed and when it is written. seconds: of a
  * commit, since the start of the run. */

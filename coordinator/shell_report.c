@@ -303,7 +303,7 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
     if (pace_is_local(p->pace))
         add(&t, "\"round\":%" PRIu64 ",\"rounds\":%" PRIu64 ",\"local_steps\":%u,", round,
             p->rounds, plan_round(p, round).count);
-    add_number(&t, "epoch", known ? last->pass + 1 : NAN);
+    add_number(&t, "epoch", known ? history_epoch(&s->history, last) : NAN);
     add_number(&t, "epochs", ledger_epochs(ledger, steps));
     add_number(&t, "loss", known && last->weight > 0 ? last->loss_sum / last->weight : NAN);
     number_text_float(lr, known ? last->lr : 0);

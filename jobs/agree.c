@@ -119,7 +119,8 @@ static bool must_stay(const char *path)
 static void pace_text(struct pace p, char out[80])
 {
     if (pace_is_local(p))
-        snprintf(out, 80, "{mode: local, every: %u, growth: %u}", p.every, p.growth);
+        snprintf(out, 80, "{mode: local, every: %u, growth: %u%s}", p.every, p.growth,
+                 p.span_epochs ? ", span_epochs: true" : "");
     else
         snprintf(out, 80, "{mode: sync}");
 }

@@ -69,6 +69,7 @@ struct job_worker {
     uint64_t seed;
     uint32_t shard, tensor;
     uint32_t every; /* sync.between: local steps; 0: none */
+    bool span_epochs;
     double outer_lr, outer_momentum;
     /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,quantize", so that a missing
      * package is told before training; NULL: nothing */
@@ -169,6 +170,7 @@ struct job_spec {
         uint32_t mode;       /* enum job_between */
         uint32_t every;      /* local: most steps of a round */
         uint32_t growth;     /* local: of rounds, see base/pace.h */
+        bool span_epochs;    /* local */
         double lr, momentum; /* local: outer optimizer */
     } between;
     uint64_t checkpoint_every; /* steps; 0: only at the last step */
@@ -321,8 +323,10 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
 static inline struct pace job_pace(const struct job_spec *spec)
 {
     return spec->between.mode == BETWEEN_LOCAL
-               ? (struct pace){spec->between.every, spec->between.growth}
-               : (struct pace){0, 0};
+               ? (struct pace){.every = spec->between.every,
+                               .growth = spec->between.growth,
+                               .span_epochs = spec->between.span_epochs}
+               : (struct pace){0};
 }
 static inline uint32_t job_every(const struct job_spec *spec) /* local steps of a round; 0: none */
 {

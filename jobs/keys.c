@@ -305,6 +305,9 @@ const struct key keys[] = {
      .of = "local",
      .doc = "local: a round has at most 1 / growth of the steps before it, so that a new model "
             "learns well; 0: no such limit"},
+    {"sync.between.span_epochs", KEY_BOOL, .fallback = "false", SPEC(between.span_epochs),
+     .of = "local",
+     .doc = "local: a round continues into the next epoch; for slow links and short epochs"},
     {"sync.between.outer", KEY_MAP, .of = "local",
      .doc = "local: how the mean change is applied, by SGD with Nesterov momentum"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",

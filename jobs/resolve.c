@@ -373,16 +373,18 @@ double job_prune_lr(const struct job_optim *o, uint64_t step, uint64_t total_ste
 int job_resume_trained(const struct job_spec *spec, const struct job_trained *t, struct err *err)
 {
     struct ledger ledger = job_ledger(spec, t->samples);
-    struct phases p = job_phases(spec, t->samples, t->pace);
-    struct round_steps next = pace_round(t->pace, ledger, t->round);
+    struct pace pace = phases_pace(t->pace, ledger, t->round, job_steps(spec, t->samples),
+                                   job_prune_steps(spec, t->samples));
+    struct phases p = job_phases(spec, t->samples, pace);
+    struct round_steps next = pace_round(pace, ledger, t->round);
     uint64_t train = p.at[0].end, all = p.at[p.count - 1].end;
-    unsigned long long step = next.first, steps = pace_round(t->pace, ledger, train).first;
+    unsigned long long step = next.first, steps = pace_round(pace, ledger, train).first;
     if (t->pruned && (t->round <= train || t->round > all))
         return err_set(err, ERR_USAGE,
                        "the newest checkpoint, of step %llu, is of phase prune, and by the spec "
                        "pruning takes steps %llu to %llu: resume it with the "
                        "train.steps or train.epochs and the export.prune that it had",
-                       step, steps + 1, (unsigned long long)pace_round(t->pace, ledger, all).first);
+                       step, steps + 1, (unsigned long long)pace_round(pace, ledger, all).first);
     if (!t->pruned && t->round > train)
         return err_set(err, ERR_USAGE,
                        "the run has trained %llu steps already, the spec asks for %llu: resume it "

@@ -152,6 +152,7 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out)
     out->shard = spec->parallel.shard;
     out->tensor = spec->parallel.tensor;
     out->every = job_every(spec);
+    out->span_epochs = spec->between.span_epochs;
     out->outer_lr = spec->between.lr;
     out->outer_momentum = spec->between.momentum;
     return out->program != NULL;

@@ -110,7 +110,8 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
             text_of("shard=%u,tensor=%u", w->shard, w->tensor);
     if (w->every)
         out->tell.local_steps = out->text[LOCAL_STEPS] =
-            text_of("every=%u,lr=%.9g,momentum=%.9g", w->every, w->outer_lr, w->outer_momentum);
+            text_of("every=%u,lr=%.9g,momentum=%.9g%s", w->every, w->outer_lr, w->outer_momentum,
+                    w->span_epochs ? ",span_epochs=1" : "");
     add_own_files(w, out);
     add_variables(w, out);
     return 0;

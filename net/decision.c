@@ -130,11 +130,19 @@ void code_view(struct codec *c, struct view *v)
     }
 }
 
-static void code_pace(struct codec *c, struct pace *p)
+static void code_pace(struct codec *c, struct pace *p, bool has_cuts)
 {
     u32(c, &p->every);
     u32(c, &p->growth);
-    if (!pace_is_local(*p) || p->every > PACE_EVERY_MAX || p->growth > PACE_GROWTH_MAX)
+    if (has_cuts) {
+        flag(c, &p->span_epochs);
+        count8(c, &p->cut_count, PACE_CUTS_MAX);
+        for (unsigned i = 0; i < p->cut_count; i++)
+            u64(c, &p->cut[i]);
+        if (!p->span_epochs && !p->cut_count)
+            refuse(c);
+    }
+    if (!pace_is_sound(p))
         refuse(c);
 }
 
@@ -165,17 +173,19 @@ static void optimizer(struct codec *c, struct optim_config *o)
 /* The decision log has plans of earlier builds, where this byte was `embedded` alone. Plans with
  * local steps say in it that their pace follows. */
 #define LOCAL_STEPS 8
+#define PACE_CUTS 16 /* span_epochs and the cuts follow, too */
 static void embedded_encoding_and_pace(struct codec *c, struct msg_plan *m)
 {
-    bool local = pace_is_local(m->pace);
-    uint8_t all = (uint8_t)(m->embedded | m->encoding << 1 | (local ? LOCAL_STEPS : 0));
-    choice(c, &all, LOCAL_STEPS | 1 | (CODECS - 1) << 1);
+    bool local = pace_is_local(m->pace), cuts = m->pace.span_epochs || m->pace.cut_count;
+    uint8_t all = (uint8_t)(m->embedded | m->encoding << 1 | (local ? LOCAL_STEPS : 0) |
+                            (cuts ? PACE_CUTS : 0));
+    choice(c, &all, PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
     m->embedded = all & 1;
     m->encoding = all >> 1 & 3;
-    if (m->encoding >= CODECS)
+    if (m->encoding >= CODECS || (all & (PACE_CUTS | LOCAL_STEPS)) == PACE_CUTS)
         refuse(c);
     if (all & LOCAL_STEPS)
-        code_pace(c, &m->pace);
+        code_pace(c, &m->pace, all & PACE_CUTS);
 }
 
 void code_plan(struct codec *c, struct msg_plan *m)

@@ -64,8 +64,10 @@ static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum enc
                  (double)p->wan.pulled * pulled) /
                 2;
     w.exchange_ms = 1e3 * bytes / p->link.bytes_per_second + HOPS * p->link.delay_ms;
-    /* a round ends with its epoch */
-    double steps = (double)MIN((uint64_t)every, ledger_epoch_steps(p->ledger));
+    /* Rounds end with their epoch if that is enough, because scripts may rely on it. */
+    uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + every - 1) / every;
+    w.span_epochs = every > epoch;
+    double steps = w.span_epochs || !rounds ? every : (double)epoch / (double)rounds;
     w.share = w.exchange_ms / (w.exchange_ms + steps * compute_ms(p));
     return w;
 }
@@ -78,8 +80,7 @@ static struct plan_way best_of(const struct run_plan *p)
         if (w.share <= SHARE_MAX)
             return w;
     }
-    uint32_t lo = 2,
-             hi = (uint32_t)MAX(MIN(ledger_epoch_steps(p->ledger), (uint64_t)PACE_EVERY_MAX), 2u);
+    uint32_t lo = 2, hi = PACE_EVERY_MAX;
     while (lo < hi) {
         uint32_t every = (lo + hi) / 2;
         if (way_of(p, every, ENCODING_INT4).share <= SHARE_MAX)

@@ -328,6 +328,8 @@ static void take_samples(struct run_plan *p, const struct job_spec *spec, uint64
 {
     p->samples_per_pass = samples;
     p->ledger = job_ledger(spec, samples);
+    p->pace = phases_pace(p->pace, p->ledger, 0, job_steps(spec, samples),
+                          job_prune_steps(spec, samples));
     struct phases phases = job_phases(spec, samples, p->pace);
     p->rounds = phases.at[phases.count - 1].end;
     p->train_steps = pace_round(p->pace, p->ledger, phases.at[0].end).first;
@@ -427,6 +429,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
         p->moments = moments_of(s->script);
     p->pace.every = s->script ? s->script->every : job_every(spec);
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;
+    p->pace.span_epochs = job_pace(spec).span_epochs;
     if (pace_is_local(p->pace)) /* the servers apply changes, by SGD */
         p->optimizer_slots = spec->between.momentum > 0;
     p->snapshots = spec->ram_every && pace_is_local(p->pace) && spec->ram_every <= p->pace.every;

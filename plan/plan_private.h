@@ -74,6 +74,7 @@ struct plan_shard {
 
 /* A setting of sync.between, and what an exchange takes over the link that was given. */
 struct plan_way {
+    bool span_epochs;
     uint32_t every; /* 1: synchronous */
     enum encoding encoding;
     double exchange_ms, share; /* share: of the time, once rounds have their full length */

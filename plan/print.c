@@ -121,8 +121,9 @@ static void print_link(const struct run_plan *p, FILE *out)
             "    exchanging each step uncompressed takes %.0f %% of the time (%.0f ms per step)\n",
             100 * sync->share, sync->exchange_ms);
     if (best->every > 1)
-        fprintf(out, "    use sync: {between: {mode: local, every: %u, codec: %s}}: ", best->every,
-                codecs[best->encoding]);
+        fprintf(out,
+                "    use sync: {between: {mode: local, every: %u, %scodec: %s}}: ", best->every,
+                best->span_epochs ? "span_epochs: true, " : "", codecs[best->encoding]);
     else
         fprintf(out, "    use sync: {between: {codec: %s}}: ", codecs[best->encoding]);
     fprintf(out, "%.1f %% of the time (%.0f ms per exchange)\n", 100 * best->share,
@@ -273,9 +274,9 @@ static void json_way(const struct plan_way *w, FILE *out)
 {
     fprintf(out,
             "{\"mode\":\"%s\",\"every\":%u,\"codec\":\"%s\",\"exchange_seconds\":%.6g,"
-            "\"share\":%.4g}",
+            "\"share\":%.4g,\"span_epochs\":%s}",
             w->every > 1 ? "local" : "sync", w->every, codecs[w->encoding], w->exchange_ms / 1e3,
-            w->share);
+            w->share, w->span_epochs ? "true" : "false");
 }
 
 static void json_costs(const struct run_plan *p, FILE *out)

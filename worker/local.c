@@ -164,16 +164,15 @@ static int open_own(const struct local *l, struct own *own, uint32_t lane_max, s
 int local_open(const struct trainee *t, const struct job_spec *spec, unsigned slots,
                struct local **out, struct err *err)
 {
-    struct pace pace = job_pace(spec);
     struct ledger ledger = job_ledger(spec, t->train.count);
-    struct phases phases = job_phases(spec, t->train.count, pace);
+    bool prunes = job_prune_steps(spec, t->train.count) > 0;
     struct local *l = calloc(1, sizeof *l);
     CHECK(l != NULL);
     *l = (struct local){.t = t,
                         .spec = spec,
                         .slots = slots,
                         .moments = optim_slots(&t->optim),
-                        .train_steps = pace_round(pace, ledger, phases.at[0].end).first,
+                        .train_steps = prunes ? job_steps(spec, t->train.count) : UINT64_MAX,
                         .own = calloc(slots, sizeof *l->own)};
     CHECK(l->own != NULL);
     *out = l;

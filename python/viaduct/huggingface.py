@@ -96,8 +96,9 @@ class TrainerCallback(transformers.TrainerCallback):
         if os.environ.get("VIADUCT_PHASE") == "export":
             run.loader(train_dataloader)
             run.leave(**self._export)       # ends the script
-        if run._local and state.max_steps <= run.steps < state.max_steps + run._every:
-            state.max_steps = run.steps     # the last round is whole: a few steps more
+        if run._span_epochs and "epoch" in (args.eval_strategy, args.logging_strategy):
+            raise ValueError("with sync.between.span_epochs, a round does not end with its epoch. "
+                             "Let the Trainer evaluate and log by steps.")
         if state.max_steps != run.steps:
             raise ValueError(
                 f"the Trainer's schedule is made for {state.max_steps} steps, and the run has "
@@ -110,7 +111,7 @@ class TrainerCallback(transformers.TrainerCallback):
 
         def all_passes(**given: Any) -> None:
             begun = False
-            for epoch in run.epochs():
+            for epoch in [0] if run._span_epochs else run.epochs():
                 if begun:
                     trainer.callback_handler.on_epoch_begin(args, trainer.state, trainer.control)
                 begun = True

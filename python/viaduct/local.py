@@ -51,14 +51,15 @@ class Outer:
         if every == 1:
             return None
         return Outer(every, float(said.get("lr", OUTER_LR)) if lr is None else lr,
-                     float(said.get("momentum", OUTER_MOMENTUM)) if momentum is None else momentum)
+                     float(said.get("momentum", OUTER_MOMENTUM)) if momentum is None else momentum,
+                     "span_epochs" in said)
 
-    def __init__(self, every: int, lr: float, momentum: float) -> None:
+    def __init__(self, every: int, lr: float, momentum: float, span_epochs: bool) -> None:
         if not 2 <= every <= 1000 or lr <= 0 or not 0 <= momentum < 1:
             raise ValueError(f"viaduct.join: every={every}, outer_lr={lr}, outer_momentum="
                              f"{momentum}. every is from 1 to 1000, the rate is above 0, and the "
                              "momentum is from 0 to below 1.")
-        self.every = every
+        self.every, self.span_epochs = every, span_epochs
         self.rules = Rules(KINDS["SGD"], momentum > 0, momentum > 0)
         self._lr, self._momentum = lr, momentum
 

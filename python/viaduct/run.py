@@ -54,8 +54,8 @@ class Run:
         self.rank = int(os.environ.get("VIADUCT_RANK", 0))
         given, optimizer = optimizer, unwrap_optimizer(optimizer)
         self._outer = Outer.of(every, outer_lr, outer_momentum)
-        self._local = self._outer is not None       # lanes make steps by themselves,
-        self._every = self._outer.every if self._outer else 1        # so many at most
+        self._local = self._outer is not None       # lanes make steps by themselves
+        self._span_epochs = bool(self._outer and self._outer.span_epochs)
         check_kind(optimizer)
         rules = self._outer.rules if self._outer else rules_of(optimizer)
         if ema is not None and ignore_frozen_params:
@@ -130,7 +130,7 @@ class Run:
 
     @property
     def steps(self) -> int:
-        """Steps of the whole run, as the spec says. With local steps, the last round is whole."""
+        """Steps of the whole run, as the spec says."""
         return self._steps.now.steps
 
     @property
@@ -192,6 +192,10 @@ class Run:
 
         What a script does at the end of a pass is done again where a restart has lost it.
         """
+        if self._span_epochs:
+            raise ValueError("run.epochs: with sync.between.span_epochs, a round does not end with "
+                             "its epoch. Loop over run.loader(...) alone, which goes through all "
+                             "epochs, or remove span_epochs from the spec.")
         steps = self._steps
         if steps.now.step and steps.now.first == 0 and not steps.started:
             self._epoch = (steps.now.step - 1) // self.steps_of_pass

@@ -180,8 +180,9 @@ class Steps:
             self._wait(self.rank.contribute, totals)
             self._settings, self.clip = None, 0.0
             self._heard_step(totals)
+            before = self.now.epoch
             self.advance()
-            if epoch is None and self.now.step and not self.now.first and not self.now.finished:
+            if epoch is None and self.now.epoch > before and not self.now.finished:
                 self._check_schedule()
 
     def _heard_step(self, totals: List[library.Totals]) -> None:

@@ -36,7 +36,7 @@ def compare(w):
     lengths = [b - a for a, b in zip(steps, steps[1:])]
     test("rounds begin with one step and grow, to `every` at most", lengths[:16] == [1] * 16 and max(lengths) == EVERY and [m["round"] for m in told] == list(range(1, len(told) + 1)),
          lengths)
-    test("report and checkpoint count steps", STEPS <= own["steps"] == own["planned_steps"] == own["checkpoint"]["step"] == steps[-1] < STEPS + EVERY, own)
+    test("report and checkpoint count steps", STEPS == own["steps"] == own["planned_steps"] == own["checkpoint"]["step"] == steps[-1], own)
     test("metrics say how long each site waited",
          {"wait_seconds/onprem", "wait_seconds/cloud"} <= set(told[5]["values"]), told[5])
     each = [{k: v for k, v in m["values"].items() if k.startswith("loss/")} for m in told]
@@ -98,6 +98,21 @@ def other_optimizers(w):
     test("pruned: half of the weights are zero, and stay so", not wrong, wrong)
 
 
+def long_rounds(w):
+    """An epoch has 32 steps."""
+    sync = {"between": {"mode": "local", "every": 70, "growth": 0, "span_epochs": True}}
+    job, directory = make(w, "span", sync=sync, train=dict(TRAIN, steps=100))
+    wrong = complete(directory, run(job, directory))
+    ends = [(m["step"], m["epoch"]) for m in lines(directory)]
+    test("span_epochs: rounds cross epochs, and the last one is short",
+         not wrong and ends == [(70, 3), (100, 4)], wrong or ends)
+    wrong = complete(directory, run(job, directory, "--resume", "train.steps=175"))
+    ends = [m["step"] for m in lines(directory)]
+    test("resumed with more steps: the next round follows the short one",
+         not wrong and ends == [70, 100, 170, 175] and report(directory)["ledger"]["passes"] == 6,
+         wrong or ends)
+
+
 def bytes_of_a_step(w, name, steps, sync):
     """Between the sites, headers and copies included: what a longer run sends more than a short one."""
     sent = []
@@ -123,6 +138,7 @@ def main():
         layouts_and_deaths(w, wanted)
         stop_and_resume(w, wanted)
         other_optimizers(w)
+        long_rounds(w)
         bytes_between_sites(w)
     finish()
 

@@ -1,4 +1,5 @@
 """viaduct.join(every=N): rounds of local steps against plain PyTorch, with the parameter servers in this process. Prints TAP."""
+import os
 import sys
 from pathlib import Path
 
@@ -92,6 +93,14 @@ for name, kind, data, optimizer_of in (("a GPT by AdamW", GPT, Text(), adamw), (
     test(f"{name} in one lane, whose changes count as they are: every loss as in plain PyTorch", near(wanted, losses), f"{wanted}\n{losses}")
     # Adam moves the few elements whose gradient is nearly zero as far as others, in a direction that rounding decides
     test("... weights, statistics and counters too", share_apart(model, reference) <= (0.01 if kind is GPT else 0), share_apart(model, reference))
+
+os.environ["VIADUCT_LOCAL_STEPS"] = "span_epochs=1"
+spanning = Servers(SAMPLES, BATCH, 1, STEPS, 7)
+spanning.span_epochs = True
+losses, _ = local(spanning, GPT, Text(), sgd, outer_lr=1.0, outer_momentum=0.0)
+test("rounds that span epochs: every loss as in plain PyTorch",
+     near(plain(GPT, Text(), sgd, BATCH)[0], losses[:STEPS]), losses)
+del os.environ["VIADUCT_LOCAL_STEPS"]
 
 first = servers()
 losses, _ = local(first)

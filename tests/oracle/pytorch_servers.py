@@ -22,6 +22,7 @@ class Servers:
         self.version, self.skipped, self.norm = 0, False, -1.0
         self.weights, self.slots = None, {}
         self.lanes_of = lambda step: range(lanes)       # of the only rank
+        self.span_epochs = False
         self.ram_every, self.snapshots = 0, {}          # by (version, lane): steps, bytes
         self.again = 0          # how many contributions come too late
 
@@ -33,7 +34,8 @@ class Servers:
 
     def length(self, step):
         each = steps_of_pass(self.samples, self.batch)
-        return min(self.every, max(step // self.growth, 1) if self.growth else self.every, each - step % each)
+        most = min(self.every, max(step // self.growth, 1) if self.growth else self.every)
+        return most if self.span_epochs else min(most, each - step % each)
 
     def kept(self):
         """As from a checkpoint."""

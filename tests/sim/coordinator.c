@@ -58,6 +58,7 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
                       (double)ledger_epoch_steps(ledger);
     c->prune_epochs = k->prune_rounds ? c->prune_epochs : 0;
     c->growth = k->pace.growth;
+    c->span_epochs = k->pace.span_epochs;
     p->plan.phases.sparsity = k->sparsity;
     c->has_export = k->has_export;
     c->lease_ms = k->lease_ms;

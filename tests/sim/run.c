@@ -103,8 +103,9 @@ static void choose(struct world *w)
         if (hash2(w->seed, 8 + i) % 4 == 0)
             k->fault[i].kind = FAULT_DRAIN;
     if (hash2(w->seed, 9191) % 3 == 0)
-        k->pace = (struct pace){(uint32_t)(2 + hash2(w->seed, 9192) % 5),
-                                (uint32_t)(hash2(w->seed, 9193) % 3)};
+        k->pace = (struct pace){.every = (uint32_t)(2 + hash2(w->seed, 9192) % 5),
+                                .growth = (uint32_t)(hash2(w->seed, 9193) % 3),
+                                .span_epochs = hash2(w->seed, 9194) % 2};
     k->two_hosts = hash2(w->seed, 5151) % 4 == 0;
     for (unsigned i = 0; i < k->fault_count && k->two_hosts; i++)
         if (hash2(w->seed, 5160 + i) % 4 == 0)
@@ -126,6 +127,7 @@ static void choose(struct world *w)
         k->prune_rounds = 1 + (unsigned)(hash2(own, 1) % (k->rounds - 1));
         k->sparsity = (double)(1 + hash2(own, 2) % 19) / 20;
     }
+    truth_cut_rounds(k, hash2(own, 3) % 2);
 }
 
 /* ---- faults ---- */

@@ -456,6 +456,9 @@ void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */
 void world_restart(struct world *w);
 
+/* truth.c: gives the pace the cuts that the coordinator will make, and counts the rounds again */
+void truth_cut_rounds(struct knobs *k, bool short_last);
+
 /* snapshots.c */
 void local_steps_begin(struct world *w, struct proc *p, uint64_t round_us);
 void local_step(struct world *w, struct proc *p, uint64_t token);

@@ -391,6 +391,8 @@ static void check_ledger(struct world *w)
         violate(w, "L1: the log ends at round %lu of %u", rounds, w->k.rounds);
     /* each sample of a pass once, in order, and none left at its end */
     for (uint64_t r = 0; r < rounds; r++) {
+        for (; w->k.pace.span_epochs && at >= w->k.samples; pass++)
+            at -= w->k.samples;
         if (history[r]->pass != pass) {
             if (at != w->k.samples)
                 violate(w, "I4: pass %u ends at sample %lu of %u", pass, at, w->k.samples);
@@ -499,4 +501,18 @@ void truth_end(struct world *w)
     (void)generation;
     if (w->k.deterministic)
         check_oracle(w, last);
+}
+
+void truth_cut_rounds(struct knobs *k, bool short_last)
+{
+    struct ledger ledger = {k->samples, k->batch};
+    struct round_steps last = pace_round(k->pace, ledger, k->rounds - k->prune_rounds - 1);
+    uint64_t steps = last.first + (short_last ? 1 : last.count),
+             prune = pace_round(k->pace, ledger, k->rounds).first - last.first - last.count;
+    struct pace cut = phases_pace(k->pace, ledger, 0, steps, prune);
+    while (prune && pace_rounds(cut, ledger, steps + prune) >= SIM_ROUNDS)
+        cut = phases_pace(k->pace, ledger, 0, steps, --prune);
+    k->pace = cut;
+    k->rounds = (unsigned)pace_rounds(cut, ledger, steps + prune);
+    k->prune_rounds = k->rounds - (unsigned)pace_rounds(cut, ledger, steps);
 }

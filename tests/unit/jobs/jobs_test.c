@@ -292,7 +292,7 @@ static void test_local_steps(void **state)
     (void)state;
     static struct job a;
     struct err e = ERR_INIT;
-    const struct pace pace = {4, 0};
+    const struct pace pace = {.every = 4, .growth = 0};
     load(&a, good, "train.epochs=3", "sync={between: {mode: local, every: 4}}");
     assert_int_equal(job_every(&a.spec), 4);
     /* 1000 samples in steps of 64: 16 steps, 4 rounds an epoch */
