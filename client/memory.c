@@ -83,6 +83,16 @@ void client_close_memory(struct viaduct *v)
     free(v->put);
 }
 
+int viaduct_check_device(const char *device, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct device *d;
+    if (device_open(device && *device ? device : "cpu", &d, &err) < 0)
+        return client_error(error, &err);
+    device_close(d);
+    return 0;
+}
+
 static int part_of(const struct layout *l, uint32_t first, uint32_t count, struct coll_run *out,
                    struct err *err)
 {

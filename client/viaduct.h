@@ -144,6 +144,10 @@ struct viaduct_config {
     const char *device;
 };
 
+/* Tests a value of viaduct_config.device before viaduct_join. The error gives the reason: no
+ * driver, no CUDA plugin, an old driver or GPU. The program can then sum in host memory. */
+VIADUCT_API int viaduct_check_device(const char *device, struct viaduct_error *error);
+
 /* Blocks until the coordinator has accepted this rank and told the plan. What `config` points to
  * may go afterwards, except `arg`. From here on INT, TERM and HUP do not end the process, unless it
  * has handlers of its own: it may hold what a stop has to save, and viaduct_next() says when the

@@ -63,8 +63,13 @@ class Buffer(c.Structure):
 
 
 LANE_STEPS = [c.c_void_p, c.c_uint32, c.c_uint32]
+class Memory(c.Structure):
+    _fields_ = [("pointer", c.c_void_p), ("space", c.c_int), ("stream", c.c_void_p)]
+
+
 FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_api_version", c.c_uint32, []),
+    ("viaduct_check_device", c.c_int, [c.c_char_p, c.POINTER(Error)]),
     ("viaduct_join", c.c_int, [c.POINTER(Config), c.POINTER(c.c_void_p), c.POINTER(Error)]),
     ("viaduct_leave", None, [c.c_void_p]),
     ("viaduct_elements", c.c_uint64, [c.c_void_p]),
@@ -77,6 +82,10 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
                                   c.POINTER(c.c_uint64), c.POINTER(c.c_uint32)]),
     ("viaduct_order", c.c_uint64, [c.c_uint64, c.c_uint64, c.c_uint32, c.c_uint64]),
     ("viaduct_gradient", c.c_void_p, [c.c_void_p, c.c_uint32]),
+    ("viaduct_fetch_tensors", c.c_int, [c.c_void_p, c.c_uint32, c.c_uint32, Memory,
+                                        c.POINTER(Error)]),
+    ("viaduct_put_tensors", c.c_int, [c.c_void_p, c.c_uint32, c.c_uint32, c.c_uint32, Memory,
+                                      c.POINTER(Error)]),
     ("viaduct_lane_done", None, [c.c_void_p, c.c_uint32]),
     ("viaduct_steps_ahead", c.c_uint64, [c.c_void_p, c.c_uint64]),
     ("viaduct_local_step", None, [c.c_void_p, c.c_float]),
@@ -125,6 +134,13 @@ def load() -> Any:
             function.restype, function.argtypes = result, arguments
     _loaded = library
     return library
+
+
+def check_device(name: str) -> str:
+    """Why the library cannot sum on this GPU; empty if it can."""
+    error = Error()
+    failed = load().viaduct_check_device(name.encode(), c.byref(error)) < 0
+    return error.text.decode(errors="replace") if failed else ""
 
 
 class Now(NamedTuple):
@@ -212,6 +228,19 @@ class Rank:
     def gradient(self, lane: int) -> int:
         """Address of the lane's sums."""
         return self._lib.viaduct_gradient(self._handle, lane)
+
+    def fetch(self, first: int, count: int, flat: Any, stream: Optional[int]) -> None:
+        """Copies the step's weights of `count` tensors into a contiguous fp32 tensor, laid out as
+        in the arena. stream: a cudaStream_t if `flat` is on a GPU, else None."""
+        to = Memory(flat.data_ptr(), stream is not None, stream)
+        self._check(self._lib.viaduct_fetch_tensors(self._handle, first, count, to,
+                                                    c.byref(self._error)))
+
+    def put(self, lane: int, first: int, count: int, flat: Any, stream: Optional[int]) -> None:
+        """The reverse, for a lane's sums. With a stream, the copy is only queued."""
+        source = Memory(flat.data_ptr(), stream is not None, stream)
+        self._check(self._lib.viaduct_put_tensors(self._handle, lane, first, count, source,
+                                                  c.byref(self._error)))
 
     def lane_done(self, lane: int) -> None:
         """Its sums are whole; their memory may serve another lane."""

@@ -180,11 +180,9 @@ class LocalSteps(Steps):
                 "step": torch.tensor(float(counts[at]), device=there), **state}
 
     def _lane(self, lane: int, fetcher: Fetcher, size: int) -> Iterator[Any]:
-        address = self.rank.gradient(lane)
-        if not address:
+        if not self._sum.begin(self.rank, lane):
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
                                "and begun anew. Let it run to its end.")
-        self._sum.open(address)
         self._losses, self._divisor = [], 0.0
         self._begin_lane(lane != self.now.lanes[0])
         self._lane_now, done = lane, self._restore(lane)

@@ -11,7 +11,7 @@ from typing import Any, Dict, Iterator, Optional, Tuple
 
 import torch
 
-from . import frozen, library, parallel
+from . import frozen, gpu, library, parallel
 from .errors import EXIT_AGAIN, JOB_FAILED, Reporter, ViaductError, exit_now
 from .follow import find_scalers
 from .listen import Listener
@@ -92,12 +92,14 @@ class Run:
         if scales and self._outer:
             raise NotImplementedError("viaduct.join(every=...): a GradScaler is not supported with "
                                       "local steps in this version. Train in bfloat16.")
+        sums_on = gpu.choose(held, self._local)
         self._joined = library.Rank(
             [library.tensor(h.name, h.dims, h.flags, h.type, h.group, h.alias) for h in held],
             samples, self._fill, optimizer=rules.kind, group_count=len(groups),
             nesterov=rules.nesterov, momentum=rules.momentum, skip_nonfinite=scales,
             kernels=_kernels(held[0].tensor), model_ranks=parallel.model_ranks(),
             every=self._outer.every if self._outer else 0,
+            device=sums_on.name.encode() if sums_on else None,
             model_json=json.dumps({"framework": "pytorch", "torch": torch.__version__}).encode())
         Run.entered = True
         self._reporter = Reporter(self._fail, parallel.lost_rank)
@@ -107,7 +109,7 @@ class Run:
         arguments = (self._joined, self._arena, optimizer, rules, scales, len(held) - 2,
                      len(held) - 1, ignored)
         self._steps = (LocalSteps(*arguments, outer=self._outer) if self._outer
-                       else Steps(*arguments))
+                       else Steps(*arguments, gpu=sums_on))
         if ignored:
             frozen.check(ignored, prints, self._steps.weights.view(len(held) - 3))
         if self.step:

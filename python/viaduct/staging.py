@@ -1,4 +1,5 @@
 """Between a GPU's memory and the run's: pinned buffers, copied by a stream of their own.
+This serves the models that gpu.py refuses.
 
     send    sums on the device -> landing buffer -> pinned buffer -> event -> the run's memory
     load    the step's weights -> pinned buffer -> landing buffer -> event -> the model's tensors

@@ -10,17 +10,18 @@ of the step, so a turn's gradient depends on its samples and on the step alone.
 from __future__ import annotations
 
 import math
-from typing import Any, Callable, Iterator, List, Optional, Tuple
+from typing import Any, Callable, Iterator, List, NamedTuple, Optional, Tuple
 
 import torch
 
 from . import frozen, library, parallel
 from .errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
 from .follow import Averages, Followers, pack, unpack
+from .gpu import Gpu, weights_and_sum
 from .loader import ALL_PASSES, Fetcher, seed_all
 from .optimizer import KINDS, Rules, Settings, difference, settings_of
 from .parts import Part, parts_ahead, parts_of_lane, seed_of
-from .sums import LaneSum, Weights, unused
+from .sums import unused
 from .tensors import FROZEN, Arena
 
 
@@ -34,15 +35,30 @@ class Window:
         self.told: Optional[torch.Tensor] = None
 
 
+class ClosedLane(NamedTuple):
+    """Its losses are read after the last lane, because to read one waits for the GPU."""
+
+    losses: List[Tuple[torch.Tensor, float]]    # each with its factor
+    samples: int
+    weight: float
+
+    def totals(self) -> library.Totals:
+        loss = parallel.mean(sum((float(value) * factor for value, factor in self.losses), 0.0))
+        finite = math.isfinite(loss)
+        return library.Totals(loss_sum=loss if finite else 0.0, samples=self.samples,
+                              nonfinite=0 if finite else self.samples, weight=self.weight)
+
+
 class Steps:
     """Owns the step under way. Everything here happens in the script's main thread."""
 
     _undivided = False      # a lane's samples of one step are one micro-batch
 
     def __init__(self, rank: library.Rank, arena: Arena, optimizer: Any, rules: Rules,
-                 scales: bool, schedule: int, used: int, ignored: frozen.Named) -> None:
+                 scales: bool, schedule: int, used: int, ignored: frozen.Named,
+                 gpu: Optional[Gpu] = None) -> None:
         """scales: there is a GradScaler; schedule, used: places of these tensors in the arena;
-        ignored: parameters that the run does not hold."""
+        ignored: parameters that the run does not hold; gpu: where the library sums."""
         self.rank, self.optimizer = rank, optimizer
         self._rules, self._scales = rules, scales
         self._schedule, self._used = schedule, used
@@ -52,8 +68,7 @@ class Steps:
         theirs = {id(p) for g in optimizer.param_groups for p in g["params"]}
         idle = [(h.name, h.tensor) for h in arena.held if h.flags == FROZEN] + ignored
         self._idle = [(name, tensor) for name, tensor in idle if id(tensor) in theirs]
-        self.weights = Weights(arena)
-        self._sum = LaneSum(arena, self.weights)
+        self.weights, self._sum = weights_and_sum(rank, arena, gpu)
         self._followers: Optional[Followers] = None
         self._kept: Optional[Tuple[bytes, bool]] = None     # for followers that do not exist yet
         self._part: Optional[Part] = None
@@ -168,10 +183,11 @@ class Steps:
         self.start()
         while not self.now.finished and epoch in (None, self.now.epoch):
             fetcher.be_at(self.now.step, self.now.lanes)
-            totals = []
+            closed = []
             for lane in self.now.lanes:
                 yield from self._lane(lane, fetcher, size)
-                totals.append(self._close_lane(lane))
+                closed.append(self._close_lane(lane))
+            totals = [lane.totals() for lane in closed]
             fetcher.passed(self.now.step + self.now.local_steps, self.now.lanes)
             self.rank.data_wait(fetcher.waited)
             fetcher.waited = 0.0
@@ -197,11 +213,9 @@ class Steps:
                                "Then call schedule.step() between the epochs.")
 
     def _lane(self, lane: int, fetcher: Fetcher, size: int) -> Iterator[Any]:
-        address = self.rank.gradient(lane)
-        if not address:
+        if not self._sum.begin(self.rank, lane):
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
                                "and started again. Let the loop run to its end.")
-        self._sum.open(address)
         self._losses, self._divisor = [], 0.0
         for part in parts_of_lane(self.now.step, lane, self.rank.span(self.now.step, lane), size,
                                   self._share, self._undivided):
@@ -239,7 +253,7 @@ class Steps:
             lane += 1
         return lane
 
-    def _close_lane(self, lane: int) -> library.Totals:
+    def _close_lane(self, lane: int) -> ClosedLane:
         samples = self._samples(lane)
         if samples and lane == self._speaker():
             packed = pack(self._followers.ahead(), self._room)
@@ -249,11 +263,7 @@ class Steps:
         self._mark_used(samples)
         self._sum.close()
         self.rank.lane_done(lane)
-        loss = parallel.mean(sum((float(value) * factor for value, factor in self._losses), 0.0))
-        finite = math.isfinite(loss)
-        return library.Totals(loss_sum=loss if finite else 0.0, samples=samples,
-                              nonfinite=0 if finite else samples,
-                              weight=self._divisor if self._weighted else 0.0)
+        return ClosedLane(self._losses, samples, self._divisor if self._weighted else 0.0)
 
     def _mark_used(self, samples: int) -> None:
         self._sum.mark_used(self._used, samples)
@@ -326,7 +336,6 @@ class Steps:
         self._divisor += weight
         if not weight:          # no token counts in these samples: their mean is a NaN
             return
-        # Read at the end of the lane: a GPU has them only when it has computed all before.
         if window.told is not None:
             self._losses.append((window.told, weight))
         elif window.losses:

@@ -5,6 +5,7 @@ from typing import Dict, List, Tuple
 
 import torch
 
+from .library import Rank
 from .parallel import clip_, local, local_gradient, mean_of
 from .staging import Stages, apart
 from .tensors import DELTA, FROZEN, Arena, from_bytes, to_bytes
@@ -38,16 +39,18 @@ class Weights:
 
     def load(self, address: int) -> None:
         """address: of the step's weights."""
-        self._views = self._arena.views(address)
         with torch.no_grad():
-            frozen = [] if self._filled else self.frozen       # they do not change
-            self.stages.load([(local(tensor), self._views[i])
-                              for i, tensor in self.trained + self.buffers + frozen])
+            self._copy_in(address, [] if self._filled else self.frozen)     # they do not change
             for i, tensor in self.integers:
                 tensor.copy_(from_bytes(self._views[i], tensor.dtype))
             self.loaded = self._start = self._copies()
             self._version = {i: local(t)._version for i, t in self.trained + self.frozen}
         self._filled = True
+
+    def _copy_in(self, address: int, frozen: Indexed) -> None:
+        self._views = self._arena.views(address)
+        self.stages.load([(local(tensor), self._views[i])
+                          for i, tensor in self.trained + self.buffers + frozen])
 
     def _copies(self) -> Dict[int, torch.Tensor]:
         return {i: t.detach().clone() for i, t in self.buffers + self.integers}
@@ -94,7 +97,7 @@ class Weights:
                 own = local(tensor)
                 if not own.numel() or (own._version == self._version[i] and not all_of_them):
                     continue
-                kept = self._views[i].to(own)
+                kept = self.view(i).to(own)
                 if not torch.equal(own, kept):
                     limit = slack.get(i, 0) * torch.finfo(own.dtype).eps * kept.abs().max()
                     if (own - kept).abs().max() > limit:
@@ -111,16 +114,20 @@ class LaneSum:
     last one has come, while the script goes on with its turn.
     """
 
-    def __init__(self, arena: Arena, weights: Weights) -> None:
+    def __init__(self, arena: Arena, weights: Weights, staged: bool = True) -> None:
         self._arena, self._weights = arena, weights
         self._apart = {i: torch.zeros_like(local(p), dtype=torch.float32)
-                       for i, p in weights.trained + weights.buffers if apart(p)}
+                       for i, p in weights.trained + weights.buffers if staged and apart(p)}
         # of ranks that hold one model together one gives what several have; the others write here
         self._unseen: Dict[int, torch.Tensor] = {}
         self._views: Dict[int, torch.Tensor] = {}
         self._filled: set = set()
 
-    def open(self, address: int) -> None:
+    def begin(self, rank: Rank, lane: int) -> bool:
+        """False: the lane was already closed in this step."""
+        address = rank.gradient(lane)
+        if not address:
+            return False
         self._views = dict(self._arena.views(address))
         for i, view in self._views.items():
             if not self._arena.gives[i]:
@@ -128,6 +135,7 @@ class LaneSum:
                     self._unseen[i] = torch.empty_like(view)
                 self._views[i] = self._unseen[i]
         self._filled = set()
+        return True
 
     def add_gradient(self, factor: float) -> None:
         """Adds factor * .grad of each trained parameter; 0: nothing, also of a NaN."""
@@ -194,7 +202,7 @@ class LaneSum:
 
     def replace_integers(self, samples: int) -> None:
         for i, tensor in self._weights.integers:
-            self.replace(i, to_bytes(tensor), samples)
+            self.replace(i, to_bytes(tensor, self._views[i].device), samples)
 
     def mark_used(self, index: int, count: int) -> None:
         """For unused(): which parameters had a gradient from this lane's `count` samples."""

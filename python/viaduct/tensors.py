@@ -130,9 +130,9 @@ def floats(address: int, count: int) -> torch.Tensor:
     return torch.frombuffer((ctypes.c_float * count).from_address(address), dtype=torch.float32)
 
 
-def to_bytes(tensor: torch.Tensor) -> torch.Tensor:
+def to_bytes(tensor: torch.Tensor, device: Any = "cpu") -> torch.Tensor:
     """Integers as their bytes: fp32 values 0 to 255, shape (..., bytes of an element)."""
-    flat = tensor.detach().cpu().reshape(-1).contiguous().view(torch.uint8)
+    flat = tensor.detach().to(device).reshape(-1).contiguous().view(torch.uint8)
     return flat.view(*tensor.shape, tensor.element_size()).float()
 
 

@@ -9,3 +9,6 @@ if DEVICE.type == "cuda":
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.backends.cudnn.allow_tf32 = torch.backends.cuda.matmul.allow_tf32 = False
     torch.use_deterministic_algorithms(True, warn_only=True)
+if os.environ.get("FAKE_GPU"):      # the CPU computes, and libviaduct sees a GPU
+    import fake_gpu
+    fake_gpu.with_driver()

@@ -24,6 +24,7 @@ class Servers:
         self.lanes_of = lambda step: range(lanes)       # of the only rank
         self.span_epochs = False
         self.ram_every, self.snapshots = 0, {}          # by (version, lane): steps, bytes
+        self.puts = 0
         self.again = 0          # how many contributions come too late
 
     def span(self, step, lane):
@@ -47,7 +48,8 @@ class Servers:
 class Rank:
     """In place of library.Rank."""
 
-    def __init__(self, servers, tensors, samples, init, optimizer, group_count, nesterov, momentum, skip_nonfinite, **_):
+    def __init__(self, servers, tensors, samples, init, optimizer, group_count, nesterov, momentum, skip_nonfinite, device=None, **_):
+        self.device = device
         self.s, self.samples, self.batch, self.seed = servers, samples, servers.batch, 1
         assert samples == servers.samples
         self.rules = (optimizer, nesterov, momentum, skip_nonfinite)
@@ -62,6 +64,8 @@ class Rank:
             for o, t in zip(self.offsets, tensors):     # between tensors lies nothing
                 size = math.prod(t.dims[:t.dim_count])
                 lane[o + size:o + -(-size // 64) * 64] = 0
+                if device and t.flags == FROZEN:        # nobody puts these
+                    lane[o:o + size] = 0
         self.groups, self.clip, self.joined, self.init = None, 0.0, True, init
 
     def next(self):
@@ -71,8 +75,8 @@ class Rank:
             self.init(s.weights.data_ptr())
         each, length = steps_of_pass(s.samples, s.batch), s.length(s.step)
         spans = [spread(s.samples, each)[step % each] for step in range(s.step, s.step + length)]
-        return library.Now(s.step >= s.steps, s.step, s.steps, s.step // each, spans[0][0], sum(n for _, n in spans), s.lanes_of(s.version), s.weights.data_ptr(),
-                           s.skipped, s.norm, length)
+        return library.Now(s.step >= s.steps, s.step, s.steps, s.step // each, spans[0][0], sum(n for _, n in spans), s.lanes_of(s.version),
+                           0 if self.device else s.weights.data_ptr(), s.skipped, s.norm, length)
 
     def steps_ahead(self, step):
         return self.s.length(step)
@@ -101,7 +105,21 @@ class Rank:
 
     def gradient(self, lane):
         assert lane in self.s.lanes_of(self.s.version)
-        return self.lane[lane].data_ptr()
+        return 0 if self.device else self.lane[lane].data_ptr()
+
+    def part(self, first, count, flat):
+        last = self.tensors[first + count - 1]
+        end = self.offsets[first + count - 1] + math.prod(last.dims[:last.dim_count])
+        assert not self.tensors[first].alias and flat.shape == (end - self.offsets[first],)
+        assert flat.dtype == torch.float32 and flat.is_contiguous()
+        return slice(self.offsets[first], end)
+
+    def fetch(self, first, count, flat, _stream):
+        flat.copy_(self.s.weights[self.part(first, count, flat)])
+
+    def put(self, lane, first, count, flat, _stream):
+        self.lane[lane][self.part(first, count, flat)].copy_(flat)
+        self.s.puts += 1
 
     def lane_done(self, lane):
         pass

@@ -1,0 +1,186 @@
+"""A model on one GPU: gradients and weights pass to and from libviaduct by device pointer.
+
+The library sums them on the GPU, with NCCL between ranks. All copies follow the script's current
+stream. A lane's gradient is only queued, so the script continues with the next lane. Models that do
+not qualify use host memory (staging.py), with bitwise identical lane sums.
+"""
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import warnings
+from typing import Dict, List, NamedTuple, Optional, Set, Tuple
+
+import torch
+
+from . import library, parallel
+from .sums import Indexed, LaneSum, Weights
+from .tensors import FROZEN, Arena, Held
+
+VARIABLE = "VIADUCT_GPU_SUMS"
+# An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
+# other ranks send. They may take half of the free memory; activations need the rest.
+COPIES = 5
+
+
+class Gpu:
+    """All calls of torch.cuda. tests/oracle/fake_gpu.py replaces this class."""
+
+    TYPE = "cuda"
+
+    def __init__(self, device: torch.device) -> None:
+        self.device, self.name = device, str(device)
+
+    def stream(self) -> int:
+        """The cudaStream_t that the script computes on."""
+        return torch.cuda.current_stream(self.device).cuda_stream
+
+    def free_bytes(self) -> int:
+        torch.cuda.empty_cache()        # the library cannot use what PyTorch's allocator keeps
+        return torch.cuda.mem_get_info(self.device)[0]
+
+
+def _obstacle(held: List[Held], gpu: Gpu, local_steps: bool, forced: bool) -> str:
+    if local_steps:
+        return "local steps exchange too rarely to be worth the GPU memory"
+    if parallel.model_ranks() > 1 or any(h.place for h in held):
+        return "the model is sharded"
+    for h in held:
+        if h.tensor is not None and h.flags != FROZEN and h.tensor.device != gpu.device:
+            return f"'{h.name}' is on {h.tensor.device}, not on {gpu.device}"
+    needed = 4 * COPIES * sum(math.prod(h.dims) for h in held if not h.alias)
+    free = gpu.free_bytes()
+    if 2 * needed > free and not forced:
+        return (f"sums on the GPU need about {needed >> 20} MB, more than half of its free "
+                f"{free >> 20} MB; to try anyway, set {VARIABLE}=on")
+    return library.check_device(gpu.name)
+
+
+def choose(held: List[Held], local_steps: bool) -> Optional[Gpu]:
+    """The GPU on which the library sums. None: it sums in host memory."""
+    wish = os.environ.get(VARIABLE) or "auto"
+    if wish not in ("auto", "on", "off"):
+        raise ValueError(f"{VARIABLE} is '{wish}'. Set it to auto, on or off.")
+    devices = [h.tensor.device for h in held if not h.flags and h.tensor.device.type == Gpu.TYPE]
+    if not devices or wish == "off":
+        return None
+    gpu, given = Gpu(devices[0]), os.environ.get("VIADUCT_DEVICE", "")
+    if given.startswith("cuda:") and given != gpu.name and len(set(devices)) == 1:
+        warnings.warn(f"viaduct.join: this rank was given {given}, but the model is on {gpu.name}, "
+                      f'which another rank may use. Call model.to("{given}").', stacklevel=4)
+    why = _obstacle(held, gpu, local_steps, wish == "on")
+    if not why:
+        return gpu
+    if wish == "on":
+        raise RuntimeError(f"{VARIABLE}=on, but gradients cannot be summed on the GPU: {why}.")
+    print(f"viaduct: gradients are summed in host memory: {why}", flush=True)
+    return None
+
+
+class Span(NamedTuple):
+    """Neighbours in the arena, which one call copies."""
+
+    first: int
+    count: int
+    flat: torch.Tensor
+    on_gpu: bool
+
+
+class Exchange:
+    """fp32 memory for all tensors that are not frozen. New weights pass through it at the start of
+    a step; then it holds one lane's sums. The binding's own small tensors are on the host."""
+
+    def __init__(self, rank: library.Rank, arena: Arena, gpu: Gpu) -> None:
+        self._rank, self._held, self._gpu = rank, arena.held, gpu
+        self._spans: List[Span] = []
+        self.views: Dict[int, torch.Tensor] = {}
+        self.lanes_put: Set[int] = set()        # in this step
+        own = [i for i, h in enumerate(arena.held) if not h.alias]
+        for (frozen, on_gpu), indices in itertools.groupby(
+                own, lambda i: (arena.held[i].flags == FROZEN, self._on_gpu(i))):
+            if not frozen:
+                self._add_span(list(indices), on_gpu)
+
+    def _on_gpu(self, index: int) -> bool:
+        tensor = self._held[index].tensor
+        return tensor is not None and tensor.device == self._gpu.device
+
+    def _zeros(self, count: int, on_gpu: bool) -> torch.Tensor:
+        return torch.zeros(count, dtype=torch.float32, device=self._gpu.device if on_gpu else "cpu")
+
+    def _stream(self, on_gpu: bool) -> Optional[int]:
+        return self._gpu.stream() if on_gpu else None
+
+    def _add_span(self, indices: List[int], on_gpu: bool) -> None:
+        first, last, offsets = indices[0], indices[-1], self._rank.offsets
+        end = offsets[last] + math.prod(self._held[last].dims)
+        flat = self._zeros(end - offsets[first], on_gpu)
+        self._spans.append(Span(first, last - first + 1, flat, on_gpu))
+        for i in indices:
+            dims = self._held[i].dims
+            self.views[i] = flat.narrow(0, offsets[i] - offsets[first], math.prod(dims)).view(dims)
+
+    def fetch(self) -> None:
+        """Fills the views with the weights of a new step."""
+        self.lanes_put.clear()
+        for span in self._spans:
+            self._rank.fetch(span.first, span.count, span.flat, self._stream(span.on_gpu))
+
+    def fetch_one(self, index: int) -> torch.Tensor:
+        """One tensor of the step's weights, in new memory."""
+        dims, on_gpu = self._held[index].dims, self._on_gpu(index)
+        flat = self._zeros(math.prod(dims), on_gpu)
+        self._rank.fetch(index, 1, flat, self._stream(on_gpu))
+        return flat.view(dims)
+
+    def put(self, lane: int) -> None:
+        """Hands the views over. The script's stream may overwrite them at once."""
+        self.lanes_put.add(lane)
+        for span in self._spans:
+            self._rank.put(lane, span.first, span.count, span.flat, self._stream(span.on_gpu))
+
+
+class GpuWeights(Weights):
+    def __init__(self, arena: Arena, exchange: Exchange) -> None:
+        super().__init__(arena)
+        self._exchange = exchange
+        # Lanes read these in every step, and a fetch would wait for the GPU.
+        self._small = [i for i, h in enumerate(arena.held) if h.tensor is None]
+        self._small += [i for i, _ in self.integers]
+
+    def _copy_in(self, _address: int, frozen: Indexed) -> None:
+        self._exchange.fetch()
+        views = self._exchange.views
+        for i, tensor in self.trained + self.buffers:
+            tensor.copy_(views[i])
+        self._views = {i: views[i].clone() for i in self._small}
+        for i, tensor in frozen:
+            tensor.copy_(self.view(i))
+
+    def view(self, index: int) -> torch.Tensor:
+        return self._views[index] if index in self._views else self._exchange.fetch_one(index)
+
+
+class GpuLaneSum(LaneSum):
+    def __init__(self, arena: Arena, weights: Weights, exchange: Exchange) -> None:
+        super().__init__(arena, weights, staged=False)
+        self._exchange, self._views, self._lane = exchange, exchange.views, 0
+
+    def begin(self, _rank: library.Rank, lane: int) -> bool:
+        self._lane, self._filled = lane, set()
+        return lane not in self._exchange.lanes_put
+
+    def close(self) -> None:
+        super().close()
+        self._exchange.put(self._lane)
+
+
+def weights_and_sum(rank: library.Rank, arena: Arena, gpu: Optional[Gpu]
+                    ) -> Tuple[Weights, LaneSum]:
+    if gpu is None:
+        weights = Weights(arena)
+        return weights, LaneSum(arena, weights)
+    exchange = Exchange(rank, arena, gpu)
+    weights = GpuWeights(arena, exchange)
+    return weights, GpuLaneSum(arena, weights, exchange)

@@ -1,0 +1,189 @@
+"""python/viaduct/gpu.py. Runs use a GPU with DEVICE=cuda, and else the fake driver. Prints TAP."""
+import contextlib
+import io
+import json
+import os
+import sys
+import warnings
+from pathlib import Path
+from unittest import mock
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path[:0] = [str(ROOT / "python")]
+sys.path.append(str(ROOT / "tests/e2e"))        # has a packaging.py
+
+import fake_gpu                                 # noqa: E402
+import torch                                    # noqa: E402
+from harness import complete, finish, report, run, skip, test, workspace    # noqa: E402
+from pytorch_device import DEVICE               # noqa: E402
+from pytorch_servers import Rank, Servers, serve    # noqa: E402
+
+from viaduct import gpu, library                # noqa: E402
+from viaduct.run import Run                     # noqa: E402
+from viaduct.tensors import DELTA, STATE, Arena, Held, tensors_of       # noqa: E402
+
+FAKES = ROOT / "build/release/fake"
+nn = torch.nn
+torch.set_num_threads(1)
+
+
+class Odd(nn.Module):
+    """Tied, frozen, unused, strided, scalar and bf16 parameters; float and integer buffers."""
+
+    def __init__(self):
+        super().__init__()
+        self.conv = nn.Conv2d(2, 5, 3).to(memory_format=torch.channels_last)
+        self.a, self.b = nn.Linear(5, 5), nn.Linear(5, 5)
+        self.frozen = nn.Linear(5, 5).requires_grad_(False)
+        self.norm, self.unused = nn.BatchNorm1d(5), nn.Linear(3, 3)
+        self.last = nn.Linear(5, 2).bfloat16()
+        self.scale = nn.Parameter(torch.tensor(0.5))
+        self.b.weight = self.a.weight
+
+    def forward(self, x):
+        x = self.norm(self.frozen(self.b(self.a(self.conv(x).flatten(1)))))
+        return (self.last(x.bfloat16()).float() * self.scale).square().mean()
+
+
+def held_of(model):
+    return tensors_of(model, [{"params": list(model.parameters())}])
+
+
+def train(wish, after=lambda *_: None):
+    """Returns the model's state with the servers' weights, and the number of puts."""
+    torch.manual_seed(1)
+    servers, model, data = Servers(64, 16, 2, 4), Odd(), torch.randn(64, 2, 3, 3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    serve(servers)
+    with mock.patch.dict(os.environ, VIADUCT_GPU_SUMS=wish):
+        joined = Run(model, optimizer, len(data))
+    try:
+        for x in joined.loader(data, 4):
+            model(x).backward()
+            optimizer.step()
+            after(model, joined.loader(data, 4), servers)
+    finally:
+        joined._let_go()
+    return list(model.state_dict().values()) + [servers.weights], servers.puts
+
+
+def error_of(call, *arguments, **options):
+    try:
+        call(*arguments, **options)
+    except (RuntimeError, ValueError) as why:
+        return str(why)
+    return ""
+
+
+def in_one_process():
+    (wanted, none), (found, puts) = train("off"), train("on")
+    test("all kinds of tensors: bitwise the weights of sums in host memory",
+         all(map(torch.equal, wanted, found)) and none == 0)
+    test("... with three calls per lane", puts == 3 * 2 * 4, puts)
+    said = error_of(train, "on", lambda model, *_: model.a.bias.data.add_(1))
+    test("a script that changes a weight is refused", "changed 'a.bias'" in said, said)
+    said = error_of(train, "on", lambda _, loader, servers: servers.puts and next(iter(loader)))
+    test("a loop that starts again inside a step is refused", "was left in step 1" in said, said)
+
+
+def without_values():
+    """A meta tensor refuses to be read, and to meet a host tensor in one operation."""
+    held = [h._replace(tensor=h.tensor.detach().to("meta"), home=None) for h in held_of(Odd())]
+    held.append(Held("used", (sum(not h.flags and not h.alias for h in held),), STATE | DELTA))
+    tensors = [library.tensor(h.name, h.dims, h.flags, h.type, h.group, h.alias) for h in held]
+    rank = Rank(Servers(64, 16, 2, 4), tensors, 64, None, 1, 1, False, False, False)
+    rank.fetch, rank.put = mock.Mock(), mock.Mock()
+    weights, sums = gpu.weights_and_sum(rank, Arena(held, rank.offsets, rank.elements),
+                                        fake_gpu.Gpu(torch.device("meta")))
+    weights.load(0)
+    fetches = rank.fetch.call_count
+    for _, param in weights.trained[1:]:
+        param.grad = torch.empty_like(param)
+    sums.begin(rank, 0)
+    for _ in range(2):
+        weights.put_back()
+        sums.add_gradient(4.0)
+        weights.changed(False)
+        sums.add_buffers(4)
+    sums.send_gradient()
+    sums.replace_integers(16)
+    sums.mark_used(len(held) - 1, 8)
+    sums.close()
+    copies = [call.args[-2:] for call in rank.fetch.call_args_list + rank.put.call_args_list]
+    test("a lane reads no value of the GPU and fetches nothing", rank.fetch.call_count == fetches)
+    test("only the binding's own tensor is in host memory",
+         all(flat.is_meta == (stream is not None) for flat, stream in copies)
+         and {flat.shape for flat, stream in copies if stream is None} == {held[-1].dims})
+
+
+def choice(held, local_steps=False, **env):
+    """Returns whether the GPU sums, and what the user reads."""
+    with mock.patch.dict(os.environ, env), contextlib.redirect_stdout(io.StringIO()) as out, \
+            warnings.catch_warnings(record=True) as warned:
+        chosen = gpu.choose(held, local_steps)
+    return chosen is not None, out.getvalue() + "".join(str(w.message) for w in warned)
+
+
+def choices():
+    held = held_of(Odd())
+    spread = held[:-1] + [held[-1]._replace(tensor=held[-1].tensor.to("meta"))]
+    cases = [("local steps", choice(held, True), False, "local steps"),
+             ("a model on two devices", choice(spread), False, "is on meta"),
+             ("another rank's GPU", choice(held, VIADUCT_DEVICE="cuda:1"), True, "given cuda:1")]
+    with mock.patch.object(fake_gpu.Gpu, "free", 1000):
+        cases += [("little memory", choice(held), False, "VIADUCT_GPU_SUMS=on"),
+                  ("little memory, but forced", choice(held, VIADUCT_GPU_SUMS="on"), True, "")]
+    for name, (chosen, said), wanted, text in cases:
+        test(f"{name}: sums on the {'GPU' if wanted else 'host'}",
+             chosen == wanted and text in said, said)
+    test("an impossible or unknown wish is an error",
+         "is on meta" in error_of(choice, spread, VIADUCT_GPU_SUMS="on")
+         and "auto, on or off" in error_of(choice, held, VIADUCT_GPU_SUMS="1"))
+
+
+def whole_run(work, name, ranks, **env):
+    """Returns the hash of the weights, or None, and the workers' logs."""
+    spec, directory = work / f"{name}.yaml", work / name
+    spec.write_text(json.dumps({
+        "viaduct": "v1", "name": "script", "export": None,
+        "worker": {"program": str(ROOT / "tests/oracle/pytorch_train.py")},
+        "sites": [{"name": "a", "via": "local", "ranks": ranks}],
+        "train": {"steps": 6, "batch": 32, "lanes": 4, "seed": 1}}))
+    if DEVICE.type == "cpu":
+        env.update(FAKE_GPU="1", VIADUCT_CUDA_LIBRARIES=str(FAKES), FAKE_CUDA_DELAY_US="3000")
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    wrong = complete(directory, run(spec, directory, timeout=300, KIND="resnet", PATH=path, **env))
+    said = "".join(p.read_text() for p in (directory / "log").glob("worker*"))
+    return None if wrong else report(directory)["weights_sha256"], f"{wrong}\n{said}"
+
+
+def whole_runs(work):
+    fake = DEVICE.type == "cpu"
+    if fake and (os.environ.get("VIADUCT_REAL_GPU") or not (FAKES / "libcuda.so.1").exists()):
+        skip("whole runs", "neither a GPU nor the fake driver (make fakes)")
+        return
+    if fake:
+        for name in ("VIADUCT_DEVICE", "CUDA_VISIBLE_DEVICES"):     # they are about real GPUs
+            os.environ.pop(name, None)
+        wanted, said = whole_run(work, "host", 1, FAKE_CUDA_VERSION="11040")
+        test("with an old driver, the run sums in host memory and logs the reason",
+             wanted and "host memory: the NVIDIA driver supports CUDA 11.4" in said, said)
+    else:
+        wanted, _ = whole_run(work, "host", 1, VIADUCT_GPU_SUMS="off")
+    cases = [("one rank", 1, "1 rank sums over nccl", {}),
+             ("two ranks without NCCL", 2, "2 ranks sum over shm", {"VIADUCT_NCCL": "off"})]
+    if fake or torch.cuda.device_count() > 1:
+        cases.append(("two ranks with NCCL", 2, "2 ranks sum over nccl", {}))
+    for i, (name, ranks, line, env) in enumerate(cases):
+        found, said = whole_run(work, f"gpu-{i}", ranks, VIADUCT_GPU_SUMS="on", **env)
+        test(f"device pointers, {name}: bitwise the weights of sums in host memory",
+             found and found == wanted and line in said, f"{found} {wanted} {said}")
+
+
+fake_gpu.without_driver()
+in_one_process()
+without_values()
+choices()
+with workspace() as folder:
+    whole_runs(Path(folder))
+finish()
