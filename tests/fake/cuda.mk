@@ -30,6 +30,12 @@ $(ON_FAKES): %.fake: % fakes
 	    '$(CURDIR)/$<' >$@ && chmod +x $@
 fakes: $(CUDA_PLUGIN)
 
+# NVIDIA's own stub shows that the real driver has every symbol that the plugin looks up.
+CUDA_STUB := $(firstword $(wildcard $(lastword $(CUDA_CFLAGS))/../lib*/stubs/libcuda.so))
+fakes: $(if $(CUDA_STUB),$B/fake/stub/libcuda.so.1)
+$B/fake/stub/libcuda.so.1:
+	@mkdir -p $(@D) && ln -sf $(CUDA_STUB) $@
+
 # $1: how the names of the sources begin; $2: the soname; $3: what else it links
 define FAKE_LIBRARY
 FAKE_SRC_$1 := $$(filter-out %_test.c,$$(wildcard tests/fake/$1*.c))
