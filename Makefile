@@ -157,7 +157,7 @@ lint:
 
 #: format         lays out every C file as .clang-format says (clang-format 14, Debian 12's)
 format:
-	@clang-format-14 -i $$(git ls-files '*.c' '*.h')
+	@clang-format-14 -i $$(git ls-files '*.c' '*.h' '*.cu' '*.cuh')
 .PHONY: format
 
 #: clean          removes everything that was built

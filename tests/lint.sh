@@ -28,15 +28,19 @@ for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE '
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
 folders="base device net model jobs report optim data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run cli"
+sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
+sources=$(sources_in $folders)
 for f in $folders; do
     [ -d "$f" ] || { say "folder $f is missing"; continue; }
-    files=$(ls "$f"/*.[ch] 2>/dev/null) || continue
+    files=$(sources_in "$f")
     while IFS=: read -r file _ include; do
-        target=$(sed -E 's/.*"([^"]+)".*/\1/' <<<"$include")
+        target=${include#*\"} && target=${target%%\"*}
         to=${target%%/*}
         [ "$to" = "$target" ] && { say "$file includes \"$target\": write the folder, \"$f/$target\""; continue; }
         [ "$to" = "$f" ] && continue
-        grep -qw "$to" <<<"${left[$f]}" || { say "$file includes \"$target\": $f/ may not include $to/"; continue; }
+        # Only tests compile the kernels for the host.
+        [ "$file $target" = "device/cuda/kernel.cuh tests/fake/simt_kernel.h" ] && continue
+        [[ " ${left[$f]} " = *" $to "* ]] || { say "$file includes \"$target\": $f/ may not include $to/"; continue; }
         case "$target" in
             base/*|net/msg.h|"$to/$to.h"|client/viaduct.h) ;;
             *) say "$file includes \"$target\": only $to/$to.h is public" ;;
@@ -49,7 +53,7 @@ done
 # ---- 2. third-party headers are confined ----
 confined() {   # pattern, most files allowed, name
     local n
-    n=$(grep -lE "^[[:space:]]*#[[:space:]]*include[[:space:]]*<$1" $(for f in $folders; do ls "$f"/*.[ch] 2>/dev/null; done) | sort -u)
+    n=$(grep -lE "^[[:space:]]*#[[:space:]]*include[[:space:]]*<$1" $sources | sort -u)
     [ "$(printf '%s' "$n" | grep -c .)" -le "$2" ] || say "$3 is included in more than $2 file(s): $(echo $n)"
 }
 confined 'yaml\.h' 1 libyaml
@@ -67,8 +71,23 @@ confined 'zlib\.h' 2 zlib
 confined 'nccl\.h' 1 NCCL
 confined 'sys/wait\.h' 1 'waiting for children (base/process.h does it)'
 
+# Only device/cuda/ has NVIDIA's headers, calls, types and kernels. The rest of device/ may name its
+# libraries. Comments, and words for users such as "cuda:0" or cuDNN, are free.
+while read -r hit; do say "CUDA outside device/cuda/: $hit"; done < <(python3 - $sources <<'END'
+import re, sys
+TOKEN = re.compile(r"""'(?:\\.|[^'\\])'|"(?:\\.|[^"\\])*"|(/\*.*?\*/|//[^\n]*)""", re.S)
+API = r"<(cuda|cublas|cudnn|nccl|nvml)\w*\.h>|\b(cu|cuda|cublas|cudnn|nccl|nvml)[A-Z][a-z]\w*" \
+      r"|\bCU[a-z]\w+|\bCU_\w+|__global__"
+LIBRARY = r"|\blib(cuda|cublas|cudnn|nccl|nvidia)[\w-]*\.so"
+for path in (p for p in sys.argv[1:] if not p.startswith("device/cuda/")):
+    code = TOKEN.sub(lambda m: "" if m[1] else m[0], open(path, encoding="utf-8").read())
+    found = re.search(API + ("" if path.startswith("device/") else LIBRARY), code)
+    if found or path.endswith((".cu", ".cuh")):
+        print(f"{path}: {found[0] if found else 'a kernel source'}")
+END
+)
+
 # ---- 3. headers stand alone; calls that have no place here ----
-sources=$(for f in $folders; do ls "$f"/*.[ch] 2>/dev/null; done)
 while read -r hit; do say "banned call: $hit"; done < <(grep -nE '\b(strcpy|strcat|sprintf|gets|alloca|system|popen|atoi|strtok)\(' $sources)
 while read -r hit; do say "exit() outside cli/: $hit"; done < <(grep -nE '[^_a-z]exit\(' $(ls $sources | grep -v '^cli/') | grep -vE '_exit\(|//|\*')
 while read -r hit; do say "unfinished: $hit"; done < <(grep -nE '\b(TODO|FIXME|XXX)\b' $sources)
@@ -76,11 +95,11 @@ while read -r hit; do say "an error's text decides, not its code: $hit"; done < 
 while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c plan/first_view.c plan/placement.c client/core.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
 
 # libviaduct.so runs inside other people's programs: there a call without memory returns an error.
-library=$(ls client/*.c collectives/*.c device/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)
+library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)
 while read -r hit; do say "ends a training program for want of memory: $hit"; done < <(grep -nE 'CHECK\([^&|]*(!= NULL|alloc)' $library)
 
 # ---- 4. the layout of C files. Versions of clang-format differ, so only Debian 12's counts ----
-c_files=$(find $folders tests -name '*.[ch]')
+c_files=$(sources_in $folders tests)
 while read -r hit; do say "line of more than 100 columns: $hit"; done < <(awk 'length > 100 {print FILENAME ":" FNR}' $c_files)
 # A reader sees a function whole, and a file has one subject.
 while read -r hit; do say "$hit has more than 600 lines: split it by subject"; done < <(awk 'FNR == 601 {print FILENAME}' $c_files)

@@ -9,6 +9,8 @@ cp -r base device net model jobs report optim data engine ckpt launch collective
 printf '#include "engine/engine.h"\n#include "data/idx.h"\n' >>"$copy/client/wrong.c"
 printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/base/wrong.c"
 { printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"
+printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/engine/wrong.c"
+printf '#include "net/net.h"\n' >"$copy/device/cuda/wrong.cu"
 found=$(cd "$copy" && bash tests/lint.sh 2>&1)
 long=$found
 grep -q 'client/ may not include engine/' <<<"$found" && grep -q 'data/idx.h' <<<"$found"
@@ -25,4 +27,7 @@ grep -q "'world'" <<<"$found" && grep -q 'a sentence of 31 words' <<<"$found"
 if [ $? = 0 ]; then echo "ok 5 - lint catches long sentences and banned words"; else echo "not ok 5 - lint missed wrong prose"; fi
 grep -q 'base/long.c has more than 600 lines' <<<"$long" && grep -q 'base/long.c:2: a function of more than 70 lines' <<<"$long"
 if [ $? = 0 ]; then echo "ok 6 - lint catches long files and functions"; else echo "not ok 6 - lint missed a long file or function"; fi
-echo "1..6"
+grep -q 'CUDA outside.*engine/wrong.c: cuInit' <<<"$long" &&
+    grep -q 'device/cuda/wrong.cu includes' <<<"$long" || printf 'not '
+echo "ok 7 - lint catches CUDA outside the plugin, and reads kernel sources"
+echo "1..7"
