@@ -26,7 +26,8 @@ struct entry {
 static const struct entry environment[] =
     {
         {"NO_COLOR", "disables colours."},
-        {"VIADUCT_PLUGINS", "folder of viaduct-mpi.so, if it is not beside the program."},
+        {"VIADUCT_PLUGINS", "folder of the MPI and CUDA plugins, if not beside the program."},
+        {"VIADUCT_CUDA_LIBRARIES", "folders to search first for NVIDIA's libraries."},
         {"VIADUCT_FAILPOINT", "name:action[:n] kills, stops or ends a process at a named place in "
                               "the code, for tests. `viaduct doctor --json` lists the names."},
 },
