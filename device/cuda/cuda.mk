@@ -10,6 +10,18 @@ ifeq ($(origin NVCC),undefined)
 NVCC := $(firstword $(wildcard $(CUDA_HOME:%=%/bin/nvcc) $(addsuffix /nvcc,$(subst :, ,$(PATH))) \
     /usr/local/cuda/bin/nvcc))
 endif
+ifneq ($(NVCC),)
+# nvcc knows where its headers are, also behind a link or a wrapper.
+CUDA_CFLAGS := $(addprefix -isystem ,$(shell $(NVCC) --dryrun -x cu -E /dev/null 2>&1 | \
+    sed -n 's/^.. INCLUDES="-I\([^"]*\)".*/\1/p'))
+CUDA_PROBE := $(shell $(CC) $(CUDA_CFLAGS) $(CPPFLAGS) -E -P device/cuda/probe.h 2>/dev/null | \
+    grep -o '^can_build_[a-z]*')
+# An old toolkit that happens to be installed must not break the build for CPUs.
+ifeq ($(origin NVCC)$(CUDA_PROBE),file)
+$(warning building without GPUs: $(NVCC) is older than CUDA 12, or its toolkit lacks cuBLAS)
+NVCC :=
+endif
+endif
 # Compute capabilities that get machine code, oldest first. It also runs on later minor versions.
 # For newer GPUs the driver compiles the PTX of the first.
 CUDA_ARCHS ?= 75 80 90
@@ -24,9 +36,6 @@ CUDA_PLUGIN := $B/plugins/viaduct-cuda.so
 PLUGINS += $(CUDA_PLUGIN)
 all cuda: $(CUDA_PLUGIN)
 
-# nvcc knows where its headers are, also behind a link or a wrapper.
-CUDA_CFLAGS := $(addprefix -isystem ,$(shell $(NVCC) --dryrun -x cu -E /dev/null 2>&1 | \
-    sed -n 's/^.. INCLUDES="-I\([^"]*\)".*/\1/p'))
 CUDA_OLDEST := $(firstword $(CUDA_ARCHS))
 CUDA_SRC := $(wildcard device/cuda/*.c)
 CUDA_IMAGES := $(patsubst device/cuda/%.cu,build/cuda/%.fatbin,$(sort $(wildcard device/cuda/*.cu)))
@@ -38,14 +47,15 @@ $B/device/cuda/driver.o: build/cuda/flags
 
 # No fused multiply-add, as on the CPU. No compression: drivers differ in what they decompress, and
 # the fake driver reads the PTX.
-NVCC_FLAGS := -std=c++17 -I. -fmad=false -Werror all-warnings -Wno-deprecated-gpu-targets \
-    --no-compress -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
+NVCC_FLAGS := -std=c++17 -I. -fmad=false -Werror all-warnings -Wno-deprecated-gpu-targets --no-compress \
+    -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
 build/cuda/flags: always
 	@mkdir -p $(@D)
 	@echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' | cmp -s - $@ || echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' >$@
 build/cuda/%.fatbin: device/cuda/%.cu build/cuda/flags
 	@echo "  NVCC $<"
-	@$(NVCC) $(NVCC_FLAGS) -MMD -MP -MF $(@:.fatbin=.d) -fatbin -o $@ $<
+	@$(NVCC) $(NVCC_FLAGS) -MMD -MP -MF $(@:.fatbin=.d) -fatbin -o $@ $< || \
+	    { echo "to build without GPU support: make NVCC=" >&2; exit 1; }
 -include $(wildcard build/cuda/*.d)
 build/cuda/images.o: device/cuda/images.sh $(CUDA_IMAGES)
 	@bash $^ | $(CC) -x assembler -c -o $@ -

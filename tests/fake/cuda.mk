@@ -20,9 +20,11 @@ $B/tests/e2e/gpu_trainer: $B/tests/e2e/gpu_trainer.o $(LIBVIADUCT) \
     $(addprefix $B/lib/,device.a optim.a base.a) | fakes
 	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -Wl,-rpath,$(abspath $(dir $(LIBVIADUCT))) $(LIBS)
 
-ifeq ($(NVCC),)
+CUDA_FAKES := $(filter can_build_fakes,$(CUDA_PROBE))
+ifeq ($(CUDA_FAKES),)
 $(ON_FAKES): always
-	@mkdir -p $(@D) && printf '#!/bin/sh\necho "ok 1 # SKIP no nvcc"\necho 1..1\n' >$@ && chmod +x $@
+	@mkdir -p $(@D) && printf '#!/bin/sh\necho "ok 1 # SKIP %s"\necho 1..1\n' \
+	    'needs nvcc 13 and the headers of cuDNN 9 and NCCL' >$@ && chmod +x $@
 else
 $(ON_FAKES): %.fake: % fakes
 	@printf '#!/bin/sh\nexport %s\nexport %s\nexec "%s" "$$@"\n' \

@@ -16,8 +16,10 @@ $B/mutants/libcuda.so.1: $(FAKE_SRC_driver:%.c=$B/%.o) $B/tests/fake/simt.o $(MU
     $B/lib/base.a
 	@$(CC) $(ALL_LDFLAGS) -shared -Wl,-z,defs,-Bsymbolic,-soname,$(@F) -o $@ $^ $(LIBS)
 
-KERNEL_CHECKS := $B/tests/fake/simt_test $(if $(NVCC),tests/fake/ptx.sh tests/fake/mutants.py)
-KERNEL_PROGRAMS := $B/tests/fake/simt_test $(if $(NVCC),fakes $(GPU_TESTS) $B/mutants/libcuda.so.1)
+KERNEL_CHECKS := $B/tests/fake/simt_test \
+    $(if $(CUDA_FAKES),tests/fake/ptx.sh tests/fake/mutants.py)
+KERNEL_PROGRAMS := $B/tests/fake/simt_test \
+    $(if $(CUDA_FAKES),fakes $(GPU_TESTS) $B/mutants/libcuda.so.1)
 test-programs: $(if $(filter release,$(MODE)),$(KERNEL_PROGRAMS) $(GPU_BENCHES))
 .PHONY: kernel-mutants
 #: kernel-mutants breaks each index and barrier of the CUDA kernels and expects a test to fail
