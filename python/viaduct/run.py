@@ -104,7 +104,7 @@ class Run:
         Run.entered = True
         self._reporter = Reporter(self._fail, parallel.lost_rank)
         self._reporter.install()
-        atexit.register(self._on_exit)
+        atexit.register(self._on_exit, os.getpid())
         self._arena = Arena(held, self._joined.offsets, self._joined.elements)
         arguments = (self._joined, self._arena, optimizer, rules, scales, len(held) - 2,
                      len(held) - 1, ignored)
@@ -272,8 +272,10 @@ class Run:
     def _fail(self, text: str) -> None:
         self._joined.fail(f"worker {self.site}/{self.rank}: {text}", JOB_FAILED)
 
-    def _on_exit(self) -> None:
+    def _on_exit(self, pid: int) -> None:
         """The interpreter ends: the library's threads must end before it."""
+        if os.getpid() != pid:      # a forked child shares its parent's sockets and queue pairs
+            return
         if not self._reporter.told and not self._steps.now.finished:
             self._fail(f"the script ended at step {self.step} of {self.steps}, before its "
                        "run.leave(). train.steps or train.epochs of the spec say how long it "

@@ -1,4 +1,5 @@
 """python/viaduct against plain PyTorch, with the parameter servers in this process. Prints TAP."""
+import atexit
 import gc
 import math
 import multiprocessing
@@ -646,6 +647,12 @@ parts = [frozen._sum_of_part(whole[a:b, :, c:d], ((a, b - a), (0, 6), (c, d - c)
 test("fingerprints of a tensor's parts add up to its own", frozen.fingerprint(whole) == sum(parts) and frozen.fingerprint(whole) != frozen.fingerprint(whole.flip(0)))
 
 run = in_run(*make(GPT, adamw), Text())
+child = os.fork()
+if child == 0:
+    run._joined.fail = run._joined.leave = lambda *_: os._exit(1)
+    atexit._run_exitfuncs()
+    os._exit(0)
+test("a forked child that exits does not end its parent's run", os.waitpid(child, 0)[1] == 0)
 names = {n for n in dir(run) if not n.startswith("_")} - {"turns", "entered"}
 run._let_go()
 hook = sys.excepthook
