@@ -30,7 +30,7 @@ struct bench {
     struct identity *worker, *ps, *foreign;
     struct listener *listener;
     struct side dialer, server; /* server: the last accepted link */
-    uint8_t *pattern;
+    const uint8_t *pattern;
     bool timed_out;
 };
 
@@ -54,6 +54,16 @@ static inline void run(struct bench *b)
     timer_stop(limit);
 }
 
+/* Made once for all tests, because it is slow under sanitizers. */
+static inline const uint8_t *random_pattern(void)
+{
+    static uint32_t words[(BIG + 8192) / 4];
+    static struct test_random r = {.seed = 7};
+    for (size_t i = r.at; i < ARRAY_LEN(words); i++)
+        words[i] = test_u32(&r);
+    return (const uint8_t *)words;
+}
+
 static inline int set_up(void **state)
 {
     struct bench *b = calloc(1, sizeof *b);
@@ -72,10 +82,7 @@ static inline int set_up(void **state)
     assert_ok(identity_issue(b->strange, "job-a", "here", ROLE_WORKER, &e));
     assert_ok(identity_load(b->strange, "here", ROLE_WORKER, &b->foreign, &e));
     b->dialer.b = b->server.b = b;
-    b->pattern = malloc(BIG + 8192);
-    struct test_random r = {.seed = 7};
-    for (size_t i = 0; i + 4 <= BIG + 8192; i += 4)
-        memcpy(b->pattern + i, &(uint32_t){test_u32(&r)}, 4);
+    b->pattern = random_pattern();
     *state = b;
     return 0;
 }
@@ -88,7 +95,6 @@ static inline int tear_down(void **state)
     identity_free(b->worker);
     identity_free(b->ps);
     identity_free(b->foreign);
-    free(b->pattern);
     snprintf(command, sizeof command, "rm -rf '%s'", b->dir);
     assert_int_equal(system(command), 0);
     free(b);
