@@ -234,6 +234,7 @@ static void report(struct link *link)
 {
     link->state = LINK_OVER;
     owned_remove(&link->waiting);
+    link_rdma_log_failure(link);
     link->ops.closed(link->arg, link, &link->why);
     linger(link);
 }
@@ -317,7 +318,7 @@ const char *link_silence(const struct link *link)
     if (link->wire.timed_out)
         return "the connection is dead: the other machine did not answer for " WIRE_KEEP_TEXT;
     if (link->wire.rdma_lost)
-        return "the RDMA connection failed; if this repeats, set VIADUCT_RDMA=off";
+        return "the RDMA connection failed";
     return link->silence[0] ? link->silence : NULL;
 }
 

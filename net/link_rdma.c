@@ -52,6 +52,13 @@ static void tell(struct link *link, const struct msg_rdma *m)
 }
 
 /* ---- the end ---- */
+void link_rdma_log_failure(struct link *link)
+{
+    if (link->wire.sends_rdma && link_silence(link))
+        note(link, LOG_WARN, "failed over RDMA (if this repeats, set VIADUCT_RDMA=off)",
+             link_cause(link));
+}
+
 void link_rdma_drop(struct link *link)
 {
     if (link->wire.sends_rdma) {

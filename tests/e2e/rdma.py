@@ -96,7 +96,7 @@ def cut():
     run.wait_for_rdma(2)
     (run.fabric / "fault-mtu").touch()
     run.ends_well("the fabric begins to drop large packets")
-    test("... the log names the cause", "RDMA connection" in run.log(), logs(run.dir))
+    test("... the log names the cause", "failed over RDMA" in run.log(), logs(run.dir))
 
 
 def doctor():
