@@ -1,6 +1,20 @@
 # shellcheck shell=bash
-# Sourced in the root of a repository or a bundle. Sets $python, unless the caller did, and exports
-# where the program, its library, its plugins and NVIDIA's libraries are. Exits with 2 on failure.
+# Sourced by tests/gpu/run.sh and bench/gpu.sh. Sets $python, leaves their other options in $rest,
+# and enters the root of the repository or bundle. Exports where the program, its library, its
+# plugins and NVIDIA's libraries are. Exits with 2 on failure.
+python="" rest=()
+while [ $# -gt 0 ]; do
+    case $1 in
+        --python) python=${2:-}; shift ;;
+        --out) rest+=(--out ${2:+"$(realpath -m "$2")"}); shift ;;
+        -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; exit 0 ;;
+        *) rest+=("$1") ;;
+    esac
+    shift
+done
+[[ $python != */* ]] || python=$(realpath -m --no-symlinks "$python")
+cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit 2
+
 give_up() { echo "$0: $*" >&2; exit 2; }
 
 has_torch='import importlib.util, sys; sys.exit(not importlib.util.find_spec("torch"))'

@@ -159,4 +159,5 @@ def main():
     sys.exit(1 if counts[FAILED] else 0 if counts[PASSED] else 2)
 
 
-main()
+if __name__ == "__main__":
+    main()
