@@ -204,6 +204,10 @@ def gpu_tests(w, bundle):
 
     if not finds_gpus("the bundle", bundle / "bin/viaduct"):
         return
+    r = call(bundle / "bench/gpu.sh", "--rehearsal", "--only", "kernels,staging", "--patience", 3,
+             "--out", "bench.md", env=ON_FAKES, cwd=w, timeout=800)
+    test("bench/gpu.sh runs from the bundle",
+         r.returncode == 0 and (w / "bench.md").read_text().count("| rehearsed |") == 9, both(r))
     r = rehearse("device_test|runs.py", 3)
     table = (w / "table.md").read_text()
     wanted = ("| device | 4 x ", "driver for CUDA", "cuDNN 9", "## device_test",

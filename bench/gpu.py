@@ -1,0 +1,194 @@
+"""What gpu.sh starts: measures the parts within their time limits and writes the table.
+
+Each ratio is the median over pairs of measurements that follow each other directly.
+"""
+import argparse
+import collections
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/gpu"))
+import machine
+from run import BEGAN, ROOT, TOTAL_S, execute, interrupted
+
+PROGRAMS = ROOT / "build/release/tests/gpu"
+BLOCKS = 1920  # 126 million floats: the size of GPT-2, and far larger than any cache
+# GPT-2's own batch of 524,288 tokens. The vocabulary is padded to a multiple of 64.
+GPT2 = dict(device="cuda", layers=12, width=768, vocabulary=50304, context=1024, batch=512,
+            micro_batch=8, steps=5)
+TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, batch=4,
+                 micro_batch=2, steps=3)
+Figure = collections.namedtuple("Figure", "name ours against ratios target")
+
+
+class Failed(Exception):
+    """A part could not measure. The text is the output of its program."""
+
+
+def output_of(words, until):
+    output, code = execute(words, until - time.monotonic())
+    if code != 0:
+        why = "out of time; try --only and --patience" if code is None else f"exit code {code}"
+        raise Failed(f"{output}\n{words[0]}: {why}")
+    return output
+
+
+def records(output):
+    found = [json.loads(line) for line in output.splitlines() if line.startswith('{"')]
+    if not found:
+        raise Failed(f"{output}\nthe program printed no result")
+    return found
+
+
+def records_of_run(program, steps, batch, on_gpu, until):
+    """Runs the program as the only worker of a run."""
+    job = {"viaduct": "v1", "name": "bench", "worker": {"program": str(program)},
+           "train": {"steps": steps, "batch": batch, "lanes": 1},
+           "sites": [{"name": "a", "via": "local", "ranks": 1, "gpus": int(on_gpu)}],
+           "checkpoint": {"every": "100000 steps"}, "export": None}
+    with tempfile.TemporaryDirectory(prefix="bench-gpu-") as folder:
+        spec, logs = Path(folder, "job.yaml"), Path(folder, "run/log")
+        spec.write_text(json.dumps(job))
+        output_of([os.environ["VIADUCT_PROGRAM"], "run", spec, "--dir", logs.parent], until)
+        log = "".join(path.read_text(errors="replace") for path in sorted(logs.glob("worker-*")))
+        if on_gpu and "over nccl" not in log:
+            raise Failed(f"{log}\nthe worker did not keep its gradients on the GPU")
+        return records((logs / "worker-a-0.out").read_text(errors="replace"))
+
+
+def compared(name, pairs, unit, peer, target):
+    """pairs: (our rate, the peer's rate)"""
+    ours, theirs = (median(column) for column in zip(*pairs))
+    return Figure(name, f"{ours:,.1f} {unit}", f"{peer}: {theirs:,.1f} {unit}",
+                  [a / b for a, b in pairs], target)
+
+
+def kernels(until, _rehearsal):
+    pairs = collections.defaultdict(list)
+    for r in records(output_of([PROGRAMS / "kernels_bench"], until)):
+        pairs[r["kernel"]].append((r["rate"] / 1e9, r["copy_rate"] / 1e9))
+    return [compared(name, pairs[name], "GB/s", "device copy", 0.85) for name in pairs]
+
+
+def staging(until, _rehearsal):
+    found = records_of_run(PROGRAMS / "staging_bench", 12, 1, True, until)[1:]  # one warms up
+    rates = [(r["bytes"] / r["staging_s"] / 1e9, r["bytes"] / r["copy_s"] / 1e9) for r in found]
+    added = [(1e3 * (r["both_s"] - r["backward_s"]), 1e3 * r["staging_s"]) for r in found]
+    exposed = compared("staging hidden behind the backward pass", added, "ms", "alone", 0.8)
+    return [compared("staging", rates, "GB/s", "pinned copy", 0.9),
+            exposed._replace(ours=f"adds {exposed.ours}", ratios=[1 - x for x in exposed.ratios])]
+
+
+def cnn(until, rehearsal):
+    os.environ["BENCH_REHEARSAL"] = str(int(rehearsal))
+    r = records(output_of(["bash", "bench/train.sh", "cuda:0"], until))[-1]
+    pair = r["ours_samples_per_second"], r["peer_samples_per_second"]
+    figure = compared("cnn of the demo", [pair], "samples/s", "PyTorch with CUDA graphs", 1.0)
+    return [figure._replace(ratios=[r["ratio_min"], r["ratio"], r["ratio_max"]])]
+
+
+def gpt2(until, rehearsal):
+    size, script = TINY_GPT2 if rehearsal else GPT2, ROOT / "bench/gpt2.py"
+    os.environ["BENCH_GPT2"] = json.dumps(size)
+
+    def rate(in_run):
+        found = (records_of_run(script, size["steps"], size["batch"], not rehearsal, until)
+                 if in_run else records(output_of([sys.executable, script], until)))
+        return size["batch"] * size["context"] / median(found[-1]["step_s"][1:])
+
+    # The first process fills the compiler's cache. A slow GPU has time for only one pair.
+    pairs = []
+    for order in ((False, True), (True, False), (False, True)):
+        began = time.monotonic()
+        rates = {in_run: rate(in_run) for in_run in order}
+        pairs.append((rates[True], rates[False]))
+        if rehearsal or until - time.monotonic() < 1.3 * (time.monotonic() - began):
+            break
+    return [compared("GPT-2 124M", pairs, "tokens/s", "without Viaduct", 0.98)]
+
+
+# name: (function, time limit in seconds, needs PyTorch). The last part gets all remaining time.
+PARTS = {"kernels": (kernels, 60, False), "staging": (staging, 90, False),
+         "cnn": (cnn, 120, True), "gpt2": (gpt2, TOTAL_S, True)}
+
+
+def row_of(f, rehearsal):
+    ratio = median(f.ratios)
+    result = "rehearsed" if rehearsal else "reached" if ratio >= f.target else "MISSED"
+    spread = f"{ratio:.3f} ({min(f.ratios):.3f} to {max(f.ratios):.3f})"
+    return machine.row(f.name, f.ours, f.against, spread, f"{f.target:.2f}", result)
+
+
+def measure(options):
+    """Returns the rows of the table, the lines about failures, and the number of figures."""
+    rows, failures, count = [], [], 0
+    version, sees_gpu = machine.pytorch()
+    for name in options.only:
+        part, seconds, needs_pytorch = PARTS[name]
+        now = time.monotonic()
+        until = min(now + seconds * options.patience, BEGAN + TOTAL_S * options.patience)
+        if needs_pytorch and not (version if options.rehearsal else sees_gpu):
+            rows.append(machine.row(name, *[""] * 4, "not run: no PyTorch for GPUs; see --python"))
+            continue
+        print(f"{now - BEGAN:4.0f} s  {name}", file=sys.stderr, flush=True)
+        try:
+            figures = part(until, options.rehearsal)
+        except (Failed, OSError, ValueError) as why:
+            rows.append(machine.row(name, *[""] * 4, "failed"))
+            failures += ["", f"## {name} failed", "", "```", *str(why).splitlines()[-80:], "```"]
+        else:
+            rows += [row_of(figure, options.rehearsal) for figure in figures]
+            count += len(figures)
+    return rows, failures, count
+
+
+def checked_options():
+    parser = argparse.ArgumentParser(prog="bench/gpu.sh")
+    parser.add_argument("--out", type=Path, default=ROOT / "build/gpu-bench.md")
+    parser.add_argument("--only", type=lambda text: text.split(","), default=list(PARTS))
+    parser.add_argument("--patience", type=float, default=1)
+    parser.add_argument("--rehearsal", action="store_true")
+    options = parser.parse_args()
+    if not set(options.only) <= set(PARTS):
+        parser.error(f"--only takes some of {','.join(PARTS)}")
+    if not machine.doctor()["gpus"]:
+        parser.exit(2, f"{parser.prog}: Viaduct sees no GPU: {machine.found('GPU driver')}\n")
+    if not (PROGRAMS / "kernels_bench").exists():
+        parser.exit(2, f"{parser.prog}: the programs are not built; run `make gpu-programs`\n")
+    try:
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        options.out.touch()
+    except OSError as why:
+        parser.error(f"cannot write --out: {why}")
+    return options
+
+
+def main():
+    options = checked_options()
+    os.environ.pop("VIADUCT_DEVICE", None)
+    os.environ.update(BENCH_BLOCKS=str(2 if options.rehearsal else BLOCKS),
+                      PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    head = machine.rows()
+    for signo in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signo, lambda *_: interrupted.set())
+    rows, failures, count = measure(options)
+    title = "Rehearsal: these figures mean nothing" if options.rehearsal else "GPU benchmarks"
+    text = "\n".join([
+        f"# {title}", "", "| | |", "| --- | --- |", *head,
+        machine.row("duration", f"{time.monotonic() - BEGAN:.0f} s"), "",
+        machine.row("figure", "Viaduct", "against", "ratio (range)", "target", "result"),
+        machine.row(*["---"] * 6), *rows, *failures, ""])
+    options.out.write_text(text)
+    print(text, flush=True)
+    print(f"written to {options.out}", file=sys.stderr)
+    sys.exit(1 if failures else 0 if count else 2)
+
+
+if __name__ == "__main__":
+    main()
