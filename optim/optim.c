@@ -193,18 +193,25 @@ void optim_mask(const struct optim_config *c, float *weights, float *const *slot
     }
 }
 
+/* Element i goes to part i % 8. The parts are independent, so the compiler makes vectors. */
+WIDTHS static double square_sum(const float *v, uint64_t n)
+{
+    double part[8] = {0}, sum = 0;
+    for (; n >= 8; n -= 8, v += 8)
+#pragma GCC unroll 1
+        for (unsigned j = 0; j < 8; j++)
+            part[j] += (double)v[j] * (double)v[j];
+    for (unsigned j = 0; j < 8; j++)
+        sum += j < n ? part[j] + (double)v[j] * (double)v[j] : part[j];
+    return sum;
+}
+
 double block_square_sum(const float *v, uint64_t n, uint32_t *nonfinite)
 {
-    double part[8] = {0};
-    uint32_t bad = 0;
-    for (uint64_t i = 0; i < n; i++) {
-        double x = (double)v[i];
-        bad += !isfinite(v[i]);
-        part[i % 8] += x * x;
-    }
-    *nonfinite = bad;
-    double s = 0;
-    for (unsigned j = 0; j < 8; j++)
-        s += part[j];
-    return s;
+    double sum = square_sum(v, n);
+    *nonfinite = 0;
+    /* Squares of finite floats cannot overflow a double. */
+    for (uint64_t i = 0; !isfinite(sum) && i < n; i++)
+        *nonfinite += !isfinite(v[i]);
+    return sum;
 }
