@@ -1,4 +1,4 @@
-/* The layers of the built-in models that no library computes. device/layers.h lists their arguments.
+/* The built-in models' layers that no library computes. device/layers.h lists their arguments.
  *
  * The kernels of batch norm and pooling have a grid of (channels, parts). A sum over a channel
  * takes two kernels: the first writes one partial sum per block, and the second adds them in order.

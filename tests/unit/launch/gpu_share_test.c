@@ -46,7 +46,8 @@ static void test_local_sites_divide_their_host(void **state)
 }
 
 /* GPU 0 shares a bridge with mlx5_1, and GPU 1 only a socket with two NICs. GPUs 2 and 3 share a
- * bridge with three NICs, of which mlx5_2 is down. The file lacks GPU 4. allowed: a bit per core. */
+ * bridge with three NICs, of which mlx5_2 is down. The file lacks GPU 4.
+ * allowed: a bit per core. */
 static struct node_gpus *node(unsigned allowed, unsigned threads)
 {
     static struct node_gpus g;
