@@ -34,6 +34,7 @@ struct setting {
     /* Of rank 1 only. */
     const char *device; /* "": none */
     const char *variable, *value;
+    bool dies;   /* while the others wait for its weights inside NCCL, also the real one */
     bool leaves; /* after its first lane */
     /* Of all ranks. */
     const char *fault, *abort_ms;
@@ -185,6 +186,12 @@ static int check_weights(struct rank *r, bool with_frozen, struct err *err)
     for (uint32_t b = first; b < first + count; b++)
         if (with_frozen || !layout_block_frozen(&layout, b))
             TRY(coll_store_block(r->coll, b, weights_of(r, b), err));
+    if (r->s->dies && r->config.rank == 1) {
+        uint64_t all[LANES_MAX];
+        TRY(coll_exchange(r->coll, UINT64_MAX, all, err)); /* the vote of a gather */
+        usleep(300000);
+        kill(getpid(), SIGKILL);
+    }
     TRY(coll_gather(r->coll, err));
     TRY(coll_get_weights(r->coll, coll_whole(&layout), (struct memory){.pointer = r->host}, err));
     for (uint32_t b = 0; b < layout.block_count; b++)

@@ -152,10 +152,14 @@ TEST(ranks_fall_back_if_nccl_does_not_start)
              "did not connect");
 }
 
-/* Groups 1 and 2 try the links, 3 gathers weights, and 4 scatters gradients. */
 TEST(a_dead_rank_is_named)
 {
-    aborts((struct setting){.ranks = 3, .fault = "die:1:3"}, "rank 1", "died");
+    aborts((struct setting){.ranks = 2, .dies = true}, "rank 1", "died");
+}
+
+/* Groups 1 and 2 try the links, 3 gathers weights, and 4 scatters gradients. */
+TEST(a_dead_rank_is_named_on_all_hosts)
+{
     aborts((struct setting){.ranks = 3, .fault = "die:1:4", .host = {0, 1, 2}}, "rank 1", "host 1");
     aborts((struct setting){.ranks = 3, .fault = "die:1:4", .host = {0, 0, 1}}, "rank 1", "host 0");
 }
@@ -234,6 +238,7 @@ int main(int argc, char **argv)
         CASE(ranks_without_a_gpu_of_their_own_fall_back),
         CASE(ranks_fall_back_if_nccl_does_not_start),
         CASE(a_dead_rank_is_named),
+        CASE(a_dead_rank_is_named_on_all_hosts),
         CASE(a_failing_rank_is_named),
         CASE(a_rank_that_leaves_is_named),
         CASE(a_frozen_rank_is_named),
