@@ -17,6 +17,7 @@
 #define RANKS 4
 #define JOB "nccl"
 #define PATIENCE_MS 60000
+#define SCRATCH_BYTES (16u << 20)
 
 static struct layout layout;
 static char tls[64];
@@ -57,6 +58,7 @@ struct rank {
     struct device *device;
     struct memory gradient;
     float *host;
+    void *scratch;
     unsigned round;
 };
 
@@ -114,9 +116,17 @@ __attribute__((no_sanitize("thread"))) static int await_staging(struct rank *r, 
     return 0;
 }
 
+/* Stands for a layer's backward pass: the stream lags behind the host, and the ranks differ. */
+static int compute(struct rank *r, struct err *err)
+{
+    usleep(5000 * r->config.rank);
+    return stream_zero(r->gradient.stream, r->scratch, SCRATCH_BYTES, NULL, err);
+}
+
 static int put_lane(struct rank *r, unsigned lane, struct err *err)
 {
     struct handle h;
+    bool last = lane + 1 == coll_rank_lanes(r->coll).hi;
     fill(r->host, 0, layout.elems, lane, r->round);
     TRY(memory_copy(r->gradient, (struct memory){.pointer = r->host}, layout.elems * sizeof(float),
                     &h, err));
@@ -128,7 +138,9 @@ static int put_lane(struct rank *r, unsigned lane, struct err *err)
         const struct tensor_desc *t = &layout.tensors[index];
         struct memory from = index == 1 ? (struct memory){.pointer = r->host} : r->gradient;
         from.pointer = (float *)from.pointer + t->offset;
-        if (r->s->overlap && k == 0 && lane + 1 == coll_rank_lanes(r->coll).hi)
+        if (last)
+            TRY(compute(r, err));
+        if (last && k == 0 && r->s->overlap)
             TRY(await_staging(r, err));
         if (!(t->rules & TENSOR_FROZEN))
             TRY(coll_put_lane(r->coll, lane,
@@ -248,6 +260,8 @@ static int live(struct rank *r, struct err *why, struct err *err)
     TRY(device_open(*name ? name : "cpu", &r->device, err));
     TRY(stream_open(r->device, &r->gradient.stream, err));
     TRY(device_alloc(r->device, layout.elems * sizeof(float), &r->gradient.pointer, err));
+    if (s->by_tensor)
+        TRY(device_alloc(r->device, SCRATCH_BYTES, &r->scratch, err));
     r->gradient.space = device_space(r->device);
     if (*name)
         TRY(coll_gpu_open(name, s->timeout_ms ? s->timeout_ms : PATIENCE_MS, &r->config.gpu, err));
