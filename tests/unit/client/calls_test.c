@@ -55,9 +55,27 @@ static void calls_without_a_run_are_told(void **state)
     assert_true(viaduct_offset(NULL, 0) == UINT64_MAX);
 }
 
+static void wrong_gpu_settings_are_named(void **state)
+{
+    static const char *const wrong[][2] = {
+        {"VIADUCT_NCCL", "no"}, {"VIADUCT_NCCL_TIMEOUT", "5m"}, {"VIADUCT_NCCL_TIMEOUT", "0"}};
+    static struct viaduct v = {.device = "gpu"};
+    struct err e = ERR_INIT;
+    (void)state;
+    for (unsigned i = 0; i < ARRAY_LEN(wrong); i++) {
+        setenv(wrong[i][0], wrong[i][1], 1);
+        assert_int_equal(client_open_gpu(&v, &e), ERR_USAGE);
+        assert_non_null(strstr(e.text, wrong[i][0]));
+        unsetenv(wrong[i][0]);
+    }
+    assert_int_equal(client_open_gpu(&v, &e), ERR_NOT_FOUND);
+    assert_non_null(strstr(e.text, "cuda:N"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(calls_out_of_order_are_told),
+                                       cmocka_unit_test(wrong_gpu_settings_are_named),
                                        cmocka_unit_test(calls_without_a_run_are_told)};
     return cmocka_run_group_tests_name("calls", tests, NULL, NULL);
 }
