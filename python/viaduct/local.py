@@ -130,24 +130,30 @@ class LocalSteps(Steps):
         own = self.weights.trained + self.weights.buffers + self.weights.integers
         return [parallel.local(t.detach()) for _, t in own]
 
+    def _params(self) -> List[torch.Tensor]:
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
     def _state(self) -> Any:
         self.weights.adopt()
         self._losses = [(float(loss), factor) for loss, factor in self._losses]
-        params = [(self.optimizer.state.get(p), p.grad is not None)
-                  for _, p in self.weights.trained]
+        shared = dict(self.optimizer.state)     # what remains belongs to no parameter
+        params = [(shared.pop(p, None), p.grad is not None) for p in self._params()]
+        if any(isinstance(key, torch.Tensor) for key in shared):
+            raise TypeError("it has state for tensors outside its parameter groups")
         tensors = [t.cpu() for t in self._tensors()]
-        return tensors, params, self._followers.ahead(), self._losses, self._lr
+        return tensors, params, shared, self._followers.ahead(), self._losses, self._lr
 
     def _restore(self, lane: int) -> int:
         """Returns how many steps of the round the lane has made already."""
         steps, state = self._snapshots.load(lane)
         if not steps:
             return 0
-        tensors, params, followers, self._losses, self._lr = state
+        tensors, params, shared, followers, self._losses, self._lr = state
         for own, saved in zip(self._tensors(), tensors):
             own.copy_(saved)
         self.optimizer.state.clear()
-        for (_, param), (saved, had_gradient) in zip(self.weights.trained, params):
+        self.optimizer.state.update(shared)
+        for param, (saved, had_gradient) in zip(self._params(), params):
             if saved is not None:
                 self.optimizer.state[param] = saved
             # after zero_grad(set_to_none=False), the optimizer also moves unused parameters

@@ -29,6 +29,20 @@ def adamw(params):
     return torch.optim.AdamW(params, lr=1e-2)
 
 
+class Counting(torch.optim.Optimizer):
+    """Keeps state that belongs to no parameter, as MADGRAD does."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 0.1})
+
+    @torch.no_grad()
+    def step(self):
+        self.state["k"] = self.state.get("k", 0) + 1
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.sub_(p.grad, alpha=group["lr"] / self.state["k"])
+
+
 def make(kind, optimizer_of):
     torch.manual_seed(3)
     model = kind().to(DEVICE)
@@ -113,6 +127,7 @@ for until in (5, 22, 40):
     test(f"a process that dies in local step {until}: the same bits", torch.equal(dying.weights, first.weights))
 for name, kind, data, optimizer_of in (
         ("a GPT by AdamW", GPT, Text(), adamw),
+        ("an optimizer with a global count", GPT, Text(), Counting),
         ("a ResNet by RMSprop", ResNet, Pictures(), lambda p: torch.optim.RMSprop(p, lr=1e-3))):
     whole, dying = (Servers(SAMPLES, BATCH, 2, 3 * EVERY, EVERY) for _ in range(2))
     wanted, _ = local(whole, kind, data, optimizer_of)
