@@ -102,6 +102,7 @@ struct viaduct {
     } settings;
     _Atomic float local_lr;    /* of the newest local step */
     struct rank_origin origin; /* of the step under way */
+    uint64_t start_id;         /* hash of rundir_start_token */
     struct lane_progress lane[LANES_MAX];
     atomic_uint steps_done, steps_saved; /* sums over `lane` */
     struct msg_progress told;

@@ -42,6 +42,9 @@ static int identify(struct viaduct *v, const struct viaduct_config *c, struct er
     TRY(number_from("VIADUCT_RANK", told.rank, c->rank, &rank, err));
     TRY(number_from("VIADUCT_INCARNATION", told.incarnation, c->incarnation, &incarnation, err));
     TRY(rundir_open(&v->run, run, err));
+    char start[40];
+    if (rundir_start_token(&v->run, start) == 0)
+        v->start_id = xxh64_of(start, strlen(start), 0);
     v->shm = shm_hold(v->run.job, v->run.sockets);
     snprintf(v->site, sizeof v->site, "%s", site);
     int index = rundir_site(&v->run, site);

@@ -12,12 +12,13 @@
 #include "client/client.h"
 #include "client/snapshot_core.h"
 
-#define MAGIC 0x31504e5344414956ull /* changes with struct header */
+#define MAGIC 0x32504e5344414956ull /* changes with struct header */
 #define CHUNK_BYTES (256u << 10)    /* stays in the cache between checksum and copy */
 #define GUESSED_BYTES_PER_MS 1000000
 
 struct header {
     uint64_t magic;
+    uint64_t start_id; /* a resume may change schedule and lanes, and nodes keep their files */
     struct snapshot_label label;
     uint64_t size_bytes, checksum;
 };
@@ -70,7 +71,8 @@ static struct slots read_slots(const struct viaduct *v, uint32_t lane)
         if (fd < 0)
             continue;
         if (pread(fd, h, sizeof *h, 0) == sizeof *h && h->magic == MAGIC && fstat(fd, &st) == 0 &&
-            h->size_bytes <= (uint64_t)st.st_size && h->label.steps <= v->step.local_steps)
+            h->start_id == v->start_id && h->size_bytes <= (uint64_t)st.st_size &&
+            h->label.steps <= v->step.local_steps)
             s.label[i] = h->label;
         close(fd);
     }
@@ -219,7 +221,8 @@ bool viaduct_snapshot_due(struct viaduct *v, uint32_t lane, uint32_t steps)
 static const char *write_slot(struct viaduct *v, int fd, uint32_t steps,
                               const struct viaduct_buffer *part, uint32_t count)
 {
-    struct header h = {MAGIC, snapshot_label(&v->origin, steps), bytes_of(part, count), 0};
+    struct header h = {MAGIC, v->start_id, snapshot_label(&v->origin, steps), bytes_of(part, count),
+                       0};
     const char *why = lacks_room(v, fd, h.size_bytes);
     if (why)
         return why;

@@ -1,4 +1,5 @@
 """A worker that dies between local steps continues from its snapshot, with the same weights."""
+import contextlib
 import json
 import os
 import re
@@ -66,16 +67,39 @@ def by_time(w, wanted):
     test("without ram_every, slow steps get snapshots", not wrong and continued(directory), wrong)
 
 
+def snapshot_files(directory):
+    run_id = (directory / "state/job").read_text().strip()
+    return list(Path("/dev/shm").glob(f"viaduct-{run_id}-*+lane-*"))
+
+
+def earlier_start(w, wanted):
+    """A resume empties the shared memory of its own host only. Other nodes keep their files."""
+    job, directory = make(w, "earlier", sites=one_site(1))
+    process = start(job, directory, "train.steps=20", failpoint="worker-step:stop:11")
+    wait_for(lambda: stopped_worker(directory))
+    left = {path: path.read_bytes() for path in snapshot_files(directory)}
+    everyone = {process.pid, *(pid for pid, _ in processes(directory))}
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in everyone:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+    ended(process)
+    wait_for(lambda: not processes(directory))
+    process = start(job, directory, "--resume", "train.steps=60", failpoint="worker-gather:stop:1")
+    pid = wait_for(lambda: stopped_worker(directory))
+    for path, data in left.items():
+        path.write_bytes(data)
+    os.kill(pid, signal.SIGCONT)
+    wrong = complete(directory, ended(process), wanted)
+    test("a resume with another schedule ignores the snapshots of the start before",
+         left and not wrong, wrong)
+
+
 def damaged(w, wanted):
     job, directory = make(w, "damaged")
     process = start(job, directory, failpoint="worker-step:stop:31")
     pid = wait_for(lambda: stopped_worker(directory))
-    run_id = re.search(r"/viaduct-([0-9a-f]+)-", Path(f"/proc/{pid}/maps").read_text())[1]
-
-    def files():
-        return list(Path("/dev/shm").glob(f"viaduct-{run_id}-*+lane-*"))
-
-    for path in files():
+    for path in snapshot_files(directory):
         with open(path, "r+b") as f:
             f.seek(1000)
             f.write(b"damage")
@@ -83,7 +107,7 @@ def damaged(w, wanted):
     wrong = complete(directory, ended(process), wanted)
     test("a damaged snapshot is named and not used",
          not wrong and "is damaged" in worker_logs(directory) and not continued(directory), wrong)
-    test("no snapshot outlives the run", not files(), files())
+    test("no snapshot outlives the run", not snapshot_files(directory))
 
 
 def status(directory):
@@ -136,7 +160,7 @@ def main():
         job, directory = make(w, "plain")
         wrong = complete(directory, run(job, directory))
         test("undisturbed: complete", not wrong and not continued(directory), wrong)
-        for check in (kills, by_time, damaged, seen_and_stopped):
+        for check in (kills, by_time, earlier_start, damaged, seen_and_stopped):
             check(w, report(directory)["weights_sha256"])
         many_deaths(w)
     finish()
