@@ -26,12 +26,19 @@ static size_t contribution_bytes(const struct ps_host *h)
 }
 
 /* ---- actions ---- */
+/* Whether a multiple of ram_every lies in the round before this version, or inside the round after
+ * it. The lanes' snapshots of that round are useless without the version. */
+static bool ram_due(const struct msg_plan *p, uint64_t version)
+{
+    uint32_t every = MAX(p->ram_every, 1u);
+    return !version ||
+           (plan_steps(p, version + 1) - 1) / every > plan_steps(p, version - 1) / every;
+}
+
 static void publish(struct ps_host *h)
 {
     uint64_t v = shard_version(h->core);
-    const struct msg_plan *p = h->config.plan;
-    uint32_t every = MAX(p->ram_every, 1u);
-    if (h->config.ram && (!v || plan_steps(p, v) / every > plan_steps(p, v - 1) / every))
+    if (h->config.ram && ram_due(h->config.plan, v))
         ps_ram_save(h->config.ram, v, shard_generation(h->core), host_past(h), h->weights,
                     h->floats, h->slots, h->floats * h->slot_count);
     failpoint(FAIL_PS_PUBLISH);

@@ -60,6 +60,15 @@ def kills(w, wanted):
              wrong or continued(directory))
 
 
+def after_short_round(w):
+    """An epoch has 22 steps, so the second round has 2."""
+    job, directory = make(w, "short", images=22 * 32, sites=one_site(1),
+                          train=dict(TRAIN, lanes=1), checkpoint={"ram_every": 5})
+    wrong = complete(directory, run(job, directory, failpoint="worker-step:kill:40"))
+    test("killed with the shards after a short round: repeats at most ram_every steps",
+         not wrong and continued(directory) == [37], wrong or continued(directory))
+
+
 def by_time(w, wanted):
     job, directory = make(w, "default", checkpoint={"keep": 1})
     result = run(job, directory, failpoint="worker-step:slow:70,worker-reduce:kill:1")
@@ -162,6 +171,7 @@ def main():
         test("undisturbed: complete", not wrong and not continued(directory), wrong)
         for check in (kills, by_time, earlier_start, damaged, seen_and_stopped):
             check(w, report(directory)["weights_sha256"])
+        after_short_round(w)
         many_deaths(w)
     finish()
 
