@@ -250,8 +250,9 @@ VIADUCT_API void viaduct_data_wait(struct viaduct *v, double seconds);
  *   if (!viaduct_snapshot_load(v, lane, steps, state, n)) { steps = 0; begin from step.weights }
  *   while (steps < step.local_steps) {
  *       make a step
- *       if (viaduct_snapshot_due(v, lane, ++steps)) viaduct_snapshot_save(v, lane, steps, state,
- * n);   }
+ *       if (viaduct_snapshot_due(v, lane, ++steps))
+ *           viaduct_snapshot_save(v, lane, steps, state, n);
+ *   }
  *
  * Ranks that hold one model together must agree on the steps that they save and load. */
 struct viaduct_buffer {
