@@ -248,6 +248,9 @@ static int train(struct rank *r, struct err *err)
         if (r->step.finished)
             return 0;
         int rc = train_step(r, err);
+        /* A fault of a GPU ruins only this process, so the job continues with a new one. */
+        if (rc == ERR_IO && device_gpu(r->t.device))
+            rc = ERR_TEMPORARY;
         if (rc < 0) {
             if (rc != ERR_ABORTED && rc != ERR_TEMPORARY)
                 viaduct_fail(r->v, rc, err->text);
