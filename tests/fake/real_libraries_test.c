@@ -12,6 +12,13 @@ static struct err e;
 static void *real; /* the library that was loaded last */
 #define REAL(name) ((__typeof__(name) *)dlsym(real, #name))
 
+/* cuDNN calls cublasLtCreate, which leaks when it finds no GPU. */
+__attribute__((visibility("default"))) const char *__lsan_default_suppressions(void);
+const char *__lsan_default_suppressions(void)
+{
+    return "leak:libcublasLt";
+}
+
 /* ---- in place of the calls that need a GPU ---- */
 static int succeed(void)
 {
