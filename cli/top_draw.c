@@ -245,7 +245,8 @@ static void draw_loss(struct canvas *c, const struct top_state *s)
     heading(c, "loss");
     print(c, "  %.4g", s->tail[s->tail_count - 1].loss);
     style(c, DIM);
-    print(c, "   %.4g to %.4g over the last %u steps", low, high, s->tail_count);
+    print(c, "   %.4g to %.4g over the last %u %s", low, high, s->tail_count,
+          s->tail[0].round ? "rounds" : "steps");
     end_line(c);
     style(c, PART_0);
     for (unsigned i = 0; i < n; i++) {
@@ -262,8 +263,13 @@ static void draw_own(struct canvas *c, const struct top_state *s)
     if (s->own.count == 0)
         return;
     heading(c, "measured");
-    for (unsigned i = 0; i < s->own.count; i++)
-        print(c, "  %s %.4g", s->own.at[i].name, s->own.at[i].value);
+    for (unsigned i = 0, used = strlen("measured"); i < s->own.count; i++) {
+        char text[128];
+        used += (unsigned)snprintf(text, sizeof text, "  %s %.4g", s->own.at[i].name,
+                                   s->own.at[i].value);
+        if (i == 0 || used <= c->look->width)
+            put(c, text);
+    }
     end_line(c);
 }
 

@@ -175,8 +175,8 @@ void snapshots_tell(struct viaduct *v, bool again)
                              .saved = atomic_load(&v->steps_saved),
                              .lanes = (uint16_t)(v->step.lane_hi - v->step.lane_lo),
                              .contributed = v->core.contributed};
-    bool news = m.version != v->told.version || m.saved != v->told.saved ||
-                m.contributed != v->told.contributed;
+    bool news = m.version != v->told.version || m.steps != v->told.steps ||
+                m.saved != v->told.saved || m.contributed != v->told.contributed;
     if (!pace_is_local(v->plan.pace) || !m.generation || v->step.finished || !(news || again))
         return;
     v->told = m;

@@ -30,6 +30,11 @@ function tiles() {
   }
   if (world.sites.length > 1 && is(w.bytes_sent)) tile('Between sites', ...bytes(w.bytes_sent).split(' '),
     w.rounds ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
+  if (w.rounds && w.rounds < R.steps) {
+    const open = R.discarded_steps ? `; a resume repeats ${grouped(R.discarded_steps)}` : '';
+    tile('Rounds', grouped(w.rounds), null,
+      `${number(R.steps / w.rounds, 3)} local steps on average${open}`);
+  }
   tile('Restarts', grouped(anyRestart), null, anyRestart ? `${plural((R.restarts || []).reduce((n, r) => n + (r.lost_steps || 0), 0), 'step')} lost`
     : 'nothing died');
   return h('dl', { class: 'card tiles' }, out);
