@@ -243,7 +243,7 @@ void plan_explain_gpus(struct run_plan *p)
                    "fewer ranks per GPU, or %s",
                    s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
                    p->script ? "a smaller batch_size in the script, or parallel.shard"
-                             : "fewer threads, or more train.lanes");
+                             : "more train.lanes");
         if (g->missing)
             reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
                    g->count, S(g->count));

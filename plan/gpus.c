@@ -8,22 +8,27 @@
 /* An allowance per process for the CUDA context and for NVIDIA's libraries. Not measured. */
 #define CONTEXT_BYTES 800000000ull
 
-/* The trainer holds weights, activations and a gradient per thread. libviaduct holds the weights
- * again, the buffers of the lane tree, and what other ranks send. */
+/* What the probe measured, and the sum of a lane. libviaduct's buffers do not count: a script sums
+ * in host memory if they do not fit. */
+static uint64_t script_bytes(const struct run_plan *p)
+{
+    uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.engine_bytes,
+             part = p->model_bytes / p->model_ranks;
+    /* The probe held all weights and gradients, also those of the model's other ranks. */
+    return measured - MIN(measured, 2 * (p->model_bytes - part)) + part;
+}
+
+/* The least that a rank needs. The built-in worker holds the weights, and activations and a
+ * gradient per lane that it computes at once. libviaduct holds the weights again, the buffers of
+ * the lane tree, and what other ranks send. */
 static uint64_t rank_bytes(const struct run_plan *p, const struct plan_site *s, unsigned rank)
 {
-    unsigned threads = p->script ? 1 : s->threads;
-    uint64_t trainer = p->probe.engine_bytes + (threads - 1) * p->probe.engine_bytes_per_slot;
-    if (!p->script)
-        trainer += (1 + threads) * p->model_bytes;
-    else if (p->probe.gpu_bytes)
-        trainer = p->probe.gpu_bytes;
-    /* The probe held the whole model and its gradient. Such ranks sum in host memory. */
-    if (p->model_ranks > 1)
-        return CONTEXT_BYTES + trainer -
-               MIN(trainer, 2 * (p->model_bytes - p->model_bytes / p->model_ranks));
-    unsigned buffers = s->later ? 1 : lane_buffers(p->lanes, s->rank_lanes[rank], threads);
-    return CONTEXT_BYTES + trainer + (1 + buffers + (s->ranks > 1)) * p->model_bytes;
+    if (p->script)
+        return CONTEXT_BYTES + script_bytes(p);
+    unsigned at_once = pace_is_local(p->pace) ? s->threads : 1,
+             buffers = s->later ? 1 : lane_buffers(p->lanes, s->rank_lanes[rank], at_once);
+    return CONTEXT_BYTES + at_once * (p->probe.engine_bytes + p->model_bytes) +
+           (2 + buffers + (s->ranks > 1)) * p->model_bytes;
 }
 
 /* Adds the ranks of a node to the bytes of its GPUs. */
