@@ -134,7 +134,6 @@ static int take_over(struct agent *a, struct err *err)
                            .hosts = a->nodes,
                            .ended = agent_child_ended,
                            .arg = a};
-    TRY(find_gpus(a, err));
     if (site->via == VIA_MPIRUN && !a->external_gang) {
         TRY(mpirun_find(a->mpirun, sizeof a->mpirun, err));
         c->mpirun = a->mpirun;
@@ -145,6 +144,7 @@ static int take_over(struct agent *a, struct err *err)
     snprintf(c->socket_path, sizeof c->socket_path, a->node ? "%s/a-%u.%u" : "%s/a-%u",
              a->run.sockets, a->site_index, a->node);
     TRY(door_open(c->socket_path, &a->door, err));
+    TRY(find_gpus(a, err)); /* may be slow; the children of an earlier agent wait for the door */
     /* nobody dials a visiting site */
     const char *wanted = a->node || agent_is_visiting() ? NULL
                          : a->door_wanted               ? a->door_wanted

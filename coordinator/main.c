@@ -22,9 +22,9 @@
 #define ORPHAN_MS 300000
 #define LEASE_MS 10000
 #define RELAUNCH_MS 30000
-/* A script imports its libraries and may read its data before it joins. Its agent tells when it
- * dies. */
-#define SCRIPT_MS 600000
+/* A script imports its libraries and may read its data before it joins. A driver may take a minute
+ * to start many GPUs. The agent reports a worker that dies meanwhile. */
+#define SLOW_START_MS 600000
 
 static float learning_rate(const void *arg, const struct phases *phases, uint64_t round)
 {
@@ -136,8 +136,9 @@ static int open_log(struct shell *s, struct err *err)
     s->config.relaunch_ms = milliseconds("VIADUCT_RELAUNCH_MS", RELAUNCH_MS);
     struct job_worker script;
     s->scripted = job_worker_of(&s->job.spec, &script);
-    if (s->scripted)
-        s->config.gang_ms = SCRIPT_MS;
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (s->scripted || job_required_gpus(&spec->sites[i]))
+            s->config.gang_ms = SLOW_START_MS;
     s->config.lr = learning_rate;
     s->config.lr_arg = &s->job.spec.optimizer;
     s->config.tensor = name_tensor;

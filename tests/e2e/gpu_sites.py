@@ -85,6 +85,10 @@ def built_in(w, job):
     test("sites as in the demo use all four GPUs without being asked",
          not wrong and all(f"rank {n % 2} uses GPU {n}" in logged for n in range(4))
          and "2 ranks sum over nccl" in logged, wrong or logged)
+    r = run(job, w / "slow", sites({"gpus": 1}), "train.steps=2", failpoint="worker-join:slow:3000",
+            VIADUCT_RELAUNCH_MS="1000", **GPUS)
+    test("a worker with a required GPU may start slowly",
+         not complete(w / "slow", r) and not report(w / "slow")["restarts"], r)
     (w / "broken").mkdir()
     (w / "broken/libcudnn.so.9").write_text("")
     r = run(write_job(w, "cnn"), w / "cpu", VIADUCT_CUDA_LIBRARIES=f"{w}/broken:{FAKES}")
