@@ -34,8 +34,9 @@ $(BUNDLE)/made/viaduct-cuda.so: $(CUDA_PLUGIN)
 
 # Tests and benchmarks for GPUs travel with the bundle, where they use its libraries.
 GPU_PROGRAMS := $(if $(CUDA_PLUGIN),$(patsubst %.c,$B/%,\
-    $(wildcard tests/gpu/*_test.c tests/gpu/*_bench.c)))
-$(GPU_PROGRAMS): private ALL_LDFLAGS += -Wl,--disable-new-dtags,-rpath,'$$ORIGIN/../../../../lib'
+    $(wildcard tests/gpu/*_test.c tests/gpu/*_bench.c) tests/unit/net/rdma_test.c))
+$(GPU_PROGRAMS): private ALL_LDFLAGS += \
+    -Wl,--disable-new-dtags,-rpath,'$$ORIGIN/$(shell realpath -ms --relative-to=$(@D) lib)'
 #: gpu-programs   what tests/gpu/run.sh and bench/gpu.sh run
 gpu-programs: all $(GPU_PROGRAMS)
 

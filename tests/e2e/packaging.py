@@ -208,14 +208,15 @@ def gpu_tests(w, bundle):
              "--out", "bench.md", env=ON_FAKES, cwd=w, timeout=800)
     test("bench/gpu.sh runs from the bundle",
          r.returncode == 0 and (w / "bench.md").read_text().count("| rehearsed |") == 9, both(r))
-    r = rehearse("device_test|runs.py", 3)
+    r = rehearse("device_test|rdma_test|runs.py", 3)
     table = (w / "table.md").read_text()
     wanted = ("| device | 4 x ", "driver for CUDA", "cuDNN 9", "## device_test",
               "NCCL with 4 ranks: bitwise identical weights | passed")
     test("its GPU tests pass on the fakes; the table has device, driver and versions",
          r.returncode == 0 and all(text in table for text in wanted), table + r.stderr)
-    needs = call("ldd", bundle / "build/release/tests/gpu/device_test").stdout
-    test("... with the bundle's own libraries", f"libcmocka.so.0 => {bundle}/" in needs, needs)
+    needs = call("ldd", *bundle.glob("build/**/*_test")).stdout
+    test("... with the bundle's own libraries",
+         needs.count(f"libcmocka.so.0 => {bundle}/") == needs.count("libcmocka.so.0 =>") > 1, needs)
     (bundle / "tests/gpu/parts.txt").write_text(
         "0.2 | bad: hangs | /bin/sleep 100\n60 | bad: silent | /bin/true\n"
         "60 | bad: absent | absent\n60 | bad: short | /usr/bin/printf '1..2\\nok 1 - a'\n"

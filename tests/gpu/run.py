@@ -129,7 +129,8 @@ def main():
     parser.add_argument("--only", default="")
     parser.add_argument("--patience", type=float, default=1)
     options = parser.parse_args()
-    os.environ.update(DEVICE=options.device, VIADUCT_REAL_GPU="1", CMOCKA_MESSAGE_OUTPUT="TAP")
+    os.environ.update(DEVICE=options.device, VIADUCT_REAL_GPU="1", VIADUCT_TEST_REAL_VERBS="1",
+                      CMOCKA_MESSAGE_OUTPUT="TAP")
     if options.device == "cpu":
         os.environ.update(CUDA_VISIBLE_DEVICES="", MODEL_RANKS="1")
     elif not machine.doctor()["gpus"] and not machine.pytorch()[1]:
