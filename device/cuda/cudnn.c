@@ -1,4 +1,5 @@
 /* Convolutions by the graph API of cuDNN: fp32, NCHW, and only deterministic engines. */
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "device/cuda/products.h"
@@ -14,6 +15,7 @@
 
 #define FUNCTIONS(X)                 \
     X(cudnnGetVersion)               \
+    X(cudnnGetCudartVersion)         \
     X(cudnnCreate)                   \
     X(cudnnDestroy)                  \
     X(cudnnSetStream)                \
@@ -224,10 +226,25 @@ static int choose(cudnnHandle_t handle, struct plan *plan, cudnnBackendHeurMode_
 }
 
 /* ---- the table ---- */
+/* While it plans, cuDNN opens the cuBLASLt of its own CUDA version, and aborts the process if that
+ * fails. It does not search VIADUCT_CUDA_LIBRARIES, but it finds a library that is loaded. */
+static int load(struct err *err)
+{
+    char cublas[48];
+    TRY(cuda_library_load(&library, err));
+    snprintf(cublas, sizeof cublas, "libcublasLt.so.%zu", lib.cudnnGetCudartVersion() / 1000);
+    if (!gpu_library(cublas))
+        return err_set(err, ERR_NOT_FOUND,
+                       "this cuDNN needs %s, which cannot be loaded; install cuDNN and cuBLAS "
+                       "for CUDA %d, or train with `gpus: 0`",
+                       cublas, CUDA_VERSION / 1000);
+    return 0;
+}
+
 static int open_session(void *native_stream, void **out, struct err *err)
 {
     cudnnHandle_t handle;
-    TRY(cuda_library_load(&library, err));
+    TRY(load(err));
     TRY(CALL(cudnnCreate, &handle));
     int rc = CALL(cudnnSetStream, handle, native_stream);
     if (rc < 0)
@@ -291,7 +308,7 @@ static int run_plan(void *handle, void *arg, void *const *pointer, void *workspa
 
 static int version(unsigned *out, struct err *err)
 {
-    TRY(cuda_library_load(&library, err));
+    TRY(load(err));
     *out = (unsigned)lib.cudnnGetVersion();
     return 0;
 }

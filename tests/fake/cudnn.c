@@ -4,10 +4,12 @@
  * - The heuristics list unfit engines first, and to run one of them is a misuse. For the gradient
  *   of the weights, only the fallback heuristics have a fit one.
  * - The first run of a plan must not be captured.
- * With FAKE_CUDNN_NO_ENGINE set, no engine is fit. */
+ * With FAKE_CUDNN_NO_ENGINE set, no engine is fit. FAKE_CUDNN_CUDA sets its CUDA version. */
 #pragma GCC visibility push(default)
 #include <cudnn.h>
 #pragma GCC visibility pop
+
+#include <dlfcn.h>
 
 #include "tests/fake/library.h"
 
@@ -88,6 +90,12 @@ struct descriptor {
 };
 
 /* ---- handles ---- */
+size_t cudnnGetCudartVersion(void)
+{
+    const char *version = getenv("FAKE_CUDNN_CUDA");
+    return version ? strtoul(version, NULL, 10) : CUDART_VERSION;
+}
+
 size_t cudnnGetVersion(void)
 {
     return CUDNN_VERSION;
@@ -102,6 +110,7 @@ const char *cudnnGetErrorString(cudnnStatus_t status)
 cudnnStatus_t cudnnCreate(cudnnHandle_t *handle)
 {
     REQUIRE(fake_cuda_current() >= 0);
+    REQUIRE(dlopen("libcublasLt.so.13", RTLD_NOW | RTLD_NOLOAD) != NULL);
     *handle = NEW(struct cudnnContext, .gpu = fake_cuda_current());
     return CUDNN_STATUS_SUCCESS;
 }
