@@ -69,6 +69,9 @@ def commands(w, job):
          all(found["parts"][name] for name in ("GPU driver", "CUDA", "cuDNN", "NCCL"))
          and [(g["cores"], g["nic"]) for g in found["gpus"]][1:3]
          == [("0,2,4-5", "mlx5_0"), ("1,3,6-7", "mlx5_3")], found)
+    test("... and its peers", [g["peers"] for g in found["gpus"]] == [[1], [0], [3], [2]], found)
+    r = call({**GPUS, "FAKE_CUDA_FAIL": "cuModuleLoadData:1:222"}, "doctor")
+    test("... and finds a GPU that cannot load the kernels", "CUDA_ARCHS" in r.stdout, r)
     r = call({**GPUS, "FAKE_CUDNN_CUDA": "99000"}, "doctor")
     test("... and refuses a cuDNN without its cuBLASLt", "needs libcublasLt.so.99" in r.stdout, r)
     r = call({**GPUS, "FAKE_CUDA_GPUS": "1", "FAKE_CUDA_MEMORY_MB": "1000"}, "plan", job,
