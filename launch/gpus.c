@@ -92,6 +92,20 @@ int node_gpus_find(const struct job_spec *spec, unsigned site, struct node_gpus 
     return out->list.count < job_required_gpus(s) ? too_few(s, out, &why, err) : 0;
 }
 
+const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool here)
+{
+    struct node_gpus g;
+    struct job_worker script;
+    struct err ignored = ERR_INIT;
+    if (!job_required_gpus(&spec->sites[site]) &&
+        !(here && node_gpus_find(spec, site, &g, &ignored) == 0 && g.list.count))
+        return NULL;
+    if (job_worker_of(spec, &script))
+        return "if GPU code failed, set VIADUCT_GPU_SUMS=off in worker.env to sum PyTorch's "
+               "gradients in host memory, or give each site `gpus: 0` to train on CPUs";
+    return "if GPU code failed, run `viaduct doctor`, or give each site `gpus: 0` to train on CPUs";
+}
+
 int node_gpus_open(const struct job_spec *spec, unsigned site, unsigned ranks,
                    struct node_gpus *out, struct err *err)
 {

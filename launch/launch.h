@@ -143,7 +143,10 @@ struct node_gpus {
 /* ERR_NOT_FOUND: this node has fewer usable GPUs than the site requires. */
 int node_gpus_find(const struct job_spec *spec, unsigned site, struct node_gpus *out,
                    struct err *err);
-/* The same, and prepares to place the site's `ranks` on this node. Nothing needs to be freed. */
+/* What to try if the site fails in GPU code. NULL: it is not known to use GPUs. here: the site runs
+ * on this node. */
+const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool here);
+/* Like node_gpus_find, and prepares to place `ranks` on this node. Nothing needs to be freed. */
 int node_gpus_open(const struct job_spec *spec, unsigned site, unsigned ranks,
                    struct node_gpus *out, struct err *err);
 

@@ -83,6 +83,16 @@ static void print_resume(const struct supervisor *s, int code)
     rundirs_print_resume(s->dir_name, stderr);
 }
 
+/* GPUs are used by default, and a worker that crashes or hangs in a library cannot give advice. */
+static void print_gpu_advice(const struct job_spec *spec)
+{
+    const char *advice = NULL;
+    for (unsigned i = 0; i < spec->site_count && !advice; i++)
+        advice = gpu_failure_advice(spec, i, job_site_is_local(&spec->sites[i]));
+    if (advice)
+        fprintf(stderr, "%s\n", advice);
+}
+
 int supervisor_end(struct supervisor *s)
 {
     char status[32], reason[800] = "";
@@ -94,6 +104,8 @@ int supervisor_end(struct supervisor *s)
          script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);
     if (*reason)
         fprintf(stderr, "viaduct run: %s\n", reason);
+    if (!over && !rundirs_diverged(s->dir_name))
+        print_gpu_advice(&s->job.spec);
     live_summary(s->dir.run.path, stderr);
     if (strcmp(status, "completed") != 0)
         print_resume(s, s->cause ? s->cause->code : 0);

@@ -233,6 +233,22 @@ static int supervise(struct joining *j, struct err *err)
     }
 }
 
+static void print_gpu_advice(const struct joining *j)
+{
+    char path[PATH_MAX + 16];
+    struct job job = {0};
+    struct err ignored = ERR_INIT;
+    const char *advice = NULL;
+    unsigned site;
+    snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
+    if (job_load(&job, path, NULL, 0, false, &ignored) == 0 &&
+        join_find_site(&job.spec, j->site, &site, &ignored) == 0)
+        advice = gpu_failure_advice(&job.spec, site, true);
+    if (advice)
+        fprintf(stderr, "%s\n", advice);
+    job_fini(&job);
+}
+
 static int fail_with_words(const struct joining *j)
 {
     char path[PATH_MAX + 160], line[600], command[RESUME_COMMAND_BYTES];
@@ -248,6 +264,7 @@ static int fail_with_words(const struct joining *j)
     last_line_of(path, line, sizeof line);
     fprintf(stderr, "viaduct %s: the agent ended with code %d%s%s; see %s/log\n", j->q->verb,
             j->code, line[0] ? ": " : "", line, j->dir);
+    print_gpu_advice(j);
     rundirs_resume_command(j->dir, command, sizeof command);
     if (world_ended)
         fprintf(stderr, "rejoin with: %s\n", command);

@@ -101,6 +101,15 @@ def built_in(w, job):
          not complete(w / "cpu", r) and "trains on CPUs" in r.stderr and "cuDNN" in r.stderr, r)
 
 
+def failures(w, job):
+    for name, fault in (("start", "cuModuleLoadData:1:222"), ("step", "cuLaunchKernel:1:700")):
+        r = run(job, w / name, sites({}), **GPUS, FAKE_CUDA_FAIL=fault)
+        test(f"a GPU fails in the {name}: the run names the cause and `gpus: 0`", r.returncode > 0
+             and f"CUDA error {fault[-3:]}" in r.stderr and "`gpus: 0`" in r.stderr, r)
+    r = run(job, w / name, sites({"gpus": 0}), "--resume", **GPUS, FAKE_CUDA_FAIL=fault)
+    test("... and with that, it resumes", not complete(w / name, r), r)
+
+
 def launchers(w, script):
     def expect(title, name, wanted, *args, **env):
         wrong = complete(w / name, run(script, w / name, *args, **env))
@@ -195,6 +204,7 @@ def main():
         if (FAKES / "libcuda.so.1").exists():
             commands(w, job)
             built_in(w, job)
+            failures(w, job)
             launchers(w, script)
             joining(w, script)
             slurm(w, script)
