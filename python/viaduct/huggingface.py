@@ -88,6 +88,9 @@ class TrainerCallback(transformers.TrainerCallback):
                        optimizer: Any = None, train_dataloader: Any = None, **_: Any) -> None:
         if not os.environ.get("VIADUCT_RUN"):
             return
+        if args.n_gpu > 1:      # add_callback() comes after on_init_end
+            raise ValueError("the Trainer would spread each batch over the GPUs of other ranks. "
+                             "Pass this callback in Trainer(callbacks=[...]).")
         if args.load_best_model_at_end:
             raise ValueError("load_best_model_at_end needs the Trainer's own checkpoints, which a "
                              "run does not write. `viaduct ckpt ls RUN` lists the run's.")
