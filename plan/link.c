@@ -19,14 +19,19 @@ static bool rate_of(const char *text, const char *end, double *bytes_per_second)
     static const struct {
         const char *unit;
         double bytes;
-    } units[] = {{"kbit", 125}, {"Mbit", 125e3}, {"Gbit", 125e6}, {"MB", 1e6}, {"GB", 1e9}};
+    } units[] = {{"kbit", 125},   {"Mbit", 125e3}, {"Gbit", 125e6}, {"kbps", 125},
+                 {"Mbps", 125e3}, {"Gbps", 125e6}, {"kb", 125},     {"Mb", 125e3},
+                 {"Gb", 125e6},   {"kB", 1e3},     {"MB", 1e6},     {"GB", 1e9}};
     char *unit;
     double n = strtod(text, &unit);
     size_t left = (size_t)(end - unit);
     if (left > 2 && strncasecmp(end - 2, "/s", 2) == 0)
         left -= 2;
+    /* Unless "bit" is written out, the case of the b tells bits from bytes. */
+    bool bit = left == 4 && strncasecmp(unit + 1, "bit", 3) == 0;
     for (unsigned i = 0; i < ARRAY_LEN(units); i++)
-        if (left == strlen(units[i].unit) && strncasecmp(unit, units[i].unit, left) == 0) {
+        if (left == strlen(units[i].unit) && strncasecmp(unit, units[i].unit, left) == 0 &&
+            (bit || unit[1] == units[i].unit[1])) {
             *bytes_per_second = n * units[i].bytes;
             return n > 0 && n < 1e9;
         }

@@ -389,6 +389,17 @@ static void a_slower_link_takes_longer_rounds(void **state)
     json_decref(local);
 }
 
+static void bits_are_not_bytes(void **state)
+{
+    static const char *const same[] = {"8Mb/s", "8Mbps", "8MBit/s", "1MB/s"};
+    (void)state;
+    for (unsigned i = 0; i < ARRAY_LEN(same); i++) {
+        json_t *link = proposal("", same[i]);
+        assert_true(fabs(of(link, "synchronous", "exchange_seconds") - 89804 * 4 / 1e6) < 0.01);
+        json_decref(link);
+    }
+}
+
 static void links_that_are_none_are_refused(void **state)
 {
     static const char *const wrong[] = {"",           "100",         "Mbit/s",
@@ -409,6 +420,7 @@ static void links_that_are_none_are_refused(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(a_slower_link_takes_longer_rounds),
+                                       cmocka_unit_test(bits_are_not_bytes),
                                        cmocka_unit_test(links_that_are_none_are_refused),
                                        cmocka_unit_test(test_two_sites),
                                        cmocka_unit_test(test_one_site_sends_nothing),
