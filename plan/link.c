@@ -111,5 +111,10 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
     p->link.sync = way_of(p, 1, ENCODING_FLOAT32);
     p->link.best = best_of(p);
+    const struct plan_way *best = &p->link.best;
+    struct pace pace = {
+        .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};
+    p->link.rounds = pace_rounds(pace, p->ledger, p->steps);
+    p->link.run_ms = (double)p->link.rounds * best->exchange_ms + (double)p->steps * compute_ms(p);
     return 0;
 }

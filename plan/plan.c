@@ -429,6 +429,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
         p->moments = moments_of(s->script);
     p->pace.every = s->script ? s->script->every : job_every(spec);
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;
+    p->link.growth = spec->between.growth;
     p->pace.span_epochs = job_pace(spec).span_epochs;
     if (pace_is_local(p->pace)) /* the servers apply changes, by SGD */
         p->optimizer_slots = spec->between.momentum > 0;

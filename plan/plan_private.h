@@ -126,6 +126,9 @@ struct run_plan {
         char text[64];                     /* as it was given; "": none was */
         double bytes_per_second, delay_ms; /* between two sites, one way */
         struct plan_way sync, best;
+        uint32_t growth; /* of the spec, also if it is synchronous */
+        uint64_t rounds; /* of the whole run with `best`, including the short first ones */
+        double run_ms;
     } link;
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];

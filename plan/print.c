@@ -128,6 +128,13 @@ static void print_link(const struct run_plan *p, FILE *out)
         fprintf(out, "    use sync: {between: {codec: %s}}: ", codecs[best->encoding]);
     fprintf(out, "%.1f %% of the time (%.0f ms per exchange)\n", 100 * best->share,
             best->exchange_ms);
+    char total[32];
+    if (best->every > 1)
+        fprintf(out,
+                "    the whole run, with its shorter rounds: %" PRIu64
+                " exchanges take %.0f %% of %s\n",
+                p->link.rounds, 100 * (double)p->link.rounds * best->exchange_ms / p->link.run_ms,
+                duration_text(p->link.run_ms / 1e3, total));
 }
 
 static void print_costs(const struct run_plan *p, FILE *out)
