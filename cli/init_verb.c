@@ -15,7 +15,6 @@
 #include "device/device.h"
 
 #define FASHION_MNIST "/usr/share/datasets/fashion-mnist"
-#define LANES 8 /* the default of train.lanes, which init leaves out */
 
 struct found {
     char path[4][PATH_MAX + 64];
@@ -134,7 +133,8 @@ static int settle_sites(const struct args *a, struct job_init *what, struct err 
     if (what->via != VIA_SLURM && device_list_gpus(&list, &none) == 0)
         cores = list.count; /* ranks that share a GPU are slower than one */
     what->gpus = (unsigned)gpus;
-    what->ranks = gpus ? what->gpus : MAX(1u, MIN(cores / here, (unsigned)(LANES / sites)));
+    what->ranks =
+        gpus ? what->gpus : MAX(1u, MIN(cores / here, (unsigned)(JOB_INIT_LANES / sites)));
     return 0;
 }
 

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/lanes.h"
 #include "jobs/jobs.h"
 
 /* A path as YAML has it; in quotes where it would not stand for itself. */
@@ -48,12 +49,19 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
     fprintf(out, "}\n");
 }
 
+/* Each rank needs a lane. */
+static uint32_t choose_lanes(const struct job_init *w)
+{
+    unsigned ranks = w->ranks * (w->sites + (w->relay && w->gpus));
+    return MIN(MAX(ranks, (unsigned)JOB_INIT_LANES), (unsigned)LANES_MAX);
+}
+
 /* AdamW needs some dozens of steps to learn anything: a small training set gets a smaller batch.
- * Batch norm wants 4 samples in each of 8 lanes. */
-static uint32_t choose_batch(uint64_t samples)
+ * Batch norm wants 4 samples in each lane. */
+static uint32_t choose_batch(uint64_t samples, uint32_t lanes)
 {
     uint32_t batch = 256;
-    while (batch > 32 && ledger_epoch_steps((struct ledger){samples, batch}) < 64)
+    while (batch / 2 >= 4 * lanes && ledger_epoch_steps((struct ledger){samples, batch}) < 64)
         batch /= 2;
     return batch;
 }
@@ -73,16 +81,20 @@ static void print_script(FILE *out, const struct job_init *w)
             "worker: {program: ",
             w->name);
     print_path(out, w->script);
+    char lanes[24] = "";
+    if (choose_lanes(w) > JOB_INIT_LANES)
+        snprintf(lanes, sizeof lanes, ", lanes: %u", choose_lanes(w));
     fprintf(out,
             "}    # may have args: [--depth, 4] and env: {NAME: value}\n"
-            "train: {epochs: 10, batch: 128}    # batch: over all sites\n"
-            "export: {to: [safetensors]}    # or onnx, triton, which need more Python packages\n");
+            "train: {epochs: 10, batch: 128%s}    # batch: over all sites\n"
+            "export: {to: [safetensors]}    # or onnx, triton, which need more Python packages\n",
+            lanes);
 }
 
 static void print_model(FILE *out, const struct job_init *w)
 {
     bool cnn = strcmp(w->family, "cnn") == 0;
-    uint32_t batch = choose_batch(w->samples);
+    uint32_t batch = choose_batch(w->samples, choose_lanes(w));
     uint64_t warmup = choose_warmup(ledger_epoch_steps((struct ledger){w->samples, batch}));
     fprintf(out,
             "viaduct: v1\nname: %s\nmodel: {family: %s, classes: %u, input: [%u, %u, %u]%s}   # or "
@@ -99,12 +111,14 @@ static void print_model(FILE *out, const struct job_init *w)
             "  optimizer: {name: adamw, lr: %s, weight_decay: 0.01, schedule: cosine, final: 0.01, "
             "warmup: %llu}\n",
             batch, cnn ? "0.01" : "0.002", (unsigned long long)warmup);
+    if (choose_lanes(w) > JOB_INIT_LANES)
+        fprintf(out, "  lanes: %-47u# at least one per rank\n", choose_lanes(w));
 }
 
 void job_init_print(FILE *out, const struct job_init *w)
 {
     static const char *const hints[] = {
-        [VIA_LOCAL] = "ranks: processes, on the cores of this machine",
+        [VIA_LOCAL] = "ranks: processes, on the cores or GPUs of this machine",
         [VIA_MPIRUN] = "mpirun -n RANKS viaduct run SPEC",
         [VIA_SLURM] = "viaduct submit SPEC; partition, account, slurm: {mem: 8G, ...} may be added",
         [VIA_JOIN] = "viaduct run SPEC says how a machine joins",

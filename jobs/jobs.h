@@ -269,6 +269,7 @@ struct job_init {
     /* HOST:PORT of a login node through which a cloud machine joins a Slurm job; NULL: none does */
     const char *relay;
 };
+#define JOB_INIT_LANES 8 /* the default of train.lanes */
 void job_init_print(FILE *out, const struct job_init *what);
 
 /* What may not change on resume: model, training data, and how it is trained but for the number of

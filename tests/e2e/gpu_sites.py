@@ -61,6 +61,8 @@ def without_gpus(w, job):
          shared == 4 * own and refused == [False, True], plans)
     r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 4)
     test("... init --gpus", "ranks: 4, time: 4h, gpus: 4}" in r.stdout, r)
+    r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 8, "--sites", 2)
+    test("... init gives each of 16 GPUs a lane", "lanes: 16" in r.stdout, r)
 
 
 def commands(w, job):
