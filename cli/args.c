@@ -133,6 +133,9 @@ int args_one_spec(const struct args *a, const char *usage, struct err *err)
 {
     if (a->positional_count == 0)
         return err_set(err, ERR_USAGE, "the spec is missing: viaduct %s", usage);
+    if (a->positional_count > 1 && strncmp(a->positional[1], "sites[", 6) == 0)
+        return err_set(err, ERR_USAGE, "'%s': write the index after a dot, as in sites.0.ranks=2",
+                       a->positional[1]);
     if (a->positional_count > 1)
         return err_set(err, ERR_USAGE,
                        "'%s' is not an override of the form key.path=value, and %s already is the "

@@ -247,6 +247,11 @@ void plan_explain_gpus(struct run_plan *p)
         if (g->missing)
             reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
                    g->count, S(g->count));
+        if (!p->script && s->ranks < g->count * s->nodes)
+            reason(
+                p,
+                "limit: %s uses only %u of its %u GPUs; raise `ranks`, which counts over all nodes",
+                s->name, s->ranks, g->count * s->nodes);
         if (g->count && s->ranks > g->count * s->nodes)
             reason(p, "limit: ranks of %s share a GPU, so they sum in host memory, without NCCL",
                    s->name);
