@@ -1,5 +1,6 @@
 """viaduct.TrainerCallback: a Hugging Face Trainer in a run, against the same Trainer alone with gradient accumulation. The parameter servers are in this process.
 Prints TAP."""
+import argparse
 import os
 import sys
 import tempfile
@@ -93,4 +94,7 @@ far = max((a - b).abs().max().item() for a, b in zip(wanted.parameters(), model.
 test("... weights too", far < 1e-3, far)
 test("its evaluation reaches the run's metrics; it writes no checkpoints of its own", "eval_loss" in servers.values and not saved, f"{servers.values} {saved}")
 test(f"a schedule for another number of steps is refused: {said[:80]}", "max_steps=25" in said, said)
+several = argparse.Namespace(n_gpu=4, _n_gpu=4)
+viaduct.TrainerCallback().on_init_end(several, None, None)
+test("a Trainer leaves the GPUs of other ranks alone", several._n_gpu == 1)
 finish()
