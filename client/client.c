@@ -275,7 +275,7 @@ static void *serve(void *arg)
 int client_start(struct viaduct *v, struct err *err)
 {
     TRY(loop_new(&v->loop, err));
-    loop_use_rdma(v->loop, v->site, &v->log);
+    loop_use_rdma(v->loop, v->site, v->run.path, &v->log);
     struct ps_peers_config peers = {.loop = v->loop,
                                     .run = &v->run,
                                     .identity = v->identity,

@@ -77,6 +77,7 @@ static int open_port(struct viaduct *v, struct err *err)
                                  .identity = v->identity,
                                  .job = v->run.job,
                                  .site_name = v->site,
+                                 .run_path = v->run.path,
                                  .log = &v->log,
                                  .site = v->hello.who.site,
                                  .rank = v->hello.who.index,

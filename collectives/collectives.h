@@ -32,7 +32,8 @@ struct coll_port_config {
     const char *address;
     const struct identity *identity; /* a worker's; kept by the caller */
     const char *job, *site_name;
-    struct log *log; /* gets the transport of each link; NULL, or kept by the caller */
+    const char *run_path; /* for loop_use_rdma */
+    struct log *log;      /* gets the transport of each link; NULL, or kept by the caller */
     uint8_t site;
     uint16_t rank;
     uint32_t incarnation;

@@ -474,7 +474,7 @@ static void *serve(void *arg)
 static int start(struct coll_port *p, struct err *err)
 {
     TRY(loop_new(&p->loop, err));
-    loop_use_rdma(p->loop, p->site_name, p->config.log);
+    loop_use_rdma(p->loop, p->site_name, p->config.run_path, p->config.log);
     TRY(net_listen(p->loop, p->config.address, p->config.identity, &p->hello, &stranger_ops, p,
                    &p->listener, err));
     /* Signals are for the trainer's own threads. */

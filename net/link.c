@@ -234,7 +234,7 @@ static void report(struct link *link)
 {
     link->state = LINK_OVER;
     owned_remove(&link->waiting);
-    link_rdma_log_failure(link);
+    link_rdma_record_failure(link);
     link->ops.closed(link->arg, link, &link->why);
     linger(link);
 }

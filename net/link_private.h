@@ -36,6 +36,7 @@ enum upgrade_state {
 struct link_rdma {
     enum upgrade_state state;
     bool peer_ready;
+    unsigned failures_before; /* of the fabric, when the set-up began */
     struct rdma_stream *stream;
     struct watch *watch;
     char port[RDMA_PORT_TEXT_BYTES];
@@ -108,7 +109,7 @@ int link_rdma_message(struct link *link, const struct msg_rdma *m, struct err *e
 /* For loop_free: blocks until posted sends have completed, 0.5 s at most for all links. A closed
  * socket still delivers its bytes, but a destroyed queue pair does not. */
 void link_rdma_settle(struct link *link);
-void link_rdma_log_failure(struct link *link); /* before closed(), which may end the process */
+void link_rdma_record_failure(struct link *link); /* before closed(), which may end the process */
 void link_rdma_drop(struct link *link);
 
 /* link_in.c */

@@ -6,19 +6,30 @@
  *
  * Until it has sent READY, an end answers any failure with DECLINE, and the link stays on TCP. A
  * later failure ends the link. The socket stays open, because it reports the death of the peer. */
+#include <errno.h>
+#include <fcntl.h>
 #include <poll.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <time.h>
+#include <unistd.h>
 
 #include "net/link_private.h"
 
 #define SLOW_CONNECT_MS 200
 #define SETTLE_MS 500
+#define FAILURES_MAX 2 /* a single failure may be a dead host */
+#define FORGET_S 3600
 
-void loop_use_rdma(struct loop *l, const char *site, struct log *log)
+void loop_use_rdma(struct loop *l, const char *site, const char *run_path, struct log *log)
 {
     struct loop_rdma *shared = loop_rdma(l);
     snprintf(shared->site, sizeof shared->site, "%s", site);
+    shared->failures_path[0] = '\0';
+    if (run_path)
+        snprintf(shared->failures_path, sizeof shared->failures_path, "%s/state/rdma-failures-%s",
+                 run_path, site);
     shared->log = log;
     rdma_choice_init(&shared->choice);
 }
@@ -51,14 +62,42 @@ static void tell(struct link *link, const struct msg_rdma *m)
         link_push(link);
 }
 
-/* ---- the end ---- */
-void link_rdma_log_failure(struct link *link)
+/* ---- a fabric that passes the probe and fails later ----
+ * A broken link restarts the workers, so the count is the size of a file. One failure breaks many
+ * links. They all write the same byte, so only a link that began afterwards raises the count. */
+static int check_failures(struct link *link, struct err *err)
 {
-    if (link->wire.sends_rdma && link_silence(link))
-        note(link, LOG_WARN, "failed over RDMA (if this repeats, set VIADUCT_RDMA=off)",
-             link_cause(link));
+    struct stat file;
+    /* On NFS, stat alone may report an old size. */
+    int fd = open(loop_rdma(link->loop)->failures_path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0)
+        return 0;
+    if (fstat(fd, &file) == 0 && time(NULL) - file.st_mtime < FORGET_S)
+        link->rdma.failures_before = (unsigned)file.st_size;
+    close(fd);
+    if (link->rdma.failures_before < FAILURES_MAX)
+        return 0;
+    return err_set(err, ERR_FAILED,
+                   "RDMA failed repeatedly in this site, so new connections avoid it for an hour");
 }
 
+void link_rdma_record_failure(struct link *link)
+{
+    const char *path = loop_rdma(link->loop)->failures_path;
+    if (!link->wire.sends_rdma || !link_silence(link))
+        return;
+    note(link, LOG_WARN, "failed over RDMA", link_cause(link));
+    if (!*path)
+        return;
+    int fd = open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    if (fd < 0 || pwrite(fd, "\n", 1, link->rdma.failures_before) != 1)
+        note(link, LOG_WARN, "cannot record its failure (if it repeats, set VIADUCT_RDMA=off)",
+             strerror(errno));
+    if (fd >= 0)
+        close(fd);
+}
+
+/* ---- the end ---- */
 void link_rdma_drop(struct link *link)
 {
     if (link->wire.sends_rdma) {
@@ -157,6 +196,7 @@ static int open_stream(struct link *link, const struct rdma_address *peer,
     wire_own_host(&link->wire, host, sizeof host);
     TRY(rdma_choose(&loop_rdma(link->loop)->choice, host, peer, &port, err));
     rdma_port_text(&port, r->port);
+    TRY(check_failures(link, err));
     TRY(rdma_open(&port, &r->stream, own, err));
     TRY(watch_start(link->loop, rdma_fd(r->stream), on_completion, link, &r->watch, err));
     watch_set(r->watch, true, false);

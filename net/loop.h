@@ -36,7 +36,8 @@ struct paths *loop_paths(struct loop *l); /* what the links of this loop have le
 
 /* What the links of a loop share for RDMA. */
 struct loop_rdma {
-    char site[64]; /* "": they do not use it */
+    char site[64];           /* "": they do not use it */
+    char failures_path[640]; /* "": failures are not counted */
     struct log *log;
     unsigned warnings;
     uint64_t settled_ms; /* how long loop_free has waited for sends */

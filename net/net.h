@@ -165,8 +165,11 @@ const char *link_peer_site(const struct link *link);
  * Later TLS links of this loop move to InfiniBand or RoCE if the peer has called this too, its
  * certificate names `site`, and a probe passes. Otherwise they stay on TCP. Owners see no
  * difference. The variable VIADUCT_RDMA is auto, off or DEVICE[:PORT[:GID]]. log: gets the outcome
- * for each link; NULL, or valid until loop_free returns. */
-void loop_use_rdma(struct loop *l, const char *site, struct log *log);
+ * for each link; NULL, or valid until loop_free returns.
+ *
+ * run_path: NULL, or the run directory. The site's processes count failures of the fabric in
+ * state/rdma-failures-SITE there. After the second one, new links stay on TCP for an hour. */
+void loop_use_rdma(struct loop *l, const char *site, const char *run_path, struct log *log);
 /* Creates a queue pair as a link would, and describes its port. ERR_NOT_FOUND: RDMA is absent or
  * off. */
 int net_rdma_check(char *port_text, size_t size, struct err *err);

@@ -445,7 +445,7 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
 {
     char path[700];
     TRY(loop_new(&p->loop, err));
-    loop_use_rdma(p->loop, p->site, &p->log);
+    loop_use_rdma(p->loop, p->site, p->run.path, &p->log);
     p->hello =
         hello_from((struct process_id){ROLE_PS, site_index, p->slot, p->instance}, p->run.job);
     p->hello.features = FEATURE_WARM;

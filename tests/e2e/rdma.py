@@ -97,6 +97,8 @@ def cut():
     (run.fabric / "fault-mtu").touch()
     run.ends_well("the fabric begins to drop large packets")
     test("... the log names the cause", "failed over RDMA" in run.log(), logs(run.dir))
+    counts = {p.name: p.stat().st_size for p in run.dir.glob("state/rdma-failures-*")}
+    test("... and the site counts one failure", counts == {"rdma-failures-onprem": 1}, counts)
 
 
 def doctor():

@@ -5,7 +5,9 @@
 #include <signal.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
+#include <utime.h>
 
 #include "net/link_private.h"
 #include "tests/fake/verbs.h"
@@ -72,7 +74,7 @@ static int begin(void **state)
     }
     log_open(&journal, path_of(b, "log"), "test", "job-a");
     journal.stderr_level = real ? LOG_INFO : LOG_ERROR;
-    loop_use_rdma(b->loop, "here", &journal);
+    loop_use_rdma(b->loop, "here", NULL, &journal);
     listen_as(b, true, b->ps, ROLE_PS, "job-a");
     return 0;
 }
@@ -175,7 +177,7 @@ static void expect_tcp(struct bench *b, const char *reason)
 static void set(struct bench *b, const char *variable, const char *value)
 {
     setenv(variable, value, 1);
-    loop_use_rdma(b->loop, "here", &journal);
+    loop_use_rdma(b->loop, "here", NULL, &journal);
 }
 
 /* ---- data ---- */
@@ -280,7 +282,7 @@ static pid_t start_child(struct bench *b, bool stops)
     struct err e = ERR_INIT;
     setenv("CMOCKA_TEST_ABORT", "1", 1);
     assert_ok(loop_new(&b->loop, &e));
-    loop_use_rdma(b->loop, "here", NULL);
+    loop_use_rdma(b->loop, "here", NULL, NULL);
     dial(b);
     RUN_UNTIL(b, on_rdma(&b->dialer));
     if (!stops)
@@ -397,12 +399,38 @@ static void test_failed_set_up(void **state)
     expect_tcp(b, "an earlier attempt: no route");
 }
 
+static void test_repeated_failures(void **state)
+{
+    struct bench *b = fake_device(state);
+    mkdir(path_of(b, "state"), 0700);
+    loop_use_rdma(b->loop, "here", b->dir, &journal);
+    for (unsigned i = 0; i < 2; i++) {
+        dial_rdma(b);
+        echo_and_close(b, SMALL); /* an orderly end does not count */
+        dial_rdma(b);
+        RUN_UNTIL(b, link_under_way(b->dialer.link) == 0);
+        inject(b, "fault-hold", 0);
+        send_all(&b->dialer, 0, 1);
+        send_all(&b->server, 0, 1);
+        age(b->dialer.link); /* two reports of one failure count once */
+        age(b->server.link);
+        RUN_UNTIL(b, b->dialer.closed && b->server.closed && counts(b).contexts == 0);
+        unlink(path_of(b, "fault-hold"));
+    }
+    *loop_rdma(b->loop) = (struct loop_rdma){0}; /* as in a restarted process */
+    loop_use_rdma(b->loop, "here", b->dir, &journal);
+    expect_tcp(b, "RDMA failed repeatedly");
+    struct utimbuf old = {.modtime = time(NULL) - 3601};
+    assert_int_equal(utime(path_of(b, "state/rdma-failures-here"), &old), 0);
+    dial_rdma(b);
+}
+
 static void test_never_between_sites(void **state)
 {
     struct bench *b = fake_device(state);
     struct err e = ERR_INIT;
     struct msg_rdma offer = {.step = RDMA_ENDPOINT, .endpoint.address.mtu = 1};
-    loop_use_rdma(b->loop, "there", &journal);
+    loop_use_rdma(b->loop, "there", NULL, &journal);
     dial(b);
     echo_and_close(b, SMALL);
     dial(b);
@@ -485,6 +513,7 @@ int main(int argc, char **argv)
         TEST(test_fork),
         TEST(test_faults_end_the_link),
         TEST(test_failed_set_up),
+        TEST(test_repeated_failures),
         TEST(test_never_between_sites),
         TEST(test_messages_out_of_order),
         TEST(test_choice),
