@@ -6,9 +6,10 @@
 #if __has_include(<nccl.h>)
 #include <nccl.h>
 
-/* Non-blocking communicators exist since 2.14. Later versions mended hangs in their abort. */
-#define OLDEST NCCL_VERSION(2, 19, 0)
-#define REMEDY "install NCCL 2.19 or later, or name its folder in VIADUCT_CUDA_LIBRARIES"
+/* Older versions keep a non-blocking group in the thread-local storage of its caller. The next call
+ * or the abort writes there, but the thread that sums ends with each change of lanes. */
+#define OLDEST NCCL_VERSION(2, 27, 0)
+#define REMEDY "install NCCL 2.27 or later, or name its folder in VIADUCT_CUDA_LIBRARIES"
 
 /* clang-format off */
 #define FUNCTIONS(F) \

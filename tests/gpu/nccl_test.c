@@ -143,10 +143,10 @@ TEST(ranks_without_a_gpu_of_their_own_fall_back)
 
 TEST(ranks_fall_back_if_nccl_does_not_start)
 {
-    struct setting s = {.ranks = 2, .lanes = 2, .variable = "FAKE_NCCL_VERSION", .value = "21003"};
-    succeeds(s, "rank 1: NCCL 2.10 is too old");
-    s.value = "22001";
-    succeeds(s, "rank 1 has 22001");
+    struct setting s = {.ranks = 2, .lanes = 2, .variable = "FAKE_NCCL_VERSION", .value = "22606"};
+    succeeds(s, "rank 1: NCCL 2.26 is too old");
+    s.value = "22700";
+    succeeds(s, "rank 1 has 22700");
     succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "fail:1:0"}, "injected fault");
     succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "stall:1:1", .timeout_ms = 100},
              "did not connect");
