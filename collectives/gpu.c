@@ -59,12 +59,12 @@ static void begin_abort(struct coll_gpu *g)
 }
 
 /* False: NCCL's kernels may still run. */
-static bool finish_abort(struct coll_gpu *g)
+static bool finish_abort(struct coll_gpu *g, uint64_t timeout_ms)
 {
     if (!g->comm)
         return true;
     begin_abort(g);
-    for (uint64_t until = coll_deadline(ABORT_MS); !atomic_load(&g->aborted); sleep_us(1000))
+    for (uint64_t until = coll_deadline(timeout_ms); !atomic_load(&g->aborted); sleep_us(1000))
         if (clock_now_ms() > until)
             return false;
     pthread_join(g->aborter, NULL);
@@ -97,7 +97,7 @@ void coll_gpu_close(struct coll_gpu *g)
 {
     if (!g)
         return;
-    if (!finish_abort(g)) {
+    if (!finish_abort(g, ABORT_MS)) {
         /* NCCL still uses the stream and the memory. The end of the process frees them. */
         if (g->aborting)
             pthread_detach(g->aborter);
@@ -331,7 +331,8 @@ int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, str
         return 0;
     for (unsigned i = 0; i < ARRAY_LEN(step) && (i == 0 || why->code == 0); i++)
         TRY(step[i](host, g, why, err));
-    if (g && why->code < 0 && !finish_abort(g))
+    /* The abort waits for NCCL's start, which ignores it while it loads its kernels. */
+    if (g && why->code < 0 && !finish_abort(g, ABORT_MS + START_TIMEOUTS * g->timeout_ms))
         return err_set(err, ERR_JOB, "%.500s. NCCL cannot be stopped either; set VIADUCT_NCCL=off",
                        why->text);
     return 0;

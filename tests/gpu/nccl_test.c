@@ -147,7 +147,8 @@ TEST(ranks_fall_back_if_nccl_does_not_start)
     succeeds(s, "rank 1: NCCL 2.26 is too old");
     s.value = "22700";
     succeeds(s, "rank 1 has 22700");
-    succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "fail:1:0"}, "injected fault");
+    succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "fail:1:0", .abort_ms = "3500"},
+             "injected fault");
     succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "stall:1:1", .timeout_ms = 100},
              "did not connect");
 }
