@@ -56,6 +56,18 @@ static bool some_own_nothing(const struct viaduct *v, unsigned ranks)
     return false;
 }
 
+/* MPI places the ranks itself, so they may be on one host or on several. */
+static void log_missing_tls(struct viaduct *v, const char *host_transport)
+{
+    if (v->core.turn > 0 || v->hello.who.index > 0 || ranks_of(v) == 1)
+        return;
+    if (strcmp(host_transport, "mpi") == 0)
+        log_info(&v->log, "sums between the hosts of an MPI job are not encrypted");
+    else if (v->over_nccl && strcmp(host_transport, "tcp") == 0)
+        log_warn(&v->log, "NCCL's links between the hosts of this site are not encrypted or "
+                          "authenticated; set VIADUCT_NCCL=off to sum over TLS");
+}
+
 /* Locked on entry and return. Sets v->coll. */
 static int open_transport(struct viaduct *v, struct lane_range lanes, struct err *err)
 {
@@ -93,6 +105,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
     }
     v->coll = coll;
     v->touched = false;
+    log_missing_tls(v, transport);
     if (v->gpu && v->openings == 1) /* only to agree on NCCL */
         return 0;
     log_info(&v->log, "%u rank%s sum%s over %s, lanes [%u, %u)", c.ranks, c.ranks == 1 ? "" : "s",

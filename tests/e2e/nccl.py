@@ -38,9 +38,12 @@ def weights(directory):
 def plain(w, wanted):
     train(w, "one rank needs no NCCL", one_site(1), "0", wanted, "over nccl",
           FAKE_NCCL_VERSION="1")
-    train(w, "two ranks", one_site(2), "01", wanted, "over nccl")
-    train(w, "three ranks on two hosts, and a second site", two_sites(3, 2), "012", wanted,
-          "over nccl", TRAINER_HOSTS="001")
+    near = train(w, "two ranks", one_site(2), "01", wanted, "over nccl")
+    far = train(w, "three ranks on two hosts, and a second site", two_sites(3, 2), "012", wanted,
+                "over nccl", TRAINER_HOSTS="001")
+    warnings = [(d / "log/worker-onprem-0.jsonl").read_text().count("not encrypted")
+                for d in (near, far)]
+    test("... only this run warns that NCCL does not encrypt", warnings == [0, 1], warnings)
     loose = train(w, "three ranks without train.deterministic", one_site(3), "012", None,
                   "over nccl", "train.deterministic=false")
     test("... NCCL adds in its own order", weights(loose) != wanted)
