@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/e2e"))
-from harness import PROGRAM, ROOT, environment, events, kill_all, processes, spec, viaduct, wait_for, workspace   # noqa: E402
+from harness import PROGRAM, ROOT, environment, events, kill_all, processes, spec, step_of, viaduct, wait_for, workspace   # noqa: E402
 from wan import Wan, inside   # noqa: E402
 
 PORT = 7322
@@ -44,12 +44,12 @@ def once(folder, link, way, rounds):
     with Wan(*link) as wan:
         run = start(wan.home, "run", job_in(folder, way), "--dir", run_dir)
         try:
-            wait_for(lambda: (run_dir / "metrics.jsonl").exists() and lines(run_dir))
+            wait_for(lambda: events(run_dir, "view"))
             start(wan.edge, "join", f"{wan.HOME}:{PORT}", "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", edge_dir)
             if not wait_for(lambda: events(run_dir, "site works"), 240):
                 raise RuntimeError("the second site never contributed")
-            first = events(run_dir, "site works")[0]["step"] + 2 * way["every"]     # one round more, in which it gets its replicas
-            wait_for(lambda: lines(run_dir)[-1]["step"] >= first, 300)
+            first = events(run_dir, "site works")[0]["step"] + way["every"]     # one round more, in which it gets its replicas
+            wait_for(lambda: step_of(run_dir) >= first, 300)
             before = wan.crossed()
             began = lines(run_dir)[-1]
             wait_for(lambda: lines(run_dir)[-1]["round"] >= began["round"] + rounds, 600)
@@ -70,7 +70,7 @@ def main():
     out = {"bench": "link"}
     with workspace() as directory:
         for name, link in LINKS.items():
-            if name == "fast":
+            if name == "fast" or (sys.argv[2:] and str(link[0]) not in sys.argv[2:]):
                 continue
             folder = Path(directory) / str(link[0])
             folder.mkdir()

@@ -382,8 +382,11 @@ static void a_slower_link_takes_longer_rounds(void **state)
     assert_true(fabs(of(slow, "synchronous", "exchange_seconds") / seconds - 1) < 0.01);
     /* the same link, whatever the spec has now; moments are counted by whole blocks */
     assert_true(fabs(of(local, "synchronous", "exchange_seconds") / seconds - 1) < 0.02);
-    /* 1000 samples in steps of 256: no round is longer */
-    assert_true(of(slow, "proposed", "share") <= 0.05 || of(slow, "proposed", "every") == 4);
+    double every = of(slow, "proposed", "every");
+    assert_true(of(slow, "proposed", "share") <= 0.025 || every == PACE_EVERY_MAX);
+    /* 1000 samples in steps of 256 */
+    assert_true(json_is_true(json_object_get(json_object_get(slow, "proposed"), "span_epochs")) ==
+                (every > 4));
     json_decref(quick);
     json_decref(slow);
     json_decref(local);
