@@ -10,4 +10,4 @@
 # Exit code: 0 measured (the table marks missed targets), 1 a part failed, 2 nothing could be run.
 set -u
 . "$(dirname "$0")/../tests/gpu/find.sh"
-exec "$python" bench/gpu.py ${rest[@]+"${rest[@]}"}
+exec "${python:?}" bench/gpu.py ${rest[@]+"${rest[@]}"}

@@ -13,7 +13,7 @@ if [[ $threads == cuda:* ]]; then
 n, data = 12800, pathlib.Path(sys.argv[1])
 (data / "images").write_bytes(struct.pack(">4I", 0x803, n, 28, 28) + os.urandom(n * 28 * 28))
 (data / "labels").write_bytes(struct.pack(">2I", 0x801, n) + bytes(range(10)) * (n // 10))' "$data"
-    keys=(data.{train,eval}="{images: $data/images, labels: $data/labels}" train.epochs=50)
+    keys=(data.{train,eval}"={images: $data/images, labels: $data/labels}" "train.epochs=50")
     if [ "${BENCH_REHEARSAL:-}" = 1 ]; then
         pairs=1 steps=1 peer_device=cpu keys+=(train.batch=4 train.lanes=4)
     fi

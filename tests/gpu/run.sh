@@ -10,4 +10,4 @@
 # Exit code: 0 no test failed, 1 a test failed or ran out of time, 2 nothing could be run.
 set -u
 . "$(dirname "$0")/find.sh"
-exec "$python" tests/gpu/run.py ${rest[@]+"${rest[@]}"}
+exec "${python:?}" tests/gpu/run.py ${rest[@]+"${rest[@]}"}
