@@ -52,7 +52,7 @@ def once(folder, link, way, rounds):
             wait_for(lambda: step_of(run_dir) >= first, 300)
             before = wan.crossed()
             began = lines(run_dir)[-1]
-            wait_for(lambda: lines(run_dir)[-1]["round"] >= began["round"] + rounds, 600)
+            wait_for(lambda: lines(run_dir)[-1]["round"] >= began["round"] + rounds, 600, every=1)
             end, bytes_sent = lines(run_dir)[-1], sum(wan.crossed()) - sum(before)
             count = end["round"] - began["round"]
             return {"samples_per_second": round((end["step"] - began["step"]) * TRAIN["batch"] / (end["seconds"] - began["seconds"]), 1), "mb_per_round": round(bytes_sent / count / 1e6, 3),

@@ -106,6 +106,7 @@ struct viaduct {
     struct lane_progress lane[LANES_MAX];
     atomic_uint steps_done, steps_saved; /* sums over `lane` */
     struct msg_progress told;
+    uint64_t told_ms;
     atomic_bool snapshots_fit, snapshots_off;
     /* what became of the step that made `version`; some ranks own nothing and have to be told */
     struct {

@@ -14,6 +14,7 @@
 
 #define MAGIC 0x32504e5344414956ull /* changes with struct header */
 #define CHUNK_BYTES (256u << 10)    /* stays in the cache between checksum and copy */
+#define TELL_STEPS_MS 500           /* often enough for a person who watches */
 #define GUESSED_BYTES_PER_MS 1000000
 
 struct header {
@@ -175,11 +176,14 @@ void snapshots_tell(struct viaduct *v, bool again)
                              .saved = atomic_load(&v->steps_saved),
                              .lanes = (uint16_t)(v->step.lane_hi - v->step.lane_lo),
                              .contributed = v->core.contributed};
-    bool news = m.version != v->told.version || m.steps != v->told.steps ||
-                m.saved != v->told.saved || m.contributed != v->told.contributed;
+    uint64_t now_ms = clock_now_ms();
+    bool moved = m.steps != v->told.steps && now_ms - v->told_ms >= TELL_STEPS_MS;
+    bool news = m.version != v->told.version || moved || m.saved != v->told.saved ||
+                m.contributed != v->told.contributed;
     if (!pace_is_local(v->plan.pace) || !m.generation || v->step.finished || !(news || again))
         return;
     v->told = m;
+    v->told_ms = now_ms;
     ps_member_send(v->member, MSG_PROGRESS, v->view.view.number, &m, NULL, 0);
 }
 
