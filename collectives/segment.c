@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/futex.h>
+#include <pthread.h>
 #include <sched.h>
 #include <stdio.h>
 #include <string.h>
@@ -33,13 +34,24 @@ static void give_up(struct segment_head *h)
     syscall(SYS_futex, &h->phase, FUTEX_WAKE, INT32_MAX, NULL, NULL, 0);
 }
 
+static const struct segment_reason *first_reason(const struct segment *s)
+{
+    unsigned told = atomic_load(&s->head->told);
+    return told ? &s->head->reason[told - 1] : NULL;
+}
+
 void segment_abort(struct segment *s, const char *why, bool blames)
 {
+    static pthread_mutex_t own_reason = PTHREAD_MUTEX_INITIALIZER; /* a rank has several threads */
+    struct segment_reason *mine = &s->head->reason[s->rank];
     unsigned untold = 0;
-    if (why && atomic_compare_exchange_strong(&s->head->told, &untold, 1)) {
-        snprintf(s->head->why, sizeof s->head->why, "%s", why);
-        atomic_store(&s->head->told, blames ? 3 : 2);
+    pthread_mutex_lock(&own_reason);
+    if (why && !first_reason(s)) {
+        snprintf(mine->why, sizeof mine->why, "%s", why);
+        mine->blames = blames;
+        atomic_compare_exchange_strong(&s->head->told, &untold, s->rank + 1);
     }
+    pthread_mutex_unlock(&own_reason);
     give_up(s->head);
 }
 
@@ -50,13 +62,15 @@ bool segment_aborted(const struct segment *s)
 
 bool segment_blames(const struct segment *s)
 {
-    return atomic_load(&s->head->told) == 3;
+    const struct segment_reason *reason = first_reason(s);
+    return reason && reason->blames;
 }
 
 int segment_given_up(const struct segment *s, struct err *err)
 {
-    if (atomic_load(&s->head->told) > 1)
-        return err_set(err, ERR_ABORTED, "%s", s->head->why);
+    const struct segment_reason *reason = first_reason(s);
+    if (reason)
+        return err_set(err, ERR_ABORTED, "%s", reason->why);
     return err_set(
         err, ERR_ABORTED,
         "the ranks of segment %s were stopped, because a rank died or exceeded the time limit",

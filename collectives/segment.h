@@ -14,15 +14,21 @@
 #define SEGMENT_LOOK_MS 100
 #define SEGMENT_WHY_BYTES 400
 
+struct segment_reason {
+    char why[SEGMENT_WHY_BYTES];
+    bool blames; /* `why` begins with the rank that is the cause */
+};
+
 struct segment_head {
     uint64_t magic, elems;
     uint32_t members, lanes, arenas;
-    /* told: 1 while `why` is being written, 2 once it can be read, 3 if it also begins with the
-     * rank that is the cause */
-    atomic_uint aborted, arrived, phase, users, told;
-    char why[SEGMENT_WHY_BYTES];
-    atomic_ullong here;    /* bit per rank of this host that has come */
-    atomic_ullong locking; /* bit per rank that holds its lock, unless it died */
+    atomic_uint aborted, arrived, phase, users;
+    /* A rank writes its own reason and then publishes it. So a rank that stops or dies in between
+     * does not hide the reason of another one. */
+    atomic_uint told; /* 1 + the first rank that published its reason; 0: none */
+    struct segment_reason reason[LANES_MAX]; /* by rank */
+    atomic_ullong here;                      /* bit per rank of this host that has come */
+    atomic_ullong locking;                   /* bit per rank that holds its lock, unless it died */
     /* by rank: phases it has entered, so that a deadline names who has not */
     atomic_uint at[LANES_MAX];
     /* By arena: what it holds. Told before the barrier of a reduce, as arenas are filled before
