@@ -209,6 +209,24 @@ static void run_copy(void *argument)
         memset(bytes_of(c->to, c->size_bytes), c->value, c->size_bytes);
 }
 
+/* Each line is written at once, so a killed process loses none. */
+static void log_traffic(const struct copy *c)
+{
+    const char *path = getenv("FAKE_CUDA_TRAFFIC");
+    if (!path || (c->to.kind == ON_DEVICE) == (c->from.kind == ON_DEVICE))
+        return;
+    FILE *log = fopen(path, "ae");
+    REQUIRE(log, "cannot open the file FAKE_CUDA_TRAFFIC");
+    fprintf(log, "%s %zu\n", c->to.kind == ON_DEVICE ? "to-device" : "to-host", c->size_bytes);
+    fclose(log);
+}
+
+static void run_logged_copy(void *argument)
+{
+    log_traffic(argument);
+    run_copy(argument);
+}
+
 static CUresult copy(struct side to, struct side from, size_t size_bytes, CUstream stream)
 {
     struct copy c = {to, from, size_bytes, 0};
@@ -216,7 +234,7 @@ static CUresult copy(struct side to, struct side from, size_t size_bytes, CUstre
     REQUIRE(to.at + size_bytes <= from.at || from.at + size_bytes <= to.at, "the ranges overlap");
     REQUIRE(!fake_captures(stream) || !(blocks || from.kind == PAGEABLE),
             "a graph needs pinned memory");
-    fake_submit(stream, run_copy, &c, sizeof c);
+    fake_submit(stream, run_logged_copy, &c, sizeof c);
     return blocks ? fake_drain(stream) : CUDA_SUCCESS;
 }
 
