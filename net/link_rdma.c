@@ -7,20 +7,15 @@
  * Until it has sent READY, an end answers any failure with DECLINE, and the link stays on TCP. A
  * later failure ends the link. The socket stays open, because it reports the death of the peer. */
 #include <errno.h>
-#include <fcntl.h>
 #include <poll.h>
 #include <stdio.h>
 #include <string.h>
-#include <sys/stat.h>
-#include <time.h>
 #include <unistd.h>
 
 #include "net/link_private.h"
 
 #define SLOW_CONNECT_MS 200
 #define SETTLE_MS 500
-#define FAILURES_MAX 2 /* a single failure may be a dead host */
-#define FORGET_S 3600
 
 void loop_use_rdma(struct loop *l, const char *site, const char *run_path, struct log *log)
 {
@@ -28,8 +23,7 @@ void loop_use_rdma(struct loop *l, const char *site, const char *run_path, struc
     snprintf(shared->site, sizeof shared->site, "%s", site);
     shared->failures_path[0] = '\0';
     if (run_path)
-        snprintf(shared->failures_path, sizeof shared->failures_path, "%s/state/rdma-failures-%s",
-                 run_path, site);
+        breaker_path(run_path, "rdma", site, shared->failures_path);
     shared->log = log;
     rdma_choice_init(&shared->choice);
 }
@@ -62,20 +56,10 @@ static void tell(struct link *link, const struct msg_rdma *m)
         link_push(link);
 }
 
-/* ---- a fabric that passes the probe and fails later ----
- * A broken link restarts the workers, so the count is the size of a file. One failure breaks many
- * links. They all write the same byte, so only a link that began afterwards raises the count. */
+/* ---- a fabric that passes the probe and fails later ---- */
 static int check_failures(struct link *link, struct err *err)
 {
-    struct stat file;
-    /* On NFS, stat alone may report an old size. */
-    int fd = open(loop_rdma(link->loop)->failures_path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0)
-        return 0;
-    if (fstat(fd, &file) == 0 && time(NULL) - file.st_mtime < FORGET_S)
-        link->rdma.failures_before = (unsigned)file.st_size;
-    close(fd);
-    if (link->rdma.failures_before < FAILURES_MAX)
+    if (breaker_allows(loop_rdma(link->loop)->failures_path, &link->rdma.failures_before))
         return 0;
     return err_set(err, ERR_FAILED,
                    "RDMA failed repeatedly in this site, so new connections avoid it for an hour");
@@ -87,14 +71,9 @@ void link_rdma_record_failure(struct link *link)
     if (!link->wire.sends_rdma || !link_silence(link))
         return;
     note(link, LOG_WARN, "failed over RDMA", link_cause(link));
-    if (!*path)
-        return;
-    int fd = open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
-    if (fd < 0 || pwrite(fd, "\n", 1, link->rdma.failures_before) != 1)
+    if (*path && !breaker_record(path, link->rdma.failures_before))
         note(link, LOG_WARN, "cannot record its failure (if it repeats, set VIADUCT_RDMA=off)",
              strerror(errno));
-    if (fd >= 0)
-        close(fd);
 }
 
 /* ---- the end ---- */

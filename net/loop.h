@@ -5,6 +5,7 @@
 
 #include <sys/socket.h>
 
+#include "base/breaker.h"
 #include "net/net.h"
 #include "net/paths.h"
 #include "net/rdma_choice.h"
@@ -36,8 +37,8 @@ struct paths *loop_paths(struct loop *l); /* what the links of this loop have le
 
 /* What the links of a loop share for RDMA. */
 struct loop_rdma {
-    char site[64];           /* "": they do not use it */
-    char failures_path[640]; /* "": failures are not counted */
+    char site[64];                          /* "": they do not use it */
+    char failures_path[BREAKER_PATH_BYTES]; /* "": failures are not counted */
     struct log *log;
     unsigned warnings;
     uint64_t settled_ms; /* how long loop_free has waited for sends */
