@@ -126,6 +126,8 @@ static int try_nccl(struct viaduct *v, struct lane_range lanes, struct err *err)
     struct err why = ERR_INIT;
     if (v->nccl_off)
         err_set(&why, ERR_USAGE, "VIADUCT_NCCL is off");
+    if (v->gpu)
+        coll_gpu_count_failures(v->gpu, v->run.path, v->site);
     pthread_mutex_unlock(&v->lock);
     int rc = coll_gpu_connect(v->coll, v->gpu, &why, err);
     pthread_mutex_lock(&v->lock);

@@ -48,6 +48,8 @@ struct coll_gpu;
 /* device: as for device_open. timeout_ms: of a transfer once all ranks have their data; large
  * models and the start of NCCL get more. */
 int coll_gpu_open(const char *device, uint64_t timeout_ms, struct coll_gpu **out, struct err *err);
+/* Counts NCCL's failures in the run directory. After repeated ones, coll_gpu_connect refuses. */
+void coll_gpu_count_failures(struct coll_gpu *g, const char *run_path, const char *site);
 /* Starts NCCL. Every rank of `host`, a gang on a host transport, calls it once; g may be NULL. On
  * entry `why` is ERR_INIT, or this rank's reason against NCCL. On return all ranks have the same
  * `why`: with code 0 they may open the transport "nccl". A single rank loads no library. */

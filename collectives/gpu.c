@@ -15,6 +15,7 @@
 #define ANSWER_MS 3000 /* after a deadline, for a living rank to report its state */
 #define ABORT_MS 3000
 #define START_TIMEOUTS 3 /* NCCL probes the topology and opens all links at its start */
+#define PROVEN_MS 600000 /* if NCCL works for so long, restarts cost less than host memory */
 #define SLOWEST_BYTES_PER_MS 50000
 
 static void sleep_us(long us)
@@ -112,6 +113,19 @@ void coll_gpu_close(struct coll_gpu *g)
     free(g);
 }
 
+/* ---- an NCCL that starts well and fails later ---- */
+void coll_gpu_count_failures(struct coll_gpu *g, const char *run_path, const char *site)
+{
+    breaker_path(run_path, "nccl", site, g->failures_path);
+}
+
+/* Call it before the gang ends, because the agent then kills the ranks. */
+static void count_failure(const struct coll_gpu *g)
+{
+    if (g->failures_path[0] && clock_now_ms() - g->first_transfer_ms < PROVEN_MS)
+        breaker_record(g->failures_path, g->failures_before);
+}
+
 /* ---- transfers ---- */
 struct progress {
     unsigned polls;
@@ -142,16 +156,17 @@ static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
     return g->ops->poll(g->comm, &busy, err); /* a kernel also ends after an error */
 }
 
-static int blame(struct coll *control, struct err *err)
+static int blame(const struct coll_gpu *g, struct coll *control, struct err *err)
 {
     for (uint64_t until = coll_deadline(CAUSE_MS); clock_now_ms() < until; sleep_us(POLL_MS * 1000))
         TRY(control->ops->watch(control, err));
+    count_failure(g);
     return coll_fail(control, err);
 }
 
 /* A stalled transfer stalls on many ranks. The cause is the rank that does not answer here. */
-static int compare_states(struct coll *control, bool done, uint64_t until_ms, uint64_t timeout_ms,
-                          struct err *err)
+static int compare_states(const struct coll_gpu *g, struct coll *control, bool done,
+                          uint64_t until_ms, uint64_t timeout_ms, struct err *err)
 {
     uint64_t all[LANES_MAX], now_ms = clock_now_ms(), usual_ms = control->cfg.timeout_ms;
     control->cfg.timeout_ms = MAX(until_ms, now_ms) - now_ms + ANSWER_MS;
@@ -168,6 +183,7 @@ static int compare_states(struct coll *control, bool done, uint64_t until_ms, ui
             "alive); check the links between the GPUs with NCCL_DEBUG=INFO, or raise "
             "VIADUCT_NCCL_TIMEOUT",
             first, (unsigned long long)timeout_ms, stalled, control->cfg.ranks);
+    count_failure(g);
     control->ops->abort(control, err->text);
     return err->code;
 }
@@ -178,13 +194,13 @@ static int transfer(struct coll_gpu *g, struct coll *control, const struct comm_
     struct progress p = {.done = count == 0};
     uint64_t until_ms = coll_deadline(timeout_ms);
     if (count && g->ops->submit(g->comm, g->stream[STREAM_WORK], move, count, err) < 0)
-        return blame(control, err);
+        return blame(g, control, err);
     while (!p.done && clock_now_ms() <= until_ms) {
         if (advance(g, &p, err) < 0)
-            return blame(control, err);
+            return blame(g, control, err);
         TRY(control->ops->watch(control, err));
     }
-    return compare_states(control, p.done, until_ms, timeout_ms, err);
+    return compare_states(g, control, p.done, until_ms, timeout_ms, err);
 }
 
 int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
@@ -192,6 +208,8 @@ int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_mov
 {
     if (control->cfg.ranks == 1)
         return 0;
+    if (!g->first_transfer_ms)
+        g->first_transfer_ms = clock_now_ms();
     /* by the size of the model, so that all ranks have the same deadline */
     uint64_t timeout_ms = g->timeout_ms + g->pool[POOL_WEIGHTS].size_bytes / SLOWEST_BYTES_PER_MS;
     int rc = transfer(g, control, move, count, timeout_ms, err);
@@ -329,6 +347,11 @@ int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, str
         err_set(why, ERR_CONFLICT, "MPI must be initialized with MPI_THREAD_SERIALIZED or higher");
     if (g && host->cfg.ranks == 1)
         return 0;
+    if (g && why->code == 0 && !breaker_allows(g->failures_path, &g->failures_before))
+        err_set(why, ERR_FAILED,
+                "NCCL failed repeatedly in this site; to try it again, stop the run, delete %.400s "
+                "and resume",
+                g->failures_path);
     for (unsigned i = 0; i < ARRAY_LEN(step) && (i == 0 || why->code == 0); i++)
         TRY(step[i](host, g, why, err));
     /* The abort waits for NCCL's start, which ignores it while it loads its kernels. */

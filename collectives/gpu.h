@@ -5,6 +5,7 @@
 #include <pthread.h>
 #include <stdatomic.h>
 
+#include "base/breaker.h"
 #include "collectives/transport.h"
 
 struct gpu_pool {
@@ -32,6 +33,9 @@ struct coll_gpu {
     bool aborting;     /* a thread of its own has `comm` */
     pthread_t aborter;
     atomic_bool aborted;
+    char failures_path[BREAKER_PATH_BYTES]; /* "": failures are not counted */
+    unsigned failures_before;
+    uint64_t first_transfer_ms; /* 0: none yet */
 };
 
 /* Makes the pool at least this large. Its content is lost if it grows. */

@@ -25,7 +25,7 @@ def train(w, title, sites, devices, wanted, logged, *keys, **env):
         log = directory / f"log/worker-onprem-{rank}.jsonl"
         if not wrong and device != "c" and logged not in log.read_text():
             wrong = f"rank {rank} does not log '{logged}'\n{logs(directory)}"
-    if bool(events(directory, "dead")) != ("TRAINER_FAULT" in env):
+    if bool(events(directory, "dead")) != any(name.endswith("_FAULT") for name in env):
         wrong += f"deaths: {events(directory, 'dead')}\n{logs(directory)}"
     test(title, not wrong, wrong)
     return directory
@@ -65,10 +65,16 @@ def faults(w, wanted):
                       TRAINER_FAULT="die:1:8")
     dead = events(directory, "dead")
     test("... the event names the rank", dead and dead[0]["who"] == "worker onprem/1", dead)
+    test("... NCCL is not blamed", not list(directory.glob("state/nccl-failures-*")))
     directory = train(w, "an error of NCCL", one_site(2), "01", wanted, "over nccl",
                       TRAINER_FAULT="fail:1:8")
     log = "".join(f.read_text() for f in directory.glob("log/worker-*.jsonl"))
     test("... its reason is logged", "injected fault" in log, log)
+    test("... one failure does not turn NCCL off", "in host memory" not in log, log)
+    directory = train(w, "NCCL fails after each start, so the site sums in host memory",
+                      one_site(2), "01", wanted, "NCCL failed repeatedly",
+                      FAKE_NCCL_FAULT="fail:1:3")
+    test("... after two failures", (directory / "state/nccl-failures-onprem").stat().st_size == 2)
 
 
 def codecs(w):
