@@ -227,7 +227,7 @@ const struct key keys[] = {
     {"sites[].slurm.profile", KEY_WORD, .doc = "sbatch: profiling data to record"},
     {"sites[].slurm.acctg-freq", KEY_WORD, .doc = "sbatch: interval of accounting and profiling"},
     {"sites[].slurm.cpus-per-task", KEY_INT, 1, 4096,
-     .doc = "sbatch: cores per node, default: ranks * threads per node"},
+     .doc = "sbatch: cores per node, default: ranks * threads per node, plus 2 * gpus"},
     {"sites[].slurm.nice", KEY_INT, 0, 2147483645, .doc = "sbatch: lower priority by this value"},
     {"sites[].slurm.priority", KEY_INT, 1, 2147483645, .doc = "sbatch: priority"},
     {"sites[].slurm.cores-per-socket", KEY_INT, 1, 1024, .doc = "sbatch: cores per socket"},

@@ -36,7 +36,8 @@ static uint32_t cores_a_node(const struct job_site *site)
     for (uint32_t i = 0; i < site->slurm.option_count; i++)
         if (strcmp(site->slurm.option[i].name, "cpus-per-task") == 0)
             return (uint32_t)strtoul(site->slurm.option[i].value, NULL, 10);
-    return job_node_ranks(site) * site->threads;
+    /* A GPU idles if the trainer shares its core with the threads for NCCL and for the links. */
+    return job_node_ranks(site) * site->threads + 2 * job_required_gpus(site);
 }
 
 /* ---- the script ---- */

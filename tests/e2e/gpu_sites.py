@@ -59,6 +59,8 @@ def without_gpus(w, job):
     refused = [any("NOT fit: a GPU" in why for why in p["reasons"]) for p in plans]
     test("... plan shows that one rank fits a GPU and four do not",
          shared == 4 * own and refused == [False, True], plans)
+    r = call(NO_GPU, "slurm", "render", job, sites({"via": "slurm", "gpus": 4, "ranks": 4}))
+    test("... a Slurm job has cores for NCCL and the links", "--cpus-per-task=12\n" in r.stdout, r)
     r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 4)
     test("... init --gpus", "ranks: 4, time: 4h, gpus: 4}" in r.stdout, r)
     r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 8, "--sites", 2)

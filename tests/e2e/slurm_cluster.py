@@ -105,7 +105,7 @@ class Cluster:
         self.conf.write_text(CONF.format(
             dir=self.dir, host=socket.gethostname(), port=ports[0], name=name, address=self._address(login or nodes[0]),
             more="CommunicationParameters=EnableIPv6" if ":" in self._address(login or nodes[0]) else "",
-            nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs=4 RealMemory=2000{gres} State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
+            nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs={4 + 2 * gpus} RealMemory=2000{gres} State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
             partitions="\n".join(f"PartitionName={p} Nodes={','.join(on)} MaxTime=600 State=UP {more}" for p, (on, more) in partitions.items())))
         if gpus:
             self._make_gpus(gpus)
