@@ -24,7 +24,10 @@ endif
 endif
 # Compute capabilities that get machine code, oldest first. It also runs on later minor versions.
 # For newer GPUs the driver compiles the PTX of the first.
-CUDA_ARCHS ?= 75 80 90
+ifeq ($(origin CUDA_ARCHS),undefined)
+CUDA_KNOWN := $(if $(NVCC),$(shell $(NVCC) --list-gpu-code))
+CUDA_ARCHS := 75 80 90 $(filter $(CUDA_KNOWN:sm_%=%),100 120)
+endif
 
 .PHONY: cuda
 #: cuda           the plugin for NVIDIA GPUs; part of `make` where nvcc is found (NVCC, CUDA_ARCHS)
