@@ -118,6 +118,8 @@ int cli_unknown_verb(const char *name);
  * code. */
 int cli_load_spec(const char *verb, struct job *job, const char *file, const struct args *a,
                   bool check_files);
+/* Warns on stderr if a partition's name suggests GPUs, but the site requests none. */
+void cli_warn_of_unrequested_gpus(const char *verb, const struct job_spec *spec);
 
 /* What `viaduct status` says of a run that no coordinator answers for, on stdout. */
 int cli_status_of_ended(const char *dir, bool json, struct err *err);

@@ -393,6 +393,7 @@ int verb_submit(int argc, char **argv)
     if (rc == 0) {
         print_submitted(&job.spec, s, args_value(&a, "--json") != NULL);
         fflush(stdout);
+        cli_warn_of_unrequested_gpus("submit", &job.spec);
         say_relay(&job.spec, s);
     }
     free(s);

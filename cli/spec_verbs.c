@@ -8,6 +8,26 @@
 #include "launch/launch.h"
 #include "net/net.h"
 
+static bool may_request_gpus(const struct job_slurm *s)
+{
+    for (uint32_t i = 0; i < s->option_count; i++)
+        if (strcmp(s->option[i].name, "gres") == 0 ||
+            strcmp(s->option[i].name, "gpus-per-node") == 0)
+            return true;
+    return false;
+}
+
+void cli_warn_of_unrequested_gpus(const char *verb, const struct job_spec *spec)
+{
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (s->gpus == GPUS_AUTO && s->slurm.partition && strcasestr(s->slurm.partition, "gpu") &&
+            !may_request_gpus(&s->slurm))
+            fprintf(stderr,
+                    "viaduct %s: warning: site '%s' requests no GPUs in partition '%s', so it may "
+                    "train on CPUs; add `gpus: N`, or `gpus: 0` if you want CPUs\n",
+                    verb, s->name, s->slurm.partition);
+}
+
 /* The spec stays valid: it may be meant for another machine. */
 static void warn_of_missing_gpus(const struct job_spec *spec)
 {
@@ -36,8 +56,10 @@ int verb_validate(int argc, char **argv)
         problems_print(&job->problems, stderr);
     else if (rc < 0)
         err_print("validate", &err);
-    if (rc == 0)
+    if (rc == 0) {
         warn_of_missing_gpus(&job->spec);
+        cli_warn_of_unrequested_gpus("validate", &job->spec);
+    }
     if (rc == 0 && !args_value(&a, "--json"))
         printf("%s: valid\n", a.positional[0]);
     job_fini(job);

@@ -53,6 +53,10 @@ def without_gpus(w, job):
          r)
     r = call(NO_GPU, "validate", job, two)
     test("... validate warns", r.returncode == 0 and "no usable GPU" in r.stderr, r)
+    warned = ["requests no GPUs" in call(NO_GPU, "validate", job,
+                                         sites({"via": "slurm", "partition": "gpu", **more})).stderr
+              for more in ({}, {"gpus": 0}, {"gpus": 1}, {"slurm": {"gres": "gpu:1"}})]
+    test("... and warns of a GPU partition without a request", warned == [1, 0, 0, 0], warned)
     plans = [json.loads(call(NO_GPU, "plan", job, sites({"via": "slurm", "gpus": n, "ranks": 4}),
                              "--gpu-memory", 2, "--json").stdout) for n in (4, 1)]
     own, shared = (p["sites"][0]["gpus"]["needed_bytes"] for p in plans)
