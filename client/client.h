@@ -36,6 +36,7 @@ struct viaduct {
     char device[24];      /* viaduct_config.device; "": the host */
     uint32_t model_ranks; /* that hold one model together; 0, 1: one */
     uint32_t lanes_at_once;
+    bool drafts;
     /* calls of the trainer in its steps: one that computes for hours gets on */
     atomic_ullong progress;
     struct rundir run;
@@ -175,6 +176,9 @@ int client_misused(const struct viaduct *v, struct viaduct_error *out, const cha
 int client_open_gpu(struct viaduct *v, struct err *err);
 int client_begin_puts(struct viaduct *v, struct err *err);       /* at the start of a step */
 int client_check_puts(const struct viaduct *v, struct err *err); /* names a missing gradient */
+/* coll_reduce, with a log line about wrong drafts. */
+int client_reduce(struct viaduct *v, const struct lane_totals *totals, struct coll_sums *sums,
+                  struct err *err);
 void client_close_memory(struct viaduct *v); /* after all copies: the gang and the streams */
 
 /* times.c: where the step's time goes. The first two in the trainer's thread; the others locked. */

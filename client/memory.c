@@ -173,8 +173,27 @@ int client_check_puts(const struct viaduct *v, struct err *err)
     return 0;
 }
 
-static int put(struct viaduct *v, uint32_t lane, struct coll_run part, struct viaduct_memory from,
-               struct err *err)
+int client_reduce(struct viaduct *v, const struct lane_totals *totals, struct coll_sums *sums,
+                  struct err *err)
+{
+    struct coll_drafts before = coll_drafts(v->coll);
+    TRY(coll_reduce(v->coll, totals, sums, err));
+    struct coll_drafts now = coll_drafts(v->coll);
+    if (now.repeated_buckets && !before.repeated_buckets)
+        log_info(
+            &v->log,
+            "gradients changed after the backward pass of step %llu, so the site summed them again",
+            (unsigned long long)v->step.step + 1);
+    if (before.wanted && !now.wanted)
+        log_info(&v->log,
+                 "gradients keep changing after the backward pass, so sums no longer overlap it");
+    return 0;
+}
+
+enum put_kind { PUT_FINAL, PUT_DRAFT };
+
+static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll_run part,
+               struct viaduct_memory from, struct err *err)
 {
     const struct layout *l = &v->layout;
     struct memory at;
@@ -191,6 +210,8 @@ static int put(struct viaduct *v, uint32_t lane, struct coll_run part, struct vi
                            lane, l->tensors[t].name);
     atomic_fetch_add(&v->progress, 1);
     TRY(memory_of(v, from, &at, err));
+    if (kind == PUT_DRAFT)
+        return coll_draft_lane(v->coll, lane, part, at, err);
     TRY(coll_put_lane(v->coll, lane, part, at, err));
     for (uint32_t t = first; v->put && t <= last; t++)
         atomic_store(was_put(v, lane, t), true);
@@ -203,7 +224,9 @@ int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory
     struct err err = ERR_INIT;
     if (!v || !v->in_step)
         return client_misused(v, error, "viaduct_put_gradient: call viaduct_next first");
-    return put(v, lane, coll_whole(&v->layout), from, &err) < 0 ? client_error(error, &err) : 0;
+    return put(v, PUT_FINAL, lane, coll_whole(&v->layout), from, &err) < 0
+               ? client_error(error, &err)
+               : 0;
 }
 
 int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32_t count,
@@ -213,7 +236,26 @@ int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32
     struct coll_run part = {0};
     if (!v || !v->in_step)
         return client_misused(v, error, "viaduct_put_tensors: call viaduct_next first");
-    if (part_of(&v->layout, first, count, &part, &err) < 0 || put(v, lane, part, from, &err) < 0)
+    if (part_of(&v->layout, first, count, &part, &err) < 0 ||
+        put(v, PUT_FINAL, lane, part, from, &err) < 0)
         return client_error(error, &err);
     return 0;
+}
+
+int viaduct_draft_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32_t count,
+                          struct viaduct_memory from, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct coll_run part = {0};
+    if (!v || !v->in_step)
+        return client_misused(v, error, "viaduct_draft_tensors: call viaduct_next first");
+    if (part_of(&v->layout, first, count, &part, &err) < 0 ||
+        put(v, PUT_DRAFT, lane, part, from, &err) < 0)
+        return client_error(error, &err);
+    return 0;
+}
+
+bool viaduct_wants_drafts(const struct viaduct *v)
+{
+    return v && v->in_step && coll_drafts(v->coll).wanted;
 }

@@ -81,6 +81,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
                             .gpu = v->gpu,
                             .encoding = v->plan.encoding,
                             .any_order = !v->plan.deterministic,
+                            .drafts = v->drafts,
                             .segment = v->segment,
                             .port = v->port,
                             .where = &v->gang,
@@ -436,7 +437,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
     int rc = coll_wait_lanes(v->coll, &err);
     times_add(v, TIME_COMPUTE);
     if (rc == 0)
-        rc = coll_reduce(v->coll, t, &sums, &err);
+        rc = client_reduce(v, t, &sums, &err);
     times_add(v, TIME_INSIDE);
     if (rc == 0 && settings_check_gang(v, &sums, &err) < 0)
         return give_up(v, &err, error);

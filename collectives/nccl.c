@@ -81,28 +81,79 @@ static int count_put(struct nccl *n, struct node_sum *s, struct coll_run part, s
     return 0;
 }
 
+static int copy_in(struct nccl *n, float *arena, struct handle vacant, struct coll_run part,
+                   struct memory from, struct err *err)
+{
+    bool on_host = from.space == SPACE_HOST;
+    struct stream *stream = on_host ? n->gpu->stream[STREAM_FROM_HOST] : from.stream;
+    struct handle copied;
+    TRY(stream_after(stream, vacant, err));
+    TRY(stream_copy(stream, arena + part.first_offset, SPACE_DEVICE, from.pointer, from.space,
+                    part.elems * sizeof(float), &copied, err));
+    return on_host ? handle_wait(copied, COPY_TIMEOUT_MS, err)
+                   : stream_after(n->gpu->stream[STREAM_LANES], copied, err);
+}
+
+/* Locked. */
+static bool has_draft(const struct nccl *n, unsigned lane, uint32_t block)
+{
+    return n->drafts.any && n->drafts.lanes[block] >> lane & 1;
+}
+
+/* Takes the first blocks of *part: those that all have a draft, or all have none. Shortens *part to
+ * these blocks. */
+static int take_alike(struct nccl *n, unsigned lane, struct coll_run *part, struct memory from,
+                      bool is_draft, struct err *err)
+{
+    uint32_t first = part->first_block, end = first + 1;
+    struct handle vacant = {0};
+    float *arena = NULL;
+    pthread_mutex_lock(&n->lock);
+    int rc = take_arena(n, lane, &arena, &vacant, err);
+    bool drafted = has_draft(n, lane, first);
+    while (end < first + part->block_count && has_draft(n, lane, end) == drafted)
+        end++;
+    pthread_mutex_unlock(&n->lock);
+    *part = coll_blocks(n->c->cfg.layout, first, end);
+    if (rc < 0 || (drafted && is_draft))
+        return rc;
+    TRY(drafted ? nccl_amend(n, arena, *part, from, err)
+                : copy_in(n, arena, vacant, *part, from, err));
+    pthread_mutex_lock(&n->lock);
+    n->drafts.any |= is_draft;
+    for (uint32_t b = first; b < end && (drafted || is_draft); b++)
+        n->drafts.lanes[b] ^= 1ull << lane;
+    rc = drafted ? 0 : count_put(n, node_of(n, lane), *part, err);
+    pthread_mutex_unlock(&n->lock);
+    return rc;
+}
+
+static int take_blocks(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
+                       bool is_draft, struct err *err)
+{
+    float *source = from.pointer;
+    for (uint32_t b = part.first_block, end = b + part.block_count; b < end;) {
+        struct coll_run piece = coll_blocks(c->cfg.layout, b, end);
+        from.pointer = source + (piece.first_offset - part.first_offset);
+        TRY(take_alike(c->state, lane, &piece, from, is_draft, err));
+        b += piece.block_count;
+    }
+    return 0;
+}
+
 /* A put succeeds after the end of the gang, as with the other transports. The reduce reports it. */
 static int nccl_put(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                     struct err *err)
 {
-    struct nccl *n = c->state;
-    bool on_host = from.space == SPACE_HOST;
-    struct stream *stream = on_host ? n->gpu->stream[STREAM_FROM_HOST] : from.stream;
-    struct handle vacant = {0}, copied;
-    float *arena = NULL;
-    pthread_mutex_lock(&n->lock);
-    int rc = take_arena(n, lane, &arena, &vacant, err);
-    pthread_mutex_unlock(&n->lock);
-    TRY(rc);
-    TRY(stream_after(stream, vacant, err));
-    TRY(stream_copy(stream, arena + part.first_offset, SPACE_DEVICE, from.pointer, from.space,
-                    part.elems * sizeof(float), &copied, err));
-    TRY(on_host ? handle_wait(copied, COPY_TIMEOUT_MS, err)
-                : stream_after(n->gpu->stream[STREAM_LANES], copied, err));
-    pthread_mutex_lock(&n->lock);
-    rc = count_put(n, node_of(n, lane), part, err);
-    pthread_mutex_unlock(&n->lock);
-    return rc;
+    return take_blocks(c, lane, part, from, false, err);
+}
+
+int coll_draft_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
+                    struct err *err)
+{
+    if (!coll_drafts(c).wanted || !nccl_on_own_gpu(c->state, from))
+        return 0;
+    return take_blocks(c, lane, part, from, true, err);
 }
 
 static void nccl_lane_done(struct coll *c, unsigned lane)
@@ -148,6 +199,8 @@ static int nccl_reduce(struct coll *c, const struct lane_totals *totals, struct 
     int rc = finish_round(n, err);
     pthread_mutex_unlock(&n->lock);
     TRY(rc);
+    if (nccl_correct_drafts(n, err) < 0)
+        return coll_fail(n->control, err);
     TRY(coll_reduce(n->control, totals, &unused, err));
     memcpy(c->totals, n->control->totals, sizeof c->totals);
     return 0;

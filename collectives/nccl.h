@@ -26,7 +26,10 @@ struct node_sum {
     unsigned terms;
     struct lane_range term[LANES_MAX];
     uint8_t term_rank[LANES_MAX];
-    float *received[LANES_MAX];    /* on the device: the own blocks of other ranks' terms */
+    float *received[LANES_MAX]; /* on the device: the own blocks of other ranks' terms */
+    /* On the device, with drafts: the sum of an own term, if it would overwrite a lane's arena.
+     * Where NCCL adds, all own lanes are term 0. */
+    float *spare[LANES_MAX];
     uint8_t *encoded;              /* on the device, with a codec */
     uint8_t *staged;               /* pinned: the own blocks of the sum */
     struct handle copied[BUCKETS]; /* into `staged` */
@@ -37,6 +40,17 @@ struct node_sum {
         uint64_t buckets;
         struct handle puts;
     } complete[BUCKETS]; /* in the order of STREAM_LANES */
+};
+
+struct drafts {
+    bool allowed;                              /* by all ranks */
+    struct kernel_block *table, *device_table; /* all blocks of the arena; the first is pinned */
+    uint32_t *differs, *device_differs;        /* by block: a put has changed a draft */
+    unsigned wasted_rounds;
+    uint64_t repeated_buckets;
+    /* Under the lock during a round. */
+    uint64_t *lanes; /* by block: the lanes whose draft awaits its put */
+    bool any;
 };
 
 struct nccl { /* the state of struct coll */
@@ -56,6 +70,7 @@ struct nccl { /* the state of struct coll */
     struct node_sum node[LANE_NODES_MAX];
     struct comm_move move[MOVES_MAX];
     unsigned moves;
+    struct drafts drafts;
 
     float *weights, *own_weights;        /* on the device; pinned */
     uint32_t pending_first, pending_end; /* stored blocks whose copy has not begun */
@@ -74,10 +89,22 @@ int nccl_open(struct coll *c, struct err *err);
 void nccl_close(struct coll *c);
 arenas_add_fn nccl_add_lanes;
 void *nccl_sum_rounds(void *nccl);
+/* Sums and stages complete buckets. All ranks call it right after an exchange of `control`. */
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err);
 /* Waits without a deadline, because the trainer's own work precedes h. */
 int nccl_wait_for_trainer(struct nccl *n, struct handle h, struct err *err);
 /* Removes the first run of consecutive buckets from a set that is not empty. */
 struct coll_run nccl_take_run(const struct nccl *n, uint64_t *buckets);
 struct coll_run nccl_owned_by(const struct nccl *n, struct coll_run run, unsigned rank);
+
+/* ---- nccl_drafts.c ---- */
+int nccl_agree_on_drafts(struct nccl *n, struct err *err); /* before memory is laid out */
+int nccl_prepare_drafts(struct nccl *n, struct err *err);  /* after that, on STREAM_FROM_HOST */
+bool nccl_on_own_gpu(const struct nccl *n, struct memory m);
+/* The put of drafted blocks. */
+int nccl_amend(struct nccl *n, float *arena, struct coll_run part, struct memory from,
+               struct err *err);
+/* All ranks call it after their thread has finished the round. */
+int nccl_correct_drafts(struct nccl *n, struct err *err);
 
 #endif

@@ -98,6 +98,23 @@ static void *carve(struct carving *from, size_t size_bytes)
     return piece;
 }
 
+static void carve_drafts(struct nccl *n, struct carving *device, struct carving *host)
+{
+    struct drafts *d = &n->drafts;
+    size_t blocks = n->c->cfg.layout->block_count, flat_bytes = coll_flat_bytes(&n->c->cfg);
+    d->table = carve(host, blocks * sizeof *d->table);
+    d->differs = carve(host, blocks * sizeof *d->differs);
+    d->device_table = carve(device, blocks * sizeof *d->table);
+    d->device_differs = carve(device, blocks * sizeof *d->differs);
+    for (struct node_sum *s = n->node; s < n->node + n->c->node_count; s++) {
+        if (!s->terms)
+            s->spare[0] = carve(device, flat_bytes);
+        for (unsigned t = 0; t < s->terms; t++)
+            if (s->term_rank[t] == n->c->cfg.rank && s->term[t].hi - s->term[t].lo > 1)
+                s->spare[t] = carve(device, flat_bytes);
+    }
+}
+
 static void carve_sums(struct nccl *n, struct carving *device, struct carving *host)
 {
     const struct coll *c = n->c;
@@ -111,6 +128,8 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
         s->encoded = c->cfg.encoding ? carve(device, staged_bytes) : NULL;
         s->staged = carve(host, staged_bytes);
     }
+    if (n->drafts.allowed)
+        carve_drafts(n, device, host);
 }
 
 static int allocate(struct nccl *n, struct err *err)
@@ -132,6 +151,7 @@ static int allocate(struct nccl *n, struct err *err)
     n->own_weights = g->pool[POOL_HOST_WEIGHTS].memory;
     carve_sums(n, &(struct carving){.memory = g->pool[POOL_SUMS].memory},
                &(struct carving){.memory = g->pool[POOL_HOST_SUMS].memory});
+    TRY(nccl_prepare_drafts(n, err));
     TRY(stream_copy(g->stream[STREAM_FROM_HOST], n->device_block, SPACE_DEVICE, n->block,
                     SPACE_HOST, (n->c->block_count + 1) * sizeof *n->block, &h, err));
     return handle_wait(h, COPY_TIMEOUT_MS, err);
@@ -161,6 +181,8 @@ int nccl_open(struct coll *c, struct err *err)
     place_blocks(n);
     TRY(coll_runs(&c->cfg, n->run, err));
     TRY(open_control(n, err));
+    if (nccl_agree_on_drafts(n, err) < 0)
+        return coll_fail(n->control, err);
     if (allocate(n, err) < 0) {
         err_wrap(err, "buffers for sums on the GPU (VIADUCT_NCCL=off sums in host memory)");
         return coll_fail(n->control, err);
@@ -193,6 +215,7 @@ void nccl_close(struct coll *c)
     pthread_cond_destroy(&n->wake);
     pthread_mutex_destroy(&n->lock);
     free(n->bucket_of);
+    free(n->drafts.lanes);
     free(n->block);
     free(n);
 }

@@ -33,23 +33,30 @@ int nccl_wait_for_trainer(struct nccl *n, struct handle h, struct err *err)
 }
 
 /* ---- one batch ---- */
+static struct lane_range lanes_of(const struct node_sum *s, unsigned t)
+{
+    return s->terms ? s->term[t] : s->lanes;
+}
+
 /* The arena that holds, or will hold, the sum of an own term. */
-static float *arena_of(const struct terms *own, struct lane_range term)
+static float *arena_of(const struct node_sum *s, const struct terms *own, unsigned t)
 {
     unsigned i = 0;
-    while (own->node[i].lo < term.lo)
+    if (s->spare[t])
+        return s->spare[t];
+    while (own->node[i].lo < lanes_of(s, t).lo)
         i++;
     return (float *)(uintptr_t)own->at[i];
 }
 
-/* Adds the own arenas inside `total` into the first of them. Where NCCL adds, they need not form a
- * node of the lane tree, so they become the leaves of a tree of their own. */
-static int add_own(struct nccl *n, const struct node_sum *s, const struct terms *own,
-                   struct lane_range total, struct coll_run run, struct err *err)
+/* Adds the own arenas of a term. Where NCCL adds, they need not form a node of the lane tree,
+ * so they become the leaves of a tree of their own. */
+static int add_own(struct nccl *n, const struct node_sum *s, const struct terms *own, unsigned t,
+                   struct coll_run run, struct err *err)
 {
-    struct lane_range node[LANES_MAX];
+    struct lane_range node[LANES_MAX], total = lanes_of(s, t);
     const float *at[LANES_MAX];
-    float *sum = arena_of(own, total) + run.first_offset;
+    float *sum = arena_of(s, own, t) + run.first_offset;
     uint16_t count = 0;
     for (unsigned i = 0; i < own->count; i++) {
         if (own->node[i].lo < total.lo || own->node[i].hi > total.hi)
@@ -57,7 +64,7 @@ static int add_own(struct nccl *n, const struct node_sum *s, const struct terms 
         node[count] = s->terms ? own->node[i] : (struct lane_range){count, (uint16_t)(count + 1)};
         at[count++] = own->at[i] + run.first_offset;
     }
-    if (count < 2)
+    if (count < 2 && !s->spare[t])
         return 0;
     return stream_lane_sum(n->gpu->stream[STREAM_WORK], s->terms ? n->c->cfg.lanes : count,
                            s->terms ? total : (struct lane_range){0, count}, node, at, count, sum,
@@ -80,13 +87,13 @@ static int scatter(struct nccl *n, const struct node_sum *s, const struct terms 
 {
     struct coll_run part = nccl_owned_by(n, run, n->c->cfg.rank);
     if (!s->terms) {
-        TRY(add_own(n, s, own, s->lanes, run, err));
-        move_to_owners(n, COMM_REDUCE, arena_of(own, s->lanes), run);
+        TRY(add_own(n, s, own, 0, run, err));
+        move_to_owners(n, COMM_REDUCE, arena_of(s, own, 0), run);
     }
     for (unsigned t = 0; t < s->terms; t++) {
         if (!s->received[t]) {
-            TRY(add_own(n, s, own, s->term[t], run, err));
-            move_to_owners(n, COMM_SEND, arena_of(own, s->term[t]), run);
+            TRY(add_own(n, s, own, t, run, err));
+            move_to_owners(n, COMM_SEND, arena_of(s, own, t), run);
         } else if (part.elems) {
             float *to = s->received[t] + (part.first_offset - n->c->first_offset);
             n->move[n->moves++] = (struct comm_move){COMM_RECEIVE, s->term_rank[t], to, part.elems};
@@ -118,7 +125,16 @@ static int copy_to_host(struct nccl *n, struct node_sum *s, const uint8_t *from,
 static float *term_at(const struct nccl *n, const struct node_sum *s, const struct terms *own,
                       unsigned t)
 {
-    return s->received[t] ? s->received[t] : arena_of(own, s->term[t]) + n->c->first_offset;
+    return s->received[t] ? s->received[t] : arena_of(s, own, t) + n->c->first_offset;
+}
+
+/* The node's sum replaces this term. A received one can be received again after a wrong draft. */
+static unsigned term_of_sum(const struct node_sum *s)
+{
+    for (unsigned t = 0; t < s->terms; t++)
+        if (s->received[t])
+            return t;
+    return 0;
 }
 
 static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, struct coll_run run,
@@ -132,7 +148,7 @@ static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, st
     if (!part.elems)
         return 0;
     uint64_t offset = part.first_offset - c->first_offset;
-    float *sum = s->terms ? term_at(n, s, own, 0) : arena_of(own, s->lanes) + c->first_offset;
+    float *sum = term_at(n, s, own, term_of_sum(s));
     for (unsigned t = 0; t < s->terms; t++)
         at[t] = term_at(n, s, own, t) + offset;
     if (s->terms > 1)
@@ -146,7 +162,7 @@ static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, st
     return copy_to_host(n, s, s->encoded ? s->encoded : (const uint8_t *)sum, part, err);
 }
 
-static int sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
 {
     struct lane_range held[LANES_MAX];
     struct terms own = {0};
@@ -201,7 +217,7 @@ static int sum_node(struct nccl *n, struct node_sum *s, struct err *err)
         for (unsigned r = 0; r < n->c->cfg.ranks; r++)
             batch &= all[r];
         if (batch)
-            TRY(sum_batch(n, s, batch, err));
+            TRY(nccl_sum_batch(n, s, batch, err));
     }
     return 0;
 }

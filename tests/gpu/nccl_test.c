@@ -135,6 +135,28 @@ TEST(two_ranks_stage_during_the_backward_pass)
     succeeds((struct setting){.ranks = 2, .lanes = 2, .by_tensor = true, .overlap = true}, NULL);
 }
 
+static void corrects(struct setting s, unsigned buckets)
+{
+    s.drafts = true;
+    s.at_once = 1;
+    succeeds(s, NULL);
+    for (unsigned r = 0; r < s.ranks; r++)
+        assert_int_equal(board->result[r].drafts.repeated_buckets, buckets);
+}
+
+TEST(one_rank_corrects_only_its_wrong_drafts)
+{
+    corrects((struct setting){.ranks = 1, .lanes = 4, .encoding = ENCODING_INT8}, 2);
+}
+
+TEST(all_ranks_correct_the_wrong_drafts_of_one)
+{
+    corrects((struct setting){.ranks = 2, .lanes = 8, .gangs = 3, .gang = {{0, 2}, {3, 4}, {1, 8}}},
+             2);
+    corrects((struct setting){.ranks = 2, .lanes = 3, .any_order = true}, 2);
+    corrects((struct setting){.ranks = 2, .lanes = 2, .refuses_drafts = true}, 0);
+}
+
 TEST(ranks_without_a_gpu_of_their_own_fall_back)
 {
     succeeds((struct setting){.ranks = 2, .lanes = 2, .device = "cuda:0"}, "0 and 1 share a GPU");
@@ -236,6 +258,8 @@ int main(int argc, char **argv)
         CASE(nccl_adds_in_an_order_of_its_own),
         CASE(one_rank_stages_during_the_backward_pass),
         CASE(two_ranks_stage_during_the_backward_pass),
+        CASE(one_rank_corrects_only_its_wrong_drafts),
+        CASE(all_ranks_correct_the_wrong_drafts_of_one),
         CASE(ranks_without_a_gpu_of_their_own_fall_back),
         CASE(ranks_fall_back_if_nccl_does_not_start),
         CASE(a_dead_rank_is_named),
