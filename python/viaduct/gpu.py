@@ -10,18 +10,19 @@ import itertools
 import math
 import os
 import warnings
-from typing import Dict, List, NamedTuple, Optional, Set, Tuple
+from typing import Callable, Dict, List, NamedTuple, Optional, Set, Tuple
 
 import torch
 
 from . import library, parallel
-from .sums import Indexed, LaneSum, Weights
+from .drafts import Hooks
+from .sums import Indexed, LaneSum, Weights, add_scaled
 from .tensors import FROZEN, Arena, Held
 
 VARIABLE = "VIADUCT_GPU_SUMS"
 # An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
 # other ranks send. They may take half of the free memory; activations need the rest.
-COPIES = 5
+COPIES = 6
 
 
 class Gpu:
@@ -35,6 +36,9 @@ class Gpu:
     def stream(self) -> int:
         """The cudaStream_t that the script computes on."""
         return torch.cuda.current_stream(self.device).cuda_stream
+
+    def capturing(self) -> bool:
+        return torch.cuda.is_current_stream_capturing()
 
     def free_bytes(self) -> int:
         torch.cuda.empty_cache()        # the library cannot use what PyTorch's allocator keeps
@@ -78,6 +82,14 @@ def choose(held: List[Held], local_steps: bool) -> Optional[Gpu]:
     return None
 
 
+def overlaps() -> bool:
+    """Whether sums may begin during the backward pass (drafts.py). That needs PyTorch 2.3."""
+    wish = os.environ.get("VIADUCT_GPU_OVERLAP") or "auto"
+    if wish not in ("auto", "off"):
+        raise ValueError(f"VIADUCT_GPU_OVERLAP is '{wish}'. Set it to auto or off.")
+    return wish == "auto" and hasattr(getattr(torch, "compiler", None), "is_compiling")
+
+
 class Span(NamedTuple):
     """Neighbours in the arena, which one call copies."""
 
@@ -100,7 +112,9 @@ class Exchange:
         for (frozen, on_gpu), indices in itertools.groupby(
                 own, lambda i: (arena.held[i].flags == FROZEN, self._on_gpu(i))):
             if not frozen:
-                self._add_span(list(indices), on_gpu)
+                span, views = self.new_span(list(indices), on_gpu)
+                self._spans.append(span)
+                self.views.update(views)
 
     def _on_gpu(self, index: int) -> bool:
         tensor = self._held[index].tensor
@@ -112,14 +126,16 @@ class Exchange:
     def _stream(self, on_gpu: bool) -> Optional[int]:
         return self._gpu.stream() if on_gpu else None
 
-    def _add_span(self, indices: List[int], on_gpu: bool) -> None:
+    def new_span(self, indices: List[int], on_gpu: bool) -> Tuple[Span, Dict[int, torch.Tensor]]:
+        """Zeros for these neighbours, and a view for each of them."""
         first, last, offsets = indices[0], indices[-1], self._rank.offsets
         end = offsets[last] + math.prod(self._held[last].dims)
         flat = self._zeros(end - offsets[first], on_gpu)
-        self._spans.append(Span(first, last - first + 1, flat, on_gpu))
+        views = {}
         for i in indices:
             dims = self._held[i].dims
-            self.views[i] = flat.narrow(0, offsets[i] - offsets[first], math.prod(dims)).view(dims)
+            views[i] = flat.narrow(0, offsets[i] - offsets[first], math.prod(dims)).view(dims)
+        return Span(first, last - first + 1, flat, on_gpu), views
 
     def fetch(self) -> None:
         """Fills the views with the weights of a new step."""
@@ -163,13 +179,41 @@ class GpuWeights(Weights):
 
 
 class GpuLaneSum(LaneSum):
-    def __init__(self, arena: Arena, weights: Weights, exchange: Exchange) -> None:
+    def __init__(self, arena: Arena, weights: Weights, exchange: Exchange, rank: library.Rank,
+                 gpu: Gpu) -> None:
         super().__init__(arena, weights, staged=False)
         self._exchange, self._views, self._lane = exchange, exchange.views, 0
+        self._rank, self._gpu = rank, gpu
+        runs = itertools.groupby((i for i, h in enumerate(arena.held) if not h.alias),
+                                 lambda i: arena.held[i].flags)
+        self._hooks = Hooks(weights.trained, [list(run) for flags, run in runs if not flags])
 
     def begin(self, _rank: library.Rank, lane: int) -> bool:
         self._lane, self._filled = lane, set()
         return lane not in self._exchange.lanes_put
+
+    def expect_last(self, factor: Callable[[], float]) -> None:
+        if self._rank.wants_drafts():
+            stream = self._gpu.stream()
+            self._hooks.install(lambda chunk: self._draft(chunk, factor(), stream))
+
+    def _draft(self, chunk: List[int], factor: float, stream: int) -> None:
+        """add_gradient() on a copy. The allocator reuses the copy's memory only in the order of the
+        current stream, so it may be freed at once."""
+        if self._gpu.stream() != stream or self._gpu.capturing():
+            return
+        with torch.no_grad():
+            span, views = self._exchange.new_span(chunk, True)
+            for i, view in views.items():
+                param = self._arena.held[i].tensor
+                if i in self._filled:
+                    view.copy_(self._views[i])
+                if param.grad is not None:
+                    add_scaled(view, i in self._filled, param, factor)
+        self._rank.draft(self._lane, span.first, span.count, span.flat, stream)
+
+    def send_gradient(self) -> None:
+        self._hooks.remove()
 
     def close(self) -> None:
         super().close()
@@ -183,4 +227,4 @@ def weights_and_sum(rank: library.Rank, arena: Arena, gpu: Optional[Gpu]
         return weights, LaneSum(arena, weights)
     exchange = Exchange(rank, arena, gpu)
     weights = GpuWeights(arena, exchange)
-    return weights, GpuLaneSum(arena, weights, exchange)
+    return weights, GpuLaneSum(arena, weights, exchange, rank, gpu)

@@ -37,7 +37,7 @@ class Config(c.Structure):
                 ("model_json", c.c_char_p), ("init", Init), ("arg", c.c_void_p),
                 ("kernels", c.c_char_p), ("optimizer", c.c_uint32), ("group_count", c.c_uint32),
                 ("nesterov", c.c_bool), ("skip_nonfinite", c.c_bool), ("momentum", c.c_bool),
-                ("reserved", c.c_uint8 * 1), ("model_ranks", c.c_uint32),
+                ("drafts", c.c_bool), ("model_ranks", c.c_uint32),
                 ("lanes_at_once", c.c_uint32), ("every", c.c_uint32), ("device", c.c_char_p)]
 
 
@@ -86,6 +86,9 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
                                         c.POINTER(Error)]),
     ("viaduct_put_tensors", c.c_int, [c.c_void_p, c.c_uint32, c.c_uint32, c.c_uint32, Memory,
                                       c.POINTER(Error)]),
+    ("viaduct_draft_tensors", c.c_int, [c.c_void_p, c.c_uint32, c.c_uint32, c.c_uint32, Memory,
+                                        c.POINTER(Error)]),
+    ("viaduct_wants_drafts", c.c_bool, [c.c_void_p]),
     ("viaduct_lane_done", None, [c.c_void_p, c.c_uint32]),
     ("viaduct_steps_ahead", c.c_uint64, [c.c_void_p, c.c_uint64]),
     ("viaduct_local_step", None, [c.c_void_p, c.c_float]),
@@ -241,6 +244,15 @@ class Rank:
         source = Memory(flat.data_ptr(), stream is not None, stream)
         self._check(self._lib.viaduct_put_tensors(self._handle, lane, first, count, source,
                                                   c.byref(self._error)))
+
+    def wants_drafts(self) -> bool:
+        return self._lib.viaduct_wants_drafts(self._handle)
+
+    def draft(self, lane: int, first: int, count: int, flat: Any, stream: int) -> None:
+        """A guess of what put() will bring."""
+        source = Memory(flat.data_ptr(), True, stream)
+        self._check(self._lib.viaduct_draft_tensors(self._handle, lane, first, count, source,
+                                                    c.byref(self._error)))
 
     def lane_done(self, lane: int) -> None:
         """Its sums are whole; their memory may serve another lane."""

@@ -100,6 +100,7 @@ class Run:
             kernels=_kernels(held[0].tensor), model_ranks=parallel.model_ranks(),
             every=self._outer.every if self._outer else 0,
             device=sums_on.name.encode() if sums_on else None,
+            drafts=bool(sums_on) and not self._local and gpu.overlaps(),
             model_json=json.dumps({"framework": "pytorch", "torch": torch.__version__}).encode())
         Run.entered = True
         self._reporter = Reporter(self._fail, parallel.lost_rank)

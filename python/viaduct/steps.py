@@ -34,6 +34,11 @@ class Window:
         self.losses: List[torch.Tensor] = []    # as they went into backward()
         self.told: Optional[torch.Tensor] = None
 
+    @property
+    def divisor(self) -> float:
+        """The script's loss is a mean over so many samples or tokens."""
+        return float(self.samples) if self.weight is None else self.weight
+
 
 class ClosedLane(NamedTuple):
     """Its losses are read after the last lane, because to read one waits for the GPU."""
@@ -225,6 +230,8 @@ class Steps:
                 self.weights.put_back()
             self._part = part
             self._window.samples += part.whole
+            if part.last and lane == self.now.lanes[-1]:
+                self._sum.expect_last(lambda: self._window.divisor / self._followers.scale)
             self.seed()
             yield batch
             self._part = None
@@ -328,7 +335,7 @@ class Steps:
         self._settings = settings
         scale = getattr(self.optimizer, "grad_scale", None)
         scale = 1.0 if scale is None else float(scale)
-        weight = float(window.samples) if window.weight is None else window.weight
+        weight = window.divisor
         self._weighted = self._weighted or window.weight is not None
         self._sum.add_gradient(weight / scale)
         if self._part.last:

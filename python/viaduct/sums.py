@@ -1,7 +1,7 @@
 """Between the script's tensors and the run's memory: weights in, one lane's sums out."""
 from __future__ import annotations
 
-from typing import Dict, List, Tuple
+from typing import Callable, Dict, List, Tuple
 
 import torch
 
@@ -107,6 +107,21 @@ class Weights:
         return found
 
 
+def add_scaled(into: torch.Tensor, filled: bool, param: torch.Tensor, factor: float) -> None:
+    """into += factor * param.grad. Unless `into` is filled, its old values count as zeros."""
+    grad = local_gradient(param)
+    grad = grad.to_dense() if grad.is_sparse else grad
+    if not factor:
+        if not filled:
+            into.zero_()
+    elif filled:
+        into.add_(grad, alpha=factor)
+    elif grad.dtype == into.dtype:
+        torch.mul(grad, factor, out=into)
+    else:                       # a product in half precision would round
+        into.copy_(grad).mul_(factor)
+
+
 class LaneSum:
     """One lane's contribution: sums over its samples, in the memory that the ranks share.
 
@@ -141,21 +156,13 @@ class LaneSum:
         """Adds factor * .grad of each trained parameter; 0: nothing, also of a NaN."""
         with torch.no_grad():
             for i, param in self._weights.trained:
-                if param.grad is None:
-                    continue
-                grad = local_gradient(param)
-                grad = grad.to_dense() if grad.is_sparse else grad
-                into = self._apart.get(i, self._views[i])
-                if not factor:
-                    if i not in self._filled:
-                        into.zero_()
-                elif i in self._filled:
-                    into.add_(grad, alpha=factor)
-                elif grad.dtype == into.dtype:
-                    torch.mul(grad, factor, out=into)
-                else:                       # a product in half precision would round
-                    into.copy_(grad).mul_(factor)
-                self._filled.add(i)
+                if param.grad is not None:
+                    into = self._apart.get(i, self._views[i])
+                    add_scaled(into, i in self._filled, param, factor)
+                    self._filled.add(i)
+
+    def expect_last(self, factor: Callable[[], float]) -> None:
+        """The rank's last micro-batch of the step begins. factor(): a guess of add_gradient's."""
 
     def add_changes(self, count: int) -> None:
         """What local steps have changed, as a gradient: count * (value before - value now)."""

@@ -1,5 +1,6 @@
 """Lets python/viaduct/gpu.py take tensors on the CPU for those of a GPU."""
 import ctypes as c
+import functools
 import os
 
 import torch
@@ -16,6 +17,9 @@ class Gpu(gpu.Gpu):
 
     def stream(self):
         return self.native
+
+    def capturing(self):
+        return False
 
     def free_bytes(self):
         return self.free
@@ -44,7 +48,7 @@ def with_driver():
     driver = c.CDLL(os.environ["VIADUCT_CUDA_LIBRARIES"] + "/libcuda.so.1")
     device, context, stream = c.c_int(), c.c_void_p(), c.c_void_p()
     mirrors, queued = {}, []
-    fetch, put = library.Rank.fetch, library.Rank.put
+    fetch = library.Rank.fetch
 
     def call(name, *arguments):
         assert getattr(driver, name)(*arguments) == 0, name
@@ -62,7 +66,7 @@ def with_driver():
         call("cuMemcpyDtoHAsync_v2", c.c_void_p(flat.data_ptr()), m.pointer, m.size, stream)
         queued.clear()      # a copy to pageable memory waits for the stream
 
-    def put_mirrored(rank, lane, first, count, flat, on):
+    def put_mirrored(rank, put, lane, first, count, flat, on):
         if on is None:
             return put(rank, lane, first, count, flat, on)
         m = mirror(flat)
@@ -77,4 +81,6 @@ def with_driver():
     call("cuCtxPushCurrent_v2", context)
     call("cuStreamCreate", c.byref(stream), 1)
     gpu.Gpu, Gpu.native = Gpu, stream.value
-    library.Rank.fetch, library.Rank.put = fetch_mirrored, put_mirrored
+    library.Rank.fetch = fetch_mirrored
+    library.Rank.put = functools.partialmethod(put_mirrored, library.Rank.put)
+    library.Rank.draft = functools.partialmethod(put_mirrored, library.Rank.draft)

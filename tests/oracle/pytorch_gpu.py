@@ -1,11 +1,13 @@
 """python/viaduct/gpu.py. Runs use a GPU with DEVICE=cuda, and else the fake driver. Prints TAP."""
 import contextlib
+import gc
 import io
 import json
 import os
 import sys
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -86,6 +88,52 @@ def in_one_process():
     test("a loop that starts again inside a step is refused", "was left in step 1" in said, said)
 
 
+def drafts_of(turn, size=4, scales=False, **env):
+    """Returns the tensors with right and with wrong drafts in the last step, and the weights."""
+    torch.manual_seed(1)
+    gc.collect()        # the last scaler
+    servers, model, data = Servers(64, 16, 2, 2), Odd(), torch.randn(64, 2, 3, 3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=1, enabled=scales)
+    serve(servers)
+    with mock.patch.dict(os.environ, env):
+        joined = Run(model, optimizer, len(data))
+    try:
+        for x in joined.loader(data, size):
+            turn(SimpleNamespace(model=model, optimizer=optimizer, scaler=scaler, run=joined,
+                                 backward=lambda: scaler.scale(model(x)).backward()))
+            scaler.step(optimizer)
+            scaler.update()
+    finally:
+        joined._let_go()
+    return servers.drafts[-1], servers.weights
+
+
+def drafts():
+    def plain(s):
+        s.backward()
+
+    def clipped(s):
+        s.backward()
+        s.scaler.unscale_(s.optimizer)
+        nn.utils.clip_grad_norm_(s.model.parameters(), 0.1)
+
+    count = sum(p.requires_grad for p in Odd().parameters())
+    for name, turn, options in [
+            ("one micro-batch", plain, {"size": 8}), ("unequal micro-batches", plain, {"size": 3}),
+            ("a GradScaler", plain, {"scales": True}),
+            ("unscale_ and clipping", clipped, {"scales": True}),
+            ("two backward passes", lambda s: (s.backward(), s.backward()), {}),
+            ("run.weight", lambda s: (s.run.weight(7), s.backward()), {})]:
+        found, _ = drafts_of(turn, **options)
+        test(f"each parameter has a right draft: {name}", found == (count, 0), found)
+    found, _ = drafts_of(lambda s: (s.backward(), s.model.a.weight.grad.data.add_(1)))
+    test("a later change makes one draft wrong", found == (count - 1, 1), found)
+    test("VIADUCT_GPU_OVERLAP turns drafts off, and refuses unknown values",
+         drafts_of(plain, VIADUCT_GPU_OVERLAP="off")[0] == (0, 0)
+         and "auto or off" in error_of(drafts_of, plain, VIADUCT_GPU_OVERLAP="0"))
+
+
 def without_values():
     """A meta tensor refuses to be read, and to meet a host tensor in one operation."""
     held = [h._replace(tensor=h.tensor.detach().to("meta"), home=None) for h in held_of(Odd())]
@@ -141,12 +189,12 @@ def choices():
          and "auto, on or off" in error_of(choice, held, VIADUCT_GPU_SUMS="1"))
 
 
-def whole_run(work, name, ranks, **env):
+def whole_run(work, name, ranks, script="pytorch_train.py", **env):
     """Returns the hash of the weights, or None, and the workers' logs."""
     spec, directory = work / f"{name}.yaml", work / name
     spec.write_text(json.dumps({
         "viaduct": "v1", "name": "script", "export": None,
-        "worker": {"program": str(ROOT / "tests/oracle/pytorch_train.py")},
+        "worker": {"program": str(ROOT / "tests/oracle" / script)},
         "sites": [{"name": "a", "via": "local", "ranks": ranks}],
         "train": {"steps": 6, "batch": 32, "lanes": 4, "seed": 1}}))
     if DEVICE.type == "cpu":
@@ -178,10 +226,28 @@ def whole_runs(work):
         found, said = whole_run(work, f"gpu-{i}", ranks, VIADUCT_GPU_SUMS="on", **env)
         test(f"device pointers, {name}: bitwise the weights of sums in host memory",
              found and found == wanted and line in said, f"{found} {wanted} {said}")
+    hostile_runs(work, fake)
 
 
+def hostile_runs(work, fake):
+    script, ranks = "pytorch_hostile.py", 2 if fake else min(2, torch.cuda.device_count())
+    env = {"FAKE_CUDA_TRAFFIC": str(work / "staged")} if fake else {}
+    wanted, _ = whole_run(work, "late", 1, script, VIADUCT_GPU_SUMS="off")
+    found, said = whole_run(work, "early", ranks, script, VIADUCT_GPU_SUMS="on",
+                            VIADUCT_GPU_OPTIMIZER="off", **env)
+    test("one rank changes .grad after its drafts: bitwise the weights of sums in host memory",
+         found and found == wanted, f"{found} {wanted} {said}")
+    test("... the log has the first such step, and the end of the drafts",
+         "backward pass of step 2," in said and "no longer overlap" in said, said)
+    if fake:
+        test("80 % of the gradient is in pinned memory before the backward pass ends",
+             "staged inside the backward pass" in said, said)
+
+
+gc.freeze()     # each join searches all objects
 fake_gpu.without_driver()
 in_one_process()
+drafts()
 without_values()
 choices()
 with workspace() as folder:

@@ -25,6 +25,7 @@ class Servers:
         self.span_epochs = False
         self.ram_every, self.snapshots = 0, {}          # by (version, lane): steps, bytes
         self.puts = 0
+        self.drafts = []        # per step: the tensors with a right draft, and those with a wrong one
         self.again = 0          # how many contributions come too late
 
     def span(self, step, lane):
@@ -48,7 +49,8 @@ class Servers:
 class Rank:
     """In place of library.Rank."""
 
-    def __init__(self, servers, tensors, samples, init, optimizer, group_count, nesterov, momentum, skip_nonfinite, device=None, **_):
+    def __init__(self, servers, tensors, samples, init, optimizer, group_count, nesterov, momentum, skip_nonfinite, device=None, drafts=False, **_):
+        self.takes_drafts, self.drafts = drafts, []
         self.device = device
         self.s, self.samples, self.batch, self.seed = servers, samples, servers.batch, 1
         assert samples == servers.samples
@@ -121,8 +123,18 @@ class Rank:
         self.lane[lane][self.part(first, count, flat)].copy_(flat)
         self.s.puts += 1
 
+    def wants_drafts(self):
+        return self.takes_drafts
+
+    def draft(self, lane, first, count, flat, _stream):
+        assert lane == self.s.lanes_of(self.s.version)[-1]
+        self.drafts.append((sum(not t.alias for t in self.tensors[first:first + count]), self.part(first, count, flat), flat.clone()))
+
     def lane_done(self, lane):
-        pass
+        if lane == self.s.lanes_of(self.s.version)[-1]:
+            right = sum(n for n, at, flat in self.drafts if torch.equal(self.lane[lane][at].view(torch.int32), flat.view(torch.int32)))
+            self.s.drafts.append((right, sum(n for n, _, _ in self.drafts) - right))
+            self.drafts = []
 
     def data_wait(self, seconds):
         pass
