@@ -76,13 +76,30 @@ def kernels(until, _rehearsal):
     return [compared(name, pairs[name], "GB/s", "device copy", 0.85) for name in pairs]
 
 
+def hidden(name, found):
+    added = [(1e3 * (r["both_s"] - r["backward_s"]), 1e3 * r["staging_s"]) for r in found]
+    exposed = compared(name, added, "ms", "alone", 0.8)
+    return exposed._replace(ours=f"adds {exposed.ours}", ratios=[1 - x for x in exposed.ratios])
+
+
 def staging(until, _rehearsal):
     found = records_of_run(PROGRAMS / "staging_bench", 12, 1, True, until)[1:]  # one warms up
     rates = [(r["bytes"] / r["staging_s"] / 1e9, r["bytes"] / r["copy_s"] / 1e9) for r in found]
-    added = [(1e3 * (r["both_s"] - r["backward_s"]), 1e3 * r["staging_s"]) for r in found]
-    exposed = compared("staging hidden behind the backward pass", added, "ms", "alone", 0.8)
     return [compared("staging", rates, "GB/s", "pinned copy", 0.9),
-            exposed._replace(ours=f"adds {exposed.ours}", ratios=[1 - x for x in exposed.ratios])]
+            hidden("staging hidden behind the backward pass", found)]
+
+
+def overlap(until, rehearsal):
+    """The embedding's gradient is finished last, so the vocabulary limits the hidden share."""
+    sizes = ([dict(TINY_GPT2, steps=2)] if rehearsal
+             else [dict(GPT2, steps=14, vocabulary=256), dict(GPT2, steps=14)])
+    figures = []
+    for size in sizes:
+        os.environ["BENCH_GPT2"] = json.dumps(size)
+        found = records_of_run(ROOT / "bench/overlap.py", size["steps"], size["micro_batch"], True,
+                               until)[-3:]  # in earlier steps the package checks all weights
+        figures.append(hidden(f"staging hidden in PyTorch, vocabulary {size['vocabulary']}", found))
+    return figures
 
 
 def cnn(until, rehearsal):
@@ -115,7 +132,7 @@ def gpt2(until, rehearsal):
 
 # name: (function, time limit in seconds, needs PyTorch). The last part gets all remaining time.
 PARTS = {"kernels": (kernels, 60, False), "staging": (staging, 90, False),
-         "cnn": (cnn, 120, True), "gpt2": (gpt2, TOTAL_S, True)}
+         "overlap": (overlap, 100, True), "cnn": (cnn, 120, True), "gpt2": (gpt2, TOTAL_S, True)}
 
 
 def row_of(f, rehearsal):

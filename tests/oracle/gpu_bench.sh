@@ -23,14 +23,14 @@ ends_with() {   # exit code, options
 }
 rows() { [ "$(grep -cE "$2" "$dir/table.md")" -eq "$1" ]; }
 
-ends_with 0 && rows 3 '^\| (device|driver|versions) ' && rows 11 ' to .* rehearsed \|$'
+ends_with 0 && rows 3 '^\| (device|driver|versions) ' && rows 12 ' to .* rehearsed \|$'
 check "the table has the machine and all figures" $?
 FAKE_CUDA_FAIL=cuLaunchKernel:3:719 ends_with 1 --only kernels --python python3 &&
     rows 1 '^\| kernels .* failed' && rows 1 '^## kernels failed' && rows 0 rehearsed
 check "a fault of the GPU fails its part" $?
 CUDA_VISIBLE_DEVICES="" ends_with 2 && grep -q 'sees no GPU' "$dir/output"
 check "without a GPU nothing runs" $?
-ends_with 2 --only gpt && grep -q 'kernels,staging,cnn,gpt2' "$dir/output"
+ends_with 2 --only gpt && grep -q 'kernels,staging,overlap,cnn,gpt2' "$dir/output"
 check "an unknown part is refused" $?
 echo "1..$n"
 exit $failed
