@@ -25,4 +25,18 @@ struct optim_factors {
     float root;      /* Adam and AdamW: sqrt(1 - beta2^step) */
 };
 
+/* Local steps: how a lane's state is converted from and to the form that the run holds. */
+enum local_rule {
+    LOCAL_CHANGE,       /* factor * (a - b) */
+    LOCAL_LOG_CHANGE,   /* factor * (log(a) - b); a: a second moment */
+    LOCAL_SECOND_MOMENT /* max(exp(a), factor * b * b); b: the first moment */
+};
+/* Of a second moment the run holds the logarithm: a codec rounds its small changes, and the
+ * smallest elements, through whose root the step is divided, keep their digits. The logarithm is
+ * piecewise linear (Mitchell 1962): the bits of a float, read as an integer, are that. So every
+ * machine gets the same value back. */
+#define MOMENT_SMALLEST 1e-16f   /* has the logarithm 0; far below the square of Adam's eps */
+#define MOMENT_OCTAVE 8388608.0f /* floats between two powers of two */
+#define MOMENT_LOG_MAX 150.0f
+
 #endif

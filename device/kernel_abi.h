@@ -54,6 +54,12 @@ struct sum_params {
     uint8_t lanes, edge[LANES_MAX + 1];      /* for the twin: part i is [edge[i], edge[i + 1]) */
 };
 
+struct convert_params {
+    uint64_t n;
+    uint32_t rule; /* enum local_rule */
+    float factor;
+};
+
 struct table_params {
     uint32_t count;
 };

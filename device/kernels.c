@@ -116,6 +116,23 @@ int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t c
                   err);
 }
 
+/* ---- local steps ---- */
+void path_convert_twin(void *const *pointer, const void *params)
+{
+    const struct convert_params *p = params;
+    optim_convert(p->rule, p->factor, pointer[0], pointer[1], pointer[2], p->n);
+}
+
+int stream_convert(struct stream *s, enum local_rule rule, float factor, const float *a,
+                   const float *b, float *to, uint64_t n, struct handle *out, struct err *err)
+{
+    void *pointer[] = {(void *)a, (void *)b, to};
+    struct convert_params p = {n, rule, factor};
+    TRY(check_aligned(pointer, 3, FLOAT4_BYTES, err));
+    return launch(s, KERNEL_CONVERT, (n + PATH_SWEEP - 1) / PATH_SWEEP, pointer, 3, &p, sizeof p,
+                  out, err);
+}
+
 /* ---- codecs ---- */
 void path_encode_twin(void *const *pointer, const void *params)
 {

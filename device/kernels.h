@@ -24,6 +24,10 @@ int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t c
                  const float *from, float *to, uint32_t *differs, struct handle *out,
                  struct err *err);
 
+/* optim_convert. */
+int stream_convert(struct stream *s, enum local_rule rule, float factor, const float *a,
+                   const float *b, float *to, uint64_t n, struct handle *out, struct err *err);
+
 /* encoding_write and encoding_read for each block. The bytes start at a multiple of 4. */
 int stream_encode(struct stream *s, const struct kernel_block *blocks, uint32_t count,
                   const float *from, uint8_t *to, struct handle *out, struct err *err);

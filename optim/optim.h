@@ -40,6 +40,9 @@ void optim_apply_masked(const struct optim_config *c, float *weights, float *con
 /* The mask alone, for a step that changes nothing else. */
 void optim_mask(const struct optim_config *c, float *weights, float *const *slots, uint64_t n,
                 float threshold);
+/* Applies the rule to n elements. `to` may be a or b. */
+void optim_convert(enum local_rule rule, float factor, const float *a, const float *b, float *to,
+                   uint64_t n);
 /* Sum of squares in double, fixed order, and the count of non-finite values; for PREPARED. */
 double block_square_sum(const float *v, uint64_t n, uint32_t *nonfinite);
 

@@ -19,6 +19,7 @@ TESTS = {  # of each source: the program in tests/gpu, and its argument
     "codecs.cu": ("kernels_test", "test_codecs*"),
     "kernel.cuh": ("kernels_test", "test_sums_of_lanes"),
     "layers.cu": ("layers_test", "test_kernel*"),
+    "local.cu": ("kernels_test", "test_conversions*"),
     "optimizers.cu": ("kernels_test", "test_optimizers*"),
     "sums.cu": ("kernels_test", "test_sums*"),
     "tile.cuh": ("kernels_test", "test_codecs*"),

@@ -9,9 +9,9 @@ check() {   # name, status
     n=$((n + 1))
     if [ "$2" -eq 0 ]; then echo "ok $n - $1"; else failed=1; echo "not ok $n - $1"; fi
 }
-for name in sums optimizers codecs; do
+for name in sums optimizers codecs local; do
     image=build/cuda/$name.fatbin
-    grep -qa 'add\.rn\.f32' "$image" && ! grep -qaE "$inexact" "$image"
+    grep -qaE '(add|sub)\.rn\.f32' "$image" && ! grep -qaE "$inexact" "$image"
     check "$name: each operation rounds once, as on the CPU" $?
     grep -qa 'ld\.global[.a-z]*\.v4' "$image" && grep -qa 'st\.global\.v4' "$image" &&
         ! grep -qaE '(ld|st)\.local' "$image"

@@ -217,6 +217,27 @@ static void test_sums_of_squares(void **state)
     }
 }
 
+static void check_conversion(enum local_rule rule, size_t n, unsigned into)
+{
+    struct pair x[] = {floats(n + 1, awkward), floats(n + 1, into ? awkward : ordinary),
+                       floats(n + 1, ordinary)};
+    optim_convert(rule, 0.3f, x[0].host, x[1].host, x[into].host, n);
+    assert_ok(
+        stream_convert(stream, rule, 0.3f, x[0].device, x[1].device, x[into].device, n, &done, &e));
+    for (size_t i = 0; i < ARRAY_LEN(x); i++)
+        compare_and_free(x[i], FLOATS, "conversion");
+}
+
+static void test_conversions_of_local_steps(void **state)
+{
+    (void)state;
+    for (unsigned rule = LOCAL_CHANGE; rule <= LOCAL_SECOND_MOMENT; rule++)
+        for (unsigned into = 0; into < 3; into++) {
+            check_conversion(rule, 9 * PATH_SWEEP + into, into);
+            check_conversion(rule, 3, into);
+        }
+}
+
 static void check_codecs(const struct table *t, float (*value)(size_t))
 {
     struct pair rows = rows_of(t), x = floats(t->elems, value);
@@ -348,6 +369,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(test_sums_of_squares),
         cmocka_unit_test(test_sums_of_lanes),
         cmocka_unit_test(test_amend_finds_each_changed_bit),
+        cmocka_unit_test(test_conversions_of_local_steps),
         cmocka_unit_test(test_codecs_in_one_table),
         cmocka_unit_test(test_codecs_at_each_size),
         cmocka_unit_test(test_codecs_add_magnitudes_in_order),
