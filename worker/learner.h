@@ -5,7 +5,8 @@
 
 #include "worker/worker.h"
 
-/* Each array has the size of the layout. Moments that the optimizer lacks are NULL. */
+/* Each array has the size of the layout and directly follows the one before. Moments that the
+ * optimizer lacks are NULL. */
 struct learner_state {
     float *weights, *moment[LOCAL_MOMENTS_MAX];
 };

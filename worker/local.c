@@ -21,33 +21,26 @@ struct local {
     unsigned slots, moments;
     uint64_t train_steps; /* of phase train; phase prune follows */
     struct own *own;
+    const float *published; /* the run's arena in this round, in the device's memory */
+    void *on_device;        /* owned memory for it; NULL if the device reads the host's */
 };
 
-/* ---- moments as the run holds them ---- */
-/* Of a second moment the run holds the logarithm: a codec rounds its small changes, and the
- * smallest elements, through whose root the step is divided, keep their digits. The logarithm is
- * piecewise linear (Mitchell 1962): the bits of a float, read as an integer, are that. So every
- * machine gets the same value back. */
-#define SMALLEST 1e-16f /* far below the square of Adam's eps */
-#define MANTISSA 8388608.0f
-
-static float log_of(float v)
+static struct stream *stream_of(const struct local *l, unsigned slot)
 {
-    uint32_t bits, least;
-    float small = SMALLEST;
-    memcpy(&bits, &v, sizeof bits);
-    memcpy(&least, &small, sizeof least);
-    return v > SMALLEST ? (float)(bits - least) / MANTISSA : 0;
+    return engine_stream(l->own[slot].engine, 0);
 }
 
-static float exp_of(float l)
+static size_t arena_bytes(const struct local *l)
 {
-    uint32_t bits;
-    float v = SMALLEST;
-    memcpy(&bits, &v, sizeof bits);
-    bits += (uint32_t)(fminf(fmaxf(l, 0), 150) * MANTISSA);
-    memcpy(&v, &bits, sizeof v);
-    return v;
+    return (1 + l->moments) * l->t->layout.elems * sizeof(float);
+}
+
+/* ---- the start of a lane ---- */
+struct memory local_round(struct local *l, const float *host)
+{
+    l->published = l->on_device ? l->on_device : host;
+    return l->on_device ? (struct memory){l->on_device, SPACE_DEVICE, stream_of(l, 0)}
+                        : (struct memory){.pointer = (void *)(uintptr_t)host};
 }
 
 /* Adam's second moment is at least this times the square of its first (Cauchy-Schwarz). Rounded
@@ -59,16 +52,16 @@ static float least_square(const struct optim_config *c)
     return fmaxf(share, 0);
 }
 
-static void take_moments(const struct local *l, const float *published, struct learner_state *own)
+int local_begin(const struct local *l, unsigned slot, struct err *err)
 {
-    uint64_t n = l->t->layout.elems;
-    const float *first = published + n, *second = first + n;
-    float least = least_square(&l->t->optim);
-    if (l->moments > 0)
-        memcpy(own->moment[0], first, n * sizeof(float));
-    for (uint64_t i = 0; l->moments > 1 && i < n; i++)
-        own->moment[1][i] = second[i] > 0 ? fmaxf(exp_of(second[i]), least * first[i] * first[i])
-                                          : least * first[i] * first[i];
+    const struct learner_state *own = &l->own[slot].learner.device;
+    enum mem_space space = device_space(l->t->device);
+    struct stream *s = stream_of(l, slot);
+    TRY(stream_copy(s, own->weights, space, l->published, space, arena_bytes(l), NULL, err));
+    if (l->moments < 2)
+        return 0;
+    return stream_convert(s, LOCAL_SECOND_MOMENT, least_square(&l->t->optim), own->moment[1],
+                          own->moment[0], own->moment[1], l->t->layout.elems, NULL, err);
 }
 
 /* ---- steps ---- */
@@ -78,13 +71,6 @@ static float rate_of(const struct local *l, uint64_t step, uint64_t steps)
     return (float)(step < l->train_steps
                        ? job_lr(o, step, MIN(l->train_steps, steps))
                        : job_prune_lr(o, step - l->train_steps, steps - l->train_steps));
-}
-
-void local_begin(struct local *l, unsigned slot, const float *published)
-{
-    struct learner_state *own = &l->own[slot].learner.host;
-    memcpy(own->weights, published, l->t->layout.elems * sizeof(float));
-    take_moments(l, published, own);
 }
 
 unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out)
@@ -121,24 +107,39 @@ int local_download(const struct local *l, unsigned slot, struct err *err)
     return learner_download(&l->own[slot].learner, err);
 }
 
-void local_end(const struct local *l, unsigned slot, const float *published, uint64_t samples,
-               float *sum)
+/* ---- the end of a lane ---- */
+static int form_changes(const struct local *l, unsigned slot, float count, float *sum,
+                        struct err *err)
 {
-    const struct learner_state *own = &l->own[slot].learner.host;
+    const struct learner_state *own = &l->own[slot].learner.device;
     const struct layout *layout = &l->t->layout;
-    uint64_t n = layout->elems;
-    float count = (float)samples;
+    struct stream *s = stream_of(l, slot);
     for (uint32_t t = 0; t < layout->tensor_count; t++) {
         const struct tensor_desc *d = &layout->tensors[t];
         /* a gradient points to where the loss grows; of a state the change itself counts */
         float sign = d->kind == TENSOR_PARAMETER ? count : -count;
-        for (uint64_t i = d->offset; i < d->offset + d->elems; i++)
-            sum[i] = sign * (published[i] - own->weights[i]);
+        TRY(stream_convert(s, LOCAL_CHANGE, sign, l->published + d->offset,
+                           own->weights + d->offset, sum + d->offset, d->elems, NULL, err));
     }
-    for (uint64_t i = 0; l->moments > 0 && i < n; i++)
-        sum[n + i] = count * (own->moment[0][i] - published[n + i]);
-    for (uint64_t i = 0; l->moments > 1 && i < n; i++)
-        sum[2 * n + i] = count * (log_of(own->moment[1][i]) - published[2 * n + i]);
+    for (unsigned k = 0; k < l->moments; k++) {
+        uint64_t at = (1 + k) * layout->elems;
+        TRY(stream_convert(s, k ? LOCAL_LOG_CHANGE : LOCAL_CHANGE, count, own->moment[k],
+                           l->published + at, sum + at, layout->elems, NULL, err));
+    }
+    return 0;
+}
+
+int local_end(const struct local *l, unsigned slot, uint64_t samples, struct viaduct *v,
+              unsigned lane, struct memory *out, struct err *err)
+{
+    if (l->on_device) { /* the changes replace the state, which no later step needs */
+        *out =
+            (struct memory){l->own[slot].learner.device.weights, SPACE_DEVICE, stream_of(l, slot)};
+    } else {
+        *out = (struct memory){.pointer = viaduct_gradient(v, lane)};
+        memset(out->pointer, 0, arena_bytes(l));
+    }
+    return form_changes(l, slot, (float)samples, out->pointer, err);
 }
 
 /* ---- opening ---- */
@@ -178,16 +179,25 @@ int local_open(const struct trainee *t, const struct job_spec *spec, unsigned sl
     *out = l;
     for (unsigned i = 0; i < slots; i++)
         TRY(open_own(l, &l->own[i], ledger_lane_max(ledger, spec->lanes), err));
-    return 0;
+    if (device_space(t->device) == SPACE_HOST)
+        return 0;
+    return device_alloc(t->device, arena_bytes(l), &l->on_device, err);
+}
+
+const char *local_kernels(const struct local *l)
+{
+    return engine_name(l->own[0].engine);
 }
 
 void local_close(struct local *l)
 {
-    for (unsigned i = 0; l && i < l->slots; i++) {
+    if (!l)
+        return;
+    for (unsigned i = 0; i < l->slots; i++) {
         engine_close(l->own[i].engine);
         learner_close(&l->own[i].learner);
     }
-    if (l)
-        free(l->own);
+    device_free(l->t->device, l->on_device, arena_bytes(l));
+    free(l->own);
     free(l);
 }

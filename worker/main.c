@@ -25,7 +25,7 @@ struct rank {
     struct lane_slots slots;
     struct engine *engine;
     struct staging *staging;
-    struct local *local; /* NULL: synchronous */
+    struct local *local; /* with local steps, in place of engine and staging */
     struct pool *pool;
     struct feeder *feeder;
     /* of the step under way */
@@ -98,11 +98,12 @@ static int local_steps(struct rank *r, unsigned lane, unsigned slot, struct viad
     if (!viaduct_snapshot_load(r->v, lane, done, state, parts)) {
         done = 0;
         memset(&t, 0, sizeof t);
-        local_begin(r->local, slot, r->step.weights);
-    } else if (t.totals.samples) {
-        viaduct_local_step(r->v, t.lr);
+        TRY(local_begin(r->local, slot, err));
+    } else {
+        TRY(local_upload(r->local, slot, err));
+        if (t.totals.samples)
+            viaduct_local_step(r->v, t.lr);
     }
-    TRY(local_upload(r->local, slot, err));
     while (done < r->step.local_steps && !t.totals.nonfinite) {
         TRY(step_lane(r, lane, slot, r->step.step + done++, &t, err));
         if (viaduct_snapshot_due(r->v, lane, done)) {
@@ -111,7 +112,9 @@ static int local_steps(struct rank *r, unsigned lane, unsigned slot, struct viad
         }
     }
     *totals = t.totals;
-    return local_download(r->local, slot, err);
+    struct memory changes;
+    TRY(local_end(r->local, slot, totals->samples, r->v, lane, &changes, err));
+    return put(r, lane, changes, err);
 }
 
 /* Many steps of a lane, and then what they changed. */
@@ -119,13 +122,9 @@ static void run_local_lane(void *arg, unsigned item, unsigned slot)
 {
     struct rank *r = arg;
     unsigned lane = r->step.lane_lo + item;
-    float *sum = viaduct_gradient(r->v, lane);
     r->totals[item] = (struct viaduct_totals){0};
     failpoint(FAIL_WORKER_LANES);
     r->lane_rc[item] = local_steps(r, lane, slot, &r->totals[item], &r->lane_err[item]);
-    memset(sum, 0, viaduct_elements(r->v) * sizeof(float));
-    if (r->lane_rc[item] == 0)
-        local_end(r->local, slot, r->step.weights, r->totals[item].samples, sum);
     viaduct_lane_done(r->v, lane);
 }
 
@@ -212,6 +211,8 @@ static int train_local(struct rank *r, struct err *err)
     struct outer_step o = outer_of_round((struct outer_step){s->between.lr, s->between.momentum},
                                          r->step.local_steps);
     struct viaduct_settings outer = {.lr = (float)o.lr, .beta1 = (float)o.momentum};
+    if (viaduct_fetch_weights(r->v, memory_at(local_round(r->local, r->step.weights)), &why) < 0)
+        return from_client(&why, err);
     memset(r->waited_ns, 0, sizeof r->waited_ns);
     pool_run(r->pool, r->step.lane_hi - r->step.lane_lo, run_local_lane, r);
     tell_data_wait(r);
@@ -341,12 +342,15 @@ static int open_engine(struct rank *r, struct err *err)
 {
     const struct job_spec *spec = &r->job.spec;
     struct lane_slots s = trainee_slots(&r->t, spec, r->threads);
-    if (job_every(spec)) /* a thread makes all local steps of a lane */
+    if (job_every(spec)) { /* a thread makes all local steps of a lane */
         s = (struct lane_slots){r->threads, r->threads, 1, s.samples_max};
+        TRY(local_open(&r->t, spec, s.count, &r->local, err));
+    } else {
+        TRY(engine_open(r->t.graph, &r->t.layout, r->t.device, s.count, s.samples_max, &r->engine,
+                        err));
+        TRY(staging_open(r->t.device, r->engine, r->t.layout.elems, s.count, &r->staging, err));
+    }
     r->slots = s;
-    TRY(engine_open(r->t.graph, &r->t.layout, r->t.device, s.count, s.samples_max, &r->engine,
-                    err));
-    TRY(staging_open(r->t.device, r->engine, r->t.layout.elems, s.count, &r->staging, err));
     TRY(pool_open(s.threads, &r->pool, err));
     return feeder_open(&r->t.train, spec->seed, s.samples_max, 2 * s.count + spec->lanes,
                        &r->feeder, err);
@@ -357,8 +361,7 @@ static int set_up(struct rank *r, struct err *err)
     struct viaduct_error why;
     TRY(load(r, err));
     TRY(open_engine(r, err));
-    /* Local steps exchange their results in host memory, once per round. */
-    bool sums_on_gpu = device_gpu(r->t.device) && !job_every(&r->job.spec);
+    const char *kernels = r->local ? local_kernels(r->local) : engine_name(r->engine);
     struct viaduct_config c = {.size = sizeof c,
                                .run_dir = r->run,
                                .site = r->site,
@@ -372,15 +375,14 @@ static int set_up(struct rank *r, struct err *err)
                                .model_json = r->model_json,
                                .init = initial_weights,
                                .arg = r,
-                               .kernels = engine_name(r->engine),
+                               .kernels = kernels,
                                .lanes_at_once = r->slots.threads,
-                               .device = sums_on_gpu ? r->device : NULL};
+                               .device = device_gpu(r->t.device) ? r->device : NULL};
     if (job_every(&r->job.spec)) {
         c.every = job_every(&r->job.spec);
         c.optimizer = VIADUCT_SGD;
         c.group_count = 1;
         c.momentum = c.nesterov = r->job.spec.between.momentum > 0;
-        TRY(local_open(&r->t, &r->job.spec, r->threads, &r->local, err));
     }
     if (viaduct_join(&c, &r->v, &why) < 0)
         return from_client(&why, err);

@@ -46,9 +46,9 @@ struct memory staging_weights(const struct staging *s, const float *host);
 struct memory staging_gradient(const struct staging *s, unsigned slot, struct viaduct *v,
                                unsigned lane);
 
-/* Lanes that train by themselves between two exchanges (sync.between.mode: local). published: the
- * run's arena, where the model's tensors are followed by what local_moments() names. Slots as the
- * engine's; each lane is begun, stepped and ended on one. */
+/* Lanes that train by themselves between two exchanges (sync.between.mode: local). In the run's
+ * arena, the model's tensors are followed by what local_moments() names. Each lane is begun,
+ * stepped and ended on one slot, in the device's memory. Slots may work at the same time. */
 struct local;
 enum { LOCAL_MOMENTS_MAX = 2 };
 struct local_batch {
@@ -59,22 +59,25 @@ struct local_batch {
 int local_open(const struct trainee *t, const struct job_spec *spec, unsigned slots,
                struct local **out, struct err *err);
 void local_close(struct local *l);
+const char *local_kernels(const struct local *l); /* engine_name */
 /* The tensors that the run holds for the optimizer of a lane. Returns how many. */
 unsigned local_moments(const struct trainee *t, struct viaduct_tensor out[LOCAL_MOMENTS_MAX]);
-void local_begin(struct local *l, unsigned slot, const float *published);
-/* The memory that a snapshot of the lane has to hold. Returns the number of buffers. */
+/* Begins a round. Fetch the run's arena into the result. host: viaduct_step.weights. */
+struct memory local_round(struct local *l, const float *host);
+int local_begin(const struct local *l, unsigned slot, struct err *err);
+/* The host memory that a snapshot of the lane has to hold. Returns the number of buffers. */
 enum { LOCAL_STATE_MAX = 1 + LOCAL_MOMENTS_MAX };
 unsigned local_state(const struct local *l, unsigned slot, struct viaduct_buffer *out);
-/* local_step works in the device's memory, and the other functions in host memory. These two copy
- * the lane's state to the device and back. */
+/* Copy that memory to the device, in place of local_begin, and back. */
 int local_upload(const struct local *l, unsigned slot, struct err *err);
 int local_download(const struct local *l, unsigned slot, struct err *err);
 /* lr: the rate that it was made with */
 int local_step(struct local *l, unsigned slot, const struct local_batch *batch, float *lr,
                struct lane_metrics *out, struct err *err);
-/* The lane's contribution; samples: of all its steps. */
-void local_end(const struct local *l, unsigned slot, const float *published, uint64_t samples,
-               float *sum);
+/* Submits the lane's contribution. Put `out` before the slot's next lane begins. samples: of all
+ * its steps. */
+int local_end(const struct local *l, unsigned slot, uint64_t samples, struct viaduct *v,
+              unsigned lane, struct memory *out, struct err *err);
 
 /* One process that trains alone. */
 struct solo;
