@@ -17,7 +17,7 @@ import torch
 from . import library, parallel
 from .drafts import Hooks
 from .sums import Indexed, LaneSum, Weights, add_scaled
-from .tensors import FROZEN, Arena, Held
+from .tensors import FROZEN, ROUNDED, Arena, Held
 
 VARIABLE = "VIADUCT_GPU_SUMS"
 # An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
@@ -45,9 +45,7 @@ class Gpu:
         return torch.cuda.mem_get_info(self.device)[0]
 
 
-def _obstacle(held: List[Held], gpu: Gpu, local_steps: bool, forced: bool) -> str:
-    if local_steps:
-        return "local steps exchange too rarely to be worth the GPU memory"
+def _obstacle(held: List[Held], gpu: Gpu, forced: bool) -> str:
     if parallel.model_ranks() > 1 or any(h.place for h in held):
         return "the model is sharded"
     for h in held:
@@ -61,7 +59,7 @@ def _obstacle(held: List[Held], gpu: Gpu, local_steps: bool, forced: bool) -> st
     return library.check_device(gpu.name)
 
 
-def choose(held: List[Held], local_steps: bool) -> Optional[Gpu]:
+def choose(held: List[Held]) -> Optional[Gpu]:
     """The GPU on which the library sums. None: it sums in host memory."""
     wish = os.environ.get(VARIABLE) or "auto"
     if wish not in ("auto", "on", "off"):
@@ -73,7 +71,7 @@ def choose(held: List[Held], local_steps: bool) -> Optional[Gpu]:
     if given.startswith("cuda:") and given != gpu.name and len(set(devices)) == 1:
         warnings.warn(f"viaduct.join: this rank was given {given}, but the model is on {gpu.name}, "
                       f'which another rank may use. Call model.to("{given}").', stacklevel=4)
-    why = _obstacle(held, gpu, local_steps, wish == "on")
+    why = _obstacle(held, gpu, wish == "on")
     if not why:
         return gpu
     if wish == "on":
@@ -88,6 +86,11 @@ def overlaps() -> bool:
     if wish not in ("auto", "off"):
         raise ValueError(f"VIADUCT_GPU_OVERLAP is '{wish}'. Set it to auto or off.")
     return wish == "auto" and hasattr(getattr(torch, "compiler", None), "is_compiling")
+
+
+def _is_small(held: Held) -> bool:
+    """The binding's own tensors are, except for the moments of local steps."""
+    return held.tensor is None and not held.flags & ROUNDED
 
 
 class Span(NamedTuple):
@@ -117,8 +120,9 @@ class Exchange:
                 self.views.update(views)
 
     def _on_gpu(self, index: int) -> bool:
-        tensor = self._held[index].tensor
-        return tensor is not None and tensor.device == self._gpu.device
+        held = self._held[index]
+        return not _is_small(held) and (held.tensor is None
+                                        or held.tensor.device == self._gpu.device)
 
     def _zeros(self, count: int, on_gpu: bool) -> torch.Tensor:
         return torch.zeros(count, dtype=torch.float32, device=self._gpu.device if on_gpu else "cpu")
@@ -162,7 +166,7 @@ class GpuWeights(Weights):
         super().__init__(arena)
         self._exchange = exchange
         # Lanes read these in every step, and a fetch would wait for the GPU.
-        self._small = [i for i, h in enumerate(arena.held) if h.tensor is None]
+        self._small = [i for i, h in enumerate(arena.held) if _is_small(h)]
         self._small += [i for i, _ in self.integers]
 
     def _copy_in(self, _address: int, frozen: Indexed) -> None:
@@ -176,6 +180,15 @@ class GpuWeights(Weights):
 
     def view(self, index: int) -> torch.Tensor:
         return self._views[index] if index in self._views else self._exchange.fetch_one(index)
+
+
+class RoundWeights(GpuWeights):
+    """With local steps, each lane begins with load() and writes its sums only at its end. So the
+    exchange keeps a tensor's value until its change replaces it, and no fetch waits for the GPU."""
+
+    def _copy_in(self, address: int, frozen: Indexed) -> None:
+        super()._copy_in(address, frozen)
+        self._views = {**self._exchange.views, **self._views}
 
 
 class GpuLaneSum(LaneSum):
@@ -220,11 +233,11 @@ class GpuLaneSum(LaneSum):
         self._exchange.put(self._lane)
 
 
-def weights_and_sum(rank: library.Rank, arena: Arena, gpu: Optional[Gpu]
+def weights_and_sum(rank: library.Rank, arena: Arena, gpu: Optional[Gpu], local_steps: bool = False
                     ) -> Tuple[Weights, LaneSum]:
     if gpu is None:
         weights = Weights(arena)
         return weights, LaneSum(arena, weights)
     exchange = Exchange(rank, arena, gpu)
-    weights = GpuWeights(arena, exchange)
+    weights = (RoundWeights if local_steps else GpuWeights)(arena, exchange)
     return weights, GpuLaneSum(arena, weights, exchange, rank, gpu)

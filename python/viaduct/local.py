@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from typing import Any, Callable, Iterator, List, Optional, Tuple
+from typing import Any, Callable, Dict, Iterator, List, Optional, Tuple
 
 import torch
 
@@ -84,10 +84,30 @@ def moments_of(held: List[Held], optimizer: Any) -> List[Held]:
             for h in held if not h.flags and not h.alias for which in MOMENTS]
 
 
+# A GPU rounds exp and log differently from a CPU. Both run on the parameter's device, so that the
+# weights do not depend on where the lanes are summed.
+def state_of(param: torch.Tensor, mean: torch.Tensor, log_square: torch.Tensor, betas: Any
+             ) -> Dict[str, torch.Tensor]:
+    """Adam's moments, from those that the run holds."""
+    state = {"exp_avg": torch.zeros_like(param), "exp_avg_sq": torch.zeros_like(param)}
+    first, second = map(parallel.local, state.values())
+    mean, log_square = mean.to(first.device), log_square.to(first.device)
+    first.copy_(mean)
+    second.copy_(torch.maximum(log_square.exp() * SMALLEST,
+                               mean.square() * least_square(*map(float, betas))))
+    return state
+
+
+def held_of(state: Dict[str, torch.Tensor]) -> Tuple[torch.Tensor, torch.Tensor]:
+    """The reverse, in fp32."""
+    mean, square = (parallel.local(state[key]).float() for key in ("exp_avg", "exp_avg_sq"))
+    return mean, (square / SMALLEST).clamp(min=1).log()
+
+
 class LocalSteps(Steps):
     """Owns the round under way."""
 
-    _undivided = True
+    _undivided = _local = True
 
     def __init__(self, *arguments: Any, outer: Outer, **options: Any) -> None:
         self._outer = outer
@@ -176,12 +196,8 @@ class LocalSteps(Steps):
             group = next(g for g in self.optimizer.param_groups
                          if any(p is param for p in g["params"]))
             there = param.device if group.get("capturable") or group.get("fused") else "cpu"
-            mean = self.weights.view(first)
-            square = torch.maximum(self.weights.view(second).exp() * SMALLEST,
-                                   mean.square() * least_square(*map(float, group["betas"])))
-            state = {"exp_avg": torch.zeros_like(param), "exp_avg_sq": torch.zeros_like(param)}
-            parallel.local(state["exp_avg"]).copy_(mean)
-            parallel.local(state["exp_avg_sq"]).copy_(square)
+            state = state_of(param, self.weights.view(first), self.weights.view(second),
+                             group["betas"])
             self.optimizer.state[param] = {
                 "step": torch.tensor(float(counts[at]), device=there), **state}
 
@@ -242,10 +258,9 @@ class LocalSteps(Steps):
         for _, first, second, param in self._moments:
             state = self.optimizer.state.get(param)
             if state:
-                mean, square = (parallel.local(state[key]).float().cpu()
-                                for key in ("exp_avg", "exp_avg_sq"))
+                mean, log_square = held_of(state)
                 self._sum.replace(first, mean, samples)
-                self._sum.replace(second, (square / SMALLEST).clamp(min=1).log(), samples)
+                self._sum.replace(second, log_square, samples)
         self._settings = [self._outer.settings(self.now.local_steps)] * self._group_count
         return super()._close_lane(lane)
 

@@ -92,7 +92,7 @@ class Run:
         if scales and self._outer:
             raise NotImplementedError("viaduct.join(every=...): a GradScaler is not supported with "
                                       "local steps in this version. Train in bfloat16.")
-        sums_on = gpu.choose(held, self._local)
+        sums_on = gpu.choose(held)
         self._joined = library.Rank(
             [library.tensor(h.name, h.dims, h.flags, h.type, h.group, h.alias) for h in held],
             samples, self._fill, optimizer=rules.kind, group_count=len(groups),
@@ -109,7 +109,7 @@ class Run:
         self._arena = Arena(held, self._joined.offsets, self._joined.elements)
         arguments = (self._joined, self._arena, optimizer, rules, scales, len(held) - 2,
                      len(held) - 1, ignored)
-        self._steps = (LocalSteps(*arguments, outer=self._outer) if self._outer
+        self._steps = (LocalSteps(*arguments, gpu=sums_on, outer=self._outer) if self._outer
                        else Steps(*arguments, gpu=sums_on))
         if ignored:
             frozen.check(ignored, prints, self._steps.weights.view(len(held) - 3))

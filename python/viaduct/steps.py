@@ -58,6 +58,7 @@ class Steps:
     """Owns the step under way. Everything here happens in the script's main thread."""
 
     _undivided = False      # a lane's samples of one step are one micro-batch
+    _local = False          # a lane contributes changes, not gradients
 
     def __init__(self, rank: library.Rank, arena: Arena, optimizer: Any, rules: Rules,
                  scales: bool, schedule: int, used: int, ignored: frozen.Named,
@@ -73,7 +74,7 @@ class Steps:
         theirs = {id(p) for g in optimizer.param_groups for p in g["params"]}
         idle = [(h.name, h.tensor) for h in arena.held if h.flags == FROZEN] + ignored
         self._idle = [(name, tensor) for name, tensor in idle if id(tensor) in theirs]
-        self.weights, self._sum = weights_and_sum(rank, arena, gpu)
+        self.weights, self._sum = weights_and_sum(rank, arena, gpu, self._local)
         self._followers: Optional[Followers] = None
         self._kept: Optional[Tuple[bytes, bool]] = None     # for followers that do not exist yet
         self._part: Optional[Part] = None

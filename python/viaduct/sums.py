@@ -204,7 +204,8 @@ class LaneSum:
 
     def replace(self, index: int, value: torch.Tensor, samples: int) -> None:
         """This lane alone gives the tensor a new value; samples: of the whole step."""
-        torch.sub(value, self._weights.view(index), out=self._views[index]).mul_(float(samples))
+        into = self._views[index]
+        torch.sub(value.to(into.device), self._weights.view(index), out=into).mul_(float(samples))
         self._filled.add(index)
 
     def replace_integers(self, samples: int) -> None:

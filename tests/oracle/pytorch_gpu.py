@@ -20,7 +20,7 @@ from harness import complete, finish, report, run, skip, test, workspace    # no
 from pytorch_device import DEVICE               # noqa: E402
 from pytorch_servers import Rank, Servers, serve    # noqa: E402
 
-from viaduct import gpu, library                # noqa: E402
+from viaduct import gpu, library, local         # noqa: E402
 from viaduct.run import Run                     # noqa: E402
 from viaduct.tensors import DELTA, STATE, Arena, Held, tensors_of       # noqa: E402
 
@@ -164,19 +164,72 @@ def without_values():
          and {flat.shape for flat, stream in copies if stream is None} == {held[-1].dims})
 
 
-def choice(held, local_steps=False, **env):
+def local_steps(wish, servers, until=None):
+    """until: the lane and step at which the process dies. Returns the number of turns."""
+    torch.manual_seed(1)
+    model, data, turns = Odd(), torch.randn(64, 2, 3, 3), 0
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    serve(servers)
+    with mock.patch.dict(os.environ, VIADUCT_GPU_SUMS=wish):
+        joined = Run(model, optimizer, len(data), every=3)
+    for x in joined.loader(data, 8):
+        if until == (joined._steps._part.lane, joined.step):
+            break
+        model(x).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        turns += 1
+    joined._let_go()
+    return turns
+
+
+def rounds_in_one_process():
+    """The rounds have 3, 1, 3 and 1 steps."""
+    host, plain, dying, moved = (Servers(64, 16, 2, 8, every=3) for _ in range(4))
+    turns = local_steps("off", host)
+    local_steps("on", plain)
+    test("local steps: bitwise the weights and moments of sums in host memory",
+         torch.equal(plain.weights, host.weights) and plain.puts == 3 * 2 * 4, plain.puts)
+    dying.ram_every = 1
+    made = local_steps("on", dying, (0, 5)) + local_steps("off", dying, (1, 6))
+    test("... from snapshots, also those of the other path",
+         made + local_steps("on", dying) == turns and torch.equal(dying.weights, host.weights))
+    moved.record = dict(host.record)
+    moved.lanes_of = lambda version: (range(1), range(0), range(2), range(1, 2))[version % 4]
+    local_steps("on", moved)
+    test("... with lanes that move", torch.equal(moved.weights, host.weights))
+
+
+def round_without_values():
+    param = torch.empty(3, 5, device="meta")
+    held = [Held("w", (3, 5), 0, param)]
+    held += local.moments_of(held, torch.optim.Adam([param]))
+    rank = mock.Mock(offsets=[0, 64, 128])
+    weights, sums = gpu.weights_and_sum(rank, Arena(held, rank.offsets, 192),
+                                        fake_gpu.Gpu(param.device), local_steps=True)
+    weights.load(0)
+    sums.begin(rank, 0)
+    state = local.state_of(param, weights.view(1), weights.view(2), (0.9, 0.99))
+    sums.add_changes(8)
+    for index, moment in enumerate(local.held_of(state), 1):
+        sums.replace(index, moment, 8)
+    sums.close()
+    test("local steps: weights and moments stay on the GPU, with one fetch and one put",
+         rank.fetch.call_count == rank.put.call_count == 1 and rank.put.call_args.args[3].is_meta)
+
+
+def choice(held, **env):
     """Returns whether the GPU sums, and what the user reads."""
     with mock.patch.dict(os.environ, env), contextlib.redirect_stdout(io.StringIO()) as out, \
             warnings.catch_warnings(record=True) as warned:
-        chosen = gpu.choose(held, local_steps)
+        chosen = gpu.choose(held)
     return chosen is not None, out.getvalue() + "".join(str(w.message) for w in warned)
 
 
 def choices():
     held = held_of(Odd())
     spread = held[:-1] + [held[-1]._replace(tensor=held[-1].tensor.to("meta"))]
-    cases = [("local steps", choice(held, True), False, "local steps"),
-             ("a model on two devices", choice(spread), False, "is on meta"),
+    cases = [("a model on two devices", choice(spread), False, "is on meta"),
              ("another rank's GPU", choice(held, VIADUCT_DEVICE="cuda:1"), True, "given cuda:1")]
     with mock.patch.object(fake_gpu.Gpu, "free", 1000):
         cases += [("little memory", choice(held), False, "VIADUCT_GPU_SUMS=on"),
@@ -189,18 +242,19 @@ def choices():
          and "auto, on or off" in error_of(choice, held, VIADUCT_GPU_SUMS="1"))
 
 
-def whole_run(work, name, ranks, script="pytorch_train.py", **env):
+def whole_run(work, name, ranks, script="pytorch_train.py", sync=None, **env):
     """Returns the hash of the weights, or None, and the workers' logs."""
     spec, directory = work / f"{name}.yaml", work / name
     spec.write_text(json.dumps({
-        "viaduct": "v1", "name": "script", "export": None,
+        "viaduct": "v1", "name": "script", "export": None, "sync": sync,
         "worker": {"program": str(ROOT / "tests/oracle" / script)},
         "sites": [{"name": "a", "via": "local", "ranks": ranks}],
         "train": {"steps": 6, "batch": 32, "lanes": 4, "seed": 1}}))
     if DEVICE.type == "cpu":
         env.update(FAKE_GPU="1", VIADUCT_CUDA_LIBRARIES=str(FAKES), FAKE_CUDA_DELAY_US="3000")
+    env.setdefault("KIND", "resnet")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    wrong = complete(directory, run(spec, directory, timeout=300, KIND="resnet", PATH=path, **env))
+    wrong = complete(directory, run(spec, directory, timeout=300, PATH=path, **env))
     said = "".join(p.read_text() for p in (directory / "log").glob("worker*"))
     return None if wrong else report(directory)["weights_sha256"], f"{wrong}\n{said}"
 
@@ -227,6 +281,16 @@ def whole_runs(work):
         test(f"device pointers, {name}: bitwise the weights of sums in host memory",
              found and found == wanted and line in said, f"{found} {wanted} {said}")
     hostile_runs(work, fake)
+    whole_rounds(work, 1 if fake else min(torch.cuda.device_count(), 2))
+
+
+def whole_rounds(work, ranks):
+    options = {"sync": {"between": {"mode": "local", "every": 4, "growth": 0}},
+               "KIND": "gpt", "EVERY": "4", "BATCH": "8"}
+    wanted, _ = whole_run(work, "local-host", 1, VIADUCT_GPU_SUMS="off", **options)
+    found, said = whole_run(work, "local", ranks, **options)
+    test("local steps sum over NCCL by default: bitwise the weights of sums in host memory",
+         found and found == wanted and "over nccl" in said, f"{found} {wanted} {said}")
 
 
 def hostile_runs(work, fake):
@@ -249,6 +313,8 @@ fake_gpu.without_driver()
 in_one_process()
 drafts()
 without_values()
+rounds_in_one_process()
+round_without_values()
 choices()
 with workspace() as folder:
     whole_runs(Path(folder))
