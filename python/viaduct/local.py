@@ -17,7 +17,7 @@ from typing import Any, Callable, Dict, Iterator, List, Optional, Tuple
 
 import torch
 
-from . import parallel
+from . import attributes, parallel
 from .loader import Fetcher
 from .optimizer import KINDS, Rules, Settings
 from .parts import Part, parts_of_lane, steps_of_pass
@@ -310,16 +310,25 @@ def _numbers(optimizer: Any) -> List[Any]:
 def after_step(optimizer: Any, call: Callable[[], None]) -> Callable[[], None]:
     """Calls it after each step() of the optimizer. Returns what ends that."""
     before: List[Any] = []
+    first = True        # the first step may set attributes up
+
+    def remember(*_: Any) -> None:
+        before.append((_numbers(optimizer), None if first else attributes.marks(optimizer)))
 
     def compare(*_: Any) -> None:
-        if before.pop() != _numbers(optimizer):
+        nonlocal first
+        first = False
+        numbers, marks = before.pop()
+        if marks is not None:
+            attributes.check(optimizer, marks)
+        if numbers != _numbers(optimizer):
             raise ValueError(
                 f"viaduct.join(every=...): {type(optimizer).__name__} counts its steps in its "
                 "parameter groups. Its other state begins anew with each round, so the two would "
                 "not fit. Take an optimizer that keeps its counts in its state.")
         call()
 
-    handles = [optimizer.register_step_pre_hook(lambda *_: before.append(_numbers(optimizer))),
+    handles = [optimizer.register_step_pre_hook(remember),
                optimizer.register_step_post_hook(compare)]
 
     def end() -> None:

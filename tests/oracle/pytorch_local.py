@@ -210,6 +210,30 @@ refused("a parameter that is unfrozen in the loop", "was frozen at viaduct.join"
 refused("a parameter group that comes in the loop", "add_param_group", change=lambda m, o: o.add_param_group({"params": [torch.nn.Parameter(torch.ones(1))]}))
 refused("an optimizer that counts in its groups", "counts its steps", optimizer_of=lambda params: Counts(params, lr=0.1))
 refused("a frozen parameter that the script changes", "has changed 'head.bias' itself", change=lambda m, o: m.head.bias.data.add_(1))
+
+
+class Keeps(torch.optim.SGD):
+    """Has state in an attribute."""
+
+    def __init__(self, params, kept, change, ignore=()):
+        super().__init__(params, lr=0.1)
+        self.kept, self.change, self.viaduct_ignore = kept(self), change, ignore
+
+    def step(self, closure=None):
+        self.ready = True
+        self.kept = self.change(self.kept) or self.kept
+        return super().step(closure)
+
+
+for name, *how in (
+        ("a count", lambda _: 0, lambda k: k + 1),
+        ("a list of tensors", lambda _: [torch.ones(3)], lambda k: [k[0].mul_(0.9)]),
+        ("an inner optimizer", lambda o: adamw(o.param_groups[0]["params"]), lambda k: k.step())):
+    refused(f"{name} in an attribute of the optimizer", "viaduct_ignore = ['kept']",
+            optimizer_of=lambda params, how=how: Keeps(params, *how))
+test("... unless the script declares it harmless",
+     moved(2, optimizer_of=lambda params: Keeps(params, lambda _: 0, lambda k: k + 1, ["kept"]))
+     == moved(2, optimizer_of=sgd))
 whole, halves = moved(1), moved(1, gather=2)
 test("gradients gathered over two batches: Adam counts its own steps", 0.3 < halves[2][1] / whole[2][1] < 0.9, f"{whole} {halves}")
 serve(servers())
