@@ -8,27 +8,31 @@
 /* An allowance per process for the CUDA context and for NVIDIA's libraries. Not measured. */
 #define CONTEXT_BYTES 800000000ull
 
-/* What the probe measured, and the sum of a lane. libviaduct's buffers do not count: a script sums
- * in host memory if they do not fit. */
+/* What the probe measured, the sum of a lane, and the moments of local steps, which are part of a
+ * script's model_bytes. libviaduct's buffers do not count: a script sums in host memory if they do
+ * not fit. */
 static uint64_t script_bytes(const struct run_plan *p)
 {
     uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.engine_bytes,
-             part = p->model_bytes / p->model_ranks;
+             part = p->model_bytes / p->model_ranks, weights = p->parameters * sizeof(float);
     /* The probe held all weights and gradients, also those of the model's other ranks. */
-    return measured - MIN(measured, 2 * (p->model_bytes - part)) + part;
+    return measured - MIN(measured, 2 * (weights - weights / p->model_ranks)) + part;
 }
 
 /* The least that a rank needs. The built-in worker holds the weights, and activations and a
  * gradient per lane that it computes at once. libviaduct holds the weights again, the buffers of
- * the lane tree, and what other ranks send. */
+ * the lane tree, and what other ranks send. With local steps, each of these lanes has weights of
+ * its own, and all but the gradients include the moments. */
 static uint64_t rank_bytes(const struct run_plan *p, const struct plan_site *s, unsigned rank)
 {
     if (p->script)
         return CONTEXT_BYTES + script_bytes(p);
-    unsigned at_once = pace_is_local(p->pace) ? s->threads : 1,
+    bool local = pace_is_local(p->pace);
+    uint64_t arena_bytes = (local ? 1 + p->moments : 1) * p->model_bytes,
+             lane_bytes = p->probe.engine_bytes + p->model_bytes + (local ? arena_bytes : 0);
+    unsigned at_once = local ? s->threads : 1,
              buffers = s->later ? 1 : lane_buffers(p->lanes, s->rank_lanes[rank], at_once);
-    return CONTEXT_BYTES + at_once * (p->probe.engine_bytes + p->model_bytes) +
-           (2 + buffers + (s->ranks > 1)) * p->model_bytes;
+    return CONTEXT_BYTES + at_once * lane_bytes + (2 + buffers + (s->ranks > 1)) * arena_bytes;
 }
 
 /* Adds the ranks of a node to the bytes of its GPUs. */

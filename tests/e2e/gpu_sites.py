@@ -65,6 +65,11 @@ def without_gpus(w, job):
          shared == 4 * own and refused == [False, True], plans)
     r = call(NO_GPU, "slurm", "render", job, sites({"via": "slurm", "gpus": 4, "ranks": 4}))
     test("... a Slurm job has cores for NCCL and the links", "--cpus-per-task=12\n" in r.stdout, r)
+    r = call(NO_GPU, "plan", job, sites({"via": "slurm", "gpus": 4, "ranks": 4}), "--json",
+             "sync.between={mode: local, every: 4}")
+    more = json.loads(r.stdout)["sites"][0]["gpus"]["needed_bytes"] - own
+    test("... local steps add a lane's weights, and SGD's momentum in five places",
+         more == 6 * 4 * (65 * 16 + 17 * 4), more)
     r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 4)
     test("... init --gpus", "ranks: 4, time: 4h, gpus: 4}" in r.stdout, r)
     r = call(NO_GPU, "init", "--via", "slurm", "--gpus", 8, "--sites", 2)
