@@ -5,7 +5,8 @@ VERSION := $(shell sed -n 's/^\#define VIADUCT_VERSION "\(.*\)"/\1/p' base/base.
 INSTALL_ENV := DESTDIR='$(DESTDIR)' PREFIX='$(PREFIX)' LIBDIR='$(LIBDIR)' VERSION=$(VERSION) SONAME=$(SONAME) BUILD=$B
 
 # An empty Debian 12: its packages, the Apptainer definition, the README's two commands (CHROOT_TEST=test: `make test` in there, too).
-PACKAGING_LONG := tests/long/debian.sh tests/long/apptainer.sh tests/long/chroot.sh
+PACKAGING_LONG := tests/long/debian.sh tests/long/apptainer.sh tests/long/apptainer_cuda.sh \
+    tests/long/chroot.sh
 
 .PHONY: install uninstall bundle wheel deb gpu-programs
 #: install        into $(DESTDIR)$(PREFIX), /usr/local unless PREFIX= says so: program, library, header, viaduct.pc, plugins, examples, manual, completions, systemd unit
