@@ -223,12 +223,24 @@ TEST_JOBS ?= $(shell n=$$(nproc); echo $$((n < 8 ? n + 1 : 8)))
 test:
 	@bash tests/deps.sh test
 	@$(MAKE) --no-print-directory lint
+	@$(MAKE) --no-print-directory test-builds
+	@$(MAKE) --no-print-directory -j2 fuzz
+	@$(RUN_TESTS) $(TESTS)
+
+#: test-gpu       the part of `make test` about CUDA, NCCL and RDMA; it needs no GPU
+test-gpu: test-builds
+	@$(RUN_TESTS) $(shell printf '%s\n' $(TESTS) | grep -E 'gpu|nccl|rdma|/fake/')
+
+test-builds:
 	@$(MAKE) --no-print-directory -j2 all test-programs
 	@$(MAKE) --no-print-directory -j2 test-programs MODE=asan
 	@$(MAKE) --no-print-directory -j2 tsan-programs MODE=tsan
-	@$(MAKE) --no-print-directory -j2 fuzz
-	@export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) $(KERNEL_CHECKS) tests/lint_test.sh tests/run_test.sh $(PYTHON_UNITS) \
-	    $(TSAN_UNITS:build/$(MODE)/%=build/tsan/%) $(UNITS:build/$(MODE)/%=build/asan/%) $(UNITS)
+.PHONY: test-gpu test-builds
+
+RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh
+TESTS = $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) $(KERNEL_CHECKS) tests/lint_test.sh \
+    tests/run_test.sh $(PYTHON_UNITS) $(TSAN_UNITS:build/$(MODE)/%=build/tsan/%) \
+    $(UNITS:build/$(MODE)/%=build/asan/%) $(UNITS)
 
 UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)
 TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f)) $B/tests/gpu/device_test.fake
