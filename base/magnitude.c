@@ -3,17 +3,14 @@
 #include <math.h>
 #include <string.h>
 
-#define SHIFT 14          /* mantissa bits below a bin */
-#define LOWEST (97u << 9) /* 2^-30: exponent field 127 - 30 */
-
 static uint32_t bin_of(float v)
 {
     uint32_t bits;
     memcpy(&bits, &v, sizeof bits);
-    bits = (bits & 0x7fffffffu) >> SHIFT;
-    if (bits < LOWEST)
+    bits = (bits & 0x7fffffffu) >> MAGNITUDE_SHIFT;
+    if (bits < MAGNITUDE_LOWEST)
         return 0;
-    uint32_t bin = bits - LOWEST + 1;
+    uint32_t bin = bits - MAGNITUDE_LOWEST + 1;
     return bin < MAGNITUDE_BINS ? bin : MAGNITUDE_BINS - 1;
 }
 
@@ -25,7 +22,7 @@ void magnitude_count(uint32_t bins[MAGNITUDE_BINS], const float *v, uint64_t n)
 
 float magnitude_edge(uint32_t bin)
 {
-    uint32_t bits = (bin - 1 + LOWEST) << SHIFT;
+    uint32_t bits = (bin - 1 + MAGNITUDE_LOWEST) << MAGNITUDE_SHIFT;
     float v;
     memcpy(&v, &bits, sizeof v);
     return bin == 0 ? 0 : v;

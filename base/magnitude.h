@@ -9,6 +9,8 @@
 /* 512 bins an octave from 2^-30 to 4; what is smaller is in the first, what is larger, or no
  * number, in the last. */
 #define MAGNITUDE_BINS 16384u
+#define MAGNITUDE_SHIFT 14          /* mantissa bits below a bin */
+#define MAGNITUDE_LOWEST (97u << 9) /* 2^-30: exponent field 127 - 30 */
 
 /* adds to what is there */
 void magnitude_count(uint32_t bins[MAGNITUDE_BINS], const float *v, uint64_t n);

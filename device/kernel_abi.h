@@ -17,7 +17,9 @@ enum block_update {
     UPDATE_NONE,
     UPDATE_PARAMETER, /* optim_apply with TENSOR_PARAMETER */
     UPDATE_PRUNED,    /* optim_apply_masked */
-    UPDATE_AVERAGE    /* optim_apply with TENSOR_STATE */
+    UPDATE_AVERAGE,   /* optim_apply with TENSOR_STATE */
+    UPDATE_DELTA,     /* optim_add_mean */
+    UPDATE_MASK       /* optim_mask */
 };
 
 /* One row of a table in device memory. One launch handles all blocks of a table. */

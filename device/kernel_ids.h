@@ -9,6 +9,7 @@
     TWIN(KERNEL_AMEND, path_amend)               \
     TWIN(KERNEL_SQUARE_SUMS, path_square_sums)   \
     TWIN(KERNEL_OPTIMIZE, path_optimize)         \
+    TWIN(KERNEL_MAGNITUDES, path_magnitudes)     \
     TWIN(KERNEL_ENCODE, path_encode)             \
     TWIN(KERNEL_DECODE, path_decode)             \
     TWIN(KERNEL_CONVERT, path_convert)           \

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/magnitude.h"
 #include "device/device_ops.h"
 #include "optim/optim.h"
 
@@ -176,22 +177,35 @@ int stream_decode(struct stream *s, const struct kernel_block *blocks, uint32_t 
 }
 
 /* ---- optimizers and norms ---- */
+void optimize_block(enum block_update update, const struct kernel_step *s, float *weights,
+                    float *const *slots, const float *sum, uint64_t n)
+{
+    switch (update) {
+    case UPDATE_NONE: break;
+    case UPDATE_PARAMETER:
+    case UPDATE_AVERAGE:
+        optim_apply(&s->config, update == UPDATE_AVERAGE ? TENSOR_STATE : TENSOR_PARAMETER, weights,
+                    slots, sum, n, s->samples, s->lr, s->clip, s->step);
+        break;
+    case UPDATE_PRUNED:
+        optim_apply_masked(&s->config, weights, slots, sum, n, s->samples, s->lr, s->clip, s->step,
+                           s->threshold);
+        break;
+    case UPDATE_DELTA: optim_add_mean(weights, sum, n, (uint32_t)s->samples); break;
+    case UPDATE_MASK: optim_mask(&s->config, weights, slots, n, s->threshold); break;
+    }
+}
+
 void path_optimize_twin(void *const *pointer, const void *params)
 {
     const struct optimize_params *p = params;
-    const struct kernel_step *s = &p->step;
     const struct kernel_block *b = pointer[0];
     for (uint32_t i = 0; i < p->count; i++, b++) {
         const float *sum = (const float *)pointer[1] + b->offset;
         float *weights = (float *)pointer[2] + b->offset, *slots[2] = {0};
         for (unsigned k = 0; k < p->slots; k++)
             slots[k] = (float *)pointer[3 + k] + b->offset;
-        if (b->update == UPDATE_PRUNED)
-            optim_apply_masked(&s->config, weights, slots, sum, b->elems, s->samples, s->lr,
-                               s->clip, s->step, s->threshold);
-        else if (b->update != UPDATE_NONE)
-            optim_apply(&s->config, b->update == UPDATE_AVERAGE ? TENSOR_STATE : TENSOR_PARAMETER,
-                        weights, slots, sum, b->elems, s->samples, s->lr, s->clip, s->step);
+        optimize_block(b->update, &p->step, weights, slots, sum, b->elems);
     }
 }
 
@@ -207,6 +221,24 @@ int stream_optimize(struct stream *s, const struct kernel_block *blocks, uint32_
     TRY(check_aligned(&pointer[1], 2 + p.slots, FLOAT4_BYTES, err));
     return launch(s, KERNEL_OPTIMIZE, (uint64_t)count * PATH_TILES, pointer, 3 + p.slots, &p,
                   sizeof p, out, err);
+}
+
+void path_magnitudes_twin(void *const *pointer, const void *params)
+{
+    const struct table_params *p = params;
+    const struct kernel_block *b = pointer[0];
+    for (uint32_t i = 0; i < p->count; i++, b++)
+        if (b->update == UPDATE_PRUNED)
+            magnitude_count(pointer[2], (const float *)pointer[1] + b->offset, b->elems);
+}
+
+int stream_magnitudes(struct stream *s, const struct kernel_block *blocks, uint32_t count,
+                      const float *weights, uint32_t *bins, struct handle *out, struct err *err)
+{
+    void *pointer[] = {(void *)blocks, (void *)weights, bins};
+    struct table_params p = {count};
+    return launch(s, KERNEL_MAGNITUDES, (uint64_t)count * PATH_TILES, pointer, 3, &p, sizeof p, out,
+                  err);
 }
 
 void path_square_sums_twin(void *const *pointer, const void *params)

@@ -38,6 +38,13 @@ int stream_decode(struct stream *s, const struct kernel_block *blocks, uint32_t 
 int stream_optimize(struct stream *s, const struct kernel_block *blocks, uint32_t count,
                     const struct kernel_step *step, float *weights, float *const *slots,
                     const float *sum, struct handle *out, struct err *err);
+/* The same for one block of n elements in host memory. */
+void optimize_block(enum block_update update, const struct kernel_step *step, float *weights,
+                    float *const *slots, const float *sum, uint64_t n);
+
+/* magnitude_count for each block with UPDATE_PRUNED. It adds to the MAGNITUDE_BINS counters. */
+int stream_magnitudes(struct stream *s, const struct kernel_block *blocks, uint32_t count,
+                      const float *weights, uint32_t *bins, struct handle *out, struct err *err);
 
 /* block_square_sum for each block. squares and nonfinite have `count` elements. */
 int stream_square_sums(struct stream *s, const struct kernel_block *blocks, uint32_t count,

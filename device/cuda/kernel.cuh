@@ -9,7 +9,7 @@
  *
  * The host checks rules that are stricter than CUDA's. All threads of a block reach each
  * __syncthreads(), and all 32 threads of a warp reach each shuffle. Only __syncthreads() orders
- * accesses to shared memory. There are no atomics, because their order changes sums. */
+ * accesses to shared memory. Only integers have atomics, because order changes a sum of floats. */
 #ifndef VIADUCT_DEVICE_CUDA_KERNEL_CUH
 #define VIADUCT_DEVICE_CUDA_KERNEL_CUH
 

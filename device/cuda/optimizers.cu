@@ -1,4 +1,5 @@
 /* The steps of optim/optim.c, operation by operation. nvcc must not fuse them (-fmad=false). */
+#include "base/magnitude.h"
 #include "device/cuda/tile.cuh"
 
 DEVICE void sgd(const optimize_params &p, float sum, float &w, float &m)
@@ -30,8 +31,12 @@ DEVICE void update(const optimize_params &p, uint32_t rule, float sum, float &w,
     const optim_config &c = p.step.config;
     if (rule == UPDATE_AVERAGE)
         w = (1 - c.state_momentum) * w + c.state_momentum * (sum * p.factors.inverse);
-    else if (rule == UPDATE_PRUNED && (w == 0 || fabsf(w) < p.step.threshold))
+    else if (rule == UPDATE_DELTA)
+        w = sum == 0 ? w : w + sum / (float)p.step.samples;
+    else if (rule != UPDATE_PARAMETER && (w == 0 || fabsf(w) < p.step.threshold))
         w = m = v = 0;
+    else if (rule == UPDATE_MASK)
+        return;
     else if (c.kind == OPTIM_SGD)
         sgd(p, sum, w, m);
     else
@@ -42,7 +47,8 @@ DEVICE void update(const optimize_params &p, uint32_t rule, float sum, float &w,
 KERNEL(path_optimize, optimize_params)
 {
     const tile t = own_tile(ARG(const kernel_block, 0));
-    uint32_t rule = t.block.update, slots = rule == UPDATE_AVERAGE ? 0 : p.slots;
+    uint32_t rule = t.block.update;
+    uint32_t slots = rule == UPDATE_AVERAGE || rule == UPDATE_DELTA ? 0 : p.slots;
     if (rule == UPDATE_NONE)
         return;
     for (uint32_t i = sweep_index(0); i < t.n; i += PATH_SWEEP) {
@@ -62,4 +68,27 @@ KERNEL(path_optimize, optimize_params)
         if (slots > 1)
             store4(ARG(float, 4) + t.offset, i, t.n, v);
     }
+}
+
+/* Pointers: table, weights, bins. All pruned weights fall into bin 0, so each warp adds them up
+ * before it touches that counter. */
+KERNEL(path_magnitudes, table_params)
+{
+    const tile t = own_tile(ARG(const kernel_block, 0));
+    ptr<uint32_t> bins = ARG(uint32_t, 2);
+    uint32_t tiny = 0;
+    if (t.block.update != UPDATE_PRUNED || t.n == 0)
+        return;
+    for (uint32_t i = threadIdx.x; i < t.n; i += PATH_THREADS) {
+        uint32_t bits = __float_as_uint(ARG(const float, 1)[t.offset + i]);
+        bits = (bits & 0x7fffffffu) >> MAGNITUDE_SHIFT;
+        if (bits < MAGNITUDE_LOWEST)
+            tiny++;
+        else
+            atomicAdd(&bins[min(bits - MAGNITUDE_LOWEST + 1, MAGNITUDE_BINS - 1)], 1u);
+    }
+    for (uint32_t distance = WARP / 2; distance > 0; distance /= 2)
+        tiny += __shfl_down_sync(WHOLE_WARP, tiny, distance);
+    if (threadIdx.x % WARP == 0 && tiny > 0)
+        atomicAdd(&bins[0], tiny);
 }

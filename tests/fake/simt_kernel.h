@@ -99,6 +99,11 @@ template <class U, class T> DEVICE ptr<U> as(ptr<T> x)
     return {x.at, x.begin, x.end};
 }
 
+DEVICE uint32_t atomicAdd(uint32_t *counter, uint32_t n)
+{
+    return __atomic_fetch_add(counter, n, __ATOMIC_RELAXED);
+}
+
 template <class T> DEVICE ptr<T> simt_argument(unsigned i)
 {
     if (i >= KERNEL_ARGUMENTS)

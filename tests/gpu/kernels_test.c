@@ -6,6 +6,7 @@
 #include <float.h>
 #include <math.h>
 
+#include "base/magnitude.h"
 #include "device/device.h"
 #include "optim/optim.h"
 
@@ -305,6 +306,10 @@ static void check_optimizer(const struct table *t, struct optim_config c)
             if (b->update == UPDATE_PRUNED)
                 optim_apply_masked(&c, weights, slots, g, b->elems, s.samples, s.lr, s.clip, s.step,
                                    s.threshold);
+            else if (b->update == UPDATE_DELTA)
+                optim_add_mean(weights, g, b->elems, (uint32_t)s.samples);
+            else if (b->update == UPDATE_MASK)
+                optim_mask(&c, weights, slots, b->elems, s.threshold);
             else if (b->update != UPDATE_NONE)
                 optim_apply(&c, b->update == UPDATE_AVERAGE ? TENSOR_STATE : TENSOR_PARAMETER,
                             weights, slots, g, b->elems, s.samples, s.lr, s.clip, s.step);
@@ -329,7 +334,7 @@ static void test_optimizers_and_pruning_masks(void **state)
                              .state_momentum = STATE_MOMENTUM};
     struct table t = {0};
     (void)state;
-    for (unsigned update = UPDATE_NONE; update <= UPDATE_AVERAGE; update++) {
+    for (unsigned update = UPDATE_NONE; update <= UPDATE_MASK; update++) {
         add_block(&t, PATH_TILE + update, 0, update);
         add_block(&t, 3, 0, update);
     }
@@ -344,6 +349,23 @@ static void test_optimizers_and_pruning_masks(void **state)
     c.kind = OPTIM_ADAMW;
     add_block(&t, BLOCK_ELEMS, 0, UPDATE_PRUNED);
     check_optimizer(&t, c);
+}
+
+static void test_optimizers_count_magnitudes(void **state)
+{
+    struct table t = {0};
+    (void)state;
+    add_block(&t, PATH_TILE + 77, 0, UPDATE_PRUNED);
+    add_block(&t, 50, 0, UPDATE_PARAMETER);
+    add_block(&t, 3, 0, UPDATE_PRUNED);
+    struct pair rows = rows_of(&t), w = floats(t.elems, awkward);
+    struct pair bins = pair_of(NULL, MAGNITUDE_BINS * sizeof(uint32_t));
+    for (unsigned i = 0; i < t.count; i += 2)
+        magnitude_count(bins.host, (float *)w.host + t.row[i].offset, t.row[i].elems);
+    assert_ok(stream_magnitudes(stream, rows.device, t.count, w.device, bins.device, &done, &e));
+    compare_and_free(bins, BYTES, "bins");
+    compare_and_free(w, BYTES, "weights");
+    compare_and_free(rows, BYTES, "table");
 }
 
 static void test_empty_and_misaligned_calls(void **state)
@@ -373,6 +395,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(test_codecs_in_one_table),
         cmocka_unit_test(test_codecs_at_each_size),
         cmocka_unit_test(test_codecs_add_magnitudes_in_order),
+        cmocka_unit_test(test_optimizers_count_magnitudes),
         cmocka_unit_test(test_optimizers_and_pruning_masks),
         cmocka_unit_test(test_empty_and_misaligned_calls),
     };
