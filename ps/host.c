@@ -89,7 +89,7 @@ static void send_prepared(struct ps_host *h, const struct shard_action *a)
         if (h->block_count > 0)
             pieces[count++] = (struct bytes){h->norms, h->block_count * sizeof(double)};
         if (phases_ramp(&h->config.plan->phases, m.version) > 0) {
-            host_count_magnitudes(h);
+            h->numbers->count_magnitudes(h);
             m.bin_count = MAGNITUDE_BINS;
             pieces[count++] = (struct bytes){h->bins, sizeof h->bins};
         }
@@ -441,6 +441,7 @@ int ps_host_open(const struct ps_host_config *config, struct ps_host **out, stru
         return err_set(err, ERR_NO_MEMORY, "no memory for shard %u", config->shard);
     pthread_mutex_init(&h->keep, NULL);
     h->config = *config;
+    h->numbers = &numbers_on_host;
     h->layout = &config->declaration->layout;
     h->optim = optim_of(p, config->declaration);
     h->slot_count = optim_slots(&h->optim);

@@ -197,15 +197,6 @@ struct snapshot {
     struct err err;
 };
 
-static float *column_of(const struct ps_host *h, uint32_t column, uint32_t b)
-{
-    return (column ? h->slots + (column - 1) * h->floats : h->weights) + h->start[b];
-}
-static size_t column_bytes(const struct ps_host *h, uint32_t b)
-{
-    return bytes_of(h->start[b + 1] - h->start[b]);
-}
-
 void host_keep(struct ps_host *h, uint32_t b)
 {
     struct snapshot *s = h->live;

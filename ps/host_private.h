@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "base/magnitude.h"
+#include "device/device.h"
 #include "optim/optim.h"
 #include "ps/ps.h"
 
@@ -33,8 +34,19 @@ struct measure {
     uint32_t nonfinite_block;
 };
 
+/* The arithmetic of a shard: one row for each place where its numbers can lie. */
+struct numbers_ops {
+    /* Calls host_measured for each block that is not frozen, in ascending order. */
+    void (*measure)(struct ps_host *h, const struct name *cover, uint16_t count,
+                    const uint16_t *index);
+    void (*count_magnitudes)(struct ps_host *h); /* of prunable weights, into h->bins */
+    void (*apply)(struct ps_host *h, const struct shard_action *a);
+};
+extern const struct numbers_ops numbers_on_host;
+
 struct ps_host {
     struct ps_host_config config;
+    const struct numbers_ops *numbers;
     struct shard *core;
     struct shard_out *out;
     const struct layout *layout;
@@ -91,6 +103,16 @@ static inline const struct block_desc *block_at(const struct ps_host *h, uint32_
     return &h->layout->blocks[h->block_first + i];
 }
 
+/* Column 0 has the weights, and the others have the optimizer's slots. */
+static inline float *column_of(const struct ps_host *h, uint32_t column, uint32_t b)
+{
+    return (column ? h->slots + (column - 1) * h->floats : h->weights) + h->start[b];
+}
+static inline size_t column_bytes(const struct ps_host *h, uint32_t b)
+{
+    return bytes_of(h->start[b + 1] - h->start[b]);
+}
+
 static inline enum encoding encoding_at(const struct ps_host *h, uint32_t i)
 {
     return layout_block_encoding(h->layout, h->block_first + i, h->config.plan->encoding);
@@ -126,7 +148,12 @@ void host_measure(struct ps_host *h, uint64_t version, const struct name *cover,
 /* After host_measure found such values: the first name of the cover whose gradient has one; all
  * lanes when only their sum has. */
 struct lane_range host_lanes_not_finite(struct ps_host *h, const struct shard_action *a);
-void host_count_magnitudes(struct ps_host *h); /* of prunable weights, into h->bins */
+void host_measured(struct ps_host *h, uint32_t block, double square_sum, uint32_t nonfinite);
+/* What a record does to a block of t. finite: the block's sum; it matters in skipped rounds. */
+enum block_update host_update(const struct tensor_desc *t, const struct record *r, bool finite);
+/* Of t, only the kind and the group matter. */
+struct kernel_step host_step(const struct ps_host *h, const struct tensor_desc *t,
+                             const struct shard_action *a);
 void host_apply(struct ps_host *h, const struct shard_action *a);
 
 /* host_pulls.c */

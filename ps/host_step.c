@@ -62,30 +62,27 @@ void host_measure(struct ps_host *h, uint64_t version, const struct name *cover,
                   const uint16_t *index)
 {
     struct measure *m = &h->measure;
-    struct addends a = addends_of(h, cover, count, index);
     if (measured(h, version, cover, count))
         return;
     *m = (struct measure){.have = true, .version = version, .count = count};
     memcpy(m->cover, cover, count * sizeof *cover);
-    for (uint32_t b = 0; b < h->block_count; b++) {
-        uint32_t bad = 0;
-        host_works(h);
-        h->norms[b] = 0;
-        if (host_is_frozen(h, b))
-            continue; /* it has no sum */
-        double square = block_square_sum(sum_block(h, &a, b), h->start[b + 1] - h->start[b], &bad);
-        h->norms[b] = host_tensor(h, b)->kind == TENSOR_PARAMETER ? square : 0;
-        if (bad && m->nonfinite == 0)
-            m->nonfinite_block = h->block_first + b;
-        m->nonfinite += bad;
-    }
+    h->numbers->measure(h, cover, count, index);
+}
+
+void host_measured(struct ps_host *h, uint32_t block, double square_sum, uint32_t nonfinite)
+{
+    struct measure *m = &h->measure;
+    h->norms[block] = host_is_state(h, block) ? 0 : square_sum;
+    if (nonfinite && m->nonfinite == 0)
+        m->nonfinite_block = h->block_first + block;
+    m->nonfinite += nonfinite;
 }
 
 struct lane_range host_lanes_not_finite(struct ps_host *h, const struct shard_action *a)
 {
     const struct msg_prepared *m = &a->u.prepared;
     uint32_t b = h->measure.nonfinite_block - h->block_first, bad = 0;
-    for (uint16_t i = 0; i < m->cover_count; i++) {
+    for (uint16_t i = 0; m->cover_count > 1 && i < m->cover_count; i++) {
         struct addends one = {.count = 1, .part = {h->contribution[a->name_index[i]]}};
         block_square_sum(sum_block(h, &one, b), h->start[b + 1] - h->start[b], &bad);
         if (bad)
@@ -94,45 +91,71 @@ struct lane_range host_lanes_not_finite(struct ps_host *h, const struct shard_ac
     return (struct lane_range){0, h->config.plan->lanes};
 }
 
-/* A round whose sum is not finite. What lanes say exactly moves all the same: a loss scale, for
- * example, which must become smaller then. And pruning goes on. */
-static void skip_block(struct ps_host *h, const struct record *r, uint32_t b, const float *sum,
-                       float *const *slot)
+/* In a skipped round, what lanes say exactly moves all the same: a loss scale, for example, which
+ * must become smaller then. And pruning goes on. */
+enum block_update host_update(const struct tensor_desc *t, const struct record *r, bool finite)
 {
-    const struct tensor_desc *t = host_tensor(h, b);
-    uint64_t at = h->start[b], n = h->start[b + 1] - at;
-    uint32_t bad = 0;
-    if (t->rules & TENSOR_DELTA) {
-        block_square_sum(sum, n, &bad);
-        if (!bad)
-            optim_add_mean(h->weights + at, sum, n, r->count);
-    } else if (r->flags & RECORD_MASKED && tensor_prunable(t)) {
-        optim_mask(&h->optim, h->weights + at, slot, n, r->threshold);
-    }
+    bool skipped = r->flags & RECORD_SKIPPED;
+    if (t->rules & TENSOR_DELTA)
+        return skipped && !finite ? UPDATE_NONE : UPDATE_DELTA;
+    if (r->flags & RECORD_MASKED && tensor_prunable(t))
+        return skipped ? UPDATE_MASK : UPDATE_PRUNED;
+    return skipped ? UPDATE_NONE : t->kind == TENSOR_STATE ? UPDATE_AVERAGE : UPDATE_PARAMETER;
 }
 
-static void apply_block(struct ps_host *h, const struct record *r, uint32_t b, const float *sum,
-                        const struct group_settings *settings)
+struct kernel_step host_step(const struct ps_host *h, const struct tensor_desc *t,
+                             const struct shard_action *a)
 {
-    const struct tensor_desc *t = host_tensor(h, b);
-    uint64_t at = h->start[b], n = h->start[b + 1] - at, step = r->round + 1 - r->skipped;
-    float *slot[CKPT_SLOTS_MAX] = {0}, lr = settings ? settings[t->group].lr : r->lr;
-    for (unsigned k = 0; k < h->slot_count; k++)
-        slot[k] = h->slots + k * h->floats + at;
-    struct optim_config c = settings ? optim_with(&h->optim, &settings[t->group]) : h->optim;
-    double divisor = t->kind == TENSOR_STATE ? (double)r->count : record_weight(r);
-    if (r->flags & RECORD_SKIPPED)
-        skip_block(h, r, b, sum, slot);
-    else if (t->rules & TENSOR_DELTA)
-        optim_add_mean(h->weights + at, sum, n, r->count);
-    else if (r->flags & RECORD_MASKED && tensor_prunable(t))
-        optim_apply_masked(&c, h->weights + at, slot, sum, n, divisor, lr, r->clip, step,
-                           r->threshold);
-    else
-        optim_apply(&c, t->kind, h->weights + at, slot, sum, n, divisor, lr, r->clip, step);
+    const struct record *r = &a->u.record;
+    const struct group_settings *settings =
+        r->flags & RECORD_SKIPPED ? NULL : host_settings(h, a->name_index[0]);
+    return (struct kernel_step){
+        .config = settings ? optim_with(&h->optim, &settings[t->group]) : h->optim,
+        .samples = t->kind == TENSOR_STATE ? (double)r->count : record_weight(r),
+        .step = r->round + 1 - r->skipped,
+        .lr = settings ? settings[t->group].lr : r->lr,
+        .clip = r->clip,
+        .threshold = r->threshold};
 }
 
 void host_apply(struct ps_host *h, const struct shard_action *a)
+{
+    h->numbers->apply(h, a);
+    h->measure.have = false;
+    host_applied(h, a->u.record.round);
+    failpoint(FAIL_PS_APPLY);
+}
+
+/* ---- numbers in host memory ---- */
+static void measure(struct ps_host *h, const struct name *cover, uint16_t count,
+                    const uint16_t *index)
+{
+    struct addends a = addends_of(h, cover, count, index);
+    for (uint32_t b = 0; b < h->block_count; b++) {
+        uint32_t bad = 0;
+        host_works(h);
+        if (host_is_frozen(h, b))
+            continue; /* it has no sum */
+        double square = block_square_sum(sum_block(h, &a, b), block_at(h, b)->elems, &bad);
+        host_measured(h, b, square, bad);
+    }
+}
+
+static void apply_block(struct ps_host *h, const struct shard_action *a, uint32_t b,
+                        const float *sum)
+{
+    const struct tensor_desc *t = host_tensor(h, b);
+    struct kernel_step step = host_step(h, t, a);
+    uint32_t n = block_at(h, b)->elems, bad = 0;
+    float *slot[CKPT_SLOTS_MAX] = {0};
+    for (unsigned k = 0; k < h->slot_count; k++)
+        slot[k] = column_of(h, 1 + k, b);
+    if (a->u.record.flags & RECORD_SKIPPED)
+        block_square_sum(sum, n, &bad);
+    optimize_block(host_update(t, &a->u.record, !bad), &step, column_of(h, 0, b), slot, sum, n);
+}
+
+static void apply(struct ps_host *h, const struct shard_action *a)
 {
     const struct record *r = &a->u.record;
     struct addends all = addends_of(h, r->cover, r->cover_count, a->name_index);
@@ -142,15 +165,11 @@ void host_apply(struct ps_host *h, const struct shard_action *a)
             continue;
         const float *sum = sum_block(h, &all, b);
         host_keep(h, b);
-        apply_block(h, r, b, sum, host_settings(h, a->name_index[0]));
+        apply_block(h, a, b, sum);
     }
-    h->measure.have = false;
-    host_applied(h, r->round);
-    failpoint(FAIL_PS_APPLY);
 }
 
-/* The histogram that a threshold is made of: this version's prunable weights. */
-void host_count_magnitudes(struct ps_host *h)
+static void count_magnitudes(struct ps_host *h)
 {
     memset(h->bins, 0, sizeof h->bins);
     for (uint32_t b = 0; b < h->block_count; b++) {
@@ -159,3 +178,5 @@ void host_count_magnitudes(struct ps_host *h)
             magnitude_count(h->bins, h->weights + h->start[b], h->start[b + 1] - h->start[b]);
     }
 }
+
+const struct numbers_ops numbers_on_host = {measure, count_magnitudes, apply};
