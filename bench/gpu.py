@@ -46,8 +46,9 @@ def records(output):
     return found
 
 
-def records_of_run(program, steps, batch, on_gpu, until):
+def records_of_run(program, steps, batch, on_gpu, until, optimizer="on"):
     """Runs the program as the only worker of a run."""
+    os.environ["VIADUCT_GPU_OPTIMIZER"] = optimizer
     job = {"viaduct": "v1", "name": "bench", "worker": {"program": str(program)},
            "train": {"steps": steps, "batch": batch, "lanes": 1},
            "sites": [{"name": "a", "via": "local", "ranks": 1, "gpus": int(on_gpu)}],
@@ -59,6 +60,8 @@ def records_of_run(program, steps, batch, on_gpu, until):
         log = "".join(path.read_text(errors="replace") for path in sorted(logs.glob("worker-*")))
         if on_gpu and "over nccl" not in log:
             raise Failed(f"{log}\nthe worker did not keep its gradients on the GPU")
+        if on_gpu and optimizer == "on" and "the optimizer runs on the GPU" not in log:
+            raise Failed(f"{log}\nthe worker did not run the optimizer on the GPU")
         return records((logs / "worker-a-0.out").read_text(errors="replace"))
 
 
@@ -83,7 +86,8 @@ def hidden(name, found):
 
 
 def staging(until, _rehearsal):
-    found = records_of_run(PROGRAMS / "staging_bench", 12, 1, True, until)[1:]  # one warms up
+    # A shard on the GPU would need no staging. The first step warms up.
+    found = records_of_run(PROGRAMS / "staging_bench", 12, 1, True, until, optimizer="off")[1:]
     rates = [(r["bytes"] / r["staging_s"] / 1e9, r["bytes"] / r["copy_s"] / 1e9) for r in found]
     return [compared("staging", rates, "GB/s", "pinned copy", 0.9),
             hidden("staging hidden behind the backward pass", found)]
@@ -97,7 +101,7 @@ def overlap(until, rehearsal):
     for size in sizes:
         os.environ["BENCH_GPT2"] = json.dumps(size)
         found = records_of_run(ROOT / "bench/overlap.py", size["steps"], size["micro_batch"], True,
-                               until)[-3:]  # in earlier steps the package checks all weights
+                               until, optimizer="off")[-3:]  # earlier steps check all weights
         figures.append(hidden(f"staging hidden in PyTorch, vocabulary {size['vocabulary']}", found))
     return figures
 

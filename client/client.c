@@ -259,6 +259,7 @@ static void on_tick(void *arg)
     pthread_mutex_lock(&v->lock);
     if (v->host)
         ps_host_tick(v->host);
+    embedded_watch_gpu(v);
     rounds_tick(v);
     snapshots_tell(v, false);
     times_tell(v);

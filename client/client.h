@@ -140,6 +140,9 @@ struct viaduct {
     struct work_thread *disk; /* embedded shards only */
     struct ps_host *host;
     struct ps_ram *ram;
+    enum { OPTIMIZER_AUTO, OPTIMIZER_ON, OPTIMIZER_OFF } gpu_optimizer; /* the user's wish */
+    bool shard_placed, shard_on_gpu;
+    uint64_t ram_saved_ms, ram_cost_ms; /* of the last RAM copy that the gang chose */
     uint8_t *scratch;
     size_t scratch_size;
 };
@@ -206,6 +209,16 @@ int embedded_open(struct viaduct *v, struct err *err);
 bool embedded_send(struct viaduct *v, enum msg_type type, const void *m,
                    const struct bytes *payload, unsigned pieces);
 void embedded_ram_name(const struct viaduct *v, char out[160]);
+
+/* embedded_gpu.c; all but the first are locked */
+int embedded_read_wish(struct viaduct *v, struct err *err);
+/* The loop's thread. False: the shard is not on the GPU and needs messages. */
+bool embedded_give_sum(struct viaduct *v, const struct rank_action *a);
+/* The loop's thread, for a reply without payload. False: the weights were not stored. */
+bool embedded_take_weights(struct viaduct *v, uint64_t version);
+void embedded_watch_gpu(struct viaduct *v); /* the loop's thread: a fault ends this rank */
+/* The trainer's thread, on all ranks at the start of a step. It releases the lock meanwhile. */
+int embedded_vote_on_ram(struct viaduct *v, struct err *err);
 
 /* shards.c */
 /* NULL: no memory. Not locked where the trainer's thread calls it. */

@@ -68,6 +68,7 @@ int client_open_gpu(struct viaduct *v, struct err *err)
             err, ERR_USAGE,
             "VIADUCT_NCCL_TIMEOUT is '%.40s'; set it to a number of seconds from 1 to 86400",
             limit);
+    TRY(embedded_read_wish(v, err));
     return coll_gpu_open(v->device, (uint64_t)seconds * 1000, &v->gpu, err);
 }
 

@@ -332,6 +332,7 @@ static int begin_step(struct viaduct *v, struct err *err)
     pthread_mutex_lock(&v->lock);
     if (rc < 0)
         return rc;
+    TRY(embedded_vote_on_ram(v, err));
     times_add(v, TIME_INSIDE);
     if (own)
         times_keep(v, v->core.target - 1);

@@ -118,6 +118,8 @@ static void contribute(struct viaduct *v, const struct rank_action *a)
     struct rank_cursor at = {0};
     struct msg_contribute m;
     struct err err = ERR_INIT;
+    if (embedded_give_sum(v, a))
+        return;
     while (rank_contribution(&v->core, a, &at, &m)) {
         m.totals = settings_totals(v, &v->sums.totals[at.node]);
         unsigned n = 0;
@@ -192,23 +194,36 @@ static void execute(struct viaduct *v)
 }
 
 /* ---- events ---- */
-static int store(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
-                 struct err *err)
+static bool store(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
+                  size_t size)
 {
+    struct err err = ERR_INIT;
+    if (v->shard_on_gpu && m->moving)
+        return embedded_take_weights(v, m->version);
+    if (size != bytes_of_blocks(v, m))
+        return false;
     for (uint32_t i = m->block_first; i < m->block_first + m->block_count; i++) {
         const struct block_desc *d = block_of(v, m->shard, i);
         if (m->moving && frozen(v, m->shard, i))
             continue;
-        TRY(coll_store_block(v->coll, v->core.config.shard[m->shard].first + i, payload, err));
+        if (coll_store_block(v->coll, v->core.config.shard[m->shard].first + i, payload, &err) <
+            0) {
+            client_end(v, &err);
+            return false;
+        }
         payload += d->elems * sizeof(float);
     }
+    return true;
+}
+
+static void note_past(struct viaduct *v, const struct msg_pullreply *m)
+{
     /* a copy without blocks has heard nothing of the steps before it came */
     if (m->record.round != UINT64_MAX || m->block_count > 0) {
         v->past.version = m->version;
         v->past.norm = m->version > 0 && isfinite(m->record.norm) ? m->record.norm : -1;
         v->past.skipped = m->record.flags & RECORD_SKIPPED;
     }
-    return 0;
 }
 
 void rounds_reply(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
@@ -218,13 +233,9 @@ void rounds_reply(struct viaduct *v, const struct msg_pullreply *m, const uint8_
               (unsigned long long)m->version, m->status, (unsigned long long)v->core.target);
     bool mine = rank_on_reply(&v->core, loop_now_ms(v->loop), m, &v->out);
     execute(v);
-    if (!mine || size != bytes_of_blocks(v, m))
+    if (!mine || !store(v, m, payload, size))
         return;
-    struct err err = ERR_INIT;
-    if (store(v, m, payload, &err) < 0) {
-        client_end(v, &err);
-        return;
-    }
+    note_past(v, m);
     rank_stored(&v->core, loop_now_ms(v->loop), m, &v->out);
     execute(v);
     pthread_cond_broadcast(&v->wake);

@@ -54,6 +54,11 @@ void coll_gpu_count_failures(struct coll_gpu *g, const char *run_path, const cha
  * entry `why` is ERR_INIT, or this rank's reason against NCCL. On return all ranks have the same
  * `why`: with code 0 they may open the transport "nccl". A single rank loads no library. */
 int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err);
+struct device *coll_gpu_device(const struct coll_gpu *g);
+/* Memory and a stream for one other user, until coll_gpu_close. To free them waits for the whole
+ * GPU, and only that call knows whether NCCL hangs. After ERR_NO_MEMORY g stays usable. */
+int coll_gpu_lend(struct coll_gpu *g, size_t device_bytes, size_t pinned_bytes,
+                  struct memory *on_device, void **pinned, struct err *err);
 /* After coll_close; NULL is none. It returns within seconds, also if NCCL hangs. */
 void coll_gpu_close(struct coll_gpu *g);
 
@@ -184,6 +189,12 @@ int coll_reduce(struct coll *c, const struct lane_totals *totals, struct coll_su
  * for its copy from the GPU. Not for frozen blocks. Valid until the next put or coll_reduce. */
 int coll_staged_block(struct coll *c, unsigned node, uint32_t block, const void **out,
                       struct err *err);
+/* nccl, for an optimizer on the GPU, between coll_reduce and coll_gather. Both memories begin at
+ * the first own block and have the arena's padding. Access them after the calls on their stream.
+ * The sum is valid until the next put. From this call on, coll_staged_block is not available. */
+struct memory coll_device_sum(struct coll *c, unsigned node);
+/* The caller writes all own blocks that are not frozen, and finishes that before coll_gather. */
+int coll_device_weights(struct coll *c, struct memory *out, struct err *err);
 /* After the own blocks of coll_weights were written: a barrier, then all of it may be read by
  * everyone until the next coll_reduce. */
 int coll_gather(struct coll *c, struct err *err);

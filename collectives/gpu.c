@@ -44,6 +44,22 @@ int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err
     return 0;
 }
 
+struct device *coll_gpu_device(const struct coll_gpu *g)
+{
+    return g->device;
+}
+
+int coll_gpu_lend(struct coll_gpu *g, size_t device_bytes, size_t pinned_bytes,
+                  struct memory *on_device, void **pinned, struct err *err)
+{
+    g->pool[POOL_HOST_LENT].pinned = true;
+    TRY(gpu_reserve(g, POOL_HOST_LENT, pinned_bytes, err));
+    TRY(gpu_reserve(g, POOL_LENT, device_bytes, err));
+    *on_device = (struct memory){g->pool[POOL_LENT].memory, SPACE_DEVICE, g->stream[STREAM_LENT]};
+    *pinned = g->pool[POOL_HOST_LENT].memory;
+    return 0;
+}
+
 /* ---- the end of the communicator ---- */
 static void *run_abort(void *arg)
 {

@@ -13,13 +13,22 @@ struct gpu_pool {
     size_t size_bytes;
     bool pinned; /* else device memory */
 };
-enum { POOL_WEIGHTS, POOL_SUMS, POOL_HOST_WEIGHTS, POOL_HOST_SUMS, POOLS };
+enum {
+    POOL_WEIGHTS,
+    POOL_SUMS,
+    POOL_HOST_WEIGHTS,
+    POOL_HOST_SUMS,
+    POOL_LENT,
+    POOL_HOST_LENT,
+    POOLS
+};
 
 enum {
     STREAM_LANES, /* follows all puts, and adds finished lanes to free their arenas */
     STREAM_WORK,  /* NCCL, sums over ranks, encoding */
     STREAM_TO_HOST,
     STREAM_FROM_HOST,
+    STREAM_LENT,
     STREAMS
 };
 

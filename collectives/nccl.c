@@ -211,9 +211,17 @@ int coll_staged_block(struct coll *c, unsigned node, uint32_t block, const void 
 {
     struct nccl *n = c->state;
     struct node_sum *s = &n->node[node];
+    CHECK(!n->sums_stay);
     TRY(handle_wait(s->copied[n->bucket_of[block]], COPY_TIMEOUT_MS, err));
     *out = s->staged + n->block[block - c->first_block].offset_bytes;
     return 0;
+}
+
+struct memory coll_device_sum(struct coll *c, unsigned node)
+{
+    struct nccl *n = c->state;
+    n->sums_stay = true;
+    return (struct memory){n->node[node].sum, SPACE_DEVICE, n->gpu->stream[STREAM_WORK]};
 }
 
 /* ---- weights ---- */
@@ -244,6 +252,17 @@ static int nccl_store(struct coll *c, uint32_t block, const void *from, struct e
     n->stored_buckets |= bucket;
     uint64_t elems = coll_blocks(c->cfg.layout, n->pending_first, n->pending_end).elems;
     return elems * sizeof(float) >= COPY_BYTES ? copy_pending(n, err) : 0;
+}
+
+int coll_device_weights(struct coll *c, struct memory *out, struct err *err)
+{
+    struct nccl *n = c->state;
+    for (uint32_t b = c->first_block; b < c->first_block + c->block_count; b++)
+        if (!layout_block_frozen(c->cfg.layout, b))
+            n->stored_buckets |= 1ull << n->bucket_of[b];
+    *out = (struct memory){n->weights + c->first_offset, SPACE_DEVICE,
+                           n->gpu->stream[STREAM_FROM_HOST]};
+    return copy_pending(n, err); /* else an older version could arrive later */
 }
 
 static int nccl_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct err *err)

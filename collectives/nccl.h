@@ -30,6 +30,7 @@ struct node_sum {
     /* On the device, with drafts: the sum of an own term, if it would overwrite a lane's arena.
      * Where NCCL adds, all own lanes are term 0. */
     float *spare[LANES_MAX];
+    float *sum;                    /* on the device: the own blocks, inside one of the terms */
     uint8_t *encoded;              /* on the device, with a codec */
     uint8_t *staged;               /* pinned: the own blocks of the sum */
     struct handle copied[BUCKETS]; /* into `staged` */
@@ -70,6 +71,7 @@ struct nccl { /* the state of struct coll */
     struct node_sum node[LANE_NODES_MAX];
     struct comm_move move[MOVES_MAX];
     unsigned moves;
+    bool sums_stay; /* on the device; set between rounds */
     struct drafts drafts;
 
     float *weights, *own_weights;        /* on the device; pinned */

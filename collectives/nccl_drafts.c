@@ -49,8 +49,10 @@ struct coll_drafts coll_drafts(const struct coll *c)
 {
     if (c->ops != &coll_nccl)
         return (struct coll_drafts){0};
-    const struct drafts *d = &((const struct nccl *)c->state)->drafts;
-    return (struct coll_drafts){d->allowed && d->wasted_rounds < WASTED_ROUNDS_MAX,
+    const struct nccl *n = c->state;
+    const struct drafts *d = &n->drafts;
+    bool transfers = c->cfg.ranks > 1 || !n->sums_stay;
+    return (struct coll_drafts){d->allowed && transfers && d->wasted_rounds < WASTED_ROUNDS_MAX,
                                 d->repeated_buckets};
 }
 

@@ -159,6 +159,9 @@ static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, st
                           part.block_count, sum, s->encoded, NULL, err));
     TRY(stream_mark(work, &ready, err));
     TRY(stream_after(n->gpu->stream[STREAM_TO_HOST], ready, err));
+    s->sum = sum;
+    if (n->sums_stay)
+        return 0;
     return copy_to_host(n, s, s->encoded ? s->encoded : (const uint8_t *)sum, part, err);
 }
 

@@ -80,6 +80,12 @@ void device_free(struct device *d, void *p, size_t size_bytes)
         d->ops->free(d, p, size_bytes ? size_bytes : 1);
 }
 
+int device_available_bytes(struct device *d, uint64_t *out, struct err *err)
+{
+    *out = UINT64_MAX;
+    return d->ops->available ? d->ops->available(d, out, err) : 0;
+}
+
 int device_alloc_pinned(struct device *d, size_t size_bytes, void **out, struct err *err)
 {
     if (d->ops->alloc_pinned)

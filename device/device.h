@@ -78,6 +78,8 @@ const struct gpu_info *device_gpu(const struct device *d); /* NULL: not a GPU */
  * so do it only at the end, after stream_close. */
 int device_alloc(struct device *d, size_t size_bytes, void **out, struct err *err);
 void device_free(struct device *d, void *p, size_t size_bytes);
+/* Memory that no process has allocated. UINT64_MAX on devices other than GPUs. */
+int device_available_bytes(struct device *d, uint64_t *out, struct err *err);
 /* Zeroed host memory that a GPU copies at full speed. A copy from or to other host memory may block
  * the caller, without a deadline, until the stream reaches it. */
 int device_alloc_pinned(struct device *d, size_t size_bytes, void **out, struct err *err);

@@ -35,6 +35,7 @@ struct device_ops {
     int (*list)(struct gpu_list *out, struct err *err);
     int (*library_version)(enum gpu_library library, unsigned *version, struct err *err);
     int (*locate)(const void *pointer, unsigned *index, struct err *err);
+    int (*available)(struct device *d, uint64_t *bytes, struct err *err);
     int (*alloc_pinned)(struct device *d, size_t size_bytes, void **out, struct err *err);
     void (*free_pinned)(struct device *d, void *p);
     int (*pin)(struct device *d, void *p, size_t size_bytes, struct err *err);

@@ -328,7 +328,7 @@ const struct key keys[] = {
             "min(2, sites)"},
     {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
      .doc = "steps between two snapshots in memory, from which a restarted worker continues; "
-            "default 1, and between local steps as often as 1 % of the time allows"},
+            "default 1, and on GPUs or between local steps as often as 1 % of the time allows"},
 
     {"export", KEY_MAP, .nullable = true, .doc = "export of the trained model; null: none"},
     {"export.prune", KEY_MAP,

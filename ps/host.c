@@ -35,12 +35,30 @@ static bool ram_due(const struct msg_plan *p, uint64_t version)
            (plan_steps(p, version + 1) - 1) / every > plan_steps(p, version - 1) / every;
 }
 
+static void save_ram(struct ps_host *h)
+{
+    if (h->config.ram && host_fetch(h))
+        ps_ram_save(h->config.ram, shard_version(h->core), shard_generation(h->core), host_past(h),
+                    h->weights, h->floats, h->slots, h->floats * h->slot_count);
+}
+
+void ps_host_ram_on_request(struct ps_host *h)
+{
+    h->ram_on_request = true;
+}
+
+void ps_host_save_ram(struct ps_host *h)
+{
+    bool published;
+    shard_published(h->core, &published);
+    if (published)
+        save_ram(h);
+}
+
 static void publish(struct ps_host *h)
 {
-    uint64_t v = shard_version(h->core);
-    if (h->config.ram && ram_due(h->config.plan, v))
-        ps_ram_save(h->config.ram, v, shard_generation(h->core), host_past(h), h->weights,
-                    h->floats, h->slots, h->floats * h->slot_count);
+    if (!h->ram_on_request && ram_due(h->config.plan, shard_version(h->core)))
+        save_ram(h);
     failpoint(FAIL_PS_PUBLISH);
     host_snapshot(h);
     host_answer_pulls(h);
@@ -95,7 +113,8 @@ static void send_prepared(struct ps_host *h, const struct shard_action *a)
         }
         failpoint(FAIL_PS_PREPARED);
     }
-    h->config.send(h->config.arg, PS_TO_COORDINATOR, MSG_PREPARED, &m, pieces, count);
+    if (!h->fault.code)
+        h->config.send(h->config.arg, PS_TO_COORDINATOR, MSG_PREPARED, &m, pieces, count);
 }
 
 static void send_replicate(struct ps_host *h, const struct shard_action *a)
@@ -158,7 +177,7 @@ void host_run(struct ps_host *h)
 {
     for (;;) {
         h->base_loaded = false;
-        for (unsigned i = 0; i < h->out->count; i++)
+        for (unsigned i = 0; i < h->out->count && !h->fault.code; i++)
             act(h, &h->out->action[i]);
         if (!h->base_loaded)
             break;
@@ -207,6 +226,21 @@ static void on_offer(struct ps_host *h, void *peer, const struct msg_offer *m)
         ask_for_seed(h, peer, m->view, m->generation, m->block_first, m->block_count);
 }
 
+static bool admit(struct ps_host *h, void *peer, const struct msg_contribute *m, uint16_t *index)
+{
+    enum shard_verdict verdict = shard_on_contribute(h->core, m, index);
+    if (verdict == SHARD_STALE)
+        ask_for_seed(h, peer, m->view, m->generation, m->block_first, m->block_count);
+    return verdict == SHARD_STORE;
+}
+
+static void stored(struct ps_host *h, const struct msg_contribute *m, uint16_t index)
+{
+    failpoint(FAIL_PS_STORE);
+    shard_stored(h->core, now(h), index, m->block_first, m->block_count, h->out);
+    host_run(h);
+}
+
 static void on_contribute(struct ps_host *h, void *peer, const struct msg_contribute *m,
                           const uint8_t *payload, size_t size)
 {
@@ -219,10 +253,7 @@ static void on_contribute(struct ps_host *h, void *peer, const struct msg_contri
                  h->config.shard, size, m->block_count);
         return;
     }
-    enum shard_verdict verdict = shard_on_contribute(h->core, m, &index);
-    if (verdict == SHARD_STALE)
-        ask_for_seed(h, peer, m->view, m->generation, m->block_first, m->block_count);
-    if (verdict != SHARD_STORE)
+    if (!admit(h, peer, m, &index))
         return;
     if (!store_at(h, index, &err)) {
         host_fail(h, ERR_NO_MEMORY, err.text);
@@ -232,9 +263,17 @@ static void on_contribute(struct ps_host *h, void *peer, const struct msg_contri
         return;
     if (data)
         memcpy(h->contribution[index] + h->given[m->block_first], payload, data);
-    failpoint(FAIL_PS_STORE);
-    shard_stored(h->core, now(h), index, m->block_first, m->block_count, h->out);
-    host_run(h);
+    stored(h, m, index);
+}
+
+void ps_host_give_sum(struct ps_host *h, void *peer, const struct msg_contribute *m,
+                      struct memory sum, const void *settings)
+{
+    uint16_t index;
+    if (!admit(h, peer, m, &index) || !host_store_sum(h, index, m, sum))
+        return;
+    if (!h->settings || host_settings_take(h, index, m->name.lanes, &m->totals, settings))
+        stored(h, m, index);
 }
 
 static void on_replicate(struct ps_host *h, uint8_t slot, uint32_t instance,
@@ -477,6 +516,7 @@ void ps_host_close(struct ps_host *h)
     for (unsigned i = 0; i < NAMES_LIMIT; i++)
         pages_free(h->contribution[i], contribution_bytes(h));
     pthread_mutex_destroy(&h->keep);
+    free(h->resident);
     free(h->core);
     free(h->start);
     free(h->given);

@@ -153,6 +153,7 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
 void host_load_base(struct ps_host *h, uint64_t version)
 {
     h->measure.have = false;
+    h->present = ON_HOST;
     for (uint32_t b = 0; b < h->block_count; b++) {
         host_works(h);
         host_keep(h, b);
@@ -376,6 +377,8 @@ uint64_t ps_host_saved(const struct ps_host *h)
 static void cut(struct ps_host *h)
 {
     uint64_t v = shard_version(h->core), since_ns = clock_now_ns();
+    if (!host_fetch(h))
+        return;
     struct snapshot *s = calloc(1, sizeof *s);
     if (!s) {
         host_fail(h, ERR_NO_MEMORY, "no memory for a checkpoint");

@@ -7,7 +7,6 @@
 
 #include "base/base.h"
 #include "base/magnitude.h"
-#include "device/device.h"
 #include "optim/optim.h"
 #include "ps/ps.h"
 
@@ -34,7 +33,8 @@ struct measure {
     uint32_t nonfinite_block;
 };
 
-/* The arithmetic of a shard: one row for each place where its numbers can lie. */
+/* The arithmetic of a shard: one row for each place where its numbers can lie. A row that
+ * fails sets h->fault. */
 struct numbers_ops {
     /* Calls host_measured for each block that is not frozen, in ascending order. */
     void (*measure)(struct ps_host *h, const struct name *cover, uint16_t count,
@@ -47,6 +47,11 @@ extern const struct numbers_ops numbers_on_host;
 struct ps_host {
     struct ps_host_config config;
     const struct numbers_ops *numbers;
+    struct resident *resident; /* of the device row; one allocation */
+    /* Where the present version is. Call host_fetch before reading `weights` or `slots`. */
+    enum { ON_HOST, ON_DEVICE, ON_BOTH } present;
+    struct err fault;
+    bool ram_on_request;
     struct shard *core;
     struct shard_out *out;
     const struct layout *layout;
@@ -155,6 +160,11 @@ enum block_update host_update(const struct tensor_desc *t, const struct record *
 struct kernel_step host_step(const struct ps_host *h, const struct tensor_desc *t,
                              const struct shard_action *a);
 void host_apply(struct ps_host *h, const struct shard_action *a);
+
+/* host_device.c; false: h->fault is set */
+bool host_fetch(struct ps_host *h); /* brings h->weights and h->slots to the present version */
+bool host_store_sum(struct ps_host *h, uint16_t index, const struct msg_contribute *m,
+                    struct memory sum);
 
 /* host_pulls.c */
 /* status: enum pull_status; with PULL_OK the weights that m asks for */

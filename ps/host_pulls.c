@@ -40,8 +40,10 @@ void host_send_reply(struct ps_host *h, void *peer, const struct msg_pull *m, ui
         r.record = (struct record){.round = UINT64_MAX,
                                    .flags = h->past.last_skipped ? RECORD_SKIPPED : 0,
                                    .norm = h->past.norm};
-    unsigned pieces =
-        status == PULL_OK ? gather_weights(h, m->block_first, m->block_count, m->moving) : 0;
+    bool payload = status == PULL_OK && !(h->resident && m->moving);
+    if (h->fault.code || (payload && !host_fetch(h)))
+        return;
+    unsigned pieces = payload ? gather_weights(h, m->block_first, m->block_count, m->moving) : 0;
     h->config.reply(h->config.arg, peer, &r, h->pieces, pieces);
 }
 

@@ -8,6 +8,7 @@
 #include "base/log.h"
 #include "base/rundir.h"
 #include "ckpt/ckpt.h"
+#include "device/device.h"
 #include "net/net.h"
 #include "ps/shard.h"
 
@@ -76,6 +77,29 @@ bool ps_host_held(struct ps_host *h, struct step_times *out);
 uint64_t ps_host_saved(const struct ps_host *h);
 /* Parts that this copy wrote, for each new link to the coordinator. */
 unsigned ps_host_parts(const struct ps_host *h, struct msg_part *out, unsigned max);
+
+/* From now on, only ps_host_save_ram writes the RAM segment. */
+void ps_host_ram_on_request(struct ps_host *h);
+void ps_host_save_ram(struct ps_host *h); /* the present version, if it is published */
+
+/* ---- an embedded shard on a device ----
+ * Weights, slots and the contribution of all blocks that are not frozen lie in device memory. Pulls
+ * with `moving` get no payload. The memories `sum` and `to` begin at the shard's first block and
+ * have the arena's padding. Copies follow the calls on their streams and are complete on return. */
+struct ps_device_bytes {
+    size_t device, pinned; /* device 0: the shard has nothing to optimize */
+};
+struct ps_device_bytes ps_host_device_bytes(const struct ps_host *h);
+/* Once, before the first contribution. Both memories are zeroed, and stay the caller's.
+ * ps_host_close does not touch them. After an error the shard stays in host memory. */
+int ps_host_use_device(struct ps_host *h, struct memory on_device, void *pinned, struct err *err);
+/* Replaces MSG_CONTRIBUTE. m has all lanes and all blocks. settings: the end of its payload. */
+void ps_host_give_sum(struct ps_host *h, void *peer, const struct msg_contribute *m,
+                      struct memory sum, const void *settings);
+/* Replaces the payload of a reply. False: that version is gone, or the device has failed. */
+bool ps_host_copy_weights(struct ps_host *h, uint64_t version, struct memory to);
+/* NULL, or why the device failed. The shard then sends and saves nothing new: end the process. */
+const struct err *ps_host_fault(const struct ps_host *h);
 
 /* Floats of a shard's state: weights and every optimizer slot. */
 uint64_t ps_state_floats(const struct msg_plan *plan, const struct declaration *d, uint32_t shard);

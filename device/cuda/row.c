@@ -71,6 +71,16 @@ static void gpu_free(struct device *d, void *p, size_t size_bytes)
     }
 }
 
+static int gpu_available(struct device *d, uint64_t *bytes, struct err *err)
+{
+    size_t free_bytes = 0, total_bytes;
+    TRY(cuda_enter(d, err));
+    CUresult r = cu.cuMemGetInfo(&free_bytes, &total_bytes);
+    cuda_leave();
+    *bytes = free_bytes;
+    return cuda_check(d, r, "report its free memory", err);
+}
+
 static int check_pinning(struct device *d, CUresult r, size_t size_bytes, struct err *err)
 {
     if (r == CUDA_ERROR_OUT_OF_MEMORY)
@@ -217,6 +227,7 @@ const struct device_ops device_cuda = {
     .list = cuda_list,
     .library_version = library_version,
     .locate = cuda_locate,
+    .available = gpu_available,
     .alloc_pinned = gpu_alloc_pinned,
     .free_pinned = gpu_free_pinned,
     .pin = gpu_pin,

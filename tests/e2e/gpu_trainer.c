@@ -2,10 +2,14 @@
  * device must give bitwise identical weights. Variables:
  *   TRAINER_DEVICES   one character per rank: the number of its GPU, or `c` for plain host pointers
  *   TRAINER_HOSTS     one digit per rank: the host that it pretends to be on
+ *   TRAINER_CRAMPED   the rank whose GPU has no memory left after the first step has begun
+ *   TRAINER_PAUSE     the step that takes more than a second in the first launch
+ *   TRAINER_GPU_FAULT becomes FAKE_CUDA_FAIL in the first launch only
  *   TRAINER_FAULT     becomes FAKE_NCCL_FAULT in the first launch only */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "base/base.h"
 #include "client/viaduct.h"
@@ -109,6 +113,26 @@ static void open_gpu(const char *name)
     CHECK((weights = malloc(size_bytes)) && (gradient = malloc(size_bytes)));
 }
 
+static long number(const char *variable)
+{
+    const char *text = getenv(variable);
+    return text ? strtol(text, NULL, 10) : -1;
+}
+
+static void disturb(long step)
+{
+    struct err err = ERR_INIT;
+    uint64_t free_bytes;
+    void *activations;
+    if (step == number("TRAINER_PAUSE") && number("VIADUCT_INCARNATION") == 1)
+        nanosleep(&(struct timespec){1, 100000000}, NULL);
+    if (step == 0 && number("TRAINER_CRAMPED") == number("VIADUCT_RANK")) {
+        struct device *d = stream_device(on_gpu.stream);
+        CHECK(device_available_bytes(d, &free_bytes, &err) == 0);
+        CHECK(device_alloc(d, free_bytes, &activations, &err) == 0);
+    }
+}
+
 static int train(const char *device)
 {
     struct viaduct_config config = {.size = sizeof config,
@@ -129,6 +153,7 @@ static int train(const char *device)
         TRY(viaduct_next(v, &step, &error));
         if (step.finished)
             return 0;
+        disturb((long)step.step);
         if (device)
             TRY(step_on_gpu(&step, totals));
         for (unsigned lane = step.lane_lo; !device && lane < step.lane_hi; lane++) {
@@ -141,7 +166,7 @@ static int train(const char *device)
 
 int main(void)
 {
-    long rank = strtol(getenv("VIADUCT_RANK"), NULL, 10);
+    long rank = number("VIADUCT_RANK");
     const char *hosts = getenv("TRAINER_HOSTS"), *fault = getenv("TRAINER_FAULT");
     char gpu = getenv("TRAINER_DEVICES")[rank], device[8];
     snprintf(device, sizeof device, "cuda:%c", gpu);
@@ -149,6 +174,8 @@ int main(void)
         setenv("VIADUCT_HOST_INDEX", (char[]){hosts[rank], '\0'}, 1);
     if (fault && strcmp(getenv("VIADUCT_INCARNATION"), "1") == 0)
         setenv("FAKE_NCCL_FAULT", fault, 1);
+    if (getenv("TRAINER_GPU_FAULT") && number("VIADUCT_INCARNATION") == 1)
+        setenv("FAKE_CUDA_FAIL", getenv("TRAINER_GPU_FAULT"), 1);
     int rc = train(gpu == 'c' ? NULL : device);
     if (rc < 0)
         fprintf(stderr, "gpu_trainer: %s\n", error.text);

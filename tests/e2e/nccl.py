@@ -8,6 +8,8 @@ from harness import (ROOT, complete, driver, events, finish, logs, one_site, rep
 FAKES = ROOT / "build/release/fake"
 TRAIN = {"steps": 6, "batch": 32, "lanes": 8, "seed": 7,
          "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0.9}}
+ON_GPU = "the optimizer runs on the GPU"
+ARENA_BYTES = 4 * (66048 + 1024 + 64 + 30016)     # of gpu_trainer.c
 OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
             "OMPI_MCA_rmaps_base_oversubscribe": "1"}
 
@@ -25,7 +27,7 @@ def train(w, title, sites, devices, wanted, logged, *keys, **env):
         log = directory / f"log/worker-onprem-{rank}.jsonl"
         if not wrong and device != "c" and logged not in log.read_text():
             wrong = f"rank {rank} does not log '{logged}'\n{logs(directory)}"
-    if bool(events(directory, "dead")) != any(name.endswith("_FAULT") for name in env):
+    if bool(events(directory, "dead")) != any(n.endswith(("_FAULT", "failpoint")) for n in env):
         wrong += f"deaths: {events(directory, 'dead')}\n{logs(directory)}"
     test(title, not wrong, wrong)
     return directory
@@ -38,7 +40,7 @@ def weights(directory):
 def plain(w, wanted):
     train(w, "one rank needs no NCCL", one_site(1), "0", wanted, "over nccl",
           FAKE_NCCL_VERSION="1")
-    near = train(w, "two ranks", one_site(2), "01", wanted, "over nccl")
+    near = train(w, "two ranks", one_site(2), "01", wanted, ON_GPU)
     far = train(w, "three ranks on two hosts, and a second site", two_sites(3, 2), "012", wanted,
                 "over nccl", TRAINER_HOSTS="001")
     warnings = [(d / "log/worker-onprem-0.jsonl").read_text().count("not encrypted")
@@ -77,6 +79,48 @@ def faults(w, wanted):
     test("... after two failures", (directory / "state/nccl-failures-onprem").stat().st_size == 2)
 
 
+def optimizer(w, wanted):
+    for wish, reason in (("auto", "more than half"), ("on", "allocate")):
+        directory = train(w, f"VIADUCT_GPU_OPTIMIZER={wish}, and one GPU is full", one_site(2),
+                          "01", wanted, "the optimizer runs on the", TRAINER_CRAMPED="1",
+                          FAKE_CUDA_MEMORY_MB="16", VIADUCT_GPU_OPTIMIZER=wish)
+        log = [(directory / f"log/worker-onprem-{rank}.jsonl").read_text() for rank in (0, 1)]
+        test("... only its optimizer runs on the CPU",
+             ON_GPU in log[0] and ON_GPU not in log[1] and reason in log[1], log)
+    directory = train(w, "ranks with shards on GPUs are killed", one_site(2), "01", wanted, ON_GPU,
+                      TRAINER_PAUSE="1", failpoint="ps-apply:kill:5")
+    back = events(directory, "rollback")
+    test("... they had agreed on a copy in RAM", back and "to step 0" not in str(back[-1]), back)
+
+
+def bus(w):
+    """With one lane nothing is added, so all kernels are the shard's: norms, parameters, states."""
+    def copies(wish, wanted, logged):
+        log = Path(w) / f"bus-{wish}"
+        directory = train(w, f"VIADUCT_GPU_OPTIMIZER={wish}: three launches per step at most",
+                          one_site(1), "0", wanted, logged, "train.lanes=1",
+                          FAKE_CUDA_TRAFFIC=str(log), VIADUCT_GPU_OPTIMIZER=wish,
+                          FAKE_CUDA_FAIL=f"cuLaunchKernel:{3 * TRAIN['steps'] + 1}:719")
+        return log.read_text(), weights(directory)
+
+    def size(lines):
+        return sum(map(int, lines.split()[1::2]))
+
+    blocks, own = 4, 2 * ARENA_BYTES    # the trainer computes on the host
+    on_cpu, wanted = copies("off", None, "is off")
+    test("... on the CPU, a step moves the model over the bus twice",
+         size(on_cpu) / TRAIN["steps"] - own > 1.9 * ARENA_BYTES, on_cpu)
+    # From one step's norms to the next. On a slow machine some steps also have a RAM copy.
+    steps = copies("auto", wanted, ON_GPU)[0].split(f"to-host {8 * blocks}\n")[1:-1]
+    least = min((size(step) + 8 * blocks - own for step in steps), default=0)
+    test("... on the GPU, an ordinary step moves 12 bytes per block",
+         least in (12 * blocks, 12 * blocks + 7 * 4), steps)    # odd steps put 'mean' from the host
+    for launch, place in ((7, "the norms"), (9, "a half-applied step")):
+        train(w, f"a fault of the GPU in {place}", one_site(1), "0", wanted,
+              "the optimizer on the GPU failed", "train.lanes=1", "checkpoint.ram_every=1",
+              TRAINER_GPU_FAULT=f"cuLaunchKernel:{launch}:719")
+
+
 def codecs(w):
     for codec, devices in (("int8", "0"), ("int4", "012")):
         key, sites = f"sync.between.codec={codec}", two_sites(len(devices), len(devices))
@@ -94,6 +138,8 @@ def main():
         plain(w, wanted)
         fallbacks(w, wanted)
         faults(w, wanted)
+        optimizer(w, wanted)
+        bus(w)
         codecs(w)
     finish()
 

@@ -70,6 +70,10 @@ def against_cpu(title, job, name, *args, weights=None):
 def synchronous(job, solo):
     gpu = against_cpu("train, prune, export: the losses of a CPU, the weights of bench train",
                       job, "sync", *UNEVEN, EXPORT, weights=solo.get("weights_sha256"))
+    host, wrong = train(job, "host", GPU, *UNEVEN, EXPORT, VIADUCT_GPU_OPTIMIZER="off")
+    on_gpu = ["the optimizer runs on the GPU" in all_logs(folder) for folder in (gpu, host)]
+    test("the optimizers on the GPU and on the CPU prune and export the same model",
+         not wrong and on_gpu == [True, False] and exported(host) == exported(gpu), (wrong, on_gpu))
     test("the report names the kernels", f'"{solo.get("kernels")}"' in json.dumps(report(gpu)))
     _, wrong = train(job, "resumed", GPU, *UNEVEN, "train.steps=5")
     resumed, also = train(job, "resumed", GPU, *UNEVEN, EXPORT, sites({"ranks": 2}), "--resume")

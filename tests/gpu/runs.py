@@ -60,6 +60,8 @@ def layouts_and_faults(job, weights):
     same("two ranks share a GPU", "shared", sites({**ONE, "ranks": 2}))
     same("a rank is killed while the ranks sum", "killed", sites({**ALL, "ps_shards": 1}),
          failpoint="worker-reduce:kill:5")
+    same("a rank is killed after its optimizer ran on the GPU", "applied", sites(ALL),
+         "checkpoint.ram_every=3", failpoint="ps-apply:kill:7", logged="optimizer runs on the GPU")
     _, wrong = train(job, "resumed", sites(ONE), f"train.steps={STEPS // 3}")
     test("a short run leaves a checkpoint", not wrong, wrong)
     same("it resumes over two sites", "resumed", sites(ONE, ONE), "--resume")

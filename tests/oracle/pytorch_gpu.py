@@ -278,8 +278,9 @@ def whole_runs(work):
         cases.append(("two ranks with NCCL", 2, "2 ranks sum over nccl", {}))
     for i, (name, ranks, line, env) in enumerate(cases):
         found, said = whole_run(work, f"gpu-{i}", ranks, VIADUCT_GPU_SUMS="on", **env)
+        placed = f"the optimizer runs on the {'GPU' if 'nccl' in line else 'CPU'}" in said
         test(f"device pointers, {name}: bitwise the weights of sums in host memory",
-             found and found == wanted and line in said, f"{found} {wanted} {said}")
+             found and found == wanted and line in said and placed, f"{found} {wanted} {said}")
     hostile_runs(work, fake)
     whole_rounds(work, 1 if fake else min(torch.cuda.device_count(), 2))
 

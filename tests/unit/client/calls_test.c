@@ -57,8 +57,10 @@ static void calls_without_a_run_are_told(void **state)
 
 static void wrong_gpu_settings_are_named(void **state)
 {
-    static const char *const wrong[][2] = {
-        {"VIADUCT_NCCL", "no"}, {"VIADUCT_NCCL_TIMEOUT", "5m"}, {"VIADUCT_NCCL_TIMEOUT", "0"}};
+    static const char *const wrong[][2] = {{"VIADUCT_GPU_OPTIMIZER", "1"},
+                                           {"VIADUCT_NCCL", "no"},
+                                           {"VIADUCT_NCCL_TIMEOUT", "5m"},
+                                           {"VIADUCT_NCCL_TIMEOUT", "0"}};
     static struct viaduct v = {.device = "gpu"};
     struct err e = ERR_INIT;
     (void)state;

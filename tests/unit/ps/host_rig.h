@@ -43,7 +43,7 @@ struct rig {
     unsigned queued;
     /* what came out */
     struct msg_prepared prepared;
-    double norms[16];
+    double norms[64];
     uint32_t bins[MAGNITUDE_BINS];
     unsigned prepared_count, part_count, reply_count, fail_count;
     struct msg_part part[64];
