@@ -81,6 +81,18 @@ static unsigned look_here(const struct job_spec *spec, unsigned site, struct pla
     return here.list.count;
 }
 
+/* Weights, slots and one contribution. Ranks that sum in host memory keep their shards there. */
+static uint64_t optimizer_bytes(const struct run_plan *p, const struct plan_site *s)
+{
+    uint64_t most = 0;
+    if (!p->embedded || pace_is_local(p->pace) || p->model_ranks > 1 ||
+        s->ranks > s->gpus.count * s->nodes)
+        return 0;
+    for (uint32_t i = 0; i < p->shard_count; i++)
+        most = MAX(most, p->shard[i].moving_bytes);
+    return most * (2 + p->optimizer_slots);
+}
+
 void plan_gpus(struct run_plan *p, const struct job_spec *spec)
 {
     unsigned here = 0, required_here = 0;
@@ -95,6 +107,7 @@ void plan_gpus(struct run_plan *p, const struct job_spec *spec)
     here = here ? here : MIN(required_here, (unsigned)GPUS_MAX);
     for (unsigned i = 0; i < p->site_count && p->measured; i++) {
         struct plan_gpus *g = &p->site[i].gpus;
+        g->optimizer_bytes = optimizer_bytes(p, &p->site[i]);
         if (g->count)
             g->needed_bytes =
                 fullest_gpu(p, spec, i, job_site_is_local(&spec->sites[i]) ? here : g->count);

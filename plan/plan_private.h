@@ -44,6 +44,7 @@ struct plan_gpus {
     unsigned count;           /* per node; 0: none, or `auto` on another machine */
     bool missing;             /* the site is local, and this machine has too few */
     uint64_t needed_bytes;    /* of the fullest GPU; 0: not measured */
+    uint64_t optimizer_bytes; /* more, where there is room: the largest embedded shard */
     struct gpu_info smallest; /* zero: unknown */
 };
 

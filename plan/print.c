@@ -72,6 +72,11 @@ static void print_gpus(const struct plan_gpus *g, FILE *out)
         fprintf(out, "; memory per GPU: about %s", bytes_text(g->needed_bytes, bytes));
     if (g->needed_bytes && g->smallest.memory_bytes)
         fprintf(out, " of %s", bytes_text(g->smallest.memory_bytes, bytes));
+    if (g->optimizer_bytes)
+        fprintf(
+            out,
+            "\n    the optimizer takes %s more per GPU if twice that is free; else it runs on CPUs",
+            bytes_text(g->optimizer_bytes, bytes));
     fprintf(out, "\n");
 }
 
@@ -214,6 +219,8 @@ static void json_site(const struct plan_site *s, bool measured, FILE *out)
     if (s->gpus.count) {
         fprintf(out, ",\"gpus\":{\"per_node\":%u,\"needed_bytes\":", s->gpus.count);
         json_bytes(measured, s->gpus.needed_bytes, out);
+        fprintf(out, ",\"optimizer_bytes\":");
+        json_bytes(measured, s->gpus.optimizer_bytes, out);
         fprintf(out, ",\"memory_bytes\":");
         json_bytes(s->gpus.smallest.memory_bytes > 0, s->gpus.smallest.memory_bytes, out);
         fprintf(out, "}");

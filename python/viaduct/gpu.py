@@ -22,6 +22,7 @@ from .tensors import FROZEN, ROUNDED, Arena, Held
 VARIABLE = "VIADUCT_GPU_SUMS"
 # An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
 # other ranks send. They may take half of the free memory; activations need the rest.
+# The optimizer does not count: the library places it after the first step, if there is room.
 COPIES = 6
 
 

@@ -63,6 +63,9 @@ def without_gpus(w, job):
     refused = [any("NOT fit: a GPU" in why for why in p["reasons"]) for p in plans]
     test("... plan shows that one rank fits a GPU and four do not",
          shared == 4 * own and refused == [False, True], plans)
+    largest = max(shard["bytes"] for shard in plans[0]["shards"])
+    test("... and the optimizer's memory, unless the ranks share a GPU",
+         [p["sites"][0]["gpus"]["optimizer_bytes"] for p in plans] == [3 * largest, 0], plans)
     r = call(NO_GPU, "slurm", "render", job, sites({"via": "slurm", "gpus": 4, "ranks": 4}))
     test("... a Slurm job has cores for NCCL and the links", "--cpus-per-task=12\n" in r.stdout, r)
     r = call(NO_GPU, "plan", job, sites({"via": "slurm", "gpus": 4, "ranks": 4}), "--json",
