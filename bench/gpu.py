@@ -21,7 +21,7 @@ PROGRAMS = ROOT / "build/release/tests/gpu"
 BLOCKS = 1920  # 126 million floats: the size of GPT-2, and far larger than any cache
 # GPT-2's own batch of 524,288 tokens. The vocabulary is padded to a multiple of 64.
 GPT2 = dict(device="cuda", layers=12, width=768, vocabulary=50304, context=1024, batch=512,
-            micro_batch=8, steps=5)
+            micro_batch=8, steps=8)
 TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, batch=4,
                  micro_batch=2, steps=3)
 Figure = collections.namedtuple("Figure", "name ours against ratios target")
@@ -121,7 +121,7 @@ def gpt2(until, rehearsal):
     def rate(in_run):
         found = (records_of_run(script, size["steps"], size["batch"], not rehearsal, until)
                  if in_run else records(output_of([sys.executable, script], until)))
-        return size["batch"] * size["context"] / median(found[-1]["step_s"][1:])
+        return size["batch"] * size["context"] / median(found[-1]["step_s"][-3:])
 
     # The first process fills the compiler's cache. A slow GPU has time for only one pair.
     pairs = []
