@@ -54,6 +54,30 @@ class ClosedLane(NamedTuple):
                               nonfinite=0 if finite else self.samples, weight=self.weight)
 
 
+class LossScale:
+    """The GradScaler's scale in one step. To read it waits for the GPU. So with `once`, only the
+    first micro-batch reads it, and the others are checked when the step ends."""
+
+    def __init__(self, once: bool) -> None:
+        self._once, self._value = once, 1.0
+        self._seen: List[torch.Tensor] = []
+
+    def of(self, optimizer: Any) -> float:
+        scale = getattr(optimizer, "grad_scale", None)
+        if not self._once or not torch.is_tensor(scale):
+            return 1.0 if scale is None else float(scale)
+        if not self._seen:
+            self._value = float(scale)
+        self._seen.append(scale.clone())
+        return self._value
+
+    def end_step(self, step: int) -> None:
+        seen, self._seen = self._seen, []
+        if len(seen) > 1 and (torch.stack(seen) != self._value).any():
+            raise RuntimeError(f"the GradScaler's scale differs between batches of step {step}. "
+                               "Change it only in scaler.update(), after scaler.step().")
+
+
 class Steps:
     """Owns the step under way. Everything here happens in the script's main thread."""
 
@@ -75,6 +99,7 @@ class Steps:
         idle = [(h.name, h.tensor) for h in arena.held if h.flags == FROZEN] + ignored
         self._idle = [(name, tensor) for name, tensor in idle if id(tensor) in theirs]
         self.weights, self._sum = weights_and_sum(rank, arena, gpu, self._local)
+        self._scale = LossScale(once=gpu is not None)
         self._followers: Optional[Followers] = None
         self._kept: Optional[Tuple[bytes, bool]] = None     # for followers that do not exist yet
         self._part: Optional[Part] = None
@@ -193,6 +218,7 @@ class Steps:
             for lane in self.now.lanes:
                 yield from self._lane(lane, fetcher, size)
                 closed.append(self._close_lane(lane))
+            self._scale.end_step(self.step_name)
             totals = [lane.totals() for lane in closed]
             fetcher.passed(self.now.step + self.now.local_steps, self.now.lanes)
             self.rank.data_wait(fetcher.waited)
@@ -334,8 +360,7 @@ class Steps:
                 f"{changed} in step {self.step_name}. One step of the run can take several "
                 "iterations of the loop. Compute settings from run.step, not from a loop counter.")
         self._settings = settings
-        scale = getattr(self.optimizer, "grad_scale", None)
-        scale = 1.0 if scale is None else float(scale)
+        scale = self._scale.of(self.optimizer)
         weight = window.divisor
         self._weighted = self._weighted or window.weight is not None
         self._sum.add_gradient(weight / scale)

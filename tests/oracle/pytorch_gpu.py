@@ -134,6 +134,25 @@ def drafts():
          and "auto or off" in error_of(drafts_of, plain, VIADUCT_GPU_OVERLAP="0"))
 
 
+def scaler_reads():
+    def turn(s):
+        s.backward()
+
+    def rescaled(s):
+        s.scaler.load_state_dict(dict(s.scaler.state_dict(), scale=next(scales)))
+        s.backward()
+
+    reads, scales = [], iter([2.0, 2.0, 4.0, 2.0] * 2)
+    _, wanted = drafts_of(turn, scales=True, VIADUCT_GPU_SUMS="off")
+    with mock.patch.object(torch.Tensor, "__float__", lambda t: reads.append(t.item()) or reads[-1]):
+        _, found = drafts_of(turn, scales=True)
+    test("a GradScaler's scale is read once per step, with bitwise identical weights",
+         reads.count(2**16) == reads.count(2**17) == 1 and torch.equal(found, wanted), reads)
+    said = error_of(drafts_of, rescaled, scales=True)
+    test("... and a scale that changes inside a step is refused", "batches of step 1" in said, said)
+    gc.collect()        # later runs would find the scaler
+
+
 def without_values():
     """A meta tensor refuses to be read, and to meet a host tensor in one operation."""
     held = [h._replace(tensor=h.tensor.detach().to("meta"), home=None) for h in held_of(Odd())]
@@ -309,10 +328,11 @@ def hostile_runs(work, fake):
              "staged inside the backward pass" in said, said)
 
 
-gc.freeze()     # each join searches all objects
 fake_gpu.without_driver()
 in_one_process()
+gc.freeze()     # each join searches all other objects
 drafts()
+scaler_reads()
 without_values()
 rounds_in_one_process()
 round_without_values()
