@@ -42,6 +42,10 @@ static void open_side(unsigned side, uint64_t rows, struct declared_optimizer op
     void *state;
     set_up(&state);
     struct rig *r = t.rig[side] = state;
+    if (side == DEVICE) { /* HDF5 allows one thread per process */
+        work_thread_close(r->disk);
+        r->disk = t.rig[HOST]->disk;
+    }
     layout_fini(&r->d.layout);
     assert_ok(layout_init(&r->d.layout, tensors, TENSORS, &e));
     t.layout = &r->d.layout;
@@ -88,6 +92,7 @@ static void close_both(void)
     device_free_pinned(t.device, t.pinned, t.need.pinned);
     device_free_pinned(t.device, t.flat, t.flat_bytes);
     device_close(t.device);
+    t.rig[DEVICE]->disk = NULL;
     for (unsigned side = 0; side < SIDES; side++) {
         assert_int_equal(t.rig[side]->fail_count, 0);
         tear_down(&(void *){t.rig[side]});
@@ -185,9 +190,9 @@ static void step_both(unsigned infinite, uint8_t flags)
 /* ---- copies on the host ---- */
 static void wait_for_parts(struct rig *r, unsigned count)
 {
-    for (; r->part_count < count; loop_run(r->loop)) {
+    for (struct loop *loop = t.rig[HOST]->loop; r->part_count < count; loop_run(loop)) {
         assert_true(r->ticks++ < 30000);
-        timer_start(r->loop, 2, 0, (void (*)(void *))loop_stop, r->loop);
+        timer_start(loop, 2, 0, (void (*)(void *))loop_stop, loop);
     }
 }
 
