@@ -115,10 +115,14 @@ def bus(w):
     least = min((size(step) + 8 * blocks - own for step in steps), default=0)
     test("... on the GPU, an ordinary step moves 12 bytes per block",
          least in (12 * blocks, 12 * blocks + 7 * 4), steps)    # odd steps put 'mean' from the host
+    lost = []
     for launch, place in ((7, "the norms"), (9, "a half-applied step")):
-        train(w, f"a fault of the GPU in {place}", one_site(1), "0", wanted,
-              "the optimizer on the GPU failed", "train.lanes=1", "checkpoint.ram_every=1",
-              TRAINER_GPU_FAULT=f"cuLaunchKernel:{launch}:719")
+        directory = train(w, f"a fault of the GPU in {place}", one_site(1), "0", wanted,
+                          "the optimizer on the GPU failed", "train.lanes=1",
+                          "checkpoint.ram_every=1",
+                          TRAINER_GPU_FAULT=f"cuLaunchKernel:{launch}:719")
+        lost += [restart["lost_steps"] for restart in report(directory).get("restarts", [])]
+    test("... no step is committed without its norms", lost == [0, 1], lost)
 
 
 def codecs(w):
