@@ -4,8 +4,11 @@
 set -eu
 venv=build/venv-oracle
 have() { "$venv/bin/python" -c "import $1" 2>/dev/null; }
+# The imports take seconds, and each test calls this script. A copy of it marks a complete set.
+[ -x "$venv/bin/python" ] && cmp -s "$0" "$venv/complete" && exit 0
 [ "${1:-}" = torch ] && have 'torch, numpy' && exit 0
-have 'torch, numpy, onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2, accelerate, transformers, peft' && exit 0
+have 'torch, numpy, onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2, accelerate, transformers, peft' &&
+    cp "$0" "$venv/complete" && exit 0
 [ -x "$venv/bin/python" ] || python3 -m venv "$venv"
 if ! have 'torch, numpy'; then
     "$venv/bin/pip" install -q --no-deps torch nvidia-nccl-cu13 nvidia-nvshmem-cu13 nvidia-cusparselt-cu13 nvidia-cufile typing-extensions sympy mpmath \
