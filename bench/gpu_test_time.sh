@@ -5,8 +5,9 @@ set -eu
 cd "$(dirname "$0")/.."
 export CCACHE_DISABLE=1
 make --no-print-directory test-builds >&2
+# make does not rebuild a deleted object, so the objects become old instead.
 find build/{release,asan,tsan,cuda} -name '*.o' -o -name '*.fatbin' |
-    grep -E 'gpu|cuda|nccl|rdma|verbs|/fake/' | xargs rm
+    grep -E 'gpu|cuda|nccl|rdma|verbs|/fake/' | xargs touch -d 2000-01-01
 SECONDS=0
 make --no-print-directory test-builds >&2
 build=$SECONDS
