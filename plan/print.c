@@ -116,6 +116,8 @@ static void print_sizes(const struct run_plan *p, FILE *out)
     fprintf(out, "\n");
 }
 
+#define LONG_ROUND_STEPS 100 /* see the losses in docs/benchmarks.md */
+
 static const char *const codecs[CODECS] = {"none", "int8", "int4"};
 
 static void print_link(const struct run_plan *p, FILE *out)
@@ -140,6 +142,10 @@ static void print_link(const struct run_plan *p, FILE *out)
                 " exchanges take %.0f %% of %s\n",
                 p->link.rounds, 100 * (double)p->link.rounds * best->exchange_ms / p->link.run_ms,
                 duration_text(p->link.run_ms / 1e3, total));
+    if (best->every > LONG_ROUND_STEPS)
+        fprintf(
+            out,
+            "    long rounds can raise the loss; compare with a run that has a smaller `every`\n");
 }
 
 static void print_costs(const struct run_plan *p, FILE *out)
