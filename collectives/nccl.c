@@ -236,17 +236,27 @@ static int copy_pending(struct nccl *n, struct err *err)
                        SPACE_HOST, run.elems * sizeof(float), NULL, err);
 }
 
+static int finish_stores(struct nccl *n, struct err *err)
+{
+    TRY(copy_pending(n, err));
+    TRY(drain(n->gpu->stream[STREAM_FROM_HOST], err));
+    memset(n->in_flight, 0, n->c->block_count * sizeof *n->in_flight);
+    return 0;
+}
+
 /* Blocks go to the GPU while the next ones arrive. */
 static int nccl_store(struct coll *c, uint32_t block, const void *from, struct err *err)
 {
     struct nccl *n = c->state;
     const struct block_desc *d = &c->cfg.layout->blocks[block];
     uint64_t bucket = 1ull << n->bucket_of[block];
+    if (n->in_flight[block - c->first_block]) /* a newer version, or a repeated answer */
+        TRY(finish_stores(n, err));
     if (block != n->pending_end) {
         TRY(copy_pending(n, err));
         n->pending_first = block;
     }
-    /* If a newer version overwrites a block during its copy, the next copy corrects that. */
+    n->in_flight[block - c->first_block] = true;
     memcpy(n->own_weights + (d->offset - c->first_offset), from, d->elems * sizeof(float));
     n->pending_end = block + 1;
     n->stored_buckets |= bucket;
@@ -279,7 +289,7 @@ static int nccl_gather(struct coll *c, struct err *err)
     struct nccl *n = c->state;
     uint64_t stored[LANES_MAX],
         known = ~0ull >> (63 - n->bucket_of[c->cfg.layout->block_count - 1]);
-    if (copy_pending(n, err) < 0 || drain(n->gpu->stream[STREAM_FROM_HOST], err) < 0)
+    if (finish_stores(n, err) < 0)
         return coll_fail(n->control, err);
     TRY(nccl_exchange(c, n->stored_buckets, stored, err));
     n->stored_buckets = 0;

@@ -77,6 +77,7 @@ struct nccl { /* the state of struct coll */
     float *weights, *own_weights;        /* on the device; pinned */
     uint32_t pending_first, pending_end; /* stored blocks whose copy has not begun */
     uint64_t stored_buckets;             /* since the last gather */
+    bool *in_flight;                     /* by own block: a copy may still read own_weights */
 
     pthread_t thread;
     bool started;

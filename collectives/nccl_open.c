@@ -175,7 +175,8 @@ int nccl_open(struct coll *c, struct err *err)
         plan_node(n, &n->node[i], c->node[i]);
     n->bucket_of = malloc(c->cfg.layout->block_count);
     n->block = calloc(c->block_count + 1, sizeof *n->block);
-    if (!n->bucket_of || !n->block)
+    n->in_flight = calloc(c->block_count + 1, sizeof *n->in_flight);
+    if (!n->bucket_of || !n->block || !n->in_flight)
         return err_set(err, ERR_NO_MEMORY, "no memory for the block table");
     cut_buckets(n);
     place_blocks(n);
@@ -217,5 +218,6 @@ void nccl_close(struct coll *c)
     free(n->bucket_of);
     free(n->drafts.lanes);
     free(n->block);
+    free(n->in_flight);
     free(n);
 }

@@ -229,8 +229,11 @@ static const float *weights_of(const struct rank *r, uint32_t block)
 
 static int check_weights(struct rank *r, bool with_frozen, struct err *err)
 {
+    static const float overtaken[BLOCK_ELEMS]; /* an older version that arrives first */
     uint32_t first, count;
     coll_owned_blocks(r->coll, &first, &count);
+    if (with_frozen && count > 0)
+        TRY(coll_store_block(r->coll, first, overtaken, err));
     for (uint32_t b = first; b < first + count; b++)
         if (with_frozen || !layout_block_frozen(&layout, b))
             TRY(coll_store_block(r->coll, b, weights_of(r, b), err));
