@@ -16,6 +16,9 @@ from typing import Callable, Optional, Type
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
+# In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
+GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
+GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")
 
 
 class ViaductError(RuntimeError):
@@ -24,6 +27,14 @@ class ViaductError(RuntimeError):
     def __init__(self, text: str, code: int = JOB_FAILED) -> None:
         super().__init__(text)
         self.code = code
+
+
+def ends_only_process(why: Optional[BaseException]) -> bool:
+    """Whether the GPU failed or the gang is over, so that a new process can continue the job."""
+    if isinstance(why, ViaductError) and why.code == GANG_OVER:
+        return True
+    return (isinstance(why, RuntimeError) and any(text in str(why) for text in GPU_FAULTS)
+            and not any(text in str(why) for text in GPU_MISTAKES))
 
 
 def describe(kind: Type[BaseException], value: Optional[BaseException],
@@ -79,13 +90,18 @@ class Reporter:
             self.told = True
             self._fail(describe(kind, value, trace))
 
+    def _exit_if_passing(self, kind: Type[BaseException], value: Optional[BaseException],
+                         trace: Optional[TracebackType]) -> None:
+        if self._passes(value):
+            cause = describe(kind, value, trace).replace("\n", " ")     # the agent reports one line
+            print(f"viaduct: starts again: {cause}", file=sys.stderr)
+            exit_now(EXIT_AGAIN)
+
     def _on_exception(self, kind: Type[BaseException], value: BaseException,
                       trace: Optional[TracebackType]) -> None:
         if issubclass(kind, KeyboardInterrupt):
             exit_now(128 + signal.SIGINT)
-        if self._passes(value):
-            print(f"viaduct: starts again: {describe(kind, value, trace)}", file=sys.stderr)
-            exit_now(EXIT_AGAIN)
+        self._exit_if_passing(kind, value, trace)
         if issubclass(kind, ViaductError):
             print(f"viaduct: {value}", file=sys.stderr, flush=True)
         else:
@@ -93,6 +109,7 @@ class Reporter:
         self._tell(kind, value, trace)
 
     def _on_thread(self, args: threading.ExceptHookArgs) -> None:
+        self._exit_if_passing(args.exc_type, args.exc_value, args.exc_traceback)
         self._thread_hook(args)
         if not issubclass(args.exc_type, SystemExit):
             self._tell(args.exc_type, args.exc_value, args.exc_traceback)

@@ -12,7 +12,7 @@ from typing import Any, Dict, Iterator, Optional, Tuple
 import torch
 
 from . import frozen, gpu, library, parallel
-from .errors import EXIT_AGAIN, JOB_FAILED, Reporter, ViaductError, exit_now
+from .errors import EXIT_AGAIN, JOB_FAILED, Reporter, ViaductError, ends_only_process, exit_now
 from .follow import find_scalers
 from .listen import Listener
 from .loader import ALL_PASSES, Fetcher, arguments_of, check_dataset
@@ -103,7 +103,8 @@ class Run:
             drafts=bool(sums_on) and not self._local and gpu.overlaps(),
             model_json=json.dumps({"framework": "pytorch", "torch": torch.__version__}).encode())
         Run.entered = True
-        self._reporter = Reporter(self._fail, parallel.lost_rank)
+        self._reporter = Reporter(self._fail,
+                                  lambda why: parallel.lost_rank(why) or ends_only_process(why))
         self._reporter.install()
         atexit.register(self._on_exit, os.getpid())
         self._arena = Arena(held, self._joined.offsets, self._joined.elements)

@@ -20,7 +20,7 @@ from harness import complete, finish, report, run, skip, test, workspace    # no
 from pytorch_device import DEVICE               # noqa: E402
 from pytorch_servers import Rank, Servers, serve    # noqa: E402
 
-from viaduct import gpu, library, local         # noqa: E402
+from viaduct import errors, gpu, library, local     # noqa: E402
 from viaduct.run import Run                     # noqa: E402
 from viaduct.tensors import DELTA, STATE, Arena, Held, tensors_of       # noqa: E402
 
@@ -86,6 +86,29 @@ def in_one_process():
     test("a script that changes a weight is refused", "changed 'a.bias'" in said, said)
     said = error_of(train, "on", lambda _, loader, servers: servers.puts and next(iter(loader)))
     test("a loop that starts again inside a step is refused", "was left in step 1" in said, said)
+
+
+def faults():
+    def restarts(why):
+        def uncaught(*_):
+            sys.excepthook(type(why), why, None)
+            raise why
+
+        with mock.patch.object(errors, "exit_now") as leave, mock.patch.object(Run, "_fail"), \
+                contextlib.redirect_stderr(io.StringIO()):
+            error_of(train, "on", uncaught)
+        return leave.call_args == mock.call(errors.EXIT_AGAIN)
+
+    advice = "\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions."
+    for why, wanted in [
+            (RuntimeError("CUDA error: uncorrectable ECC error encountered" + advice), True),
+            (errors.ViaductError("cuda:0 cannot copy: launch failure (CUDA error 719)", -9), True),
+            (errors.ViaductError("rank 1 died", errors.GANG_OVER), True),
+            (RuntimeError("CUDA error: device-side assert triggered" + advice), False),
+            (RuntimeError("CUDA error: out of memory"), False),
+            (RuntimeError("shapes cannot be multiplied"), False)]:
+        test(f"'{str(why).splitlines()[0]}' ends the {'process' if wanted else 'job'}",
+             restarts(why) == wanted)
 
 
 def drafts_of(turn, size=4, scales=False, **env):
@@ -331,6 +354,7 @@ def hostile_runs(work, fake):
 fake_gpu.without_driver()
 in_one_process()
 gc.freeze()     # each join searches all other objects
+faults()
 drafts()
 scaler_reads()
 without_values()
