@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/gpu"))
 import machine
@@ -24,6 +24,7 @@ GPT2 = dict(device="cuda", layers=12, width=768, vocabulary=50304, context=1024,
             micro_batch=8, steps=8)
 TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, batch=4,
                  micro_batch=2, steps=3)
+RAM_COPY_SHARE = 0.01  # of the time, at most: WORK_PER_COST in client/snapshot_core.c
 Figure = collections.namedtuple("Figure", "name ours against ratios target")
 
 
@@ -121,7 +122,7 @@ def gpt2(until, rehearsal):
     def rate(in_run):
         found = (records_of_run(script, size["steps"], size["batch"], not rehearsal, until)
                  if in_run else records(output_of([sys.executable, script], until)))
-        return size["batch"] * size["context"] / median(found[-1]["step_s"][-3:])
+        return size["batch"] * size["context"] / mean(found[-1]["step_s"][-3:])
 
     # The first process fills the compiler's cache. A slow GPU has time for only one pair.
     pairs = []
@@ -131,7 +132,12 @@ def gpt2(until, rehearsal):
         pairs.append((rates[True], rates[False]))
         if rehearsal or until - time.monotonic() < 1.3 * (time.monotonic() - began):
             break
-    return [compared("GPT-2 124M", pairs, "tokens/s", "without Viaduct", 0.98)]
+    # RAM copies are minutes apart, so the timed steps have none. A long run lies between the rows.
+    charged = [(ours * (1 - RAM_COPY_SHARE), theirs) for ours, theirs in pairs]
+    return [compared(f"GPT-2 124M, no checkpoints, {name}", rates, "tokens/s", "without Viaduct",
+                     0.98)
+            for name, rates in (("between RAM copies", pairs),
+                                (f"less {RAM_COPY_SHARE:.0%} for RAM copies", charged))]
 
 
 # name: (function, time limit in seconds, needs PyTorch). The last part gets all remaining time.

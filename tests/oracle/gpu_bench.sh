@@ -23,7 +23,7 @@ ends_with() {   # exit code, options
 }
 rows() { [ "$(grep -cE "$2" "$dir/table.md")" -eq "$1" ]; }
 
-ends_with 0 && rows 3 '^\| (device|driver|versions) ' && rows 12 ' to .* rehearsed \|$'
+ends_with 0 && rows 3 '^\| (device|driver|versions) ' && rows 13 ' to .* rehearsed \|$'
 check "the table has the machine and all figures" $?
 FAKE_CUDA_FAIL=cuLaunchKernel:3:719 ends_with 1 --only kernels --python python3 &&
     rows 1 '^\| kernels .* failed' && rows 1 '^## kernels failed' && rows 0 rehearsed
