@@ -101,7 +101,7 @@ const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool 
         !(here && node_gpus_find(spec, site, &g, &ignored) == 0 && g.list.count))
         return NULL;
     if (job_worker_of(spec, &script))
-        return "if GPU code failed, set VIADUCT_GPU_SUMS=off in worker.env to sum PyTorch's "
+        return "if GPU code failed, export VIADUCT_GPU_SUMS=off in your shell to sum PyTorch's "
                "gradients in host memory, or give each site `gpus: 0` to train on CPUs";
     return "if GPU code failed, run `viaduct doctor`, or give each site `gpus: 0` to train on CPUs";
 }
