@@ -38,6 +38,7 @@ struct gpu_engine {
     struct gpu_program train, eval;
     size_t sample_bytes, pixels_offset, staged_bytes, arena_bytes;
     const float *weights;
+    bool records;
     unsigned slots;
     struct gpu_slot slot[];
 };
@@ -81,11 +82,10 @@ static int submit_lane(struct stream *stream, void *arg, struct err *err)
 /* The libraries prepare a new shape in a direct run, which a recording does not allow. */
 static int run_and_record(struct gpu_slot *s, struct err *err)
 {
-    const char *graphs = getenv("VIADUCT_CUDA_GRAPHS");
     TRY(submit_lane(s->stream, s, err));
-    if (s->known_count < VARIANTS_MAX && !(graphs && strcmp(graphs, "0") == 0)) {
+    if (s->known_count < VARIANTS_MAX && s->engine->records) {
         if (stream_record(s->stream, submit_lane, s, &s->current.recording, err) < 0)
-            return err_wrap(err, "cannot record a lane (VIADUCT_CUDA_GRAPHS=0 avoids this)");
+            return err_wrap(err, "cannot record a lane (VIADUCT_CUDA_GRAPHS=off avoids this)");
         s->known[s->known_count++] = s->current;
     }
     return stream_mark(s->stream, &s->done, err);
@@ -144,12 +144,22 @@ unsigned engine_overlap(const struct graph *g, const struct layout *l, const str
     return fit ? (unsigned)MIN(fit, SLOTS_MAX) : 1;
 }
 
+static int read_graphs_wish(bool *records, struct err *err)
+{
+    const char *wish = getenv("VIADUCT_CUDA_GRAPHS");
+    *records = !wish || !*wish || strcmp(wish, "auto") == 0;
+    if (*records || strcmp(wish, "off") == 0)
+        return 0;
+    return err_set(err, ERR_USAGE, "VIADUCT_CUDA_GRAPHS is '%.40s'; set it to auto or off", wish);
+}
+
 int gpu_engine_open(const struct graph *g, const struct layout *l, struct device *d, unsigned slots,
                     uint32_t samples_max, struct gpu_engine **out, struct err *err)
 {
     struct gpu_engine *e = *out = calloc(1, sizeof *e + slots * sizeof e->slot[0]);
     if (!e)
         return err_set(err, ERR_NO_MEMORY, "no memory for the engine");
+    TRY(read_graphs_wish(&e->records, err));
     TRY(gpu_lower(g, l, samples_max, true, &e->train, err));
     TRY(gpu_lower(g, l, samples_max, false, &e->eval, err));
     e->device = d;

@@ -38,9 +38,11 @@ def alone(job):
     test("bench train: the losses of a CPU, and the GPU's kernels are named",
          gpu.get("kernels", "").startswith("sm")
          and close(*([r["loss"], r["eval_loss"]] for r in (cpu, gpu))), (cpu, gpu))
-    direct = bench(job, GPU, VIADUCT_CUDA_GRAPHS="0", FAKE_CUDA_FAIL="cuGraphLaunch:1:719")
+    direct = bench(job, GPU, VIADUCT_CUDA_GRAPHS="off", FAKE_CUDA_FAIL="cuGraphLaunch:1:719")
     test("without CUDA graphs: bitwise identical weights",
          direct.get("weights_sha256", "") == gpu.get("weights_sha256"), direct)
+    wrong = bench(job, GPU, VIADUCT_CUDA_GRAPHS="no")
+    test("... an unknown value is refused", "auto or off" in wrong.get("error", ""), wrong)
     return gpu
 
 
