@@ -196,12 +196,23 @@ def finds_gpus(name, program):
     return test(f"{name} finds the CUDA plugin", json.loads(r.stdout)["gpus"], both(r))
 
 
+def absent_helpers(bundle):
+    """The modules of tests/e2e that the parts of tests/gpu/run.sh import and the bundle lacks."""
+    parts = re.findall(r"\| (\S+\.py)", (bundle / "tests/gpu/parts.txt").read_text())
+    sources = [bundle / part for part in parts] + list(bundle.glob("tests/e2e/*.py"))
+    text = "".join(source.read_text() for source in sources)
+    paths = {f"tests/e2e/{name}.py" for name in re.findall(r"^ *(?:from|import) (\w+)", text, re.M)}
+    return [path for path in paths if (ROOT / path).exists() and not (bundle / path).exists()]
+
+
 def gpu_tests(w, bundle):
     """tests/gpu/run.sh of the unpacked bundle, on the fakes. `make test` runs the other parts."""
     def rehearse(only, patience):
         return call(bundle / "tests/gpu/run.sh", "--only", only, "--patience", patience,
                     "--out", "table.md", env=ON_FAKES, cwd=w, timeout=800)
 
+    absent = absent_helpers(bundle)
+    test("the bundle has the modules that its GPU tests import", not absent, absent)
     if not finds_gpus("the bundle", bundle / "bin/viaduct"):
         return
     r = call(bundle / "bench/gpu.sh", "--rehearsal", "--only", "kernels,staging", "--patience", 3,
