@@ -71,9 +71,11 @@ class LossScale:
         self._seen.append(scale.clone())
         return self._value
 
+    def begin_step(self) -> None:
+        self._seen = []
+
     def end_step(self, step: int) -> None:
-        seen, self._seen = self._seen, []
-        if len(seen) > 1 and (torch.stack(seen) != self._value).any():
+        if len(self._seen) > 1 and (torch.stack(self._seen) != self._value).any():
             raise RuntimeError(f"the GradScaler's scale differs between batches of step {step}. "
                                "Change it only in scaler.update(), after scaler.step().")
 
@@ -214,6 +216,7 @@ class Steps:
         self.start()
         while not self.now.finished and epoch in (None, self.now.epoch):
             fetcher.be_at(self.now.step, self.now.lanes)
+            self._scale.begin_step()
             closed = []
             for lane in self.now.lanes:
                 yield from self._lane(lane, fetcher, size)

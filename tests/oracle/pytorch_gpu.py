@@ -2,6 +2,7 @@
 import contextlib
 import gc
 import io
+import itertools
 import json
 import os
 import sys
@@ -111,7 +112,7 @@ def faults():
              restarts(why) == wanted)
 
 
-def drafts_of(turn, size=4, scales=False, **env):
+def drafts_of(turn, size=4, scales=False, warm_up=0, **env):
     """Returns the tensors with right and with wrong drafts in the last step, and the weights."""
     torch.manual_seed(1)
     gc.collect()        # the last scaler
@@ -122,7 +123,8 @@ def drafts_of(turn, size=4, scales=False, **env):
     with mock.patch.dict(os.environ, env):
         joined = Run(model, optimizer, len(data))
     try:
-        for x in joined.loader(data, size):
+        loader = joined.loader(data, size)
+        for x in itertools.chain(itertools.islice(loader, warm_up), loader):
             turn(SimpleNamespace(model=model, optimizer=optimizer, scaler=scaler, run=joined,
                                  backward=lambda: scaler.scale(model(x)).backward()))
             scaler.step(optimizer)
@@ -173,6 +175,8 @@ def scaler_reads():
          reads.count(2**16) == reads.count(2**17) == 1 and torch.equal(found, wanted), reads)
     said = error_of(drafts_of, rescaled, scales=True)
     test("... and a scale that changes inside a step is refused", "batches of step 1" in said, said)
+    said = error_of(drafts_of, turn, scales=True, warm_up=1)
+    test("... but the scale of an abandoned warm-up loop does not count", not said, said)
     gc.collect()        # later runs would find the scaler
 
 
