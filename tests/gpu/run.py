@@ -21,7 +21,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BEGAN = time.monotonic()
 TOTAL_S = 510           # leaves half a minute to start, and to end a part that hangs
 PROGRAM_S = 150
-AT_ONCE = 2             # parts spend most of their time starting processes
+# Parts spend most of their time starting processes, so cores limit them, not the GPU.
+AT_ONCE = max(2, min(4, len(os.sched_getaffinity(0)) // 3))
 ON_CPU = ("tests/oracle/pytorch_staging.py", "tests/oracle/parallel.py")
 PASSED, FAILED, NOT_RUN = "passed", "failed", "not run"
 Part = collections.namedtuple("Part", "seconds title command")
