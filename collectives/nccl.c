@@ -6,7 +6,7 @@
 
 #include "base/base.h"
 
-static int drain(struct stream *s, struct err *err)
+int nccl_drain(struct stream *s, struct err *err)
 {
     struct handle h;
     TRY(stream_mark(s, &h, err));
@@ -19,7 +19,7 @@ static int begin_round(struct nccl *n, struct err *err)
 {
     if (n->in_round)
         return 0;
-    TRY(drain(n->gpu->stream[STREAM_TO_HOST], err)); /* it reads the last round's arenas */
+    TRY(nccl_drain(n->gpu->stream[STREAM_TO_HOST], err)); /* it reads the last round's arenas */
     for (struct node_sum *s = n->node; s < n->node + n->c->node_count; s++) {
         s->completed = 0;
         for (unsigned b = 0; b < BUCKETS; b++)
@@ -46,7 +46,7 @@ bool nccl_add_lanes(void *nccl, struct lane_range total, const struct lane_range
 {
     struct nccl *n = nccl;
     return stream_lane_sum(n->gpu->stream[STREAM_LANES], n->c->cfg.lanes, total, nodes, parts,
-                           count, sum, n->c->cfg.layout->elems, &n->added, &n->failure) == 0;
+                           count, sum, n->arena_elems, &n->added, &n->failure) == 0;
 }
 
 /* Locked. The arena may be written after *vacant. */
@@ -231,15 +231,15 @@ static int copy_pending(struct nccl *n, struct err *err)
     n->pending_first = n->pending_end;
     if (!run.elems)
         return 0;
-    return stream_copy(n->gpu->stream[STREAM_FROM_HOST], n->weights + run.first_offset,
-                       SPACE_DEVICE, n->own_weights + (run.first_offset - n->c->first_offset),
-                       SPACE_HOST, run.elems * sizeof(float), NULL, err);
+    uint64_t at = run.first_offset - n->c->first_offset;
+    return stream_copy(n->gpu->stream[STREAM_FROM_HOST], n->owned + at, SPACE_DEVICE,
+                       n->own_weights + at, SPACE_HOST, run.elems * sizeof(float), NULL, err);
 }
 
 static int finish_stores(struct nccl *n, struct err *err)
 {
     TRY(copy_pending(n, err));
-    TRY(drain(n->gpu->stream[STREAM_FROM_HOST], err));
+    TRY(nccl_drain(n->gpu->stream[STREAM_FROM_HOST], err));
     memset(n->in_flight, 0, n->c->block_count * sizeof *n->in_flight);
     return 0;
 }
@@ -270,8 +270,7 @@ int coll_device_weights(struct coll *c, struct memory *out, struct err *err)
     for (uint32_t b = c->first_block; b < c->first_block + c->block_count; b++)
         if (!layout_block_frozen(c->cfg.layout, b))
             n->stored_buckets |= 1ull << n->bucket_of[b];
-    *out = (struct memory){n->weights + c->first_offset, SPACE_DEVICE,
-                           n->gpu->stream[STREAM_FROM_HOST]};
+    *out = (struct memory){n->owned, SPACE_DEVICE, n->gpu->stream[STREAM_FROM_HOST]};
     return copy_pending(n, err); /* else an older version could arrive later */
 }
 

@@ -74,7 +74,9 @@ struct nccl { /* the state of struct coll */
     bool sums_stay; /* on the device; set between rounds */
     struct drafts drafts;
 
-    float *weights, *own_weights;        /* on the device; pinned */
+    uint64_t arena_elems;                /* of `weights`, and of a lane's arena */
+    float *weights, *owned;              /* on the device; `owned` begins at the first own block */
+    float *own_weights;                  /* pinned */
     uint32_t pending_first, pending_end; /* stored blocks whose copy has not begun */
     uint64_t stored_buckets;             /* since the last gather */
     bool *in_flight;                     /* by own block: a copy may still read own_weights */
@@ -94,6 +96,14 @@ arenas_add_fn nccl_add_lanes;
 void *nccl_sum_rounds(void *nccl);
 /* Sums and stages complete buckets. All ranks call it right after an exchange of `control`. */
 int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err);
+/* The arenas of a node whose lanes have all begun. */
+void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out);
+/* Adds this rank's arenas of term t, in the elements of `run`. *arena holds the result. */
+int nccl_add_own(struct nccl *n, const struct node_sum *s, const struct terms *own, unsigned t,
+                 struct coll_run run, float **arena, struct err *err);
+/* Encodes own blocks of s->sum after the calls on STREAM_WORK, and copies them to pinned memory. */
+int nccl_stage(struct nccl *n, struct node_sum *s, struct coll_run part, struct err *err);
+int nccl_drain(struct stream *s, struct err *err);
 /* Waits without a deadline, because the trainer's own work precedes h. */
 int nccl_wait_for_trainer(struct nccl *n, struct handle h, struct err *err);
 /* Removes the first run of consecutive buckets from a set that is not empty. */

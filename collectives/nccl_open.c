@@ -138,16 +138,15 @@ static int allocate(struct nccl *n, struct err *err)
     struct carving device = {0}, host = {0};
     struct handle h;
     /* Copies for the previous lanes may still use the pools. */
-    for (unsigned s = 0; s < STREAMS; s++) {
-        TRY(stream_mark(g->stream[s], &h, err));
-        TRY(handle_wait(h, COPY_TIMEOUT_MS, err));
-    }
+    for (unsigned s = 0; s < STREAMS; s++)
+        TRY(nccl_drain(g->stream[s], err));
     carve_sums(n, &device, &host);
     TRY(gpu_reserve(g, POOL_WEIGHTS, coll_flat_bytes(&n->c->cfg), err));
     TRY(gpu_reserve(g, POOL_SUMS, device.size_bytes, err));
     TRY(gpu_reserve(g, POOL_HOST_WEIGHTS, n->c->owned_elems * sizeof(float), err));
     TRY(gpu_reserve(g, POOL_HOST_SUMS, host.size_bytes, err));
     n->weights = g->pool[POOL_WEIGHTS].memory;
+    n->owned = n->weights + n->c->first_offset;
     n->own_weights = g->pool[POOL_HOST_WEIGHTS].memory;
     carve_sums(n, &(struct carving){.memory = g->pool[POOL_SUMS].memory},
                &(struct carving){.memory = g->pool[POOL_HOST_SUMS].memory});
@@ -169,6 +168,7 @@ int nccl_open(struct coll *c, struct err *err)
         return err_set(err, ERR_NO_MEMORY, "no memory for a communicator");
     n->c = c;
     n->gpu = g;
+    n->arena_elems = c->cfg.layout->elems;
     pthread_mutex_init(&n->lock, NULL);
     pthread_cond_init(&n->wake, NULL);
     for (unsigned i = 0; i < c->node_count; i++)

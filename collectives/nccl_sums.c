@@ -49,14 +49,15 @@ static float *arena_of(const struct node_sum *s, const struct terms *own, unsign
     return (float *)(uintptr_t)own->at[i];
 }
 
-/* Adds the own arenas of a term. Where NCCL adds, they need not form a node of the lane tree,
- * so they become the leaves of a tree of their own. */
-static int add_own(struct nccl *n, const struct node_sum *s, const struct terms *own, unsigned t,
-                   struct coll_run run, struct err *err)
+/* Where NCCL adds, the arenas need not form a node of the lane tree, so they become the leaves of a
+ * tree of their own. */
+int nccl_add_own(struct nccl *n, const struct node_sum *s, const struct terms *own, unsigned t,
+                 struct coll_run run, float **arena, struct err *err)
 {
     struct lane_range node[LANES_MAX], total = lanes_of(s, t);
     const float *at[LANES_MAX];
-    float *sum = arena_of(s, own, t) + run.first_offset;
+    *arena = arena_of(s, own, t);
+    float *sum = *arena + run.first_offset;
     uint16_t count = 0;
     for (unsigned i = 0; i < own->count; i++) {
         if (own->node[i].lo < total.lo || own->node[i].hi > total.hi)
@@ -86,14 +87,15 @@ static int scatter(struct nccl *n, const struct node_sum *s, const struct terms 
                    struct coll_run run, struct err *err)
 {
     struct coll_run part = nccl_owned_by(n, run, n->c->cfg.rank);
+    float *arena;
     if (!s->terms) {
-        TRY(add_own(n, s, own, 0, run, err));
-        move_to_owners(n, COMM_REDUCE, arena_of(s, own, 0), run);
+        TRY(nccl_add_own(n, s, own, 0, run, &arena, err));
+        move_to_owners(n, COMM_REDUCE, arena, run);
     }
     for (unsigned t = 0; t < s->terms; t++) {
         if (!s->received[t]) {
-            TRY(add_own(n, s, own, t, run, err));
-            move_to_owners(n, COMM_SEND, arena_of(s, own, t), run);
+            TRY(nccl_add_own(n, s, own, t, run, &arena, err));
+            move_to_owners(n, COMM_SEND, arena, run);
         } else if (part.elems) {
             float *to = s->received[t] + (part.first_offset - n->c->first_offset);
             n->move[n->moves++] = (struct comm_move){COMM_RECEIVE, s->term_rank[t], to, part.elems};
@@ -137,14 +139,27 @@ static unsigned term_of_sum(const struct node_sum *s)
     return 0;
 }
 
-static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, struct coll_run run,
-                 struct err *err)
+int nccl_stage(struct nccl *n, struct node_sum *s, struct coll_run part, struct err *err)
+{
+    struct stream *work = n->gpu->stream[STREAM_WORK];
+    struct handle ready;
+    if (s->encoded)
+        TRY(stream_encode(work, n->device_block + (part.first_block - n->c->first_block),
+                          part.block_count, s->sum, s->encoded, NULL, err));
+    TRY(stream_mark(work, &ready, err));
+    TRY(stream_after(n->gpu->stream[STREAM_TO_HOST], ready, err));
+    if (n->sums_stay)
+        return 0;
+    return copy_to_host(n, s, s->encoded ? s->encoded : (const uint8_t *)s->sum, part, err);
+}
+
+static int complete_sum(struct nccl *n, struct node_sum *s, const struct terms *own,
+                        struct coll_run run, struct err *err)
 {
     const struct coll *c = n->c;
     struct stream *work = n->gpu->stream[STREAM_WORK];
     struct coll_run part = nccl_owned_by(n, run, c->cfg.rank);
     const float *at[LANES_MAX];
-    struct handle ready;
     if (!part.elems)
         return 0;
     uint64_t offset = part.first_offset - c->first_offset;
@@ -154,32 +169,31 @@ static int stage(struct nccl *n, struct node_sum *s, const struct terms *own, st
     if (s->terms > 1)
         TRY(stream_lane_sum(work, c->cfg.lanes, s->lanes, s->term, at, s->terms, sum + offset,
                             part.elems, NULL, err));
-    if (s->encoded)
-        TRY(stream_encode(work, n->device_block + (part.first_block - c->first_block),
-                          part.block_count, sum, s->encoded, NULL, err));
-    TRY(stream_mark(work, &ready, err));
-    TRY(stream_after(n->gpu->stream[STREAM_TO_HOST], ready, err));
     s->sum = sum;
-    if (n->sums_stay)
-        return 0;
-    return copy_to_host(n, s, s->encoded ? s->encoded : (const uint8_t *)sum, part, err);
+    return nccl_stage(n, s, part, err);
 }
 
-int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
+void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out)
 {
     struct lane_range held[LANES_MAX];
-    struct terms own = {0};
     /* All lanes of the node have begun, so their arenas stay where they are. */
     pthread_mutex_lock(&n->lock);
     arenas_tell(&s->arenas, held);
     pthread_mutex_unlock(&n->lock);
-    terms_add(&own, held, s->arenas.count, s->arenas.memory, s->arenas.stride);
+    out->count = 0;
+    terms_add(out, held, s->arenas.count, s->arenas.memory, s->arenas.stride);
+}
+
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
+{
+    struct terms own;
+    nccl_own_terms(n, s, &own);
     n->moves = 0;
     for (uint64_t left = batch; left;)
         TRY(scatter(n, s, &own, nccl_take_run(n, &left), err));
     TRY(gpu_transfer(n->gpu, n->control, n->move, n->moves, err));
     for (uint64_t left = batch; left;)
-        TRY(stage(n, s, &own, nccl_take_run(n, &left), err));
+        TRY(complete_sum(n, s, &own, nccl_take_run(n, &left), err));
     return 0;
 }
 
