@@ -31,6 +31,17 @@ struct kernel_block {
     uint16_t update;       /* optimizers: enum block_update */
 };
 
+/* Elements that lie in rows of a flat array, and one after the other in a packed array. Element i
+ * is flat[offset + i + (skip + i) / width * gap]. One launch handles a table of pieces. */
+struct kernel_piece {
+    uint64_t offset, packed_offset;
+    uint64_t gap;   /* from the end of a row to the start of the next */
+    uint16_t elems; /* 1 to PATH_TILE */
+    uint16_t width; /* of a row: 1 to PATH_TILE */
+    uint32_t skip;  /* elements of the first row that precede the piece; below `width` */
+};
+enum piece_direction { PIECE_PACK, PIECE_UNPACK };
+
 /* The arguments of optim_apply and optim_apply_masked that all blocks of a step share. */
 struct kernel_step {
     struct optim_config config;
@@ -64,6 +75,11 @@ struct convert_params {
 
 struct table_params {
     uint32_t count;
+};
+
+struct piece_params {
+    uint32_t count;
+    uint32_t direction; /* enum piece_direction */
 };
 
 struct optimize_params {

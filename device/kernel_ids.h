@@ -7,6 +7,7 @@
 #define DEVICE_KERNELS(TWIN, GPU)                \
     TWIN(KERNEL_LANE_SUM, path_lane_sum)         \
     TWIN(KERNEL_AMEND, path_amend)               \
+    TWIN(KERNEL_PIECES, path_pieces)             \
     TWIN(KERNEL_SQUARE_SUMS, path_square_sums)   \
     TWIN(KERNEL_OPTIMIZE, path_optimize)         \
     TWIN(KERNEL_MAGNITUDES, path_magnitudes)     \

@@ -117,6 +117,39 @@ int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t c
                   err);
 }
 
+/* ---- parts of tensors ---- */
+void piece_copy(const struct kernel_piece *p, enum piece_direction direction, float *flat,
+                float *packed)
+{
+    uint64_t at = p->offset;
+    for (uint32_t done = 0, skip = p->skip; done < p->elems; skip = 0) {
+        uint32_t n = MIN(p->width - skip, p->elems - done);
+        float *row = flat + at, *run = packed + p->packed_offset + done;
+        memcpy(direction == PIECE_PACK ? run : row, direction == PIECE_PACK ? row : run,
+               n * sizeof *row);
+        at += n + p->gap;
+        done += n;
+    }
+}
+
+void path_pieces_twin(void *const *pointer, const void *params)
+{
+    const struct piece_params *p = params;
+    const struct kernel_piece *pieces = pointer[0];
+    for (uint32_t i = 0; i < p->count; i++)
+        piece_copy(&pieces[i], p->direction, pointer[1], pointer[2]);
+}
+
+int stream_pieces(struct stream *s, const struct kernel_piece *pieces, uint32_t count,
+                  enum piece_direction direction, float *flat, float *packed, struct handle *out,
+                  struct err *err)
+{
+    void *pointer[] = {(void *)pieces, flat, packed};
+    struct piece_params p = {count, direction};
+    TRY(check_aligned(&pointer[1], 2, sizeof(float), err));
+    return launch(s, KERNEL_PIECES, count, pointer, 3, &p, sizeof p, out, err);
+}
+
 /* ---- local steps ---- */
 void path_convert_twin(void *const *pointer, const void *params)
 {

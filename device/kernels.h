@@ -24,6 +24,14 @@ int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t c
                  const float *from, float *to, uint32_t *differs, struct handle *out,
                  struct err *err);
 
+/* Copies each piece into the packed array, or out of it. Both arrays may start at any float. */
+int stream_pieces(struct stream *s, const struct kernel_piece *pieces, uint32_t count,
+                  enum piece_direction direction, float *flat, float *packed, struct handle *out,
+                  struct err *err);
+/* The same for one piece in host memory. */
+void piece_copy(const struct kernel_piece *p, enum piece_direction direction, float *flat,
+                float *packed);
+
 /* optim_convert. */
 int stream_convert(struct stream *s, enum local_rule rule, float factor, const float *a,
                    const float *b, float *to, uint64_t n, struct handle *out, struct err *err);

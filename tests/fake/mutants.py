@@ -21,6 +21,7 @@ TESTS = {  # of each source: the program in tests/gpu, and its argument
     "layers.cu": ("layers_test", "test_kernel*"),
     "local.cu": ("kernels_test", "test_conversions*"),
     "optimizers.cu": ("kernels_test", "test_optimizers*"),
+    "pieces.cu": ("kernels_test", "test_pieces*"),
     "sums.cu": ("kernels_test", "test_sums*"),
     "tile.cuh": ("kernels_test", "test_codecs*"),
 }

@@ -197,6 +197,33 @@ static void test_amend_finds_each_changed_bit(void **state)
     free(source);
 }
 
+static void test_pieces_are_packed_and_unpacked(void **state)
+{
+    static const uint16_t widths[] = {1, 3, 64, 1000, PATH_TILE};
+    struct kernel_piece row[ARRAY_LEN(widths) * (ARRAY_LEN(sizes) - 2)];
+    uint64_t flat_elems = 0, packed_elems = 0;
+    (void)state;
+    for (size_t i = 0; i < ARRAY_LEN(row); i++) {
+        uint16_t elems = (uint16_t)sizes[2 + i / ARRAY_LEN(widths)];
+        uint16_t width = widths[i % ARRAY_LEN(widths)];
+        uint32_t skip = i % 2 ? width - 1u : width / 3u;
+        row[i] = (struct kernel_piece){flat_elems + 1, packed_elems + 1, i % 4, elems, width, skip};
+        flat_elems += 1 + elems + (skip + elems - 1) / width * row[i].gap;
+        packed_elems += 1 + elems;
+    }
+    for (enum piece_direction way = PIECE_PACK; way <= PIECE_UNPACK; way++) {
+        struct pair rows = pair_of(row, sizeof row), flat = floats(flat_elems, awkward);
+        struct pair packed = floats(packed_elems, ordinary);
+        for (size_t i = 0; i < ARRAY_LEN(row); i++)
+            piece_copy(&row[i], way, flat.host, packed.host);
+        assert_ok(stream_pieces(stream, rows.device, ARRAY_LEN(row), way, flat.device,
+                                packed.device, &done, &e));
+        compare_and_free(flat, BYTES, "flat");
+        compare_and_free(packed, BYTES, "packed");
+        compare_and_free(rows, BYTES, "table");
+    }
+}
+
 static void test_sums_of_squares(void **state)
 {
     struct table t = {0};
@@ -391,6 +418,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(test_sums_of_squares),
         cmocka_unit_test(test_sums_of_lanes),
         cmocka_unit_test(test_amend_finds_each_changed_bit),
+        cmocka_unit_test(test_pieces_are_packed_and_unpacked),
         cmocka_unit_test(test_conversions_of_local_steps),
         cmocka_unit_test(test_codecs_in_one_table),
         cmocka_unit_test(test_codecs_at_each_size),
