@@ -354,6 +354,7 @@ void viaduct_leave(struct viaduct *v)
     identity_free(v->identity);
     declaration_fini(&v->declaration);
     free(v->declaration_bytes);
+    free(v->parts);
     free(v->held);
     free(v->block);
     free(v->seed);

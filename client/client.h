@@ -32,9 +32,10 @@ struct viaduct {
     uint64_t samples_per_pass;
     uint32_t every; /* local steps of a round at most; 0: none */
     char kernels[16];
-    char transport[16];   /* "": as the ranks' hosts ask for */
-    char device[24];      /* viaduct_config.device; "": the host */
-    uint32_t model_ranks; /* that hold one model together; 0, 1: one */
+    char transport[16];        /* "": as the ranks' hosts ask for */
+    char device[24];           /* viaduct_config.device; "": the host */
+    uint32_t model_ranks;      /* that hold one model together; 0, 1: one */
+    struct tensor_part *parts; /* by tensor; NULL: the trainer has not declared any */
     uint32_t lanes_at_once;
     bool drafts;
     /* calls of the trainer in its steps: one that computes for hours gets on */
@@ -151,6 +152,9 @@ struct viaduct {
 /* As much of `from` as this library knows; the rest must be zero. */
 int config_take(const struct viaduct_config *from, struct viaduct_config *out, struct err *err);
 int config_declare(const struct viaduct_config *c, struct declaration *out, struct err *err);
+/* *out: the placed parts, for free(), also after an error; NULL if the config has none. */
+int config_parts(const struct viaduct_config *c, const struct layout *l, struct tensor_part **out,
+                 struct err *err);
 
 /* settings.c */
 bool settings_own(const struct viaduct *v); /* the trainer has an optimizer of its own */

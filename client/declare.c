@@ -39,10 +39,15 @@ int config_take(const struct viaduct_config *from, struct viaduct_config *out, s
             "viaduct_config.init is not set; it must write the initial value of each tensor");
     if (!out->tensor || out->tensor_count == 0)
         return err_set(err, ERR_USAGE, "viaduct_config.tensor has no tensors");
-    if (out->device && *out->device && strcmp(out->device, "cpu") != 0 && out->model_ranks > 1)
+    if (out->device && *out->device && strcmp(out->device, "cpu") != 0 && out->model_ranks > 1 &&
+        !out->part)
         return err_set(err, ERR_USAGE,
-                       "ranks that hold one model together write their parts into host memory; "
-                       "set viaduct_config.device to NULL");
+                       "viaduct_config.device with model_ranks needs viaduct_config.part, which "
+                       "describes this rank's part of each tensor");
+    if (out->part && out->model_ranks < 2)
+        return err_set(err, ERR_USAGE,
+                       "viaduct_config.part needs model_ranks of 2 or more; a rank that has the "
+                       "whole model sets it to NULL");
     return 0;
 }
 
@@ -139,4 +144,29 @@ int config_declare(const struct viaduct_config *c, struct declaration *out, stru
     }
     *out = d;
     return 0;
+}
+
+int config_parts(const struct viaduct_config *c, const struct layout *l, struct tensor_part **out,
+                 struct err *err)
+{
+    if (!c->part)
+        return *out = NULL, 0;
+    struct tensor_part *parts = *out = calloc(l->tensor_count, sizeof *parts);
+    if (!parts)
+        return err_set(err, ERR_NO_MEMORY, "no memory for %u parts", l->tensor_count);
+    for (uint32_t i = 0; i < l->tensor_count; i++) {
+        const struct tensor_desc *t = &l->tensors[i];
+        const struct viaduct_part *from = &c->part[i];
+        if (t->alias)
+            continue;
+        if (from->reserved[0] || from->reserved[1])
+            return err_set(err, ERR_USAGE,
+                           "the part of tensor '%s' has a reserved field set; set the struct to "
+                           "zero before you fill it",
+                           t->name);
+        memcpy(parts[i].first, from->first, t->dim_count * sizeof from->first[0]);
+        memcpy(parts[i].count, from->count, t->dim_count * sizeof from->count[0]);
+        parts[i].gives = from->gives;
+    }
+    return coll_place_parts(l, parts, err);
 }

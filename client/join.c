@@ -22,6 +22,7 @@ static int declare(struct viaduct *v, const struct viaduct_config *c, struct err
     TRY(config_declare(c, &v->declaration, err));
     TRY(declaration_encode(&v->declaration, &v->declaration_bytes, &v->declaration_size, err));
     v->layout = v->declaration.layout;
+    TRY(config_parts(c, &v->layout, &v->parts, err));
     v->held = calloc(v->layout.block_count, sizeof *v->held);
     v->block = calloc(v->layout.block_count, sizeof *v->block);
     if (!v->held || !v->block)

@@ -94,6 +94,17 @@ int viaduct_check_device(const char *device, struct viaduct_error *error)
     return 0;
 }
 
+uint64_t viaduct_part_elements(const struct viaduct *v)
+{
+    return v ? coll_in_parts(&v->layout, v->parts, coll_whole(&v->layout)).elems : 0;
+}
+
+uint64_t viaduct_part_offset(const struct viaduct *v, uint32_t tensor)
+{
+    uint64_t offset = viaduct_offset(v, tensor);
+    return offset != UINT64_MAX && v->parts ? v->parts[tensor].offset : offset;
+}
+
 static int part_of(const struct layout *l, uint32_t first, uint32_t count, struct coll_run *out,
                    struct err *err)
 {

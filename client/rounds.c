@@ -89,6 +89,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
                             .ranks = gang->ranks,
                             .lanes = v->plan.lanes,
                             .model_ranks = v->model_ranks,
+                            .parts = v->parts,
                             .at_once = v->lanes_at_once,
                             .gang = lanes,
                             .layout = &v->layout,

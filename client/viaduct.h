@@ -87,6 +87,15 @@ struct viaduct_tensor {
     uint64_t reserved[4];
 };
 
+/* What a rank has of a tensor, if several ranks hold the model together: in each dimension, `count`
+ * indexes from `first` on. A count may be 0. The parts that the ranks of a model give must be
+ * disjoint and cover the tensor. All models of a site are split alike. */
+struct viaduct_part {
+    uint64_t first[8], count[8];
+    bool gives; /* false: another rank has the same part, and only its gradient counts */
+    uint64_t reserved[2];
+};
+
 /* ---- joining ---- */
 /* Who updates the weights. OF_SPEC: what the spec's train.optimizer says. The others: the trainer's
  * own, with the mathematics of PyTorch's optimizer of that name; it gives the settings of every
@@ -140,9 +149,14 @@ struct viaduct_config {
     uint32_t every;
     /* "cuda:N": gradients are summed and encoded on this GPU, by NCCL if the site has several
      * ranks. Then viaduct_step.weights and viaduct_gradient() are NULL: fetch the weights, and put
-     * each tensor's gradient exactly once per lane. Frozen tensors may be left out. Not with
-     * model_ranks. NULL, "" and "cpu": sums are made in host memory. */
+     * each tensor's gradient exactly once per lane. Frozen tensors may be left out. With
+     * model_ranks it needs `part`. NULL, "" and "cpu": sums are made in host memory. */
     const char *device;
+    /* With model_ranks: NULL, or one part per tensor; that of an alias is not read. Fetches and
+     * puts then use this rank's part arena, which has each part as a dense tensor at
+     * viaduct_part_offset. With `device`, the sums begin only in viaduct_contribute. The program
+     * may use NCCL itself, but its transfers must have ended by then. */
+    const struct viaduct_part *part;
 };
 
 /* Tests a value of viaduct_config.device before viaduct_join. The error gives the reason: no
@@ -162,6 +176,9 @@ VIADUCT_API void viaduct_leave(struct viaduct *v);
 VIADUCT_API uint64_t viaduct_elements(const struct viaduct *v);
 /* first element of a tensor in the flat arena; UINT64_MAX: there is no such tensor */
 VIADUCT_API uint64_t viaduct_offset(const struct viaduct *v, uint32_t tensor);
+/* The same two for the part arena; without viaduct_config.part, that is the flat arena. */
+VIADUCT_API uint64_t viaduct_part_elements(const struct viaduct *v);
+VIADUCT_API uint64_t viaduct_part_offset(const struct viaduct *v, uint32_t tensor);
 /* of the job */
 VIADUCT_API uint32_t viaduct_lanes(const struct viaduct *v);
 VIADUCT_API uint32_t viaduct_batch(const struct viaduct *v);
@@ -215,7 +232,7 @@ VIADUCT_API void viaduct_local_step(struct viaduct *v, float lr);
 VIADUCT_API void viaduct_lane_done(struct viaduct *v, uint32_t lane);
 
 /* A trainer whose memory is a GPU's or lies elsewhere on the host hands over instead of filling and
- * reading in place. Both move viaduct_elements floats; nothing is copied onto itself. */
+ * reading in place. Both move viaduct_part_elements floats; nothing is copied onto itself. */
 struct viaduct_memory {
     void *pointer;
     /* 0: the host's memory; 1: a GPU's; 2: the device of Viaduct's own tests */
@@ -230,7 +247,7 @@ VIADUCT_API int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory t
 VIADUCT_API int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
                                      struct viaduct_error *error);
 /* The same two for tensors [first, first + count), of which the first is no alias. The pointer is
- * that of its first fp32 element, and the others follow as in the flat arena. Any thread may put,
+ * that of its first fp32 element, and the others follow as in the part arena. Any thread may put,
  * in any order. With viaduct_config.device, tensors that all lanes have put are summed, encoded and
  * copied to the host while the backward pass continues. */
 VIADUCT_API int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_t count,

@@ -6,6 +6,7 @@
 
 #include "base/arena.h"
 #include "collectives/gpu.h"
+#include "collectives/split.h"
 
 /* ---- opening ---- */
 static int place_sums(struct coll *c, struct err *err)
@@ -71,7 +72,8 @@ int coll_open(const struct coll_config *config, struct coll **out, struct err *e
     if (config->ranks % coll_model_ranks(config) != 0)
         return err_set(err, ERR_USAGE, "%u ranks cannot be divided into models of %u ranks each",
                        config->ranks, config->model_ranks);
-    if (coll_model_ranks(config) > 1 && ops != &coll_shm && ops != &coll_tcp)
+    if (coll_model_ranks(config) > 1 && ops != &coll_shm && ops != &coll_tcp &&
+        !(ops == &coll_nccl && config->parts))
         return err_set(err, ERR_USAGE,
                        "this version cannot split one model over ranks that communicate by %s",
                        config->transport);
@@ -181,6 +183,8 @@ int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct me
     struct arena_slot *slot = arenas_take(&c->arenas, lane);
     if (!slot)
         return arenas_refused(lane, err);
+    if (c->cfg.parts)
+        return split_put(c, slot, part, from, err);
     struct memory to = {.pointer = arenas_memory(&c->arenas, slot) + part.first_offset};
     TRY(memory_copy(to, from, part.elems * sizeof(float), &copy, err));
     return arenas_copying(&c->arenas, slot, copy, err);
@@ -191,6 +195,8 @@ int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, str
     struct handle copy;
     if (c->ops->device)
         return c->ops->device->get(c, part, to, err);
+    if (c->cfg.parts)
+        return split_get(c, part, to, err);
     TRY(memory_copy(to, (struct memory){.pointer = c->weights + part.first_offset},
                     part.elems * sizeof(float), &copy, err));
     return handle_wait(copy, COPY_TIMEOUT_MS, err);

@@ -73,6 +73,18 @@ struct lane_totals { /* rides with a contribution: sums over samples */
 };
 #define LANES_DIFFER UINT64_MAX
 
+/* What a rank has of a tensor, if several ranks hold the model together: in each dimension, `count`
+ * indexes from `first` on. Its elements keep their order. The parts of a rank follow each other in
+ * its part arena, aligned as tensors are in the flat arena. Ranks exchange this struct as bytes. */
+struct tensor_part {
+    uint64_t first[TENSOR_DIMS_MAX], count[TENSOR_DIMS_MAX];
+    uint64_t gives;         /* 0: another rank has the same part, and gives its gradient */
+    uint64_t elems, offset; /* in the part arena */
+};
+/* Sets elems and offset of one part per tensor. An alias gets the part of its tensor. ERR_USAGE: a
+ * part exceeds its tensor. */
+int coll_place_parts(const struct layout *l, struct tensor_part *parts, struct err *err);
+
 struct coll_config {
     /* "shm": one host; "tcp": one host or many; "mpi": the ranks of MPI_COMM_WORLD, by the
      * plugin; "nccl": GPUs on one host or many */
@@ -97,6 +109,9 @@ struct coll_config {
      * or several, whose buffers stay zero where nobody writes. It divides `ranks`. 0 and 1: each
      * rank has a whole model and lanes of its own. */
     unsigned model_ranks;
+    /* With model_ranks: NULL, or this rank's placed parts; kept by the caller. Puts and gets then
+     * take whole tensors, laid out as in the part arena. nccl needs them, and takes no drafts. */
+    const struct tensor_part *parts;
     /* may be empty: then rounds carry no lanes, weights still move */
     struct lane_range gang;
     /* Lanes whose gradients a rank fills at the same time, in ascending order, each ended by
@@ -151,6 +166,9 @@ static inline struct coll_run coll_whole(const struct layout *l)
 {
     return (struct coll_run){0, l->block_count, 0, l->elems};
 }
+/* A run of whole tensors, with its place in the part arena. parts: NULL changes nothing. */
+struct coll_run coll_in_parts(const struct layout *l, const struct tensor_part *parts,
+                              struct coll_run run);
 /* For a trainer whose tensors lie on a device or elsewhere on the host. Both calls copy part.elems
  * floats in the order of the memory's stream, and copy nothing onto itself. Later calls of that
  * stream may overwrite the source of a put. Any thread may put. The weights are complete when

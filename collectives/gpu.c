@@ -226,8 +226,7 @@ int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_mov
         return 0;
     if (!g->first_transfer_ms)
         g->first_transfer_ms = clock_now_ms();
-    /* by the size of the model, so that all ranks have the same deadline */
-    uint64_t timeout_ms = g->timeout_ms + g->pool[POOL_WEIGHTS].size_bytes / SLOWEST_BYTES_PER_MS;
+    uint64_t timeout_ms = g->timeout_ms + g->transfer_bytes / SLOWEST_BYTES_PER_MS;
     int rc = transfer(g, control, move, count, timeout_ms, err);
     if (rc < 0)
         begin_abort(g); /* now: the trainer may wait for the whole GPU */

@@ -37,6 +37,7 @@ struct coll_gpu {
     struct stream *stream[STREAMS];
     struct gpu_pool pool[POOLS];
     uint64_t timeout_ms;
+    uint64_t transfer_bytes; /* by the model's size, so that all ranks have the same deadline */
     const struct comm_ops *ops;
     struct comm *comm; /* NULL with one rank */
     bool aborting;     /* a thread of its own has `comm` */

@@ -26,7 +26,8 @@ static int begin_round(struct nccl *n, struct err *err)
             s->missing[b] = n->moving[b] * (uint32_t)(s->arenas.mine.hi - s->arenas.mine.lo);
     }
     n->added = (struct handle){0};
-    n->in_round = n->summing = true;
+    n->in_round = true;
+    n->summing = n->started;
     pthread_cond_broadcast(&n->wake);
     return 0;
 }
@@ -87,6 +88,7 @@ static int copy_in(struct nccl *n, float *arena, struct handle vacant, struct co
     bool on_host = from.space == SPACE_HOST;
     struct stream *stream = on_host ? n->gpu->stream[STREAM_FROM_HOST] : from.stream;
     struct handle copied;
+    part = coll_in_parts(n->c->cfg.layout, n->c->cfg.parts, part);
     TRY(stream_after(stream, vacant, err));
     TRY(stream_copy(stream, arena + part.first_offset, SPACE_DEVICE, from.pointer, from.space,
                     part.elems * sizeof(float), &copied, err));
@@ -199,7 +201,7 @@ static int nccl_reduce(struct coll *c, const struct lane_totals *totals, struct 
     int rc = finish_round(n, err);
     pthread_mutex_unlock(&n->lock);
     TRY(rc);
-    if (nccl_correct_drafts(n, err) < 0)
+    if ((c->cfg.parts ? nccl_sum_split : nccl_correct_drafts)(n, err) < 0)
         return coll_fail(n->control, err);
     TRY(coll_reduce(n->control, totals, &unused, err));
     memcpy(c->totals, n->control->totals, sizeof c->totals);
@@ -260,6 +262,7 @@ static int nccl_store(struct coll *c, uint32_t block, const void *from, struct e
     memcpy(n->own_weights + (d->offset - c->first_offset), from, d->elems * sizeof(float));
     n->pending_end = block + 1;
     n->stored_buckets |= bucket;
+    n->stored_frozen |= layout_block_frozen(c->cfg.layout, block);
     uint64_t elems = coll_blocks(c->cfg.layout, n->pending_first, n->pending_end).elems;
     return elems * sizeof(float) >= COPY_BYTES ? copy_pending(n, err) : 0;
 }
@@ -290,6 +293,8 @@ static int nccl_gather(struct coll *c, struct err *err)
         known = ~0ull >> (63 - n->bucket_of[c->cfg.layout->block_count - 1]);
     if (finish_stores(n, err) < 0)
         return coll_fail(n->control, err);
+    if (c->cfg.parts)
+        return nccl_gather_split(n, err);
     TRY(nccl_exchange(c, n->stored_buckets, stored, err));
     n->stored_buckets = 0;
     n->moves = 0;
@@ -306,6 +311,7 @@ static int nccl_get(struct coll *c, struct coll_run part, struct memory to, stru
 {
     struct nccl *n = c->state;
     struct handle copied;
+    part = coll_in_parts(c->cfg.layout, c->cfg.parts, part);
     TRY(stream_copy(to.space == SPACE_HOST ? n->gpu->stream[STREAM_TO_HOST] : to.stream, to.pointer,
                     to.space, n->weights + part.first_offset, SPACE_DEVICE,
                     part.elems * sizeof(float), &copied, err));

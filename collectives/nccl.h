@@ -1,5 +1,6 @@
 /* The inside of the transport "nccl". nccl.c has the trainer's calls, nccl_open.c lays out the
- * memory, and nccl_sums.c is the thread that sums while the trainer computes.
+ * memory, and nccl_sums.c is the thread that sums while the trainer computes. A split model has
+ * no such thread: nccl_split.c makes its transfers.
  *
  * The arena is cut into at most 64 buckets of whole blocks, so a set of buckets is one word of
  * coll_exchange. A bucket of a node is complete on a rank when all of the rank's lanes in that node
@@ -8,6 +9,7 @@
 #define VIADUCT_COLLECTIVES_NCCL_H
 
 #include "collectives/gpu.h"
+#include "collectives/split.h"
 
 #define BUCKETS 64
 /* Per run of buckets a rank receives at most one term per lane. It sends each of its own terms once
@@ -25,12 +27,12 @@ struct node_sum {
     /* The terms are the maximal nodes of all ranks, in lane order. None if NCCL adds. */
     unsigned terms;
     struct lane_range term[LANES_MAX];
-    uint8_t term_rank[LANES_MAX];
-    float *received[LANES_MAX]; /* on the device: the own blocks of other ranks' terms */
+    uint8_t term_rank[LANES_MAX]; /* of a split model, its first rank */
+    float *received[LANES_MAX];   /* on the device: the own blocks of other ranks' terms */
     /* On the device, with drafts: the sum of an own term, if it would overwrite a lane's arena.
      * Where NCCL adds, all own lanes are term 0. */
     float *spare[LANES_MAX];
-    float *sum;                    /* on the device: the own blocks, inside one of the terms */
+    float *sum;                    /* on the device: the own blocks; in a term, unless split */
     uint8_t *encoded;              /* on the device, with a codec */
     uint8_t *staged;               /* pinned: the own blocks of the sum */
     struct handle copied[BUCKETS]; /* into `staged` */
@@ -54,6 +56,15 @@ struct drafts {
     bool any;
 };
 
+struct split {
+    struct tensor_part *parts; /* of all positions */
+    struct split_plan plan;
+    struct kernel_piece *device_piece;
+    /* On the device, by term. All nodes use them in turn, and the weights use the first. */
+    float *packed[LANES_MAX];
+    struct comm_move *move; /* instead of nccl.move */
+};
+
 struct nccl { /* the state of struct coll */
     struct coll *c;
     struct coll_gpu *gpu;
@@ -73,13 +84,15 @@ struct nccl { /* the state of struct coll */
     unsigned moves;
     bool sums_stay; /* on the device; set between rounds */
     struct drafts drafts;
+    struct split split;
 
     uint64_t arena_elems;                /* of `weights`, and of a lane's arena */
     float *weights, *owned;              /* on the device; `owned` begins at the first own block */
     float *own_weights;                  /* pinned */
     uint32_t pending_first, pending_end; /* stored blocks whose copy has not begun */
     uint64_t stored_buckets;             /* since the last gather */
-    bool *in_flight;                     /* by own block: a copy may still read own_weights */
+    bool stored_frozen; /* a frozen block, since the last gather of a split model */
+    bool *in_flight;    /* by own block: a copy may still read own_weights */
 
     pthread_t thread;
     bool started;
@@ -109,6 +122,12 @@ int nccl_wait_for_trainer(struct nccl *n, struct handle h, struct err *err);
 /* Removes the first run of consecutive buckets from a set that is not empty. */
 struct coll_run nccl_take_run(const struct nccl *n, uint64_t *buckets);
 struct coll_run nccl_owned_by(const struct nccl *n, struct coll_run run, unsigned rank);
+
+/* ---- nccl_split.c; all ranks call the first, third and fourth together ---- */
+int nccl_plan_split(struct nccl *n, struct err *err); /* before memory is laid out */
+void nccl_free_split(struct nccl *n);
+int nccl_sum_split(struct nccl *n, struct err *err); /* after the last put */
+int nccl_gather_split(struct nccl *n, struct err *err);
 
 /* ---- nccl_drafts.c ---- */
 int nccl_agree_on_drafts(struct nccl *n, struct err *err); /* before memory is laid out */

@@ -14,7 +14,7 @@ int nccl_agree_on_drafts(struct nccl *n, struct err *err)
     const struct coll_config *c = &n->c->cfg;
     struct drafts *d = &n->drafts;
     uint64_t all[LANES_MAX];
-    TRY(coll_exchange(n->control, c->drafts, all, err));
+    TRY(coll_exchange(n->control, c->drafts && !c->parts, all, err));
     for (unsigned r = 0; r < c->ranks; r++)
         if (!all[r])
             return 0;

@@ -15,6 +15,7 @@ static int open_control(struct nccl *n, struct err *err)
     config.layout = &n->control_layout;
     config.at_once = 0;
     config.gpu = NULL;
+    config.parts = NULL;
     config.watch_ranks = true;
     return coll_open(&config, &n->control, err);
 }
@@ -63,16 +64,21 @@ static struct lane_range lanes_inside(const struct coll *c, struct lane_range no
     return (struct lane_range){lo, MAX(lo, hi)};
 }
 
+static size_t arena_bytes(const struct nccl *n)
+{
+    return (n->arena_elems * sizeof(float) + ALIGN_BYTES - 1) / ALIGN_BYTES * ALIGN_BYTES;
+}
+
 static void plan_node(struct nccl *n, struct node_sum *s, struct lane_range lanes)
 {
     const struct coll *c = n->c;
     bool all_have_lanes = true;
     s->lanes = lanes;
     arenas_open(&s->arenas, c->cfg.lanes, lanes_inside(c, lanes, c->cfg.rank), c->cfg.at_once);
-    s->arenas.stride = coll_flat_bytes(&c->cfg) / sizeof(float);
+    s->arenas.stride = arena_bytes(n) / sizeof(float);
     s->arenas.add = nccl_add_lanes;
     s->arenas.add_arg = n;
-    for (unsigned r = 0; r < c->cfg.ranks; r++) {
+    for (unsigned r = 0; r < c->cfg.ranks; r += coll_model_ranks(&c->cfg)) {
         struct lane_range term[LANE_NODES_MAX];
         unsigned count = lane_nodes(c->cfg.lanes, lanes_inside(c, lanes, r), term);
         all_have_lanes = all_have_lanes && count > 0;
@@ -82,7 +88,7 @@ static void plan_node(struct nccl *n, struct node_sum *s, struct lane_range lane
         }
     }
     /* A rank without lanes would have to send an arena of zeros. */
-    if (c->cfg.any_order && all_have_lanes && c->cfg.ranks > 1)
+    if (c->cfg.any_order && all_have_lanes && c->cfg.ranks > 1 && !c->cfg.parts)
         s->terms = 0;
 }
 
@@ -101,7 +107,7 @@ static void *carve(struct carving *from, size_t size_bytes)
 static void carve_drafts(struct nccl *n, struct carving *device, struct carving *host)
 {
     struct drafts *d = &n->drafts;
-    size_t blocks = n->c->cfg.layout->block_count, flat_bytes = coll_flat_bytes(&n->c->cfg);
+    size_t blocks = n->c->cfg.layout->block_count, flat_bytes = arena_bytes(n);
     d->table = carve(host, blocks * sizeof *d->table);
     d->differs = carve(host, blocks * sizeof *d->differs);
     d->device_table = carve(device, blocks * sizeof *d->table);
@@ -115,6 +121,19 @@ static void carve_drafts(struct nccl *n, struct carving *device, struct carving 
     }
 }
 
+static void carve_split(struct nccl *n, struct carving *device)
+{
+    struct split *split = &n->split;
+    unsigned terms = 1;
+    for (struct node_sum *s = n->node; s < n->node + n->c->node_count; s++) {
+        s->sum = carve(device, n->c->owned_elems * sizeof(float));
+        terms = MAX(terms, s->terms);
+    }
+    for (unsigned t = 0; t < terms; t++)
+        split->packed[t] = carve(device, split->plan.packed_elems * sizeof(float));
+    split->device_piece = carve(device, split->plan.piece_count * sizeof *split->device_piece);
+}
+
 static void carve_sums(struct nccl *n, struct carving *device, struct carving *host)
 {
     const struct coll *c = n->c;
@@ -122,7 +141,7 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
     n->device_block = carve(device, (c->block_count + 1) * sizeof *n->block);
     for (struct node_sum *s = n->node; s < n->node + c->node_count; s++) {
         s->arenas.memory = carve(device, s->arenas.count * s->arenas.stride * sizeof(float));
-        for (unsigned t = 0; t < s->terms; t++)
+        for (unsigned t = 0; t < s->terms && !c->cfg.parts; t++)
             if (s->term_rank[t] != c->cfg.rank)
                 s->received[t] = carve(device, c->owned_elems * sizeof(float));
         s->encoded = c->cfg.encoding ? carve(device, staged_bytes) : NULL;
@@ -130,6 +149,8 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
     }
     if (n->drafts.allowed)
         carve_drafts(n, device, host);
+    if (c->cfg.parts)
+        carve_split(n, device);
 }
 
 static int allocate(struct nccl *n, struct err *err)
@@ -137,23 +158,37 @@ static int allocate(struct nccl *n, struct err *err)
     struct coll_gpu *g = n->gpu;
     struct carving device = {0}, host = {0};
     struct handle h;
-    /* Copies for the previous lanes may still use the pools. */
-    for (unsigned s = 0; s < STREAMS; s++)
-        TRY(nccl_drain(g->stream[s], err));
+    /* The own blocks lie inside a flat arena, but behind a part arena. */
+    bool split = n->c->cfg.parts;
+    uint64_t owned_offset = split ? arena_bytes(n) / sizeof(float) : n->c->first_offset;
     carve_sums(n, &device, &host);
-    TRY(gpu_reserve(g, POOL_WEIGHTS, coll_flat_bytes(&n->c->cfg), err));
+    TRY(gpu_reserve(g, POOL_WEIGHTS, arena_bytes(n) + split * n->c->owned_elems * sizeof(float),
+                    err));
     TRY(gpu_reserve(g, POOL_SUMS, device.size_bytes, err));
     TRY(gpu_reserve(g, POOL_HOST_WEIGHTS, n->c->owned_elems * sizeof(float), err));
     TRY(gpu_reserve(g, POOL_HOST_SUMS, host.size_bytes, err));
     n->weights = g->pool[POOL_WEIGHTS].memory;
-    n->owned = n->weights + n->c->first_offset;
+    n->owned = n->weights + owned_offset;
     n->own_weights = g->pool[POOL_HOST_WEIGHTS].memory;
     carve_sums(n, &(struct carving){.memory = g->pool[POOL_SUMS].memory},
                &(struct carving){.memory = g->pool[POOL_HOST_SUMS].memory});
     TRY(nccl_prepare_drafts(n, err));
+    if (split)
+        TRY(stream_copy(g->stream[STREAM_FROM_HOST], n->split.device_piece, SPACE_DEVICE,
+                        n->split.plan.piece, SPACE_HOST,
+                        n->split.plan.piece_count * sizeof *n->split.plan.piece, NULL, err));
     TRY(stream_copy(g->stream[STREAM_FROM_HOST], n->device_block, SPACE_DEVICE, n->block,
                     SPACE_HOST, (n->c->block_count + 1) * sizeof *n->block, &h, err));
     return handle_wait(h, COPY_TIMEOUT_MS, err);
+}
+
+static int agree(struct nccl *n, struct err *err)
+{
+    /* Copies for the previous lanes may still use the pools. */
+    for (unsigned s = 0; s < STREAMS; s++)
+        TRY(nccl_drain(n->gpu->stream[s], err));
+    TRY(nccl_agree_on_drafts(n, err));
+    return n->c->cfg.parts ? nccl_plan_split(n, err) : 0;
 }
 
 int nccl_open(struct coll *c, struct err *err)
@@ -168,7 +203,8 @@ int nccl_open(struct coll *c, struct err *err)
         return err_set(err, ERR_NO_MEMORY, "no memory for a communicator");
     n->c = c;
     n->gpu = g;
-    n->arena_elems = c->cfg.layout->elems;
+    n->arena_elems = coll_in_parts(c->cfg.layout, c->cfg.parts, coll_whole(c->cfg.layout)).elems;
+    g->transfer_bytes = coll_flat_bytes(&c->cfg) / coll_model_ranks(&c->cfg);
     pthread_mutex_init(&n->lock, NULL);
     pthread_cond_init(&n->wake, NULL);
     for (unsigned i = 0; i < c->node_count; i++)
@@ -182,12 +218,14 @@ int nccl_open(struct coll *c, struct err *err)
     place_blocks(n);
     TRY(coll_runs(&c->cfg, n->run, err));
     TRY(open_control(n, err));
-    if (nccl_agree_on_drafts(n, err) < 0)
+    if (agree(n, err) < 0)
         return coll_fail(n->control, err);
     if (allocate(n, err) < 0) {
         err_wrap(err, "buffers for sums on the GPU (VIADUCT_NCCL=off sums in host memory)");
         return coll_fail(n->control, err);
     }
+    if (c->cfg.parts)
+        return 0;
     int rc = coll_thread(&n->thread, nccl_sum_rounds, n);
     n->started = rc == 0;
     return n->started ? 0 : err_errno(err, rc, "cannot start a thread");
@@ -215,6 +253,7 @@ void nccl_close(struct coll *c)
         arenas_close(&n->node[i].arenas);
     pthread_cond_destroy(&n->wake);
     pthread_mutex_destroy(&n->lock);
+    nccl_free_split(n);
     free(n->bucket_of);
     free(n->drafts.lanes);
     free(n->block);

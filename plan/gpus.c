@@ -85,8 +85,7 @@ static unsigned look_here(const struct job_spec *spec, unsigned site, struct pla
 static uint64_t optimizer_bytes(const struct run_plan *p, const struct plan_site *s)
 {
     uint64_t most = 0;
-    if (!p->embedded || pace_is_local(p->pace) || p->model_ranks > 1 ||
-        s->ranks > s->gpus.count * s->nodes)
+    if (!p->embedded || pace_is_local(p->pace) || s->ranks > s->gpus.count * s->nodes)
         return 0;
     for (uint32_t i = 0; i < p->shard_count; i++)
         most = MAX(most, p->shard[i].moving_bytes);

@@ -12,9 +12,11 @@
 
 #include "collectives/nccl.h"
 #include "net/net.h"
+#include "tests/unit/collectives/split_parts.h"
 #include "tests/unit/unit.h"
 
 #define RANKS 4
+#define TENSORS 8
 #define JOB "nccl"
 #define PATIENCE_MS 60000
 #define SCRATCH_BYTES (16u << 20)
@@ -33,12 +35,14 @@ struct setting {
     bool overlap;   /* the last put waits until the sum of the others is in pinned memory */
     /* Each rank drafts its last lane. The last rank's draft is wrong in even rounds. */
     bool drafts;
+    unsigned model_ranks; /* 2 or 4 ranks split each model */
     uint64_t timeout_ms;
     /* Of rank 1 only. */
     const char *device; /* "": none */
     const char *variable, *value;
     bool dies; /* while the others wait for its weights inside NCCL, also the real one */
     bool refuses_drafts;
+    bool gives_nothing;
     bool leaves; /* after its first lane */
     /* Of all ranks. */
     const char *fault, *abort_ms;
@@ -52,6 +56,7 @@ static struct board { /* shared */
         struct err err, why;
         bool ended;
         struct coll_drafts drafts;
+        size_t device_bytes;
     } result[RANKS];
 } * board;
 
@@ -61,7 +66,8 @@ struct rank {
     struct coll *coll;
     struct device *device;
     struct memory gradient;
-    float *host;
+    struct tensor_part parts[TENSORS]; /* whole tensors, unless the model is split */
+    float *host, *flat;                /* a part arena, and a flat arena */
     void *scratch;
     unsigned round;
 };
@@ -73,6 +79,38 @@ static void fill(float *to, uint64_t first, uint64_t count, unsigned lane, unsig
         uint32_t x = ((uint32_t)first + i + 1) * (2654435761u + 81006 * lane + 7922 * round);
         to[i] = (float)(int32_t)x * (x & 0x1000 ? 0x1p-31f : 0x1p-35f);
     }
+}
+
+/* Rank 1 of two has other columns than rank 0, and ranks 2 and 3 of four have other rows. */
+static int cut_model(struct rank *r, struct err *err)
+{
+    unsigned together = coll_model_ranks(&r->config), position = r->config.rank % together;
+    for (uint32_t i = 0; i < layout.tensor_count; i++) {
+        const struct tensor_desc *t = &layout.tensors[i];
+        r->parts[i] = whole_part(t);
+        cut_part(t, &r->parts[i], t->dim_count - 1 + (i == 1), position % 2, MIN(together, 2));
+        cut_part(t, &r->parts[i], 0, position / 2, (together + 1) / 2);
+        r->parts[i].gives &= !(r->s->gives_nothing && r->config.rank == 1);
+    }
+    r->config.parts = together > 1 ? r->parts : NULL;
+    return coll_place_parts(&layout, r->parts, err);
+}
+
+/* Copies this rank's parts of `flat` to `to`. */
+static void take_parts(const struct rank *r, float *to)
+{
+    for (uint32_t i = 0; i < layout.tensor_count; i++)
+        for (uint64_t k = 0; k < r->parts[i].elems; k++)
+            to[r->parts[i].offset + k] = r->flat[flat_place(&layout.tensors[i], &r->parts[i], k)];
+}
+
+static void fill_gradient(struct rank *r, unsigned lane)
+{
+    fill(r->config.parts ? r->flat : r->host, 0, layout.elems, lane, r->round);
+    if (r->config.parts)
+        take_parts(r, r->host);
+    for (const struct tensor_part *p = r->parts; p < r->parts + layout.tensor_count; p++)
+        memset(r->host + p->offset, 0xff, p->gives ? 0 : p->elems * sizeof(float));
 }
 
 static bool is_sum(const struct rank *r, struct lane_range node, uint32_t block, const void *got)
@@ -162,7 +200,7 @@ static int put_lane(struct rank *r, unsigned lane, struct err *err)
     bool last = lane + 1 == coll_rank_lanes(r->coll).hi;
     if (last && r->s->drafts)
         TRY(draft_lane(r, lane, err));
-    fill(r->host, 0, layout.elems, lane, r->round);
+    fill_gradient(r, lane);
     TRY(memory_copy(r->gradient, (struct memory){.pointer = r->host}, layout.elems * sizeof(float),
                     &h, err));
     TRY(handle_wait(h, PATIENCE_MS, err));
@@ -172,7 +210,7 @@ static int put_lane(struct rank *r, unsigned lane, struct err *err)
         uint32_t index = (k + (r->s->overlap ? 0 : 2 * r->config.rank)) % layout.tensor_count;
         const struct tensor_desc *t = &layout.tensors[index];
         struct memory from = index == 1 ? (struct memory){.pointer = r->host} : r->gradient;
-        from.pointer = (float *)from.pointer + t->offset;
+        from.pointer = (float *)from.pointer + r->parts[index].offset;
         if (last)
             TRY(compute(r, err));
         if (last && k == 0 && r->s->overlap)
@@ -227,6 +265,27 @@ static const float *weights_of(const struct rank *r, uint32_t block)
     return weights;
 }
 
+/* Takes the weights through the GPU in odd rounds. */
+static int check_gathered(struct rank *r, struct err *err)
+{
+    struct memory host = {.pointer = r->host};
+    struct handle h;
+    TRY(coll_get_weights(r->coll, coll_whole(&layout), r->round % 2 ? r->gradient : host, err));
+    TRY(memory_copy(host, r->round % 2 ? r->gradient : host, layout.elems * sizeof(float), &h,
+                    err));
+    TRY(handle_wait(h, PATIENCE_MS, err));
+    for (uint32_t b = 0; b < layout.block_count; b++)
+        memcpy(r->flat + layout.blocks[b].offset, weights_of(r, b),
+               layout.blocks[b].elems * sizeof(float));
+    if (r->config.parts)
+        take_parts(r, r->flat); /* no part lies behind its tensor */
+    for (const struct tensor_part *p = r->parts; p < r->parts + layout.tensor_count; p++)
+        if (memcmp(r->host + p->offset, r->flat + p->offset, p->elems * sizeof(float)) != 0)
+            return err_set(err, ERR_FAILED, "round %u, tensor %td: wrong weights", r->round,
+                           p - r->parts);
+    return 0;
+}
+
 static int check_weights(struct rank *r, bool with_frozen, struct err *err)
 {
     static const float overtaken[BLOCK_ELEMS]; /* an older version that arrives first */
@@ -244,12 +303,7 @@ static int check_weights(struct rank *r, bool with_frozen, struct err *err)
         kill(getpid(), SIGKILL);
     }
     TRY(coll_gather(r->coll, err));
-    TRY(coll_get_weights(r->coll, coll_whole(&layout), (struct memory){.pointer = r->host}, err));
-    for (uint32_t b = 0; b < layout.block_count; b++)
-        if (memcmp(r->host + layout.blocks[b].offset, weights_of(r, b),
-                   layout.blocks[b].elems * sizeof(float)) != 0)
-            return err_set(err, ERR_FAILED, "round %u, block %u: wrong weights", r->round, b);
-    return 0;
+    return check_gathered(r, err);
 }
 
 static void segment_of(char out[COLL_SEGMENT_BYTES], pid_t parent, unsigned turn, unsigned host)
@@ -306,6 +360,7 @@ static int live(struct rank *r, struct err *why, struct err *err)
         TRY(coll_gpu_open(name, s->timeout_ms ? s->timeout_ms : PATIENCE_MS, &r->config.gpu, err));
     if (s->host[s->ranks - 1])
         TRY(meet_over_tcp(r, err));
+    TRY(cut_model(r, err));
     TRY(reopen(r, 0, err));
     TRY(coll_gpu_connect(r->coll, r->config.gpu, why, err));
     if (why->code == 0)
@@ -326,6 +381,7 @@ static void be_rank(const struct setting *s, unsigned rank)
     struct result *result = &board->result[rank];
     struct rank r = {.s = s,
                      .host = calloc(layout.elems, sizeof(float)),
+                     .flat = calloc(layout.elems, sizeof(float)),
                      .config = {.transport = "shm",
                                 .control = "shm",
                                 .encoding = s->encoding,
@@ -334,6 +390,7 @@ static void be_rank(const struct setting *s, unsigned rank)
                                 .rank = rank,
                                 .ranks = s->ranks,
                                 .lanes = s->lanes,
+                                .model_ranks = s->model_ranks,
                                 .at_once = s->at_once,
                                 .layout = &layout,
                                 .open_timeout_ms = PATIENCE_MS}};
@@ -349,6 +406,8 @@ static void be_rank(const struct setting *s, unsigned rank)
     result->err.code = live(&r, &result->why, &result->err);
     if (result->err.code == ERR_FAILED && !s->leaves)
         coll_abort(r.coll);
+    for (unsigned i = 0; r.config.gpu && i < POOLS; i++)
+        result->device_bytes += r.config.gpu->pool[i].pinned ? 0 : r.config.gpu->pool[i].size_bytes;
     coll_close(r.coll);
     coll_gpu_close(r.config.gpu);
     coll_port_close(r.config.port);

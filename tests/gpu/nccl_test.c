@@ -10,14 +10,15 @@ static void use_model(uint64_t first_elems, uint32_t tensors)
         {.name = "c",
          .kind = TENSOR_PARAMETER,
          .rules = TENSOR_FROZEN,
-         .dim_count = 1,
-         .dims = {140000}},
+         .dim_count = 2,
+         .dims = {280, 500}},
         {.name = "d",
          .kind = TENSOR_STATE,
          .rules = TENSOR_DELTA | TENSOR_ROUNDED,
-         .dim_count = 1,
-         .dims = {1001}},
-        {.name = "e", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {66001}}};
+         .dim_count = 3,
+         .dims = {7, 11, 13}},
+        {.name = "e", .kind = TENSOR_PARAMETER, .dim_count = 2, .dims = {7, 9431}},
+        {.name = "f", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {1}}};
     layout_fini(&layout);
     assert_ok(layout_init(&layout, t, tensors, &e));
 }
@@ -157,6 +158,85 @@ TEST(all_ranks_correct_the_wrong_drafts_of_one)
     corrects((struct setting){.ranks = 2, .lanes = 2, .refuses_drafts = true}, 0);
 }
 
+/* With tensor "f", some ranks have an empty part. */
+TEST(a_split_model_has_the_bits_of_the_cpu)
+{
+    use_model(70003, 6);
+    succeeds((struct setting){.ranks = 2,
+                              .model_ranks = 2,
+                              .lanes = 8,
+                              .at_once = 1,
+                              .by_tensor = true,
+                              .gangs = 2,
+                              .gang = {{0, 0}, {1, 7}},
+                              .encoding = ENCODING_INT4},
+             NULL);
+}
+
+TEST(two_split_models_on_two_hosts)
+{
+    succeeds((struct setting){.ranks = 4,
+                              .model_ranks = 2,
+                              .lanes = 6,
+                              .any_order = true,
+                              .host = {0, 1, 1, 1},
+                              .gangs = 2,
+                              .gang = {{5, 6}, {0, 6}}},
+             NULL);
+    assert_int_equal(board->inexact, 0);
+}
+
+TEST(a_rank_of_a_split_model_needs_memory_only_for_its_share)
+{
+    use_model(32 * BLOCK_ELEMS, 6);
+    succeeds((struct setting){.ranks = 4, .model_ranks = 4, .lanes = 1}, NULL);
+    for (unsigned r = 0; r < 4; r++) /* five arrays, each a quarter of the model */
+        assert_in_range(board->result[r].device_bytes, 0, layout.elems * sizeof(float) * 53 / 40);
+}
+
+TEST(some_ranks_of_a_split_model_own_no_block)
+{
+    use_model(100, 2);
+    succeeds((struct setting){.ranks = 4, .model_ranks = 4, .lanes = 2}, NULL);
+}
+
+TEST(a_split_model_falls_back)
+{
+    use_model(70003, 6);
+    succeeds(
+        (struct setting){
+            .ranks = 2, .model_ranks = 2, .lanes = 2, .by_tensor = true, .device = "cuda:0"},
+        "share a GPU");
+}
+
+static void refuses(struct setting s, const char *why)
+{
+    bool told = false;
+    s.model_ranks = s.lanes = 2;
+    s.gives_nothing = true;
+    run_ranks(s);
+    for (const struct result *r = board->result; r < board->result + s.ranks; r++) {
+        assert_true(r->ended && strstr(r->err.text, why));
+        told = told || r->err.code == ERR_USAGE;
+    }
+    assert_true(told);
+}
+
+TEST(wrong_parts_are_refused)
+{
+    refuses((struct setting){.ranks = 2}, "only 35002 of the 70003 elements of tensor 'a'");
+    refuses((struct setting){.ranks = 4}, "ranks 1 and 3 have different parts");
+}
+
+/* Group 3 shares the parts, 4 gathers weights, and 5 scatters gradients. */
+TEST(a_lost_rank_of_a_split_model_is_named)
+{
+    aborts((struct setting){.ranks = 2, .model_ranks = 2, .fault = "die:1:3"}, "rank 1", "died");
+    aborts((struct setting){.ranks = 2, .model_ranks = 2, .dies = true}, "rank 1", "died");
+    aborts((struct setting){.ranks = 4, .model_ranks = 2, .fault = "fail:1:5"}, "rank 1",
+           "injected fault");
+}
+
 TEST(ranks_without_a_gpu_of_their_own_fall_back)
 {
     succeeds((struct setting){.ranks = 2, .lanes = 2, .device = "cuda:0"}, "0 and 1 share a GPU");
@@ -260,6 +340,13 @@ int main(int argc, char **argv)
         CASE(two_ranks_stage_during_the_backward_pass),
         CASE(one_rank_corrects_only_its_wrong_drafts),
         CASE(all_ranks_correct_the_wrong_drafts_of_one),
+        CASE(a_split_model_has_the_bits_of_the_cpu),
+        CASE(two_split_models_on_two_hosts),
+        CASE(a_rank_of_a_split_model_needs_memory_only_for_its_share),
+        CASE(some_ranks_of_a_split_model_own_no_block),
+        CASE(a_split_model_falls_back),
+        CASE(wrong_parts_are_refused),
+        CASE(a_lost_rank_of_a_split_model_is_named),
         CASE(ranks_without_a_gpu_of_their_own_fall_back),
         CASE(ranks_fall_back_if_nccl_does_not_start),
         CASE(a_dead_rank_is_named),

@@ -92,6 +92,8 @@ static void the_binary_interface_stays(void **state)
     assert_int_equal(sizeof(struct viaduct_tensor), 128);
     assert_int_equal(offsetof(struct viaduct_tensor, flags), 80);
     assert_int_equal(offsetof(struct viaduct_config, optimizer), 112);
+    assert_int_equal(sizeof(struct viaduct_part), 152);
+    assert_int_equal(offsetof(struct viaduct_config, part), 144);
     assert_int_equal(sizeof(struct viaduct_settings), 20);
     assert_int_equal(sizeof(struct viaduct_memory), 24);
     assert_int_equal(sizeof(struct viaduct_totals), 56);
@@ -202,6 +204,39 @@ static void what_is_wrong_with_a_tensor_is_told_by_name(void **state)
     refused(&c, "1 to 1024 parameter groups");
 }
 
+static void parts_are_checked_and_placed(void **state)
+{
+    const struct viaduct_tensor t[] = {
+        {.name = "w", .dim_count = 2, .dims = {30, 5}},
+        {.name = "tied", .dim_count = 2, .dims = {30, 5}, .alias = 1},
+        {.name = "scalar"}};
+    struct viaduct_part part[3] = {{{0, 2, 99}, {30, 3, 99}, true, {0}}, {.reserved = {1}}};
+    struct viaduct_config c = config_of(t, 3), taken;
+    struct declaration d = declared(&c);
+    static struct viaduct v;
+    struct err e = ERR_INIT;
+    (void)state;
+    c.part = part;
+    assert_int_equal(config_take(&c, &taken, &e), ERR_USAGE);
+    c.model_ranks = 2;
+    c.device = "cuda:0";
+    assert_ok(config_take(&c, &taken, &e));
+    v.layout = d.layout;
+    assert_true(viaduct_part_offset(&v, 2) == 192 && viaduct_part_elements(&v) == d.layout.elems);
+    assert_ok(config_parts(&c, &d.layout, &v.parts, &e));
+    assert_true(viaduct_part_offset(&v, 1) == 0 && viaduct_part_offset(&v, 2) == 128);
+    assert_true(viaduct_part_offset(&v, 3) == UINT64_MAX && viaduct_part_elements(&v) == 129);
+    free(v.parts);
+    part[2].reserved[1] = 1;
+    assert_int_equal(config_parts(&c, &d.layout, &v.parts, &e), ERR_USAGE);
+    assert_non_null(strstr(e.text, "'scalar'"));
+    free(v.parts);
+    c.part = NULL;
+    assert_int_equal(config_take(&c, &taken, &e), ERR_USAGE);
+    assert_non_null(strstr(e.text, "needs viaduct_config.part"));
+    declaration_fini(&d);
+}
+
 static void a_long_description_is_taken_and_a_longer_one_is_not(void **state)
 {
     struct viaduct_tensor t = {.name = "w", .dim_count = 1, .dims = {3}};
@@ -268,6 +303,7 @@ int main(void)
         cmocka_unit_test(the_binary_interface_stays),
         cmocka_unit_test(every_kind_of_tensor),
         cmocka_unit_test(what_is_wrong_with_a_tensor_is_told_by_name),
+        cmocka_unit_test(parts_are_checked_and_placed),
         cmocka_unit_test(a_long_description_is_taken_and_a_longer_one_is_not),
         cmocka_unit_test(the_first_difference_between_two_ranks_is_named),
     };
