@@ -1,6 +1,6 @@
-"""A model on one GPU: gradients and weights pass to and from libviaduct by device pointer.
+"""A model, or a rank's part of it, on one GPU: gradients and weights pass by device pointer.
 
-The library sums them on the GPU, with NCCL between ranks. All copies follow the script's current
+libviaduct sums them on the GPU, with NCCL between ranks. All copies follow the script's current
 stream. A lane's gradient is only queued, so the script continues with the next lane. Models that do
 not qualify use host memory (staging.py), with bitwise identical lane sums.
 """
@@ -10,7 +10,7 @@ import itertools
 import math
 import os
 import warnings
-from typing import Callable, Dict, List, NamedTuple, Optional, Set, Tuple
+from typing import Any, Callable, Dict, List, NamedTuple, Optional, Set, Tuple
 
 import torch
 
@@ -21,7 +21,8 @@ from .tensors import FROZEN, ROUNDED, Arena, Held
 
 VARIABLE = "VIADUCT_GPU_SUMS"
 # An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
-# other ranks send. They may take half of the free memory; activations need the rest.
+# other ranks send. Of a split model each is the size of this rank's part. They may take half of the
+# free memory; activations need the rest.
 # The optimizer does not count: the library places it after the first step, if there is room.
 COPIES = 6
 
@@ -47,12 +48,10 @@ class Gpu:
 
 
 def _obstacle(held: List[Held], gpu: Gpu, forced: bool) -> str:
-    if parallel.model_ranks() > 1 or any(h.place for h in held):
-        return "the model is sharded"
     for h in held:
         if h.tensor is not None and h.flags != FROZEN and h.tensor.device != gpu.device:
             return f"'{h.name}' is on {h.tensor.device}, not on {gpu.device}"
-    needed = 4 * COPIES * sum(math.prod(h.dims) for h in held if not h.alias)
+    needed = 4 * COPIES * sum(math.prod(h.shape) for h in held if not h.alias)
     free = gpu.free_bytes()
     if 2 * needed > free and not forced:
         return (f"sums on the GPU need about {needed >> 20} MB, more than half of its free "
@@ -89,6 +88,16 @@ def overlaps() -> bool:
     return wish == "auto" and hasattr(getattr(torch, "compiler", None), "is_compiling")
 
 
+def join_fields(held: List[Held], gpu: Optional[Gpu], local_steps: bool) -> Dict[str, Any]:
+    """The fields of library.Config that depend on where the library sums."""
+    if gpu is None:
+        return {}
+    if parallel.model_ranks() == 1:
+        return {"device": gpu.name.encode(), "drafts": not local_steps and overlaps()}
+    return {"device": gpu.name.encode(),
+            "part": library.parts([h.region for h in held], [h.gives for h in held])}
+
+
 def _is_small(held: Held) -> bool:
     """The binding's own tensors are, except for the moments of local steps."""
     return held.tensor is None and not held.flags & ROUNDED
@@ -104,8 +113,9 @@ class Span(NamedTuple):
 
 
 class Exchange:
-    """fp32 memory for all tensors that are not frozen. New weights pass through it at the start of
-    a step; then it holds one lane's sums. The binding's own small tensors are on the host."""
+    """fp32 memory for this rank's part of all tensors that are not frozen. New weights pass through
+    it at the start of a step; then it holds one lane's sums. The binding's own small tensors are on
+    the host."""
 
     def __init__(self, rank: library.Rank, arena: Arena, gpu: Gpu) -> None:
         self._rank, self._held, self._gpu = rank, arena.held, gpu
@@ -126,20 +136,22 @@ class Exchange:
                                         or held.tensor.device == self._gpu.device)
 
     def _zeros(self, count: int, on_gpu: bool) -> torch.Tensor:
-        return torch.zeros(count, dtype=torch.float32, device=self._gpu.device if on_gpu else "cpu")
+        """An empty part gets one element, because an empty tensor has no address."""
+        return torch.zeros(max(count, 1), dtype=torch.float32,
+                           device=self._gpu.device if on_gpu else "cpu")
 
     def _stream(self, on_gpu: bool) -> Optional[int]:
         return self._gpu.stream() if on_gpu else None
 
     def new_span(self, indices: List[int], on_gpu: bool) -> Tuple[Span, Dict[int, torch.Tensor]]:
         """Zeros for these neighbours, and a view for each of them."""
-        first, last, offsets = indices[0], indices[-1], self._rank.offsets
-        end = offsets[last] + math.prod(self._held[last].dims)
+        first, last, offsets = indices[0], indices[-1], self._rank.part_offsets
+        end = offsets[last] + math.prod(self._held[last].shape)
         flat = self._zeros(end - offsets[first], on_gpu)
         views = {}
         for i in indices:
-            dims = self._held[i].dims
-            views[i] = flat.narrow(0, offsets[i] - offsets[first], math.prod(dims)).view(dims)
+            shape = self._held[i].shape
+            views[i] = flat.narrow(0, offsets[i] - offsets[first], math.prod(shape)).view(shape)
         return Span(first, last - first + 1, flat, on_gpu), views
 
     def fetch(self) -> None:
@@ -150,10 +162,9 @@ class Exchange:
 
     def fetch_one(self, index: int) -> torch.Tensor:
         """One tensor of the step's weights, in new memory."""
-        dims, on_gpu = self._held[index].dims, self._on_gpu(index)
-        flat = self._zeros(math.prod(dims), on_gpu)
-        self._rank.fetch(index, 1, flat, self._stream(on_gpu))
-        return flat.view(dims)
+        span, views = self.new_span([index], self._on_gpu(index))
+        self._rank.fetch(index, 1, span.flat, self._stream(span.on_gpu))
+        return views[index]
 
     def put(self, lane: int) -> None:
         """Hands the views over. The script's stream may overwrite them at once."""
@@ -174,10 +185,10 @@ class GpuWeights(Weights):
         self._exchange.fetch()
         views = self._exchange.views
         for i, tensor in self.trained + self.buffers:
-            tensor.copy_(views[i])
+            parallel.local(tensor).copy_(views[i])
         self._views = {i: views[i].clone() for i in self._small}
         for i, tensor in frozen:
-            tensor.copy_(self.view(i))
+            parallel.local(tensor).copy_(self.view(i))
 
     def view(self, index: int) -> torch.Tensor:
         return self._views[index] if index in self._views else self._exchange.fetch_one(index)

@@ -26,6 +26,19 @@ def tensor(name: str, dims: Sequence[int], flags: int, type: int, group: int, al
     return Tensor(name.encode(), len(dims), (c.c_uint64 * 8)(*dims), flags, type, group, alias)
 
 
+class Part(c.Structure):
+    _fields_ = [("first", c.c_uint64 * 8), ("count", c.c_uint64 * 8), ("gives", c.c_bool),
+                ("reserved", c.c_uint64 * 2)]
+
+
+def parts(regions: Sequence[Sequence[Tuple[int, int]]], gives: Sequence[bool]) -> Any:
+    """For Config.part. regions: by tensor and dimension, the first index and the count."""
+    eight = c.c_uint64 * 8
+    return (Part * len(regions))(*(
+        Part(eight(*(first for first, _ in region)), eight(*(n for _, n in region)), given)
+        for region, given in zip(regions, gives)))
+
+
 Init = c.CFUNCTYPE(None, c.c_void_p, c.c_uint64, c.c_void_p)
 
 
@@ -38,7 +51,8 @@ class Config(c.Structure):
                 ("kernels", c.c_char_p), ("optimizer", c.c_uint32), ("group_count", c.c_uint32),
                 ("nesterov", c.c_bool), ("skip_nonfinite", c.c_bool), ("momentum", c.c_bool),
                 ("drafts", c.c_bool), ("model_ranks", c.c_uint32),
-                ("lanes_at_once", c.c_uint32), ("every", c.c_uint32), ("device", c.c_char_p)]
+                ("lanes_at_once", c.c_uint32), ("every", c.c_uint32), ("device", c.c_char_p),
+                ("part", c.POINTER(Part))]
 
 
 class Step(c.Structure):
@@ -74,6 +88,7 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_leave", None, [c.c_void_p]),
     ("viaduct_elements", c.c_uint64, [c.c_void_p]),
     ("viaduct_offset", c.c_uint64, [c.c_void_p, c.c_uint32]),
+    ("viaduct_part_offset", c.c_uint64, [c.c_void_p, c.c_uint32]),
     ("viaduct_lanes", c.c_uint32, [c.c_void_p]),
     ("viaduct_batch", c.c_uint32, [c.c_void_p]),
     ("viaduct_seed", c.c_uint64, [c.c_void_p]),
@@ -180,6 +195,8 @@ class Rank:
         self.elements: int = self._lib.viaduct_elements(self._handle)
         self.offsets: List[int] = [self._lib.viaduct_offset(self._handle, i)
                                    for i in range(len(tensors))]
+        self.part_offsets: List[int] = [self._lib.viaduct_part_offset(self._handle, i)
+                                        for i in range(len(tensors))]
         self.batch: int = self._lib.viaduct_batch(self._handle)
         self.seed: int = self._lib.viaduct_seed(self._handle)
         self.lanes: int = self._lib.viaduct_lanes(self._handle)
@@ -234,7 +251,7 @@ class Rank:
 
     def fetch(self, first: int, count: int, flat: Any, stream: Optional[int]) -> None:
         """Copies the step's weights of `count` tensors into a contiguous fp32 tensor, laid out as
-        in the arena. stream: a cudaStream_t if `flat` is on a GPU, else None."""
+        part_offsets says. stream: a cudaStream_t if `flat` is on a GPU, else None."""
         to = Memory(flat.data_ptr(), stream is not None, stream)
         self._check(self._lib.viaduct_fetch_tensors(self._handle, first, count, to,
                                                     c.byref(self._error)))

@@ -99,8 +99,7 @@ class Run:
             nesterov=rules.nesterov, momentum=rules.momentum, skip_nonfinite=scales,
             kernels=_kernels(held[0].tensor), model_ranks=parallel.model_ranks(),
             every=self._outer.every if self._outer else 0,
-            device=sums_on.name.encode() if sums_on else None,
-            drafts=bool(sums_on) and not self._local and gpu.overlaps(),
+            **gpu.join_fields(held, sums_on, self._local),
             model_json=json.dumps({"framework": "pytorch", "torch": torch.__version__}).encode())
         Run.entered = True
         self._reporter = Reporter(self._fail,

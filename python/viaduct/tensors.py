@@ -33,6 +33,22 @@ class Held(NamedTuple):
     place: Optional[parallel.Place] = None      # None: this rank has the whole tensor
     home: Optional[Home] = None     # of a buffer: where its module looks for it
 
+    @property
+    def region(self) -> parallel.Region:
+        """What this rank has of `dims`."""
+        cut = self.place.region if self.place else ()
+        return cut + tuple((0, n) for n in self.dims[len(cut):])
+
+    @property
+    def shape(self) -> Tuple[int, ...]:
+        """Of this rank's part."""
+        return tuple(count for _, count in self.region)
+
+    @property
+    def gives(self) -> bool:
+        """False: another rank of the model has the same part and contributes it."""
+        return self.place.gives if self.place else parallel.first_of_model()
+
 
 def unwrap(model: torch.nn.Module) -> torch.nn.Module:
     """The model below torch.compile and data parallel wrappers, whose names are the plain ones."""
@@ -147,7 +163,7 @@ class Arena:
     def __init__(self, held: List[Held], offsets: List[int], elements: int) -> None:
         self.held = held
         self.elements = elements
-        self.gives = [h.place.gives if h.place else parallel.first_of_model() for h in held]
+        self.gives = [h.gives for h in held]
         self._places = [(i, offsets[i], h.dims) for i, h in enumerate(held) if not h.alias]
         self._views: Dict[int, Dict[int, torch.Tensor]] = {}
 

@@ -16,6 +16,7 @@ from pytorch_device import DEVICE               # noqa: E402
 
 SCRIPT = ROOT / "tests/oracle/parallel_train.py"
 ENV = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+FAKES = ROOT / "build/release/fake"
 LIMIT = 300
 EVEN, UNEVEN = (512, 32), (500, 30)     # samples of the data and of a step; 4 lanes have 8 or 7 each
 LOCAL = {"between": {"mode": "local", "every": 5, "growth": 0}}
@@ -43,14 +44,14 @@ exec nsenter --net=/run/netns/$net python3 "$@"
 
 
 def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sync=None,
-          failpoint=None, **parallel):
+          failpoint=None, env=None, **parallel):
     """What went wrong, and the final weights by name. kill: which rank of the first site. host: network namespace and address of the run."""
     samples, batch = EVEN if sync else UNEVEN
     directory, spec = w / name, w / f"{name}.yaml"
     spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5, "ram_every": 1},
                                 "sites": sites, "coordinator": {"listen": f"{host[1] if host else '127.0.0.1'}:0"},
                                 "train": {"steps": 20, "batch": batch, "lanes": 4}, "sync": sync, **({"parallel": parallel} if parallel else {})}))
-    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **ENV)
+    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **ENV, **(env or {}))
     if kill is not None:
         wait_for(lambda: step_of(directory) >= 7 or p.poll() is not None, LIMIT)
         os.kill(next(pid for pid in script_ranks(directory, SCRIPT) if {f"VIADUCT_RANK={kill}", f"VIADUCT_SITE={sites[0]['name']}"}
@@ -80,6 +81,23 @@ def two_hosts(w, wanted):
         test(title, not wrong and got.keys() == wanted.keys() and all(wanted[k].equal(got[k]) for k in wanted), wrong)
 
 
+def other_path(w, title, first, wanted, sites, line, kill=None, env=None, **options):
+    """Repeats the run `first`: with a fake GPU after one on CPUs, in host memory after one on GPUs."""
+    title = f"{title}, summed on GPUs: bitwise the weights of sums in host memory"
+    name = on_gpus = f"{first}-again"
+    if DEVICE.type == "cuda":
+        on_gpus, env = first, {"VIADUCT_GPU_SUMS": "off"}
+    elif (FAKES / "libcuda.so.1").exists() and not os.environ.get("VIADUCT_REAL_GPU"):
+        env = {"FAKE_GPU": "1", "VIADUCT_CUDA_LIBRARIES": str(FAKES), "FAKE_CUDA_DELAY_US": "3000", "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5",
+               "FAKE_CUDA_GPUS": "6", **(env or {})}
+    else:
+        skip(title, "neither a GPU nor the fake driver (make fakes)")
+        return
+    wrong, got = train(w, name, sites, kill, env=env, **options)
+    said = viaduct("logs", w / on_gpus).stdout
+    test(title, not wrong and line in said and got.keys() == wanted.keys() and all(wanted[k].equal(got[k]) for k in wanted), f"{wrong}\n{said[-3000:]}")
+
+
 def local_steps(w, one, pair, four):
     wrong, wanted = train(w, "local-plain", [one], kind="plain", sync=LOCAL)
     test("local steps, a model in one rank", not wrong and wanted, wrong)
@@ -96,6 +114,8 @@ def local_steps(w, one, pair, four):
              said.count("lane 1 continues from its snapshot of step 7") == ranks, said[-2000:])
         apart = max(float((wanted[k] - got[k]).abs().max()) for k in wanted) if got.keys() == wanted.keys() else 9.0
         test(f"local steps, {name}: the weights of the plain model, but for rounding", not wrong and apart < 1e-4, f"{apart}\n{wrong}")
+        if ranks == 2:
+            other_path(w, f"local steps, {name}", "local-2", got, [site], "2 ranks sum over nccl", sync=LOCAL, **parallel)
 
 
 def main():
@@ -103,7 +123,7 @@ def main():
     with workspace() as name:
         w = Path(name)
         wrong, wanted = train(w, "plain", [one], kind="plain")
-        test("a model in one rank", not wrong and len(wanted) == 16, wrong)
+        test("a model in one rank", not wrong and len(wanted) == 18, wrong)
         for least, most, title, sites, kill, parallel in (
                 (1, 1, "FSDP in one rank", [one], None, {}),
                 (2, 5, "FSDP over two ranks, one killed", [pair], 0, {"shard": 2}),
@@ -118,6 +138,9 @@ def main():
             test(f"{title}: the weights of the plain model, but for rounding", not wrong and apart < 1e-5, f"{apart}\n{wrong}")
             if parallel == {"shard": 2, "tensor": 2}:
                 two_hosts(w, got)
+                other_path(w, f"{title}, one killed", "ranks", got, sites, "the optimizer runs on the GPU", 2, **parallel)
+            if len(sites) == 2:
+                other_path(w, "FSDP at two sites", "killed", got, sites, "4 ranks sum over nccl", **parallel)
         local_steps(w, one, pair, four)
     finish()
 

@@ -30,12 +30,15 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.enter, self.layers, self.leave = nn.Linear(10, 24), nn.ModuleList(Layer() for _ in range(2)), nn.Linear(24, 5)
+        self.enter.bias.requires_grad_(False)
+        self.gain = nn.Parameter(torch.ones(1))     # most ranks have nothing of it
+        self.register_buffer("turns", torch.tensor(0))
 
     def forward(self, x):
         x = self.enter(x)
         for layer in self.layers:
             x = layer(x)
-        return self.leave(x)
+        return self.leave(x) * self.gain
 
 
 x = torch.randn(SAMPLES, 10, generator=torch.Generator().manual_seed(9))

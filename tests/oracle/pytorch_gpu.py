@@ -250,7 +250,7 @@ def round_without_values():
     param = torch.empty(3, 5, device="meta")
     held = [Held("w", (3, 5), 0, param)]
     held += local.moments_of(held, torch.optim.Adam([param]))
-    rank = mock.Mock(offsets=[0, 64, 128])
+    rank = mock.Mock(offsets=[0, 64, 128], part_offsets=[0, 64, 128])
     weights, sums = gpu.weights_and_sum(rank, Arena(held, rank.offsets, 192),
                                         fake_gpu.Gpu(param.device), local_steps=True)
     weights.load(0)

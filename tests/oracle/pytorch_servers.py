@@ -61,6 +61,7 @@ class Rank:
             size = math.prod(t.dims[:t.dim_count])
             self.offsets.append(self.offsets[t.alias - 1] if t.alias else self.elements)
             self.elements += 0 if t.alias else -(-size // 64) * 64
+        self.part_offsets = self.offsets
         self.lane = {i: torch.full((self.elements,), 7.0) for i in range(servers.lane_count)}       # what was there before
         for lane in self.lane.values():
             for o, t in zip(self.offsets, tensors):     # between tensors lies nothing

@@ -193,7 +193,7 @@ except ValueError as error:
 test("an exception is told in one line, with its place", re.fullmatch(r"ValueError: shapes \(3,\) and \(4,\) \(package_test.py:\d+\)", said), said)
 
 # ---- the C interface ----
-CHECKED = {"viaduct_error": library.Error, "viaduct_tensor": library.Tensor, "viaduct_config": library.Config, "viaduct_step": library.Step,
+CHECKED = {"viaduct_error": library.Error, "viaduct_tensor": library.Tensor, "viaduct_part": library.Part, "viaduct_config": library.Config, "viaduct_step": library.Step,
            "viaduct_settings": library.Group, "viaduct_totals": library.Totals}
 RENAMED = {"epoch": "pass"}
 
