@@ -111,6 +111,13 @@ class Place(NamedTuple):
     gives: bool         # another rank has the same part and gives it, when false
 
 
+def _ranks_of(tensor: Any) -> List[int]:
+    """The ranks of this model that hold the tensor together with this one."""
+    if hasattr(tensor, "placements"):
+        return tensor.device_mesh.mesh.flatten().tolist()
+    return [int(os.environ.get("VIADUCT_RANK", 0)) % model_ranks()]
+
+
 def place_of(tensor: Any) -> Optional[Place]:
     """None: the whole tensor. Parts are DTensors: fully_shard and parallelize_module make them."""
     placements = getattr(tensor, "placements", None)
@@ -118,9 +125,8 @@ def place_of(tensor: Any) -> Optional[Place]:
         return None
     at = tensor.device_mesh.get_coordinate()
     region: List[Tuple[int, int]] = [(0, n) for n in tensor.shape]
-    named = tensor.device_mesh.mesh_dim_names or ()
-    # along a dimension that the tensor does not know of, all ranks have the same part
-    gives = not any(where for name, where in _coordinates().items() if name not in named)
+    # A mesh of only some ranks exists several times, and each copy holds the whole tensor.
+    gives = 0 in _ranks_of(tensor)
     by_dim = list(enumerate(placements))
     # fully_shard after parallelize_module cuts what tensor parallelism has left: _StridedShard.
     strided = [p for p in by_dim if "Strided" in type(p[1]).__name__]
@@ -151,15 +157,16 @@ def share() -> Tuple[int, int]:
 
 def check(name: str, tensor: torch.Tensor, trained: bool) -> None:
     """Refuses a model that is cut otherwise than the spec says."""
-    ranks = tensor.device_mesh.size() if hasattr(tensor, "placements") else 1
-    if ranks > model_ranks():
-        raise ValueError(f"viaduct.join: '{name}' is spread over {ranks} processes, and the spec "
-                         f"lets {model_ranks()} hold one model. Set parallel: {{shard: "
-                         f"{ranks}}} in the spec and take the mesh from viaduct.mesh().")
-    if trained and sizes()["shard"] > 1 and not hasattr(tensor, "placements"):
-        raise ValueError(f"viaduct.join: the spec shards the model over {sizes()['shard']} ranks, "
-                         f"but '{name}' is whole. Before viaduct.join: fully_shard(model, "
-                         'mesh=viaduct.mesh()["shard"]).')
+    ranks, shape = _ranks_of(tensor), sizes()
+    if len(ranks) > model_ranks():
+        raise ValueError(f"viaduct.join: '{name}' is spread over {len(ranks)} processes, and the "
+                         f"spec lets {model_ranks()} hold one model. Set parallel: {{shard: "
+                         f"{len(ranks)}}} in the spec and take the mesh from viaduct.mesh().")
+    # The shards have different samples, and only FSDP takes the mean of their gradients.
+    if trained and len({rank // shape["tensor"] for rank in ranks}) < shape["shard"]:
+        raise ValueError(f"viaduct.join: the spec shards the model over {shape['shard']} ranks, "
+                         f"but '{name}' is not sharded over them. Before viaduct.join: "
+                         'fully_shard(model, mesh=viaduct.mesh()["shard"]).')
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:

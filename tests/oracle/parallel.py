@@ -6,7 +6,9 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
 import torch                                    # noqa: E402
@@ -118,6 +120,26 @@ def local_steps(w, one, pair, four):
             other_path(w, f"local steps, {name}", "local-2", got, [site], "2 ranks sum over nccl", sync=LOCAL, **parallel)
 
 
+def refusals():
+    """In this process, as rank 1 of four. PyTorch's fake backend needs no other ranks."""
+    from torch.distributed.tensor import DTensor, Shard
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+    from viaduct import parallel
+    torch.distributed.init_process_group("fake", store=FakeStore(), rank=1, world_size=4)
+    mesh = torch.distributed.init_device_mesh("cpu", (2, 2), mesh_dim_names=parallel.DIMS)
+
+    def refused(dim):
+        try:
+            parallel.check("w", DTensor.from_local(torch.ones(2), mesh[dim], [Shard(0)]) if dim else torch.ones(2), True)
+        except ValueError as why:
+            return "'w' is not sharded" in str(why)
+        return False
+
+    with mock.patch.dict(os.environ, VIADUCT_RANK="1", VIADUCT_PARALLEL="shard=2,tensor=2"):
+        test("a parameter that FSDP does not shard is refused, also if tensor parallelism splits it", refused(None) and refused("tensor") and not refused("shard"))
+    torch.distributed.destroy_process_group()
+
+
 def main():
     one, pair, four = ({"name": "a", "via": "local", "ranks": n} for n in (1, 2, 4))
     with workspace() as name:
@@ -133,7 +155,7 @@ def main():
                 skip(title, f"needs {least} GPUs, one for each rank; there are {MODEL_RANKS}")
             if not least <= MODEL_RANKS <= most:
                 continue
-            wrong, got = train(w, title.split()[-1], sites, kill, **parallel)
+            wrong, got = train(w, title.split()[-1], sites, kill, env={"DEFAULT_MESH": "1"} if kill == 0 else {}, **parallel)
             apart = max(float((wanted[k] - got[k]).abs().max()) for k in wanted) if got.keys() == wanted.keys() else 9.0
             test(f"{title}: the weights of the plain model, but for rounding", not wrong and apart < 1e-5, f"{apart}\n{wrong}")
             if parallel == {"shard": 2, "tensor": 2}:
@@ -142,6 +164,7 @@ def main():
             if len(sites) == 2:
                 other_path(w, "FSDP at two sites", "killed", got, sites, "4 ranks sum over nccl", **parallel)
         local_steps(w, one, pair, four)
+    refusals()
     finish()
 
 

@@ -1,5 +1,5 @@
 """A small network as a plain model, or over the ranks of a site by FSDP and tensor parallelism. KIND: plain or parallel;
-SAMPLES and SIZE: of the data and of a micro-batch."""
+SAMPLES and SIZE: of the data and of a micro-batch. DEFAULT_MESH: FSDP makes its own mesh, without names."""
 import os
 import time
 
@@ -51,7 +51,7 @@ if os.environ["KIND"] == "parallel":
             parallelize_module(layer, mesh["tensor"], {"up": ColwiseParallel(), "down": RowwiseParallel()})
     if mesh["shard"].size() > 1 or mesh["tensor"].size() == 1:
         for part in (*model.layers, model):
-            fully_shard(part, mesh=mesh["shard"])
+            fully_shard(part, mesh=None if os.environ.get("DEFAULT_MESH") else mesh["shard"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 run = viaduct.join(model, optimizer, samples=SAMPLES)
 for x, y in run.loader(data, batch_size=int(os.environ["SIZE"])):
