@@ -172,8 +172,23 @@ static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
     return g->ops->poll(g->comm, &busy, err); /* a kernel also ends after an error */
 }
 
+/* NCCL's error does not show whether the GPU itself failed, so this asks the driver. */
+static bool gpu_failed(const struct coll_gpu *g, struct err *err)
+{
+    struct err fault = ERR_INIT;
+    struct handle now;
+    if (stream_mark(g->stream[STREAM_WORK], &now, &fault) == 0)
+        handle_wait(now, 0, &fault);
+    if (fault.code == ERR_IO)
+        *err = fault;
+    return fault.code == ERR_IO;
+}
+
 static int blame(const struct coll_gpu *g, struct coll *control, struct err *err)
 {
+    /* At once: NCCL may fail on the other ranks too, and they would count that after CAUSE_MS. */
+    if (gpu_failed(g, err))
+        return coll_fail(control, err);
     for (uint64_t until = coll_deadline(CAUSE_MS); clock_now_ms() < until; sleep_us(POLL_MS * 1000))
         TRY(control->ops->watch(control, err));
     count_failure(g);

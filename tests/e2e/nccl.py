@@ -68,6 +68,11 @@ def faults(w, wanted):
     dead = events(directory, "dead")
     test("... the event names the rank", dead and dead[0]["who"] == "worker onprem/1", dead)
     test("... NCCL is not blamed", not list(directory.glob("state/nccl-failures-*")))
+    directory = train(w, "a fault of a GPU inside a transfer", one_site(2), "01", wanted,
+                      "over nccl", TRAINER_FAULT="gpu:1:8")
+    test("... NCCL is not blamed", not list(directory.glob("state/nccl-failures-*")))
+    log = (directory / "log/worker-onprem-0.jsonl").read_text()
+    test("... the other rank names the GPU", "rank 1: cuda:1" in log and "error 214" in log, log)
     directory = train(w, "an error of NCCL", one_site(2), "01", wanted, "over nccl",
                       TRAINER_FAULT="fail:1:8")
     log = "".join(f.read_text() for f in directory.glob("log/worker-*.jsonl"))

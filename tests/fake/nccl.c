@@ -5,7 +5,8 @@
  * ends the process where NCCL would hang or corrupt memory. Variables:
  *
  *   FAKE_NCCL_FAULT     KIND:RANK:N hits that rank's Nth group; 0 is the start. KIND is `stall`
- *                       (it never ends), `fail` (an asynchronous error), `die` or `freeze`
+ *                       (it never ends), `fail` (an asynchronous error), `die`, `freeze`, or `gpu`
+ *                       (the GPU faults before the launch, and NCCL fails on all ranks)
  *   FAKE_NCCL_ABORT_MS  ncclCommAbort begins so much later
  *   FAKE_NCCL_VERSION   as in NCCL_VERSION_CODE */
 #include <fcntl.h>
@@ -43,6 +44,7 @@ struct label {                  /* equal on both sides */
 };
 
 struct world { /* shared */
+    atomic_bool lost_gpu;
     struct {
         atomic_int ranks; /* 0: not there yet */
         atomic_uint bell;
@@ -105,17 +107,22 @@ static void fail(ncclComm_t c, ncclResult_t result, const char *text)
     c->error = (int)result;
 }
 
-/* True: the operation makes no progress. */
-static bool meets_fault(ncclComm_t c, unsigned group)
+static bool fault_is_due(ncclComm_t c, unsigned group, char kind[8])
 {
     const char *text = getenv("FAKE_NCCL_FAULT");
-    char kind[8];
     int rank;
     unsigned when;
     if (!text)
         return false;
     REQUIRE(sscanf(text, "%7[a-z]:%d:%u", kind, &rank, &when) == 3, "FAKE_NCCL_FAULT is invalid");
-    if (rank != c->rank || when != group)
+    return rank == c->rank && when == group;
+}
+
+/* True: the operation makes no progress. */
+static bool meets_fault(ncclComm_t c, unsigned group)
+{
+    char kind[8];
+    if (!fault_is_due(c, group, kind))
         return false;
     if (strcmp(kind, "fail") == 0)
         fail(c, ncclSystemError, "injected fault");
@@ -265,9 +272,14 @@ static bool all_came(ncclComm_t c)
 static void launch(ncclComm_t c)
 {
     CUcontext context;
+    char kind[8];
     CUresult r = cuCtxPushCurrent(c->pending.context);
     c->running++;
     if (r == CUDA_SUCCESS) {
+        if (fault_is_due(c, c->pending.number, kind) && strcmp(kind, "gpu") == 0) {
+            fake_cuda_fault(CUDA_ERROR_ECC_UNCORRECTABLE);
+            c->world->lost_gpu = true;
+        }
         r = fake_cuda_enqueue(c->pending.stream, run_group, &c->pending, sizeof c->pending);
         cuCtxPopCurrent(&context);
     }
@@ -287,6 +299,8 @@ static void enter(ncclComm_t c)
 ncclResult_t ncclCommGetAsyncError(ncclComm_t c, ncclResult_t *state)
 {
     enter(c);
+    if (c->world->lost_gpu && !c->error)
+        fail(c, ncclSystemError, "a peer closed its link");
     if (++c->polls > BUSY_POLLS) {
         c->starting = c->starting && !all_came(c);
         if (c->pending.comm)
