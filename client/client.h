@@ -12,6 +12,7 @@
 #include <stdatomic.h>
 #include "base/base.h"
 #include "client/core.h"
+#include "client/snapshot_core.h"
 #include "client/viaduct.h"
 #include "collectives/collectives.h"
 #include "net/net.h"
@@ -21,7 +22,7 @@
 struct lane_progress {
     uint32_t steps, saved_steps;
     uint64_t saved_ms, due_ms; /* when it was last saved, and last asked whether to be */
-    uint64_t cost_ms;          /* of a snapshot; 0: not measured */
+    struct snapshot_cost cost; /* 0 before the first local step */
     bool has_files;
 };
 
@@ -143,7 +144,8 @@ struct viaduct {
     struct ps_ram *ram;
     enum { OPTIMIZER_AUTO, OPTIMIZER_ON, OPTIMIZER_OFF } gpu_optimizer; /* the user's wish */
     bool shard_placed, shard_on_gpu;
-    uint64_t ram_saved_ms, ram_cost_ms; /* of the last RAM copy that the gang chose */
+    uint64_t ram_saved_ms; /* of the last RAM copy that the gang chose */
+    struct snapshot_cost ram_cost;
     uint8_t *scratch;
     size_t scratch_size;
 };

@@ -4,7 +4,6 @@
 #include <string.h>
 
 #include "client/client.h"
-#include "client/snapshot_core.h"
 
 #define VARIABLE "VIADUCT_GPU_OPTIMIZER"
 
@@ -34,10 +33,11 @@ static void save_ram(void *arg)
 {
     struct viaduct *v = arg;
     uint64_t since_ms = clock_now_ms();
+    failpoint(FAIL_WORKER_SNAPSHOT);
     ps_host_save_ram(v->host);
     pthread_mutex_lock(&v->lock);
     v->ram_saved_ms = clock_now_ms();
-    v->ram_cost_ms = v->ram_saved_ms - since_ms;
+    snapshot_cost_add(&v->ram_cost, v->ram_saved_ms - since_ms);
     pthread_mutex_unlock(&v->lock);
 }
 
@@ -48,7 +48,7 @@ int embedded_vote_on_ram(struct viaduct *v, struct err *err)
     if (!votes_on_ram(v) || v->core.target >= v->plan.rounds)
         return 0;
     struct snapshot_moment now = {
-        .steps = 1, .unsaved_ms = clock_now_ms() - v->ram_saved_ms, .cost_ms = v->ram_cost_ms};
+        .steps = 1, .unsaved_ms = clock_now_ms() - v->ram_saved_ms, .cost_ms = v->ram_cost.ms};
     bool due = v->shard_placed && snapshot_due(&now);
     pthread_mutex_unlock(&v->lock);
     int rc = coll_exchange(v->coll, due, all, err);
@@ -91,6 +91,7 @@ static void place_shard(struct viaduct *v)
     struct ps_device_bytes need = ps_host_device_bytes(v->host);
     v->shard_placed = true;
     v->ram_saved_ms = clock_now_ms();
+    v->ram_cost.last_ms = snapshot_cost_guess(need.device).ms; /* the first copy does not wait */
     if (votes_on_ram(v))
         ps_host_ram_on_request(v->host);
     if (need.device == 0)

@@ -29,6 +29,14 @@ int snapshot_newest(const struct rank_origin *origin,
 unsigned snapshot_target(const struct rank_origin *origin,
                          const struct snapshot_label slot[SNAPSHOT_SLOTS]);
 
+/* The time of one snapshot. A single slow one must not delay the next, because the process may have
+ * stood still. So the quicker of the last two counts, and a guess precedes the first. */
+struct snapshot_cost {
+    uint64_t ms, last_ms;
+};
+struct snapshot_cost snapshot_cost_guess(uint64_t size_bytes);
+void snapshot_cost_add(struct snapshot_cost *cost, uint64_t took_ms);
+
 struct snapshot_moment {
     uint32_t every;              /* checkpoint.ram_every; 0: decide by time */
     uint32_t steps, round_steps; /* that the lane has made, and has to make */

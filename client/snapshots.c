@@ -10,12 +10,10 @@
 #include <unistd.h>
 
 #include "client/client.h"
-#include "client/snapshot_core.h"
 
 #define MAGIC 0x32504e5344414956ull /* changes with struct header */
 #define CHUNK_BYTES (256u << 10)    /* stays in the cache between checksum and copy */
 #define TELL_STEPS_MS 500           /* often enough for a person who watches */
-#define GUESSED_BYTES_PER_MS 1000000
 
 struct header {
     uint64_t magic;
@@ -207,7 +205,8 @@ bool viaduct_snapshot_due(struct viaduct *v, uint32_t lane, uint32_t steps)
     if (!computes(v, lane) || steps > v->step.local_steps)
         return false;
     struct lane_progress *p = &v->lane[lane];
-    uint64_t guess_ms = v->layout.elems * sizeof(float) / GUESSED_BYTES_PER_MS;
+    if (!p->cost.ms)
+        p->cost = snapshot_cost_guess(v->layout.elems * sizeof(float));
     note_steps(v, lane, steps);
     failpoint(FAIL_WORKER_STEP);
     p->due_ms = clock_now_ms();
@@ -217,7 +216,7 @@ bool viaduct_snapshot_due(struct viaduct *v, uint32_t lane, uint32_t steps)
                                   .round_steps = (uint32_t)v->step.local_steps,
                                   .saved_steps = p->saved_steps,
                                   .unsaved_ms = p->due_ms - p->saved_ms,
-                                  .cost_ms = p->cost_ms ? p->cost_ms : guess_ms};
+                                  .cost_ms = p->cost.ms};
     return !atomic_load(&v->snapshots_off) && snapshot_due(&now);
 }
 
@@ -256,11 +255,9 @@ void viaduct_snapshot_save(struct viaduct *v, uint32_t lane, uint32_t steps,
         return;
     }
     note_saved(v, lane, steps);
-    /* The first snapshot in a slot also allocates its pages, and a process may stand still. So the
-     * quickest one counts. */
-    uint64_t took_ms = p->saved_ms - p->due_ms + 1;
+    /* The first snapshot in a slot also allocates its pages, so it does not count. */
     if (p->due_ms && s.header[slot].magic == MAGIC)
-        p->cost_ms = p->cost_ms ? MIN(p->cost_ms, took_ms) : took_ms;
+        snapshot_cost_add(&p->cost, p->saved_ms - p->due_ms + 1);
 }
 
 uint32_t viaduct_snapshot_find(struct viaduct *v, uint32_t lane, uint32_t max_steps,

@@ -96,6 +96,12 @@ def optimizer(w, wanted):
                       TRAINER_PAUSE="1", failpoint="ps-apply:kill:5")
     back = events(directory, "rollback")
     test("... they had agreed on a copy in RAM", back and "to step 0" not in str(back[-1]), back)
+    directory = train(w, "the first copy in RAM stalls, and the rank is killed later", one_site(1),
+                      "0", None, ON_GPU, "train.steps=3",
+                      failpoint="worker-contribute:slow:1100,worker-snapshot:slow:300,"
+                                "ps-apply:kill:3")
+    back = events(directory, "rollback")
+    test("... the stall did not delay the next copy", back and "to step 2" in str(back[-1]), back)
 
 
 def bus(w):

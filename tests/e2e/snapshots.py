@@ -76,6 +76,17 @@ def by_time(w, wanted):
     test("without ram_every, slow steps get snapshots", not wrong and continued(directory), wrong)
 
 
+def after_stall(w, _wanted):
+    """The first two snapshots allocate their slots, so the third is the first that is measured."""
+    job, directory = make(w, "stall", checkpoint={"keep": 1}, sites=one_site(1),
+                          train=dict(TRAIN, lanes=1, steps=4))
+    result = run(job, directory,
+                 failpoint="worker-step:slow:1050,worker-snapshot:slow:100,worker-reduce:kill:1")
+    wrong = complete(directory, result)
+    test("one slow snapshot does not delay the next", not wrong and continued(directory) == [4],
+         wrong or continued(directory))
+
+
 def snapshot_files(directory):
     run_id = (directory / "state/job").read_text().strip()
     return list(Path("/dev/shm").glob(f"viaduct-{run_id}-*+lane-*"))
@@ -169,7 +180,7 @@ def main():
         job, directory = make(w, "plain")
         wrong = complete(directory, run(job, directory))
         test("undisturbed: complete", not wrong and not continued(directory), wrong)
-        for check in (kills, by_time, earlier_start, damaged, seen_and_stopped):
+        for check in (kills, by_time, after_stall, earlier_start, damaged, seen_and_stopped):
             check(w, report(directory)["weights_sha256"])
         after_short_round(w)
         many_deaths(w)

@@ -41,6 +41,20 @@ static void test_snapshots_are_due_by_steps_or_by_their_cost(void **state)
     assert_true(DUE(.steps = 3, .unsaved_ms = 1000, .cost_ms = 10));
     assert_false(DUE(.steps = 3, .unsaved_ms = 49999, .cost_ms = 500));
     assert_true(DUE(.steps = 3, .unsaved_ms = 50000, .cost_ms = 500));
+    assert_false(DUE(.steps = 3, .unsaved_ms = 599999, .cost_ms = 3600000));
+    assert_true(DUE(.steps = 3, .unsaved_ms = 600000, .cost_ms = 3600000));
+}
+
+static void test_only_two_slow_snapshots_in_a_row_raise_the_cost(void **state)
+{
+    (void)state;
+    const uint64_t took_ms[] = {90000, 500, 70000, 400, 2000, 3000};
+    const uint64_t cost_ms[] = {1501, 500, 500, 400, 400, 2000};
+    struct snapshot_cost cost = snapshot_cost_guess(1500000000);
+    for (unsigned i = 0; i < ARRAY_LEN(took_ms); i++) {
+        snapshot_cost_add(&cost, took_ms[i]);
+        assert_int_equal(cost.ms, cost_ms[i]);
+    }
 }
 
 int main(void)
@@ -48,6 +62,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_only_a_snapshot_of_the_same_weights_counts),
         cmocka_unit_test(test_the_newest_snapshot_is_loaded_and_not_overwritten),
-        cmocka_unit_test(test_snapshots_are_due_by_steps_or_by_their_cost)};
+        cmocka_unit_test(test_snapshots_are_due_by_steps_or_by_their_cost),
+        cmocka_unit_test(test_only_two_slow_snapshots_in_a_row_raise_the_cost)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
