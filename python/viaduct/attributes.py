@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import collections
 import numbers
-from typing import Any, Dict, Set
+from typing import Any, Dict, List, Set
 
 import torch
 
@@ -29,20 +29,32 @@ def _mark(value: Any, seen: Set[int]) -> Any:
     return None
 
 
-def marks(optimizer: Any) -> Dict[str, Any]:
-    """By attribute: its numbers and tensors, also inside containers and inner optimizers."""
-    known = optimizer, optimizer.state, optimizer.param_groups, *optimizer.param_groups
-    seen, ignored = set(map(id, known)), getattr(optimizer, IGNORE, ())
-    return {name: _mark(value, seen) for name, value in vars(optimizer).items()
+def _ignored(layers: List[Any]) -> List[str]:
+    """A script may see only the outermost wrapper, so each layer's names count for all."""
+    return list(dict.fromkeys(name for layer in layers for name in getattr(layer, IGNORE, ())))
+
+
+def marks(layer: Any, layers: List[Any]) -> Dict[str, Any]:
+    """By attribute: its numbers and tensors, also inside containers and inner optimizers.
+
+    layers: the wrappers, and last the optimizer. Local steps follow only that one's state.
+    """
+    optimizer, ignored = layers[-1], _ignored(layers)
+    known = *layers, optimizer.state, optimizer.param_groups, *optimizer.param_groups
+    seen = set(map(id, known))
+    if hasattr(layer.step, "_with_counter"):    # a scheduler of an older PyTorch counts there
+        ignored.append("_step_count")
+    return {name: _mark(value, seen) for name, value in getattr(layer, "__dict__", {}).items()
             if name not in ignored}
 
 
-def check(optimizer: Any, before: Dict[str, Any]) -> None:
-    """Raises ValueError if step() has changed an attribute. before: the marks at its start."""
-    changed = [name for name, mark in marks(optimizer).items() if mark != before.get(name)]
+def check(layer: Any, layers: List[Any], before: Dict[str, Any]) -> None:
+    """Raises ValueError if an attribute has changed since the marks `before`."""
+    changed = [name for name, mark in marks(layer, layers).items() if mark != before.get(name)]
     if changed:
+        state = "optimizer.state" if layer is layers[-1] else "the inner optimizer's state"
         raise ValueError(
-            f"viaduct.join(every=...): {type(optimizer).__name__}.step() changes the attributes "
+            f"viaduct.join(every=...): {type(layer).__name__}.step() changes the attributes "
             f"{changed}. With local steps, the weights would then depend on restarts and on the "
-            "number of ranks. Keep these values in optimizer.state. If they are only caches or "
-            f"statistics, set optimizer.{IGNORE} = {[*getattr(optimizer, IGNORE, ()), *changed]}.")
+            f"number of ranks. Keep these values in {state}. If they are only caches or "
+            f"statistics, set optimizer.{IGNORE} = {[*_ignored(layers), *changed]}.")

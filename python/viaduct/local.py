@@ -19,7 +19,7 @@ import torch
 
 from . import attributes, parallel
 from .loader import Fetcher
-from .optimizer import KINDS, Rules, Settings
+from .optimizer import KINDS, Rules, Settings, layers
 from .parts import Part, parts_of_lane, steps_of_pass
 from .snapshots import Snapshots
 from .steps import Steps, Window
@@ -307,20 +307,28 @@ def _numbers(optimizer: Any) -> List[Any]:
             for g in optimizer.param_groups]
 
 
-def after_step(optimizer: Any, call: Callable[[], None]) -> Callable[[], None]:
-    """Calls it after each step() of the optimizer. Returns what ends that."""
+def after_step(given: Any, call: Callable[[], None]) -> Callable[[], None]:
+    """Calls it after each step() of the optimizer inside any wrappers. Returns what ends that."""
+    *wrappers, optimizer = chain = layers(given)
     before: List[Any] = []
     first = True        # the first step may set attributes up
+    wrapper_marks: List[Any] = []
 
     def remember(*_: Any) -> None:
-        before.append((_numbers(optimizer), None if first else attributes.marks(optimizer)))
+        if not first and not before:
+            # A wrapper has no hooks, and works before and after the inner step. So its attributes
+            # must stay the same from one step to the next.
+            for wrapper, marks in zip(wrappers, wrapper_marks):
+                attributes.check(wrapper, chain, marks)
+            wrapper_marks[:] = [attributes.marks(wrapper, chain) for wrapper in wrappers]
+        before.append((_numbers(optimizer), None if first else attributes.marks(optimizer, chain)))
 
     def compare(*_: Any) -> None:
         nonlocal first
         first = False
         numbers, marks = before.pop()
         if marks is not None:
-            attributes.check(optimizer, marks)
+            attributes.check(optimizer, chain, marks)
         if numbers != _numbers(optimizer):
             raise ValueError(
                 f"viaduct.join(every=...): {type(optimizer).__name__} counts its steps in its "

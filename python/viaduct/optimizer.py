@@ -33,12 +33,15 @@ class Settings(NamedTuple):
     eps: float
 
 
+def layers(optimizer: Any) -> List[Any]:
+    """The wrappers that other libraries put around an optimizer (Accelerate's), and then itself."""
+    inner = getattr(optimizer, "optimizer", None)
+    wraps = hasattr(type(optimizer), "step") and hasattr(inner, "param_groups")
+    return [optimizer, *(layers(inner) if wraps else [])]
+
+
 def unwrap(optimizer: Any) -> Any:
-    """The optimizer inside a wrapper that other libraries put around it (Accelerate's)."""
-    while hasattr(type(optimizer), "step") and hasattr(getattr(optimizer, "optimizer", None),
-                                                       "param_groups"):
-        optimizer = optimizer.optimizer
-    return optimizer
+    return layers(optimizer)[-1]
 
 
 def _base(optimizer: Any) -> str:

@@ -119,7 +119,7 @@ class Run:
         clipped = [] if self._outer else [p for _, p in self._steps.weights.trained]
         self._listener = Listener(self._steps.heard, clipped, self.clip_grad_norm_)
         self._give_back = (after_step if self._outer else take_over)(
-            optimizer if self._outer else given, self._steps.take_gradient)
+            given, self._steps.take_gradient)
         self.steps_of_pass = steps_of_pass(samples, self._joined.batch)
         self._epoch: Optional[int] = None
         self._fetcher: Tuple[Any, ...] = ()

@@ -1,4 +1,5 @@
 """viaduct.join(every=N): rounds of local steps against plain PyTorch, with the parameter servers in this process. Prints TAP."""
+import importlib.util
 import os
 import sys
 from pathlib import Path
@@ -234,6 +235,42 @@ for name, *how in (
 test("... unless the script declares it harmless",
      moved(2, optimizer_of=lambda params: Keeps(params, lambda _: 0, lambda k: k + 1, ["kept"]))
      == moved(2, optimizer_of=sgd))
+
+
+class Wraps:
+    """Shares state and groups with its optimizer, as wrappers do. change: runs after each step."""
+
+    def __init__(self, optimizer, change=lambda _: None, ignore=()):
+        self.optimizer, self.change, self.viaduct_ignore = optimizer, change, ignore
+        self.state, self.param_groups = optimizer.state, optimizer.param_groups
+        self.zero_grad, self.steps = optimizer.zero_grad, 0
+
+    def step(self):
+        self.optimizer.step()
+        self.ready = True
+        self.change(self)
+
+
+def count(wrapper):
+    wrapper.steps += 1
+
+
+def look_ahead(wrapper):
+    wrapper.state = {p: {"slow": p.detach().clone()} for p in wrapper.param_groups[0]["params"]}
+
+
+refused("a count in a wrapper", "Wraps.step() changes the attributes ['steps']",
+        optimizer_of=lambda params: Wraps(sgd(params), count))
+refused("a state of its own in an inner wrapper", "viaduct_ignore = ['state']",
+        optimizer_of=lambda params: Wraps(Wraps(sgd(params), look_ahead)))
+test("... unless the outermost wrapper declares it harmless",
+     moved(2, optimizer_of=lambda params: Wraps(Wraps(adamw(params), count), ignore=["steps"]))
+     == moved(2))
+if importlib.util.find_spec("accelerate"):
+    import accelerate
+
+    test("Accelerate's wrapper has no such state", moved(2) == moved(
+        2, optimizer_of=lambda params: accelerate.Accelerator(cpu=True).prepare(adamw(params))))
 whole, halves = moved(1), moved(1, gather=2)
 test("gradients gathered over two batches: Adam counts its own steps", 0.3 < halves[2][1] / whole[2][1] < 0.9, f"{whole} {halves}")
 serve(servers())
