@@ -92,19 +92,22 @@ class Shared:
     """fp32 elements that the ranks of one model fill together: each writes some, and after whole()
     all have all. One piece of memory on each host, which lasts as long as somebody uses it."""
 
-    def __init__(self, elements: int) -> None:
-        """All ranks of the model at once, after mesh()."""
+    def __init__(self, elements: int, device: str) -> None:
+        """All ranks of the model at once, after mesh(). device: the type of the mesh."""
         import torch.distributed as dist
-        self._hosts: List[str] = [""] * dist.get_world_size()
-        dist.all_gather_object(self._hosts, index())
-        first = self._hosts.index(index()) == dist.get_rank()
+        # not all_gather_object, which needs NumPy
+        hosts = torch.zeros(dist.get_world_size(), dtype=torch.int64, device=device)
+        hosts[dist.get_rank()] = own = int(index() or 0)
+        dist.all_reduce(hosts)
+        self._hosts: List[int] = hosts.tolist()
+        first = self._hosts.index(own) == dist.get_rank()
         run = Path(os.environ["VIADUCT_RUN"])
         # The run clears away what bears its name, should this process die here.
         folder = Path(os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm")
         path = folder / "viaduct-{}-{}-first-{}-{}-h{}".format(
             (run / "state" / "job").read_text().split()[0], os.environ["VIADUCT_SITE"],
             os.environ["VIADUCT_INCARNATION"],
-            int(os.environ["VIADUCT_RANK"]) // len(self._hosts), index() or 0)
+            int(os.environ["VIADUCT_RANK"]) // len(self._hosts), own)
         if first:
             path.touch(mode=0o600)
         dist.barrier()

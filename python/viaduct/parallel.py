@@ -244,7 +244,7 @@ def first_weights(whole: Dict[int, torch.Tensor]) -> Dict[int, torch.Tensor]:
     if model_ranks() == 1:
         return {i: local(t).detach().cpu().clone() for i, t in whole.items()}
     mesh()
-    shared = hosts.Shared(sum(t.numel() for t in whole.values()))
+    shared = hosts.Shared(sum(t.numel() for t in whole.values()), mesh().device_type)
     found, at = {}, 0
     for i, t in whole.items():
         found[i] = shared.flat[at:at + t.numel()].view(t.shape)

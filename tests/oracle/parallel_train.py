@@ -15,6 +15,7 @@ from pytorch_device import DEVICE
 SAMPLES = int(os.environ["SAMPLES"])
 torch.set_num_threads(1)
 torch.manual_seed(3)
+torch.Tensor.numpy = None       # PyTorch does not require NumPy, so viaduct.join must not
 
 
 class Layer(nn.Module):
