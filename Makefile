@@ -179,7 +179,7 @@ $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
 #: oracle         compares with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana's types (installs them into build/)
-oracle: $(ORACLE) gpu-programs fakes $B/tests/unit/optim/pytorch_test
+oracle: $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
 	@tests/run.sh tests/oracle/parity.sh tests/oracle/optimizers.sh tests/oracle/ckpt_h5py.sh tests/oracle/convert.sh tests/oracle/onnx.sh tests/oracle/int8.sh tests/oracle/tensorboard.sh tests/oracle/triton.sh tests/oracle/grafana.sh \
 	    tests/oracle/pytorch.sh tests/oracle/parallel.sh tests/oracle/pytorch_binding.sh tests/oracle/pytorch_local.sh tests/oracle/pytorch_staging.sh tests/oracle/pytorch_gpu.sh tests/oracle/gpu_script.sh tests/oracle/gpu_bench.sh tests/oracle/manual_pytorch.sh tests/oracle/examples.sh tests/oracle/pytorch_trainer.sh tests/oracle/init_torch.sh tests/oracle/scripts.sh
 

@@ -1,9 +1,11 @@
 """Trains GPT-2 on random tokens, alone or as a worker of a run. bench/gpu.py starts it.
 
 BENCH_GPT2 holds the sizes as JSON. Prints one JSON line with the seconds of each step.
+With --try-compile it only tests whether torch.compile works, and says so by its exit code.
 """
 import json
 import os
+import sys
 import time
 from types import SimpleNamespace
 
@@ -47,10 +49,22 @@ class GPT2(nn.Module):
         return F.cross_entropy(F.linear(x, self.token.weight).flatten(0, 1), text[:, 1:].flatten())
 
 
+def compiled(function):
+    return torch.compile(function, backend="inductor" if ON_GPU else "aot_eager")
+
+
+def try_compile():
+    x = torch.zeros(8, device=SIZE.device, requires_grad=True)
+    y = compiled(lambda x: x.cos() * int(torch.compiler.is_compiling()))(x).sum()
+    y.backward()
+    if not y.item():  # some variables make PyTorch fall back without an error
+        sys.exit("torch.compile ran the function without compiling it")
+
+
 def main():
     torch.manual_seed(1)
     model = GPT2().to(SIZE.device)
-    forward = torch.compile(model, backend="inductor" if ON_GPU else "aot_eager")
+    forward = compiled(model) if SIZE.compile else model
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, (0.9, 0.95), fused=ON_GPU)
     tokens = torch.randint(SIZE.vocabulary, (SIZE.steps * SIZE.batch, SIZE.context + 1))
     data, per_step = torch.utils.data.TensorDataset(tokens), SIZE.batch // SIZE.micro_batch
@@ -85,4 +99,7 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    if "--try-compile" in sys.argv:
+        try_compile()
+    else:
+        main()

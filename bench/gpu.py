@@ -4,8 +4,11 @@ Each ratio is the median over pairs of measurements that follow each other direc
 """
 import argparse
 import collections
+import functools
 import json
 import os
+import re
+import shutil
 import signal
 import sys
 import tempfile
@@ -25,6 +28,9 @@ GPT2 = dict(device="cuda", layers=12, width=768, vocabulary=50304, context=1024,
 TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, batch=4,
                  micro_batch=2, steps=3)
 RAM_COPY_SHARE = 0.01  # of the time, at most: WORK_PER_COST in client/snapshot_core.c
+GPT2_TARGET = 0.98
+TRY_COMPILE_S = 90
+# target None: the figure only informs. No ratios: it was not run, and `ours` says why.
 Figure = collections.namedtuple("Figure", "name ours against ratios target")
 
 
@@ -115,8 +121,32 @@ def cnn(until, rehearsal):
     return [figure._replace(ratios=[r["ratio_min"], r["ratio"], r["ratio_max"]])]
 
 
-def gpt2(until, rehearsal):
+def why_no_compile(until, rehearsal):
+    """Returns "" if torch.compile works.
+
+    Its backend Inductor needs Triton, which builds a Python module with a C compiler at its first
+    use. A trial also finds missing headers of Python, a missing Triton and a GPU that is too old.
+    """
+    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]  # as Triton searches
+    if not any(map(shutil.which, names)):
+        return f"Triton needs a C compiler, and there is no {' or '.join(names)}"
+    os.environ["BENCH_GPT2"] = json.dumps(TINY_GPT2 if rehearsal else GPT2)
+    output, code = execute([sys.executable, ROOT / "bench/gpt2.py", "--try-compile"],
+                           until - time.monotonic())
+    if code is None:
+        return "a trial of torch.compile ran out of time; try --only and --patience"
+    lines = output.strip().splitlines() or [f"exit code {code}"]
+    # The first error is the cause, such as the compiler's. PyTorch ends with general advice.
+    cause = next((line for line in lines if re.search(r"[Ee]rror: |Missing: ", line)), lines[-1])
+    return f"a trial failed: {cause[-200:]}" if code else ""
+
+
+def gpt2(until, rehearsal, no_compile):
+    """no_compile: why both sides must run in eager mode. No other backend fuses kernels."""
     size, script = TINY_GPT2 if rehearsal else GPT2, ROOT / "bench/gpt2.py"
+    # Eager mode keeps several copies of the logits in fp32, which may not fit into 16 GB.
+    size = dict(size, compile=not no_compile,
+                micro_batch=size["micro_batch"] // (2 if no_compile else 1))
     os.environ["BENCH_GPT2"] = json.dumps(size)
 
     def rate(in_run):
@@ -134,10 +164,15 @@ def gpt2(until, rehearsal):
             break
     # RAM copies are minutes apart, so the timed steps have none. A long run lies between the rows.
     charged = [(ours * (1 - RAM_COPY_SHARE), theirs) for ours, theirs in pairs]
-    return [compared(f"GPT-2 124M, no checkpoints, {name}", rates, "tokens/s", "without Viaduct",
-                     0.98)
-            for name, rates in (("between RAM copies", pairs),
-                                (f"less {RAM_COPY_SHARE:.0%} for RAM copies", charged))]
+    # Eager steps are slower, so Viaduct's share of them is smaller. They cannot show the target.
+    mode, target = ("eager", None) if no_compile else ("compiled", GPT2_TARGET)
+    figures = [compared(f"GPT-2 124M, {mode}, no checkpoints, {name}", rates, "tokens/s",
+                        "without Viaduct", target)
+               for name, rates in (("between RAM copies", pairs),
+                                   (f"less {RAM_COPY_SHARE:.0%} for RAM copies", charged))]
+    if no_compile:
+        figures.append(Figure("GPT-2 124M, compiled", no_compile, "", [], GPT2_TARGET))
+    return figures
 
 
 # name: (function, time limit in seconds, needs PyTorch). The last part gets all remaining time.
@@ -146,9 +181,13 @@ PARTS = {"kernels": (kernels, 60, False), "staging": (staging, 90, False),
 
 
 def row_of(f, rehearsal):
+    if not f.ratios:
+        return machine.row(f.name, *[""] * 3, f"{f.target:.2f}", f"not run: {f.ours}")
     ratio = median(f.ratios)
-    result = "rehearsed" if rehearsal else "reached" if ratio >= f.target else "MISSED"
     spread = f"{ratio:.3f} ({min(f.ratios):.3f} to {max(f.ratios):.3f})"
+    if f.target is None:
+        return machine.row(f.name, f.ours, f.against, spread, "", "no target")
+    result = "rehearsed" if rehearsal else "reached" if ratio >= f.target else "MISSED"
     return machine.row(f.name, f.ours, f.against, spread, f"{f.target:.2f}", result)
 
 
@@ -156,11 +195,19 @@ def measure(options):
     """Returns the rows of the table, the lines about failures, and the number of figures."""
     rows, failures, count = [], [], 0
     version, sees_gpu = machine.pytorch()
+    has_pytorch, no_compile = version if options.rehearsal else sees_gpu, ""
+    if has_pytorch and "gpt2" in options.only:  # first, so that the user need not wait to learn it
+        no_compile = why_no_compile(time.monotonic() + TRY_COMPILE_S * options.patience,
+                                    options.rehearsal)
+    if no_compile:
+        print(f"GPT-2 will run without torch.compile: {no_compile}", file=sys.stderr, flush=True)
     for name in options.only:
         part, seconds, needs_pytorch = PARTS[name]
+        if part is gpt2:
+            part = functools.partial(gpt2, no_compile=no_compile)
         now = time.monotonic()
         until = min(now + seconds * options.patience, BEGAN + TOTAL_S * options.patience)
-        if needs_pytorch and not (version if options.rehearsal else sees_gpu):
+        if needs_pytorch and not has_pytorch:
             rows.append(machine.row(name, *[""] * 4, "not run: no PyTorch for GPUs; see --python"))
             continue
         print(f"{now - BEGAN:4.0f} s  {name}", file=sys.stderr, flush=True)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Measures Viaduct on the first GPU, unattended and in less than nine minutes. Writes a Markdown
 # table. Needs NVIDIA's driver and libraries, PyTorch, and 16 GB each of GPU and host memory.
+# Without a C compiler, GPT-2 runs without torch.compile, and its target is marked "not run".
 # Run it in an unpacked bundle (make bundle), or in a repository after `make gpu-programs`.
 #
 #   bench/gpu.sh [--out FILE] [--python PROGRAM] [--only PART,...] [--patience N] [--rehearsal]

@@ -1,0 +1,16 @@
+# shellcheck shell=bash
+# Sourced by tests with a temporary $dir, after `make bundle`. `bare COMMAND` runs in the unpacked
+# bundle as in a minimal container: PATH has a shell, a few basic tools, and a Python that has only
+# PyTorch and its dependencies.
+version=$(sed -n 's/^#define VIADUCT_VERSION "\(.*\)"/\1/p' base/base.h)
+mkdir "${dir:?}/bundle" && python3 -m venv --without-pip "$dir/venv" &&
+    tar --zstd -xf build/bundle/viaduct-"$version"-*.tar.zst -C "$dir/bundle" --strip-components=1 ||
+    exit 1
+for tool in bash sh env dirname realpath sed grep mktemp rm seq; do
+    ln -s "$(type -P $tool)" "$dir/venv/bin"
+done
+ln -s "$PWD"/build/venv-oracle/lib/python3*/site-packages/{torch*,functorch,nvidia,setuptools,\
+typing_extensions.py,sympy,mpmath,filelock,jinja2,markupsafe,networkx,fsspec} \
+    "$dir"/venv/lib/python3*/site-packages
+unset CC CXX PYTHONPATH VIADUCT_PROGRAM VIADUCT_LIBRARY VIADUCT_PLUGINS
+bare() { (cd "$dir/bundle" && PATH=$dir/venv/bin "$@"); }
