@@ -1,5 +1,6 @@
 """Hosts as network namespaces: a private network behind a router that translates addresses, so that nobody outside can dial in."""
 import os
+import shutil
 import subprocess
 
 
@@ -7,6 +8,8 @@ def reason_not():
     """Why this machine cannot do it; None when it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
+    if not shutil.which("ip"):
+        return "network namespaces need the command ip (iproute2)"
     name = f"viaduct-probe-{os.getpid()}"
     probe = subprocess.run(["ip", "netns", "add", name], capture_output=True, text=True)
     if probe.returncode == 0:   # one can be made and not entered: in a chroot that is no mount point

@@ -49,8 +49,9 @@ def reason_to_leave_out(part, device):
         return f"{sys.executable} has no PyTorch; name another Python with --python"
     if device == "cuda" and not sees_gpu:
         return f"{version} sees no GPU"
-    if "pytorch_trainer" in part.command and not importlib.util.find_spec("transformers"):
-        return "transformers is not installed"
+    for package in ("transformers", "accelerate"):
+        if "pytorch_trainer" in part.command and not importlib.util.find_spec(package):
+            return f"{package} is not installed"
     return ""
 
 
