@@ -103,6 +103,10 @@ DEVICE uint32_t atomicAdd(uint32_t *counter, uint32_t n)
 {
     return __atomic_fetch_add(counter, n, __ATOMIC_RELAXED);
 }
+DEVICE uint32_t atomicExch(uint32_t *counter, uint32_t n)
+{
+    return __atomic_exchange_n(counter, n, __ATOMIC_RELAXED);
+}
 
 template <class T> DEVICE ptr<T> simt_argument(unsigned i)
 {
@@ -180,6 +184,15 @@ template <class T> DEVICE T simt_shuffle(unsigned mask, T value, unsigned source
         __builtin_memcpy(&value, &all[source], sizeof value);
     return value;
 }
+DEVICE bool simt_any(unsigned mask, bool mine, unsigned line)
+{
+    const uint64_t *all = simt_exchange(mask, mine, line);
+    uint64_t any = 0;
+    for (unsigned lane = 0; lane < WARP; lane++)
+        any |= all[lane];
+    return any;
+}
+#define __any_sync(mask, x) simt_any(mask, x, __LINE__)
 #define SIMT_LANE (simt.number % WARP)
 #define __shfl_sync(mask, x, lane) simt_shuffle(mask, +(x), (lane) % WARP, __LINE__)
 #define __shfl_xor_sync(mask, x, bits) simt_shuffle(mask, +(x), SIMT_LANE ^ (bits), __LINE__)

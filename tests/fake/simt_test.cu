@@ -16,13 +16,15 @@ KERNEL(correct, int)
     s[ME] += 1000 * blockIdx.z;
     __syncthreads();
     uint32_t x = __shfl_xor_sync(WHOLE_WARP, s[THREADS - 1 - ME], 1);
-    OUT[ME] = __shfl_down_sync(WHOLE_WARP, x, 2) + 10000 * __shfl_sync(WHOLE_WARP, ME, 5);
+    OUT[ME] = __shfl_down_sync(WHOLE_WARP, x, 2) + 10000 * __shfl_sync(WHOLE_WARP, ME, 5) +
+              100 * __any_sync(WHOLE_WARP, ME == WARP + 8);
 }
 
 static uint32_t expected(uint32_t block, uint32_t me)
 {
     uint32_t source = me % WARP < WARP - 2 ? me + 2 : me;
-    return THREADS - 1 - (source ^ 1) + 1000 * block + 10000 * (me / WARP * WARP + 5);
+    return THREADS - 1 - (source ^ 1) + 1000 * block + 10000 * (me / WARP * WARP + 5) +
+           100 * (me / WARP == 1);
 }
 
 /* The next two give the right values in the order in which the layer runs the threads. */
