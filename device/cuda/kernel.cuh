@@ -8,8 +8,12 @@
  *     DEVICE                              marks a function that kernels call
  *
  * The host checks rules that are stricter than CUDA's. All threads of a block reach each
- * __syncthreads(), and all 32 threads of a warp reach each shuffle. Only __syncthreads() orders
- * accesses to shared memory. Only integers have atomics, because order changes a sum of floats. */
+ * __syncthreads(), and all 32 threads of a warp reach each shuffle or vote. Only __syncthreads()
+ * orders accesses to shared or global memory, and nothing orders two blocks. Two stores of the same
+ * value race, too. Only integers have atomics, because order changes a sum of floats.
+ *
+ * On the host, x[i] is a value if its type is const, and a proxy otherwise. Copy a proxy to a
+ * variable before you take a member or pass it to a template. Its address is only for atomics. */
 #ifndef VIADUCT_DEVICE_CUDA_KERNEL_CUH
 #define VIADUCT_DEVICE_CUDA_KERNEL_CUH
 

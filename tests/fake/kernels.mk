@@ -12,8 +12,7 @@ $(MUTANT_OBJ): %.o: $B/mutants/written
 	@echo "  CXX $*.cu"
 	@$(CXX) -I$B/mutants $(SIMT_CXXFLAGS) -O1 -g0 -w -fsanitize=bounds \
 	    -fsanitize-undefined-trap-on-error -MMD -MP -c -o $@ $*.cu
-$B/mutants/libcuda.so.1: $(FAKE_SRC_driver:%.c=$B/%.o) $B/tests/fake/simt.o $(MUTANT_OBJ) \
-    $B/lib/base.a
+$B/mutants/libcuda.so.1: $(FAKE_SRC_driver:%.c=$B/%.o) $(SIMT_LAYER) $(MUTANT_OBJ) $B/lib/base.a
 	@$(CC) $(ALL_LDFLAGS) -shared -Wl,-z,defs,-Bsymbolic,-soname,$(@F) -o $@ $^ $(LIBS)
 
 KERNEL_CHECKS := $B/tests/fake/simt_test \

@@ -10,6 +10,8 @@
 #include <string.h>
 #include <sys/mman.h>
 
+#include "tests/fake/simt_global.h"
+
 #define WARP 32u
 #define THREADS_MAX 1024u
 #define SHARED_BYTES (48u << 10)
@@ -37,6 +39,7 @@ struct runner {
     unsigned threads, guarded, warp_end, passes;
     struct stop from, to; /* of the running pass */
     uint64_t epoch;
+    struct simt_history history;
     const struct simt_kernel *kernel;
     const void *params;
     char fault[200];
@@ -184,6 +187,7 @@ static bool run_warp(struct runner *r, unsigned first, struct stop from)
 static bool run_block(struct runner *r)
 {
     simt.first_epoch = r->epoch + 1;
+    simt_begin_block(&r->history);
     for (struct stop from = {AT_START, 0}; from.kind != AT_END; from = r->to) {
         simt.epoch = ++r->epoch;
         for (unsigned first = 0; first < r->threads; first += WARP) {
@@ -251,9 +255,10 @@ bool simt_run(const struct simt_kernel *k, const unsigned grid[3], const unsigne
     r->kernel = k;
     r->params = params;
     simt = (struct simt_state){.block_size = {block[0], block[1], block[2]},
-                               .grid_size = {grid[0], grid[1], grid[2]},
-                               .pointer = pointer};
-    bool ok = run_grid(r);
+                               .grid_size = {grid[0], grid[1], grid[2]}};
+    if (!simt_begin_launch(&r->history, pointer, ++r->epoch))
+        snprintf(r->fault, sizeof r->fault, "no memory for the history of accesses");
+    bool ok = !r->fault[0] && run_grid(r);
     if (!ok)
         snprintf(why, why_size, "%s, block (%u, %u, %u), thread %u: %s", k->name, simt.block.x,
                  simt.block.y, simt.block.z, simt.number, r->fault);

@@ -13,7 +13,8 @@ struct simt_kernel {
     struct simt_kernel *next;
 };
 
-/* An argument in host memory. The kernel may access [begin, end). All NULL: no argument. */
+/* An argument in host memory. The kernel may access [begin, end). All NULL: no argument.
+ * The ranges of two arguments are equal or disjoint. */
 struct simt_pointer {
     void *at, *begin, *end;
 };
@@ -30,12 +31,18 @@ bool simt_run(const struct simt_kernel *k, const unsigned grid[3], const unsigne
 struct simt_index {
     unsigned x, y, z;
 };
+struct simt_argument {
+    uintptr_t at, begin;
+    size_t size_bytes;
+    size_t first_word; /* in the history; arguments in one allocation have the same */
+};
 /* An epoch is the time between two barriers of a block. Epochs only grow. */
 struct simt_state {
     struct simt_index thread, block, block_size, grid_size;
     unsigned number; /* of the thread in its block */
     uint64_t epoch, first_epoch;
-    const struct simt_pointer *pointer;
+    const struct simt_argument *argument;
+    const struct simt_history *history;
 };
 extern __thread struct simt_state simt __attribute__((visibility("hidden")));
 
@@ -55,6 +62,11 @@ struct simt_array {
 void simt_register(struct simt_kernel *k);
 /* The address of `name` identifies the array. */
 const struct simt_array *simt_shared(const char *name, size_t count, size_t element_bytes);
+/* These check and record an access to global memory, and return its address. */
+const void *simt_read(const struct simt_argument *a, uintptr_t at, size_t size_bytes,
+                      size_t alignment);
+void *simt_write(const struct simt_argument *a, uintptr_t at, size_t size_bytes, size_t alignment);
+void *simt_atomic(const struct simt_argument *a, uintptr_t at, size_t size_bytes);
 void simt_barrier(unsigned line);
 /* Waits for the warp and returns the 32 values of its threads. */
 const uint64_t *simt_exchange(unsigned mask, uint64_t value, unsigned line);

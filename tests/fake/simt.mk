@@ -4,15 +4,17 @@
 SIMT_FLAGS_asan := -fno-sanitize=address
 SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0
 CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none
+CFLAGS_FILE_tests/fake/simt_global := -O2 -fno-sanitize=address,thread
 SIMT_CXXFLAGS := -x c++ -std=c++17 -I. -fPIC -fvisibility=hidden -ffp-contract=off -fno-math-errno \
     -fno-strict-aliasing -fno-exceptions -fno-rtti -Wall -Wextra -Werror -Wshadow \
     -Wno-unknown-pragmas $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
-SIMT_OBJ := $B/tests/fake/simt.o $(patsubst %.cu,$B/simt/%.o,$(wildcard device/cuda/*.cu))
+SIMT_LAYER := $B/tests/fake/simt.o $B/tests/fake/simt_global.o
+SIMT_OBJ := $(SIMT_LAYER) $(patsubst %.cu,$B/simt/%.o,$(wildcard device/cuda/*.cu))
 
 $B/simt/%.o: %.cu
 	@mkdir -p $(@D)
 	@echo "  CXX $<"
 	@$(CXX) $(SIMT_CXXFLAGS) -MMD -MP -c -o $@ $<
 
-$B/tests/fake/simt_test: $B/simt/tests/fake/simt_test.o $B/tests/fake/simt.o
+$B/tests/fake/simt_test: $B/simt/tests/fake/simt_test.o $(SIMT_LAYER)
 	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -lpthread

@@ -59,26 +59,63 @@ template <class T> DEVICE T max(T a, T b)
 }
 
 /* ---- global memory ---- */
-template <class T> struct ptr {
-    uintptr_t at, begin, end;
+template <class T> struct ptr;
 
-    T &operator[](int64_t i) const
+/* An element that the kernel may change. Only its use shows whether the kernel reads or writes. */
+template <class T> struct simt_global {
+    ptr<T> x;
+
+    explicit simt_global(ptr<T> at) : x(at)
     {
-        uintptr_t address = (*this + i).at;
-        if (address < begin || address >= end || end - address < sizeof(T))
-            simt_fault("out of bounds: byte %ld of an allocation of %lu", (long)(address - begin),
-                       end - begin);
-        if (address % alignof(T))
-            simt_fault("misaligned access of %zu bytes", sizeof(T));
-        return *(T *)address;
     }
-    T &operator*() const
+    simt_global(const simt_global &) = default;
+    operator T() const
     {
-        return (*this)[0];
+        return *ptr<const T>(x);
+    }
+    void operator=(const T &value) const
+    {
+        *(T *)simt_write(x.argument, x.at, sizeof(T), alignof(T)) = value;
+    }
+    void operator=(const simt_global &other) const
+    {
+        *this = (T)other;
+    }
+    void operator+=(T value) const
+    {
+        *this = (T)(*this) + value;
+    }
+    ptr<T> operator&() const
+    {
+        return x;
+    }
+};
+
+template <class T> DEVICE simt_global<T> simt_element_at(ptr<T> x)
+{
+    return simt_global<T>(x);
+}
+
+template <class T> DEVICE T simt_element_at(ptr<const T> x)
+{
+    return *(const T *)simt_read(x.argument, x.at, sizeof(T), alignof(T));
+}
+
+template <class T> struct ptr {
+    uintptr_t at;
+    const simt_argument *argument;
+
+    auto operator[](int64_t i) const
+    {
+        return simt_element_at(*this + i);
+    }
+    auto operator*() const
+    {
+        return simt_element_at(*this);
     }
     ptr operator+(int64_t i) const
     {
-        return {at + (uintptr_t)i * sizeof(T), begin, end};
+        return {at + (uintptr_t)i * sizeof(T), argument};
     }
     void operator+=(int64_t i)
     {
@@ -86,7 +123,7 @@ template <class T> struct ptr {
     }
     operator ptr<const T>() const
     {
-        return {at, begin, end};
+        return {at, argument};
     }
     explicit operator bool() const
     {
@@ -96,26 +133,29 @@ template <class T> struct ptr {
 
 template <class U, class T> DEVICE ptr<U> as(ptr<T> x)
 {
-    return {x.at, x.begin, x.end};
+    return {x.at, x.argument};
 }
 
-DEVICE uint32_t atomicAdd(uint32_t *counter, uint32_t n)
+DEVICE uint32_t *simt_counter(ptr<uint32_t> x)
 {
-    return __atomic_fetch_add(counter, n, __ATOMIC_RELAXED);
+    return (uint32_t *)simt_atomic(x.argument, x.at, sizeof(uint32_t));
 }
-DEVICE uint32_t atomicExch(uint32_t *counter, uint32_t n)
+DEVICE uint32_t atomicAdd(ptr<uint32_t> counter, uint32_t n)
 {
-    return __atomic_exchange_n(counter, n, __ATOMIC_RELAXED);
+    return __atomic_fetch_add(simt_counter(counter), n, __ATOMIC_RELAXED);
+}
+DEVICE uint32_t atomicExch(ptr<uint32_t> counter, uint32_t n)
+{
+    return __atomic_exchange_n(simt_counter(counter), n, __ATOMIC_RELAXED);
 }
 
-template <class T> DEVICE ptr<T> simt_argument(unsigned i)
+template <class T> DEVICE ptr<T> simt_pointer_at(unsigned i)
 {
     if (i >= KERNEL_ARGUMENTS)
         simt_fault("out of bounds: argument %u", i);
-    const simt_pointer &x = simt.pointer[i];
-    return {(uintptr_t)x.at, (uintptr_t)x.begin, (uintptr_t)x.end};
+    return {simt.argument[i].at, &simt.argument[i]};
 }
-#define ARG(type, i) simt_argument<type>(i)
+#define ARG(type, i) simt_pointer_at<type>(i)
 
 /* ---- shared memory ----
  * Two threads race if both access an element in one epoch and one of them writes. The check does
