@@ -3,11 +3,13 @@
 # the memory accesses of kernels, but keeps no call stack for them.
 SIMT_FLAGS_asan := -fno-sanitize=address
 SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0
-CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none
-CFLAGS_FILE_tests/fake/simt_global := -O2 -fno-sanitize=address,thread
+# Kernels read thread-local state all the time. By default each read would call the dynamic linker.
+SIMT_TLS := -mtls-dialect=gnu2
+CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none $(SIMT_TLS)
+CFLAGS_FILE_tests/fake/simt_global := -O2 -fno-sanitize=address,thread $(SIMT_TLS)
 SIMT_CXXFLAGS := -x c++ -std=c++17 -I. -fPIC -fvisibility=hidden -ffp-contract=off -fno-math-errno \
     -fno-strict-aliasing -fno-exceptions -fno-rtti -Wall -Wextra -Werror -Wshadow \
-    -Wno-unknown-pragmas $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
+    -Wno-unknown-pragmas $(SIMT_TLS) $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
 SIMT_LAYER := $B/tests/fake/simt.o $B/tests/fake/simt_global.o
 SIMT_OBJ := $(SIMT_LAYER) $(patsubst %.cu,$B/simt/%.o,$(wildcard device/cuda/*.cu))
 
