@@ -8,6 +8,9 @@ from harness import (ROOT, complete, driver, events, finish, logs, one_site, rep
 FAKES = ROOT / "build/release/fake"
 TRAIN = {"steps": 6, "batch": 32, "lanes": 8, "seed": 7,
          "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0.9}}
+# gpu_trainer has its own model and data, but each run loads and times those of the spec.
+UNUSED = {"images": 64, "evaluate": 8,
+          "model": {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": [1]}}
 ON_GPU = "the optimizer runs on the GPU"
 ARENA_BYTES = 4 * (66048 + 1024 + 64 + 30016)     # of gpu_trainer.c
 OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -18,7 +21,7 @@ def train(w, title, sites, devices, wanted, logged, *keys, **env):
     """One test. logged: a text in the log of each rank with a GPU. Returns the run's folder."""
     folder = Path(w) / str(len(list(Path(w).iterdir())))
     folder.mkdir()
-    job, directory = spec(folder, train=TRAIN, sites=sites, export=None), folder / "run"
+    job, directory = spec(folder, train=TRAIN, sites=sites, export=None, **UNUSED), folder / "run"
     result = run(job, directory, *keys, "--worker", driver("gpu_trainer"), timeout=180,
                  VIADUCT_CUDA_LIBRARIES=str(FAKES), VIADUCT_DEVICE="cpu", TRAINER_DEVICES=devices,
                  VIADUCT_PLUGINS=str(FAKES.parent / "plugins"), **env)
