@@ -249,10 +249,14 @@ TEST(ranks_fall_back_if_nccl_does_not_start)
     succeeds(s, "rank 1: NCCL 2.26 is too old");
     s.value = "22700";
     succeeds(s, "rank 1 has 22700");
-    succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "fail:1:0", .abort_ms = "3500"},
-             "injected fault");
     succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "stall:1:1", .timeout_ms = 100},
              "did not connect");
+}
+
+TEST(ranks_fall_back_after_a_slow_abort)
+{
+    succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "fail:1:0", .abort_ms = "3500"},
+             "injected fault");
 }
 
 TEST(a_dead_rank_is_named)
@@ -293,12 +297,51 @@ TEST(a_stall_ends_even_if_the_abort_hangs)
     assert_true(board->result[1].ended);
 }
 
+/* These tests wait several seconds for deadlines. Each runs in a process beside the other tests. */
+static struct waiting {
+    CMUnitTestFunction test;
+    pid_t pid; /* 0: not started */
+} waiting[] = {{.test = ranks_fall_back_after_a_slow_abort},
+               {.test = a_frozen_rank_is_named},
+               {.test = a_stall_ends_even_if_the_abort_hangs}};
+static bool filtered;
+
+static void new_board(unsigned gpus)
+{
+    board = mmap(NULL, sizeof *board, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    board->gpus = gpus;
+}
+
+static void start_waiting(struct waiting *w)
+{
+    if ((w->pid = fork()) != 0)
+        return;
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
+    signal(SIGSEGV, SIG_DFL);
+    setenv("CMOCKA_TEST_ABORT", "1", 1);
+    new_board(board->gpus);
+    usual_model(NULL);
+    w->test(NULL);
+    _exit(0);
+}
+
+static void finish_waiting(void **state)
+{
+    const struct waiting *w = *state;
+    int status = 0;
+    if (w->pid <= 0)
+        w->test(state);
+    else
+        assert_int_equal(waitpid(w->pid, &status, 0), w->pid);
+    assert_int_equal(status, 0);
+}
+
 static int set_up(void **state)
 {
     static struct gpu_list list;
     struct err e = ERR_INIT;
     (void)state;
-    board = mmap(NULL, sizeof *board, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    new_board(0);
     if (fork() == 0) {
         if (device_list_gpus(&list, &e) < 0)
             print_error("%s\n", e.text);
@@ -308,6 +351,10 @@ static int set_up(void **state)
     }
     wait(NULL);
     assert_true(board->gpus > 0);
+    /* Only this process can skip a test. */
+    bool all_run = !filtered && board->gpus >= RANKS && !getenv("VIADUCT_REAL_GPU");
+    for (size_t i = 0; all_run && i < ARRAY_LEN(waiting); i++)
+        start_waiting(&waiting[i]);
     snprintf(tls, sizeof tls, "/tmp/viaduct-nccl-XXXXXX");
     assert_non_null(mkdtemp(tls));
     assert_ok(identity_make_ca(tls, JOB, &e));
@@ -324,6 +371,15 @@ static int tear_down(void **state)
 }
 
 #define CASE(name) cmocka_unit_test_setup(name, usual_model)
+
+static struct CMUnitTest waiting_case(const char *name, CMUnitTestFunction test)
+{
+    struct waiting *w = waiting;
+    while (w->test != test)
+        w++;
+    return (struct CMUnitTest){name, finish_waiting, usual_model, NULL, w};
+}
+#define WAITING_CASE(name) waiting_case(#name, name)
 
 int main(int argc, char **argv)
 {
@@ -353,10 +409,12 @@ int main(int argc, char **argv)
         CASE(a_dead_rank_is_named_on_all_hosts),
         CASE(a_failing_rank_is_named),
         CASE(a_rank_that_leaves_is_named),
-        CASE(a_frozen_rank_is_named),
-        CASE(a_stall_ends_even_if_the_abort_hangs),
+        WAITING_CASE(ranks_fall_back_after_a_slow_abort),
+        WAITING_CASE(a_frozen_rank_is_named),
+        WAITING_CASE(a_stall_ends_even_if_the_abort_hangs),
     };
-    if (argc > 1)
+    filtered = argc > 1;
+    if (filtered)
         cmocka_set_test_filter(argv[1]);
     return cmocka_run_group_tests_name("nccl", tests, set_up, tear_down);
 }
