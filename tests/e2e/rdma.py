@@ -5,6 +5,7 @@ import re
 import signal
 import struct
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import (PROGRAM, ROOT, TIMEOUT_S, complete, environment, events, finish, logs,
@@ -120,6 +121,7 @@ else:
         job = spec(work, sites=two_sites(2, 1), model=MODEL, train=TRAIN, export=None,
                    checkpoint={"every": "50 steps"})
         wanted = reference(job)
-        for scenario in (undisturbed, killed, cut, doctor):
-            scenario()
+        with ThreadPoolExecutor(3) as pool:     # the runs are slowed, so they mostly wait
+            for done in [pool.submit(each) for each in (undisturbed, killed, cut, doctor)]:
+                done.result()
 finish()
