@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import slurm_cluster
@@ -218,12 +219,14 @@ def main():
         job, script = write_job(w), script_job(w)
         without_gpus(w, job)
         if (FAKES / "libcuda.so.1").exists():
-            commands(w, job)
-            built_in(w, job)
-            failures(w, job)
-            launchers(w, script)
-            joining(w, script)
-            slurm(w, script)
+            with ThreadPoolExecutor(2) as pool:
+                waiting = [pool.submit(each, w, script) for each in (slurm, joining)]
+                commands(w, job)
+                built_in(w, job)
+                failures(w, job)
+                launchers(w, script)
+                for done in waiting:
+                    done.result()
         else:
             skip("sites with GPUs", "the fake CUDA libraries are not built; they need nvcc")
     finish()
