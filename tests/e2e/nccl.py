@@ -1,5 +1,7 @@
 """Whole runs on the fake driver and the fake NCCL end with the weights of the CPU path."""
 import shutil
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import (ROOT, complete, driver, events, finish, logs, one_site, report, run, skip,
@@ -19,8 +21,7 @@ OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"
 
 def train(w, title, sites, devices, wanted, logged, *keys, **env):
     """One test. logged: a text in the log of each rank with a GPU. Returns the run's folder."""
-    folder = Path(w) / str(len(list(Path(w).iterdir())))
-    folder.mkdir()
+    folder = Path(tempfile.mkdtemp(dir=w))
     job, directory = spec(folder, train=TRAIN, sites=sites, export=None, **UNUSED), folder / "run"
     result = run(job, directory, *keys, "--worker", driver("gpu_trainer"), timeout=180,
                  VIADUCT_CUDA_LIBRARIES=str(FAKES), VIADUCT_DEVICE="cpu", TRAINER_DEVICES=devices,
@@ -153,12 +154,10 @@ def main():
         finish()
     with workspace() as w:
         wanted = weights(train(w, "one rank on the CPU", one_site(1), "c", None, ""))
-        plain(w, wanted)
-        fallbacks(w, wanted)
-        faults(w, wanted)
-        optimizer(w, wanted)
-        bus(w)
-        codecs(w)
+        with ThreadPoolExecutor(2) as pool:     # a short run often waits, to start and to end
+            first = [pool.submit(each, w, wanted) for each in (plain, faults, optimizer, fallbacks)]
+            for done in first + [pool.submit(each, w) for each in (bus, codecs)]:
+                done.result()
     finish()
 
 
