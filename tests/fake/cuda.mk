@@ -1,4 +1,9 @@
 # Fakes of NVIDIA's libraries, and the tests that run on them or on a real GPU.
+
+# A sanitizer's report needs only line numbers. Full debug information takes a quarter of the time
+# to compile, so only the release build has it.
+LINES_ONLY := $(if $(filter-out release,$(MODE)),-g1)
+$B/tests/gpu/%.o $B/tests/fake/%.o: ALL_CFLAGS += $(LINES_ONLY)
 include tests/fake/simt.mk
 
 GPU_TESTS := $(patsubst %.c,$B/%,$(wildcard tests/gpu/*_test.c))

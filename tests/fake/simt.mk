@@ -1,8 +1,8 @@
 # The execution layer, and the CUDA kernels compiled for the host. This needs no nvcc.
 # ASan cannot follow the layer's stacks; the layer checks bounds itself. UBSan stays on. TSan sees
 # the memory accesses of kernels, but keeps no call stack for them.
-SIMT_FLAGS_asan := -fno-sanitize=address
-SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0
+SIMT_FLAGS_asan := -fno-sanitize=address $(LINES_ONLY)
+SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0 $(LINES_ONLY)
 # Kernels read thread-local state all the time. By default each read would call the dynamic linker.
 SIMT_TLS := -mtls-dialect=gnu2
 CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none $(SIMT_TLS)
