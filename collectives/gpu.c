@@ -144,12 +144,41 @@ static void count_failure(const struct coll_gpu *g)
 
 /* ---- transfers ---- */
 struct progress {
+    const struct comm_move *move;
+    unsigned count;
+    unsigned next[COMM_RECEIVE + 1][LANES_MAX]; /* by direction and peer: where to search */
     unsigned polls;
     bool launched, done;
     struct handle end;
 };
 
-/* Waits at most POLL_MS for the last call of the communicator. */
+/* NCCL cuts a large group into several kernels, at another place on each rank. Before version 2.29
+ * it can then deadlock if a peer has several sends or receives. So group k has only the kth send
+ * and the kth receive of each peer. Returns the number of moves that it has submitted. */
+static int submit_group(struct coll_gpu *g, struct progress *p, struct err *err)
+{
+    struct comm_move pairs[2 * LANES_MAX];
+    const struct comm_move *group = pairs;
+    unsigned count = 0;
+    if (p->count && p->move->kind > COMM_RECEIVE) {
+        group = p->move;
+        count = p->count;
+        p->count = 0;
+    }
+    for (enum comm_kind kind = COMM_SEND; kind <= COMM_RECEIVE; kind++)
+        for (unsigned peer = 0; peer < g->ranks; peer++) {
+            unsigned *i = &p->next[kind][peer];
+            while (*i < p->count && (p->move[*i].kind != kind || p->move[*i].rank != peer))
+                ++*i;
+            if (*i < p->count)
+                pairs[count++] = p->move[(*i)++];
+        }
+    if (count)
+        TRY(g->ops->submit(g->comm, g->stream[STREAM_WORK], group, count, err));
+    return (int)count;
+}
+
+/* Submits the next group, or waits at most POLL_MS for the last call of the communicator. */
 static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
 {
     bool busy;
@@ -160,6 +189,11 @@ static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
         else
             sleep_us(MIN(p->polls - YIELD_POLLS, POLL_MS * 1000u));
         return 0;
+    }
+    int submitted = submit_group(g, p, err);
+    if (submitted) {
+        p->polls = 0;
+        return MIN(submitted, 0);
     }
     if (!p->launched)
         TRY(stream_mark(g->stream[STREAM_WORK], &p->end, err));
@@ -222,10 +256,8 @@ static int compare_states(const struct coll_gpu *g, struct coll *control, bool d
 static int transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
                     unsigned count, uint64_t timeout_ms, struct err *err)
 {
-    struct progress p = {.done = count == 0};
+    struct progress p = {.move = move, .count = count, .done = count == 0};
     uint64_t until_ms = coll_deadline(timeout_ms);
-    if (count && g->ops->submit(g->comm, g->stream[STREAM_WORK], move, count, err) < 0)
-        return blame(g, control, err);
     while (!p.done && clock_now_ms() <= until_ms) {
         if (advance(g, &p, err) < 0)
             return blame(g, control, err);
@@ -310,9 +342,10 @@ static int load_library(struct coll *host, struct coll_gpu *g, struct err *why, 
 }
 
 /* The ranks poll in step, so none waits inside NCCL for a rank that has given up. */
-static int wait_together(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
+static int move_together(struct coll *host, struct coll_gpu *g, const struct comm_move *move,
+                         unsigned count, struct err *why, struct err *err)
 {
-    struct progress p = {0};
+    struct progress p = {.move = move, .count = count};
     uint64_t all[LANES_MAX], limit_ms = START_TIMEOUTS * g->timeout_ms;
     for (uint64_t until_ms = coll_deadline(limit_ms);;) {
         unsigned done = 0;
@@ -339,15 +372,9 @@ static int open_comm(struct coll *host, struct coll_gpu *g, struct err *why, str
     if (why->code < 0)
         return 0;
     TRY(broadcast(host, 0, id.bytes, sizeof id.bytes, err));
+    g->ranks = host->cfg.ranks;
     g->ops->open(g->device, &id, host->cfg.rank, host->cfg.ranks, &g->comm, why);
-    return wait_together(host, g, why, err);
-}
-
-static int try_moves(struct coll *host, struct coll_gpu *g, const struct comm_move *move,
-                     unsigned count, struct err *why, struct err *err)
-{
-    g->ops->submit(g->comm, g->stream[STREAM_WORK], move, count, why);
-    return wait_together(host, g, why, err);
+    return move_together(host, g, NULL, 0, why, err);
 }
 
 /* NCCL opens a link at its first use. That happens here, while the ranks can still fall back, and
@@ -364,9 +391,9 @@ static int try_links(struct coll *host, struct coll_gpu *g, struct err *why, str
         move[count++] = (struct comm_move){COMM_SEND, r, at + self, 1};
         move[count++] = (struct comm_move){COMM_RECEIVE, r, at + r, 1};
     }
-    TRY(try_moves(host, g, move, count, why, err));
+    TRY(move_together(host, g, move, count, why, err));
     move[0] = (struct comm_move){COMM_BROADCAST, 0, at, 1};
-    return why->code < 0 ? 0 : try_moves(host, g, move, 1, why, err);
+    return why->code < 0 ? 0 : move_together(host, g, move, 1, why, err);
 }
 
 int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)

@@ -40,6 +40,7 @@ struct coll_gpu {
     uint64_t transfer_bytes; /* by the model's size, so that all ranks have the same deadline */
     const struct comm_ops *ops;
     struct comm *comm; /* NULL with one rank */
+    unsigned ranks;    /* of `comm` */
     bool aborting;     /* a thread of its own has `comm` */
     pthread_t aborter;
     atomic_bool aborted;
@@ -52,7 +53,7 @@ struct coll_gpu {
 int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err *err);
 /* Runs the moves on STREAM_WORK, and returns when all ranks have finished theirs. All ranks call it
  * right after a barrier of `control`, so the deadline counts no computing. An error ends the gang
- * and names the rank that caused it. */
+ * and names the rank that caused it. Either all moves are sends and receives, or none is. */
 int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
                  unsigned count, struct err *err);
 

@@ -1,8 +1,8 @@
 /* A fake libnccl.so.2 for ranks in several processes of one machine, over shared memory.
  *
- * It takes every liberty that NCCL has. A group enters its stream only after several polls, a send
- * ends only when it was received, sums have no fixed order, and a dead rank just stays silent. It
- * ends the process where NCCL would hang or corrupt memory. Variables:
+ * It takes the liberties of NCCL that we know. A group enters its stream only after several polls,
+ * a send ends only when it was received, sums have no fixed order, and a dead rank just stays
+ * silent. It ends the process where NCCL would hang or corrupt memory. Variables:
  *
  *   FAKE_NCCL_FAULT     KIND:RANK:N hits that rank's Nth group; 0 is the start. KIND is `stall`
  *                       (it never ends), `fail` (an asynchronous error), `die`, `freeze`, or `gpu`
@@ -376,6 +376,9 @@ static ncclResult_t add(enum kind kind, bool sends, const void *at, size_t count
     struct group *g = &open_group;
     check_operation(at, count, type, !sends, c, stream);
     REQUIRE(rank >= 0 && rank < c->ranks && (kind != POINT || rank != c->rank), "invalid peer");
+    for (const struct leg *l = g->leg; kind == POINT && l < g->leg + g->legs; l++)
+        REQUIRE(l->peer != rank || l->sends != sends,
+                "several sends or receives per peer in one group can deadlock before NCCL 2.29");
     struct label label = {kind, count,
                           kind == POINT ? 0 : c->collectives++ << 16 | g->collectives++};
     g->leg = realloc(g->leg, (g->legs + RANKS) * sizeof *g->leg);
