@@ -77,7 +77,8 @@ struct viaduct {
     struct rank_out out;
     struct coll_gpu *gpu; /* of `device` */
     bool nccl_off;        /* by the user */
-    bool over_nccl;       /* as the gang agreed at its first opening */
+    bool sums_forced;     /* by the user: whatever the GPU's free memory */
+    bool over_nccl;       /* as the gang agreed at its first opening, while the memory suffices */
     unsigned openings;
     struct coll *coll;
     bool touched;                     /* its memory */

@@ -68,6 +68,11 @@ static void log_missing_tls(struct viaduct *v, const char *host_transport)
                           "authenticated; set VIADUCT_NCCL=off to sum over TLS");
 }
 
+static void log_fallback(struct viaduct *v, const struct err *why)
+{
+    log_warn(&v->log, "sums in host memory, which is slower than NCCL: %s", why->text);
+}
+
 /* Locked on entry and return. Sets v->coll. */
 static int open_transport(struct viaduct *v, struct lane_range lanes, struct err *err)
 {
@@ -82,6 +87,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
                             .encoding = v->plan.encoding,
                             .any_order = !v->plan.deterministic,
                             .drafts = v->drafts,
+                            .leave_half = !v->works && !v->sums_forced,
                             .segment = v->segment,
                             .port = v->port,
                             .where = &v->gang,
@@ -101,6 +107,11 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
     struct coll *coll = NULL;
     int rc = coll_open(&c, &coll, err);
     pthread_mutex_lock(&v->lock);
+    if (rc == ERR_CONFLICT && v->over_nccl && !v->shard_on_gpu) {
+        log_fallback(v, err);
+        v->over_nccl = false;
+        return open_transport(v, lanes, err);
+    }
     if (rc < 0) {
         v->segment[0] = '\0';
         return rc;
@@ -134,7 +145,7 @@ static int try_nccl(struct viaduct *v, struct lane_range lanes, struct err *err)
     int rc = coll_gpu_connect(v->coll, v->gpu, &why, err);
     pthread_mutex_lock(&v->lock);
     if (rc == 0 && why.code < 0 && v->gpu)
-        log_warn(&v->log, "sums in host memory, which is slower than NCCL: %s", why.text);
+        log_fallback(v, &why);
     if (rc < 0 || why.code < 0)
         return rc;
     v->over_nccl = true;

@@ -95,6 +95,7 @@ struct coll_config {
     enum encoding encoding; /* nccl: of parameters in coll_staged_block */
     bool any_order;         /* nccl: NCCL may add, so the bits depend on the ranks */
     bool drafts;            /* nccl: keep memory for coll_draft_lane, if all ranks ask for it */
+    bool leave_half;        /* nccl: take at most half of the GPU's free memory */
     /* shm, tcp: ranks notice and name a dead rank of their own host, without coll_abort_segment */
     bool watch_ranks;
     /* shm, tcp: name of this host's POSIX segment, by coll_segment_name; made by whoever comes
@@ -128,6 +129,8 @@ struct coll_config {
     uint64_t timeout_ms;
 };
 
+/* With nccl, all ranks get ERR_CONFLICT if one of them lacks the memory. They have then freed their
+ * buffers, and may open a host transport instead. */
 int coll_open(const struct coll_config *config, struct coll **out, struct err *err);
 void coll_close(struct coll *c); /* the last one out removes the segment */
 /* Any thread, any time, also from outside by coll_abort_segment: every wait of every rank returns

@@ -24,8 +24,9 @@ static void sleep_us(long us)
 }
 
 /* ---- memory ---- */
-static void release(struct coll_gpu *g, struct gpu_pool *p)
+void gpu_release(struct coll_gpu *g, unsigned pool)
 {
+    struct gpu_pool *p = &g->pool[pool];
     if (p->memory)
         (p->pinned ? device_free_pinned : device_free)(g->device, p->memory, p->size_bytes);
     p->memory = NULL;
@@ -38,7 +39,7 @@ int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err
     size_bytes = MAX(size_bytes, sizeof(float));
     if (size_bytes <= p->size_bytes)
         return 0;
-    release(g, p);
+    gpu_release(g, pool);
     TRY((p->pinned ? device_alloc_pinned : device_alloc)(g->device, size_bytes, &p->memory, err));
     p->size_bytes = size_bytes;
     return 0;
@@ -123,7 +124,7 @@ void coll_gpu_close(struct coll_gpu *g)
     for (unsigned s = 0; s < STREAMS && g->stream[s]; s++)
         stream_close(g->stream[s]);
     for (unsigned p = 0; p < POOLS; p++)
-        release(g, &g->pool[p]);
+        gpu_release(g, p);
     if (g->device)
         device_close(g->device);
     free(g);
@@ -293,8 +294,7 @@ static int broadcast(struct coll *host, unsigned root, char *bytes, size_t size,
     return 0;
 }
 
-/* Exchanges values, unless a rank has a reason. */
-static int vote(struct coll *host, uint64_t value, uint64_t *all, struct err *why, struct err *err)
+int gpu_vote(struct coll *host, uint64_t value, uint64_t *all, struct err *why, struct err *err)
 {
     TRY(coll_exchange(host, why->code < 0 ? UINT64_MAX : value, all, err));
     for (unsigned r = 0; r < host->cfg.ranks; r++) {
@@ -315,7 +315,7 @@ static int compare_gpus(struct coll *host, struct coll_gpu *g, struct err *why, 
     const struct gpu_info *gpu = g ? device_gpu(g->device) : NULL;
     if (gpu)
         id = xxh64_of(gpu->uuid, sizeof gpu->uuid, 0) >> 1 | 1;
-    TRY(vote(host, id, all, why, err));
+    TRY(gpu_vote(host, id, all, why, err));
     for (unsigned r = 0; r < host->cfg.ranks && why->code == 0; r++) {
         if (all[r] == 0)
             err_set(why, ERR_CONFLICT, "rank %u has no GPU", r);
@@ -332,7 +332,7 @@ static int load_library(struct coll *host, struct coll_gpu *g, struct err *why, 
     uint64_t all[LANES_MAX];
     int version = 0;
     g->ops->load(&version, why);
-    TRY(vote(host, (uint64_t)version, all, why, err));
+    TRY(gpu_vote(host, (uint64_t)version, all, why, err));
     for (unsigned r = 1; r < host->cfg.ranks && why->code == 0; r++)
         if (all[r] != all[0])
             err_set(why, ERR_CONFLICT,
@@ -354,7 +354,7 @@ static int move_together(struct coll *host, struct coll_gpu *g, const struct com
                     "NCCL did not connect within %llu ms; check NCCL_SOCKET_IFNAME and the "
                     "firewall, or run with NCCL_DEBUG=INFO",
                     (unsigned long long)limit_ms);
-        TRY(vote(host, p.done, all, why, err));
+        TRY(gpu_vote(host, p.done, all, why, err));
         for (unsigned r = 0; r < host->cfg.ranks; r++)
             done += all[r] == 1;
         if (why->code < 0 || done == host->cfg.ranks)
@@ -368,7 +368,7 @@ static int open_comm(struct coll *host, struct coll_gpu *g, struct err *why, str
     struct comm_id id = {{0}};
     if (host->cfg.rank == 0)
         g->ops->make_id(&id, why);
-    TRY(vote(host, 0, all, why, err));
+    TRY(gpu_vote(host, 0, all, why, err));
     if (why->code < 0)
         return 0;
     TRY(broadcast(host, 0, id.bytes, sizeof id.bytes, err));

@@ -51,6 +51,10 @@ struct coll_gpu {
 
 /* Makes the pool at least this large. Its content is lost if it grows. */
 int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err *err);
+void gpu_release(struct coll_gpu *g, unsigned pool);
+/* Exchanges values, unless a rank has a reason against NCCL in `why`. All ranks then get the first
+ * such reason, as ERR_CONFLICT. */
+int gpu_vote(struct coll *host, uint64_t value, uint64_t *all, struct err *why, struct err *err);
 /* Runs the moves on STREAM_WORK, and returns when all ranks have finished theirs. All ranks call it
  * right after a barrier of `control`, so the deadline counts no computing. An error ends the gang
  * and names the rank that caused it. Either all moves are sends and receives, or none is. */

@@ -153,6 +153,23 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
         carve_split(n, device);
 }
 
+/* Before its first backward pass, the trainer has not yet allocated its activations. */
+static int check_room(const struct nccl *n, size_t needed_bytes, struct err *err)
+{
+    const struct coll_gpu *g = n->gpu;
+    uint64_t free_bytes,
+        held_bytes = g->pool[POOL_WEIGHTS].size_bytes + g->pool[POOL_SUMS].size_bytes;
+    if (!n->c->cfg.leave_half || needed_bytes <= held_bytes)
+        return 0;
+    TRY(device_available_bytes(g->device, &free_bytes, err));
+    if (needed_bytes <= (free_bytes + held_bytes) / 2)
+        return 0;
+    return err_set(err, ERR_NO_MEMORY,
+                   "they need %.1f MB, more than half of the GPU's free %.1f MB; to try anyway, "
+                   "set VIADUCT_GPU_SUMS=on",
+                   (double)needed_bytes / 1e6, (double)(free_bytes + held_bytes) / 1e6);
+}
+
 static int allocate(struct nccl *n, struct err *err)
 {
     struct coll_gpu *g = n->gpu;
@@ -162,8 +179,9 @@ static int allocate(struct nccl *n, struct err *err)
     bool split = n->c->cfg.parts;
     uint64_t owned_offset = split ? arena_bytes(n) / sizeof(float) : n->c->first_offset;
     carve_sums(n, &device, &host);
-    TRY(gpu_reserve(g, POOL_WEIGHTS, arena_bytes(n) + split * n->c->owned_elems * sizeof(float),
-                    err));
+    size_t weights_bytes = arena_bytes(n) + split * n->c->owned_elems * sizeof(float);
+    TRY(check_room(n, weights_bytes + device.size_bytes, err));
+    TRY(gpu_reserve(g, POOL_WEIGHTS, weights_bytes, err));
     TRY(gpu_reserve(g, POOL_SUMS, device.size_bytes, err));
     TRY(gpu_reserve(g, POOL_HOST_WEIGHTS, n->c->owned_elems * sizeof(float), err));
     TRY(gpu_reserve(g, POOL_HOST_SUMS, host.size_bytes, err));
@@ -180,6 +198,22 @@ static int allocate(struct nccl *n, struct err *err)
     TRY(stream_copy(g->stream[STREAM_FROM_HOST], n->device_block, SPACE_DEVICE, n->block,
                     SPACE_HOST, (n->c->block_count + 1) * sizeof *n->block, &h, err));
     return handle_wait(h, COPY_TIMEOUT_MS, err);
+}
+
+static int allocate_together(struct nccl *n, struct err *err)
+{
+    struct err why = ERR_INIT;
+    uint64_t all[LANES_MAX];
+    if (allocate(n, &why) < 0)
+        err_wrap(&why, "buffers for sums on the GPU");
+    if (why.code < 0 && why.code != ERR_NO_MEMORY)
+        return *err = why, coll_fail(n->control, err);
+    TRY(gpu_vote(n->control, 0, all, &why, err));
+    if (why.code == 0)
+        return 0;
+    for (unsigned p = 0; p < POOL_LENT; p++)
+        gpu_release(n->gpu, p);
+    return *err = why, err->code;
 }
 
 static int agree(struct nccl *n, struct err *err)
@@ -220,10 +254,7 @@ int nccl_open(struct coll *c, struct err *err)
     TRY(open_control(n, err));
     if (agree(n, err) < 0)
         return coll_fail(n->control, err);
-    if (allocate(n, err) < 0) {
-        err_wrap(err, "buffers for sums on the GPU (VIADUCT_NCCL=off sums in host memory)");
-        return coll_fail(n->control, err);
-    }
+    TRY(allocate_together(n, err));
     if (c->cfg.parts)
         return 0;
     int rc = coll_thread(&n->thread, nccl_sum_rounds, n);

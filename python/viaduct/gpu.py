@@ -20,9 +20,9 @@ from .sums import Indexed, LaneSum, Weights, add_scaled
 from .tensors import FROZEN, ROUNDED, Arena, Held
 
 VARIABLE = "VIADUCT_GPU_SUMS"
-# An estimate of the fp32 models that the library keeps on the GPU: weights, sums of lanes, and what
-# other ranks send. Of a split model each is the size of this rank's part. They may take half of the
-# free memory; activations need the rest.
+# The fp32 models that a rank with one lane keeps on the GPU: weights, sums, and what other ranks
+# send. Of a split model each is the size of this rank's part. They may take half of the free
+# memory; activations need the rest. The library checks again when it knows the lanes.
 # The optimizer does not count: the library places it after the first step, if there is room.
 COPIES = 6
 

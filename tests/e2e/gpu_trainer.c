@@ -3,6 +3,7 @@
  *   TRAINER_DEVICES   one character per rank: the number of its GPU, or `c` for plain host pointers
  *   TRAINER_HOSTS     one digit per rank: the host that it pretends to be on
  *   TRAINER_CRAMPED   the rank whose GPU has no memory left after the first step has begun
+ *   TRAINER_FREE      rank 1 leaves so many bytes of its GPU free before the first step
  *   TRAINER_PAUSE     the step that takes more than a second in the first launch
  *   TRAINER_GPU_FAULT becomes FAKE_CUDA_FAIL in the first launch only
  *   TRAINER_FAULT     becomes FAKE_NCCL_FAULT in the first launch only */
@@ -119,18 +120,22 @@ static long number(const char *variable)
     return text ? strtol(text, NULL, 10) : -1;
 }
 
-static void disturb(long step)
+static void occupy(uint64_t left_bytes)
 {
+    struct device *d = stream_device(on_gpu.stream);
     struct err err = ERR_INIT;
     uint64_t free_bytes;
     void *activations;
+    CHECK(device_available_bytes(d, &free_bytes, &err) == 0);
+    CHECK(device_alloc(d, free_bytes - left_bytes, &activations, &err) == 0);
+}
+
+static void disturb(long step)
+{
     if (step == number("TRAINER_PAUSE") && number("VIADUCT_INCARNATION") == 1)
         nanosleep(&(struct timespec){1, 100000000}, NULL);
-    if (step == 0 && number("TRAINER_CRAMPED") == number("VIADUCT_RANK")) {
-        struct device *d = stream_device(on_gpu.stream);
-        CHECK(device_available_bytes(d, &free_bytes, &err) == 0);
-        CHECK(device_alloc(d, free_bytes, &activations, &err) == 0);
-    }
+    if (step == 0 && number("TRAINER_CRAMPED") == number("VIADUCT_RANK"))
+        occupy(0);
 }
 
 static int train(const char *device)
@@ -147,6 +152,8 @@ static int train(const char *device)
     TRY(viaduct_join(&config, &v, &error));
     if (device)
         open_gpu(device);
+    if (number("TRAINER_FREE") >= 0 && number("VIADUCT_RANK") == 1)
+        occupy((uint64_t)number("TRAINER_FREE"));
     for (;;) {
         struct viaduct_step step;
         struct viaduct_totals totals[LANES_MAX] = {{0}};

@@ -64,6 +64,13 @@ def fallbacks(w, wanted):
     train(w, "ranks that share a GPU", one_site(2), "00", wanted, "share a GPU")
     train(w, "a rank without a GPU", one_site(3), "0c1", wanted, "rank 1 has no GPU")
     train(w, "VIADUCT_NCCL=off", one_site(1), "0", wanted, "is off", VIADUCT_NCCL="off")
+    # A rank with four lanes needs about 4.5 arenas, and one of them before it has lanes.
+    for arenas, wish, logged in ((7, "auto", "rank 1: buffers for sums on the GPU: they need"),
+                                 (7, "on", "over nccl, lanes [0, 8)"),
+                                 (3, "on", "slower than NCCL: rank 1: buffers")):
+        train(w, f"room for {arenas} arenas on one GPU, VIADUCT_GPU_SUMS={wish}", one_site(2), "01",
+              wanted, logged, FAKE_CUDA_MEMORY_MB="16", TRAINER_FREE=str(arenas * ARENA_BYTES),
+              VIADUCT_GPU_SUMS=wish)
 
 
 def faults(w, wanted):
