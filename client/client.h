@@ -136,6 +136,7 @@ struct viaduct {
     char value_name[VALUE_NAMES_LIMIT][VALUE_NAME_BYTES];
     /* the flat arena at version 0, made when first asked for */
     float *seed;
+    struct coll_run own; /* the blocks that this rank seeds; they stay when the lanes change */
     /* of the trainer, while it waits: the loop's thread would be silent for as long as that
      * takes */
     bool seed_wanted;

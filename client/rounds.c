@@ -166,6 +166,7 @@ static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err
     v->tells_past = settings_own(v) && some_own_nothing(v, ranks_of(v));
     uint32_t first, count;
     coll_owned_blocks(v->coll, &first, &count);
+    v->own = coll_blocks(&v->layout, first, first + count);
     rank_open(&v->core, lanes, first, count);
     return 0;
 }

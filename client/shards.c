@@ -134,6 +134,12 @@ static void contribute(struct viaduct *v, const struct rank_action *a)
     }
 }
 
+void viaduct_init_range(const struct viaduct *v, uint64_t *first, uint64_t *count)
+{
+    *first = v ? v->own.first_offset : 0;
+    *count = v ? v->own.elems : 0;
+}
+
 /* NULL: no memory. */
 float *client_make_seed(const struct viaduct *v, struct err *err)
 {

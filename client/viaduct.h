@@ -176,7 +176,11 @@ VIADUCT_API void viaduct_leave(struct viaduct *v);
 VIADUCT_API uint64_t viaduct_elements(const struct viaduct *v);
 /* first element of a tensor in the flat arena; UINT64_MAX: there is no such tensor */
 VIADUCT_API uint64_t viaduct_offset(const struct viaduct *v, uint32_t tensor);
-/* The same two for the part arena; without viaduct_config.part, that is the flat arena. */
+/* For viaduct_config.init: this rank uses only elements [*first, *first + *count) of the arena that
+ * init fills. Other elements may stay untouched, and then take no memory. */
+VIADUCT_API void viaduct_init_range(const struct viaduct *v, uint64_t *first, uint64_t *count);
+/* As viaduct_elements and viaduct_offset, for the part arena. Without viaduct_config.part, that
+ * is the flat arena. */
 VIADUCT_API uint64_t viaduct_part_elements(const struct viaduct *v);
 VIADUCT_API uint64_t viaduct_part_offset(const struct viaduct *v, uint32_t tensor);
 /* of the job */

@@ -88,6 +88,7 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_leave", None, [c.c_void_p]),
     ("viaduct_elements", c.c_uint64, [c.c_void_p]),
     ("viaduct_offset", c.c_uint64, [c.c_void_p, c.c_uint32]),
+    ("viaduct_init_range", None, [c.c_void_p, c.POINTER(c.c_uint64), c.POINTER(c.c_uint64)]),
     ("viaduct_part_offset", c.c_uint64, [c.c_void_p, c.c_uint32]),
     ("viaduct_lanes", c.c_uint32, [c.c_void_p]),
     ("viaduct_batch", c.c_uint32, [c.c_void_p]),
@@ -204,6 +205,12 @@ class Rank:
     def _check(self, code: int) -> None:
         if code < 0:
             raise ViaductError(self._error.text.decode(errors="replace"), code)
+
+    def init_range(self) -> range:
+        """The elements of the flat arena that init must fill."""
+        first, count = c.c_uint64(), c.c_uint64()
+        self._lib.viaduct_init_range(self._handle, c.byref(first), c.byref(count))
+        return range(first.value, first.value + count.value)
 
     def next(self) -> Now:
         """Waits for the weights of the next step."""

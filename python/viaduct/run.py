@@ -289,8 +289,10 @@ class Run:
             if self._first is None:
                 exit_now(EXIT_AGAIN)        # the run is back at its start, and so is the script
             places = self._arena.slices(floats(address, self._arena.elements))
+            own, offsets = self._joined.init_range(), self._joined.offsets
             for i, tensor in self._first.items():
-                places[i].copy_(tensor)
+                if offsets[i] < own.stop and own.start < offsets[i] + tensor.numel():
+                    places[i].copy_(tensor)
         except BaseException as why:        # ctypes would print it, and the weights stay zero
             print(f"viaduct: first weights: {type(why).__name__}: {why}", flush=True)
             exit_now(1)

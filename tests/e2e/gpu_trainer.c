@@ -29,12 +29,23 @@ static struct viaduct_error error;
 static struct memory on_gpu; /* no pointer: no GPU */
 static float *weights, *gradient;
 
+static long number(const char *variable)
+{
+    const char *text = getenv(variable);
+    return text ? strtol(text, NULL, 10) : -1;
+}
+
 static void init(void *arg, uint64_t seed, float *arena)
 {
+    uint64_t first, count;
     (void)arg;
     for (unsigned t = EMBEDDING; t <= FROZEN; t++)
         for (uint64_t i = 0; i < tensors[t].dims[0]; i++)
             arena[viaduct_offset(v, t) + i] = (float)((i + seed) % 31) / 31;
+    viaduct_init_range(v, &first, &count);
+    CHECK(count < viaduct_elements(v) - LAYOUT_ALIGN || number("VIADUCT_RANKS") == 1);
+    memset(arena, 0xff, first * sizeof *arena); /* NaNs, which nobody may read */
+    memset(arena + first + count, 0xff, (viaduct_elements(v) - first - count) * sizeof *arena);
 }
 
 static void compute(const float *w, unsigned lane, float *g, struct viaduct_totals *totals)
@@ -112,12 +123,6 @@ static void open_gpu(const char *name)
     CHECK(device_open(name, &d, &err) == 0 && stream_open(d, &on_gpu.stream, &err) == 0);
     CHECK(device_alloc(d, size_bytes, &on_gpu.pointer, &err) == 0);
     CHECK((weights = malloc(size_bytes)) && (gradient = malloc(size_bytes)));
-}
-
-static long number(const char *variable)
-{
-    const char *text = getenv(variable);
-    return text ? strtol(text, NULL, 10) : -1;
 }
 
 static void occupy(uint64_t left_bytes)

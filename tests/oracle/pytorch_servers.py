@@ -71,6 +71,9 @@ class Rank:
                     lane[o:o + size] = 0
         self.groups, self.clip, self.joined, self.init = None, 0.0, True, init
 
+    def init_range(self):
+        return range(self.elements)
+
     def next(self):
         s = self.s
         if s.weights is None:
