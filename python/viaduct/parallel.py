@@ -169,6 +169,18 @@ def check(name: str, tensor: torch.Tensor, trained: bool) -> None:
                          'fully_shard(model, mesh=viaduct.mesh()["shard"]).')
 
 
+def fsdp_modules(*models: Optional[torch.nn.Module]) -> List[Any]:
+    return [m for model in models if model is not None for m in model.modules()
+            if any(kind.__name__ == "FSDPModule" for kind in type(m).__mro__)]
+
+
+def reshard(modules: List[Any]) -> None:
+    """After a forward pass without a backward pass, FSDP keeps whole copies of some parameters. The
+    next forward pass would use them instead of the parts."""
+    for module in modules:
+        module.reshard()
+
+
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """The memory that this rank has of a tensor; writing to it changes the tensor."""
     return tensor.to_local() if hasattr(tensor, "placements") else tensor

@@ -65,6 +65,8 @@ class Run:
             warnings.warn("viaduct.join: the optimizer has moments already. The parameter servers "
                           "begin with none.", stacklevel=3)
         groups = optimizer.param_groups
+        fsdp_modules = parallel.fsdp_modules(model, ema)
+        parallel.reshard(fsdp_modules)
         ignored = frozen.find(unwrap(model), groups) if ignore_frozen_params else []
         held = tensors_of(unwrap(model), groups, [p for _, p in ignored])
         if ema is not None:
@@ -106,7 +108,7 @@ class Run:
                                   lambda why: parallel.lost_rank(why) or ends_only_process(why))
         self._reporter.install()
         atexit.register(self._on_exit, os.getpid())
-        self._arena = Arena(held, self._joined.offsets, self._joined.elements)
+        self._arena = Arena(held, self._joined.offsets, self._joined.elements, fsdp_modules)
         arguments = (self._joined, self._arena, optimizer, rules, scales, len(held) - 2,
                      len(held) - 1, ignored)
         self._steps = (LocalSteps(*arguments, gpu=sums_on, outer=self._outer) if self._outer

@@ -6,7 +6,7 @@ from typing import Callable, Dict, List, Tuple
 import torch
 
 from .library import Rank
-from .parallel import clip_, local, local_gradient, mean_of
+from .parallel import clip_, local, local_gradient, mean_of, reshard
 from .staging import Stages, apart
 from .tensors import DELTA, FROZEN, Arena, from_bytes, to_bytes
 
@@ -39,6 +39,7 @@ class Weights:
 
     def load(self, address: int) -> None:
         """address: of the step's weights."""
+        reshard(self._arena.fsdp_modules)
         with torch.no_grad():
             self._copy_in(address, [] if self._filled else self.frozen)     # they do not change
             for i, tensor in self.integers:

@@ -160,8 +160,10 @@ def from_bytes(kept: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 class Arena:
     """Views of the flat arena, one for each name that has elements of its own."""
 
-    def __init__(self, held: List[Held], offsets: List[int], elements: int) -> None:
+    def __init__(self, held: List[Held], offsets: List[int], elements: int,
+                 fsdp_modules: Iterable[Any] = ()) -> None:
         self.held = held
+        self.fsdp_modules = list(fsdp_modules)
         self.elements = elements
         self.gives = [h.gives for h in held]
         self._places = [(i, offsets[i], h.dims) for i, h in enumerate(held) if not h.alias]

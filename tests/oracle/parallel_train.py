@@ -33,10 +33,11 @@ class Net(nn.Module):
         self.enter, self.layers, self.leave = nn.Linear(10, 24), nn.ModuleList(Layer() for _ in range(2)), nn.Linear(24, 5)
         self.enter.bias.requires_grad_(False)
         self.gain = nn.Parameter(torch.ones(1))     # most ranks have nothing of it
-        self.register_buffer("turns", torch.tensor(0))
+        self.register_buffer("turns", torch.tensor(7))
 
     def forward(self, x):
-        x = self.enter(x)
+        self.turns += torch.is_grad_enabled()
+        x = self.enter(x) * (1 + self.turns % 3 / 10)
         for layer in self.layers:
             x = layer(x)
         return self.leave(x) * self.gain
@@ -54,6 +55,8 @@ if os.environ["KIND"] == "parallel":
         for part in (*model.layers, model):
             fully_shard(part, mesh=None if os.environ.get("DEFAULT_MESH") else mesh["shard"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+evaluate = torch.no_grad()(lambda: model(data[:2][0].to(DEVICE)))       # FSDP then keeps whole copies of the root's parameters
+evaluate()
 run = viaduct.join(model, optimizer, samples=SAMPLES)
 for x, y in run.loader(data, batch_size=int(os.environ["SIZE"])):
     time.sleep(float(os.environ.get("SLOW", 0)))
@@ -61,4 +64,6 @@ for x, y in run.loader(data, batch_size=int(os.environ["SIZE"])):
     run.clip_grad_norm_(1.0)
     optimizer.step()
     optimizer.zero_grad()
+    if run.step % 5 == 4:
+        evaluate()
 run.leave()
