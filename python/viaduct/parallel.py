@@ -10,6 +10,7 @@ tensor, so nobody gathers a whole model.
 """
 from __future__ import annotations
 
+import math
 import os
 from typing import Any, Dict, List, NamedTuple, Optional, Tuple
 
@@ -138,6 +139,12 @@ def place_of(tensor: Any) -> Optional[Place]:
         if not hasattr(placement, "dim"):
             raise TypeError(f"viaduct.join: a parameter with the placement {placement} is not "
                             "supported; shard or replicate it.")
+        later = math.prod(tensor.device_mesh.size(d) for d, p in by_dim[dim + 1:]
+                          if getattr(p, "dim", None) == placement.dim)
+        if getattr(placement, "split_factor", later) != later:
+            raise TypeError(f"viaduct.join: a parameter with the placements {placements} is not "
+                            "supported, because a rank's part is not contiguous. Use one parameter "
+                            "for each matrix of a fused layer.")
         first, count = region[placement.dim]
         chunk = -(-count // size)       # as torch.chunk
         lo, hi = min(chunk * at[dim], count), min(chunk * (at[dim] + 1), count)

@@ -123,20 +123,25 @@ def local_steps(w, one, pair, four):
 def refusals():
     """In this process, as rank 1 of four. PyTorch's fake backend needs no other ranks."""
     from torch.distributed.tensor import DTensor, Shard
+    from torch.distributed.tensor.placement_types import _StridedShard
     from torch.testing._internal.distributed.fake_pg import FakeStore
     from viaduct import parallel
     torch.distributed.init_process_group("fake", store=FakeStore(), rank=1, world_size=4)
     mesh = torch.distributed.init_device_mesh("cpu", (2, 2), mesh_dim_names=parallel.DIMS)
 
-    def refused(dim):
+    def error_of(dim, placement=Shard(0)):
+        tensor = DTensor.from_local(torch.ones(4), mesh[dim], [placement]) if dim else torch.ones(4)
         try:
-            parallel.check("w", DTensor.from_local(torch.ones(2), mesh[dim], [Shard(0)]) if dim else torch.ones(2), True)
-        except ValueError as why:
-            return "'w' is not sharded" in str(why)
-        return False
+            parallel.place_of(tensor)
+            parallel.check("w", tensor, True)
+        except (TypeError, ValueError) as why:
+            return str(why)
+        return ""
 
     with mock.patch.dict(os.environ, VIADUCT_RANK="1", VIADUCT_PARALLEL="shard=2,tensor=2"):
-        test("a parameter that FSDP does not shard is refused, also if tensor parallelism splits it", refused(None) and refused("tensor") and not refused("shard"))
+        test("a parameter that FSDP does not shard is refused, also if tensor parallelism splits it",
+             all("'w' is not sharded" in error_of(dim) for dim in (None, "tensor")) and not error_of("shard"))
+        test("a part with gaps is refused", "not contiguous" in error_of("shard", _StridedShard(0, split_factor=2)))
     torch.distributed.destroy_process_group()
 
 
