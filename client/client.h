@@ -39,6 +39,7 @@ struct viaduct {
     struct tensor_part *parts; /* by tensor; NULL: the trainer has not declared any */
     uint32_t lanes_at_once;
     bool drafts;
+    uint64_t device_reserve_bytes;
     /* calls of the trainer in its steps: one that computes for hours gets on */
     atomic_ullong progress;
     struct rundir run;
@@ -77,8 +78,7 @@ struct viaduct {
     struct rank_out out;
     struct coll_gpu *gpu; /* of `device` */
     bool nccl_off;        /* by the user */
-    bool sums_forced;     /* by the user: whatever the GPU's free memory */
-    bool over_nccl;       /* as the gang agreed at its first opening, while the memory suffices */
+    bool over_nccl;       /* as the gang has agreed */
     unsigned openings;
     struct coll *coll;
     bool touched;                     /* its memory */

@@ -100,6 +100,7 @@ static int join(struct viaduct *v, const struct viaduct_config *c, struct err *e
         snprintf(v->device, sizeof v->device, "%s", c->device);
     v->model_ranks = c->model_ranks;
     v->drafts = c->drafts;
+    v->device_reserve_bytes = c->device_reserve_bytes;
     v->lanes_at_once = c->lanes_at_once;
     TRY(identify(v, c, err));
     TRY(declare(v, c, err));

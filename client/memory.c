@@ -56,12 +56,10 @@ static int memory_of(struct viaduct *v, struct viaduct_memory m, struct memory *
 int client_open_gpu(struct viaduct *v, struct err *err)
 {
     const char *use = getenv("VIADUCT_NCCL"), *limit = getenv("VIADUCT_NCCL_TIMEOUT");
-    const char *sums = getenv("VIADUCT_GPU_SUMS");
     char *end = NULL;
     if (!v->device[0])
         return 0;
     v->nccl_off = use && strcmp(use, "off") == 0;
-    v->sums_forced = sums && strcmp(sums, "on") == 0;
     if (use && *use && !v->nccl_off && strcmp(use, "auto") != 0)
         return err_set(err, ERR_USAGE, "VIADUCT_NCCL is '%.40s'; set it to auto or off", use);
     long seconds = limit && *limit ? strtol(limit, &end, 10) : NCCL_TIMEOUT_S;

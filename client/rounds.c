@@ -87,7 +87,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
                             .encoding = v->plan.encoding,
                             .any_order = !v->plan.deterministic,
                             .drafts = v->drafts,
-                            .leave_half = !v->works && !v->sums_forced,
+                            .reserve_bytes = v->works ? 0 : v->device_reserve_bytes,
                             .segment = v->segment,
                             .port = v->port,
                             .where = &v->gang,
@@ -107,7 +107,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
     struct coll *coll = NULL;
     int rc = coll_open(&c, &coll, err);
     pthread_mutex_lock(&v->lock);
-    if (rc == ERR_CONFLICT && v->over_nccl && !v->shard_on_gpu) {
+    if (rc < 0 && v->over_nccl && coll_gpu_refused(v->gpu) && !v->shard_on_gpu) {
         log_fallback(v, err);
         v->over_nccl = false;
         return open_transport(v, lanes, err);
@@ -119,7 +119,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
     v->coll = coll;
     v->touched = false;
     log_missing_tls(v, transport);
-    if (v->gpu && v->openings == 1) /* only to agree on NCCL */
+    if (lanes.lo == lanes.hi) /* the sums of its lanes may take another transport */
         return 0;
     log_info(&v->log, "%u rank%s sum%s over %s, lanes [%u, %u)", c.ranks, c.ranks == 1 ? "" : "s",
              c.ranks == 1 ? "s" : "", c.transport, lanes.lo, lanes.hi);

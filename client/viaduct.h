@@ -157,6 +157,9 @@ struct viaduct_config {
      * viaduct_part_offset. With `device`, the sums begin only in viaduct_contribute. The program
      * may use NCCL itself, but its transfers must have ended by then. */
     const struct viaduct_part *part;
+    /* With `device`: GPU memory that the program will allocate in its first step. If the sums do
+     * not fit beside it, the site makes them in host memory. */
+    uint64_t device_reserve_bytes;
 };
 
 /* Tests a value of viaduct_config.device before viaduct_join. The error gives the reason: no

@@ -54,6 +54,9 @@ void coll_gpu_count_failures(struct coll_gpu *g, const char *run_path, const cha
  * entry `why` is ERR_INIT, or this rank's reason against NCCL. On return all ranks have the same
  * `why`: with code 0 they may open the transport "nccl". A single rank loads no library. */
 int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err);
+/* After coll_open has failed with nccl. True: all ranks have agreed that they cannot use it, for
+ * want of memory for example. They have freed their buffers, and may open a host transport. */
+bool coll_gpu_refused(const struct coll_gpu *g);
 struct device *coll_gpu_device(const struct coll_gpu *g);
 /* Memory and a stream for one other user, until coll_gpu_close. To free them waits for the whole
  * GPU, and only that call knows whether NCCL hangs. After ERR_NO_MEMORY g stays usable. */
@@ -95,7 +98,7 @@ struct coll_config {
     enum encoding encoding; /* nccl: of parameters in coll_staged_block */
     bool any_order;         /* nccl: NCCL may add, so the bits depend on the ranks */
     bool drafts;            /* nccl: keep memory for coll_draft_lane, if all ranks ask for it */
-    bool leave_half;        /* nccl: take at most half of the GPU's free memory */
+    uint64_t reserve_bytes; /* nccl: GPU memory that must stay free */
     /* shm, tcp: ranks notice and name a dead rank of their own host, without coll_abort_segment */
     bool watch_ranks;
     /* shm, tcp: name of this host's POSIX segment, by coll_segment_name; made by whoever comes
@@ -129,8 +132,6 @@ struct coll_config {
     uint64_t timeout_ms;
 };
 
-/* With nccl, all ranks get ERR_CONFLICT if one of them lacks the memory. They have then freed their
- * buffers, and may open a host transport instead. */
 int coll_open(const struct coll_config *config, struct coll **out, struct err *err);
 void coll_close(struct coll *c); /* the last one out removes the segment */
 /* Any thread, any time, also from outside by coll_abort_segment: every wait of every rank returns

@@ -45,6 +45,11 @@ int gpu_reserve(struct coll_gpu *g, unsigned pool, size_t size_bytes, struct err
     return 0;
 }
 
+bool coll_gpu_refused(const struct coll_gpu *g)
+{
+    return g->refused;
+}
+
 struct device *coll_gpu_device(const struct coll_gpu *g)
 {
     return g->device;
@@ -383,7 +388,11 @@ static int try_links(struct coll *host, struct coll_gpu *g, struct err *why, str
 {
     struct comm_move move[2 * LANES_MAX];
     unsigned count = 0, self = host->cfg.rank;
-    TRY(gpu_reserve(g, POOL_SUMS, LANES_MAX * sizeof(float), err));
+    uint64_t all[LANES_MAX];
+    gpu_reserve(g, POOL_SUMS, LANES_MAX * sizeof(float), why);
+    TRY(gpu_vote(host, 0, all, why, err));
+    if (why->code < 0)
+        return 0;
     float *at = g->pool[POOL_SUMS].memory;
     for (unsigned r = 0; r < host->cfg.ranks; r++) {
         if (r == self)

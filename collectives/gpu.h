@@ -41,7 +41,8 @@ struct coll_gpu {
     const struct comm_ops *ops;
     struct comm *comm; /* NULL with one rank */
     unsigned ranks;    /* of `comm` */
-    bool aborting;     /* a thread of its own has `comm` */
+    bool refused;
+    bool aborting; /* a thread of its own has `comm` */
     pthread_t aborter;
     atomic_bool aborted;
     char failures_path[BREAKER_PATH_BYTES]; /* "": failures are not counted */

@@ -153,21 +153,23 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
         carve_split(n, device);
 }
 
-/* Before its first backward pass, the trainer has not yet allocated its activations. */
 static int check_room(const struct nccl *n, size_t needed_bytes, struct err *err)
 {
     const struct coll_gpu *g = n->gpu;
     uint64_t free_bytes,
         held_bytes = g->pool[POOL_WEIGHTS].size_bytes + g->pool[POOL_SUMS].size_bytes;
-    if (!n->c->cfg.leave_half || needed_bytes <= held_bytes)
+    uint64_t reserve_bytes = n->c->cfg.reserve_bytes;
+    if (!reserve_bytes || needed_bytes <= held_bytes)
         return 0;
     TRY(device_available_bytes(g->device, &free_bytes, err));
-    if (needed_bytes <= (free_bytes + held_bytes) / 2)
+    free_bytes += held_bytes;
+    if (reserve_bytes <= free_bytes && needed_bytes <= free_bytes - reserve_bytes)
         return 0;
     return err_set(err, ERR_NO_MEMORY,
-                   "they need %.1f MB, more than half of the GPU's free %.1f MB; to try anyway, "
-                   "set VIADUCT_GPU_SUMS=on",
-                   (double)needed_bytes / 1e6, (double)(free_bytes + held_bytes) / 1e6);
+                   "they need at least %.1f MB; the GPU has %.1f MB free, and the program keeps "
+                   "%.1f MB of them for its activations",
+                   (double)needed_bytes / 1e6, (double)free_bytes / 1e6,
+                   (double)reserve_bytes / 1e6);
 }
 
 static int allocate(struct nccl *n, struct err *err)
@@ -213,6 +215,7 @@ static int allocate_together(struct nccl *n, struct err *err)
         return 0;
     for (unsigned p = 0; p < POOL_LENT; p++)
         gpu_release(n->gpu, p);
+    n->gpu->refused = true;
     return *err = why, err->code;
 }
 

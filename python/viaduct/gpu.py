@@ -20,11 +20,11 @@ from .sums import Indexed, LaneSum, Weights, add_scaled
 from .tensors import FROZEN, ROUNDED, Arena, Held
 
 VARIABLE = "VIADUCT_GPU_SUMS"
-# The fp32 models that a rank with one lane keeps on the GPU: weights, sums, and what other ranks
-# send. Of a split model each is the size of this rank's part. They may take half of the free
+# The fp32 models that a rank with one lane keeps on the GPU: weights, sums, what other ranks send,
+# and the Exchange. A rank of a split model keeps six of its part. They may take half of the free
 # memory; activations need the rest. The library checks again when it knows the lanes.
 # The optimizer does not count: the library places it after the first step, if there is room.
-COPIES = 6
+COPIES, SPLIT_COPIES = 4, 6
 
 
 class Gpu:
@@ -51,7 +51,8 @@ def _obstacle(held: List[Held], gpu: Gpu, forced: bool) -> str:
     for h in held:
         if h.tensor is not None and h.flags != FROZEN and h.tensor.device != gpu.device:
             return f"'{h.name}' is on {h.tensor.device}, not on {gpu.device}"
-    needed = 4 * COPIES * sum(math.prod(h.shape) for h in held if not h.alias)
+    copies = COPIES if parallel.model_ranks() == 1 else SPLIT_COPIES
+    needed = 4 * copies * sum(math.prod(h.shape) for h in held if not h.alias)
     free = gpu.free_bytes()
     if 2 * needed > free and not forced:
         return (f"sums on the GPU need about {needed >> 20} MB, more than half of its free "
@@ -92,10 +93,11 @@ def join_fields(held: List[Held], gpu: Optional[Gpu], local_steps: bool) -> Dict
     """The fields of library.Config that depend on where the library sums."""
     if gpu is None:
         return {}
+    reserve = 0 if os.environ.get(VARIABLE) == "on" else gpu.free_bytes() // 2
+    fields = {"device": gpu.name.encode(), "device_reserve_bytes": reserve}
     if parallel.model_ranks() == 1:
-        return {"device": gpu.name.encode(), "drafts": not local_steps and overlaps()}
-    return {"device": gpu.name.encode(),
-            "part": library.parts([h.region for h in held], [h.gives for h in held])}
+        return dict(fields, drafts=not local_steps and overlaps())
+    return dict(fields, part=library.parts([h.region for h in held], [h.gives for h in held]))
 
 
 def _is_small(held: Held) -> bool:

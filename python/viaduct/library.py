@@ -52,7 +52,7 @@ class Config(c.Structure):
                 ("nesterov", c.c_bool), ("skip_nonfinite", c.c_bool), ("momentum", c.c_bool),
                 ("drafts", c.c_bool), ("model_ranks", c.c_uint32),
                 ("lanes_at_once", c.c_uint32), ("every", c.c_uint32), ("device", c.c_char_p),
-                ("part", c.POINTER(Part))]
+                ("part", c.POINTER(Part)), ("device_reserve_bytes", c.c_uint64)]
 
 
 class Step(c.Structure):

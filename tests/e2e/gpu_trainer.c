@@ -4,6 +4,7 @@
  *   TRAINER_HOSTS     one digit per rank: the host that it pretends to be on
  *   TRAINER_CRAMPED   the rank whose GPU has no memory left after the first step has begun
  *   TRAINER_FREE      rank 1 leaves so many bytes of its GPU free before the first step
+ *   TRAINER_RESERVE   viaduct_config.device_reserve_bytes
  *   TRAINER_PAUSE     the step that takes more than a second in the first launch
  *   TRAINER_GPU_FAULT becomes FAKE_CUDA_FAIL in the first launch only
  *   TRAINER_FAULT     becomes FAKE_NCCL_FAULT in the first launch only */
@@ -145,15 +146,17 @@ static void disturb(long step)
 
 static int train(const char *device)
 {
-    struct viaduct_config config = {.size = sizeof config,
-                                    .rank = -1,
-                                    .incarnation = -1,
-                                    .tensor = tensors,
-                                    .tensor_count = TENSORS,
-                                    .samples_per_pass = 4096,
-                                    .init = init,
-                                    .lanes_at_once = 1,
-                                    .device = device};
+    struct viaduct_config config = {
+        .size = sizeof config,
+        .rank = -1,
+        .incarnation = -1,
+        .tensor = tensors,
+        .tensor_count = TENSORS,
+        .samples_per_pass = 4096,
+        .init = init,
+        .lanes_at_once = 1,
+        .device = device,
+        .device_reserve_bytes = (uint64_t)MAX(number("TRAINER_RESERVE"), 0)};
     TRY(viaduct_join(&config, &v, &error));
     if (device)
         open_gpu(device);

@@ -65,12 +65,14 @@ def fallbacks(w, wanted):
     train(w, "a rank without a GPU", one_site(3), "0c1", wanted, "rank 1 has no GPU")
     train(w, "VIADUCT_NCCL=off", one_site(1), "0", wanted, "is off", VIADUCT_NCCL="off")
     # A rank with four lanes needs about 4.5 arenas, and one of them before it has lanes.
-    for arenas, wish, logged in ((7, "auto", "rank 1: buffers for sums on the GPU: they need"),
-                                 (7, "on", "over nccl, lanes [0, 8)"),
-                                 (3, "on", "slower than NCCL: rank 1: buffers")):
-        train(w, f"room for {arenas} arenas on one GPU, VIADUCT_GPU_SUMS={wish}", one_site(2), "01",
-              wanted, logged, FAKE_CUDA_MEMORY_MB="16", TRAINER_FREE=str(arenas * ARENA_BYTES),
-              VIADUCT_GPU_SUMS=wish)
+    for free, reserve, logged in ((7, 2, "over nccl"), (7, 4, "for its activations"),
+                                  (0, 0, "rank 1: cuda:1"), (3, 0, "rank 1: buffers for sums")):
+        directory = train(w, f"a GPU has room for {free} arenas, and {reserve} must stay free",
+                          one_site(2), "01", wanted, logged, FAKE_CUDA_MEMORY_MB="16",
+                          TRAINER_FREE=str(free * ARENA_BYTES),
+                          TRAINER_RESERVE=str(reserve * ARENA_BYTES))
+    test("... a site that has left NCCL does not log that it uses it",
+         "over nccl" not in (directory / "log/worker-onprem-0.jsonl").read_text())
 
 
 def faults(w, wanted):

@@ -367,7 +367,13 @@ static int live(struct rank *r, struct err *why, struct err *err)
         r->config.transport = "nccl";
     for (unsigned g = 0; g < MAX(s->gangs, 1); g++) {
         r->config.gang = s->gangs ? s->gang[g] : (struct lane_range){0, (uint16_t)s->lanes};
-        TRY(reopen(r, 1 + g, err));
+        if (reopen(r, 2 * g + 1, err) < 0) {
+            if (why->code < 0 || !coll_gpu_refused(r->config.gpu))
+                return err->code;
+            *why = *err;
+            r->config.transport = r->config.control;
+            TRY(reopen(r, 2 * g + 2, err));
+        }
         for (unsigned i = 0; i < 2; i++, r->round++) {
             TRY(check_weights(r, i == 0, err));
             TRY(check_sums(r, err));
@@ -435,7 +441,7 @@ static uint64_t run_ranks(struct setting s)
     for (unsigned r = 0; r < s.ranks; r++) {
         if (WIFSTOPPED(status[r]) && kill(pid[r], SIGKILL) == 0)
             waitpid(pid[r], NULL, 0);
-        for (unsigned turn = 0; turn <= ARRAY_LEN(s.gang); turn++) {
+        for (unsigned turn = 0; turn <= 2 * ARRAY_LEN(s.gang); turn++) {
             segment_of(segment, getpid(), turn, s.host[r]);
             shm_remove(segment);
         }

@@ -243,6 +243,19 @@ TEST(ranks_without_a_gpu_of_their_own_fall_back)
     succeeds((struct setting){.ranks = 2, .lanes = 2, .device = ""}, "rank 1 has no GPU");
 }
 
+TEST(ranks_fall_back_if_more_lanes_do_not_fit)
+{
+    struct setting s = {.ranks = 2,
+                        .lanes = 16,
+                        .gangs = 1,
+                        .gang = {{0, 2}, {1, 15}},
+                        .variable = "FAKE_CUDA_MEMORY_MB",
+                        .value = "6"};
+    succeeds(s, NULL);
+    s.gangs = 2;
+    succeeds(s, "rank 1: buffers for sums on the GPU");
+}
+
 TEST(ranks_fall_back_if_nccl_does_not_start)
 {
     struct setting s = {.ranks = 2, .lanes = 2, .variable = "FAKE_NCCL_VERSION", .value = "22606"};
@@ -404,6 +417,7 @@ int main(int argc, char **argv)
         CASE(wrong_parts_are_refused),
         CASE(a_lost_rank_of_a_split_model_is_named),
         CASE(ranks_without_a_gpu_of_their_own_fall_back),
+        CASE(ranks_fall_back_if_more_lanes_do_not_fit),
         CASE(ranks_fall_back_if_nccl_does_not_start),
         CASE(a_dead_rank_is_named),
         CASE(a_dead_rank_is_named_on_all_hosts),

@@ -10,7 +10,7 @@ from viaduct import gpu, library
 
 class Gpu(gpu.Gpu):
     TYPE = "cpu"
-    free, native = 2**40, 0
+    free, native = 2**33, 0       # less than the fake driver has
 
     def __init__(self, device):
         self.device, self.name = device, "cuda:0"
