@@ -250,7 +250,7 @@ struct viaduct_memory {
 VIADUCT_API int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory to,
                                       struct viaduct_error *error);
 /* Any thread. Submits the copy; later calls of the same stream may overwrite the memory.
- * viaduct_contribute waits for it; where sums are made in host memory, at most a minute. */
+ * viaduct_contribute waits for it; without viaduct_config.device, at most a minute. */
 VIADUCT_API int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory from,
                                      struct viaduct_error *error);
 /* The same two for tensors [first, first + count), of which the first is no alias. The pointer is

@@ -5,6 +5,15 @@
 #include "base/base.h"
 #include "collectives/transport.h"
 
+int coll_wait_copy(struct coll *gang, struct handle copy, uint64_t timeout_ms, struct err *err)
+{
+    struct err unused = ERR_INIT;
+    while (gang && handle_wait(copy, WATCH_MS, &unused) == ERR_ABORTED &&
+           gang->ops->watch(gang, &unused) == 0)
+        ;
+    return handle_wait(copy, timeout_ms, err);
+}
+
 static void begin(struct arenas *a)
 {
     a->over = false;
@@ -68,7 +77,7 @@ static bool add_up(struct arenas *a, struct lane_range node)
     for (unsigned i = 0; i < n; i++) {
         nodes[i] = part[i]->node;
         at[i] = arenas_memory(a, part[i]);
-        if (handle_wait(part[i]->copy, COPY_TIMEOUT_MS, &unused) < 0)
+        if (coll_wait_copy(a->gang, part[i]->copy, COPY_TIMEOUT_MS, &unused) < 0)
             return false; /* whoever contributes waits for it too, and says so */
     }
     if (!a->add)
@@ -122,8 +131,8 @@ struct arena_slot *arenas_take(struct arenas *a, unsigned lane)
 int arenas_refused(unsigned lane, struct err *err)
 {
     return err_set(err, ERR_USAGE,
-                   "the gradient of lane %u is late, or the program works on more lanes at once "
-                   "than it declared",
+                   "lane %u has ended already, or more lanes are open than the program declared; "
+                   "end each lane with viaduct_lane_done after its last gradient",
                    lane);
 }
 
@@ -136,7 +145,7 @@ int arenas_copying(struct arenas *a, struct arena_slot *slot, struct handle copy
     if (before.stream != copy.stream || before.ticket < copy.ticket)
         slot->copy = copy;
     pthread_mutex_unlock(&a->lock);
-    return before.stream == copy.stream ? 0 : handle_wait(before, COPY_TIMEOUT_MS, err);
+    return before.stream == copy.stream ? 0 : coll_wait_copy(a->gang, before, COPY_TIMEOUT_MS, err);
 }
 
 int arenas_wait(struct arenas *a, struct err *err)
@@ -144,7 +153,7 @@ int arenas_wait(struct arenas *a, struct err *err)
     int rc = 0;
     for (unsigned i = 0; i < a->count; i++) {
         struct arena_slot *s = &a->slot[i];
-        if (handle_wait(s->copy, COPY_TIMEOUT_MS, err) < 0)
+        if (coll_wait_copy(a->gang, s->copy, COPY_TIMEOUT_MS, err) < 0)
             rc = err_wrap(err, "copying the gradient of lane %u from its device", s->node.lo);
         else
             s->copy = (struct handle){0};

@@ -12,6 +12,13 @@
 
 #define COPY_TIMEOUT_MS 60000 /* of one copy into or out of a device */
 
+#define WATCH_MS 50 /* between checks for an abort, during a wait for the trainer's GPU work */
+
+struct coll;
+/* Waits for a copy that follows the trainer's own work, which may wait long for other ranks. So the
+ * deadline begins only when `gang`, on a host transport, is over. With NULL it begins now. */
+int coll_wait_copy(struct coll *gang, struct handle copy, uint64_t timeout_ms, struct err *err);
+
 enum arena_state { ARENA_FREE, ARENA_OPEN, ARENA_WHOLE };
 struct arena_slot {
     enum arena_state state;
@@ -30,6 +37,7 @@ struct arenas {
     float *memory;
     arenas_add_fn *add; /* NULL: host memory */
     void *add_arg;
+    struct coll *gang;    /* for coll_wait_copy; NULL unless the rank has a GPU */
     pthread_mutex_t lock; /* threads may fill different lanes at the same time */
     struct arena_slot slot[LANES_MAX];
 };

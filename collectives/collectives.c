@@ -52,8 +52,10 @@ static int set_up(struct coll *c, struct err *err)
     TRY(c->ops->open(c, err));
     if (c->ops->device)
         return 0;
-    if (c->cfg.gpu)
+    if (c->cfg.gpu) {
+        c->arenas.gang = c;
         pin(c);
+    }
     return place_sums(c, err);
 }
 
@@ -199,7 +201,7 @@ int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, str
         return split_get(c, part, to, err);
     TRY(memory_copy(to, (struct memory){.pointer = c->weights + part.first_offset},
                     part.elems * sizeof(float), &copy, err));
-    return handle_wait(copy, COPY_TIMEOUT_MS, err);
+    return coll_wait_copy(c->arenas.gang, copy, COPY_TIMEOUT_MS, err);
 }
 
 int coll_wait_lanes(struct coll *c, struct err *err)

@@ -13,15 +13,6 @@ int nccl_drain(struct stream *s, struct err *err)
     return handle_wait(h, COPY_TIMEOUT_MS, err);
 }
 
-/* The trainer's own work may precede the copy, and that may wait long for other ranks. The deadline
- * therefore begins only with the end of the gang. */
-static int wait_for_copy(struct nccl *n, struct handle copy, struct err *err)
-{
-    struct err unused = ERR_INIT;
-    nccl_wait_for_trainer(n, copy, &unused);
-    return handle_wait(copy, COPY_TIMEOUT_MS, err);
-}
-
 /* ---- gradients ---- */
 /* Locked. The first put or the reduce starts a round. */
 static int begin_round(struct nccl *n, struct err *err)
@@ -101,7 +92,7 @@ static int copy_in(struct nccl *n, float *arena, struct handle vacant, struct co
     TRY(stream_after(stream, vacant, err));
     TRY(stream_copy(stream, arena + part.first_offset, SPACE_DEVICE, from.pointer, from.space,
                     part.elems * sizeof(float), &copied, err));
-    return on_host ? wait_for_copy(n, copied, err)
+    return on_host ? coll_wait_copy(n->control, copied, COPY_TIMEOUT_MS, err)
                    : stream_after(n->gpu->stream[STREAM_LANES], copied, err);
 }
 
@@ -324,7 +315,7 @@ static int nccl_get(struct coll *c, struct coll_run part, struct memory to, stru
     TRY(stream_copy(to.space == SPACE_HOST ? n->gpu->stream[STREAM_TO_HOST] : to.stream, to.pointer,
                     to.space, n->weights + part.first_offset, SPACE_DEVICE,
                     part.elems * sizeof(float), &copied, err));
-    return wait_for_copy(n, copied, err);
+    return coll_wait_copy(n->control, copied, COPY_TIMEOUT_MS, err);
 }
 
 static void nccl_abort(struct coll *c, const char *why)

@@ -17,7 +17,6 @@
 #define MOVES_MAX (BUCKETS / 2 * LANES_MAX + (BUCKETS / 2 + LANES_MAX) * LANE_NODES_MAX)
 /* A copy this long reaches the full rate of PCIe, and the network need not wait long for it. */
 #define COPY_BYTES (8u << 20)
-#define WATCH_MS 50 /* between checks for an abort, during a wait for the trainer's GPU work */
 
 /* One maximal tree node of the gang. Each has arenas of its own: the thread reads those of one node
  * while the trainer fills those of the next. */

@@ -12,28 +12,29 @@ static bool is_one_row(const struct tensor_desc *t, const struct tensor_part *pa
            part_piece(t, part, 0, 1).offset + part->elems - 1;
 }
 
-static int copy_now(struct memory to, struct memory from, uint64_t elems, struct err *err)
+static int copy_now(const struct coll *c, struct memory to, struct memory from, uint64_t elems,
+                    struct err *err)
 {
     struct handle copied;
     TRY(memory_copy(to, from, elems * sizeof(float), &copied, err));
-    return handle_wait(copied, COPY_TIMEOUT_MS, err);
+    return coll_wait_copy(c->arenas.gang, copied, COPY_TIMEOUT_MS, err);
 }
 
-static int copy_rows(const struct tensor_desc *t, const struct tensor_part *part,
-                     enum piece_direction direction, float *tensor, struct memory theirs,
-                     struct err *err)
+static int copy_rows(const struct coll *c, const struct tensor_desc *t,
+                     const struct tensor_part *part, enum piece_direction direction, float *tensor,
+                     struct memory theirs, struct err *err)
 {
     struct memory packed = {.pointer = malloc(part->elems * sizeof(float))};
     if (!packed.pointer)
         return err_set(err, ERR_NO_MEMORY, "no memory for a part of tensor '%s'", t->name);
-    int rc = direction == PIECE_UNPACK ? copy_now(packed, theirs, part->elems, err) : 0;
+    int rc = direction == PIECE_UNPACK ? copy_now(c, packed, theirs, part->elems, err) : 0;
     for (uint64_t at = 0; rc == 0 && at < part->elems;) {
         struct kernel_piece piece = part_piece(t, part, at, part->elems);
         piece_copy(&piece, direction, tensor, packed.pointer);
         at += piece.elems;
     }
     if (direction == PIECE_PACK)
-        rc = copy_now(theirs, packed, part->elems, err);
+        rc = copy_now(c, theirs, packed, part->elems, err);
     if (rc != ERR_ABORTED) /* after a deadline the copy may still run */
         free(packed.pointer);
     return rc;
@@ -55,7 +56,7 @@ static int copy_parts(const struct coll *c, struct coll_run run, enum piece_dire
             continue;
         theirs.pointer = base + (part->offset - base_offset);
         if (!is_one_row(t, part)) {
-            TRY(copy_rows(t, part, direction, arena + t->offset, theirs, err));
+            TRY(copy_rows(c, t, part, direction, arena + t->offset, theirs, err));
             continue;
         }
         struct memory row = {.pointer = arena + t->offset + part_piece(t, part, 0, 1).offset};
@@ -78,5 +79,5 @@ int split_get(struct coll *c, struct coll_run run, struct memory to, struct err 
 {
     struct handle copy;
     TRY(copy_parts(c, run, PIECE_PACK, c->weights, to, &copy, err));
-    return handle_wait(copy, COPY_TIMEOUT_MS, err);
+    return coll_wait_copy(c->arenas.gang, copy, COPY_TIMEOUT_MS, err);
 }

@@ -7,6 +7,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "collectives/arenas.h"
 #include "collectives/collectives.h"
 
 static struct layout layout;
@@ -450,6 +451,34 @@ static void test_mismatch_and_late_rank(void **state)
     assert_non_null(strstr(e.text, "/nowhere/viaduct-mpi.so"));
 }
 
+static void compute_long(void *const *pointer, const void *params)
+{
+    (void)pointer;
+    usleep(*(const unsigned *)params);
+}
+
+static void test_a_copy_has_a_deadline_only_after_the_gang(void **state)
+{
+    struct coll_config c = config(0, 1, 1, (struct lane_range){0, 1});
+    struct err e = ERR_INIT;
+    struct coll *coll;
+    struct device *d;
+    struct stream *s;
+    struct handle h;
+    (void)state;
+    assert_ok(coll_open(&c, &coll, &e));
+    assert_ok(device_open("fake", &d, &e));
+    assert_ok(stream_open(d, &s, &e));
+    assert_ok(stream_launch(s, compute_long, NULL, 0, 0, &(unsigned){150000}, 4, &h, &e));
+    assert_ok(coll_wait_copy(coll, h, 1, &e));
+    coll_abort(coll);
+    assert_ok(stream_launch(s, compute_long, NULL, 0, 0, &(unsigned){1000000}, 4, &h, &e));
+    assert_int_equal(coll_wait_copy(coll, h, 1, &e), ERR_ABORTED);
+    stream_close(s);
+    device_close(d);
+    coll_close(coll);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -460,6 +489,7 @@ int main(void)
         cmocka_unit_test(test_lanes_one_after_the_other),
         cmocka_unit_test(test_lanes_out_of_order_are_refused),
         cmocka_unit_test(test_device_memory),
+        cmocka_unit_test(test_a_copy_has_a_deadline_only_after_the_gang),
         cmocka_unit_test(test_dead_peer_ends_the_gang),
         cmocka_unit_test(test_without_a_deadline_a_rank_may_take_its_time),
         cmocka_unit_test(test_mismatch_and_late_rank)};
