@@ -30,6 +30,20 @@ static int declare(struct viaduct *v, const struct viaduct_config *c, struct err
     return 0;
 }
 
+/* The plan counts lanes and memory by the spec. A program of --worker has no `parallel`. */
+static int check_model_ranks(const struct viaduct_config *c, struct err *err)
+{
+    const char *parallel = launch_variables_read().parallel;
+    unsigned shard, tensor, together = MAX(c->model_ranks, 1);
+    if (parallel && sscanf(parallel, "shard=%u,tensor=%u", &shard, &tensor) == 2 &&
+        shard * tensor != together)
+        return err_set(err, ERR_USAGE,
+                       "viaduct_config.model_ranks is %u, but `parallel` of the spec lets %u ranks "
+                       "hold one model; change one of them",
+                       together, shard * tensor);
+    return 0;
+}
+
 static int identify(struct viaduct *v, const struct viaduct_config *c, struct err *err)
 {
     const struct launch_variables told = launch_variables_read();
@@ -102,6 +116,7 @@ static int join(struct viaduct *v, const struct viaduct_config *c, struct err *e
     v->drafts = c->drafts;
     v->device_reserve_bytes = c->device_reserve_bytes;
     v->lanes_at_once = c->lanes_at_once;
+    TRY(check_model_ranks(c, err));
     TRY(identify(v, c, err));
     TRY(declare(v, c, err));
     TRY(client_open_gpu(v, err));

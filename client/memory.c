@@ -123,11 +123,21 @@ static int part_of(const struct layout *l, uint32_t first, uint32_t count, struc
     return 0;
 }
 
+/* An empty part needs no pointer, and one behind the end of an allocation has no GPU. */
+static int memory_of_run(struct viaduct *v, struct coll_run run, struct viaduct_memory m,
+                         struct memory *out, struct err *err)
+{
+    static float nothing;
+    if (coll_in_parts(&v->layout, v->parts, run).elems == 0)
+        m = (struct viaduct_memory){.pointer = &nothing};
+    return memory_of(v, m, out, err);
+}
+
 /* ---- weights ---- */
 static int fetch(struct viaduct *v, struct coll_run part, struct viaduct_memory to, struct err *err)
 {
     struct memory at;
-    if (memory_of(v, to, &at, err) < 0 || coll_get_weights(v->coll, part, at, err) < 0)
+    if (memory_of_run(v, part, to, &at, err) < 0 || coll_get_weights(v->coll, part, at, err) < 0)
         return err_wrap(err, "copying the weights of step %llu",
                         (unsigned long long)v->step.step + 1);
     return 0;
@@ -211,6 +221,10 @@ static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll
     struct memory at;
     if (lane < v->lanes.lo || lane >= v->lanes.hi)
         return err_set(err, ERR_USAGE, "lane %u does not belong to this rank in this step", lane);
+    if (v->model_ranks > 1 && !v->parts) /* the ranks would overwrite each other */
+        return err_set(err, ERR_USAGE,
+                       "a put with model_ranks needs viaduct_config.part; or write this rank's "
+                       "part into the memory of viaduct_gradient");
     uint32_t first = l->blocks[part.first_block].tensor,
              last = l->blocks[part.first_block + part.block_count - 1].tensor;
     /* The first copy may already be part of a sum. */
@@ -221,7 +235,7 @@ static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll
                            "first, and put it once",
                            lane, l->tensors[t].name);
     atomic_fetch_add(&v->progress, 1);
-    TRY(memory_of(v, from, &at, err));
+    TRY(memory_of_run(v, part, from, &at, err));
     if (kind == PUT_DRAFT)
         return coll_draft_lane(v->coll, lane, part, at, err);
     TRY(coll_put_lane(v->coll, lane, part, at, err));

@@ -153,12 +153,23 @@ static int try_nccl(struct viaduct *v, struct lane_range lanes, struct err *err)
     return open_transport(v, lanes, err);
 }
 
+/* Locked on entry and return. No other launch would have better parts. */
+static int check_parts(struct viaduct *v, struct err *err)
+{
+    pthread_mutex_unlock(&v->lock);
+    int rc = coll_check_parts(v->coll, err);
+    if (rc == ERR_JOB)
+        viaduct_fail(v, rc, err->text);
+    pthread_mutex_lock(&v->lock);
+    return rc;
+}
+
 /* Opened with no lanes at first: which lanes a gang has is agreed on by its ranks, who may have
  * heard of another view (agree_on_lanes). */
 static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err)
 {
     TRY(open_transport(v, lanes, err));
-    if (v->core.turn == 0 && try_nccl(v, lanes, err) < 0) {
+    if (v->core.turn == 0 && (check_parts(v, err) < 0 || try_nccl(v, lanes, err) < 0)) {
         close_transport(v);
         return err->code;
     }

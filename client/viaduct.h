@@ -89,10 +89,10 @@ struct viaduct_tensor {
 
 /* What a rank has of a tensor, if several ranks hold the model together: in each dimension, `count`
  * indexes from `first` on. A count may be 0. The parts that the ranks of a model give must be
- * disjoint and cover the tensor. All models of a site are split alike. */
+ * disjoint and cover the tensor, or the job fails. NCCL needs all models of a site split alike. */
 struct viaduct_part {
     uint64_t first[8], count[8];
-    bool gives; /* false: another rank has the same part, and only its gradient counts */
+    bool gives; /* this rank's gradient counts; of ranks with the same part, only one gives */
     uint64_t reserved[2];
 };
 
@@ -152,10 +152,11 @@ struct viaduct_config {
      * each tensor's gradient exactly once per lane. Frozen tensors may be left out. With
      * model_ranks it needs `part`. NULL, "" and "cpu": sums are made in host memory. */
     const char *device;
-    /* With model_ranks: NULL, or one part per tensor; that of an alias is not read. Fetches and
-     * puts then use this rank's part arena, which has each part as a dense tensor at
-     * viaduct_part_offset. With `device`, the sums begin only in viaduct_contribute. The program
-     * may use NCCL itself, but its transfers must have ended by then. */
+    /* With model_ranks: one part per tensor; that of an alias is not read. Fetches and puts then
+     * use this rank's part arena, which has each part as a dense tensor at viaduct_part_offset.
+     * NULL: the rank writes into viaduct_gradient() and cannot put.
+     * With `device`, put also the parts that are empty or not given. The sums begin only in
+     * viaduct_contribute. The program may use NCCL itself, but must have finished by then. */
     const struct viaduct_part *part;
     /* With `device`: GPU memory that the program will allocate in its first step. If the sums do
      * not fit beside it, the site makes them in host memory. */
@@ -179,8 +180,8 @@ VIADUCT_API void viaduct_leave(struct viaduct *v);
 VIADUCT_API uint64_t viaduct_elements(const struct viaduct *v);
 /* first element of a tensor in the flat arena; UINT64_MAX: there is no such tensor */
 VIADUCT_API uint64_t viaduct_offset(const struct viaduct *v, uint32_t tensor);
-/* For viaduct_config.init: this rank uses only elements [*first, *first + *count) of the arena that
- * init fills. Other elements may stay untouched, and then take no memory. */
+/* Call it only inside viaduct_config.init. This rank uses only elements [*first, *first + *count)
+ * of the arena. Other elements may stay untouched, and then take no memory. */
 VIADUCT_API void viaduct_init_range(const struct viaduct *v, uint64_t *first, uint64_t *count);
 /* As viaduct_elements and viaduct_offset, for the part arena. Without viaduct_config.part, that
  * is the flat arena. */

@@ -223,6 +223,10 @@ int coll_gather(struct coll *c, struct err *err);
 /* Every rank gives 8 bytes and gets everyone's, by rank: agreement on versions. A barrier. */
 int coll_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct err *err);
 
+/* All ranks call it together. ERR_JOB on all of them: the parts that some model gives do not cover
+ * a tensor exactly once. It checks nothing unless all ranks have parts. */
+int coll_check_parts(struct coll *c, struct err *err);
+
 /* tcp: bytes sent to another rank since the gang was opened: what had to cross (payload), and with
  * TLS and headers (wire; what is queued counts later). */
 struct coll_traffic {

@@ -206,9 +206,12 @@ static int allocate_together(struct nccl *n, struct err *err)
 {
     struct err why = ERR_INIT;
     uint64_t all[LANES_MAX];
-    if (allocate(n, &why) < 0)
+    if (n->c->cfg.parts)
+        nccl_plan_split(n, &why);
+    if (why.code == 0 && allocate(n, &why) < 0)
         err_wrap(&why, "buffers for sums on the GPU");
-    if (why.code < 0 && why.code != ERR_NO_MEMORY)
+    /* A host transport may have the memory, and it takes parts of any shape. */
+    if (why.code < 0 && why.code != ERR_NO_MEMORY && why.code != ERR_USAGE)
         return *err = why, coll_fail(n->control, err);
     TRY(gpu_vote(n->control, 0, all, &why, err));
     if (why.code == 0)
@@ -224,8 +227,7 @@ static int agree(struct nccl *n, struct err *err)
     /* Copies for the previous lanes may still use the pools. */
     for (unsigned s = 0; s < STREAMS; s++)
         TRY(nccl_drain(n->gpu->stream[s], err));
-    TRY(nccl_agree_on_drafts(n, err));
-    return n->c->cfg.parts ? nccl_plan_split(n, err) : 0;
+    return nccl_agree_on_drafts(n, err);
 }
 
 int nccl_open(struct coll *c, struct err *err)

@@ -15,11 +15,14 @@ static unsigned position_of(const struct nccl *n)
 }
 
 /* ---- opening ---- */
-static int check_alike(struct nccl *n, size_t table_bytes, struct err *err)
+/* why: this rank's lack of memory. All ranks get the same result. */
+static int check_alike(struct nccl *n, size_t table_bytes, struct err *why, struct err *err)
 {
     const struct coll_config *c = &n->c->cfg;
     uint64_t all[LANES_MAX];
-    TRY(coll_exchange(n->control, xxh64_of(c->parts, table_bytes, 0), all, err));
+    TRY(gpu_vote(n->control, xxh64_of(c->parts, table_bytes, 0) >> 1, all, why, err));
+    if (why->code < 0)
+        return err_set(err, ERR_NO_MEMORY, "%s", why->text);
     for (unsigned r = 0; r < c->ranks; r++)
         if (all[r] != all[r % c->model_ranks])
             return err_set(err, ERR_USAGE,
@@ -37,11 +40,15 @@ static int share_parts(struct nccl *n, struct tensor_part *parts, struct err *er
     struct comm_move move[LANES_MAX];
     size_t table_bytes = c->layout->tensor_count * sizeof *parts,
            floats = table_bytes / sizeof(float);
-    TRY(gpu_reserve(n->gpu, POOL_SUMS, c->model_ranks * table_bytes, err));
+    struct err why = ERR_INIT;
+    if (!parts)
+        err_set(&why, ERR_NO_MEMORY, "no memory for the parts of a split model");
+    else
+        gpu_reserve(n->gpu, POOL_SUMS, c->model_ranks * table_bytes, &why);
+    TRY(check_alike(n, table_bytes, &why, err));
     float *tables = n->gpu->pool[POOL_SUMS].memory;
     TRY(stream_copy(work, tables + position_of(n) * floats, SPACE_DEVICE, c->parts, SPACE_HOST,
                     table_bytes, NULL, err));
-    TRY(check_alike(n, table_bytes, err));
     for (unsigned m = 0; m < c->model_ranks; m++)
         move[m] = (struct comm_move){COMM_BROADCAST, m, tables + m * floats, floats};
     TRY(gpu_transfer(n->gpu, n->control, move, c->model_ranks, err));
@@ -58,8 +65,6 @@ int nccl_plan_split(struct nccl *n, struct err *err)
     const struct coll_config *c = &n->c->cfg;
     struct split *s = &n->split;
     s->parts = calloc((size_t)c->model_ranks * c->layout->tensor_count, sizeof *s->parts);
-    if (!s->parts)
-        return err_set(err, ERR_NO_MEMORY, "no memory for the parts of a split model");
     TRY(share_parts(n, s->parts, err));
     TRY(split_plan_init(&s->plan, c, s->parts, n->run, err));
     /* A span moves once per term or once per model. There are at most LANES_MAX of either. */

@@ -209,17 +209,14 @@ TEST(a_split_model_falls_back)
         "share a GPU");
 }
 
+/* The host transport is tried next, where the missing parts spoil the sums. */
 static void refuses(struct setting s, const char *why)
 {
-    bool told = false;
     s.model_ranks = s.lanes = 2;
     s.gives_nothing = true;
     run_ranks(s);
-    for (const struct result *r = board->result; r < board->result + s.ranks; r++) {
-        assert_true(r->ended && strstr(r->err.text, why));
-        told = told || r->err.code == ERR_USAGE;
-    }
-    assert_true(told);
+    for (const struct result *r = board->result; r < board->result + s.ranks; r++)
+        assert_true(r->ended && strstr(r->why.text, why));
 }
 
 TEST(wrong_parts_are_refused)
