@@ -30,6 +30,10 @@ TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, bat
 RAM_COPY_SHARE = 0.01  # of the time, at most: WORK_PER_COST in client/snapshot_core.c
 GPT2_TARGET = 0.98
 TRY_COMPILE_S = 90
+LEGEND = ["- The ratio is Viaduct's rate divided by the rate under `against`. Higher is better.",
+          "- In the `hidden` rows, it is the share of the staging time that the backward pass "
+          "hides: 1 - added time / time alone.",
+          "- A target is the minimum for the median ratio. The range covers all measurements."]
 # target None: the figure only informs. No ratios: it was not run, and `ours` says why.
 Figure = collections.namedtuple("Figure", "name ours against ratios target")
 
@@ -257,7 +261,7 @@ def main():
         f"# {title}", "", "| | |", "| --- | --- |", *head,
         machine.row("duration", f"{time.monotonic() - BEGAN:.0f} s"), "",
         machine.row("figure", "Viaduct", "against", "ratio (range)", "target", "result"),
-        machine.row(*["---"] * 6), *rows, *failures, ""])
+        machine.row(*["---"] * 6), *rows, "", *LEGEND, *failures, ""])
     options.out.write_text(text)
     print(text, flush=True)
     print(f"written to {options.out}", file=sys.stderr)

@@ -26,6 +26,8 @@ rows() { [ "$(grep -cE "$2" "$dir/table.md")" -eq "$1" ]; }
 
 ends_with 0 && rows 3 '^\| (device|driver|versions) ' && rows 11 ' to .* rehearsed \|$'
 check "without a compiler, the table has the machine and all figures" $?
+rows 2 '^- (A target is the minimum|In the .hidden. rows)'
+check "... and a legend" $?
 rows 2 '^\| GPT-2 124M, eager, .* to .*\|  \| no target \|$' &&
     rows 1 '^\| GPT-2 124M, compiled .* 0.98 \| not run: .*C compiler'
 check "... GPT-2 runs in eager mode, and its target is not run" $?
