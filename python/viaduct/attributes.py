@@ -52,9 +52,14 @@ def check(layer: Any, layers: List[Any], before: Dict[str, Any]) -> None:
     """Raises ValueError if an attribute has changed since the marks `before`."""
     changed = [name for name, mark in marks(layer, layers).items() if mark != before.get(name)]
     if changed:
-        state = "optimizer.state" if layer is layers[-1] else "the inner optimizer's state"
+        name = type(layer).__name__
+        if layer is layers[-1]:
+            what, state = f"{name}.step() changes the attributes {changed}", "optimizer.state"
+        else:       # a wrapper has no hooks, so the script may have made the change
+            what = f"the attributes {changed} of {name} changed between two steps"
+            state = "the inner optimizer's state"
         raise ValueError(
-            f"viaduct.join(every=...): {type(layer).__name__}.step() changes the attributes "
-            f"{changed}. With local steps, the weights would then depend on restarts and on the "
-            f"number of ranks. Keep these values in {state}. If they are only caches or "
-            f"statistics, set optimizer.{IGNORE} = {[*_ignored(layers), *changed]}.")
+            f"viaduct.join(every=...): {what}. With local steps, the weights could then depend on "
+            f"restarts and on the number of ranks. Keep these values in {state}. If they are only "
+            "caches or statistics, or the script computes them from run.step before each step, "
+            f"set optimizer.{IGNORE} = {[*_ignored(layers), *changed]}.")

@@ -259,7 +259,7 @@ def look_ahead(wrapper):
     wrapper.state = {p: {"slow": p.detach().clone()} for p in wrapper.param_groups[0]["params"]}
 
 
-refused("a count in a wrapper", "Wraps.step() changes the attributes ['steps']",
+refused("a count in a wrapper", "['steps'] of Wraps changed between two steps",
         optimizer_of=lambda params: Wraps(sgd(params), count))
 refused("a state of its own in an inner wrapper", "viaduct_ignore = ['state']",
         optimizer_of=lambda params: Wraps(Wraps(sgd(params), look_ahead)))
