@@ -1,5 +1,5 @@
-/* `viaduct plan`: who would get what, what it costs, and why. Starts nothing but the script of a
- * spec with `worker`, once, to measure it. */
+/* `viaduct plan`: who would get what, what it costs, and why. Starts nothing but the Python script
+ * of a spec with `worker`, once, to measure it. */
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,6 +15,8 @@ static int plan_of_script(const struct job_spec *spec, struct run_plan **out, st
 {
     struct script_probe probe;
     struct err why = ERR_INIT;
+    if (!job_worker_is_python(&spec->worker))
+        return run_plan_make_script(spec, NULL, NULL, out, err);
     fprintf(stderr, "starting %s once to measure it\n", spec->worker.program);
     bool measured = script_probe(spec, &probe, &why) == 0;
     int rc = run_plan_make_script(spec, measured ? &probe.told : NULL, why.text, out, err);

@@ -57,7 +57,8 @@ const struct verb verbs[] = {
     {"plan", "SPEC",
      "shows layout, memory per worker, predicted step time, and bytes between sites",
      .takes = TAKES_SPEC, .overrides = true,
-     .more = "If the spec has a `worker` script, the command starts the script once to measure it.",
+     .more = "If `worker` is a Python script, the command starts it once to measure it. It does "
+             "not start or measure other programs.",
      .options = {JSON_OPTION("the plan as JSON, as in RUN/plan.json"),
                  {"--worker", "PROGRAM", "plans for your own training program", TAKES_FILE},
                  {"--link", "RATE,DELAY", "proposes sync.between for this link between the sites",

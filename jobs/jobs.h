@@ -296,6 +296,9 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out);
 /* `exports` at a site: only the first one that does not join from elsewhere exports. */
 const char *job_worker_exports(const struct job_spec *spec, uint32_t site);
 
+/* Whether the program or an argument is a .py file or a Python interpreter, or the program is a
+ * script (#!) that mentions one. */
+bool job_worker_is_python(const struct job_worker *w);
 /* The value of an environment variable as the script will have it. */
 const char *job_worker_variable(const struct job_worker *w, const char *name);
 /* *out: the python3 that runs the script (malloc); NULL: the program runs by itself. ERR_NOT_FOUND:

@@ -63,6 +63,28 @@ static bool is_python(const char *program)
     return n > 3 && strcmp(program + n - 3, ".py") == 0;
 }
 
+static bool names_python(const char *word)
+{
+    const char *slash = strrchr(word, '/');
+    return is_python(word) || strncmp(slash ? slash + 1 : word, "python", 6) == 0;
+}
+
+bool job_worker_is_python(const struct job_worker *w)
+{
+    char head[4096];
+    if (names_python(w->program))
+        return true;
+    for (uint32_t i = 0; i < w->arg_count; i++)
+        if (names_python(w->args[i]))
+            return true;
+    FILE *f = fopen(w->program, "re");
+    if (!f)
+        return false;
+    head[fread(head, 1, sizeof head - 1, f)] = '\0';
+    fclose(f);
+    return strncmp(head, "#!", 2) == 0 && (strstr(head, "python") || strstr(head, ".py"));
+}
+
 const char *job_worker_variable(const struct job_worker *w, const char *name)
 {
     size_t n = strlen(name);

@@ -274,6 +274,9 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
                MB(p->checkpoint_memory_bytes));
     } else if (why)
         reason(p, "limit: could not measure %s: %s", p->script, why);
+    else if (!job_worker_is_python(&spec->worker))
+        reason(p, "the program's memory, transfer and time per step are unknown, because Viaduct "
+                  "measures only Python scripts");
     else
         reason(p, "the script was not measured; to see its memory, transfer and time per step, run "
                   "`viaduct plan SPEC`");

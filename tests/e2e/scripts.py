@@ -156,6 +156,22 @@ def refused(w):
     test("bench says that only a run can train a script", bench.returncode == 2 and "use `viaduct run`" in bench.stderr, bench.stderr)
 
 
+def planned(w):
+    job, run_dir = folder(w, "planned", worker={"program": str(driver("own_trainer"))})
+    plan, result = viaduct("plan", job), run(job, run_dir)
+    test("plan does not start a C program, and says why", plan.returncode == 0 and not plan.stderr
+         and "measures only Python scripts" in plan.stdout, plan)
+    test("... and run does not recommend plan for it",
+         result.returncode == 0 and "viaduct plan" not in result.stderr, result)
+    wrapper = job.with_name("wrapper")
+    wrapper.write_text("#!/bin/sh\nexec python3 -c pass\n")
+    wrapper.chmod(0o755)
+    plans = [viaduct("plan", job, f"worker={{program: {words}}}")
+             for words in (wrapper, "/usr/bin/env, args: [python3, -c, pass]")]
+    test("... but plan starts programs that start Python",
+         all("once to measure it" in p.stderr for p in plans), plans)
+
+
 def joined(w):
     """A machine that joins gets the script and the modules beside it."""
     port = free_ports(1)[0]
@@ -189,7 +205,7 @@ def mpi(w):
     test("`mpirun viaduct run` does, too", not complete(run_dir, world), complete(run_dir, world))
 
 
-SCENARIOS = [started_as_asked, code_behind_the_loop, failure_behind_the_loop, grace, mistakes, slow_start, printed, refused, joined, mpi]
+SCENARIOS = [started_as_asked, code_behind_the_loop, failure_behind_the_loop, grace, mistakes, slow_start, printed, refused, planned, joined, mpi]
 
 if __name__ == "__main__":
     chosen = [s for s in SCENARIOS if not sys.argv[1:] or s.__name__ in sys.argv[1:]]

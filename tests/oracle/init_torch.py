@@ -29,7 +29,8 @@ with workspace() as w:
     told = json.loads(plan.stdout or "{}")
     test("plan measures the script", told.get("parameters") == PARAMETERS and told.get("steps") == 400 and told["step_seconds_predicted"] > 0
          and told["sites"][0]["memory_per_rank_bytes"] > 50e6 and told["wan_bytes_per_step"] >= 2 * 4 * PARAMETERS, f"{plan.stderr}\n{plan.stdout[:1500]}")
-    without = viaduct("plan", folder / "train.yaml", "--json", "worker.env={PYTHONPATH: /nonexistent, PATH: /usr/bin}", "worker.program=/bin/false", timeout=300)
+    (folder / "fails.py").write_text("import no_such_package\n")
+    without = viaduct("plan", folder / "train.yaml", "--json", f"worker.program={folder / 'fails.py'}", timeout=300)
     told = json.loads(without.stdout or "{}")
     test("... and says what is known of one that it cannot measure", without.returncode == 0 and "parameters" in told and told["parameters"] is None
          and told["sites"][0]["lanes"] == [0, 4] and "could not measure" in str(told["reasons"]), f"{without.stderr}\n{without.stdout[:1500]}")
