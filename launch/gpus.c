@@ -100,10 +100,14 @@ const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool 
     if (!job_required_gpus(&spec->sites[site]) &&
         !(here && node_gpus_find(spec, site, &g, &ignored) == 0 && g.list.count))
         return NULL;
-    if (job_worker_of(spec, &script))
+    if (!job_worker_of(spec, &script))
+        return "if GPU code failed, run `viaduct doctor`, or give each site `gpus: 0` to train on "
+               "CPUs";
+    if (job_worker_is_python(&script))
         return "if GPU code failed, export VIADUCT_GPU_SUMS=off in your shell to sum PyTorch's "
                "gradients in host memory, or give each site `gpus: 0` to train on CPUs";
-    return "if GPU code failed, run `viaduct doctor`, or give each site `gpus: 0` to train on CPUs";
+    return "if GPU code failed, export VIADUCT_NCCL=off in your shell to sum the gradients in host "
+           "memory, or give each site `gpus: 0` to train on CPUs";
 }
 
 int node_gpus_open(const struct job_spec *spec, unsigned site, unsigned ranks,

@@ -122,6 +122,18 @@ static void test_a_script_sees_its_own_gpu_first(void **state)
     expect_variables(&g, "", "");
 }
 
+static void test_advice_fits_the_program(void **state)
+{
+    (void)state;
+    const char *spec = "viaduct: v1\nname: job\nsites: [{name: a, gpus: 1}]\n";
+    load(&job, spec, "worker.program=/jobs/train.py", NULL);
+    assert_non_null(strstr(gpu_failure_advice(&job.spec, 0, false), "VIADUCT_GPU_SUMS=off"));
+    job_fini(&job);
+    load(&job, spec, "worker.program=/jobs/trainer", NULL);
+    assert_non_null(strstr(gpu_failure_advice(&job.spec, 0, false), "VIADUCT_NCCL=off"));
+    job_fini(&job);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -130,6 +142,7 @@ int main(void)
         cmocka_unit_test(test_ranks_get_the_nearest_cores_and_active_nic),
         cmocka_unit_test(test_binding_respects_the_allowed_cores),
         cmocka_unit_test(test_a_script_sees_its_own_gpu_first),
+        cmocka_unit_test(test_advice_fits_the_program),
     };
     return cmocka_run_group_tests_name("GPUs of ranks", tests, NULL, NULL);
 }
