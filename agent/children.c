@@ -249,6 +249,9 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
         last_words_of_script(k, path, code, m.text, sizeof m.text);
     else if (!m.text[0] && !is_world(k))
         last_line_of(path, m.text, sizeof m.text);
+    /* Of a successful export, only the stage's warning counts. Its script prints there too. */
+    if (k->who.role == ROLE_EXPORT && code == 0 && signo <= 0 && strncmp(m.text, "warn: ", 6) != 0)
+        m.text[0] = '\0';
     time_output(k);
     keep_end(k, path, code, signo);
     timer_stop(k->patience);

@@ -63,7 +63,7 @@ void script_last_words(const char *path, uint64_t from, char *out, size_t size)
     /* "viaduct: worker: ...": who asks knows whose words these are */
     if (strncmp(line, "viaduct: ", 9) == 0 && (words = strstr(line + 9, ": ")))
         line = words + 2;
-    snprintf(out, size, "%s", line);
+    text_shorten(out, size, line);
     free(text);
 }
 

@@ -52,6 +52,16 @@ char *text_plain(char *s)
     return s;
 }
 
+void text_shorten(char *out, size_t size, const char *text)
+{
+    if ((size_t)snprintf(out, size, "%s", text) < size)
+        return;
+    size_t room = size - sizeof " ...", end = room;
+    while (end && text[end] != ' ')
+        end--;
+    memcpy(out + (end ? end : room), " ...", sizeof " ...");
+}
+
 int json_quote(char *out, size_t size, const char *s)
 {
     size_t n = 0;

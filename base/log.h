@@ -38,6 +38,8 @@ void log_warn_few(struct log *l, struct log_few *few, const char *fmt, ...)
 /* Bytes that a terminal would obey or cannot show (control characters but tab and newline, broken
  * UTF-8) become '?', in place; returns s. */
 char *text_plain(char *s);
+/* Copies text. If it does not fit, the copy ends with a whole word and " ...". size >= 8. */
+void text_shorten(char *out, size_t size, const char *text);
 /* Bytes of the UTF-8 character at p, 0 when it is none. */
 unsigned utf8_length(const unsigned char *p);
 /* Appends s as a JSON string with quotes; returns bytes needed, as snprintf. Broken UTF-8 becomes

@@ -142,7 +142,7 @@ static void read_gate(const json_t *rungs, struct ladder *l)
 
 int script_answer_decode(const void *bytes, size_t size, struct stage *s, struct err *err)
 {
-    char error[600];
+    char error[520]; /* with the words before it, it fits the text of an event */
     json_error_t why;
     json_t *o = json_loadb(bytes, size, JSON_REJECT_DUPLICATES, &why);
     if (!json_is_object(o)) {
@@ -151,7 +151,7 @@ int script_answer_decode(const void *bytes, size_t size, struct stage *s, struct
                        why.text);
     }
     if (json_is_string(json_object_get(o, "error"))) {
-        snprintf(error, sizeof error, "%s", json_string_value(json_object_get(o, "error")));
+        text_shorten(error, sizeof error, json_string_value(json_object_get(o, "error")));
         json_decref(o);
         return err_set(err, ERR_JOB, "%s", error);
     }

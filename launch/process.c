@@ -9,6 +9,7 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "base/log.h"
 #include "base/process.h"
 #include "launch/launch.h"
 
@@ -154,7 +155,7 @@ pid_t process_parent(pid_t pid, char name[32])
 
 void last_line_of(const char *path, char *out, size_t size)
 {
-    char tail[4096];
+    char tail[32768]; /* must reach the start of the line, and some errors of PyTorch are long */
     out[0] = '\0';
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0)
@@ -179,5 +180,5 @@ void last_line_of(const char *path, char *out, size_t size)
     /* "viaduct: worker: ...": who asks knows whose words these are */
     if (strncmp(line, "viaduct: ", 9) == 0 && (words = strstr(line + 9, ": ")))
         line = words + 2;
-    snprintf(out, size, "%s", line);
+    text_shorten(out, size, line);
 }

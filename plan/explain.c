@@ -14,11 +14,13 @@ static void reason(struct run_plan *p, const char *fmt, ...) __attribute__((form
 static void reason(struct run_plan *p, const char *fmt, ...)
 {
     va_list ap;
+    char text[1024];
     if (p->reason_count == PLAN_REASONS_MAX)
         return;
     va_start(ap, fmt);
-    vsnprintf(p->reason[p->reason_count++], PLAN_REASON_TEXT, fmt, ap);
+    vsnprintf(text, sizeof text, fmt, ap);
     va_end(ap);
+    text_shorten(p->reason[p->reason_count++], PLAN_REASON_TEXT, text);
 }
 
 static uint32_t sites_there(const struct run_plan *p)

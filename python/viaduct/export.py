@@ -578,6 +578,8 @@ class Export:
 
     # -- for the stage --
     def _answer(self, answer: dict[str, Any]) -> None:
+        if "error" in answer:        # the run reports only the last line of the stage's output
+            answer = {"error": " ".join(answer["error"].split())}
         with open(self.request["answer"], "w", encoding="utf-8") as f:
             json.dump(answer, f)
 

@@ -120,6 +120,13 @@ def slow_start(w):
     test("a slow start is waited for", not complete(run_dir, result) and "lanes moved" not in seen and "dead" not in seen, f"{seen} {complete(run_dir, result)}")
 
 
+def long_error(w):
+    job, _ = folder(w, "long-error", before="raise ValueError('sentence ' * 1000)")
+    plan = viaduct("plan", job)
+    test("plan shows the start of a long error, and cuts it between words",
+         "ValueError: sentence" in plan.stdout and " sentence ...\n" in plan.stdout, plan)
+
+
 def printed(w):
     """`viaduct logs` has what scripts print, at its time, also of a rank that was killed."""
     job, run_dir = folder(w, "printed", before="print('one\\rtwo\\rthree'); print('error\\x1b[31m', file=sys.stderr)", train=dict(SHORT, steps=1000000), sites=two_sites(1, 1))
@@ -205,7 +212,7 @@ def mpi(w):
     test("`mpirun viaduct run` does, too", not complete(run_dir, world), complete(run_dir, world))
 
 
-SCENARIOS = [started_as_asked, code_behind_the_loop, failure_behind_the_loop, grace, mistakes, slow_start, printed, refused, planned, joined, mpi]
+SCENARIOS = [started_as_asked, code_behind_the_loop, failure_behind_the_loop, grace, mistakes, slow_start, long_error, printed, refused, planned, joined, mpi]
 
 if __name__ == "__main__":
     chosen = [s for s in SCENARIOS if not sys.argv[1:] or s.__name__ in sys.argv[1:]]

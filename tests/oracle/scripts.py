@@ -6,6 +6,7 @@ scripts are in tests/e2e.
 import functools
 import json
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -162,6 +163,8 @@ def whole_run(w):
         return
     asked = [e for e in events(w / "pruned") if e["event"] == "export failed"]
     test("... although its script was killed during the export: it is started again", len(asked) == 1 and "signal 9" in str(asked), asked)
+    told = events(w / "pruned", "exported")
+    test("... and the event has none of the script's output", [e["text"] for e in told] == ["ended with code 0"], told)
     report = json.loads((w / "pruned/report.json").read_text())
     matrices = [t for t in load_file(w / "pruned/export/float/model.safetensors").values() if t.dim() > 1]
     zeros = sum(int((t == 0).sum()) for t in matrices) / sum(t.numel() for t in matrices)
@@ -185,6 +188,9 @@ def errors(w):
     p = viaduct("export", run, "export.to=[safetensors]")
     test("its safetensors needs no script", p.returncode == 0 and (run / "export/float/model.safetensors").is_file() and "could not evaluate it: NameError" in p.stderr,
          p.stderr[-3000:])
+    p = viaduct("export", run, "export.to=[safetensors]", env={**os.environ, "LONG_ERROR": "1"})
+    test("a long error becomes one line that ends with a whole word",
+         re.search(r"evaluate it: ValueError: (a |sentence )+\.\.\.\n", p.stderr), p.stderr[-3000:])
 
 
 with workspace() as w, ThreadPoolExecutor(2) as pool:

@@ -39,8 +39,11 @@ for x, y in run.loader(train, batch_size=32):
     F.cross_entropy(model(x), y).backward()
     optimizer.step()
     optimizer.zero_grad()
+if os.environ.get("LONG_ERROR"):
+    raise ValueError("a sentence\n" * 100)
 if "broken" in sys.argv:
     print(loss)    # noqa: F821
+print("the last line of the script")
 if "killed" in sys.argv and os.environ.get("VIADUCT_PHASE") == "export" and not os.path.exists(sys.argv[2]):
     open(sys.argv[2], "w").close()
     os.kill(os.getpid(), signal.SIGKILL)

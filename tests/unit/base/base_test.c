@@ -395,6 +395,20 @@ static void touched_pages_keep_what_they_hold(void **state)
     pages_free(p, size);
 }
 
+static void test_texts_are_cut_between_words(void **state)
+{
+    (void)state;
+    char out[12];
+    text_shorten(out, sizeof out, "one two six");
+    assert_string_equal(out, "one two six");
+    text_shorten(out, sizeof out, "one two nine");
+    assert_string_equal(out, "one two ...");
+    text_shorten(out, sizeof out, "one three nine");
+    assert_string_equal(out, "one ...");
+    text_shorten(out, sizeof out, "abcdefghijklm");
+    assert_string_equal(out, "abcdefg ...");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -412,6 +426,7 @@ int main(void)
         cmocka_unit_test(test_files),
         cmocka_unit_test(test_json_quote),
         cmocka_unit_test(test_text_plain),
+        cmocka_unit_test(test_texts_are_cut_between_words),
         cmocka_unit_test(test_numbers_are_short_and_read_back),
         cmocka_unit_test(test_signals_do_not_end_a_reservation),
     };
