@@ -563,7 +563,7 @@ class Export:
         metric: (output, batch) -> [B] scores, higher is better. Default: classification.
         inputs: batch -> tuple or dict of what the model is called with. Default: (x, ..., y) -> x.
         module: goes into the ONNX file instead of the model that trained. It is a plain copy when
-            the model is sharded over ranks, or wraps the model with more steps.
+            the model's own code needs DTensors, or wraps the model with more steps.
         tokenizer: of a Hugging Face model; saved beside it.
         """
         try:
@@ -598,6 +598,7 @@ class _Work:
         self.run, self.request = run, run.request
         self.metric, self.tokenizer = metric, tokenizer
         self.trained = unwrap(run.model)
+        parallel.make_plain(self.trained)
         self.model = self.trained if module is None else module
         self.eval = None if eval_data is None else Data(eval_data, run.batch_size, run.collate)
         self.inputs = inputs or (lambda batch: default_inputs(self.model, batch))

@@ -151,6 +151,14 @@ def language_models(w):
          float((got - want).abs().max()))
 
 
+def split_model(w):
+    weights, loss = fit(w, "split", "8")
+    run = make_run(w, "split", weights, "split", ["8"], to=["onnx", "safetensors"])
+    p = viaduct("export", run)
+    test("a model under FSDP and tensor parallelism is loaded, written as ONNX and evaluated",
+         p.returncode == 0 and abs(result_of(run)["eval_loss"] - loss) < 1e-5, p.stderr[-3000:])
+
+
 def whole_run(w):
     """With the servers' phase `prune`: it works on any tensors."""
     job = w / "job.yaml"
@@ -194,7 +202,7 @@ def errors(w):
 
 
 with workspace() as w, ThreadPoolExecutor(2) as pool:
-    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, whole_run, errors)]
+    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, whole_run, errors)]
     for scenario in scenarios:
         scenario.result()
 finish()
