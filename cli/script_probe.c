@@ -57,6 +57,7 @@ static int read_told(const json_t *o, struct script_probe *p, struct err *err)
         .lane_ms = number_at(o, "lane_ms"),
         .lane_cpu_ms = number_at(o, "lane_cpu_ms"),
         .memory_bytes = (uint64_t)number_at(o, "memory_bytes"),
+        .loop_bytes = (uint64_t)number_at(o, "loop_bytes"),
         .gpu_bytes = (uint64_t)number_at(o, "gpu_bytes"),
         .optimizer_slots = (unsigned)number_at(o, "optimizer_slots"),
         .every = (uint32_t)number_at(o, "every"),

@@ -44,6 +44,11 @@ static void explain_time(struct run_plan *p)
            b->lane_samples, S(b->lane_samples), ledger_step_max(p->ledger), p->lanes, S(p->lanes),
            b->lane_ms, b->at_once, S(b->at_once),
            b->measured_samples < b->lane_samples ? "; measured on fewer samples and scaled" : "");
+    if (p->model_ranks > 1)
+        reason(p,
+               "%u ranks hold one model, and one of them was measured without the others: the "
+               "times exclude their communication",
+               p->model_ranks);
     if (most * b->lane_ms < p->compute_ms)
         reason(p,
                "computing takes %.2f ms: %u lane%s on %u core%s, which all sites of this machine "
@@ -194,7 +199,7 @@ static void explain_limits(struct run_plan *p)
                "limit: %u compute threads share %u cores; on this machine, fewer ranks or threads "
                "would be as fast",
                p->threads, p->machine.cores);
-    if (p->threads > p->lanes)
+    if (p->threads > p->lanes * p->model_ranks)
         reason(p,
                "limit: %u compute threads, but only %u lane%s: raise train.lanes to use them all",
                p->threads, p->lanes, S(p->lanes));

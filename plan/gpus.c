@@ -8,15 +8,13 @@
 /* An allowance per process for the CUDA context and for NVIDIA's libraries. Not measured. */
 #define CONTEXT_BYTES 800000000ull
 
-/* What the probe measured, the sum of a lane, and the moments of local steps, which are part of a
- * script's model_bytes. libviaduct's buffers do not count: a script sums in host memory if they do
- * not fit. */
+/* What the probe measured of one rank, plus that rank's part of the sum of a lane and of the
+ * moments of local steps, which a script's model_bytes include. libviaduct's buffers do not count:
+ * a script sums in host memory if they do not fit. */
 static uint64_t script_bytes(const struct run_plan *p)
 {
-    uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.engine_bytes,
-             part = p->model_bytes / p->model_ranks, weights = p->parameters * sizeof(float);
-    /* The probe held all weights and gradients, also those of the model's other ranks. */
-    return measured - MIN(measured, 2 * (weights - weights / p->model_ranks)) + part;
+    uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.loop_bytes;
+    return measured + p->model_bytes / p->model_ranks;
 }
 
 /* The least that a rank needs. The built-in worker holds the weights, and activations and a

@@ -241,8 +241,9 @@ static void predict(struct run_plan *p)
         path = MAX(path, plan_waves(p, &p->site[i]) * p->probe.lane_ms);
     for (uint32_t s = 0; s < p->shard_count; s++)
         copies = MAX(copies, p->shard[s].copy_count);
-    p->compute_ms = MAX(path, p->script ? p->lanes * p->probe.lane_cpu_ms / p->machine.cores
-                                        : p->lanes * p->probe.lane_ms / cores);
+    p->compute_ms =
+        MAX(path, p->script ? p->lanes * p->model_ranks * p->probe.lane_cpu_ms / p->machine.cores
+                            : p->lanes * p->probe.lane_ms / cores);
     p->link_ms =
         1e3 *
         ((inside + between) / p->probe.link_bytes_per_second + between / TLS_BYTES_PER_SECOND) /

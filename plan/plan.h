@@ -72,12 +72,14 @@ int placement_shared_memory(const struct job_spec *spec, unsigned site, unsigned
 
 /* ---- the plan as people see it ---- */
 struct run_plan;
-/* What a script told when it was started once for the plan (`viaduct plan`). */
+/* What a script told when it was started once for the plan (`viaduct plan`). Of a model over
+ * several ranks, times and memory are those of one rank, and the tensors are whole. */
 struct plan_script {
     uint64_t samples;            /* of a pass */
     uint32_t lane_samples;       /* what was measured */
     double lane_ms, lane_cpu_ms; /* by the clock, and of all cores together */
     uint64_t memory_bytes;       /* of the process */
+    uint64_t loop_bytes;         /* the most during the training loop */
     uint64_t gpu_bytes;          /* the most that it had on its GPU; 0: it used none */
     unsigned optimizer_slots;    /* values a parameter that the servers keep beside it */
     uint32_t every;              /* local steps of a round at most; 0: none */

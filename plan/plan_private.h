@@ -29,7 +29,8 @@ struct plan_probe {   /* measured in the call */
     /* through a local socket, both ends and both checksums on one core */
     double link_bytes_per_second;
     uint64_t engine_bytes, engine_bytes_per_slot; /* with one slot, and each further one */
-    uint64_t gpu_bytes; /* of a script that was measured on a GPU; else 0 */
+    uint64_t loop_bytes; /* of a script: its host memory during the training loop */
+    uint64_t gpu_bytes;  /* of a script that was measured on a GPU; else 0 */
 };
 /* lane_samples: of the largest lane. */
 int plan_probe(const struct job_spec *spec, const struct graph *g, const struct layout *l,

@@ -255,6 +255,7 @@ int plan_probe_script(const struct job_spec *spec, const struct plan_script *scr
                                .measured_samples = script->lane_samples,
                                .lane_ms = script->lane_ms * scale,
                                .lane_cpu_ms = script->lane_cpu_ms * scale,
+                               .loop_bytes = script->loop_bytes,
                                .gpu_bytes = script->gpu_bytes,
                                .engine_bytes = script->memory_bytes};
     TRY(time_part(spec, l, out, err));

@@ -76,6 +76,10 @@ def mesh() -> Any:
     shape, together = sizes(), model_ranks()
     rank = int(os.environ.get("VIADUCT_RANK", 0))
     device = "cuda" if torch.cuda.is_available() else "cpu"
+    if not dist.is_initialized() and together > 1 and os.environ.get("VIADUCT_PHASE") == "probe":
+        # `viaduct plan` measures one rank. Its collectives return at once, with wrong values.
+        from torch.testing._internal.distributed.fake_pg import FakeStore
+        dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=together)
     if not dist.is_initialized():
         hosts.choose_interface()
         store = hosts.meet(rank, together)

@@ -1,6 +1,11 @@
-"""viaduct.join for `viaduct plan`: a few lanes of the script's loop, measured; no run, no steps."""
+"""viaduct.join for `viaduct plan`: a few lanes of the script's loop, measured; no run, no steps.
+
+Of a model over several ranks, this process is the first rank and has no peers (parallel.mesh).
+"""
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import json
 import os
 import resource
@@ -11,13 +16,15 @@ from typing import Any, Callable, Iterator, List, Optional
 import torch
 from torch.utils.data import default_collate
 
+from . import parallel
 from .alone import Alone
 from .errors import exit_now
 from .frozen import find
+from .listen import Listener
 from .loader import arguments_of
 from .local import Outer, moments_of
 from .optimizer import KINDS, rules_of, take_over, unwrap as unwrap_optimizer
-from .parts import spread, steps_of_pass
+from .parts import parts_of_lane
 from .tensors import FROZEN, ROUNDED, STATE, tensors_of, unwrap
 
 LANES, SECONDS = 5, 3.0
@@ -48,11 +55,20 @@ class Probe(Alone):
         outer = Outer.of(every, outer_lr, outer_momentum)
         self._every = outer.every if outer else 0
         self._rules = outer.rules if outer else rules_of(optimizer)
+        parallel.reshard(parallel.fsdp_modules(model))
         ignored = find(unwrap(model), optimizer.param_groups) if ignore_frozen_params else []
         self._held = tensors_of(unwrap(model), optimizer.param_groups, [p for _, p in ignored])
         if outer:
             self._held += moments_of(self._held, optimizer)
         take_over(optimizer, lambda: None)
+        self._trained = [(h.tensor, h.gives) for h in self._held if not h.flags and not h.alias]
+        # torch's clipping refuses parameters of several meshes. A synchronous run replaces it too.
+        self._own_clip = not outer and any(h.place for h in self._held)
+        if self._own_clip:
+            Listener(lambda _: None, [p for p, _ in self._trained], self.clip_grad_norm_)
+
+    def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
+        return torch.ones(()) if self._own_clip else parallel.clip_(self._trained, max_norm)
 
     @property
     def steps(self) -> int:
@@ -67,8 +83,10 @@ class Probe(Alone):
     def _measure(self, dataset: Any, size: int, collate: Any) -> Iterator[Any]:
         """The same lane again and again; its samples are fetched outside of the time."""
         count = min(int(os.environ["VIADUCT_PROBE_SAMPLES"]), len(dataset))
-        batches = [collate([dataset[i] for i in range(at, at + n)])
-                   for at, n in spread(count, steps_of_pass(count, size))]
+        batches = [collate([dataset[i] for i in range(p.first, p.first + p.count)])
+                   for p in parts_of_lane(0, 0, (0, 0, count), size, parallel.share())]
+        start_bytes = _peak_bytes()
+        _forget_peak()
         began, seconds, busy = time.monotonic(), [], []
         while len(seconds) < LANES and time.monotonic() - began < SECONDS:
             lane = time.perf_counter(), time.process_time()
@@ -77,13 +95,14 @@ class Probe(Alone):
                 torch.cuda.synchronize()
             seconds.append(time.perf_counter() - lane[0])
             busy.append(time.process_time() - lane[1])
-        self.tell(count, _median_ms(seconds), _median_ms(busy))
+        self.tell(count, _median_ms(seconds), _median_ms(busy), start_bytes)
 
-    def tell(self, lane_samples: int, lane_ms: float, lane_cpu_ms: float) -> None:
+    def tell(self, lane_samples: int, lane_ms: float, lane_cpu_ms: float,
+             start_bytes: int = 0) -> None:
         name = {number: name for name, number in KINDS.items()}[self._rules.kind].lower()
         found = {"samples": self._samples, "lane_samples": lane_samples, "lane_ms": lane_ms,
                  "lane_cpu_ms": lane_cpu_ms,
-                 "memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                 "memory_bytes": max(start_bytes, _peak_bytes()), "loop_bytes": _peak_bytes(),
                  "gpu_bytes": torch.cuda.max_memory_reserved(),      # 0 if it used no GPU
                  "every": self._every, "optimizer": name,
                  "optimizer_slots": 2 if name != "sgd" else int(self._rules.momentum),
@@ -95,6 +114,18 @@ class Probe(Alone):
             json.dump(found, out)
         os.replace(path + ".part", path)
         exit_now(0)
+
+
+def _peak_bytes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+
+
+def _forget_peak() -> None:
+    """A script may build the whole model on the CPU before it splits it. No GPU holds that."""
+    with contextlib.suppress(AttributeError):       # only glibc has it
+        ctypes.CDLL(None).malloc_trim(0)
+    with contextlib.suppress(OSError), open("/proc/self/clear_refs", "w", encoding="ascii") as f:
+        f.write("5")
 
 
 def _median_ms(seconds: List[float]) -> float:

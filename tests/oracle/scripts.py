@@ -159,6 +159,25 @@ def split_model(w):
          p.returncode == 0 and abs(result_of(run)["eval_loss"] - loss) < 1e-5, p.stderr[-3000:])
 
 
+def split_plan(w):
+    """The weights take 134 MB, and so do the gradients and the sum of a lane."""
+    job, width = w / "split.yaml", 1448
+    job.write_text(json.dumps({
+        "viaduct": "v1", "name": "split", "train": {"steps": 4, "batch": 16, "lanes": 2},
+        "worker": {"program": str(SCRIPTS / "split.py"), "args": [str(width)]},
+        "sites": [{"name": "one", "via": "slurm", "ranks": 8, "gpus": 8}]}))
+    ends = [viaduct("plan", job, "--gpu-memory", 80, "--json", *more)
+            for more in (["parallel={shard: 4, tensor: 2}"], ["train.lanes=8", "train.batch=64"])]
+    split, whole = (json.loads(p.stdout or "{}") for p in ends)
+    parameters = 16 * width * (width + 1) + 10 * width
+    if not test("plan measures a model over 8 ranks", split.get("parameters") == parameters
+                and "exclude their communication" in str(split["reasons"])
+                and "raise train.lanes" not in str(split["reasons"]), ends[0]):
+        return
+    saved = [p["sites"][0]["gpus"]["needed_bytes"] / (4 * parameters) for p in (whole, split)]
+    test("... whose GPUs hold an eighth of it", 2.3 < saved[0] - saved[1] < 4, saved)
+
+
 def whole_run(w):
     """With the servers' phase `prune`: it works on any tensors."""
     job = w / "job.yaml"
@@ -202,7 +221,7 @@ def errors(w):
 
 
 with workspace() as w, ThreadPoolExecutor(2) as pool:
-    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, whole_run, errors)]
+    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, split_plan, whole_run, errors)]
     for scenario in scenarios:
         scenario.result()
 finish()
