@@ -65,7 +65,7 @@ const struct verb verbs[] = {
                   TAKES_TEXT},
                  {"--gpu-memory", "GB", "checks that the ranks fit GPUs with this much memory each",
                   TAKES_NUMBER}},
-     .exits = "2 the spec has errors",
+     .exits = "1 --gpu-memory could not measure the program|2 the spec has errors",
      .examples = {"viaduct plan job.yaml", "viaduct plan job.yaml --link 100Mbit/s,50ms",
                   "viaduct plan job.yaml 'sites=[{name: a, via: local, ranks: 2}]' --json"},
      .main = verb_plan},

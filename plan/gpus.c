@@ -1,5 +1,6 @@
 /* The GPUs of a plan: how many each site has, and whether their memory is enough. */
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/base.h"
 #include "launch/launch.h"
@@ -121,6 +122,11 @@ int run_plan_gpu_memory(struct run_plan *p, uint64_t bytes, struct err *err)
     if (!gpus)
         return err_set(err, ERR_USAGE,
                        "--gpu-memory: no site has GPUs; add `gpus: N` to a site of the spec");
+    if (!p->measured) { /* the first reason says why */
+        const char *why = p->reason[0];
+        return err_set(err, ERR_FAILED, "--gpu-memory: nothing was checked: %s",
+                       strncmp(why, "limit: ", 7) == 0 ? why + 7 : why);
+    }
     plan_explain_gpus(p);
     return 0;
 }

@@ -99,7 +99,8 @@ void run_plan_free(struct run_plan *p);
  * "100Mbit/s" or "100Mbit/s,50ms", the delay of one way. ERR_USAGE: it is something else; or
  * nothing was measured, or crosses. */
 int run_plan_link(struct run_plan *p, const char *text, struct err *err);
-/* Plans for GPUs with this much memory each. ERR_USAGE: no site has GPUs. */
+/* Plans for GPUs with this much memory each. ERR_USAGE: no site has GPUs.
+ * ERR_FAILED: the program was not measured. */
 int run_plan_gpu_memory(struct run_plan *p, uint64_t bytes, struct err *err);
 /* for a person, with reasons */
 void run_plan_print(const struct run_plan *p, FILE *out);

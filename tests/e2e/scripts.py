@@ -170,6 +170,9 @@ def planned(w):
          and "measures only Python scripts" in plan.stdout, plan)
     test("... and run does not recommend plan for it",
          result.returncode == 0 and "viaduct plan" not in result.stderr, result)
+    plan = viaduct("plan", job, "sites=[{name: a, gpus: 1}]", "--gpu-memory", 80)
+    test("... and --gpu-memory fails, because it checks nothing", plan.returncode == 1
+         and "nothing was checked" in plan.stderr and "only Python" in plan.stderr, plan)
     wrapper = job.with_name("wrapper")
     wrapper.write_text("#!/bin/sh\nexec python3 -c pass\n")
     wrapper.chmod(0o755)
