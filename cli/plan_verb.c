@@ -24,17 +24,32 @@ static int plan_of_script(const struct job_spec *spec, struct run_plan **out, st
     return rc;
 }
 
+/* *bytes stays as it is without the option. */
+static int gpu_memory(const struct args *a, uint64_t *bytes, struct err *err)
+{
+    const char *text = args_value(a, "--gpu-memory");
+    char *end;
+    if (!text)
+        return 0;
+    double gb = strtod(text, &end);
+    if (*end || !(gb >= 0.001 && gb <= 4096))
+        return err_set(err, ERR_USAGE,
+                       "--gpu-memory takes a number of GB from 0.001 to 4096, not '%s'", text);
+    *bytes = (uint64_t)(gb * 1e9 + 0.5);
+    return 0;
+}
+
 static int plan(const struct job_spec *spec, const struct args *a, struct err *err)
 {
     const char *worker = args_value(a, "--worker"), *link = args_value(a, "--link");
     struct run_plan *p;
-    uint64_t gpu_gb = 0;
-    TRY(args_number(a, "--gpu-memory", 4096, &gpu_gb, err));
+    uint64_t gpu_bytes = 0;
+    TRY(gpu_memory(a, &gpu_bytes, err));
     TRY(run_use_worker(spec, worker, err));
     TRY(spec->worker.program ? plan_of_script(spec, &p, err) : run_plan_make(spec, &p, err));
     int rc = link ? run_plan_link(p, link, err) : 0;
-    if (rc == 0 && gpu_gb)
-        rc = run_plan_gpu_memory(p, gpu_gb * 1000000000, err);
+    if (rc == 0 && gpu_bytes)
+        rc = run_plan_gpu_memory(p, gpu_bytes, err);
     if (rc == 0 && args_value(a, "--json"))
         rc = run_print_plan_json(p, worker, stdout);
     else if (rc == 0)

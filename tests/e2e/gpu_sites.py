@@ -59,11 +59,12 @@ def without_gpus(w, job):
               for more in ({}, {"gpus": 0}, {"gpus": 1}, {"slurm": {"gres": "gpu:1"}})]
     test("... and warns of a GPU partition without a request", warned == [1, 0, 0, 0], warned)
     plans = [json.loads(call(NO_GPU, "plan", job, sites({"via": "slurm", "gpus": n, "ranks": 4}),
-                             "--gpu-memory", 2, "--json").stdout) for n in (4, 1)]
+                             "--gpu-memory", 1.5, "--json").stdout) for n in (4, 1)]
     own, shared = (p["sites"][0]["gpus"]["needed_bytes"] for p in plans)
     refused = [any("NOT fit: a GPU" in why for why in p["reasons"]) for p in plans]
     test("... plan shows that one rank fits a GPU and four do not",
          shared == 4 * own and refused == [False, True], plans)
+    test("... --gpu-memory takes fractions", plans[0]["sites"][0]["gpus"]["memory_bytes"] == 1.5e9)
     largest = max(shard["bytes"] for shard in plans[0]["shards"])
     test("... and the optimizer's memory, unless the ranks share a GPU",
          [p["sites"][0]["gpus"]["optimizer_bytes"] for p in plans] == [3 * largest, 0], plans)
