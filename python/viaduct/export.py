@@ -22,6 +22,7 @@ import mmap
 import os
 import shutil
 import sys
+import textwrap
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -404,6 +405,14 @@ def shorter(example: tuple[torch.Tensor, ...], axis: int) -> tuple[torch.Tensor,
                  for t in example)
 
 
+def cause_of(error: BaseException) -> str:
+    """The first line of the innermost error. The outer ones only name the exporter's stage."""
+    while error.__cause__:
+        error = error.__cause__
+    line = str(error).strip().partition("\n")[0]
+    return textwrap.shorten(f"{type(error).__name__}: {line}", 300, placeholder=" ...").rstrip(".")
+
+
 def write_onnx(module: Outputs, example: tuple[torch.Tensor, ...], path: str) -> float:
     """Writes the graph with a dynamic batch, and for tokens a dynamic length if the model allows.
 
@@ -428,7 +437,7 @@ def write_onnx(module: Outputs, example: tuple[torch.Tensor, ...], path: str) ->
                 gap = max(difference(session(*given), module(*given))
                           for given in (example, *(shorter(example, i) for i in range(len(axes)))))
         except Exception as e:       # every stage of the exporter raises classes of its own
-            reasons.append(f"{type(e).__name__}: {str(e).strip().splitlines()[0]}")
+            reasons.append(cause_of(e))
             continue
         if gap <= BOUND:
             return gap

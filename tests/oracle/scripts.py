@@ -208,6 +208,14 @@ def whole_run(w):
 
 
 def errors(w):
+    code = ("import torch; from viaduct import export\n"
+            "class Net(torch.nn.Module):\n"
+            "    def forward(self, x): return torch.special.airy_ai(x)\n"
+            "x = (torch.ones(2, 3),); net = export.Outputs(Net(), x); net(*x)\n"
+            f"export.write_onnx(net, x, '{w}/airy.onnx')")
+    p = subprocess.run([sys.executable, "-c", code], env=PACKAGE, capture_output=True, text=True)
+    test("an operator that ONNX lacks is named",
+         re.search("cannot be written as ONNX: .*airy_ai", p.stderr), p.stderr[-3000:])
     run = make_run(w, "broken", fit(w, "classifier", "again"), "classifier", ["broken"], to=["onnx"])
     p = viaduct("export", run)
     test("an exception of the script is told with its line", p.returncode == 3 and "NameError: name 'loss' is not defined (classifier.py:" in p.stderr
