@@ -229,7 +229,7 @@ test:
 
 #: test-gpu       the part of `make test` about CUDA, NCCL and RDMA; it needs no GPU
 test-gpu: test-builds
-	@$(RUN_TESTS) $(shell printf '%s\n' $(TESTS) | grep -E 'gpu|nccl|rdma|/fake/')
+	@$(RUN_TESTS) $(shell printf '%s\n' $(TESTS) | grep -E 'gpu|nccl|rdma|split|/fake/')
 
 test-builds:
 	@$(MAKE) --no-print-directory -j2 all test-programs

@@ -10,7 +10,7 @@ SECONDS=0
 [ ! -d build/cuda ] || touch -d 2000-01-01 build/cuda/*.fatbin
 for mode in release asan tsan; do
     mapfile -t targets < <(find build/$mode -type f \( -name '*.o' -o -executable \) |
-        grep -E 'gpu|cuda|nccl|rdma|net/verbs|/fake/')
+        grep -E 'gpu|cuda|nccl|rdma|split|net/verbs|/fake/')
     touch -d 2000-01-01 "${targets[@]}"
     build -j2 MODE=$mode "${targets[@]}"
 done
