@@ -178,10 +178,15 @@ TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/lar
 $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
+# The longest first. They share one environment, so it is installed before them; without it they skip.
+ORACLE_TESTS := parallel pytorch examples scripts pytorch_local pytorch_gpu int8 pytorch_binding \
+    gpu_script gpu_bench manual_pytorch pytorch_trainer init_torch pytorch_staging parity \
+    optimizers ckpt_h5py convert onnx triton grafana tensorboard
+ORACLE_JOBS ?= 2
 #: oracle         compares with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana's types (installs them into build/)
 oracle: $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
-	@tests/run.sh tests/oracle/parity.sh tests/oracle/optimizers.sh tests/oracle/ckpt_h5py.sh tests/oracle/convert.sh tests/oracle/onnx.sh tests/oracle/int8.sh tests/oracle/tensorboard.sh tests/oracle/triton.sh tests/oracle/grafana.sh \
-	    tests/oracle/pytorch.sh tests/oracle/parallel.sh tests/oracle/pytorch_binding.sh tests/oracle/pytorch_local.sh tests/oracle/pytorch_staging.sh tests/oracle/pytorch_gpu.sh tests/oracle/gpu_script.sh tests/oracle/gpu_bench.sh tests/oracle/manual_pytorch.sh tests/oracle/examples.sh tests/oracle/pytorch_trainer.sh tests/oracle/init_torch.sh tests/oracle/scripts.sh
+	@bash tests/oracle/venv.sh || true
+	@TEST_JOBS=$(ORACLE_JOBS) tests/run.sh $(ORACLE_TESTS:%=tests/oracle/%.sh)
 
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
 FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c ckpt/manifest.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c export/registry_card.c

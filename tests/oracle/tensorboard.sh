@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # RUN/tb against TensorBoard's own reader, over a rollback and a resume. Prints TAP.
+# alone: it installs packages into the environment that the other tests use.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 venv=build/venv-oracle
