@@ -178,7 +178,7 @@ TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/lar
 $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
-# The longest first. They share one environment, so it is installed before them; without it they skip.
+# Long ones first. They share one environment, so it is installed before them; without it they skip.
 ORACLE_TESTS := parallel pytorch examples scripts pytorch_local pytorch_gpu int8 pytorch_binding \
     gpu_script gpu_bench manual_pytorch pytorch_trainer init_torch pytorch_staging parity \
     optimizers ckpt_h5py convert onnx triton grafana tensorboard
