@@ -169,9 +169,14 @@ void agent_world_gone(void *arg)
         .who = {.role = ROLE_WORKER, .site = a->site_index, .instance = world_invited(a->world)}};
     if (a->stopping)
         return;
-    world_last_words(a->world, &m);
+    bool asked = world_last_words(a->world, &m);
     log_warn(&a->log, "the MPI job of this site ended: rank %u, code %d, signal %d", m.who.index,
              m.code, m.signal);
+    /* The supervisor asks for the same, but mpirun may have killed rank 0 before it did. */
+    if (asked && agent_is_visiting()) {
+        agent_drain(a, SIGTERM);
+        return;
+    }
     bool nobody_died = m.code < 0 && m.signal < 0;
     if (nobody_died && m.who.instance && !agent_is_visiting())
         save_without_world(a);

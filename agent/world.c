@@ -102,7 +102,7 @@ int world_invite(struct world *w, uint32_t incarnation, struct err *err)
     return fs_publish_file(&fs_real, w->invitation, line, (size_t)n, err);
 }
 
-void world_last_words(const struct world *w, struct msg_exited *m)
+bool world_last_words(const struct world *w, struct msg_exited *m)
 {
     char name[160] = "";
     unsigned rank;
@@ -115,7 +115,7 @@ void world_last_words(const struct world *w, struct msg_exited *m)
     m->code = m->signal = -1;
     snprintf(m->text, sizeof m->text, "mpirun ended the MPI job of this site");
     if (!mine || signo == SIGTERM)
-        return;
+        return mine;
     m->who.index = (uint16_t)rank;
     m->code = code;
     m->signal = signo;
@@ -124,4 +124,5 @@ void world_last_words(const struct world *w, struct msg_exited *m)
                  "ended with code %d; its last output is above, printed by mpirun", code);
     else
         snprintf(m->text, sizeof m->text, "killed by signal %d", signo);
+    return false;
 }

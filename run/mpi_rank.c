@@ -18,6 +18,8 @@
 #define VERDICT_MS 15000
 /* the run is over: workers get this long to leave MPI together */
 #define FINISH_MS 10000
+/* mpirun kills the ranks this long after its SIGTERM */
+#define TERM_MS 1000
 
 struct life {
     const struct mpi_rank *r;
@@ -159,6 +161,16 @@ static bool worker_ended(struct life *l, struct process_end end, int *code)
 }
 
 /* ---- ends ---- */
+/* mpirun sends SIGKILL early when one of its processes exits. So the other ranks stay until rank 0
+ * has told why the MPI job ends. */
+static void wait_until_told(const struct mpi_rank *r)
+{
+    int code;
+    uint64_t until_ms = clock_now_ms() + TERM_MS;
+    while (!was_told(r, &code) && !mpi_rank_is_over(r, &code) && clock_now_ms() < until_ms)
+        mpi_rank_wait(TURN_MS);
+}
+
 /* mpirun ends the ranks that are left by SIGTERM, and a second later by SIGKILL: after a death, or
  * because somebody told it to end. */
 static bool terminated(struct life *l, int *code)
@@ -167,6 +179,8 @@ static bool terminated(struct life *l, int *code)
     *code = err_exit_code(ERR_TEMPORARY);
     if (l->leaving)
         return false;
+    if (r->rank > 0)
+        wait_until_told(r);
     /* else a death, which its rank has told */
     bool first = r->rank == 0 && l->supervisor_code < 0 && tell(r, -1, SIGTERM);
     l->leaving = first && r->visiting;

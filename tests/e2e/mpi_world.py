@@ -78,6 +78,10 @@ def workers(run_dir, site):
     return [pid for _rank, pid in sorted(found)]
 
 
+def supervisor_of(run_dir):
+    return next(pid for pid, words in processes(run_dir, "run") if any(word.startswith("--external-gang") for word in words))
+
+
 def shared_files(pids):
     return {f for pid in pids for f in re.findall(r"/dev/shm/vader_segment\S+", Path(f"/proc/{pid}/maps").read_text())}
 
@@ -136,15 +140,26 @@ def life_of_a_second_world(folder, nat):
         _code, err = end_of(edge)
         test("mpirun is told to end: the site leaves in good order", bool(w.waits("site left", 2)) and len(events(w.run_dir, "dead")) == 1, w.story())
 
-        edge = w.join(1)
+        edge = w.join(2)
         w.waits("site joined", 3)
+        wait_for(lambda: w.up(2))
+        late = supervisor_of(w.edge_dir)
+        kill(late, signal.SIGSTOP)
+        kill(mpirun_of(edge), signal.SIGTERM)
+        left = w.waits("site left", 3)
+        kill(late, signal.SIGCONT)
+        end_of(edge)
+        test("also if the agent sees the end of the MPI job before its supervisor asks it to leave", bool(left) and len(events(w.run_dir, "dead")) == 1, w.story())
+
+        edge = w.join(1)
+        w.waits("site joined", 4)
         wait_for(lambda: w.up(1))
         kill(mpirun_of(edge), signal.SIGUSR1)
         code, err = end_of(edge)
-        test("SIGUSR1 lets it leave in its own time: exit 0", code == 0 and bool(w.waits("site left", 3)), f"{code} {err} {w.story()}")
+        test("SIGUSR1 lets it leave in its own time: exit 0", code == 0 and bool(w.waits("site left", 4)), f"{code} {err} {w.story()}")
 
         edge = w.join(3)
-        test("it comes with three ranks to stay", bool(w.waits("site joined", 4) and wait_for(lambda: w.up(3))), w.story() + said_by(edge))
+        test("it comes with three ranks to stay", bool(w.waits("site joined", 5) and wait_for(lambda: w.up(3))), w.story() + said_by(edge))
         code, err = end_of(w.run)
         result = type("R", (), {"returncode": code, "stderr": err})()
         wrong = complete(w.run_dir, result, wanted)

@@ -112,15 +112,17 @@ static void test_an_end_is_seen_and_told_as_the_ranks_told_it(void **state)
     loop_run(r->loop);
     assert_int_equal(r->gone, 1);
     assert_true(world_is_gone(w));
-    world_last_words(w, &m);
+    assert_false(world_last_words(w, &m));
     assert_int_equal(m.who.index, 2);
     assert_int_equal(m.signal, 9);
     tell(r, "one 1 2 0\n");
     world_last_words(w, &m);
     assert_true(m.who.index == 1 && m.code == 2 && m.signal == 0);
     m.who.index = 0;
-    tell(r, "zero 1 2 0\n"); /* another world's */
-    world_last_words(w, &m);
+    tell(r, "one 0 -1 15\n");
+    assert_true(world_last_words(w, &m));
+    tell(r, "zero 0 -1 15\n"); /* another world's */
+    assert_false(world_last_words(w, &m));
     assert_true(m.who.index == 0 && m.code == -1 && m.signal == -1 && m.text[0]);
     close_world(r, w);
 }
