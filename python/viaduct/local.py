@@ -270,13 +270,16 @@ class LocalSteps(Steps):
 
     def take_gradient(self) -> None:
         """After optimizer.step(), which has changed the weights."""
-        window, self._window = self._window, Window()
+        window = self._close_window()
         if self._part is None:
             raise RuntimeError("optimizer.step() was called outside of the loop over "
                                "run.loader(...), where its change would be lost.")
         self._check_groups()
         self._lr = float(self.optimizer.param_groups[0]["lr"])
         self.rank.local_step(self._lr)
+        self._count_loss(window)
+
+    def _count_loss(self, window: Window) -> None:
         losses = [window.told] if window.told is not None else window.losses
         if losses and window.samples:
             self.loss = sum(losses) / len(losses)

@@ -231,7 +231,10 @@ class Run:
         self._steps.weigh(float(amount))
 
     def log(self, **values: Any) -> None:
-        """Own values for metrics.jsonl, TensorBoard and the run page: the mean over ranks."""
+        """Own values for metrics.jsonl, TensorBoard and the run page: the mean over ranks.
+
+        `loss` replaces the loss of the current batch, which is else that of loss.backward().
+        """
         if not self._joined.joined:     # no reason to lose what the script does next
             warnings.warn("run.log was called after run.leave(), when the run is over. Call it "
                           "before run.leave(): after the loop the model has its final weights.",
@@ -239,7 +242,9 @@ class Run:
             return
         for name, value in values.items():
             if name == "loss":
-                self._steps.told(value)
+                if not self._steps.told(value):
+                    warnings.warn("run.log: outside of the loop there is no batch for `loss`. Use "
+                                  "another name, such as eval_loss.", stacklevel=2)
             else:
                 number = float(value)
                 try:

@@ -106,6 +106,7 @@ class Steps:
         self._kept: Optional[Tuple[bytes, bool]] = None     # for followers that do not exist yet
         self._part: Optional[Part] = None
         self._window = Window()
+        self._stepped = Window(), 0     # the last closed window, and its place in _losses
         self._settings: Optional[List[Settings]] = None
         self.clip = 0.0
         self._turns = 0
@@ -313,13 +314,24 @@ class Steps:
 
     def heard(self, loss: torch.Tensor) -> None:
         """loss.backward() was called."""
-        if self._part and loss.requires_grad:
+        if self._part and self._window.samples and loss.requires_grad:
             self._window.losses.append(loss.detach())
 
-    def told(self, loss: Any) -> None:
-        self._window.told = torch.as_tensor(loss).detach().clone()
+    def told(self, loss: Any) -> bool:
+        """Replaces the loss of this turn, before or after its step. False outside of a turn."""
+        if not self._part:
+            return False
+        window, place = (self._window, None) if self._window.samples else self._stepped
+        window.told = torch.as_tensor(loss).detach().clone()
+        if place is not None:
+            del self._losses[place:]
+            self._count_loss(window)
+        return True
 
     def weigh(self, amount: float) -> None:
+        if not self._window.samples:
+            raise RuntimeError("run.weight was called after optimizer.step() or outside of the "
+                               "loop, so it has no batch to weigh. Call it before loss.backward().")
         if self._share[1] > 1:
             raise NotImplementedError("run.weight: ranks that shard one model (parallel.shard) "
                                       "weigh all samples alike in this version. Give all batches "
@@ -346,9 +358,14 @@ class Steps:
                     "require a gradient there, in a parameter group with lr=0 until its time has "
                     "come.")
 
+    def _close_window(self) -> Window:
+        window, self._window = self._window, Window()
+        self._stepped = window, len(self._losses)
+        return window
+
     def take_gradient(self) -> None:
         """optimizer.step(): the gradient of the window goes to the lane."""
-        window, self._window = self._window, Window()
+        window = self._close_window()
         if self._part is None:
             raise RuntimeError("optimizer.step() was called outside of the loop over "
                                "run.loader(...). In a run the parameter servers make the steps.")
@@ -370,6 +387,10 @@ class Steps:
         if self._part.last:
             self._sum.send_gradient()
         self._divisor += weight
+        self._count_loss(window)
+
+    def _count_loss(self, window: Window) -> None:
+        weight = window.divisor
         if not weight:          # no token counts in these samples: their mean is a NaN
             return
         if window.told is not None:

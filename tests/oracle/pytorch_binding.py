@@ -507,6 +507,46 @@ with warnings.catch_warnings(record=True) as told:
 test("run.log behind run.leave() warns, and the script goes on", any("Call it before" in str(w.message) for w in told), told)
 test("so does a loop, which has no turns", list(run.loader(Text(), 8)) == [])
 
+
+def reported(before=lambda *_: None, after=lambda *_: None, every=1):
+    """The losses that the servers get. before and after: called around optimizer.step()."""
+    s = Servers(SAMPLES, BATCH, LANES, 4, every=every)
+    serve(s)
+    model, optimizer = make(GPT, adamw)
+    run = Run(model, optimizer, SAMPLES, every=every)
+    for x, y in run.loader(Text(), 4 if every == 1 else 8):
+        loss = loss_of(model, x, y)
+        loss.backward()
+        before(run, loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        after(run, loss)
+    run.leave()
+    return [s.record[version, lane][1] for version in range(s.version) for lane in range(LANES)]
+
+
+def log_double(run, loss):
+    run.log(loss=2 * loss.item())
+
+
+for every in (1, 2):
+    doubled = [2 * loss for loss in reported(every=every)]
+    for place in ("before", "after"):
+        found = reported(every=every, **{place: log_double})
+        test(f"run.log(loss=) {place} optimizer.step() replaces the loss of its own batch, every={every}", near(doubled, found, 6), f"{doubled}\n{found}")
+found = reported(after=lambda *_: torch.ones((), requires_grad=True).backward())
+test("a backward pass after optimizer.step() adds nothing to the next batch's loss", found == reported(), found)
+
+
+def weighs_late(run, model, optimizer, x, y):
+    learn(model, x, y)
+    optimizer.step()
+    run.weight(3)
+
+
+said = complaint(turn=weighs_late)
+test("run.weight after optimizer.step() is an error", "has no batch to weigh" in said, said)
+
 # ---- what scripts do, and must go on ----
 def guarded(run, model, optimizer, x, y):
     learn(model, x, y)
