@@ -44,13 +44,14 @@ static float *data_of(const struct ps_ram *r, unsigned place)
     return (float *)((uint8_t *)r->head + RAM_DATA_AT) + place * r->floats;
 }
 
+/* bytes 0: only the head, of a segment that exists. */
 static void *map(const char *name, int flags, size_t bytes, int *why)
 {
     int fd = shm_file(name, flags);
     struct stat st;
     void *p = MAP_FAILED;
     if (fd >= 0 && fstat(fd, &st) == 0) {
-        bool fits = (size_t)st.st_size == bytes || (bytes == 0 && st.st_size > RAM_DATA_AT);
+        bool fits = bytes ? (size_t)st.st_size == bytes : st.st_size > RAM_DATA_AT;
         if (!fits && bytes > 0)
             fits = ftruncate(fd, 0) == 0 && fs_reserve(fd, bytes) == 0;
         if (fits)

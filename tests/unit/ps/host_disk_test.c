@@ -235,6 +235,29 @@ static void test_ram_keeps_the_two_newest(void **state)
     shm_unlink(name);
 }
 
+/* A process that dies while it makes the segment leaves a file of any size. */
+static void test_an_unfinished_ram_segment_holds_nothing(void **state)
+{
+    (void)state;
+    static const off_t sizes[] = {0, 1, 4096, 4097};
+    struct err e = ERR_INIT;
+    char name[64];
+    uint64_t version[2];
+    uint32_t generation[2];
+    struct ps_ram *ram;
+    segment_name(name);
+    for (unsigned i = 0; i < ARRAY_LEN(sizes); i++) {
+        int fd = shm_open(name, O_RDWR | O_CREAT | O_TRUNC, 0600);
+        assert_int_equal(ftruncate(fd, sizes[i]), 0);
+        close(fd);
+        ps_ram_peek(name, 5, version, generation);
+        assert_int_equal(version[0] + version[1], 0);
+        assert_ok(ps_ram_open(name, 5, 18, &ram, &e));
+        ps_ram_close(ram);
+    }
+    shm_unlink(name);
+}
+
 static void test_after_a_rollback_ram_holds_the_new_generation(void **state)
 {
     (void)state;
@@ -343,6 +366,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_an_embedded_shard_starts_from_ram_at_once, set_up,
                                         tear_down),
         cmocka_unit_test(test_ram_keeps_the_two_newest),
+        cmocka_unit_test(test_an_unfinished_ram_segment_holds_nothing),
         cmocka_unit_test(test_after_a_rollback_ram_holds_the_new_generation),
         cmocka_unit_test(test_a_torn_ram_segment_is_not_loaded),
     };
