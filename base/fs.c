@@ -324,13 +324,17 @@ int fs_mkdirs_shared(const char *path, struct err *err)
     return mkdirs(&fs_real, path, true, err);
 }
 
-int fs_reserve(int fd, uint64_t bytes)
+int fs_reserve_at(int fd, uint64_t offset_bytes, uint64_t bytes)
 {
     int why;
     do
-        why = posix_fallocate(fd, 0, (off_t)bytes);
+        why = posix_fallocate(fd, (off_t)offset_bytes, (off_t)bytes);
     while (why == EINTR);
     return why;
+}
+int fs_reserve(int fd, uint64_t bytes)
+{
+    return fs_reserve_at(fd, 0, bytes);
 }
 
 uint64_t clock_now_ns(void)

@@ -116,13 +116,11 @@ int embedded_open(struct viaduct *v, struct err *err)
     embedded_ram_name(v, name);
     struct err no_copy = ERR_INIT; /* it saves steps after a death, and no more */
     if (ps_ram_open(name, layout_hash(&v->layout), ps_state_floats(&v->plan, &v->declaration, rank),
-                    &v->ram, &no_copy) < 0)
+                    host_works, v, &v->ram, &no_copy) < 0)
         log_warn(&v->log,
                  "cannot keep a copy of the weights in memory, so the run returns to its last "
                  "checkpoint if a rank dies: %s",
                  no_copy.text);
-    if (v->ram)
-        ps_ram_tell(v->ram, host_works, v);
     TRY(work_thread_open(v->loop, &v->disk, err));
     struct ps_host_config c = {.loop = v->loop,
                                .disk = v->disk,

@@ -189,11 +189,10 @@ uint64_t ps_peers_wan_bytes(const struct ps_peers *p); /* sent to other sites si
  * relaunched gang starts there ---- */
 struct ps_ram;
 /* Makes or keeps the POSIX segment `name` for `floats` floats a version. One that belongs to
- * another layout or size is made anew. */
-int ps_ram_open(const char *name, uint64_t layout_hash, uint64_t floats, struct ps_ram **out,
-                struct err *err);
-/* Saving and loading call this every few milliseconds; see ps_host_config.works. */
-void ps_ram_tell(struct ps_ram *r, void (*works)(void *arg), void *arg);
+ * another layout or size is made anew. Opening, saving and loading call `works` (or NULL) every few
+ * milliseconds; see ps_host_config.works. */
+int ps_ram_open(const char *name, uint64_t layout_hash, uint64_t floats, void (*works)(void *arg),
+                void *arg, struct ps_ram **out, struct err *err);
 /* the segment stays: its site's agent removes it */
 void ps_ram_close(struct ps_ram *r);
 /* What a segment holds whole, as JOIN tells it: version + 1, 0 for none. Zeros when there is no

@@ -14,6 +14,7 @@
 
 #define RAM_MAGIC 0x4d415244564d4154ull /* changes with struct ram_head, and with what it means */
 #define PIECE ((uint64_t)16 << 20)      /* floats that are copied or summed without a pause */
+#define RESERVE_BYTES ((size_t)8 << 20) /* that are reserved without a pause */
 #define RAM_DATA_AT 4096
 
 struct ram_head {
@@ -44,41 +45,53 @@ static float *data_of(const struct ps_ram *r, unsigned place)
     return (float *)((uint8_t *)r->head + RAM_DATA_AT) + place * r->floats;
 }
 
-/* bytes 0: only the head, of a segment that exists. */
-static void *map(const char *name, int flags, size_t bytes, int *why)
+static void pause_for(const struct ps_ram *r)
 {
-    int fd = shm_file(name, flags);
-    struct stat st;
-    void *p = MAP_FAILED;
-    if (fd >= 0 && fstat(fd, &st) == 0) {
-        bool fits = bytes ? (size_t)st.st_size == bytes : st.st_size > RAM_DATA_AT;
-        if (!fits && bytes > 0)
-            fits = ftruncate(fd, 0) == 0 && fs_reserve(fd, bytes) == 0;
-        if (fits)
-            p = mmap(NULL, bytes ? bytes : RAM_DATA_AT, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    }
-    *why = errno ? errno : ENOSPC;
-    if (fd >= 0)
-        close(fd);
-    return p;
+    if (r->works)
+        r->works(r->arg);
 }
 
-int ps_ram_open(const char *name, uint64_t layout_hash, uint64_t floats, struct ps_ram **out,
-                struct err *err)
+/* Empties the file and gives it its memory. Returns 0 or an errno. */
+static int reserve(const struct ps_ram *r, int fd)
 {
-    int why;
+    int why = ftruncate(fd, 0) < 0 ? errno : 0;
+    for (size_t at = 0; why == 0 && at < r->bytes; at += RESERVE_BYTES) {
+        why = fs_reserve_at(fd, at, MIN(r->bytes - at, RESERVE_BYTES));
+        pause_for(r);
+    }
+    return why;
+}
+
+/* Returns 0 or an errno. */
+static int map(struct ps_ram *r, const char *name)
+{
+    struct stat st;
+    int fd = shm_file(name, O_RDWR | O_CREAT);
+    if (fd < 0)
+        return errno;
+    int why = fstat(fd, &st) < 0 ? errno : (size_t)st.st_size == r->bytes ? 0 : reserve(r, fd);
+    if (why == 0) {
+        r->head = mmap(NULL, r->bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+        why = r->head == MAP_FAILED ? errno : 0;
+    }
+    close(fd);
+    return why;
+}
+
+int ps_ram_open(const char *name, uint64_t layout_hash, uint64_t floats, void (*works)(void *arg),
+                void *arg, struct ps_ram **out, struct err *err)
+{
     struct ps_ram *r = calloc(1, sizeof *r);
     if (!r)
         return err_set(err, ERR_NO_MEMORY, "no memory for a shared-memory segment");
-    errno = 0;
-    void *p = map(name, O_RDWR | O_CREAT, bytes_of(floats), &why);
-    if (p == MAP_FAILED) {
+    *r = (struct ps_ram){.bytes = bytes_of(floats), .floats = floats, .works = works, .arg = arg};
+    int why = map(r, name);
+    if (why != 0) {
         free(r);
         shm_remove(name);
         return err_errno(err, why, "cannot create the segment %s of %zu bytes in %s", name,
                          bytes_of(floats), shm_dir());
     }
-    *r = (struct ps_ram){.head = p, .bytes = bytes_of(floats), .floats = floats};
     if (r->head->magic != RAM_MAGIC || r->head->layout_hash != layout_hash ||
         r->head->floats != floats)
         *r->head =
@@ -98,30 +111,21 @@ void ps_ram_close(struct ps_ram *r)
 void ps_ram_peek(const char *name, uint64_t layout_hash, uint64_t version[2],
                  uint32_t generation[2])
 {
-    int why;
+    struct ram_head h;
     version[0] = version[1] = 0;
     generation[0] = generation[1] = 0;
-    struct ram_head *h = map(name, O_RDWR, 0, &why);
-    if (h == MAP_FAILED)
+    int fd = shm_file(name, O_RDWR);
+    if (fd < 0)
         return;
-    for (unsigned i = 0; i < 2 && h->magic == RAM_MAGIC && h->layout_hash == layout_hash; i++)
-        if (h->place[i].whole) {
-            version[i] = h->place[i].version;
-            generation[i] = h->place[i].generation;
+    /* A process that died while it made the segment has left a file of any size. */
+    bool fits = pread(fd, &h, sizeof h, 0) == (ssize_t)sizeof h && h.magic == RAM_MAGIC &&
+                h.layout_hash == layout_hash;
+    close(fd);
+    for (unsigned i = 0; fits && i < 2; i++)
+        if (h.place[i].whole) {
+            version[i] = h.place[i].version;
+            generation[i] = h.place[i].generation;
         }
-    munmap(h, RAM_DATA_AT);
-}
-
-void ps_ram_tell(struct ps_ram *r, void (*works)(void *arg), void *arg)
-{
-    r->works = works;
-    r->arg = arg;
-}
-
-static void pause_for(const struct ps_ram *r)
-{
-    if (r->works)
-        r->works(r->arg);
 }
 
 static uint64_t sum_of(const struct ps_ram *r, unsigned place, uint64_t version)

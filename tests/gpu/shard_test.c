@@ -58,8 +58,8 @@ static void open_side(unsigned side, uint64_t rows, struct declared_optimizer op
     r->plan.phases = (struct phases){2, {{PHASE_TRAIN, 3}, {PHASE_PRUNE, 9}}, 0.5};
     r->view.shard[0].copy_count = 1;
     snprintf(t.ram_name[side], sizeof t.ram_name[side], "/viaduct-test-%d-%u", getpid(), side);
-    assert_ok(
-        ps_ram_open(t.ram_name[side], 1, ps_state_floats(&r->plan, &r->d, 0), &t.ram[side], &e));
+    assert_ok(ps_ram_open(t.ram_name[side], 1, ps_state_floats(&r->plan, &r->d, 0), NULL, NULL,
+                          &t.ram[side], &e));
     ps_host_ram_on_request(open_host(r, 0, t.ram[side]));
     show(r);
     seed(r);

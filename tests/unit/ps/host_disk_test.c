@@ -203,7 +203,7 @@ static void test_ram_keeps_the_two_newest(void **state)
     shm_unlink(name);
     ps_ram_peek(name, 5, version, generation);
     assert_int_equal(version[0] + version[1], 0);
-    assert_ok(ps_ram_open(name, 5, 18, &ram, &e));
+    assert_ok(ps_ram_open(name, 5, 18, NULL, NULL, &ram, &e));
     for (unsigned i = 0; i < 12; i++) {
         s[i] = -(float)i;
         w[i % 6] = (float)i;
@@ -217,7 +217,7 @@ static void test_ram_keeps_the_two_newest(void **state)
     ps_ram_close(ram);
     ps_ram_peek(name, 5, version, generation);
     assert_int_equal(version[0] + version[1], 4 + 1 + 3 + 1);
-    assert_ok(ps_ram_open(name, 5, 18, &ram, &e));
+    assert_ok(ps_ram_open(name, 5, 18, NULL, NULL, &ram, &e));
     assert_true(ps_ram_load(ram, 3, 1, &past, back_w, 6, back_s, 12));
     assert_true(back_w[0] == 3);
     assert_true(ps_ram_load(ram, 4, 1, &past, back_w, 6, back_s, 12));
@@ -229,7 +229,7 @@ static void test_ram_keeps_the_two_newest(void **state)
     ps_ram_close(ram);
     ps_ram_peek(name, 6, version, generation); /* another layout */
     assert_int_equal(version[0] + version[1], 0);
-    assert_ok(ps_ram_open(name, 6, 20, &ram, &e));
+    assert_ok(ps_ram_open(name, 6, 20, NULL, NULL, &ram, &e));
     assert_false(ps_ram_load(ram, 4, 1, &past, back_w, 6, back_s, 12));
     ps_ram_close(ram);
     shm_unlink(name);
@@ -252,10 +252,31 @@ static void test_an_unfinished_ram_segment_holds_nothing(void **state)
         close(fd);
         ps_ram_peek(name, 5, version, generation);
         assert_int_equal(version[0] + version[1], 0);
-        assert_ok(ps_ram_open(name, 5, 18, &ram, &e));
+        assert_ok(ps_ram_open(name, 5, 18, NULL, NULL, &ram, &e));
         ps_ram_close(ram);
     }
     shm_unlink(name);
+}
+
+static void count_call(void *calls)
+{
+    ++*(unsigned *)calls;
+}
+
+/* The caller is the thread that sends heartbeats, and a large segment takes longer than a lease. */
+static void test_a_ram_segment_is_reserved_in_pieces(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    char name[64];
+    unsigned calls = 0;
+    struct ps_ram *ram;
+    segment_name(name);
+    int rc = ps_ram_open(name, 5, 3 << 20, count_call, &calls, &ram, &e); /* 24 MB */
+    shm_unlink(name);
+    assert_ok(rc);
+    assert_true(calls >= 3);
+    ps_ram_close(ram);
 }
 
 static void test_after_a_rollback_ram_holds_the_new_generation(void **state)
@@ -268,7 +289,7 @@ static void test_after_a_rollback_ram_holds_the_new_generation(void **state)
     struct ps_ram *ram;
     segment_name(name);
     shm_unlink(name);
-    assert_ok(ps_ram_open(name, 5, 2, &ram, &e));
+    assert_ok(ps_ram_open(name, 5, 2, NULL, NULL, &ram, &e));
     ps_ram_save(ram, 9, 1, past, w, 2, NULL, 0);
     ps_ram_save(ram, 10, 1, past, w, 2, NULL, 0);
     for (uint64_t v = 5; v < 8; v++) {
@@ -291,7 +312,7 @@ static void test_a_torn_ram_segment_is_not_loaded(void **state)
     struct ps_ram *ram;
     segment_name(name);
     shm_unlink(name);
-    assert_ok(ps_ram_open(name, 5, 2, &ram, &e));
+    assert_ok(ps_ram_open(name, 5, 2, NULL, NULL, &ram, &e));
     ps_ram_save(ram, 1, 1, past, w, 2, NULL, 0);
     ps_ram_save(ram, 2, 1, past, w, 2, NULL, 0);
     int fd = shm_open(name, O_RDWR, 0600);
@@ -318,7 +339,7 @@ static void test_an_embedded_shard_starts_from_ram_at_once(void **state)
     shm_unlink(name);
     r->plan.embedded = true;
     r->view.shard[0].copy_count = 1;
-    assert_ok(ps_ram_open(name, 5, 3 * r->floats, &ram, &e));
+    assert_ok(ps_ram_open(name, 5, 3 * r->floats, NULL, NULL, &ram, &e));
     open_host(r, 0, ram);
     show(r);
     seed(r);
@@ -367,6 +388,7 @@ int main(void)
                                         tear_down),
         cmocka_unit_test(test_ram_keeps_the_two_newest),
         cmocka_unit_test(test_an_unfinished_ram_segment_holds_nothing),
+        cmocka_unit_test(test_a_ram_segment_is_reserved_in_pieces),
         cmocka_unit_test(test_after_a_rollback_ram_holds_the_new_generation),
         cmocka_unit_test(test_a_torn_ram_segment_is_not_loaded),
     };
