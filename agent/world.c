@@ -114,8 +114,8 @@ bool world_last_words(const struct world *w, struct msg_exited *m)
         fclose(f);
     m->code = m->signal = -1;
     snprintf(m->text, sizeof m->text, "mpirun ended the MPI job of this site");
-    if (!mine || signo == SIGTERM)
-        return mine;
+    if (!mine || abs(signo) == SIGTERM) /* negative: to rank 0 itself, and not to a worker */
+        return mine && signo < 0;
     m->who.index = (uint16_t)rank;
     m->code = code;
     m->signal = signo;

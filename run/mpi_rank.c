@@ -71,7 +71,7 @@ void mpi_rank_say_over(const struct mpi_rank *r, int code)
 }
 
 /* Why this world ends; the first to say it is right, and the agent reports it. false: another has
- * said it. */
+ * said it. signo: positive if it killed the worker, negative if this process received it. */
 static bool tell(const struct mpi_rank *r, int code, int signo)
 {
     char path[700];
@@ -182,7 +182,7 @@ static bool terminated(struct life *l, int *code)
     if (r->rank > 0)
         wait_until_told(r);
     /* else a death, which its rank has told */
-    bool first = r->rank == 0 && l->supervisor_code < 0 && tell(r, -1, SIGTERM);
+    bool first = r->rank == 0 && l->supervisor_code < 0 && tell(r, -1, -SIGTERM);
     l->leaving = first && r->visiting;
     if (first)
         /* it saves the run, or leaves it, and then prints how to resume */

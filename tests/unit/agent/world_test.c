@@ -119,9 +119,11 @@ static void test_an_end_is_seen_and_told_as_the_ranks_told_it(void **state)
     world_last_words(w, &m);
     assert_true(m.who.index == 1 && m.code == 2 && m.signal == 0);
     m.who.index = 0;
-    tell(r, "one 0 -1 15\n");
+    tell(r, "one 0 -1 -15\n");
     assert_true(world_last_words(w, &m));
-    tell(r, "zero 0 -1 15\n"); /* another world's */
+    tell(r, "one 0 -1 15\n");
+    assert_false(world_last_words(w, &m));
+    tell(r, "zero 0 -1 -15\n"); /* another world's */
     assert_false(world_last_words(w, &m));
     assert_true(m.who.index == 0 && m.code == -1 && m.signal == -1 && m.text[0]);
     close_world(r, w);
