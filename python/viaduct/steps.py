@@ -360,7 +360,8 @@ class Steps:
 
     def _close_window(self) -> Window:
         window, self._window = self._window, Window()
-        self._stepped = window, len(self._losses)
+        if window.samples:      # local steps may repeat a batch
+            self._stepped = window, len(self._losses)
         return window
 
     def take_gradient(self) -> None:
