@@ -12,6 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "client/viaduct.h"
@@ -194,6 +195,9 @@ int main(void)
     int rc = train(gpu == 'c' ? NULL : device);
     if (rc < 0)
         fprintf(stderr, "gpu_trainer: %s\n", error.text);
+    /* The agent kills all ranks when one ends. So the others end first, and can log why. */
+    if (rc < 0 && fault && strncmp(fault, "gpu:", 4) == 0 && strtol(fault + 4, NULL, 10) == rank)
+        sleep(30);
     viaduct_leave(v);
     return err_exit_code(rc);
 }
