@@ -21,6 +21,7 @@
 #define PREFIX "viaduct-"
 #define SUFFIX "-lock"
 #define JOB_MAX 39
+#define PIECE_BYTES ((uint64_t)8 << 20)
 #define TRIES 100 /* a sweep may remove the lock file between two calls of ours */
 
 const char *shm_dir(void)
@@ -33,6 +34,38 @@ uint64_t shm_room(const char *dir)
 {
     struct statvfs v;
     return access(dir, W_OK) == 0 && statvfs(dir, &v) == 0 ? (uint64_t)v.f_bavail * v.f_frsize : 0;
+}
+
+int shm_reserve(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg)
+{
+    struct statvfs v;
+    struct stat st;
+    /* In this order, what another process reserves of the file meanwhile is not missed. */
+    if (fstatvfs(fd, &v) < 0 || fstat(fd, &st) < 0)
+        return errno;
+    uint64_t room_bytes = (uint64_t)v.f_bavail * v.f_frsize + (uint64_t)st.st_blocks * 512;
+    int why = v.f_blocks > 0 && room_bytes < size_bytes ? ENOSPC : 0; /* 0 blocks: no limit */
+    for (uint64_t at = 0; why == 0 && at < size_bytes; at += PIECE_BYTES) {
+        why = fs_reserve_at(fd, at, MIN(size_bytes - at, PIECE_BYTES));
+        if (works)
+            works(arg);
+    }
+    return why;
+}
+
+int shm_shrink(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg)
+{
+    struct stat st;
+    if (fstat(fd, &st) < 0)
+        return errno;
+    for (uint64_t end = (uint64_t)st.st_size; end > size_bytes;) {
+        end -= MIN(end - size_bytes, PIECE_BYTES);
+        if (ftruncate(fd, (off_t)end) < 0)
+            return errno;
+        if (works)
+            works(arg);
+    }
+    return 0;
 }
 
 static bool path_of(const char *dir, const char *name, char out[PATH_MAX])

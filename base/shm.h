@@ -17,6 +17,12 @@ const char *shm_dir(void);
 uint64_t shm_room(const char *dir);
 int shm_file(const char *name, int flags); /* as shm_open */
 void shm_remove(const char *name);         /* as shm_unlink */
+/* These work in pieces, because a large file takes many seconds and is locked meanwhile. They call
+ * `works` (or NULL) after each piece, and return 0 or an errno.
+ * shm_reserve backs the first size_bytes with memory. Without room for all of them it takes none.
+ * shm_shrink frees what follows them. */
+int shm_reserve(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg);
+int shm_shrink(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg);
 
 /* Where the processes of this one are to have their `need` bytes: /dev/shm when they fit, counting
  * what the run has there already; else `other`, a folder of the run, with a note of why. Sets

@@ -13,7 +13,6 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/fs.h"
 #include "base/shm.h"
 #include "collectives/transport.h"
 
@@ -182,9 +181,10 @@ static int map(struct segment *s, const struct segment_shape *shape, struct err 
     int fd = shm_file(s->name, O_RDWR | O_CREAT);
     if (fd < 0)
         return err_errno(err, errno, "cannot open shared memory %s", s->name);
-    /* Everybody asks for the same size; fs_reserve finds out now whether the memory is there, not
+    /* Everybody asks for the same size; shm_reserve finds out now whether the memory is there, not
      * at the first touch. */
-    int rc = ftruncate(fd, (off_t)s->size_bytes) < 0 ? errno : fs_reserve(fd, s->size_bytes);
+    int rc = ftruncate(fd, (off_t)s->size_bytes) < 0 ? errno
+                                                     : shm_reserve(fd, s->size_bytes, NULL, NULL);
     if (rc == 0) {
         s->memory = mmap(NULL, s->size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         rc = s->memory == MAP_FAILED ? errno : 0;

@@ -5,7 +5,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -14,7 +13,6 @@
 
 #define RAM_MAGIC 0x4d415244564d4154ull /* changes with struct ram_head, and with what it means */
 #define PIECE ((uint64_t)16 << 20)      /* floats that are copied or summed without a pause */
-#define RESERVE_BYTES ((size_t)8 << 20) /* that are reserved without a pause */
 #define RAM_DATA_AT 4096
 
 struct ram_head {
@@ -51,29 +49,21 @@ static void pause_for(const struct ps_ram *r)
         r->works(r->arg);
 }
 
-/* Empties the file and gives it its memory. Returns 0 or an errno. */
-static int reserve(const struct ps_ram *r, int fd)
-{
-    int why = ftruncate(fd, 0) < 0 ? errno : 0;
-    for (size_t at = 0; why == 0 && at < r->bytes; at += RESERVE_BYTES) {
-        why = fs_reserve_at(fd, at, MIN(r->bytes - at, RESERVE_BYTES));
-        pause_for(r);
-    }
-    return why;
-}
-
-/* Returns 0 or an errno. */
+/* Keeps what an earlier process has reserved, even if it died halfway. Returns 0 or an errno. */
 static int map(struct ps_ram *r, const char *name)
 {
-    struct stat st;
     int fd = shm_file(name, O_RDWR | O_CREAT);
     if (fd < 0)
         return errno;
-    int why = fstat(fd, &st) < 0 ? errno : (size_t)st.st_size == r->bytes ? 0 : reserve(r, fd);
+    int why = shm_shrink(fd, r->bytes, r->works, r->arg);
+    if (why == 0)
+        why = shm_reserve(fd, r->bytes, r->works, r->arg);
     if (why == 0) {
         r->head = mmap(NULL, r->bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         why = r->head == MAP_FAILED ? errno : 0;
     }
+    if (why != 0)
+        (void)shm_shrink(fd, 0, r->works, r->arg); /* the caller removes the file anyway */
     close(fd);
     return why;
 }

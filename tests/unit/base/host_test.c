@@ -2,6 +2,7 @@
  * goes with its last process. */
 #include "tests/unit/unit.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <sys/socket.h>
@@ -199,6 +200,34 @@ static void what_another_user_made_is_not_used(void **state)
     shm_remove_run(r->job);
 }
 
+static void count_call(void *calls)
+{
+    ++*(unsigned *)calls;
+}
+
+static void memory_is_reserved_and_freed_in_pieces(void **state)
+{
+    struct run *r = *state;
+    const uint64_t size_bytes = (24 << 20) + 1, room = shm_room("/dev/shm");
+    char name[64];
+    struct stat st;
+    unsigned calls = 0;
+    if (room < 2 * size_bytes)
+        test_skip("no room in /dev/shm");
+    snprintf(name, sizeof name, "/viaduct-%s-pieces", r->job);
+    int fd = shm_file(name, O_RDWR | O_CREAT);
+    shm_remove(name);
+    assert_int_equal(shm_reserve(fd, size_bytes, count_call, &calls), 0);
+    assert_int_equal(fstat(fd, &st), 0);
+    assert_true(calls == 4 && (uint64_t)st.st_blocks * 512 >= size_bytes);
+    assert_int_equal(shm_reserve(fd, 1ull << 50, count_call, &calls), ENOSPC);
+    assert_int_equal(calls, 4); /* it has not filled the file system first */
+    assert_int_equal(shm_shrink(fd, 5, count_call, &calls), 0);
+    assert_int_equal(fstat(fd, &st), 0);
+    assert_true(calls == 7 && st.st_size == 5);
+    close(fd);
+}
+
 static void another_place_where_there_is_no_room(void **state)
 {
     struct run *r = *state;
@@ -231,6 +260,7 @@ int main(void)
         T(segments_go_with_the_last_process),
         T(a_sweep_spares_folders_that_are_not_private),
         T(what_another_user_made_is_not_used),
+        T(memory_is_reserved_and_freed_in_pieces),
         T(another_place_where_there_is_no_room),
     };
     return cmocka_run_group_tests_name("host", tests, NULL, NULL);
