@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define COPY_BYTES ((size_t)8 << 20) /* between two chances of a heartbeat */
+
 bool embedded_send(struct viaduct *v, enum msg_type type, const void *m,
                    const struct bytes *payload, unsigned pieces)
 {
@@ -56,7 +58,19 @@ static void deliver(void *arg)
     else
         rounds_reply(a->v, &a->m, a->payload, a->size);
     pthread_mutex_unlock(&a->v->lock);
+    a->v->answers_posted -= !a->offer;
     free(a);
+}
+
+/* An answer has the whole shard. */
+static void append(struct answer *a, struct bytes piece)
+{
+    for (size_t at = 0; at < piece.size; at += COPY_BYTES) {
+        size_t size = MIN(piece.size - at, COPY_BYTES);
+        memcpy(a->payload + a->size, (const uint8_t *)piece.data + at, size);
+        a->size += size;
+        ps_member_works(a->v->member);
+    }
 }
 
 static void host_reply(void *arg, void *peer, const struct msg_pullreply *m,
@@ -74,10 +88,19 @@ static void host_reply(void *arg, void *peer, const struct msg_pullreply *m,
     a->offer = false;
     a->m = *m;
     a->size = 0;
-    for (unsigned i = 0; i < pieces; a->size += payload[i++].size)
-        memcpy(a->payload + a->size, payload[i].data, payload[i].size);
+    for (unsigned i = 0; i < pieces; i++)
+        append(a, payload[i]);
     if (loop_post(v->loop, deliver, a) < 0)
         free(a); /* asked again in a while */
+    else
+        v->answers_posted++;
+}
+
+/* A large answer takes so long to copy that the rank asks again before it is delivered. */
+static bool host_busy(void *arg, void *peer)
+{
+    (void)peer;
+    return ((struct viaduct *)arg)->answers_posted > 0;
 }
 
 static void host_wanted(void *arg, void *peer, const struct msg_wanted *m)
@@ -136,6 +159,7 @@ int embedded_open(struct viaduct *v, struct err *err)
                                .send = host_send,
                                .reply = host_reply,
                                .wanted = host_wanted,
+                               .busy = host_busy,
                                .fail = host_fail,
                                .works = host_works,
                                .ram = v->ram,

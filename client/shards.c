@@ -218,6 +218,8 @@ static bool store(struct viaduct *v, const struct msg_pullreply *m, const uint8_
             return false;
         }
         payload += d->elems * sizeof(float);
+        if (v->plan.embedded) /* the whole shard is one answer */
+            ps_member_works(v->member);
     }
     return true;
 }
