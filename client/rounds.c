@@ -126,11 +126,14 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
     return 0;
 }
 
+/* Locked on entry and return. Heartbeats need the lock, and large memory takes long to free. */
 static void close_transport(struct viaduct *v)
 {
     struct coll *old = v->coll;
     v->coll = NULL;
+    pthread_mutex_unlock(&v->lock);
     coll_close(old);
+    pthread_mutex_lock(&v->lock);
 }
 
 /* Ranks without a GPU take part too: all ranks use NCCL, or none. */
@@ -345,12 +348,13 @@ static int begin_step(struct viaduct *v, struct err *err)
     bool own = rank_compute(&v->core);
     TRY(check_moves(v, err));
     /* made again if a rollback to the start ever needs it */
+    float *old_seed = v->core.target > 0 ? v->seed : NULL;
     if (v->core.target > 0) {
-        free(v->seed);
         v->seed = NULL;
         v->core.has_seed = v->seed_wanted = false;
     }
     pthread_mutex_unlock(&v->lock);
+    free(old_seed);
     failpoint(FAIL_WORKER_GATHER);
     int rc = coll_gather(v->coll, err);
     pthread_mutex_lock(&v->lock);

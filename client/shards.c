@@ -152,11 +152,12 @@ float *client_make_seed(const struct viaduct *v, struct err *err)
     return seed;
 }
 
-/* By the trainer's thread, while it can: the loop's would be silent for as long as that takes. */
+/* By the trainer's thread, while it can: the loop's would be silent for as long as that takes.
+ * A trainer that takes other lanes waits again soon, and no rank needs the seed before that. */
 static void want_seed(struct viaduct *v)
 {
     struct err err = ERR_INIT;
-    if (v->core.phase == RANK_WAITING) {
+    if (v->core.phase == RANK_WAITING || rank_other_lanes(&v->core)) {
         v->seed_wanted = true;
         pthread_cond_broadcast(&v->wake);
         return;
