@@ -73,6 +73,13 @@ static void log_fallback(struct viaduct *v, const struct err *why)
     log_warn(&v->log, "sums in host memory, which is slower than NCCL: %s", why->text);
 }
 
+/* The last rank to come may first have to reserve memory for several copies of the weights. */
+static uint64_t open_timeout_ms(const struct viaduct *v)
+{
+    enum { LEAST_MS = 30000, MS_PER_GB = 30000 };
+    return LEAST_MS + v->layout.elems * sizeof(float) * MS_PER_GB / 1000000000;
+}
+
 /* Locked on entry and return. Sets v->coll. */
 static int open_transport(struct viaduct *v, struct lane_range lanes, struct err *err)
 {
@@ -102,7 +109,7 @@ static int open_transport(struct viaduct *v, struct lane_range lanes, struct err
                             /* No deadline in rounds: one rank may evaluate for an hour while the
                              * others wait. A dead one ends waits at once, and the coordinator
                              * judges one that hangs. */
-                            .open_timeout_ms = 30000};
+                            .open_timeout_ms = open_timeout_ms(v)};
     pthread_mutex_unlock(&v->lock);
     struct coll *coll = NULL;
     int rc = coll_open(&c, &coll, err);
