@@ -158,8 +158,8 @@ static int lay_out(struct coll *c, struct world *w, struct err *err)
                  in = lane_nodes(c->cfg.lanes, lanes, node) * c->owned_elems;
         if (send + out > INT_MAX || receive + in > INT_MAX || c->cfg.layout->elems > INT_MAX)
             return err_set(err, ERR_USAGE,
-                           "the model is too large for MPI: more than %d partial sums per rank; "
-                           "use more ranks",
+                           "the model is too large for MPI: more than %d weights, or partial sums "
+                           "per rank; start the site without MPI (via: local or slurm)",
                            INT_MAX);
         w->send_count[r] = (int)out;
         w->send_at[r] = (int)send;
