@@ -103,6 +103,8 @@ CUresult cuInit(unsigned flags)
         capability = setting("FAKE_CUDA_CAPABILITY", 90);
         fake.memory_bytes = (size_t)setting("FAKE_CUDA_MEMORY_MB", 16384) << 20;
         fake.delay_us = (unsigned)setting("FAKE_CUDA_DELAY_US", 300);
+        if (!setting("FAKE_CUDA_RACES", 1))
+            simt_ignore_global_races();
         find_visible(setting("FAKE_CUDA_GPUS", 4));
     }
     return gpu_count ? fake_admit(__func__, NEEDS_INIT) : CUDA_ERROR_NO_DEVICE;

@@ -7,6 +7,7 @@
  *   FAKE_CUDA_VERSION     of the driver, as in CUDA_VERSION (that of cuda.h)
  *   FAKE_CUDA_CAPABILITY  compute capability times ten (90)
  *   FAKE_CUDA_DELAY_US    an idle stream starts late by a random time up to this (300)
+ *   FAKE_CUDA_RACES       0: do not look for races in global memory; for large models (1)
  *   FAKE_CUDA_TRAFFIC     a file; each copy appends "to-host BYTES" or "to-device BYTES"
  *   FAKE_CUDA_FAIL        FUNCTION:N:CODE; the Nth call of a driver function returns CODE */
 #ifndef VIADUCT_TESTS_FAKE_DRIVER_H

@@ -19,6 +19,9 @@ struct simt_pointer {
     void *at, *begin, *end;
 };
 
+/* Stops the search for races in global memory, which takes 24 bytes per word that a launch touches.
+ * Call it before the first launch. Bounds and alignment are still checked. */
+void simt_ignore_global_races(void);
 /* NULL: no kernel has this name. */
 const struct simt_kernel *simt_find(const char *name);
 /* Runs the whole grid on the calling thread. Several threads may call it at once. Returns false at

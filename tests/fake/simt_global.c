@@ -24,6 +24,13 @@ struct now {
     uint64_t launch, block, epoch, me;
 };
 
+static bool ignore_races;
+
+void simt_ignore_global_races(void)
+{
+    ignore_races = true;
+}
+
 static size_t cells_bytes(size_t words)
 {
     return words * (1 + WORD) * sizeof(struct simt_cell);
@@ -68,7 +75,8 @@ bool simt_begin_launch(struct simt_history *h, const struct simt_pointer pointer
     h->begun = 0;
     simt.history = h;
     simt.argument = h->argument;
-    return reserve(h, words, (size_t)simt.grid_size.x * simt.grid_size.y * simt.grid_size.z);
+    return reserve(h, ignore_races ? 0 : words,
+                   (size_t)simt.grid_size.x * simt.grid_size.y * simt.grid_size.z);
 }
 
 void simt_begin_block(struct simt_history *h)
@@ -126,6 +134,8 @@ INLINE void *access_bytes(const struct simt_argument *a, uintptr_t at, size_t si
         simt_fault("out of bounds: byte %ld of an allocation of %zu", (long)byte, a->size_bytes);
     if (at & (alignment - 1))
         simt_fault("misaligned access of %zu bytes", size_bytes);
+    if (ignore_races)
+        return (void *)at;
     const struct simt_history *h = simt.history;
     const struct now now = {h->launch_epoch << EPOCH_SHIFT, simt.first_epoch << EPOCH_SHIFT,
                             simt.epoch << EPOCH_SHIFT,
