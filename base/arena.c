@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #define HUGE_FROM_BYTES ((size_t)2 << 20)
+#define TOUCH_BYTES ((size_t)8 << 20)
 
 void *pages_alloc(size_t size_bytes, struct err *err)
 {
@@ -29,8 +30,10 @@ void pages_free(void *p, size_t size_bytes)
 void pages_touch(void *p, size_t size_bytes)
 {
     uintptr_t page = (uintptr_t)sysconf(_SC_PAGESIZE), from = (uintptr_t)p & ~(page - 1);
-    if (size_bytes > 0)
-        madvise((void *)from, (uintptr_t)p + size_bytes - from, MADV_POPULATE_WRITE);
+    /* In pieces, because no other thread can map memory during a call. */
+    for (uintptr_t end = (uintptr_t)p + size_bytes; size_bytes && from < end; from += TOUCH_BYTES)
+        madvise((void *)from, end - from < TOUCH_BYTES ? end - from : TOUCH_BYTES,
+                MADV_POPULATE_WRITE);
 }
 
 void pages_forget(void *p, size_t size_bytes)
