@@ -1,17 +1,22 @@
 """Fine-tunes the published GPT-2 124M on a few sentences, alone or as a worker of a run.
 
 Alone, it prints the loss of each step as JSON.
+FSDP: shards the model. EVERY: local steps per round. LAYERS: uses only the first ones.
 """
 import json
 import os
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "oracle"))
+ROOT = Path(__file__).resolve().parents[2]
+sys.path[:0] = [str(ROOT / "python"), str(ROOT / "tests/oracle")]
 
 import torch                                    # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from transformers import AutoModelForCausalLM, AutoTokenizer    # noqa: E402
+
+import viaduct                                  # noqa: E402
 
 MODEL = "openai-community/gpt2"
 STEPS, BATCH, CONTEXT = 3, 2, 32
@@ -21,7 +26,12 @@ text = Path("/usr/share/common-licenses/GPL-3").read_text()[:2000]
 tokens = AutoTokenizer.from_pretrained(MODEL)(" ".join(text.split()), return_tensors="pt").input_ids
 # All samples are in each step, so the order of a run's samples does not matter.
 data = tokens[0, :BATCH * CONTEXT].view(BATCH, CONTEXT)
-model = AutoModelForCausalLM.from_pretrained(MODEL).to(DEVICE)      # without dropout
+# from_pretrained turns dropout off.
+model = AutoModelForCausalLM.from_pretrained(MODEL, n_layer=int(os.environ.get("LAYERS", 12)))
+model.to(DEVICE)
+if os.environ.get("FSDP"):
+    for part in (*model.transformer.h, model):
+        fully_shard(part, mesh=viaduct.mesh()["shard"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 
 
@@ -34,10 +44,8 @@ def step(batch):
 
 
 if os.environ.get("VIADUCT_RUN"):
-    import viaduct
-
-    run = viaduct.join(model, optimizer, samples=len(data))
-    for batch in run.loader(data, batch_size=1):
+    run = viaduct.join(model, optimizer, samples=len(data), every=int(os.environ.get("EVERY", 1)))
+    for batch in run.loader(data, batch_size=BATCH):
         run.log(loss=step(batch))
     run.leave()
 else:
