@@ -19,8 +19,8 @@ int shm_file(const char *name, int flags); /* as shm_open */
 void shm_remove(const char *name);         /* as shm_unlink */
 /* These work in pieces, because a large file takes many seconds and is locked meanwhile. They call
  * `works` (or NULL) after each piece, and return 0 or an errno.
- * shm_reserve backs the first size_bytes with memory. Without room for all of them it takes none.
- * shm_shrink frees what follows them. */
+ * shm_reserve backs the first size_bytes with memory. It fails at once if the free space is too
+ * small; after a later failure, its pieces stay. shm_shrink cuts the file to size_bytes. */
 int shm_reserve(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg);
 int shm_shrink(int fd, uint64_t size_bytes, void (*works)(void *arg), void *arg);
 

@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -49,22 +50,31 @@ static void pause_for(const struct ps_ram *r)
         r->works(r->arg);
 }
 
-/* Keeps what an earlier process has reserved, even if it died halfway. Returns 0 or an errno. */
+/* The file grows only by reservation, so one of the right size is complete. A full disk might
+ * refuse to reserve it again. Returns 0 or an errno. */
+static int resize(const struct ps_ram *r, int fd)
+{
+    struct stat st;
+    if (fstat(fd, &st) < 0)
+        return errno;
+    return (size_t)st.st_size < r->bytes ? shm_reserve(fd, r->bytes, r->works, r->arg)
+                                         : shm_shrink(fd, r->bytes, r->works, r->arg);
+}
+
+/* Returns 0, or an errno after it has removed the file. */
 static int map(struct ps_ram *r, const char *name)
 {
-    int fd = shm_file(name, O_RDWR | O_CREAT);
-    if (fd < 0)
-        return errno;
-    int why = shm_shrink(fd, r->bytes, r->works, r->arg);
-    if (why == 0)
-        why = shm_reserve(fd, r->bytes, r->works, r->arg);
+    int fd = shm_file(name, O_RDWR | O_CREAT), why = fd < 0 ? errno : resize(r, fd);
     if (why == 0) {
         r->head = mmap(NULL, r->bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         why = r->head == MAP_FAILED ? errno : 0;
     }
     if (why != 0)
-        (void)shm_shrink(fd, 0, r->works, r->arg); /* the caller removes the file anyway */
-    close(fd);
+        shm_remove(name);
+    if (why != 0 && fd >= 0)
+        (void)shm_shrink(fd, 0, r->works, r->arg); /* close would free it all in one call */
+    if (fd >= 0)
+        close(fd);
     return why;
 }
 
@@ -78,7 +88,6 @@ int ps_ram_open(const char *name, uint64_t layout_hash, uint64_t floats, void (*
     int why = map(r, name);
     if (why != 0) {
         free(r);
-        shm_remove(name);
         return err_errno(err, why, "cannot create the segment %s of %zu bytes in %s", name,
                          bytes_of(floats), shm_dir());
     }

@@ -273,10 +273,14 @@ static void test_a_ram_segment_is_reserved_in_pieces(void **state)
     struct ps_ram *ram;
     segment_name(name);
     int rc = ps_ram_open(name, 5, 3 << 20, count_call, &calls, &ram, &e); /* 24 MB */
-    shm_unlink(name);
     assert_ok(rc);
     assert_true(calls >= 3);
     ps_ram_close(ram);
+    calls = 0;
+    assert_ok(ps_ram_open(name, 5, 3 << 20, count_call, &calls, &ram, &e));
+    assert_int_equal(calls, 0); /* and only once */
+    ps_ram_close(ram);
+    shm_unlink(name);
 }
 
 static void test_after_a_rollback_ram_holds_the_new_generation(void **state)
