@@ -16,8 +16,8 @@ void world_close(struct world *w); /* before loop_free; NULL is none */
 uint32_t world_invited(const struct world *w);
 bool world_is_gone(const struct world *w);
 int world_invite(struct world *w, uint32_t incarnation, struct err *err);
-/* Its end as its ranks told it: index, code, signal and text of *m. Returns true if rank 0 was
- * asked to end before any worker died. */
+/* Its end as its ranks told it: index, code, signal and text of *m. Returns true if rank 0
+ * received SIGTERM before any rank recorded a death. */
 bool world_last_words(const struct world *w, struct msg_exited *m);
 
 #endif

@@ -62,7 +62,7 @@ static void deliver(void *arg)
     free(a);
 }
 
-/* An answer has the whole shard. */
+/* Copies in pieces, because an answer holds the whole shard. */
 static void append(struct answer *a, struct bytes piece)
 {
     for (size_t at = 0; at < piece.size; at += COPY_BYTES) {

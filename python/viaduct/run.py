@@ -233,7 +233,7 @@ class Run:
     def log(self, **values: Any) -> None:
         """Own values for metrics.jsonl, TensorBoard and the run page: the mean over ranks.
 
-        `loss` replaces the loss of the current batch, which is else that of loss.backward().
+        `loss` replaces the loss of the current batch. By default, backward() gives that loss.
         """
         if not self._joined.joined:     # no reason to lose what the script does next
             warnings.warn("run.log was called after run.leave(), when the run is over. Call it "
