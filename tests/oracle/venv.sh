@@ -4,9 +4,9 @@
 set -eu
 venv=build/venv-oracle
 have() { "$venv/bin/python" -c "import $1" 2>/dev/null; }
+mkdir -p build && exec 9>"$venv.lock" && flock 9      # tests run side by side
 # The imports take seconds, and each test calls this script. A copy of it marks a complete set.
 [ -x "$venv/bin/python" ] && cmp -s "$0" "$venv/complete" && exit 0
-mkdir -p build && exec 9>"$venv.lock" && flock 9      # tests run side by side
 [ "${1:-}" = torch ] && have 'torch, numpy' && exit 0
 have 'torch, numpy, onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2, accelerate, transformers, peft' &&
     cp "$0" "$venv/complete" && exit 0
