@@ -93,13 +93,11 @@ def kill(pid, signo=signal.SIGKILL):
         pass
 
 
-def end_of(p, run_dir=None):
-    """run_dir: waits as long as that run makes steps, because a busy machine is slow."""
-    first = run_dir and step_of(run_dir)
+def end_of(p):
     try:
         _out, err = p.communicate(timeout=120)
     except subprocess.TimeoutExpired:
-        return end_of(p, run_dir) if run_dir and step_of(run_dir) > first else (None, "still there after 120 s")
+        return None, "still there after 120 s"
     return p.returncode, err
 
 
@@ -162,7 +160,7 @@ def life_of_a_second_world(folder, nat):
 
         edge = w.join(3)
         test("it comes with three ranks to stay", bool(w.waits("site joined", 5) and wait_for(lambda: w.up(3))), w.story() + said_by(edge))
-        code, err = end_of(w.run, w.run_dir)
+        code, err = end_of(w.run)
         result = type("R", (), {"returncode": code, "stderr": err})()
         wrong = complete(w.run_dir, result, wanted)
         test("complete, every sample once, the weights of one process", not wrong, wrong)
@@ -259,7 +257,7 @@ def launched_by_an_agent(folder):
         first = step_of(run_dir)
         wait_for(lambda: step_of(run_dir) > first + 50)
         test("the agent killed: the next one adopts the world, nobody is started again", gang() == (before, mpirun) and len(events(run_dir, "dead")) == 2, events(run_dir, "dead"))
-        code, err = end_of(p, run_dir)
+        code, err = end_of(p)
         wrong = complete(run_dir, type("R", (), {"returncode": code, "stderr": err})(), wanted)
         test("complete, the weights of one process", not wrong, wrong)
         test("nobody is left", bool(wait_for(lambda: not processes(run_dir) and not Path(f"/proc/{mpirun}").exists(), 20)), f"{processes(run_dir)} mpirun {mpirun}")
