@@ -61,6 +61,7 @@ int fs_publish_shared(const char *path, const void *p, size_t n, struct err *err
 int fs_mkdirs_shared(const char *path, struct err *err);
 /* room for that many from the start, found out now; signals do not end it. 0 or an errno value */
 int fs_reserve(int fd, uint64_t bytes);
+/* The same for a range that begins at offset_bytes. */
 int fs_reserve_at(int fd, uint64_t offset_bytes, uint64_t bytes);
 
 /* "~/FILE" is FILE in the user's own folder, as in a shell: gives "/FILE", with that folder in

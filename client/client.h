@@ -144,7 +144,7 @@ struct viaduct {
     struct work_thread *disk; /* embedded shards only */
     struct ps_host *host;
     struct ps_ram *ram;
-    unsigned answers_posted; /* of `host` to pulls, not yet delivered; only the loop's thread */
+    unsigned answers_posted; /* answers to pulls that are not yet delivered; loop thread only */
     enum { OPTIMIZER_AUTO, OPTIMIZER_ON, OPTIMIZER_OFF } gpu_optimizer; /* the user's wish */
     bool shard_placed, shard_on_gpu;
     uint64_t ram_saved_ms; /* of the last RAM copy that the gang chose */

@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define COPY_BYTES ((size_t)8 << 20) /* between two chances of a heartbeat */
+#define COPY_BYTES ((size_t)8 << 20) /* a heartbeat may be sent after each piece */
 
 bool embedded_send(struct viaduct *v, enum msg_type type, const void *m,
                    const struct bytes *payload, unsigned pieces)

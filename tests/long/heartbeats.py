@@ -1,4 +1,4 @@
-"""A large model must not keep a process from its heartbeats. Prints TAP.
+"""Processes with a large model must keep sending heartbeats. Prints TAP.
 
 GPT-2's 124 million parameters with a quarter of the usual lease stand for a model of four times the
 size. The runs start, lose a process, save and resume.
