@@ -12,7 +12,7 @@ import threading
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, events, finish, kill_all, logs, processes, reference, report, run, spec, start, step_of, test, two_sites, wait_for,
+from harness import (PROGRAM, ROOT, complete, driver, events, finish, free_ports, kill_all, logs, processes, reference, report, run, spec, start, step_of, test, two_sites, wait_for,
                      workspace)
 
 TRAIN = {"steps": 300, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
@@ -241,8 +241,7 @@ def strangers(w, wanted):
 # ---- through one port into a running job ----
 def joins(w):
     """A visiting site that sees of the others one TCP port, behind which coordinator and shard stand."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_ports(1)[0]
     train = dict(TRAIN, steps=1500, batch=32, lanes=4)
     sites = [{"name": "home", "via": "local", "ranks": 1, "ps_shards": 1, "door": f"127.0.0.1:{port}"}, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}]
     folder = Path(w) / "joins"
@@ -332,9 +331,7 @@ def another_address(w, wanted):
     """A door that others reach at an address which its host cannot bind: here, a port that is forwarded."""
     with socket.create_server(("127.0.0.1", 0)) as outside:
         port = outside.getsockname()[1]
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            inside = free.getsockname()[1]
+        inside = free_ports(1)[0]
         callers = forward(outside, inside)
         sites = two_sites(2, 1)
         sites[0].update(door=f"0.0.0.0:{inside}", door_address=f"localhost:{port}")

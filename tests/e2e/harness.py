@@ -25,6 +25,7 @@ TIMEOUT_S = 60
 _lock = threading.Lock()
 _tests = 0
 _failed = 0
+_port_holders = []
 
 
 def test(name, ok, why=""):
@@ -121,14 +122,25 @@ def driver(name):
 
 
 def free_ports(count):
-    """Below those that the system gives to whoever asks for any: tests run side by side, and these are bound later."""
+    """Reserves TCP ports until this test exits. A server with SO_REUSEADDR can listen on them.
+
+    Tests run side by side, so a port that is only free now may be taken before the server starts.
+    The ports are below the ephemeral range, because a reservation covers one network namespace.
+    """
     end = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     ports = []
     while len(ports) < count:
         port = random.randrange(max(1024, end - 20000), end)
-        with socket.socket() as s, contextlib.suppress(OSError):
-            s.bind(("127.0.0.1", port))
-            ports += [port] if port not in ports else []
+        holder = socket.socket()
+        try:
+            holder.bind(("0.0.0.0", port))
+        except OSError:
+            holder.close()
+            continue
+        # Set after bind(), so that the bind() above fails on a port that another test reserved.
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        _port_holders.append(holder)
+        ports.append(port)
     return ports
 
 

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -16,7 +15,7 @@ import numpy
 import onnxruntime
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "e2e"))
-from harness import complete, finish, one_site, run, spec, test, viaduct, wait_for, workspace  # noqa: E402
+from harness import complete, finish, free_ports, one_site, run, spec, test, viaduct, wait_for, workspace  # noqa: E402
 
 BACKEND = f"""
 import os, sys
@@ -45,9 +44,7 @@ class Triton:
             shutil.copy(stub, backends / "python")
             (backends / "onnxruntime").mkdir()
             (backends / "onnxruntime/model.py").write_text(BACKEND)
-        with socket.socket() as s:
-            s.bind(("127.0.0.1", 0))
-            self.port = s.getsockname()[1]
+        self.port = free_ports(1)[0]
         with self.log.open("w") as out:
             self.process = subprocess.Popen(
                 [server / "bin/tritonserver", f"--model-repository={repository}", f"--backend-directory={backends}", "--http-address=127.0.0.1",

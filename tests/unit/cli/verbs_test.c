@@ -208,14 +208,15 @@ static void a_relay_needs_a_site_that_joins(void **state)
     assert_int_equal(rmdir(dir), 0);
 }
 
-static int listen_somewhere(char port[8])
+/* Reserves a port. Until this socket listens, a server with SO_REUSEADDR can listen there. */
+static int reserve_port(char port[8])
 {
     struct sockaddr_in at = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     socklen_t size = sizeof at;
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     assert_true(fd >= 0);
     assert_int_equal(bind(fd, (struct sockaddr *)&at, size), 0);
-    assert_int_equal(listen(fd, 4), 0);
+    assert_int_equal(setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int)), 0);
     assert_int_equal(getsockname(fd, (struct sockaddr *)&at, &size), 0);
     snprintf(port, 8, "%u", ntohs(at.sin_port));
     return fd;
@@ -245,8 +246,8 @@ static void a_relay_drops_a_caller_that_the_run_dropped(void **state)
     static const char *const names[] = {"spec.yaml", "report.json", "state/coordinator.addr",
                                         "state"};
     struct err e = ERR_INIT;
-    int run = listen_somewhere(port), unused = listen_somewhere(own);
-    close(unused);
+    int run = reserve_port(port), reserved = reserve_port(own);
+    assert_int_equal(listen(run, 4), 0);
     assert_non_null(mkdtemp(dir));
     for (unsigned i = 0; i < 3; i++) {
         char path[80];
@@ -280,6 +281,7 @@ static void a_relay_drops_a_caller_that_the_run_dropped(void **state)
     close(caller);
     close(end);
     close(run);
+    close(reserved);
     for (unsigned i = 0; i < ARRAY_LEN(names); i++) {
         snprintf(text, sizeof text, "%s/%s", dir, names[i]);
         remove(text);
