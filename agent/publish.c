@@ -123,6 +123,9 @@ static int publish(struct publisher *p, const struct ask *ask, struct err *err)
 {
     char dir[1024], site_dir[1024];
     dir_of(p, p->site, &ask->m, dir, sizeof dir);
+    log_info(p->log, "checkpoint step-%08llu: verifying and publishing it",
+             (unsigned long long)ask->m.step);
+    failpoint(FAIL_AGENT_PUBLISH);
     if (!(ask->m.site_mask >> p->site_index & 1)) {
         /* it shares no folder with other sites, and nobody counts on its copy */
         if (launch_variables_read().visiting.set)

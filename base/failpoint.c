@@ -35,6 +35,7 @@ static const char *const names[FAILPOINTS] = {
     "agent-start",
     "agent-launch",
     "agent-manifest",
+    "agent-publish",
     "agent-export",
     "export-start",
     "export-write",

@@ -407,6 +407,7 @@ void ps_host_busy(struct ps_host *h, uint8_t slot)
 
 void ps_host_tick(struct ps_host *h)
 {
+    host_retry_load(h);
     shard_on_tick(h->core, now(h), h->out);
     host_run(h);
 }
@@ -507,6 +508,7 @@ void ps_host_close(struct ps_host *h)
     if (!h)
         return;
     ps_host_forget(h, NULL);
+    host_drop_load(h);
     host_drop_snapshots(h);
     pages_free(h->weights, bytes_of(h->floats + 16));
     pages_free(h->slots, bytes_of(h->floats * h->slot_count + 16));

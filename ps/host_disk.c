@@ -11,6 +11,10 @@
 #define SNAPSHOTS_BYTES ((size_t)256 << 20)
 /* of one step: one a site, and sites that the spec had before */
 #define FOLDERS_MAX 256
+/* A rollback may name a checkpoint that has no manifest yet, because an agent still verifies its
+ * parts. A network file system may hide the new file for another minute. */
+#define MANIFEST_WAIT_MS 120000
+#define VERIFY_BYTES_PER_MS 10000 /* a slow disk */
 
 /* ---- bases ---- */
 struct load {
@@ -20,6 +24,8 @@ struct load {
     char root[600];
     float *weights, *slots;
     struct ckpt_past past;
+    bool unpublished;  /* the step has a folder, but no manifest of this checkpoint */
+    uint64_t until_ms; /* of the wait for that manifest */
     int rc;
     struct err err;
 };
@@ -71,6 +77,7 @@ static void load_work(void *arg)
     struct ckpt_found *found = calloc(FOLDERS_MAX, sizeof *found);
     const char *own = l->host->config.plan->site_name[l->host->config.site];
     uint32_t count = 0;
+    l->unpublished = false;
     if (!found) {
         l->rc = err_set(&l->err, ERR_NO_MEMORY, "no memory to look for checkpoints");
         return;
@@ -92,6 +99,7 @@ static void load_work(void *arg)
             l->err = why;
         }
     }
+    l->unpublished = count > 0 && l->rc == ERR_NOT_FOUND;
     free(found);
 }
 
@@ -103,11 +111,29 @@ static void free_load(struct load *l)
     free(l);
 }
 
+static bool load_is_wanted(const struct load *l)
+{
+    const struct shard *core = l->host->core;
+    return shard_state(core) == SHARD_LOADING && shard_generation(core) == l->generation;
+}
+
+void host_drop_load(struct ps_host *h)
+{
+    if (h->paused_load)
+        free_load(h->paused_load);
+    h->paused_load = NULL;
+}
+
 static void load_done(void *arg)
 {
     struct load *l = arg;
     struct ps_host *h = l->host;
-    if (shard_state(h->core) == SHARD_LOADING && shard_generation(h->core) == l->generation) {
+    if (load_is_wanted(l) && l->unpublished && now(h) < l->until_ms) {
+        host_drop_load(h);
+        h->paused_load = l;
+        return;
+    }
+    if (load_is_wanted(l)) {
         if (l->rc < 0) {
             host_fail(h, l->rc, l->err.text);
         } else {
@@ -124,6 +150,25 @@ static void load_done(void *arg)
     free_load(l);
 }
 
+static void start_load(struct load *l)
+{
+    struct err err = ERR_INIT;
+    if (work_thread_ask(l->host->config.disk, load_work, load_done, l, &err) < 0) {
+        host_fail(l->host, err.code, err.text);
+        free_load(l);
+    }
+}
+
+void host_retry_load(struct ps_host *h)
+{
+    struct load *l = h->paused_load;
+    h->paused_load = NULL;
+    if (l && load_is_wanted(l))
+        start_load(l);
+    else if (l)
+        free_load(l);
+}
+
 static void load_checkpoint(struct ps_host *h, uint64_t version)
 {
     struct load *l = calloc(1, sizeof *l);
@@ -132,10 +177,13 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
         host_fail(h, ERR_NO_MEMORY, "no memory to read a checkpoint");
         return;
     }
-    *l = (struct load){.host = h,
-                       .version = version,
-                       .generation = shard_generation(h->core),
-                       .base_generation = h->view.base_generation};
+    uint64_t checkpoint_bytes = bytes_of(h->layout->elems * (1 + h->slot_count));
+    *l = (struct load){
+        .host = h,
+        .until_ms = now(h) + MANIFEST_WAIT_MS + checkpoint_bytes / VERIFY_BYTES_PER_MS,
+        .version = version,
+        .generation = shard_generation(h->core),
+        .base_generation = h->view.base_generation};
     snprintf(l->root, sizeof l->root, "%s/ckpt", h->config.run_dir);
     l->weights = pages_alloc(bytes_of(h->floats + 16), &err);
     l->slots = pages_alloc(bytes_of(h->floats * h->slot_count + 16), &err);
@@ -144,14 +192,12 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
         free_load(l);
         return;
     }
-    if (work_thread_ask(h->config.disk, load_work, load_done, l, &err) < 0) {
-        host_fail(h, err.code, err.text);
-        free_load(l);
-    }
+    start_load(l);
 }
 
 void host_load_base(struct ps_host *h, uint64_t version)
 {
+    host_drop_load(h);
     h->measure.have = false;
     h->present = ON_HOST;
     for (uint32_t b = 0; b < h->block_count; b++) {

@@ -76,8 +76,9 @@ struct ps_host {
     struct group_settings *settings;
     struct ckpt_past past; /* of the version that this copy began with */
     struct view view;
-    bool base_loaded;   /* by an action that is being executed */
-    struct pull *pulls; /* that wait */
+    bool base_loaded;         /* by an action that is being executed */
+    struct load *paused_load; /* waits for the manifest of its checkpoint */
+    struct pull *pulls;       /* that wait */
     struct pull *answered[PULLS_ANSWERED];
     /* oldest first; one more is with the disk when `writing` */
     struct snapshot *waiting;
@@ -189,6 +190,8 @@ struct ckpt_past host_past(const struct ps_host *h); /* of the present version *
 /* host_disk.c */
 /* at once, or the core hears of it when the disk's thread has read it */
 void host_load_base(struct ps_host *h, uint64_t version);
+void host_retry_load(struct ps_host *h); /* every tick: looks for a missing manifest again */
+void host_drop_load(struct ps_host *h);
 /* Before the floats of a block are changed: a snapshot may still need them. */
 void host_keep(struct ps_host *h, uint32_t block);
 void host_applied(struct ps_host *h, uint64_t round);

@@ -21,13 +21,13 @@ PIDFD_GETFD = 438
 class Run:
     """A run under way at step 100 or later, and how it must end."""
 
-    def __init__(self, w, name, **keys):
+    def __init__(self, w, name, failpoint=None, **keys):
         folder = Path(w) / name
         folder.mkdir()
         keys.setdefault("checkpoint", {"every": "40 steps", "keep": 3})
         job = spec(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
-        self.process = start(job, self.directory, **PATIENCE)
+        self.process = start(job, self.directory, failpoint=failpoint, **PATIENCE)
         wait_for(lambda: step_of(self.directory) >= 100 or self.process.poll() is not None)
 
     def pids(self, role, site=None):
@@ -101,10 +101,21 @@ def lanes_move(w, wanted):
 
 def both_copies(w, wanted):
     r = Run(w, "both", sites=two_sites(1, 1))
+    wait_for(lambda: any(e["step"] >= 80 for e in events(r.directory, "checkpoint")))
     r.send(r.pids("ps"), signal.SIGKILL)
     r.end(wanted, "both copies of every shard killed at once")
     back = events(r.directory, "rollback")
     test("it rolled back to a checkpoint, not to the start", bool(back) and back[0]["step"] >= 80 and back[0]["step"] % 40 == 0, back)
+
+
+def before_the_manifest(w, wanted):
+    """The run rolls back to a checkpoint that is decided, while the agents still verify its parts."""
+    r = Run(w, "unpublished", "agent-publish:slow:4000,worker-lanes:slow:5", sites=two_sites(1, 1), checkpoint={"every": "200 steps"})
+    wait_for(lambda: any("step-00000200: verifying" in f.read_text() for f in r.directory.glob("log/agent-*.jsonl")))
+    r.send(r.pids("ps"), signal.SIGKILL)
+    r.end(wanted, "all replicas killed before the newest checkpoint has its manifest")
+    back = events(r.directory, "rollback")
+    test("it rolled back to that checkpoint", bool(back) and back[0]["step"] == 200, back)
 
 
 def embedded(w, wanted, every):
@@ -180,6 +191,7 @@ with workspace() as w:
     program_replaced(w, wanted)
     broken_links(w, wanted)
     both_copies(w, wanted)
+    before_the_manifest(w, wanted)
     embedded(w, wanted, 1)
     embedded(w, wanted, 7)
     lanes_move(w, wanted)

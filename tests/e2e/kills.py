@@ -14,7 +14,7 @@ SOME = ["worker-lanes:kill:40", "worker-contribute:kill:25", "ps-store:kill:30",
 ALL = ["worker-join:kill", "worker-lanes:kill:100", "worker-reduce:kill:30", "worker-contribute:kill:50", "worker-pull:kill:40", "worker-gather:kill:60",
        "ps-join:kill", "ps-store:kill:70", "ps-prepared:kill:80", "ps-apply:kill:90", "ps-publish:kill:45", "ps-snapshot:kill:2", "ps-part:kill:2",
        "coordinator-start:kill", "coordinator-append:kill:50", "coordinator-commit:kill:60", "coordinator-view:kill:1", "coordinator-checkpoint:kill:2",
-       "agent-start:kill", "agent-launch:kill:1", "agent-manifest:kill:2", "agent-export:kill", "export-start:kill", "export-write:kill", "export-rename:kill",
+       "agent-start:kill", "agent-launch:kill:1", "agent-manifest:kill:2", "agent-publish:kill:2", "agent-export:kill", "export-start:kill", "export-write:kill", "export-rename:kill",
        "ps-apply:kill:50,ps-copy:kill:1", "worker-lanes:kill:90,ps-store:kill:120", "coordinator-commit:kill:40,ps-apply:kill:100"]
 
 

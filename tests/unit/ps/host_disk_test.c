@@ -107,6 +107,65 @@ static void test_a_checkpoint_brings_back_the_same_bits(void **state)
     free(again);
 }
 
+static void do_nothing(void *arg)
+{
+    (void)arg;
+}
+
+static void count_up(void *count)
+{
+    ++*(unsigned *)count;
+}
+
+/* Ticks both copies, and returns when the disk's thread has answered all that they asked. */
+static void tick_and_wait_for_disk(struct rig *r)
+{
+    unsigned answered = 0;
+    struct err e = ERR_INIT;
+    for (unsigned i = 0; i < 2; i++)
+        ps_host_tick(r->end[i].host);
+    assert_ok(work_thread_ask(r->disk, do_nothing, count_up, &answered, &e));
+    wait_for(r, &answered, 1);
+}
+
+static void test_a_rollback_waits_for_the_manifest(void **state)
+{
+    struct rig *r = *state;
+    float *saved = malloc(r->floats * sizeof *saved), *again = malloc(r->floats * sizeof *again);
+    start_pair(r);
+    step(r, 0, 0);
+    step(r, 1, FLAG);
+    pull(r, 0, 2, saved);
+    wait_for(r, &r->part_count, 2);
+    r->view.base = 2;
+    r->view.base_from = BASE_CHECKPOINT;
+    r->view.base_generation = 1;
+    /* the second rollback replaces a load that waits */
+    for (uint32_t generation = 2; generation <= 3; generation++) {
+        r->view.number = r->view.generation = generation;
+        show(r);
+        for (unsigned i = 0; i < 3; i++)
+            tick_and_wait_for_disk(r);
+    }
+    unsigned before = r->reply_count;
+    assert_int_equal(ask(r, 0, 2, 0, r->blocks), 0);
+    assert_int_equal(r->fail_count, 0);
+    publish(r, "left", &r->part[0]);
+    tick_and_wait_for_disk(r);
+    wait_for(r, &r->reply_count, before + 1);
+    pull(r, 1, 2, again);
+    assert_memory_equal(again, saved, r->floats * sizeof *again);
+    assert_int_equal(r->fail_count, 0);
+    /* Only another generation has a manifest: the copies wait, and tear_down() closes them. */
+    r->view.number = r->view.generation = 4;
+    r->view.base_generation = 3;
+    show(r);
+    tick_and_wait_for_disk(r);
+    assert_int_equal(r->fail_count, 0);
+    free(saved);
+    free(again);
+}
+
 /* The coordinator asks again until it has all parts: each is written once, and told as often as it
  * is asked for. */
 static void test_saves_on_request(void **state)
@@ -385,6 +444,7 @@ int main(void)
                                         tear_down),
         cmocka_unit_test_setup_teardown(test_a_slow_disk_does_not_fill_the_memory, set_up,
                                         tear_down),
+        cmocka_unit_test_setup_teardown(test_a_rollback_waits_for_the_manifest, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_saves_on_request, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_a_part_that_cannot_be_written_is_a_failure, set_up,
                                         tear_down),
