@@ -273,3 +273,9 @@ enum process_wish process_wish(struct process_wishes *w, uint64_t now_ms)
     w->again = true;
     return WISH_AGAIN;
 }
+
+void process_wish_handled(struct process_wishes *w, uint64_t now_ms)
+{
+    if (w->first_ms && now_ms > w->first_ms)
+        w->first_ms = now_ms;
+}

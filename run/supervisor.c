@@ -289,7 +289,8 @@ static void on_interrupt(void *arg, int signo)
     } else if (wish == WISH_FIRST) {
         s->signo = signo;
         live_note(s->live, "saving a checkpoint and stopping; press Ctrl-C again to end at once");
-        live_want_stop(s->live, signal_text(signo));
+        live_want_stop(s->live, signal_text(signo)); /* syncs a file */
+        process_wish_handled(&s->wishes, clock_now_ms());
     } else if (wish == WISH_AGAIN) {
         s->signo = signo;
         give_up(s);

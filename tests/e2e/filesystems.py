@@ -186,7 +186,21 @@ def real_ones(w):
             skip("exFAT by FUSE", "exfatprogs, exfat-fuse or loop devices are not there")
 
 
-SCENARIOS = (lacks_one_thing, coordinator_without_locks, refused_before_the_first_step, second_start, containers, registry, real_ones)
+def slow_stop(w):
+    """A wrapper passes on the signal that the terminal also sent, while the run records the first one."""
+    d = Path(w) / "slow-stop"
+    p = start(job_in(w), d, "train.steps=1000000", "checkpoint.every=1000000 steps", **lacking(w, "speed"))
+    wait_for(lambda: step_of(d) >= 20)
+    p.send_signal(signal.SIGINT)
+    recording = wait_for(lambda: list(d.glob("state/*stop*")))
+    p.send_signal(signal.SIGTERM)
+    _, err = p.communicate(timeout=60)
+    r = report(d)
+    test("a second signal during a slow sync of the first does not end the run unsaved",
+         recording and p.returncode == 130 and (r.get("checkpoint") or {}).get("step") == r.get("steps"), f"{p.returncode} {r.get('checkpoint')} {err[-600:]}")
+
+
+SCENARIOS = (slow_stop, lacks_one_thing, coordinator_without_locks, refused_before_the_first_step, second_start, containers, registry, real_ones)
 with workspace() as w:
     for scenario in SCENARIOS:
         if len(sys.argv) < 2 or scenario.__name__ in sys.argv[1:]:

@@ -5,17 +5,20 @@
  *   locks      POSIX locks of databases fail
  *   dirsync    folders cannot be synced
  *   rename     no file can replace another
- *   modes      chmod of a folder fails */
+ *   modes      chmod of a folder fails
+ *   speed      the sync of a request to stop (RUN/state/stop) takes two seconds */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <time.h>
 #include <unistd.h>
 
 static int lacks(const char *what)
@@ -52,14 +55,20 @@ int rename(const char *from, const char *to)
                : (int)syscall(SYS_renameat2, AT_FDCWD, from, AT_FDCWD, to, 0);
 }
 
+static const char *path_of(int fd, char path[PATH_MAX])
+{
+    char link[40];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t n = readlink(link, path, PATH_MAX - 1);
+    path[n > 0 ? n : 0] = '\0';
+    return path;
+}
+
 /* Shared memory is another file system, and its locks show other runs that this one lives. */
 static int in_shared_memory(int fd)
 {
-    char link[40], path[4096];
-    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
-    ssize_t n = readlink(link, path, sizeof path - 1);
-    path[n > 0 ? n : 0] = '\0';
-    return strncmp(path, "/dev/shm/", 9) == 0;
+    char path[PATH_MAX];
+    return strncmp(path_of(fd, path), "/dev/shm/", 9) == 0;
 }
 
 int flock(int fd, int op)
@@ -72,6 +81,11 @@ int flock(int fd, int op)
 int fsync(int fd)
 {
     struct stat st;
+    char path[PATH_MAX];
+    if (lacks("speed") && strstr(path_of(fd, path), "/state/") &&
+        strstr(strrchr(path, '/'), "stop"))
+        for (struct timespec left = {2, 0}; nanosleep(&left, &left) != 0;)
+            continue; /* a signal does not end a real sync */
     return lacks("dirsync") && fstat(fd, &st) == 0 && S_ISDIR(st.st_mode)
                ? fail(EINVAL)
                : (int)syscall(SYS_fsync, fd);
@@ -88,14 +102,10 @@ int chmod(const char *path, mode_t mode)
 
 static int control(int fd, int command, void *arg)
 {
-    char name[64], path[4096];
-    if (lacks("locks") && (command == F_SETLK || command == F_SETLKW || command == F_GETLK)) {
-        snprintf(name, sizeof name, "/proc/self/fd/%d", fd);
-        ssize_t n = readlink(name, path, sizeof path - 1);
-        path[n > 0 ? n : 0] = '\0';
-        if (strstr(path, ".db"))
-            return fail(ENOLCK);
-    }
+    char path[PATH_MAX];
+    if (lacks("locks") && (command == F_SETLK || command == F_SETLKW || command == F_GETLK) &&
+        strstr(path_of(fd, path), ".db"))
+        return fail(ENOLCK);
     return (int)syscall(SYS_fcntl, fd, command, arg);
 }
 
