@@ -2,6 +2,7 @@
 # Checkpoints read back by h5py: by name, from another working directory, after the folder was moved, and with a part missing. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
+. tests/pins.sh
 here=$PWD venv=$PWD/build/venv-ckpt
 if ! "$venv/bin/python" -c 'import h5py, numpy' 2>/dev/null; then
     { python3 -m venv "$venv" && "$venv/bin/pip" install -q h5py numpy; } >&2 || { echo "ok 1 - h5py # SKIP h5py could not be installed"; echo "1..1"; exit 0; }

@@ -3,6 +3,7 @@
 # schemas, a linter of Dockerfiles. Each test whose part could not be installed is skipped.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
+. tests/pins.sh
 venv=build/venv-serving
 [ -f "$venv/whole" ] && exit 0
 [ -x "$venv/bin/python" ] || python3 -m venv "$venv" || exit 0

@@ -3,6 +3,7 @@
 # alone: it installs packages into the environment that the other tests use.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
+. tests/pins.sh
 venv=build/venv-oracle
 read_by='from tensorboard.backend.event_processing.event_accumulator import EventAccumulator'
 if ! "$venv/bin/python" -c "$read_by" 2>/dev/null; then

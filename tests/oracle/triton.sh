@@ -3,6 +3,7 @@
 # package: a backend of 20 lines takes its place (triton_check.py). Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
+. tests/pins.sh
 python=build/venv-oracle/bin/python triton=build/triton
 skip() { echo "ok 1 - triton # SKIP $1"; echo "1..1"; exit 0; }
 bash tests/oracle/venv.sh >&2 || skip "onnxruntime could not be installed"

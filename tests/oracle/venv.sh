@@ -2,6 +2,7 @@
 # PyTorch, ONNX Runtime and safetensors for comparisons, in a virtual environment under build/; a GPU set of libraries is not needed, so its large
 # packages are left out. `venv.sh torch` installs PyTorch alone.
 set -eu
+. tests/pins.sh
 venv=build/venv-oracle
 have() { "$venv/bin/python" -c "import $1" 2>/dev/null; }
 mkdir -p build && exec 9>"$venv.lock" && flock 9      # tests run side by side
