@@ -10,6 +10,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "base/base.h"
 
@@ -49,6 +50,14 @@ static inline uint32_t test_u32(struct test_random *r)
 static inline float test_float(struct test_random *r)
 {
     return 2 * philox_unit(test_u32(r)) - 1;
+}
+
+/* For bounds on the cost of an algorithm: other programs on the machine do not count. */
+static inline uint64_t cpu_time_ms(void)
+{
+    struct timespec t;
+    clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &t);
+    return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
 }
 
 #endif

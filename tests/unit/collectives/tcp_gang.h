@@ -7,6 +7,7 @@
 #include <sys/wait.h>
 
 #include "collectives/collectives.h"
+#include "collectives/transport.h"
 #include "net/net.h"
 #include "tests/unit/unit.h"
 
@@ -51,7 +52,7 @@ struct result {
 
 struct board { /* shared by the ranks */
     char address[RANKS_LIMIT][ADDRESS_LIMIT];
-    volatile bool ready[RANKS_LIMIT], asleep;
+    volatile bool ready[RANKS_LIMIT], filled[RANKS_LIMIT], asleep;
     struct result result[RANKS_LIMIT];
 };
 enum fate { LIVE, DIE, PAUSE, ABORT, OTHER_LANES };
@@ -67,7 +68,8 @@ struct setting {
     unsigned reopened;
     int victim;
     enum fate fate;
-    uint64_t timeout_ms, open_timeout_ms;
+    uint64_t timeout_ms; /* from the round in which the victim meets its fate */
+    uint64_t open_timeout_ms;
 };
 
 static inline float value(unsigned lane, uint64_t i, unsigned round)
@@ -78,6 +80,14 @@ static inline float value(unsigned lane, uint64_t i, unsigned round)
 static inline void meet_fate(struct coll *k, const struct setting *s, struct board *b,
                              unsigned rank, unsigned round)
 {
+    /* All ranks start a short deadline together, so that only the victim can miss it. */
+    if (s->timeout_ms && round == 1) {
+        b->filled[rank] = true;
+        for (unsigned r = 0; r < s->ranks; r++)
+            while (!b->filled[r])
+                usleep(1000);
+        k->cfg.timeout_ms = s->timeout_ms;
+    }
     if (s->fate == LIVE || (int)rank != s->victim || round != 1)
         return;
     if (s->fate == DIE)
@@ -175,7 +185,7 @@ static inline int live(const struct setting *s, struct board *b, unsigned rank, 
                             .layout = &layout,
                             .sums_in_weights = s->in_weights,
                             .open_timeout_ms = s->open_timeout_ms ? s->open_timeout_ms : 20000,
-                            .timeout_ms = s->timeout_ms ? s->timeout_ms : 20000};
+                            .timeout_ms = 20000};
     if (s->fate == OTHER_LANES && (int)rank == s->victim)
         c.gang.hi--;
     int rc = 0;

@@ -12,13 +12,13 @@ enum { TENSORS = LAYOUT_TENSORS_MAX, EACH = 700000, SHARDS = 32 };
 static struct declaration d;
 static uint64_t since_ms;
 
-/* Generous: the machine may be busy, and sanitizers are slow. */
+/* Generous: sanitizers are slow. */
 static void took(const char *what, unsigned at_most_ms)
 {
-    uint64_t now = clock_now_ms();
+    uint64_t now = cpu_time_ms();
     fprintf(stderr, "# %s: %llu ms\n", what, (unsigned long long)(now - since_ms));
     assert_true(now - since_ms < at_most_ms);
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
 }
 
 static int make(void **state)
@@ -37,7 +37,7 @@ static int make(void **state)
         t[i].dims[0] = EACH / 100;
         t[i].dims[1] = 100;
     }
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
     assert_ok(layout_init(&d.layout, t, TENSORS, &e));
     took("layout", 20000);
     free(t);
@@ -60,7 +60,7 @@ static void it_is_declared(void **state)
     char text[600];
     (void)state;
     assert_true(d.layout.elems >= (uint64_t)TENSORS * EACH && d.layout.block_count > 1000000);
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
     assert_ok(declaration_encode(&d, &bytes, &size, &e));
     assert_ok(declaration_decode(&back, bytes, size, &e));
     took("declaration there and back", 20000);
@@ -82,7 +82,7 @@ static void its_blocks_are_shared_out(void **state)
 {
     uint32_t *of = malloc(d.layout.block_count * sizeof *of), next = 0;
     (void)state;
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
     layout_shards(&d.layout, SHARDS, of);
     for (uint32_t s = 0; s < SHARDS; s++) {
         uint32_t first, count;
@@ -107,7 +107,7 @@ static void a_shard_seeds_its_blocks(void **state)
     v.shard[0].copy_count = 1;
     v.shard[0].copy[0].role = COPY_PRIMARY;
     void *memory = aligned_alloc(16, (shard_size(&c) + 15) & ~(size_t)15);
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
     struct shard *s = shard_init(memory, &c);
     out->count = 0;
     shard_on_view(s, 1, &v, out);
@@ -138,7 +138,7 @@ static void its_manifest_fits(void **state)
     (void)state;
     for (uint8_t i = 0; i < SHARDS; i++)
         entry.part[i].shard = i;
-    since_ms = clock_now_ms();
+    since_ms = cpu_time_ms();
     assert_ok(history_manifest(&from, &entry, &text, &size, &e));
     took("manifest written", 30000);
     fprintf(stderr, "# manifest: %zu MB\n", size >> 20);
