@@ -81,7 +81,8 @@ class Reader:
             return all(any(is_like(self.here(shown), line) for line in lines) for shown in printed)
 
         said = wait_for(as_shown, 90 if command.startswith(STAYS) else 1, 0.1)
-        return test(f"{machine}$ {command}", good and said, f"the page shows: {printed}\nit printed: {out.read_text(errors='replace')}\n{self.story()}")
+        story = "" if good and said else self.story()      # it takes time, and the relay must start before the run
+        return test(f"{machine}$ {command}", good and said, f"the page shows: {printed}\nit printed: {out.read_text(errors='replace')}\n{story}")
 
     def vanishes(self):
         """The cloud machine, with its disk."""

@@ -166,12 +166,16 @@ def report(directory):
         return {}
 
 
+def json_lines(path):
+    """The complete lines of a file that a run may be appending to."""
+    return [json.loads(line) for line in Path(path).read_bytes().split(b"\n")[:-1]]
+
+
 def events(directory, kind=None):
     try:
-        lines = (Path(directory) / "events.jsonl").read_text().splitlines()
+        found = json_lines(Path(directory) / "events.jsonl")
     except OSError:
         return []
-    found = [json.loads(line) for line in lines]
     return [e for e in found if kind is None or e["event"] == kind]
 
 
@@ -274,15 +278,36 @@ def reference(job, *args, timeout=4 * TIMEOUT_S):
     return json.loads(r.stdout)["weights_sha256"]
 
 
+def thread_states(pid):
+    """The state letters of its threads, as in ps(1); empty if the process is gone."""
+    states = set()
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError):
+                states.add(Path(f"/proc/{pid}/task/{thread}/stat").read_text().rsplit(")", 1)[1].split()[0])
+    return states
+
+
+def has_exited(pid):
+    """A thread that is in a sync outlives SIGKILL, and keeps the files of its process open."""
+    return thread_states(pid) <= {"Z", "X"}
+
+
+def paused_pids(directory, role):
+    """Process ids of that role which SIGSTOP or a failpoint has stopped."""
+    return [pid for pid, _words in processes(directory, role) if "T" in thread_states(pid)]
+
+
 def kill_all(directory):
-    """A power cut: every process of the run at once."""
+    """A power cut: every process of the run at once. Returns when they have released their ports and locks."""
+    killed = set()
     for _ in range(3):
         for pid, _words in processes(directory):
-            try:
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
+                killed.add(pid)
         time.sleep(0.05)
+    wait_for(lambda: all(map(has_exited, killed)))
 
 
 @contextlib.contextmanager

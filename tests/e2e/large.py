@@ -20,14 +20,14 @@ def servers(w):
     wanted = report(f"{w}/two/r").get("weights_sha256")
     for shards in (1, 2):
         d = f"{w}/{shards}/r"
-        p = start(job(f"{w}/{shards}", [{"name": "only", "via": "local", "ranks": 2, "ps_shards": shards}]), d)
+        p = start(job(f"{w}/{shards}", [{"name": "only", "via": "local", "ranks": 2, "ps_shards": shards}]), d, failpoint="worker-lanes:slow:50")
         wait_for(lambda: step_of(d) >= 30 or p.poll() is not None)
         for pid, _words in processes(d, "ps")[:1]:
             os.kill(pid, signal.SIGKILL)
         errors = p.communicate(timeout=120)[1]
         back = events(d, "rollback")
         test(f"one site with {shards} parameter server(s), one killed: the weights of two sites", wanted and report(d).get("weights_sha256") == wanted, errors[-1500:])
-        test("with a single one the run goes back to its checkpoint" if shards == 1 else "with two no step is lost", bool(back) == (shards == 1), back)
+        test("with a single one the run goes back to its checkpoint" if shards == 1 else "with two no step is lost", events(d, "dead") and bool(back) == (shards == 1), back)
 
 
 def memory_of_a_run(w):

@@ -4,7 +4,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from harness import ROOT, complete, events, finish, logs, one_site, processes, report, run, spec, start, test, two_sites, viaduct, wait_for, workspace
+from harness import ROOT, complete, events, finish, json_lines, logs, one_site, processes, report, run, spec, start, test, two_sites, viaduct, wait_for, workspace
 
 SIZES = {"present": "sizeof(struct viaduct_config)", "first": "offsetof(struct viaduct_config, optimizer)"}
 
@@ -25,7 +25,7 @@ def job_of(w, name, sites, steps=12):
 
 
 def lines_of(run_dir):
-    return [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    return json_lines(run_dir / "metrics.jsonl")
 
 
 def kinds(w):

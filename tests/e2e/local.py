@@ -65,8 +65,8 @@ def layouts_and_deaths(w, wanted):
 
 def stop_and_resume(w, wanted):
     job, directory = make(w, "stopped", train=dict(TRAIN, epochs=None), checkpoint={"every": "50 steps"})
-    process = start(job, directory)
-    wait_for(lambda: step_of(directory) >= 70)
+    process = start(job, directory, failpoint="worker-reduce:slow:200")
+    wait_for(lambda: step_of(directory) >= 70 and events(directory, "checkpoint"))
     began = time.time()
     viaduct("stop", directory)
     process.communicate(timeout=60)

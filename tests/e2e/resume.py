@@ -10,7 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, processes, reference, report, run, skip, spec, start, step_of, test,
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, has_exited, kill_all, logs, one_site, paused_pids, processes, reference, report, run, skip, spec, start, step_of, test,
                      two_sites, viaduct, wait_for, workspace)
 
 AS_ROOT = "--allow-run-as-root " if os.geteuid() == 0 else ""   # what Open MPI demands
@@ -137,7 +137,8 @@ def interrupted_twice(w, wanted):
     p = start(job, run_dir, failpoint="coordinator-checkpoint:stop:2")   # the save would never come
     wait_for(lambda: step_of(run_dir) >= 40)
     p.send_signal(signal.SIGINT)
-    time.sleep(1)
+    wait_for((run_dir / "state/stop").exists)
+    time.sleep(1.5)
     p.send_signal(signal.SIGINT)
     out, err = p.communicate(timeout=30)
     r = report(run_dir)
@@ -167,26 +168,21 @@ def interrupted_at_once(w):
     test("the line resumes it", not wrong, wrong)
 
 
-def is_stopped(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T"
-    except OSError:
-        return False
-
-
 def published_late(w):
     """One copy is enough (replicas: 1), the other site is slow: the report of a completed run names both all the same."""
     job, run_dir = folder(w, "late", sites=two_sites(1, 1), checkpoint={"every": "150 steps", "replicas": 1})
-    p = start(job, run_dir, failpoint="export-start:stop")
+    p = start(job, run_dir, failpoint="worker-reduce:stop:120,export-start:stop")
     wait_for(lambda: len(processes(run_dir, "agent")) == 2)
     agents = {words[words.index("--site") + 1]: pid for pid, words in processes(run_dir, "agent")}
-    wait_for(lambda: step_of(run_dir) >= 120)
+    wait_for(lambda: paused_pids(run_dir, "worker"))
     os.kill(agents["cloud"], signal.SIGSTOP)              # its copy is not published; the checkpoint is durable at onprem
-    exporting = wait_for(lambda: [x for x in processes(run_dir, "export") if is_stopped(x[0])], 30)
+    for pid in paused_pids(run_dir, "worker"):
+        os.kill(pid, signal.SIGCONT)
+    exporting = wait_for(lambda: paused_pids(run_dir, "export"), 30)
     wait_for(lambda: report(run_dir).get("checkpoint"), 10)
     early = (report(run_dir).get("checkpoint") or {}).get("verified_sites")
     os.kill(agents["cloud"], signal.SIGCONT)
-    for pid, _words in exporting or []:
+    for pid in exporting or []:
         os.kill(pid, signal.SIGCONT)
     out, err = p.communicate(timeout=60)
     both = report(run_dir)["checkpoint"]["verified_sites"]
@@ -275,12 +271,12 @@ def log_tail_lost(w, wanted):
     """The coordinator's host dies with the log's end unsynced: the shards still hold the records, and complete the log. One entry is taken away: of two, the
     first may have been synced, and known to be, when the second was written; a log that lost such an entry is refused, and rightly."""
     job, run_dir = folder(w, "tail", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, "checkpoint.every=100000 steps", failpoint="worker-lanes:slow:5")   # the last entry is a commit
     wait_for(lambda: step_of(run_dir) >= 30)
     os.kill(p.pid, signal.SIGSTOP)                        # so that nobody starts a new coordinator yet
     for pid, _words in processes(run_dir, "coordinator"):
         os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: not [x for x in processes(run_dir, "coordinator") if not zombie(x[0])], 10)
+        wait_for(lambda: has_exited(pid))
     db = sqlite3.connect(run_dir / "log" / "decisions.db")
     steps = db.execute("SELECT COUNT(*) FROM entry WHERE kind = 3").fetchone()[0]
     last = [row[0] for row in db.execute("SELECT kind FROM entry ORDER BY position DESC LIMIT 1")]
@@ -308,13 +304,6 @@ def log_damaged(w, wanted):
     wrong = complete(run_dir, result, wanted)
     named = [e for e in events(run_dir, "damaged") if "decisions.db" in e["text"]]
     test("a damaged decision log: put aside and named, the checkpoint serves, same weights", not wrong and named, f"{wrong} {named}")
-
-
-def zombie(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z"
-    except OSError:
-        return True
 
 
 def mpi_rank_killed(w, wanted):

@@ -8,12 +8,11 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, driver, environment, events, finish, free_ports, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, two_sites,
+from harness import (PROGRAM, ROOT, driver, environment, events, finish, free_ports, kill_all, logs, one_site, paused_pids, processes, report, run, skip, spec, start, step_of, test, two_sites,
                      viaduct, wait_for, workspace)
 
 TINY = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": 16}
@@ -55,6 +54,11 @@ def saved(name, run_dir, process, code, at_least, seconds=15):
 
 
 # ---- signals ----
+def is_pending(pid, signo):
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(status["ShdPnd"], 16) >> (signo - 1) & 1
+
+
 def two_at_once(w):
     """A terminal signals the whole group, and a wrapper passes the same signal on: one wish."""
     for first, second in ((signal.SIGINT, signal.SIGINT), (signal.SIGTERM, signal.SIGINT)):
@@ -62,9 +66,9 @@ def two_at_once(w):
         p = start(job, run_dir)
         wait_for(lambda: step_of(run_dir) >= 50)
         p.send_signal(first)
-        time.sleep(0.01)
+        wait_for(lambda: not is_pending(p.pid, first), every=0.001)   # of two pending signals, the lower number comes first
         p.send_signal(second)
-        saved(f"{first.name} and {second.name} within 10 ms", run_dir, p, 128 + first, 50)
+        saved(f"{first.name} and {second.name} at once", run_dir, p, 128 + first, 50)
 
 
 def to_everyone(w):
@@ -83,6 +87,7 @@ def again_later(w):
     p = start(job, run_dir, failpoint="coordinator-checkpoint:stop")
     wait_for(lambda: step_of(run_dir) >= 20)
     p.send_signal(signal.SIGTERM)
+    wait_for(lambda: paused_pids(run_dir, "coordinator"))
     time.sleep(1.2)
     test("a run that cannot save waits", p.poll() is None)
     p.send_signal(signal.SIGTERM)
@@ -92,7 +97,7 @@ def again_later(w):
          f"{p.returncode} {report(run_dir)}")
 
 
-def read_all(terminal):
+def drain(terminal):
     with contextlib.suppress(OSError):
         while os.read(terminal, 4096):
             pass
@@ -103,10 +108,9 @@ def closed_terminal(w):
     terminal, inside = pty.openpty()
     p = subprocess.Popen(["setsid", "--ctty", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(), stdin=inside, stdout=inside, stderr=inside)
     os.close(inside)
-    threading.Thread(target=read_all, args=(terminal,), daemon=True).start()
-    wait_for(lambda: step_of(run_dir) >= 50)
-    with contextlib.suppress(OSError):
-        os.close(terminal)
+    os.set_blocking(terminal, False)
+    wait_for(lambda: drain(terminal) or step_of(run_dir) >= 50)
+    os.close(terminal)
     code = p.wait(timeout=60)
     r = report(run_dir)
     test("a terminal that closes: everything is saved, exit 129", code == 129 and r.get("status") == "stopped" and r.get("checkpoint") and r["checkpoint"]["step"] == r["steps"],
@@ -340,11 +344,12 @@ def deleted(w):
 def killed_at_the_end(w):
     for last, train, stops in (("completed", SHORT, False), ("stopped", ENDLESS, True)):
         job, run_dir = folder(w, f"last-{last}", train=train)
-        p = start(job, run_dir)
-        wait_for(lambda: step_of(run_dir) >= 20)
+        p = start(job, run_dir, failpoint="coordinator-start:stop")      # it may be gone before a search finds it
+        coordinator = wait_for(lambda: paused_pids(run_dir, "coordinator"))
+        os.kill(coordinator[0], signal.SIGCONT)
         if stops:
+            wait_for(lambda: step_of(run_dir) >= 20)
             p.send_signal(signal.SIGINT)
-        coordinator = [pid for pid, _ in processes(run_dir, "coordinator")]
         killed = wait_for(lambda: events(run_dir, last), 60, 0.0005)
         with contextlib.suppress(ProcessLookupError):     # it was quicker
             os.kill(coordinator[0], signal.SIGKILL)

@@ -82,7 +82,7 @@ def stands_still(run_dir, rank, quiet_steps=64):
 
 def running(w):
     """A run is watched while it goes, and one of its ranks stands still for a while."""
-    job, run_dir = spec(w, sites=two_sites(2, 1), train={"steps": 400, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.003}}), w / "run"
+    job, run_dir = spec(w, sites=two_sites(2, 1), train={"steps": 700, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.003}}), w / "run"
     p = start(job, run_dir)
     ok = wait_for(lambda: step_of(run_dir) >= 60)
     test("a run goes", bool(ok), logs(run_dir))

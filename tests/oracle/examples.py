@@ -45,7 +45,7 @@ def try_example(name, directory):
 
 def kill_a_rank(directory, job, length, wanted):
     """At one site instead of two."""
-    running = start(job, directory, *length, *ONE_SITE)
+    running = start(job, directory, *length, *ONE_SITE, failpoint="worker-reduce:slow:300")
     wait_for(lambda: step_of(directory) >= 3, 120)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
     output, errors = running.communicate(timeout=240)

@@ -74,15 +74,16 @@ class Watcher:
 
 
 def follow(job, run_dir, watchers):
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint="worker-reduce:slow:150")
     wait_for(lambda: step_of(run_dir) >= 30)
     for pid, _words in processes(run_dir, "ps"):             # all copies at once: a rollback to the checkpoint
         os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: "generation 2" in (run_dir / "events.jsonl").read_text())
     wait_for(lambda: step_of(run_dir) >= 45)
     p.send_signal(signal.SIGINT)                             # a checkpoint, then the end
     p.communicate(timeout=60)
     events = (run_dir / "events.jsonl").read_text()
-    test("the run was rolled back", "generation 2" in events, logs(run_dir))
+    test("the run was rolled back, and stopped before its end", "generation 2" in events and p.returncode == 130, logs(run_dir))
     for each in watchers:                                    # they stand at the file that the resume retires
         each.check("stopped", list(range(1, step_of(run_dir) + 1)))
     result = run(job, run_dir, "--resume")
