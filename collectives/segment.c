@@ -174,6 +174,18 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
 }
 
 /* ---- opening ---- */
+/* A slower rank may still map the gang's previous segment, whose memory this one needs. Returns 0
+ * or an errno. */
+static int reserve(int fd, size_t size_bytes)
+{
+    enum { LEAST_MS = 3000, BYTES_PER_MS = 1000000 };
+    uint64_t until = clock_now_ms() + LEAST_MS + size_bytes / BYTES_PER_MS;
+    int why;
+    while ((why = shm_reserve(fd, size_bytes, NULL, NULL)) == ENOSPC && clock_now_ms() < until)
+        nanosleep(&(struct timespec){0, SEGMENT_LOOK_MS * 1000000}, NULL);
+    return why;
+}
+
 static int map(struct segment *s, const struct segment_shape *shape, struct err *err)
 {
     size_t arena = pages(shape->elems * sizeof(float));
@@ -183,8 +195,7 @@ static int map(struct segment *s, const struct segment_shape *shape, struct err 
         return err_errno(err, errno, "cannot open shared memory %s", s->name);
     /* Everybody asks for the same size; shm_reserve finds out now whether the memory is there, not
      * at the first touch. */
-    int rc = ftruncate(fd, (off_t)s->size_bytes) < 0 ? errno
-                                                     : shm_reserve(fd, s->size_bytes, NULL, NULL);
+    int rc = ftruncate(fd, (off_t)s->size_bytes) < 0 ? errno : reserve(fd, s->size_bytes);
     if (rc == 0) {
         s->memory = mmap(NULL, s->size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         rc = s->memory == MAP_FAILED ? errno : 0;
