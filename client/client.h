@@ -214,6 +214,8 @@ void snapshots_tell(struct viaduct *v, bool again);
 
 /* embedded.c */
 int embedded_open(struct viaduct *v, struct err *err);
+/* Locked. The gang has its shared memory now, so the optional RAM copy may take the rest. */
+int embedded_gang_opened(struct viaduct *v, struct err *err);
 /* As client_send, to that shard. False: no memory; the round protocol sends it again. */
 bool embedded_send(struct viaduct *v, enum msg_type type, const void *m,
                    const struct bytes *payload, unsigned pieces);

@@ -132,7 +132,7 @@ void embedded_ram_name(const struct viaduct *v, char out[160])
     snprintf(out, 160, "/viaduct-%s-%s-ram-%u", v->run.job, v->site, v->hello.who.index);
 }
 
-int embedded_open(struct viaduct *v, struct err *err)
+static void open_ram(struct viaduct *v)
 {
     uint16_t rank = v->hello.who.index;
     char name[160];
@@ -144,6 +144,42 @@ int embedded_open(struct viaduct *v, struct err *err)
                  "cannot keep a copy of the weights in memory, so the run returns to its last "
                  "checkpoint if a rank dies: %s",
                  no_copy.text);
+}
+
+/* The loop's thread, not locked. */
+static void add_ram(void *arg)
+{
+    struct viaduct *v = arg;
+    if (v->ram)
+        return;
+    open_ram(v);
+    if (v->ram)
+        ps_host_use_ram(v->host, v->ram);
+}
+
+int embedded_gang_opened(struct viaduct *v, struct err *err)
+{
+    return v->host && loop_post(v->loop, add_ram, v) < 0
+               ? err_set(err, ERR_NO_MEMORY, "no memory to copy the weights")
+               : 0;
+}
+
+/* A predecessor's copy may become the base of this generation. */
+static bool inherits_ram(const struct viaduct *v)
+{
+    char name[160];
+    uint64_t version[2];
+    uint32_t generation[2];
+    embedded_ram_name(v, name);
+    ps_ram_peek(name, layout_hash(&v->layout), version, generation);
+    return version[0] || version[1];
+}
+
+int embedded_open(struct viaduct *v, struct err *err)
+{
+    uint16_t rank = v->hello.who.index;
+    if (inherits_ram(v))
+        open_ram(v);
     TRY(work_thread_open(v->loop, &v->disk, err));
     struct ps_host_config c = {.loop = v->loop,
                                .disk = v->disk,

@@ -189,7 +189,7 @@ static int open_gang(struct viaduct *v, struct lane_range lanes, struct err *err
     coll_owned_blocks(v->coll, &first, &count);
     v->own = coll_blocks(&v->layout, first, first + count);
     rank_open(&v->core, lanes, first, count);
-    return 0;
+    return lanes.lo < lanes.hi ? embedded_gang_opened(v, err) : 0;
 }
 
 static void seed_aside(struct viaduct *v)

@@ -55,9 +55,21 @@ void ps_host_save_ram(struct ps_host *h)
         save_ram(h);
 }
 
+static bool saves_this_version(const struct ps_host *h)
+{
+    return !h->ram_on_request && ram_due(h->config.plan, shard_version(h->core));
+}
+
+void ps_host_use_ram(struct ps_host *h, struct ps_ram *ram)
+{
+    h->config.ram = ram;
+    if (saves_this_version(h))
+        ps_host_save_ram(h);
+}
+
 static void publish(struct ps_host *h)
 {
-    if (!h->ram_on_request && ram_due(h->config.plan, shard_version(h->core)))
+    if (saves_this_version(h))
         save_ram(h);
     failpoint(FAIL_PS_PUBLISH);
     host_snapshot(h);

@@ -78,6 +78,8 @@ uint64_t ps_host_saved(const struct ps_host *h);
 /* Parts that this copy wrote, for each new link to the coordinator. */
 unsigned ps_host_parts(const struct ps_host *h, struct msg_part *out, unsigned max);
 
+/* Sets config.ram of a host that was opened without one. Saves the present version if it is due. */
+void ps_host_use_ram(struct ps_host *h, struct ps_ram *ram);
 /* From now on, only ps_host_save_ram writes the RAM segment. */
 void ps_host_ram_on_request(struct ps_host *h);
 void ps_host_save_ram(struct ps_host *h); /* the present version, if it is published */

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import slurm_cluster
-from harness import (PROGRAM, ROOT, complete, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for,
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for,
                      workspace)
 from net import Switch, inside, reason_not
 
@@ -141,6 +141,21 @@ def memory(w):
     test("no room anywhere: an error before the first step, with the remedy", r.returncode == 3 and "--shm-size" in r.stderr and not events(w / "none"), r.stderr)
 
 
+def own_trainer(w):
+    """Its weights take 5 MB. The sums of two ranks need three times that, and their optional RAM copies six times."""
+    if why := mounts():
+        return skip("/dev/shm and a trainer of the user", why)
+    sizes = {"LARGE_LAYERS": "1", "LARGE_WIDTH": "128", "LARGE_VOCABULARY": "8600", "LARGE_CONTEXT": "64"}
+    job, plenty = small(w / "trainer", sites=one_site(2), train=dict(TRAIN, steps=4, optimizer={"name": "adamw", "lr": 0.01}))
+    run(job, plenty, "--worker", driver("large_trainer"), **sizes)
+    for megabytes, copies in ((17, False), (33, False), (48, True)):
+        run_dir = w / f"trainer-{megabytes}"
+        r = with_mounts(f"mount -t tmpfs -o size={megabytes}m tmpfs /dev/shm", "run", job, "--dir", run_dir, "--worker", driver("large_trainer"), **sizes)
+        wrong = complete(run_dir, r, report(plenty)["weights_sha256"])
+        warned = any("cannot keep a copy" in f.read_text() for f in run_dir.glob("log/worker-*"))
+        test(f"{megabytes} MB of /dev/shm: the run completes {'with RAM copies' if copies else 'and warns that it has no RAM copies'}", not wrong and warned != copies, wrong or logs(run_dir))
+
+
 # ---- names and addresses ----
 def joined(w, name, where, coordinator, home):
     """A site joins from another host, over IPv6 only; each host knows `trainer1` by its own /etc/hosts."""
@@ -201,7 +216,7 @@ def slurm(w):
             cluster.stop()
 
 
-SCENARIOS = {f.__name__: f for f in (swept, folders, memory, names, slurm)}
+SCENARIOS = {f.__name__: f for f in (swept, folders, memory, own_trainer, names, slurm)}
 with workspace() as w:
     for word in sys.argv[1:] or SCENARIOS:
         SCENARIOS[word](Path(w))
