@@ -209,7 +209,7 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
         }
     if (c->export_running)
         end_export(c, out);
-    if (!c->saves.durable)
+    if (!c->saves.durable || ckpt_awaits(c, site))
         ckpt_send(c, out);
 }
 

@@ -184,6 +184,13 @@ void ckpt_send(struct core *c, struct core_out *out)
         core_act(out, CORE_SEND_MANIFEST)->u.checkpoint = *e;
 }
 
+bool ckpt_awaits(const struct core *c, unsigned site)
+{
+    const struct checkpoint_entry *e = ckpt_latest(c);
+    uint64_t answered = c->saves.published_mask | c->saves.refused_mask;
+    return e && !visiting(c, site) && (e->site_mask & ~answered) >> site & 1;
+}
+
 static void decide(struct core *c, struct core_out *out, struct open_checkpoint *o, uint64_t sites)
 {
     struct log_entry entry = {.kind = LOG_CHECKPOINT};

@@ -387,6 +387,8 @@ bool ckpt_phase_saved(const struct core *c);
 void ckpt_tick(struct core *c, struct core_out *out);
 /* asks for the present version, as often as it is needed */
 void ckpt_save(struct core *c, struct core_out *out);
+/* The site has all parts of the newest decided one, but has not answered its manifest. */
+bool ckpt_awaits(const struct core *c, unsigned site);
 void ckpt_send(struct core *c, struct core_out *out); /* the newest decided one once more */
 
 /* Until a gang that was launched is there, with all its ranks. */

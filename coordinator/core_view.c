@@ -175,6 +175,7 @@ static void roll_back(struct core *c, struct core_out *out)
     base_from_checkpoint(c);
     const struct checkpoint_entry *e = ckpt_for_rollback(c);
     uint64_t mask = e ? e->site_mask : ~0ull;
+    bool skips_newest = e != ckpt_latest(c);
     for (unsigned s = 0; s < v->shard_count; s++) {
         struct view_shard *vs = &v->shard[s];
         for (unsigned pass = 0, chosen = 0; pass < 4 && !chosen; pass++)
@@ -195,6 +196,8 @@ static void roll_back(struct core *c, struct core_out *out)
     for (unsigned i = 0; i < v->site_count; i++)
         gang_died(c, out, i, false, "rollback");
     begin_generation(c);
+    if (skips_newest) /* an agent that was away at that decision has not published it */
+        ckpt_send(c, out);
     core_event(c, out, "rollback", (struct process_id){0}, "to step %llu, generation %u",
                step_of(c, v->base), v->generation);
     c->dirty = true;

@@ -89,6 +89,26 @@ static void test_a_checkpoint_needs_all_parts_and_the_log(void **state)
     assert_int_equal(find(CORE_DURABLE)->u.checkpoint.step, 2);
 }
 
+/* A rollback may have only that site to read from. */
+static void test_an_agent_that_missed_a_durable_checkpoint_gets_its_manifest(void **state)
+{
+    (void)state;
+    config.checkpoint_replicas = 1;
+    struct core *c = start();
+    everyone_joins(c, 1);
+    commit_round(c, 2, 0);
+    commit_round(c, 3, 1);
+    for (uint8_t site = 0; site < 2; site++)
+        for (uint8_t shard = 0; shard < 2; shard++)
+            part(c, site, shard, shard);
+    core_on_published(c, 5, &(struct msg_published){.generation = 1, .step = 2, .ok = true}, out);
+    assert_non_null(find(CORE_DURABLE));
+    join(c, 6, ROLE_AGENT, 0, 0, 0);
+    assert_null(find(CORE_SEND_MANIFEST));
+    join(c, 6, ROLE_AGENT, 1, 0, 0);
+    assert_non_null(find(CORE_SEND_MANIFEST));
+}
+
 static void test_parts_that_differ_fail_the_job(void **state)
 {
     (void)state;
@@ -316,6 +336,8 @@ static void test_stop_after_a_rollback_below_the_newest_checkpoint(void **state)
     keep_log();
     dies(c, 11, ROLE_PS, 0, 0, 1);
     assert_int_equal(core_round(c), 2);
+    assert_non_null(find(CORE_SEND_MANIFEST)); /* the site that is left may have missed it */
+    assert_int_equal(find(CORE_SEND_MANIFEST)->u.checkpoint.step, 2);
     core_on_stop(c, 12, out);
     keep_log();
     assert_null(find(CORE_SEND_STOP));
@@ -391,6 +413,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_a_resume_begins_where_a_phase_ended, setup, teardown),
         cmocka_unit_test_setup_teardown(test_a_checkpoint_needs_all_parts_and_the_log, setup,
                                         teardown),
+        cmocka_unit_test_setup_teardown(
+            test_an_agent_that_missed_a_durable_checkpoint_gets_its_manifest, setup, teardown),
         cmocka_unit_test_setup_teardown(test_parts_that_differ_fail_the_job, setup, teardown),
         cmocka_unit_test_setup_teardown(test_only_the_site_that_exports_tells_of_it, setup,
                                         teardown),
