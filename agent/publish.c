@@ -154,6 +154,15 @@ static int publish(struct publisher *p, const struct ask *ask, struct err *err)
     return 0;
 }
 
+/* Locked, and count > 0. */
+static struct ask take_oldest(struct publisher *p)
+{
+    struct ask ask = p->ask[p->head];
+    p->head = (p->head + 1) % ASKS_MAX;
+    p->count--;
+    return ask;
+}
+
 static void *serve(void *arg)
 {
     struct publisher *p = arg;
@@ -163,9 +172,7 @@ static void *serve(void *arg)
             pthread_cond_wait(&p->wake, &p->lock);
             continue;
         }
-        struct ask ask = p->ask[p->head];
-        p->head = (p->head + 1) % ASKS_MAX;
-        p->count--;
+        struct ask ask = take_oldest(p);
         pthread_mutex_unlock(&p->lock);
         struct err err = ERR_INIT;
         struct answer *a = calloc(1, sizeof *a);
@@ -243,18 +250,21 @@ void publisher_ask(struct publisher *p, const struct msg_manifest *m, const void
     memcpy(copy, manifest, size);
     copy[size] = '\0';
     pthread_mutex_lock(&p->lock);
-    if (p->count < ASKS_MAX) {
-        p->ask[(p->head + p->count++) % ASKS_MAX] =
-            (struct ask){.m = *m, .manifest = copy, .size = size};
-        p->waiting++;
-        copy = NULL;
-        pthread_cond_signal(&p->wake);
+    /* A rollback may need the newest checkpoint, so the oldest makes room. */
+    struct ask skipped = {0};
+    if (p->count == ASKS_MAX) {
+        skipped = take_oldest(p);
+        p->waiting--;
     }
+    p->ask[(p->head + p->count++) % ASKS_MAX] =
+        (struct ask){.m = *m, .manifest = copy, .size = size};
+    p->waiting++;
+    pthread_cond_signal(&p->wake);
     pthread_mutex_unlock(&p->lock);
-    if (copy)
+    if (skipped.manifest)
         log_warn(
             p->log,
             "checkpoint step-%08llu: skipped, because too many checkpoints wait to be published",
-            (unsigned long long)m->step);
-    free(copy);
+            (unsigned long long)skipped.m.step);
+    free(skipped.manifest);
 }

@@ -15,7 +15,8 @@ int publisher_open(struct loop *loop, struct log *log, const char *run_dir, cons
                    struct publisher **out, struct err *err);
 void publisher_close(struct publisher *p);       /* finishes what was asked */
 unsigned publisher_waiting(struct publisher *p); /* asks whose done() has not been called */
-/* The manifest's bytes are copied. done is called in the loop's thread. */
+/* The manifest's bytes are copied. done is called in the loop's thread. If too many asks
+ * wait, the oldest is dropped without that call. */
 void publisher_ask(struct publisher *p, const struct msg_manifest *m, const void *manifest,
                    size_t size);
 

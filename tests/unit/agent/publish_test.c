@@ -140,12 +140,34 @@ static void a_damaged_manifest_makes_room(void **state)
     ckpt_manifest_fini(&m);
 }
 
+/* A rollback or the end of the run waits for the newest one. Slows all later tests. */
+static void a_slow_disk_skips_old_checkpoints_not_the_newest(void **state)
+{
+    struct room *r = *state;
+    struct err e = ERR_INIT;
+    struct publisher *p;
+    setenv("VIADUCT_FAILPOINT", "agent-publish:slow:20", 1);
+    assert_null(failpoint_init(r->dir));
+    assert_ok(publisher_open(r->loop, &r->log, r->dir, "a", 0, &r->spec, on_done, r, &p, &e));
+    for (unsigned i = 0; i <= 40; i++)
+        publisher_ask(
+            p, &(struct msg_manifest){.generation = 1, .step = i < 40 ? 0 : STEP, .site_mask = 3},
+            r->manifest, r->size);
+    while (publisher_waiting(p) > 0)
+        loop_run(r->loop);
+    publisher_close(p);
+    assert_int_equal(r->told.step, STEP);
+    assert_true(r->told.ok);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(a_damaged_copy_is_passed_over, set_up, tear_down),
         cmocka_unit_test_setup_teardown(without_a_whole_copy_the_damage_is_told, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_damaged_manifest_makes_room, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_slow_disk_skips_old_checkpoints_not_the_newest, set_up,
+                                        tear_down),
     };
     return cmocka_run_group_tests_name("publish", tests, NULL, NULL);
 }
