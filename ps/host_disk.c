@@ -24,7 +24,8 @@ struct load {
     char root[600];
     float *weights, *slots;
     struct ckpt_past past;
-    bool unpublished;  /* the step has a folder, but no manifest of this checkpoint */
+    bool unpublished; /* the step has a folder, but no manifest of this checkpoint */
+    bool waited;
     uint64_t until_ms; /* of the wait for that manifest */
     int rc;
     struct err err;
@@ -100,6 +101,8 @@ static void load_work(void *arg)
         }
     }
     l->unpublished = count > 0 && l->rc == ERR_NOT_FOUND;
+    for (uint32_t i = 0; i < count && l->rc < 0; i++) /* another site's copy may be damaged */
+        l->unpublished |= !found[i].published && strcmp(found[i].site, own) == 0;
     free(found);
 }
 
@@ -129,6 +132,10 @@ static void load_done(void *arg)
     struct load *l = arg;
     struct ps_host *h = l->host;
     if (load_is_wanted(l) && l->unpublished && now(h) < l->until_ms) {
+        if (!l->waited)
+            log_info(h->config.log, "waits for the manifest of the checkpoint of step %llu",
+                     (unsigned long long)plan_steps(h->config.plan, l->version));
+        l->waited = true;
         host_drop_load(h);
         h->paused_load = l;
         return;

@@ -3,6 +3,7 @@ from its RAM segments. Every run completes with the weights of a run without fau
 import ctypes
 import errno
 import os
+import re
 import shutil
 import signal
 import socket
@@ -42,6 +43,9 @@ class Run:
 
     def event(self, kind, seconds=20):
         return wait_for(lambda: events(self.directory, kind), seconds)
+
+    def logged(self, role, pattern):
+        return any(re.search(pattern, f.read_text(errors="replace")) for f in self.directory.glob(f"log/{role}-*.jsonl"))
 
     def end(self, wanted, what):
         try:
@@ -101,7 +105,7 @@ def lanes_move(w, wanted):
 
 def both_copies(w, wanted):
     r = Run(w, "both", sites=two_sites(1, 1))
-    wait_for(lambda: any(e["step"] >= 80 for e in events(r.directory, "checkpoint")))
+    wait_for(lambda: r.logged("agent", r"step-00000(080|[1-9]\d\d): verifying"))       # it is decided
     r.send(r.pids("ps"), signal.SIGKILL)
     r.end(wanted, "both copies of every shard killed at once")
     back = events(r.directory, "rollback")
@@ -110,12 +114,12 @@ def both_copies(w, wanted):
 
 def before_the_manifest(w, wanted):
     """The run rolls back to a checkpoint that is decided, while the agents still verify its parts."""
-    r = Run(w, "unpublished", "agent-publish:slow:4000,worker-lanes:slow:5", sites=two_sites(1, 1), checkpoint={"every": "200 steps"})
-    wait_for(lambda: any("step-00000200: verifying" in f.read_text() for f in r.directory.glob("log/agent-*.jsonl")))
+    r = Run(w, "unpublished", "agent-publish:slow:6000,worker-lanes:slow:10", sites=two_sites(1, 1), checkpoint={"every": "200 steps"})
+    wait_for(lambda: r.logged("agent", "step-00000200: verifying"))
     r.send(r.pids("ps"), signal.SIGKILL)
     r.end(wanted, "all replicas killed before the newest checkpoint has its manifest")
     back = events(r.directory, "rollback")
-    test("it rolled back to that checkpoint", bool(back) and back[0]["step"] == 200, back)
+    test("it rolled back to that checkpoint, and waited for it", back and back[0]["step"] == 200 and r.logged("ps", "waits for the manifest"), f"{back}\n{logs(r.directory)}")
 
 
 def embedded(w, wanted, every):

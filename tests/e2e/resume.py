@@ -10,7 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, has_exited, kill_all, logs, one_site, paused_pids, processes, reference, report, run, skip, spec, start, step_of, test,
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, has_exited, kill_all, logs, one_site, paused_pids, processes, reference, report, run, skip, spec, start, step_of, test, thread_states,
                      two_sites, viaduct, wait_for, workspace)
 
 AS_ROOT = "--allow-run-as-root " if os.geteuid() == 0 else ""   # what Open MPI demands
@@ -137,8 +137,8 @@ def interrupted_twice(w, wanted):
     p = start(job, run_dir, failpoint="coordinator-checkpoint:stop:2")   # the save would never come
     wait_for(lambda: step_of(run_dir) >= 40)
     p.send_signal(signal.SIGINT)
-    wait_for((run_dir / "state/stop").exists)
-    time.sleep(1.5)
+    wait_for(lambda: (run_dir / "state/stop").exists() and thread_states(p.pid) == {"S"})   # the request is synced
+    time.sleep(1.1)
     p.send_signal(signal.SIGINT)
     out, err = p.communicate(timeout=30)
     r = report(run_dir)
