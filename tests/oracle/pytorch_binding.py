@@ -18,7 +18,7 @@ import late_device                              # noqa: E402
 import torch                                    # noqa: E402
 import torch.nn as nn                           # noqa: E402
 import torch.nn.functional as F                 # noqa: E402
-from harness import finish, has_exited, test, wait_for   # noqa: E402
+from harness import finish, has_exited, test    # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
 from pytorch_models import CONTEXT, SAMPLES, WORDS, GPT, Pictures, ResNet, Text, groups     # noqa: E402
 from pytorch_servers import Servers, serve      # noqa: E402
@@ -314,12 +314,10 @@ test("names are those of state_dict(), also of a compiled model, a compiled part
 
 # ---- loader processes ----
 def orphans():
-    """Loader processes that outlive their killed parent."""
+    """Loader processes that live a second after their parent was killed."""
     told, tell = os.pipe()
     parent = os.fork()
     if parent == 0:
-        assert torch.utils.data._utils.worker.MP_STATUS_CHECK_INTERVAL
-        torch.utils.data._utils.worker.MP_STATUS_CHECK_INTERVAL = 120      # else PyTorch's own watchdog ends them
         part = parts_of_lane(0, 0, (0, 0, 8), 8)[0]
         fetcher = Fetcher(Text(), 1, lambda p: list(range(p.count)), lambda: iter([part] * 100), num_workers=2)
         fetcher.get(part)
@@ -329,7 +327,7 @@ def orphans():
     pids = os.read(told, 100).decode().split()
     os.kill(parent, signal.SIGKILL)
     os.waitpid(parent, 0)
-    wait_for(lambda: all(map(has_exited, pids)), 20)
+    time.sleep(1)
     return len(pids), [p for p in pids if not has_exited(p)]
 
 

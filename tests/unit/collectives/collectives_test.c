@@ -42,8 +42,8 @@ static struct coll_config config(unsigned rank, unsigned ranks, unsigned lanes,
                                 .at_once = at_once,
                                 .layout = &layout,
                                 .sums_in_weights = in_weights,
-                                .open_timeout_ms = 30000,
-                                .timeout_ms = 30000};
+                                .open_timeout_ms = 5000,
+                                .timeout_ms = 2000};
 }
 
 static float value(unsigned lane, uint64_t i, unsigned round)
@@ -188,8 +188,6 @@ static void gang(unsigned ranks, unsigned lanes, struct lane_range range, unsign
     pid_t pid[LANES_MAX];
     turn++;
     struct coll_config c = config(0, ranks, lanes, range);
-    if (victim >= 0)
-        c.timeout_ms = 2000;
     for (unsigned r = 0; r < ranks; r++) {
         pid[r] = fork();
         if (pid[r] == 0) {
