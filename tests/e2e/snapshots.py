@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from harness import (complete, events, finish, one_site, processes, report, run, spec, start, test,
-                     viaduct, wait_for, workspace)
+from harness import (complete, events, finish, one_site, paused_pids, processes, report, run, spec,
+                     start, test, viaduct, wait_for, workspace)
 
 TRAIN = {"steps": 60, "batch": 32, "lanes": 2, "seed": 7,
          "optimizer": {"name": "adamw", "lr": 0.005, "schedule": "cosine"}}
@@ -36,10 +36,7 @@ def ended(process):
 
 
 def stopped_worker(directory):
-    for pid, _ in processes(directory, "worker"):
-        if Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T":
-            return pid
-    return None
+    return next(iter(paused_pids(directory, "worker")), None)
 
 
 def kills(w, wanted):

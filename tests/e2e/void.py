@@ -4,20 +4,13 @@ import os
 import signal
 from pathlib import Path
 
-from harness import complete, events, finish, kill_all, logs, processes, reference, run, spec, start, test, two_sites, wait_for, workspace
+from harness import complete, events, finish, kill_all, logs, paused_pids, processes, reference, run, spec, start, test, two_sites, wait_for, workspace
 
 TRAIN = {"steps": 80, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {"name": "adamw", "lr": 0.01}}
 SITES = ("onprem", "cloud")
 # The third part that a ps writes is its first of step 40 (two shards): that ps stands still and is replaced, so step 40 is decided at the other site alone. A rank
 # stands still soon after, so that step 60 is far.
 FAILPOINTS = "ps-snapshot:stop:3,worker-reduce:stop:45"
-
-
-def is_stopped(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T"
-    except OSError:
-        return False
 
 
 def pids(run_dir, role, site=None):
@@ -33,7 +26,7 @@ with workspace() as w:
     job = spec(w, train=TRAIN, sites=two_sites(1, 1), checkpoint={"every": "20 steps", "keep": 3})
     run_dir = Path(w) / "run"
     p = start(job, run_dir, failpoint=FAILPOINTS, VIADUCT_LEASE_MS="2000", VIADUCT_RELAUNCH_MS="4000")
-    slow = wait_for(lambda: [s for s in SITES for pid in pids(run_dir, "ps", s) if is_stopped(pid)])
+    slow = wait_for(lambda: [s for s in SITES for pid in pids(run_dir, "ps", s) if pid in paused_pids(run_dir, "ps")])
     silent = next(s for s in SITES if s not in (slow or []))
     decided = wait_for(lambda: [e for e in events(run_dir, "checkpoint") if e["step"] == 40])
     os.kill(p.pid, signal.SIGSTOP)                    # nobody starts that site's agent again
