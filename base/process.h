@@ -66,8 +66,8 @@ struct process_wishes {
 /* AGAIN: a second or more after the first: end at once */
 enum process_wish { WISH_FIRST, WISH_SAME, WISH_AGAIN };
 enum process_wish process_wish(struct process_wishes *w, uint64_t now_ms);
-/* Starts that second again. Call it after work for the first signal that can block: signals that
- * came meanwhile are only seen now. */
+/* Restarts the one-second window. Call it if handling the first signal can block, because signals
+ * that arrive in that time are seen late. */
 void process_wish_handled(struct process_wishes *w, uint64_t now_ms);
 
 #endif

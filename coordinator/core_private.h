@@ -387,7 +387,7 @@ bool ckpt_phase_saved(const struct core *c);
 void ckpt_tick(struct core *c, struct core_out *out);
 /* asks for the present version, as often as it is needed */
 void ckpt_save(struct core *c, struct core_out *out);
-/* The site has all parts of the newest decided one, but has not answered its manifest. */
+/* The site has all parts of the newest decided checkpoint, but has not reported on it. */
 bool ckpt_awaits(const struct core *c, unsigned site);
 void ckpt_send(struct core *c, struct core_out *out); /* the newest decided one once more */
 

@@ -24,8 +24,8 @@ struct load {
     char root[600];
     float *weights, *slots;
     struct ckpt_past past;
-    bool unpublished; /* the step has a folder, but no manifest of this checkpoint */
-    bool waited;
+    bool unpublished;  /* the step has a folder, but no manifest of this checkpoint */
+    bool waited;       /* and logged it */
     uint64_t until_ms; /* of the wait for that manifest */
     int rc;
     struct err err;
