@@ -9,6 +9,8 @@ ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok 
 program() { { echo '#!/usr/bin/env bash'; cat; } >"$work/$1"; chmod +x "$work/$1"; }
 run=$PWD/tests/run.sh
 cd "$work" || exit 1
+unset CI
+export TEST_RESULTS=$work/results.jsonl
 # says CODE LINE PROGRAM...: the exit code and the closing line
 says() {
     local code=$1 line=$2; shift 2

@@ -1,0 +1,45 @@
+"""What all pytest files share. They can also `import harness` (tests/e2e/harness.py)."""
+import importlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+# Last, because tests/e2e/packaging.py would hide the package of that name.
+sys.path.append(str(ROOT / "tests/e2e"))
+harness = importlib.import_module("harness")
+
+# pytest ends and runs its teardowns on KeyboardInterrupt. It would survive the harness's exit.
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+# `python3` in a spec is the interpreter that has PyTorch.
+os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+
+
+@pytest.fixture(scope="session")
+def root():
+    """The top folder of the clone."""
+    return ROOT
+
+
+@pytest.fixture(scope="session")
+def program():
+    """The built `viaduct`."""
+    assert os.access(harness.PROGRAM, os.X_OK), f"{harness.PROGRAM} is missing: run make"
+    return Path(harness.PROGRAM)
+
+
+@pytest.fixture(scope="session")
+def seed():
+    """The seed for random input. It is fixed unless the caller asks for another."""
+    return int(os.environ.get("VIADUCT_TEST_SEED", "1"))
+
+
+@pytest.fixture
+def workspace():
+    """A temporary folder. Runs below it are killed when the test ends."""
+    with harness.workspace() as folder:
+        yield Path(folder)

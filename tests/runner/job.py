@@ -1,0 +1,96 @@
+"""One running test program, and the wall and CPU time of its tests."""
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import time
+from pathlib import Path
+
+from tables import ROOT
+from tap import Output
+
+PYTHON = ROOT / "build/venv-oracle/bin/python"
+
+
+def is_pytest(program: str) -> bool:
+    path = Path(program.split("::")[0])
+    return path.name.startswith("test_") and path.suffix == ".py"
+
+
+def tree_cpu_s(pid: int) -> float:
+    """CPU time of a process and its descendants so far. Orphans do not count."""
+    seconds = 0.0
+    with contextlib.suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rsplit(b")", 1)[1].split()
+        seconds = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            seconds += sum(tree_cpu_s(int(child)) for child in children.read_text().split())
+    return seconds
+
+
+class Job:
+    def __init__(self, program: str, folder: Path, timeout_s: str) -> None:
+        self.program = program
+        self.output = Output()
+        self.wall_s = self.cpu_s = 0.0
+        self.stderr = ""
+        # Files, not pipes: a process that a test leaves behind would keep a pipe open.
+        self._out, self._err = folder / "out", folder / "err"
+        self._bytes_read = 0
+        self._began_s = time.monotonic()
+        with self._out.open("ab") as out, self._err.open("ab") as err:
+            command, stdout = [program], out
+            if is_pytest(program):
+                stdout = err
+                command = [str(PYTHON), "-m", "pytest", "-q", "-c", str(ROOT / "pytest.ini"),
+                           "-p", "runner.pytest_tap", f"--tap-file={self._out}", program]
+            # timeout(1) passes signals on to the program's whole process group.
+            self._process = subprocess.Popen(
+                ["timeout", "--kill-after=10", timeout_s, *command], stdin=subprocess.DEVNULL,
+                stdout=stdout, stderr=err, env=dict(os.environ, CMOCKA_MESSAGE_OUTPUT="TAP"))
+
+    def has_ended(self) -> bool:
+        pid, status, usage = os.wait4(self._process.pid, os.WNOHANG)
+        if pid == 0:
+            self._read_lines(ended=False)
+            return False
+        code = self._process.returncode = os.waitstatus_to_exitcode(status)
+        cpu_s = usage.ru_utime + usage.ru_stime
+        self._read_lines(ended=True, cpu_s=cpu_s)
+        self.wall_s, self.cpu_s = time.monotonic() - self._began_s, cpu_s
+        self.stderr = self._err.read_text(errors="replace")
+        if not self.output.tests and not is_pytest(self.program):  # older cmocka uses stderr
+            for line in self.stderr.split("\n"):
+                self.output.read(line)
+        self.output.add_cmocka_reasons(self.stderr)
+        self.output.finish(code if code >= 0 else 128 - code)
+        return True
+
+    def stdout(self) -> str:
+        return self._out.read_text(errors="replace")
+
+    def terminate(self) -> None:
+        self._process.terminate()
+
+    def wait(self) -> None:
+        self._process.wait()
+
+    def _read_lines(self, ended: bool, cpu_s: float = 0.0) -> None:
+        """A test is charged with the time since the result before it."""
+        with self._out.open("rb") as out:
+            out.seek(self._bytes_read)
+            data = out.read()
+        if not ended:
+            data = data[:data.rfind(b"\n") + 1]
+        self._bytes_read += len(data)
+        known = len(self.output.tests)
+        for line in data.decode(errors="replace").split("\n"):
+            if line:
+                self.output.read(line)
+        if len(self.output.tests) > known:
+            wall_s = time.monotonic() - self._began_s
+            cpu_s = max(self.cpu_s, cpu_s if ended else tree_cpu_s(self._process.pid))
+            test = self.output.tests[known]
+            test.wall_s, test.cpu_s = wall_s - self.wall_s, cpu_s - self.cpu_s
+            self.wall_s, self.cpu_s = wall_s, cpu_s

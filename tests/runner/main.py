@@ -1,0 +1,116 @@
+"""Runs each test program once, and ends with "N passed, N failed, N skipped".
+
+docs/testing.md describes the environment variables that it reads.
+"""
+from __future__ import annotations
+
+import io
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from job import Job, is_pytest
+from pool import Entry, Pool
+from report import Report
+from tables import ROOT, AcceptedSkips, Costs
+
+POLL_S = 0.02
+
+
+def must_be_alone(program: str) -> bool:
+    try:
+        return bool(re.search(rb"(?m)^# alone: ", Path(program.split("::")[0]).read_bytes()))
+    except OSError:
+        return False  # it fails when it is started
+
+
+def table_name(program: str) -> str:
+    """The name of a program in the tables: its path from the top folder."""
+    path, separator, test = program.partition("::")
+    return os.path.relpath(Path(path).parent.resolve() / Path(path).name, ROOT) + separator + test
+
+
+def prepare_environment() -> None:
+    # These tests expect the weights of a CPU. tests/gpu/run.sh tests real GPUs.
+    if os.path.exists("/dev/nvidiactl"):
+        os.environ.setdefault("VIADUCT_DEVICE", "cpu")
+    os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+    seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
+    if seed == "fresh":
+        seed = str(random.randrange(2, 2**31))
+        print(f"to repeat this run: VIADUCT_TEST_SEED={seed}")
+    if not re.fullmatch(r"[0-9]+", seed) or not 0 < int(seed) < 2**31:
+        sys.exit(f"VIADUCT_TEST_SEED is '{seed}'; use 'fresh' or a number from 1 to {2**31 - 1}")
+    os.environ["VIADUCT_TEST_SEED"] = seed
+
+
+def refuse_skips(job: Job, accepted: AcceptedSkips) -> None:
+    for test in job.output.tests:
+        if test.status == "skipped" and not accepted.has(table_name(job.program), test.reason):
+            test.status = "failed"
+            test.notes = [f"# skipped, and tests/skips.txt does not list the reason: {test.reason}"]
+
+
+def run(pool: Pool, report: Report, folder: str) -> bool:
+    """Returns False if a signal ended the run."""
+    signals: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda received, _frame: signals.append(received))
+    accepted = AcceptedSkips()
+    strict = os.environ.get("CI", "").lower() not in ("", "0", "false")
+    timeout_s = os.environ.get("TEST_TIMEOUT_S") or "900"
+    jobs: dict[Entry, Job] = {}
+    try:
+        while (pool.waiting or jobs) and not signals:
+            while entry := pool.take():
+                jobs[entry] = Job(entry.program, Path(tempfile.mkdtemp(dir=folder)), timeout_s)
+            time.sleep(POLL_S)
+            for entry in [entry for entry, job in jobs.items() if job.has_ended()]:
+                pool.release(entry)
+                job = jobs.pop(entry)
+                if strict:
+                    refuse_skips(job, accepted)
+                report.add(job)
+    finally:
+        for job in jobs.values():
+            job.terminate()
+        for job in jobs.values():
+            job.wait()
+    return not signals
+
+
+def main(programs: list[str]) -> int:
+    if not programs:
+        sys.exit("usage: tests/run.sh PROGRAM|test_NAME.py[::TEST]...")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
+    try:
+        cores = float(os.environ.get("TEST_JOBS") or 0)
+    except ValueError:
+        sys.exit(f"TEST_JOBS is '{os.environ['TEST_JOBS']}'; use a number of cores")
+    prepare_environment()
+    # Removed from the environment, so that a runner inside a test does not write the same file.
+    path = Path(os.environ.pop("TEST_RESULTS", "") or ROOT / "build/results/last.jsonl")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    install = ["bash", "tests/oracle/venv.sh", "pytest"]
+    if any(map(is_pytest, programs)) and subprocess.call(install, cwd=ROOT) != 0:
+        sys.exit("pytest could not be installed")
+    costs = Costs()
+    pool = Pool([Entry(p, costs.of(table_name(p)), must_be_alone(p)) for p in programs], cores)
+    began_s = time.monotonic()
+    with path.open("w") as results, tempfile.TemporaryDirectory(prefix="viaduct-run-") as folder:
+        report = Report(results)
+        if not run(pool, report, folder):
+            return 130
+        report.close(time.monotonic() - began_s)
+    return 1 if report.counts["failed"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

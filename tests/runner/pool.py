@@ -1,0 +1,44 @@
+"""Decides which programs run side by side. It starts nothing itself."""
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tables import Cost
+
+# Programs that only wait still need memory, and all of them work at some moment.
+PROGRAMS_PER_CORE = 3
+
+
+@dataclass(eq=False)
+class Entry:
+    program: str
+    cost: Cost
+    alone: bool = False
+
+
+class Pool:
+    def __init__(self, entries: list[Entry], cores: float) -> None:
+        self.cores = cores
+        self.waiting = sorted(entries, key=lambda entry: (entry.alone, -entry.cost.wall_s))
+        self.running: list[Entry] = []
+
+    def take(self) -> Entry | None:
+        """The longest program that may begin now."""
+        if not self.running:
+            return self._begin(self.waiting[0]) if self.waiting else None
+        if self.running[0].alone or len(self.running) >= PROGRAMS_PER_CORE * self.cores:
+            return None
+        free = self.cores - sum(entry.cost.cores for entry in self.running) + 1e-9
+        shared = [entry for entry in self.waiting if not entry.alone]
+        for entry in shared:
+            if entry.cost.cores <= free:
+                return self._begin(entry)
+        return None
+
+    def release(self, entry: Entry) -> None:
+        self.running.remove(entry)
+
+    def _begin(self, entry: Entry) -> Entry:
+        self.waiting.remove(entry)
+        self.running.append(entry)
+        return entry

@@ -1,0 +1,106 @@
+"""The runner as `make test` uses it. tests/run_test.sh covers programs that die or hang."""
+import json
+import os
+import subprocess
+import textwrap
+
+import pytest
+
+
+@pytest.fixture
+def run(root, tmp_path):
+    """Writes the programs and runs them. Returns the process and the recorded programs."""
+    def run(programs, **env):
+        for name, text in programs.items():
+            shell = "" if name.endswith(".py") else "#!/bin/sh\n"
+            (tmp_path / name).write_text(shell + textwrap.dedent(text))
+            (tmp_path / name).chmod(0o755)
+        results = tmp_path / "results.jsonl"
+        results.write_text("")
+        env = {**os.environ, "CI": "", "VIADUCT_TEST_SEED": "", "TEST_RESULTS": str(results), **env}
+        done = subprocess.run([root / "tests/run.sh", *(f"./{name}" for name in programs)],
+                              cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+        return done, [json.loads(line) for line in results.read_text().splitlines()]
+    return run
+
+
+def verdict(done):
+    return done.returncode, done.stdout.splitlines()[-1]
+
+
+def test_counts_each_pytest_test_once(run):
+    done, [record] = run({"test_mixed.py": """
+        import pytest
+        @pytest.fixture
+        def bad_teardown():
+            yield
+            raise OSError
+        @pytest.mark.parametrize("n", [1, 2])
+        def test_number(n):
+            print("ok 9 - printed by the test")
+            assert n == 1, "the message"
+        def test_teardown(bad_teardown): pass
+        def test_skip(): pytest.skip("no moon")
+        @pytest.mark.xfail
+        def test_xfail(): assert False
+        """})
+    assert verdict(done) == (1, "1 passed, 2 failed, 2 skipped")
+    assert "the message" in done.stdout
+    assert [(test["name"], test["status"], test["reason"]) for test in record["tests"]] == [
+        ("test_number[1]", "passed", ""), ("test_number[2]", "failed", ""),
+        ("test_teardown", "failed", ""), ("test_skip", "skipped", "no moon"),
+        ("test_xfail", "skipped", "xfail")]
+
+
+@pytest.mark.parametrize("text", ["", "import not_there", "import os\ndef test_a(): os._exit(0)"],
+                         ids=["empty", "import error", "early exit"])
+def test_pytest_file_that_tests_nothing_fails(run, text):
+    done, _ = run({"test_nothing.py": text})
+    assert verdict(done) == (1, "0 passed, 1 failed, 0 skipped")
+
+
+SKIPS = {
+    "tap": "echo 'ok 1 - a # SKIP no moon'; echo 1..1",
+    "nameless": "echo 'ok 1 # SKIP no moon'; echo 1..1",
+    "cmocka": "echo 1..1; echo '# skipped: no moon' >&2; echo 'not ok 1 # SKIP a'",
+    "test_skip.py": "import pytest\ndef test_a(): pytest.skip('no moon')",
+}
+
+
+@pytest.mark.parametrize("ci, expected", [("", (0, "0 passed, 0 failed, 4 skipped")),
+                                          ("true", (1, "0 passed, 4 failed, 0 skipped"))])
+def test_skip_is_visible_and_fails_only_in_ci(run, ci, expected):
+    done, records = run(SKIPS, CI=ci)
+    assert verdict(done) == expected
+    assert [record["tests"][0]["reason"] for record in records] == ["no moon"] * 4
+    assert "no moon" in done.stdout
+
+
+def test_failure_is_not_retried(run, tmp_path):
+    done, _ = run({"flaky": "echo >>starts; echo 'not ok 1 - a # SKIP is only text'; echo 1..1"})
+    assert verdict(done) == (1, "0 passed, 1 failed, 0 skipped")
+    assert (tmp_path / "starts").read_text() == "\n"
+
+
+def test_records_wall_and_cpu_time(run):
+    _, [record] = run({"timed": """
+        sleep 0.5; echo 'ok 1 - waits'
+        python3 -c 'import time\nwhile time.process_time() < 0.5: pass'; echo 'ok 2 - works'
+        echo 1..2"""})
+    waits, works = record["tests"]
+    assert (waits["name"], works["name"]) == ("waits", "works")
+    assert waits["wall_s"] >= 0.5 and record["wall_s"] >= 1 and record["cpu_s"] >= 0.5
+    assert waits["cpu_s"] + works["cpu_s"] >= 0.45
+
+
+def test_seed_is_fixed_unless_a_fresh_one_is_asked_for(run):
+    def seed(**env):
+        done, [record] = run({"seed": 'echo "ok 1 - $VIADUCT_TEST_SEED"; echo 1..1'}, **env)
+        return record["tests"][0]["name"], done.stdout
+
+    assert seed()[0] == "1"
+    assert seed(VIADUCT_TEST_SEED="77")[0] == "77"
+    fresh, printed = seed(VIADUCT_TEST_SEED="fresh")
+    assert int(fresh) > 1 and f"VIADUCT_TEST_SEED={fresh}\n" in printed
+    done, records = run({"seed": "true"}, VIADUCT_TEST_SEED="frsh")
+    assert done.returncode == 1 and "'frsh'" in done.stderr and not records
