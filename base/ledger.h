@@ -5,7 +5,7 @@
  * N*(k+1)/S) of the epoch's permutation. So every sample is trained once per epoch, no step has
  * more than `batch` samples, and the steps of an epoch differ by one sample at most. A short last
  * step would move the weights as far as a full one, with the noise of a few samples
- * (docs/decisions/0025). Pure. */
+ * (docs/design/equal-weights.md). Pure. */
 #ifndef VIADUCT_BASE_LEDGER_H
 #define VIADUCT_BASE_LEDGER_H
 

@@ -1,6 +1,6 @@
 /* The decision log: a table of operations over a store. The store of this version is SQLite in the
  * run directory (write-ahead log); the appends of an older leader are refused by the store itself,
- * so two leaders can never both append. See docs/decisions/0002. */
+ * so two leaders can never both append. See docs/design/protocol.md. */
 #ifndef VIADUCT_COORDINATOR_LOG_H
 #define VIADUCT_COORDINATOR_LOG_H
 

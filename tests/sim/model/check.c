@@ -1,5 +1,5 @@
 /* What must hold in every state, and the state that every run must be able to reach
- * (docs/decisions/0001 names the invariants). */
+ * (tests/sim/README.md names the invariants). */
 #include "model.h"
 
 static bool counts(const struct model *m, const struct state *s, unsigned shard, unsigned copy)

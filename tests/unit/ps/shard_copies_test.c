@@ -150,7 +150,7 @@ static void test_a_copy_takes_sums_and_says_so(void **state)
 }
 
 /* While its link has not taken what was sent before, more of it would only make the link slower
- * (decision 0007, 6). */
+ * (docs/design/protocol.md). */
 static void test_nothing_is_sent_again_over_a_busy_link(void **state)
 {
     (void)state;
