@@ -6,7 +6,8 @@ devices that count the bytes. Prints a JSON line for each run, then a table.
 With --every, the sites exchange what changed only after so many steps. With --link, the link
 between them has a rate and a delay.
 
-compare.py [--steps N] [--runs N] [--every N] [--link 100Mbit/s,50ms] [SYSTEM...], as root"""
+compare.py [--steps N] [--runs N] [--every N] [--link 100Mbit/s,50ms] [--kill none,worker,...]
+    [SYSTEM...], as root"""
 
 import argparse
 import contextlib
@@ -28,7 +29,7 @@ ENVIRONMENTS = ROOT / "build/rivals"
 sys.path.insert(0, str(ROOT / "tests/e2e"))
 from wan import Wan  # noqa: E402
 
-WARM = 5  # steps before anything is measured
+WARM = 5  # steps of both sites before anything is measured or killed
 DIFFER = "differ between the sites"
 START_S, STUCK_S = 300, 90  # without a first step, or another one: it does not go on
 
@@ -149,6 +150,8 @@ class System:
             PYTHONPATH=str(HERE),
             PYTHONUNBUFFERED="1",
             OMP_NUM_THREADS="1",
+            TORCHFT_USE_OTEL="false",  # no telemetry; the sites also have no route to the outside
+            OTEL_SDK_DISABLED="true",
             **more,
         )
 
@@ -320,6 +323,7 @@ class Flare(System):
         path = f"{binaries}:{os.environ['PATH']}"
         subprocess.run(
             [
+                *self.sites.inside(0),
                 binaries / "nvflare",
                 "provision",
                 "-p",
@@ -334,6 +338,9 @@ class Flare(System):
             cwd=self.log,
         )
         kits = self.log / "kits/gpt/prod_00"
+        # By default all servers of a machine share one store, and start each other's jobs.
+        resources = kits / host / "local/resources.json.default"
+        resources.write_text(resources.read_text().replace("/tmp/nvflare", str(self.log / "store")))
         for site, kit in ((0, host), (0, "site-1"), (1, "site-2")):
             self.spawn(
                 site,
@@ -418,11 +425,11 @@ class Viaduct(System):
         )
 
     def victim(self, role):
-        return {
-            "worker": lambda: self.processes("train_viaduct.py", site=1),
-            "server": lambda: self.processes("viaduct", " ps ", site=1),
-            "coordinator": lambda: self.processes("viaduct", " coordinator "),
-        }[role]()[:1]
+        if role == "worker":  # the process that trains, and not the spare that it was forked from
+            return [json.loads((self.log / "steps-1.jsonl").read_text().splitlines()[0])["process"]]
+        if role == "server":
+            return self.processes("viaduct", " ps ", site=1)[:1]
+        return self.processes("viaduct", " coordinator ")[:1]
 
 
 class ViaductGrowing(Viaduct):
@@ -523,6 +530,7 @@ def once(kind, sites, steps, role, keep, every=1):
         system.start()
         last = (began, -1)
         strike = steps // 3 if every == 1 else settled(steps, every) + every // 2
+        warm = None if every == 1 else 0  # one site can begin alone, which is another job
         while not system.done() and time.time() - max(last[0], began) < (
             STUCK_S if last[1] >= 0 else START_S
         ):
@@ -531,7 +539,11 @@ def once(kind, sites, steps, role, keep, every=1):
                 last = rows[-1]
                 bytes_at[last[1]] = system.sites.crossed()
                 counts.append((time.time(), bytes_at[last[1]]))
-            if role and not killed and last[1] >= strike:
+            if warm is None and len(told_by_site(log)) == 2:
+                warm = max(last[1], 0) + WARM
+            if role and not killed and warm is not None and last[1] >= max(strike, warm):
+                if last[1] > steps - 3:
+                    raise RuntimeError(f"{kind.name}: too few steps after the kill; raise --steps")
                 victims = system.victim(role)
                 if not victims:
                     raise RuntimeError(f"{kind.name} has no {role} to kill")
@@ -540,12 +552,17 @@ def once(kind, sites, steps, role, keep, every=1):
             system.supervise()
             time.sleep(0.02)
         rows = progress(log)
-        steady = [(t, s) for t, s in rows if s >= WARM and (not killed or t < killed)]
+        if role and not killed:
+            raise RuntimeError(f"{kind.name} ended before the kill; see its logs with --keep")
+        warm = steps if warm is None else warm
+        steady = [(t, s) for t, s in rows if s >= warm and (not killed or t < killed)]
         result = {
             "system": kind.name,
             "killed": role,
             "finished": system.done(),
             "steps": rows[-1][1] if rows else 0,
+            "run_s": round(time.time() - began, 1),
+            "load": round(os.getloadavg()[0], 1),
         }
         if every > 1 and not killed and system.done():
             result.update(local_pace(log, counts, settled(steps, every)))
@@ -553,8 +570,8 @@ def once(kind, sites, steps, role, keep, every=1):
             usual = statistics.median(
                 (b[0] - a[0]) / (b[1] - a[1]) for a, b in zip(steady, steady[1:])
             )
-            counted = sorted(s for s in bytes_at if WARM <= s <= steady[-1][1])
-            result["step_s"] = round(usual, 4)
+            counted = sorted(s for s in bytes_at if warm <= s <= steady[-1][1])
+            result["step_s"], result["timed_steps"] = round(usual, 4), steady[-1][1] - steady[0][1]
             result["mb_a_step"] = round(
                 (bytes_at[counted[-1]] - bytes_at[counted[0]]) / (counted[-1] - counted[0]) / 1e6, 2
             )
@@ -624,7 +641,7 @@ def table(results, kinds, roles, apart):
             elif not hit:
                 cells.append("not run")
             elif not all(r["finished"] for r in hit):
-                cells.append("does not go on")
+                cells.append(f"no step in {STUCK_S} s")
             else:
                 lost = max(r["lost_steps"] for r in hit)
                 cells.append(f"{median(hit, 'pause_s'):.1f}")
