@@ -2,7 +2,7 @@
 """Checks the prose that people read against docs/STYLE.md: length of sentences, banned words.
 
 Looks at Markdown pages and at the texts of help, man pages and the table of keys. Prints one line
-per finding and exits with 1. Pages in LATER are not rewritten yet; the list may only get shorter.
+per finding and exits with 1.
 """
 import pathlib
 import re
@@ -29,7 +29,6 @@ BANNED = {
     r"the same bits": "bitwise identical weights",
     r"world": "MPI job",
 }
-LATER = set((ROOT / "tests/prose.later").read_text().split())
 
 
 def plain(text):
@@ -100,17 +99,8 @@ def main():
     for path in pages + sources:
         name = str(path.relative_to(ROOT))
         found = list(check(name, paragraphs(path) if path.suffix == ".md" else strings(path)))
-        if name in LATER and not names:
-            if not found:
-                print(f"{name} is in order now: remove it from tests/prose.later")
-                bad = 1
-            continue
         bad |= bool(found)
         print("\n".join(found)) if found else None
-    for name in sorted(LATER):
-        if not (ROOT / name).exists():
-            print(f"tests/prose.later names {name}, which does not exist")
-            bad = 1
     return bad
 
 

@@ -68,12 +68,18 @@ def pages_run(work):
 
 
 # ---- words of the manual ----
+def anchors(page):
+    """What a link can name after #: the headings, as GitHub writes them."""
+    return {re.sub(r"[^\w -]", "", h).lower().replace(" ", "-") for h in re.findall(r"^#+ (.*)$", page.read_text(), re.M)}
+
+
 def manual_is_right():
     broken = []
-    for p in [ROOT / "README.md", ROOT / "docs/README.md", *PAGES]:
-        for target in re.findall(r"\]\(([^)#:]+)[)#]", p.read_text()):
-            if not (p.parent / target).exists():
-                broken.append(f"{p.name}: {target}")
+    for p in [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *PAGES]:
+        for target, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", p.read_text()):
+            page = p.parent / target if target else p
+            if not page.exists() or anchor and anchor not in anchors(page):
+                broken.append(f"{p.name}: {target}#{anchor}")
     test("every link of README and manual leads somewhere", not broken, broken)
     left_out = [p.name for p in PAGES if f"manual/{p.name}" not in (ROOT / "docs/README.md").read_text()]
     test("the index has every page", not left_out, left_out)
@@ -97,7 +103,7 @@ def pictures_are_text():
 def commands_exist():
     """Each `viaduct VERB ... --option` of README and manual: the verb is there, and has the option."""
     helps, wrong, seen = {}, [], 0
-    for p in [ROOT / "README.md", *PAGES]:
+    for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES]:
         for verb, rest in re.findall(r"viaduct ([a-z]+)((?: +(?!#|&|\|)[^\s`)]+)*)", p.read_text()):
             if verb not in helps:
                 r = viaduct("help", verb)
