@@ -3,7 +3,7 @@
 set -u
 build="gcc g++ make pkg-config libuv1-dev libssl-dev libsqlite3-dev libjansson-dev libzstd-dev libxxhash-dev libyaml-dev libhdf5-dev libhwloc-dev zlib1g-dev
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist"
-test="libcmocka-dev python3 python3-venv bc clang clang-format-14 libclang-rt-14-dev shellcheck iproute2 iptables openssl chromium zstd"
+test="libcmocka-dev python3 python3-venv bc clang clang-format-14 clang-tidy-14 git libclang-rt-14-dev shellcheck iproute2 iptables openssl chromium zstd"
 wanted="$build"
 [ "${1:-build}" = test ] && wanted="$build $test"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Layout and include rules, in about a second. Prints one line a finding and exits 1; prints nothing when the house is in order.
+# Layout and include rules. Prints one line a finding and exits 1; prints nothing when the house is in order.
 # shellcheck disable=SC2046,SC2010,SC2086
 set -u
 cd "$(dirname "$0")/.." || exit 1
@@ -110,7 +110,7 @@ if command -v clang-format-14 >/dev/null; then
     while read -r file; do say "$file is not laid out as .clang-format says: make format"; done < <(
         clang-format-14 --dry-run $c_files 2>&1 | sed -n 's/^\([^:]*\):[0-9]*:[0-9]*: warning: code should be.*/\1/p' | sort -u)
 else
-    echo "lint: no clang-format-14, so the layout of C files is not checked (apt-get install clang-format-14)" >&2
+    say "no clang-format-14, so the layout of C files cannot be checked (apt-get install clang-format-14)"
 fi
 
 # ---- 5. the Python package ----
@@ -140,6 +140,7 @@ while read -r hit; do say "$hit"; done < <(python3 tests/prose.py)
 
 # ---- 7. nothing that belongs to one machine, no binaries ----
 if git rev-parse --git-dir >/dev/null 2>&1; then
-    while read -r file; do say "binary or large file in git: $file"; done < <(git ls-files -z | xargs -0 -r -I{} sh -c 'test -f "{}" && { [ "$(wc -c <"{}")" -gt 400000 ] || { [ -s "{}" ] && ! grep -qI . "{}"; }; } && echo "{}"')
+    while read -r file; do say "binary or large file in git: $file"; done < <(git ls-files -z |
+        xargs -0 -r sh -c 'find "$@" -maxdepth 0 -type f -size +0 \( -size +400000c -print -o -exec grep -LI . {} + \)' sh 2>/dev/null)
 fi
 exit $bad

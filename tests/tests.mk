@@ -10,9 +10,20 @@ unit-python: $(LIBVIADUCT)
 unit: $(foreach f,$(FOLDERS),$(UNIT_$f)) $(LIBVIADUCT)
 	@tests/run.sh $(filter-out $(LIBVIADUCT),$^) $(PYTHON_UNITS)
 
-#: lint           layout, include rules, third-party headers
-lint:
+#: lint           lint-new, then layout, include rules and prose
+lint: lint-new
 	@bash tests/lint.sh
+#: lint-new       ruff, mypy, shellcheck and clang-tidy on the files added after 833f3ff
+lint-new:
+	+@bash tests/lint_new.sh
+.PHONY: lint-new
+
+# tidy/FILE runs clang-tidy on one file. Warnings of the compiler are left to the build.
+TIDY = clang-tidy-14 --quiet $* -- -w -fno-caret-diagnostics $(CUDA_CFLAGS)
+TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
+TIDY_KERNEL = -x c++ -std=c++17 -I.
+tidy/%: $B/build_id.h $B/device_id.h $B/commit.h always
+	@$(TIDY) $(if $(filter %.cu %.cuh,$*),$(TIDY_KERNEL),$(TIDY_C))
 
 # ---- oracles: small drivers linked with everything the program has ----
 ORACLE := $(patsubst tests/oracle/%.c,$B/tests/oracle/%,$(wildcard tests/oracle/*.c))

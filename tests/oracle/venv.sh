@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [pytest|torch|models|tools]...    The default is pytest, torch and models.
+# usage: venv.sh [lint|pytest|torch|models|tools]...    The default is pytest, torch and models.
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/pins.sh
@@ -11,6 +11,11 @@ venv=build/venv-oracle
 install() { "$venv/bin/python" -m pip install -q --no-compile "$@"; }
 imports() { "$venv/bin/python" -I -c "import $1"; }
 
+group_lint() {
+    install ruff mypy
+    imports mypy.main
+}
+
 group_pytest() {
     install pytest
     imports pytest
@@ -19,7 +24,8 @@ group_pytest() {
 # PyTorch finds the largest of NVIDIA's libraries in a CUDA 13 toolkit, if the machine has one.
 group_torch() {
     install --no-deps torch nvidia-nccl-cu13 nvidia-nvshmem-cu13 nvidia-cusparselt-cu13 \
-        nvidia-cufile typing-extensions sympy mpmath filelock jinja2 markupsafe networkx fsspec numpy
+        nvidia-cufile typing-extensions sympy mpmath filelock jinja2 markupsafe networkx fsspec \
+        numpy
     imports torch 2>/dev/null || install torch
     imports 'numpy, torch, torch._dynamo'
 }

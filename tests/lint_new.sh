@@ -1,0 +1,58 @@
+#!/usr/bin/env bash
+# Runs ruff, mypy, shellcheck and clang-tidy on the files that were added after the commit below,
+# committed or not. Older files are exempt.
+set -uo pipefail
+cd "$(dirname "$0")/.." || exit 1
+last_exempt=833f3ff
+bin=build/venv-oracle/bin
+
+if ! old=$(git ls-tree -r -z --name-only "$last_exempt" 2>/dev/null | tr '\0' '\n') ||
+    [ -z "$old" ]; then
+    echo "lint: commit $last_exempt is not in this clone, so new files cannot be told from old" \
+        "ones. Use a full clone (git fetch --unshallow)." >&2
+    exit 1
+fi
+now=$(git ls-files -z --cached --others --exclude-standard | tr '\0' '\n') || exit 1
+
+python=() shell=() c=()
+declare -A typed=()    # source files by folder, because scripts of two folders may share a name
+while IFS= read -r file; do
+    [ -f "$file" ] || continue
+    case "$file:$(head -n 1 "$file" | tr -d '\0')" in
+        *.py:* | *.pyi:* | *:'#!'*python*)
+            python+=("$file")
+            case "$file" in
+                tests/runner/test_*) ;;
+                tests/runner/*) typed[tests/runner]+=$file$'\n' ;;
+                tests/*) ;;
+                *) typed[$(dirname "$file")]+=$file$'\n' ;;
+            esac ;;
+        *.sh:* | *.bash:* | *:'#!'*[/\ ]sh | *:'#!'*[/\ ]sh\ * | *:'#!'*bash*) shell+=("$file") ;;
+        *.[ch]:* | *.cu:* | *.cuh:*) c+=("$file") ;;
+    esac
+done < <(grep -vxFf <(echo "$old") <<<"$now" | sort -u)
+
+status=0
+check() {    # name, command
+    "${@:2}" || { echo "lint: $1 failed" >&2; status=1; }
+}
+
+bash tests/oracle/venv.sh lint || exit 1
+if [ ${#python[@]} -gt 0 ]; then
+    check ruff "$bin/ruff" check -q --config ruff.toml --output-format concise -- "${python[@]}"
+fi
+for folder in "${!typed[@]}"; do
+    mapfile -t files <<<"${typed[$folder]%$'\n'}"
+    check mypy "$bin/python" -m mypy --config-file mypy.ini --no-error-summary \
+        --scripts-are-modules -- "${files[@]}"
+done
+if [ ${#shell[@]} -gt 0 ]; then
+    check shellcheck shellcheck -x -f gcc -- "${shell[@]}"
+    # shellcheck disable=SC2016
+    check "the limit of 100 columns" awk \
+        'length > 100 {print FILENAME ":" FNR ": too long"; bad = 1} END {exit bad}' "${shell[@]}"
+fi
+if [ ${#c[@]} -gt 0 ]; then    # make knows the flags of each file
+    check clang-tidy make -s -k --no-print-directory "${c[@]/#/tidy/}"
+fi
+exit $status
