@@ -27,16 +27,33 @@ CC ?= gcc
 ifeq ($(origin CC),default)
 CC := gcc
 endif
-PKGS := libuv openssl sqlite3 jansson libzstd libxxhash yaml-0.1 hdf5-serial hwloc zlib
+ARCH := $(firstword $(subst -, ,$(shell $(CC) -dumpmachine 2>/dev/null)))
+FOUND := $(shell bash packaging/libraries.sh find $(CC) $(CPPFLAGS) $(CFLAGS))
+PKGS := $(filter-out -l% missing,$(FOUND))
 PKG_CFLAGS := $(shell pkg-config --cflags $(PKGS) 2>/dev/null)
-PKG_LIBS := $(shell pkg-config --libs $(PKGS) 2>/dev/null)
+PKG_LIBS := $(shell pkg-config --libs $(PKGS) 2>/dev/null) $(filter -l%,$(FOUND))
+# Before the first compiler error, say what is missing and how to install it.
+NOT_READY := $(if $(filter missing,$(FOUND))$(filter-out x86_64 aarch64,$(or $(ARCH),none)),check-libraries)
 
+# Warnings are errors only with the compiler that CI uses, because others warn of other things. STRICT=yes or STRICT=no decides by hand.
+ifeq ($(origin STRICT),undefined)
+STRICT := $(if $(filter x86_64,$(ARCH)),$(shell $(CC) --version | grep -q '^gcc.*Debian 12\.' && echo yes))
+endif
+ifeq ($(STRICT),yes)
 WARN := -Wall -Wextra -Werror -Wshadow -Wstrict-prototypes -Wmissing-prototypes -Wvla -Wpointer-arith -Wundef
+else
+WARN := -Wall -Werror=implicit-function-declaration
+endif
 CFLAGS_release := -O2 -g
 CFLAGS_asan := -O1 -g -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer
 CFLAGS_tsan := -O1 -g -fsanitize=thread -fno-omit-frame-pointer
 # No fused multiply-add behind our back: every rounding that reaches a weight is written down.
 ALL_CFLAGS := -std=c11 -D_GNU_SOURCE -I. -fPIC -ffp-contract=off -fvisibility=hidden $(WARN) $(CFLAGS_$(MODE)) $(PKG_CFLAGS) $(CPPFLAGS) $(CFLAGS)
+ifeq ($(ARCH),aarch64)
+# char has a sign, as on x86-64.
+ALL_CFLAGS += -fsigned-char
+OTHER_ARCH_SRC := $(wildcard engine/*_avx*.c)
+endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
 
@@ -77,7 +94,7 @@ help:
 	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
 define FOLDER_RULES
-SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c),$$(wildcard $1/*.c))
+SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c) $$(OTHER_ARCH_SRC),$$(wildcard $1/*.c))
 OBJ_$1 := $$(SRC_$1:%.c=$$B/%.o)
 $$B/lib/$1.a: $$(OBJ_$1)
 	@mkdir -p $$(@D) && rm -f $$@ && ar rcsD $$@ $$^
@@ -90,7 +107,11 @@ unit-$1: $$(UNIT_$1)
 endef
 $(foreach f,$(FOLDERS),$(eval $(call FOLDER_RULES,$f)))
 
-$B/%.o: %.c
+.PHONY: check-libraries
+check-libraries:
+	@bash packaging/libraries.sh check $(CC) $(CPPFLAGS) $(CFLAGS)
+
+$B/%.o: %.c | $(NOT_READY)
 	@mkdir -p $(@D)
 	@echo "  CC $<"
 	@$(CC) $(ALL_CFLAGS) $(CFLAGS_FILE_$*) -MMD -MP -c -o $@ $<

@@ -5,6 +5,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "base/linux_abi.h"
+
 #define HUGE_FROM_BYTES ((size_t)2 << 20)
 #define TOUCH_BYTES ((size_t)8 << 20)
 

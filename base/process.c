@@ -14,6 +14,7 @@
 #include <unistd.h>
 
 #include "base/err.h"
+#include "base/linux_abi.h"
 
 #define FILES_WANTED 65536 /* open at once, where the hard limit allows it */
 #define STACK_BYTES ((size_t)8 << 20)

@@ -2,7 +2,9 @@
  * what the memory of this machine allows for the same bytes, or over several hosts what its TLS
  * links allow. Both run in turn, in the same processes: every rank is a process, every rank gives
  * one lane. */
+#if defined(__x86_64__)
 #include <immintrin.h>
+#endif
 #include <inttypes.h>
 #include <sched.h>
 #include <stdatomic.h>
@@ -71,9 +73,13 @@ static void limit_plain(float *restrict a, const float *restrict b, const float 
 static void limit_stream(float *restrict a, const float *restrict b, const float *restrict d,
                          uint64_t n)
 {
+#if defined(__x86_64__)
     for (uint64_t i = 0; i + 4 <= n; i += 4)
         _mm_stream_ps(a + i, _mm_add_ps(_mm_load_ps(b + i), _mm_load_ps(d + i)));
     _mm_sfence();
+#else
+    limit_plain(a, b, d, n);
+#endif
 }
 
 static int allreduce(struct rank *r, struct err *err)

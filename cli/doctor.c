@@ -47,7 +47,7 @@ static enum state probe_cpu(struct look *l)
                       : __builtin_cpu_supports("avx2") ? "AVX2"
                                                        : NULL;
 #else
-    const char *isa = NULL;
+    const char *isa = "NEON";
 #endif
     FOUND(l, "%s, %u cores, %s", l->machine->cpu_name, l->machine->cores,
           isa ? isa : "only portable C kernels");

@@ -1,7 +1,10 @@
 /* What every transport needs, also in a plugin: who has which lanes and blocks, and sums in tree
  * order that read and write memory once. */
+#if defined(__x86_64__)
 #include <immintrin.h>
+#endif
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/base.h"
 #include "collectives/transport.h"
@@ -91,10 +94,12 @@ static const float *sum_of(const struct summation *s, struct lane_range node, ui
 static void add_streaming(float *dst, const float *left, const float *right, uint64_t n)
 {
     uint64_t i = 0;
+#if defined(__x86_64__)
     for (; i < n && ((uintptr_t)(dst + i) & 15); i++)
         dst[i] = left[i] + right[i];
     for (; i + 4 <= n; i += 4)
         _mm_stream_ps(dst + i, _mm_add_ps(_mm_loadu_ps(left + i), _mm_loadu_ps(right + i)));
+#endif
     for (; i < n; i++)
         dst[i] = left[i] + right[i];
 }
@@ -119,7 +124,9 @@ void coll_sum(unsigned lanes, struct lane_range total, const struct lane_range *
         else
             lane_sum_f32(lanes, total, nodes, at, count, dst + i, piece, scratch);
     }
+#if defined(__x86_64__)
     _mm_sfence();
+#endif
 }
 
 void terms_add(struct terms *t, const struct lane_range *node, unsigned count, const float *memory,
@@ -156,8 +163,15 @@ void terms_sum(const struct terms *t, unsigned lanes, struct lane_range total, u
 void terms_join(float *whole, const float *part, uint64_t n)
 {
     uint64_t i = 0;
+#if defined(__x86_64__)
     for (; i + 4 <= n; i += 4)
         _mm_storeu_ps(whole + i, _mm_or_ps(_mm_loadu_ps(whole + i), _mm_loadu_ps(part + i)));
-    for (; i < n; i++)
-        _mm_store_ss(whole + i, _mm_or_ps(_mm_load_ss(whole + i), _mm_load_ss(part + i)));
+#endif
+    for (; i < n; i++) {
+        uint32_t bits, more;
+        memcpy(&bits, whole + i, sizeof bits);
+        memcpy(&more, part + i, sizeof more);
+        bits |= more;
+        memcpy(whole + i, &bits, sizeof bits);
+    }
 }

@@ -148,6 +148,15 @@ static void give_up_waiting(struct segment *s, unsigned phase, uint64_t timeout_
     segment_abort(s, why, r < LANES_MAX);
 }
 
+static void spin_hint(void)
+{
+#if defined(__x86_64__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    __asm__ volatile("yield");
+#endif
+}
+
 int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
 {
     struct segment_head *h = s->head;
@@ -160,7 +169,7 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
         return segment_aborted(s) ? segment_watch(s, err) : 0;
     }
     for (int i = 0; i < SPINS && atomic_load(&h->phase) == phase; i++)
-        __builtin_ia32_pause();
+        spin_hint();
     uint64_t until = coll_deadline(timeout_ms);
     while (atomic_load(&h->phase) == phase && !segment_aborted(s)) {
         struct timespec look = {0, SEGMENT_LOOK_MS * 1000000};

@@ -42,6 +42,7 @@ struct kernel_set {
 
 static struct kernel_set choose_kernels(void)
 {
+#if defined(__x86_64__)
     const char *wanted = getenv("VIADUCT_KERNELS");
     bool plain = wanted && strcmp(wanted, "plain") == 0,
          lower = plain || (wanted && strcmp(wanted, "avx2") == 0);
@@ -51,6 +52,11 @@ static struct kernel_set choose_kernels(void)
     if (!plain && __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"))
         return (struct kernel_set){"avx2", kernels_avx2};
     return (struct kernel_set){"plain", kernels_base};
+#else
+    /* The same source gives other bits here, because multiply and add are fused. A name of its own
+     * lets the coordinator warn of a run that mixes the two. */
+    return (struct kernel_set){"neon", kernels_base};
+#endif
 }
 
 const char *engine_kernels(void)

@@ -30,16 +30,26 @@ struct quantized_engine {
 
 static bool cpu_has(const struct int8_set *s)
 {
+#if defined(__x86_64__)
     if (s == &int8_avx512)
         return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512vl") &&
                __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512vnni");
-    return s == &int8_plain || __builtin_cpu_supports("avx2");
+    if (s == &int8_avx2)
+        return __builtin_cpu_supports("avx2");
+#endif
+    return s == &int8_plain;
 }
 
 static int choose(const char *name, const struct int8_set **out, struct err *err)
 {
     /* best first */
-    static const struct int8_set *const sets[] = {&int8_avx512, &int8_avx2, &int8_plain};
+    static const struct int8_set *const sets[] = {
+#if defined(__x86_64__)
+        &int8_avx512,
+        &int8_avx2,
+#endif
+        &int8_plain,
+    };
     for (unsigned i = 0; i < ARRAY_LEN(sets); i++)
         if ((!name || strcmp(name, sets[i]->name) == 0) && cpu_has(sets[i])) {
             *out = sets[i];

@@ -362,11 +362,10 @@ int registry_db_move(struct registry_db *d, const struct standing *was, int64_t 
              : sql_prepare(d, &s, err, "INSERT INTO standing VALUES (?1, ?2, ?3, ?4)", "ttii",
                            model, name, now.depth + 1, to));
     TRY(sql_finish(d, s, err));
-    TRY(sql_prepare(
-        d, &s, err,
-        "INSERT INTO alias VALUES (?1, ?2, ?3, ?4, 0) ON CONFLICT DO UPDATE SET depth = "
-        "?3, moves = ?4",
-        "ttii", model, name, back ? now.depth - 1 : now.depth + 1, now.moves + 1));
+    TRY(sql_prepare(d, &s, err,
+                    "INSERT INTO alias VALUES (?1, ?2, ?3, ?4, 0) ON CONFLICT (model, name) "
+                    "DO UPDATE SET depth = ?3, moves = ?4",
+                    "ttii", model, name, back ? now.depth - 1 : now.depth + 1, now.moves + 1));
     return sql_finish(d, s, err);
 }
 
@@ -419,7 +418,8 @@ int registry_db_audit_add(struct registry_db *d, struct registry_audit *a, struc
 static int check_against_audit(struct registry_db *d, struct err *err)
 {
     static const char sql[] =
-        "WITH line AS (SELECT model, alias, \"to\", position, sum(iif(action = 'promote', 1, -1)) "
+        "WITH line AS (SELECT model, alias, \"to\", position, "
+        "sum(CASE action WHEN 'promote' THEN 1 ELSE -1 END) "
         "OVER (PARTITION BY model, alias ORDER BY position) AS depth FROM audit "
         "WHERE alias IS NOT NULL), "
         "now AS (SELECT model, alias, depth, count(*) AS moves, max(position) FROM line GROUP BY "

@@ -42,9 +42,13 @@ static char *find_beside(const char *folder, const char *const *places, const ch
  * nothing else of that folder gets in front of the user's packages. */
 static void add_own_files(const struct job_worker *w, struct worker_command *c)
 {
-    static const char *const libraries[] = {"libviaduct.so.1", "libviaduct.so",
+    static const char *const libraries[] = {"libviaduct.so.1",
+                                            "libviaduct.so",
                                             "../lib/libviaduct.so.1",
-                                            "../lib/x86_64-linux-gnu/libviaduct.so.1", NULL};
+                                            "../lib/x86_64-linux-gnu/libviaduct.so.1",
+                                            "../lib/aarch64-linux-gnu/libviaduct.so.1",
+                                            "../lib64/libviaduct.so.1",
+                                            NULL};
     static const char *const packages[] = {"python", "../lib/viaduct/python", NULL};
     char own[PATH_MAX];
     ssize_t n = readlink("/proc/self/exe", own, sizeof own - 1);

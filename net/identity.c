@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <openssl/ec.h>
 #include <openssl/err.h>
 #include <openssl/pem.h>
 #include <openssl/ssl.h>
@@ -243,9 +244,21 @@ static bool fill_cert(X509 *cert, EVP_PKEY *key, const struct request *r)
            X509_sign(cert, r->ca ? r->ca->key : key, EVP_sha256()) > 0;
 }
 
+/* EVP_EC_gen does the same, but OpenSSL 1.1.1 lacks it. */
+static EVP_PKEY *make_key(void)
+{
+    EVP_PKEY *key = NULL;
+    EVP_PKEY_CTX *ctx = EVP_PKEY_CTX_new_id(EVP_PKEY_EC, NULL);
+    if (ctx && EVP_PKEY_keygen_init(ctx) > 0 &&
+        EVP_PKEY_CTX_set_ec_paramgen_curve_nid(ctx, NID_X9_62_prime256v1) > 0)
+        (void)EVP_PKEY_keygen(ctx, &key);
+    EVP_PKEY_CTX_free(ctx);
+    return key;
+}
+
 static int make_pair(const struct request *r, struct pair *out, struct err *err)
 {
-    struct pair p = {X509_new(), r->key ? r->key : EVP_EC_gen("P-256")};
+    struct pair p = {X509_new(), r->key ? r->key : make_key()};
     if (r->key)
         EVP_PKEY_up_ref(r->key);
     if (!p.cert || !p.key || !fill_cert(p.cert, p.key, r)) {

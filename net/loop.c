@@ -12,6 +12,7 @@
 
 #include "base/err.h"
 #include "base/fs.h"
+#include "base/linux_abi.h"
 #include "base/process.h"
 #include "net/loop.h"
 

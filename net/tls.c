@@ -11,6 +11,10 @@
 
 #include "net/tls.h"
 
+#if OPENSSL_VERSION_NUMBER < 0x30000000L
+#define SSL_get1_peer_certificate SSL_get_peer_certificate
+#endif
+
 #define CHUNK (256u << 10)
 #define RECORD 16384u
 #define RECORD_ROOM (RECORD + 512u) /* one encrypted record */

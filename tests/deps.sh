@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
 # Installs what building, testing and the demo need (Debian). Does nothing when all of it is there. Asks once on a terminal, never otherwise.
 set -u
-build="gcc g++ make pkg-config libuv1-dev libssl-dev libsqlite3-dev libjansson-dev libzstd-dev libxxhash-dev libyaml-dev libhdf5-dev libhwloc-dev zlib1g-dev
- libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist"
+libraries=$(dirname "$0")/../packaging/libraries.sh
+# The second line is for plugins and the demo, the third for `make wheel` and `make bundle`.
+build="gcc g++ make pkg-config $(bash "$libraries" apt)
+ libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
+ python3 python3-venv zstd libcmocka-dev"
 test="libcmocka-dev python3 python3-venv bc clang clang-format-14 clang-tidy-14 git libclang-rt-14-dev shellcheck iproute2 iptables openssl chromium zstd"
 wanted="$build"
 [ "${1:-build}" = test ] && wanted="$build $test"
@@ -21,6 +24,7 @@ not_there() {
 missing=$(not_there $wanted) extra=$(not_there ${optional[*]})
 [ -z "$missing$extra" ] && exit 0
 if ! command -v apt-get >/dev/null; then
+    [ "${1:-build}" = test ] || exec bash "$libraries" check "${CC:-gcc}"
     [ -z "$missing" ] && exit 0
     echo "viaduct: this machine has no apt-get; install the equivalents of:$missing" >&2
     exit 1

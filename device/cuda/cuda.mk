@@ -48,9 +48,12 @@ CFLAGS_FILE_device/cuda/driver += -DCUDA_OLDEST_ARCH=$(CUDA_OLDEST)
 $B/device/cuda/row.o: $B/device_id.h
 $B/device/cuda/driver.o: build/cuda/flags
 
+# As for C, warnings are errors only with the version that CI uses.
+NVCC_STRICT := $(if $(filter yes,$(STRICT)),$(shell $(NVCC) --version | grep -q 'release 13\.0,' && \
+    echo -Werror all-warnings))
 # No fused multiply-add, as on the CPU. No compression: drivers differ in what they decompress, and
 # the fake driver reads the PTX.
-NVCC_FLAGS := -std=c++17 -I. -fmad=false -Werror all-warnings -Wno-deprecated-gpu-targets --no-compress \
+NVCC_FLAGS := -std=c++17 -I. -fmad=false $(NVCC_STRICT) -Wno-deprecated-gpu-targets --no-compress \
     -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
 build/cuda/flags: always
 	@mkdir -p $(@D)

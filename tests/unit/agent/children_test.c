@@ -186,9 +186,13 @@ static void only_the_process_itself_is_killed(void **state)
     begin_life(r);
     kill(pid, SIGKILL);
     assert_int_equal(waitpid(pid, NULL, 0), pid);
+#ifdef CLONE_ARGS_SIZE_VER1
     struct clone_args same = {
         .exit_signal = SIGCHLD, .set_tid = (uint64_t)(uintptr_t)&pid, .set_tid_size = 1};
     pid_t another = (pid_t)syscall(SYS_clone3, &same, sizeof same);
+#else
+    pid_t another = -1; /* the headers are older than Linux 5.5 */
+#endif
     if (another == 0) {
         pause();
         _exit(0);

@@ -37,7 +37,7 @@ int fsync(int fd)
 
 int chmod(const char *path, mode_t mode)
 {
-    return chmod_fails ? answer(chmod_fails) : (int)syscall(SYS_chmod, path, mode);
+    return chmod_fails ? answer(chmod_fails) : fchmodat(AT_FDCWD, path, mode, 0);
 }
 
 #undef fcntl
@@ -131,10 +131,10 @@ static void test_private_folders(void **state)
     (void)state;
     struct err e = ERR_INIT;
     bool open_to_others = true;
-    assert_int_equal(syscall(SYS_chmod, dir, 0755), 0);
+    assert_int_equal(fchmodat(AT_FDCWD, dir, 0755, 0), 0);
     assert_ok(fs_make_private(dir, &open_to_others, &e));
     assert_false(open_to_others);
-    assert_int_equal(syscall(SYS_chmod, dir, 0755), 0);
+    assert_int_equal(fchmodat(AT_FDCWD, dir, 0755, 0), 0);
     chmod_fails = EPERM;
     assert_ok(fs_make_private(dir, &open_to_others, &e));
     assert_true(open_to_others);

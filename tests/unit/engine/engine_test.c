@@ -212,6 +212,7 @@ static void test_instruction_sets_and_fusion_agree(void **state)
         run_program(&r, kernels_base, false, r.grad, &plain);
         run_program(&r, kernels_base, true, grad, &other);
         assert_close(&r.l, grad, r.grad, 3e-6);
+#if defined(__x86_64__)
         if (__builtin_cpu_supports("avx2")) {
             run_program(&r, kernels_avx2, true, grad, &other);
             assert_close(&r.l, grad, r.grad, 1e-5);
@@ -221,6 +222,7 @@ static void test_instruction_sets_and_fusion_agree(void **state)
             run_program(&r, kernels_avx512, true, grad, &other);
             assert_close(&r.l, grad, r.grad, 1e-5);
         }
+#endif
         free(grad);
         rig_close(&r);
     }
