@@ -2,6 +2,7 @@
 import json
 import os
 import subprocess
+import sys
 import textwrap
 
 import pytest
@@ -104,3 +105,41 @@ def test_seed_is_fixed_unless_a_fresh_one_is_asked_for(run):
     assert int(fresh) > 1 and f"VIADUCT_TEST_SEED={fresh}\n" in printed
     done, records = run({"seed": "true"}, VIADUCT_TEST_SEED="frsh")
     assert done.returncode == 1 and "'frsh'" in done.stderr and not records
+
+
+def test_comparison_finds_lost_tests(run, root, tmp_path):
+    def record(file, *lines):
+        run({"names": "".join(f"echo '{line}'\n" for line in lines) + f"echo 1..{len(lines)}"})
+        return (tmp_path / "results.jsonl").rename(tmp_path / file)
+
+    def compare(before, after):
+        done = subprocess.run([sys.executable, root / "tests/runner/compare.py", "--before", before,
+                               "--after", after], capture_output=True, text=True, check=False)
+        return done.returncode, done.stdout.splitlines()
+
+    before = record("before", "ok - 1 rank", "ok - 2 rank", "ok - in /tmp/a, 0.5 s", "ok - tool")
+    after = record("after", "ok - 2 rank", "ok - in /tmp/b, 12 s", "ok - tool # SKIP no", "ok - x")
+    assert compare(before, before) == (0, ["4 same, 0 with other numbers or paths, 0 lost, 0 new"])
+    assert compare(before, after) == (1, ["lost: ./names: 1 rank", "lost: ./names: tool",
+                                          "1 same, 1 with other numbers or paths, 2 lost, 1 new"])
+
+
+def test_pool_fills_the_cores_with_the_longest_programs_first(root, monkeypatch):
+    monkeypatch.syspath_prepend(root / "tests/runner")
+    from pool import Entry, Pool
+    from tables import Cost
+
+    costs = {"short": Cost(1, 1), "waits": Cost(0.1, 50), "long": Cost(1.5, 90), "mid": Cost(1, 9)}
+    entries = {name: Entry(name, cost) for name, cost in costs.items()}
+    pool = Pool([Entry("alone", Cost(0.1, 999), alone=True), *entries.values()], cores=2)
+
+    def begun(*ended):
+        for name in ended:
+            pool.release(entries[name])
+        return [entry.program for entry in iter(pool.take, None)]
+
+    assert begun() == ["long", "waits"]
+    assert begun("long") == ["mid"]
+    assert begun("mid") == ["short"]
+    assert begun("short") == []
+    assert begun("waits") == ["alone"]
