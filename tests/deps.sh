@@ -6,15 +6,17 @@ libraries=$(dirname "$0")/../packaging/libraries.sh
 build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
-test="libcmocka-dev python3 python3-venv bc clang clang-format-14 clang-tidy-14 git libclang-rt-14-dev shellcheck iproute2 iptables openssl chromium zstd"
+quick="git clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
+test="$quick clang libclang-rt-14-dev iptables chromium"
 wanted="$build"
+[ "${1:-build}" = quick ] && wanted="$build $quick"
 [ "${1:-build}" = test ] && wanted="$build $test"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
-# Prometheus (metrics.py), systemd-analyze (packaging.py).
+# Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py). Only a user who is not root may lack them.
 optional=()
 [ "${1:-build}" = test ] && optional+=("zsh fish" "mandoc groff-base")
-[ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd")
+[ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd" "exfatprogs exfat-fuse")
 not_there() {
     for p in "$@"; do
         dpkg-query -W -f='${Status}\n' "$p" 2>/dev/null | grep -q 'install ok installed' || printf ' %s' "$p"
@@ -40,14 +42,16 @@ export DEBIAN_FRONTEND=noninteractive
 # shellcheck disable=SC2086
 $as_root apt-get update -qq >/dev/null 2>&1
 # shellcheck disable=SC2086
-[ -z "$missing" ] || $as_root apt-get install -y -qq --no-install-recommends $missing >/dev/null || { echo "viaduct: apt-get could not install:$missing" >&2; exit 1; }
+[ -z "$missing" ] || $as_root apt-get -o DPkg::Lock::Timeout=600 install -y -qq --no-install-recommends $missing >/dev/null || { echo "viaduct: apt-get could not install:$missing" >&2; exit 1; }
 # RUNLEVEL=1: their packages start no services.
 for packages in "${optional[@]}"; do
     # shellcheck disable=SC2086
     packages=$(not_there $packages)
     # shellcheck disable=SC2086
-    [ -z "$packages" ] || RUNLEVEL=1 $as_root apt-get install -y -qq --no-install-recommends $packages >/dev/null ||
-        echo "viaduct: apt-get could not install:$packages; their tests will be skipped" >&2
+    [ -z "$packages" ] || RUNLEVEL=1 $as_root apt-get -o DPkg::Lock::Timeout=600 install -y -qq --no-install-recommends $packages >/dev/null || {
+        echo "viaduct: apt-get could not install:$packages" >&2
+        [ -n "$as_root" ] || exit 1
+    }
 done
 # Nor at the next boot.
 case "$extra" in *" prometheus"*) command -v systemctl >/dev/null && $as_root systemctl disable -q prometheus.service ;; esac

@@ -39,16 +39,6 @@ TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/lar
 $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
-# Long ones first. They share one environment, so it is installed before them; without it they skip.
-ORACLE_TESTS := parallel pytorch examples scripts pytorch_local pytorch_gpu int8 pytorch_binding \
-    gpu_script gpu_bench manual_pytorch pytorch_trainer init_torch pytorch_staging parity \
-    optimizers ckpt_h5py convert onnx triton grafana tensorboard
-ORACLE_JOBS ?= 2
-#: oracle         compares with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana's types (installs them into build/)
-oracle: $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
-	@bash tests/oracle/venv.sh || true
-	@TEST_JOBS=$(ORACLE_JOBS) tests/run.sh $(ORACLE_TESTS:%=tests/oracle/%.sh)
-
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
 FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c ckpt/manifest.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c export/registry_card.c
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
@@ -76,46 +66,91 @@ include tests/fake/verbs.mk
 SIM_TESTS := build/release/tests/sim/model/model build/release/tests/sim/sim tests/sim/rules.sh
 SIM_PROGRAMS := $B/tests/sim/model/model $B/tests/sim/sim $(RULES_PROGRAMS)
 
-E2E := $(wildcard tests/e2e/*.sh)
-# One more than there are processors: most programs wait most of the time. More than eight would meet each other's deadlines.
-TEST_JOBS ?= $(shell n=$$(nproc); echo $$((n < 8 ? n + 1 : 8)))
-#: test           set-up, then every test that this machine can run, TEST_JOBS of them side by side
-test:
-	@bash tests/deps.sh test
-	@$(MAKE) --no-print-directory lint
-	@$(MAKE) --no-print-directory test-builds
-	@$(MAKE) --no-print-directory -j2 fuzz
-	@$(RUN_TESTS) $(TESTS)
-
-#: test-gpu       the part of `make test` about CUDA, NCCL and RDMA; it needs no GPU
-test-gpu: test-builds
-	@$(RUN_TESTS) $(shell printf '%s\n' $(TESTS) | grep -E 'gpu|nccl|rdma|split|/fake/')
-
-test-builds:
-	@$(MAKE) --no-print-directory -j2 all test-programs
-	@$(MAKE) --no-print-directory -j2 test-programs MODE=asan
-	@$(MAKE) --no-print-directory -j2 tsan-programs MODE=tsan
-.PHONY: test-gpu test-builds
-
-RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS); exec tests/run.sh
-TESTS = $(E2E) tests/fuzz/smoke.sh $(SIM_TESTS) $(KERNEL_CHECKS) tests/lint_test.sh \
-    tests/run_test.sh $(PYTHON_UNITS) $(TSAN_UNITS:build/$(MODE)/%=build/tsan/%) \
-    $(UNITS:build/$(MODE)/%=build/asan/%) $(UNITS)
-
 UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)
 TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f)) $B/tests/gpu/device_test.fake
-test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRIVERS) $(PLUGINS) $(TRAINERS),$(PROGRAM))
+test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRIVERS) $(PLUGINS) $(TRAINERS) $(ORACLE),$(PROGRAM))
 tsan-programs: $(TSAN_UNITS) $(PROGRAM)
 .PHONY: test-programs tsan-programs fuzz fuzz-smoke
+
+# ---- the two tiers ----
+# Each script and pytest file in a folder of tests/ is a test, unless it is named here.
+NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
+    tests/gpu/find.sh tests/fake/ptx.sh
+FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*_test.sh tests/*/*.sh) \
+    $(shell find tests -name 'test_*.py' -o -name '*_test.py'))
+TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
+    $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%))
+
+# `make test` runs these. They need only the release build. `make test-all` runs all others.
+QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \
+    $(patsubst %,tests/e2e/%.sh,cli codec elsewhere export kills scripts tuned) \
+    $(patsubst %,tests/oracle/%.sh,init_torch onnx parity pytorch_binding)
+QUICK_TESTS := $(filter $(QUICK),$(TESTS))
+OTHER_TESTS := $(filter-out $(QUICK),$(TESTS))
+
+CORES := $(shell nproc)
+# The cores that the runner hands out (tests/costs.txt). More than eight would meet deadlines.
+TEST_JOBS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
+RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS) \
+    TEST_RESULTS=build/results/$@.jsonl; exec tests/run.sh
+# One more job than cores, because installs wait for the network.
+IN_PARALLEL = --no-print-directory -j$(shell echo $$(($(CORES) + 1)))
+
+#: test           installs what is missing, then lint and the quick tests, PyTorch runs included
+test:
+	@bash tests/deps.sh quick
+	@bash tests/oracle/venv.sh lint
+	@$(MAKE) $(IN_PARALLEL) quick-packages lint-and-build
+	@$(RUN_TESTS) $(QUICK_TESTS)
+#: test-all       installs what is missing, then all other tests of CI
+test-all:
+	@bash tests/deps.sh test
+	@$(MAKE) $(IN_PARALLEL) all-packages other-builds
+	@$(RUN_TESTS) $(OTHER_TESTS)
+#: test-list      the tier of each test program
+test-list:
+	@printf 'test %s\n' $(QUICK_TESTS) && printf 'test-all %s\n' $(OTHER_TESTS)
+
+#: oracle         the tests that compare with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana
+oracle:
+	@$(MAKE) $(IN_PARALLEL) all-packages $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
+	@$(RUN_TESTS) $(filter tests/oracle/%,$(TESTS))
+#: test-gpu       the tests about CUDA, NCCL and RDMA that need neither a GPU nor PyTorch
+test-gpu: test-builds
+	@$(RUN_TESTS) $(shell printf '%s\n' $(filter-out tests/oracle/%,$(TESTS)) | \
+	    grep -E 'gpu|nccl|rdma|split|/fake/')
+
+quick-packages:
+	@bash tests/oracle/venv.sh pytest torch models
+all-packages:
+	@bash tests/oracle/venv.sh lint pytest torch models tools
+# Builds run one after another where they write the same files: all modes share build/cuda.
+lint-and-build: lint
+	@$(MAKE) --no-print-directory all test-programs
+other-builds:
+	@$(MAKE) --no-print-directory all test-programs
+	@$(MAKE) --no-print-directory asan-builds tsan-builds fuzz bundle
+test-builds:
+	@$(MAKE) $(IN_PARALLEL) all test-programs
+	@$(MAKE) $(IN_PARALLEL) asan-builds tsan-builds
+asan-builds:
+	@$(MAKE) --no-print-directory test-programs MODE=asan
+tsan-builds:
+	@$(MAKE) --no-print-directory tsan-programs MODE=tsan
+.PHONY: test-all test-list test-gpu quick-packages all-packages lint-and-build other-builds \
+    test-builds asan-builds tsan-builds
 
 #: sim-campaign   100,000 seeds of the protocol's simulator
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
 .PHONY: sim-campaign
 
-#: check-all      longer campaigns: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each
+#: check-all      longer campaigns, with fresh seeds: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each
+check-all: export VIADUCT_TEST_SEED ?= fresh
 check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
+	@$(MAKE) --no-print-directory sim unit
+	@tests/run.sh tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh
 	@FUZZ_SECONDS=60 tests/run.sh tests/fuzz/smoke.sh

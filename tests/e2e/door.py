@@ -116,6 +116,8 @@ def one_port_a_site(r):
         told = subprocess.run(["ss", "-Hltnp"], capture_output=True, text=True, check=False).stdout.splitlines()
         ours = [line for line in told if any(f"pid={pid}," in line for pid in everybody)]
         test("ss says so too", len(ours) == 3, "\n".join(ours))
+    else:
+        test("ss says so too # SKIP no ss (apt-get install iproute2)", True)
     ports = {*doors.values(), coordinator}
     streams = [ends for pid in r.pids("ps") + r.pids("worker") for ends in tcp(pid, OPEN).values()]
     test("every TCP stream of ranks and shards goes over one of these ports", streams and all(ports & set(ends) for ends in streams), streams)
@@ -177,11 +179,11 @@ def is_shut(s, seconds):
 
 
 def half_a_hello():
-    return b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(random.choice([0, 7, 200]))
+    return b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + random.randbytes(random.choice([0, 7, 200]))
 
 
 def pester(ports, over):
-    deeds = [lambda: os.urandom(random.choice([1, 100, 20000])), lambda: b"GET / HTTP/1.1\r\n\r\n", half_a_hello, lambda: b"\x16\x03\x01\x40\x01"]
+    deeds = [lambda: random.randbytes(random.choice([1, 100, 20000])), lambda: b"GET / HTTP/1.1\r\n\r\n", half_a_hello, lambda: b"\x16\x03\x01\x40\x01"]
     while not over.wait(0.01):
         try:
             raw(random.choice(ports), random.choice(deeds)()).close()

@@ -95,7 +95,7 @@ def specs(w):
     refused("plan: a file of random bytes", viaduct("plan", broken), 2, broken)
     refused("plan: a spec that is not there", viaduct("plan", f / "none.yaml"), 4, f / "none.yaml")
     garbage = f / "garbage.onnx"
-    garbage.write_bytes(os.urandom(4000))
+    garbage.write_bytes(random.randbytes(4000))
     refused("eval: an ONNX file of random bytes", viaduct("eval", garbage, "--data", job), 3, garbage, "ONNX")
     refused("eval: a model that is not there", viaduct("eval", f / "none.onnx", "--data", job), 4, f / "none.onnx")
 
@@ -306,7 +306,7 @@ def half_open(port, keep):
 
 def garbage(port, keep):
     with socket.create_connection(("127.0.0.1", port), timeout=5) as s:
-        s.send(os.urandom(random.choice([1, 100, 20000])))
+        s.send(random.randbytes(random.choice([1, 100, 20000])))
 
 
 def tls(port, cert, after):
@@ -326,7 +326,7 @@ def no_certificate(port, keep, cert=None):
 
 def strangers(directory, doors, over, keep):
     cert = str(directory / "state" / "tls" / "worker-onprem")
-    deeds = [half_open, garbage, no_certificate, lambda p, _k: tls(p, cert, os.urandom(5000)), lambda p, _k: tls(p, cert, b"VDCT" + bytes(60))]
+    deeds = [half_open, garbage, no_certificate, lambda p, _k: tls(p, cert, random.randbytes(5000)), lambda p, _k: tls(p, cert, b"VDCT" + bytes(60))]
     while not over.is_set():
         for port in doors:
             try:

@@ -26,6 +26,7 @@ _lock = threading.Lock()
 _tests = 0
 _failed = 0
 _port_holders = []
+random.seed(int(os.environ.get("VIADUCT_TEST_SEED", "1")))
 
 
 def test(name, ok, why=""):
@@ -130,7 +131,7 @@ def free_ports(count):
     end = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     ports = []
     while len(ports) < count:
-        port = random.randrange(max(1024, end - 20000), end)
+        port = random.SystemRandom().randrange(max(1024, end - 20000), end)
         holder = socket.socket()
         try:
             holder.bind(("0.0.0.0", port))

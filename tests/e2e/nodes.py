@@ -63,6 +63,8 @@ def two_clusters(folder, first, second, address):
     if slurm_cluster.shutil.which("shellcheck"):
         checked = subprocess.run(["shellcheck", script], capture_output=True, text=True)
         test("slurm render --site: a script that shellcheck passes", r.returncode == 0 and checked.returncode == 0, r.stderr + checked.stdout)
+    else:
+        skip("slurm render --site: a script that shellcheck passes", "no shellcheck")
     number = second.command("sbatch", "--parsable", f"--output={folder}/b.out", script).stdout.strip()
     test("the second cluster's job joins as a site", wait_for(lambda: len(events(run_dir, "site joined")) >= 1 and processes(join_dir, "worker"), 90, 0.2), story())
     step = step_of(run_dir)

@@ -19,7 +19,7 @@ with workspace() as w:
         directory = Path(w) / f"run-{i}"
         name = f"{mode}, {len(sites)} site(s){', kills' if failpoint else ''}: complete, one hash, no finding"
         if not program.exists():
-            test(name, False, f"{program} is missing: make test builds it")
+            test(name, False, f"{program} is missing: make test-builds builds it")
             continue
         env = dict(os.environ, **{variable: f"log_path={w}/{mode}-{i}:exitcode=66"})
         if failpoint:

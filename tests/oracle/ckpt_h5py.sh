@@ -2,11 +2,8 @@
 # Checkpoints read back by h5py: by name, from another working directory, after the folder was moved, and with a part missing. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-. tests/pins.sh
-here=$PWD venv=$PWD/build/venv-ckpt
-if ! "$venv/bin/python" -c 'import h5py, numpy' 2>/dev/null; then
-    { python3 -m venv "$venv" && "$venv/bin/pip" install -q h5py numpy; } >&2 || { echo "ok 1 - h5py # SKIP h5py could not be installed"; echo "1..1"; exit 0; }
-fi
+bash tests/oracle/venv.sh tools >&2 || exit 1
+here=$PWD venv=$PWD/build/venv-oracle
 ok() { if [ "$1" = 0 ]; then echo "ok - $2"; else echo "not ok - $2"; fi; }
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -3,7 +3,7 @@
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 python=$PWD/build/venv-oracle/bin/python
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - ckpt convert # SKIP torch and safetensors could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 "${CKPT_DRIVER:-build/release/tests/oracle/ckpt_driver}" "$work/ckpt" bits || { echo "not ok 1 - ckpt_driver"; exit 1; }

@@ -2,5 +2,5 @@
 # The PyTorch examples of jobs/examples, cut short, over two sites; the GPT again at one site with a rank killed. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - PyTorch examples # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 exec build/venv-oracle/bin/python tests/oracle/examples.py

@@ -4,7 +4,7 @@ set -u
 cd "$(dirname "$0")/../.." || exit 1
 skip() { echo "ok 1 - the GPU benchmarks # SKIP $1"; echo "1..1"; exit 0; }
 [ -e build/release/fake/libcuda.so.1 ] || skip "no nvcc"
-bash tests/oracle/venv.sh torch >&2 || skip "PyTorch could not be installed"
+bash tests/oracle/venv.sh torch >&2 || exit 1
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
 . tests/oracle/bare.sh
 export VIADUCT_CUDA_LIBRARIES=$PWD/build/release/fake

@@ -2,7 +2,7 @@
 # tests/gpu/run.sh where there is no GPU: it says so, and with --device cpu runs a few tests and writes its table. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh torch >&2 || { echo "ok 1 - the script for GPUs # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh torch >&2 || exit 1
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
 . tests/oracle/bare.sh
 n=0 failed=0

@@ -2,5 +2,5 @@
 # The scripts of docs/manual/pytorch.md run as they stood before, alone, and over two sites with the spec of that page. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - the scripts of the manual # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 exec build/venv-oracle/bin/python tests/oracle/manual_pytorch.py

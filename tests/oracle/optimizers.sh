@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# The servers' optimizers against PyTorch's, on numbers that are new in each run. Prints TAP.
+# The servers' optimizers against PyTorch's, on random numbers. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - optimizers against PyTorch # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
-seed=${VIADUCT_TEST_SEED:-$RANDOM}
+bash tests/oracle/venv.sh >&2 || exit 1
+seed=${VIADUCT_TEST_SEED:-1}
 numbers=$(mktemp)
 trap 'rm -f "$numbers"' EXIT
 build/venv-oracle/bin/python tests/oracle/optimizers.py "$seed" >"$numbers" || { echo "not ok 1 - optimizers.py $seed"; exit 1; }

@@ -3,5 +3,5 @@
 # alone: its ranks keep all cores busy, and beside another test it comes near the time limit.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - models over several ranks # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 exec build/venv-oracle/bin/python tests/oracle/parallel.py

@@ -2,7 +2,7 @@
 # Our engine against PyTorch: same weights, same batches. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - parity with PyTorch # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 out=$(mktemp -d)
 trap 'rm -rf "$out"' EXIT
 batch=32 steps=20 lr=1e-3

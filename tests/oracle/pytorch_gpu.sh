@@ -2,6 +2,5 @@
 # PyTorch models whose gradients are summed on the GPU, on the fake driver. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh torch >&2 ||
-    { echo "ok 1 - sums on a GPU # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh torch >&2 || exit 1
 exec build/venv-oracle/bin/python tests/oracle/pytorch_gpu.py

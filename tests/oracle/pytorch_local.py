@@ -271,6 +271,8 @@ if importlib.util.find_spec("accelerate"):
 
     test("Accelerate's wrapper has no such state", moved(2) == moved(
         2, optimizer_of=lambda params: accelerate.Accelerator(cpu=True).prepare(adamw(params))))
+else:
+    test("Accelerate's wrapper has no such state # SKIP accelerate is not installed", True)
 whole, halves = moved(1), moved(1, gather=2)
 test("gradients gathered over two batches: Adam counts its own steps", 0.3 < halves[2][1] / whole[2][1] < 0.9, f"{whole} {halves}")
 serve(servers())

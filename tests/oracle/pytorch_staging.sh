@@ -2,5 +2,5 @@
 # Copies between a GPU and the run's memory, on a device whose copies come late. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh torch >&2 || { echo "ok 1 - copies to a GPU # SKIP PyTorch could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh torch >&2 || exit 1
 exec build/venv-oracle/bin/python tests/oracle/pytorch_staging.py

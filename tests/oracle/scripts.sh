@@ -2,5 +2,5 @@
 # What comes after training for the model of a PyTorch script: the export stage over checkpoints as such scripts leave them. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-bash tests/oracle/venv.sh >&2 || { echo "ok 1 - scripts # SKIP torch, onnx and onnxruntime could not be installed"; echo "1..1"; exit 0; }
+bash tests/oracle/venv.sh >&2 || exit 1
 PATH=$PWD/build/venv-oracle/bin:$PATH exec python3 tests/oracle/scripts.py

@@ -6,11 +6,11 @@ cd "$(dirname "$0")/../.." || exit 1
 . tests/pins.sh
 python=build/venv-oracle/bin/python triton=build/triton
 skip() { echo "ok 1 - triton # SKIP $1"; echo "1..1"; exit 0; }
-bash tests/oracle/venv.sh >&2 || skip "onnxruntime could not be installed"
+bash tests/oracle/venv.sh >&2 || exit 1
 if [ ! -d "$triton/pytriton" ]; then
     mkdir -p "$triton"
-    timeout 600 "$python" -m pip download -q --no-deps --dest "$triton" nvidia-pytriton >&2 || skip "nvidia-pytriton could not be fetched"
-    "$python" -m zipfile -e "$triton"/nvidia_pytriton-*.whl "$triton/new" && mv "$triton"/new/* "$triton" || skip "nvidia-pytriton could not be unpacked"
+    timeout 600 "$python" -m pip download -q --no-deps --dest "$triton" nvidia-pytriton >&2 || exit 1
+    "$python" -m zipfile -e "$triton"/nvidia_pytriton-*.whl "$triton/new" && mv "$triton"/new/* "$triton" || exit 1
     rm -f "$triton"/*.whl
 fi
 stub=$triton/pytriton/tritonserver/python_backend_stubs/$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')/triton_python_backend_stub

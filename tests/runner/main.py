@@ -61,7 +61,8 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
     """Returns False if a signal ended the run."""
     signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda received, _frame: signals.append(received))
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            signal.signal(number, lambda received, _frame: signals.append(received))
     accepted = AcceptedSkips()
     strict = os.environ.get("CI", "").lower() not in ("", "0", "false")
     timeout_s = os.environ.get("TEST_TIMEOUT_S") or "900"

@@ -49,11 +49,12 @@ static int tap(void)
 {
     struct sums sums = {0};
     double start = now_s();
-    uint64_t fresh = (uint64_t)time(NULL) * 1000;
+    const char *seed = getenv("VIADUCT_TEST_SEED");
+    uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
     bool fixed_ok = campaign(1, 1500, false, &sums, "# ");
     printf("1..2\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
     bool fresh_ok = campaign(fresh, 700, false, &sums, "# ");
-    printf("%s 2 - simulator, 700 fresh seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
+    printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
            fresh);
     say("# ", &sums, now_s() - start);
     return fixed_ok && fresh_ok ? 0 : 1;

@@ -34,7 +34,7 @@ $B/tests/sim/model/model: $(MODEL_OBJ)
 	@$(CC) $(ALL_LDFLAGS) -o $@ $^
 
 .PHONY: sim sim-rules
-#: sim            the protocol's simulator: fixed and fresh seeds
+#: sim            the protocol's simulator (VIADUCT_TEST_SEED=fresh: with other seeds)
 sim: $B/tests/sim/sim
 	@tests/run.sh $B/tests/sim/sim
 #: sim-rules      each rule of the protocol taken out must be caught by the simulator or a unit test
