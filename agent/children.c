@@ -362,11 +362,12 @@ int children_init(struct children *c, struct err *err)
 
 /* ---- launching ---- */
 static int launch(struct children *c, struct child *k, struct process_id who,
-                  const struct launch *what, struct err *err)
+                  const struct launch *what, const char *visible_gpus, struct err *err)
 {
     pid_t pid;
     uint64_t from = script_output_size(what->output_path);
-    TRY(launch_local(what, &pid, err));
+    if (who.role != ROLE_WORKER || !spare_launch(c->spare, what, visible_gpus, &pid))
+        TRY(launch_local(what, &pid, err));
     *k = (struct child){.used = true,
                         .who = who,
                         .pid = pid,
@@ -469,7 +470,7 @@ int children_launch(struct children *c, struct process_id who, const char *const
                           .cores = &place.cores,
                           .output_path = path,
                           .keep_fd = -1};
-    int rc = launch(c, k, who, &what, err);
+    int rc = launch(c, k, who, &what, script[0], err);
     free(env);
     return rc;
 }
@@ -506,7 +507,7 @@ int children_launch_world(struct children *c, struct process_id who, unsigned ra
                           .output_path = path,
                           .keep_fd = -1,
                           .kind = PROGRAM_MPIRUN};
-    return launch(c, k, who, &what, err);
+    return launch(c, k, who, &what, NULL, err);
 }
 
 static void kill_hard(void *arg)

@@ -4,6 +4,7 @@
 #ifndef VIADUCT_AGENT_CHILDREN_H
 #define VIADUCT_AGENT_CHILDREN_H
 
+#include "agent/spare.h"
 #include "base/base.h"
 #include "device/device.h"
 #include "jobs/jobs.h"
@@ -31,8 +32,9 @@ struct children {
     const char *run_dir, *site;
     /* how a rank's script is started; NULL: ranks are `viaduct worker` */
     const struct worker_command *worker;
-    const char *script; /* its file; a rank that is started again runs what it has by then */
-    int64_t script_ns;  /* when it was changed last */
+    struct spare *spare; /* forks the ranks of a script; NULL: none */
+    const char *script;  /* its file; a rank that is started again runs what it has by then */
+    int64_t script_ns;   /* when it was changed last */
     /* the run has failed: only scripts that have trained all steps are behind their loops for good
      * reason */
     bool run_failed;

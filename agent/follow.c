@@ -63,6 +63,8 @@ static bool may_launch(const struct agent *a, enum role role, uint16_t index, ui
 
 static int launch_gang(struct agent *a, const struct view_gang *gang, struct err *err)
 {
+    if (!spare_prepare(a->children.spare, (unsigned)(a->end_rank - a->first_rank)))
+        return 0;
     TRY(children_mark(&a->children, ROLE_WORKER, 0, gang->incarnation, err));
     if (a->children.mpirun)
         return children_launch_world(

@@ -114,6 +114,33 @@ static int find_gpus(struct agent *a, struct err *err)
     return 0;
 }
 
+static void on_prepared(void *arg)
+{
+    agent_follow_view(arg);
+}
+
+/* Only for a script that the agent gives to python3 itself. */
+static int open_spare(struct agent *a, struct err *err)
+{
+    struct children *c = &a->children;
+    struct rank_place first = {0};
+    if (!c->worker || c->mpirun || a->external_gang || a->worker.argv[0] != a->script.program)
+        return 0;
+    const char *wish = getenv("VIADUCT_SPARE");
+    if (wish && strcmp(wish, "off") == 0)
+        return 0;
+    if (wish && *wish && strcmp(wish, "auto") != 0)
+        return err_set(err, ERR_USAGE, "VIADUCT_SPARE is '%s'; it must be auto or off", wish);
+    rank_place_of(&c->gpus, 0, &first);
+    c->spare = spare_open(&(struct spare_setup){.loop = a->loop,
+                                                .log = &a->log,
+                                                .command = &a->worker,
+                                                .cores = first.cores,
+                                                .prepared = on_prepared,
+                                                .arg = a});
+    return 0;
+}
+
 static int take_over(struct agent *a, struct err *err)
 {
     struct children *c = &a->children;
@@ -198,6 +225,7 @@ static int set_up(struct agent *a, struct err *err)
     TRY(take_over(a, err));
     TRY(watch_signals(a, err));
     TRY(watch_parent(a, err));
+    TRY(open_spare(a, err)); /* it must not inherit the pipe to the parent */
     timer_start(a->loop, 0, RETRY_MS, agent_tick, a);
     timer_start(a->loop, HEARTBEAT_MS, HEARTBEAT_MS, agent_beat, a);
     if (a->script.program)
@@ -279,6 +307,7 @@ int agent_main(int argc, char **argv)
     world_close(a->world);
     if (a->loop)
         loop_free(a->loop);
+    spare_close(a->children.spare);
     worker_command_free(&a->worker);
     shm_let_go(&a->shm);
     shm_sweep(); /* the last of the run on this host leaves nothing */

@@ -16,6 +16,7 @@ import os
 from typing import TYPE_CHECKING, Any, Optional
 
 from .errors import ViaductError
+from .spare_guard import release as _release_guard
 
 if TYPE_CHECKING:
     import torch
@@ -50,6 +51,7 @@ def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional
                  loads the same frozen ones itself; checkpoints are without them
     state_bytes  room for the state of learning rate schedules, where 4096 are too few
     """
+    _release_guard()
     if every is not None:
         options["every"] = every
     phase = os.environ.get("VIADUCT_PHASE")
