@@ -260,14 +260,16 @@ def unreadable(w):
     job, run_dir = folder(w, "closed")
     run_dir.mkdir(mode=0)
     who = {"user": 65534, "group": 65534, "extra_groups": []} if os.geteuid() == 0 else {}
+    # That user may have no way into the clone, which holds the program and the data.
+    Path(w).chmod(0o755)
+    program = shutil.copy(PROGRAM, run_dir.parent)
+    keys = json.loads(Path(job).read_text())
+    for part in keys["data"].values():
+        part.update({key: shutil.copy(part[key], run_dir.parent) for key in ("images", "labels")})
+    Path(job).write_text(json.dumps(keys))
     for words in (["run", job, "--dir", run_dir, "--resume"], ["run", job, "--dir", run_dir], ["status", run_dir], ["ckpt", "ls", run_dir]):
         name = f"{' '.join(words[:1])}: a run directory that cannot be read"
-        try:
-            Path(w).chmod(0o755)
-            result = subprocess.run([PROGRAM, *map(str, words)], capture_output=True, text=True, timeout=20, check=False, **who)
-        except PermissionError:
-            skip(name, "another user cannot start the program from here")
-            continue
+        result = subprocess.run([program, *map(str, words)], capture_output=True, text=True, timeout=20, check=False, cwd="/", **who)
         owner = ["belongs to user root"] if who and words[0] != "ckpt" else []
         refused(name, result, 5, run_dir, "Permission denied", *owner)
     run_dir.chmod(0o755)

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from harness import PROGRAM, ROOT, complete, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for, workspace
+from hide import hide
 
 STEPS = 40
 CKPT = {"every": "20 steps", "keep": 3}
@@ -110,7 +111,7 @@ def second_start(w):
 def containers(w):
     """Two containers with one host name and one run directory, whose locks do not reach each other."""
     inside = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation", "private", "sh", "-c",
-              'mount -t tmpfs none /dev/shm && mkdir -p "$0" && mount -t tmpfs -o mode=700 tmpfs "$0" && exec "$@"', f"/tmp/viaduct-{os.getuid()}"]
+              hide("/dev/shm", keep=[w]) + '; mkdir -p "$0" && mount -t tmpfs -o mode=700 tmpfs "$0" && exec "$@"', f"/tmp/viaduct-{os.getuid()}"]
     if subprocess.run([*inside, "true"], capture_output=True).returncode != 0:
         skip("two containers with one host name", "no namespaces here")
         return

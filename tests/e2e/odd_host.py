@@ -12,6 +12,7 @@ from pathlib import Path
 import slurm_cluster
 from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for,
                      workspace)
+from hide import hide
 from net import Switch, inside, reason_not
 
 TRAIN = {"steps": 40, "batch": 32, "lanes": 2, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05}}
@@ -70,12 +71,12 @@ def swept(w):
         p.communicate(timeout=60)
         return skip("a run whose sockets cannot be seen", why)
     # In another container, or under systemd's PrivateTmp, nobody sees the sockets.
-    hide = f"mount --bind {run_dir} /mnt; mount -t tmpfs tmpfs /tmp; mkdir -p {run_dir}; mount --bind /mnt {run_dir}"
-    r = with_mounts(hide, "status", run_dir)
+    hidden = hide("/tmp", keep=[run_dir])
+    r = with_mounts(hidden, "status", run_dir)
     test("from where its sockets cannot be seen, status reads its files", r.returncode == 0 and "running  step" in r.stdout and "does not answer" in r.stdout, r.stdout + r.stderr)
-    r = with_mounts(hide, "top", run_dir, "--once")
+    r = with_mounts(hidden, "top", run_dir, "--once")
     test("... and top does not call it interrupted", "running" in r.stdout and "interrupted" not in r.stdout and "of 1000000" in r.stdout, r.stdout + r.stderr)
-    r = with_mounts(hide, "stop", run_dir)
+    r = with_mounts(hidden, "stop", run_dir)
     ok, story = stopped(p, run_dir)
     test("... and stop saves and ends it by a signal", r.returncode == 0 and "SIGTERM" in r.stderr and ok, r.stderr + story)
 
@@ -84,7 +85,7 @@ def folders(w):
     if why := mounts():
         return skip("a /tmp that cannot be used", why)
     uid = os.geteuid()
-    keep = f"mount --bind {w} /mnt; mount -t tmpfs -o mode=1777,nr_inodes=40 tmpfs /tmp; mkdir -p {w}; mount --bind /mnt {w}; "
+    keep = hide("/tmp", "mode=1777,nr_inodes=100", [w]) + "; "
     for name, prepare, env in (
             ("another user has made the folder", f"mkdir /tmp/viaduct-{uid}; chown 12001 /tmp/viaduct-{uid}", {}),
             ("/tmp is read-only", "mount -o remount,ro /tmp", {"TMPDIR": "/tmp/" + 90 * "x", "XDG_RUNTIME_DIR": "/dev/shm"}),
@@ -93,9 +94,9 @@ def folders(w):
         r = with_mounts(keep + prepare, "run", job, "--dir", run_dir, **env)
         wrong = complete(run_dir, r)
         test(f"{name}: the run has its sockets elsewhere", not wrong, wrong)
-    everywhere = "for d in /tmp /run /dev/shm /var/tmp; do mount -t tmpfs -o ro tmpfs $d; done"
+    everywhere = "; ".join(f"{hide(d, keep=[w])}; mount -o remount,ro {d}" for d in ("/tmp", "/run", "/dev/shm", "/var/tmp"))
     job, run_dir = small(w / ("a-long-name-" * 8))
-    r = with_mounts(f"{keep} mount -o remount,ro /tmp; for d in /run /dev/shm /var/tmp; do mount -t tmpfs -o ro tmpfs $d; done", "run", job, "--dir", run_dir, TMPDIR="", XDG_RUNTIME_DIR="")
+    r = with_mounts(everywhere, "run", job, "--dir", run_dir, TMPDIR="", XDG_RUNTIME_DIR="")
     test("no folder at all: one error before the first step, with the remedy", r.returncode == 3 and "set XDG_RUNTIME_DIR or TMPDIR" in r.stderr and len(r.stderr.splitlines()) == 1, r.stderr)
     r = with_mounts(everywhere, "doctor", "--json", TMPDIR="", XDG_RUNTIME_DIR="")
     found = [c for c in json.loads(r.stdout)["checks"] if c["name"] == "sockets"]
@@ -132,11 +133,11 @@ def memory(w):
     job, plenty = small(w / "plenty", model=model)
     run(job, plenty)
     tight = w / "tight"
-    r = with_mounts("mount -t tmpfs -o size=2m tmpfs /dev/shm", "run", job, "--dir", tight)
+    r = with_mounts(hide("/dev/shm", "size=2m", [w]), "run", job, "--dir", tight)
     wrong = complete(tight, r, report(plenty).get("weights_sha256"))
     test("a /dev/shm that is too small: said before the first step, the run goes on elsewhere with the same weights",
          not wrong and "--shm-size" in r.stderr.split("plan of")[0], wrong or r.stderr)
-    r = with_mounts(f"mount --bind {w} /mnt; for d in /dev/shm /tmp; do mount -t tmpfs -o size=2m,mode=1777 tmpfs $d; done; mkdir -p {w}; mount --bind /mnt {w}", "run", job,
+    r = with_mounts("; ".join(hide(d, "size=2m,mode=1777", [w]) for d in ("/dev/shm", "/tmp")), "run", job,
                     "--dir", w / "none")
     test("no room anywhere: an error before the first step, with the remedy", r.returncode == 3 and "--shm-size" in r.stderr and not events(w / "none"), r.stderr)
 
@@ -150,7 +151,7 @@ def own_trainer(w):
     run(job, plenty, "--worker", driver("large_trainer"), **sizes)
     for megabytes, copies in ((17, False), (33, False), (48, True)):
         run_dir = w / f"trainer-{megabytes}"
-        r = with_mounts(f"mount -t tmpfs -o size={megabytes}m tmpfs /dev/shm", "run", job, "--dir", run_dir, "--worker", driver("large_trainer"), **sizes)
+        r = with_mounts(hide("/dev/shm", f"size={megabytes}m", [w]), "run", job, "--dir", run_dir, "--worker", driver("large_trainer"), **sizes)
         wrong = complete(run_dir, r, report(plenty)["weights_sha256"])
         warned = any("cannot keep a copy" in f.read_text() for f in run_dir.glob("log/worker-*"))
         test(f"{megabytes} MB of /dev/shm: the run completes {'with RAM copies' if copies else 'and warns that it has no RAM copies'}", not wrong and warned != copies, wrong or logs(run_dir))

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 from harness import free_ports, processes, script_ranks
+from hide import hide
 
 COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol", "squeue", "scancel", "unshare")
 CONF = """ClusterName={name}
@@ -137,7 +138,7 @@ class Cluster:
         # A host of its own has its own sockets too.
         own = 'mkdir -p -m 700 /tmp/viaduct-0; mount -t tmpfs -o mode=700 tmpfs /tmp/viaduct-0; ' if node in self.places else ""
         subprocess.check_call(self._on(node, "unshare", "--mount", "--uts", "--propagation", "private", "sh", "-c",
-                                       f"hostname {node}; mount -t tmpfs tmpfs /dev/shm; {own}exec slurmd -N {node}"), env=self.env)
+                                       f"hostname {node}; {hide('/dev/shm', keep=[self.dir.parent])}; {own}exec slurmd -N {node}"), env=self.env)
 
     def kill_node(self, node):
         """slurmd alone dies: what runs on the node goes on, and Slurm knows nothing of it."""
