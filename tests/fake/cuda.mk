@@ -23,7 +23,7 @@ unit-gpu: $(ON_FAKES)
 test-programs: $(if $(filter release,$(MODE)),$B/tests/e2e/gpu_trainer)
 $B/tests/e2e/gpu_trainer: $B/tests/e2e/gpu_trainer.o $(LIBVIADUCT) \
     $(addprefix $B/lib/,device.a optim.a base.a) | fakes
-	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -Wl,-rpath,$(abspath $(dir $(LIBVIADUCT))) $(LIBS)
+	@$(CC) $(ALL_LDFLAGS) -o $@ $^ -Wl,-rpath,"$(abspath $(dir $(LIBVIADUCT)))" $(LIBS)
 
 CUDA_FAKES := $(filter can_build_fakes,$(CUDA_PROBE))
 ifeq ($(CUDA_FAKES),)
