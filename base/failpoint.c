@@ -112,7 +112,8 @@ void failpoint(enum failpoint f)
         return;
     struct armed *a = &armed[f];
     if (a->signo == SLOW) {
-        nanosleep(&(struct timespec){a->at / 1000, (long)(a->at % 1000) * 1000000}, NULL);
+        if (access(a->token, F_OK) != 0)
+            nanosleep(&(struct timespec){a->at / 1000, (long)(a->at % 1000) * 1000000}, NULL);
         return;
     }
     if (!a->signo || atomic_fetch_add(&a->passes, 1) + 1 != a->at)

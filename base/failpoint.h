@@ -3,7 +3,8 @@
  * the action happens: kill (SIGKILL to itself), stop (SIGSTOP), exit (_exit(1)). Each entry fires
  * once in a run, whatever is relaunched: whoever creates its token file in the run's state folder
  * first. Without the variable a pass costs one load. name:slow[:ms] sleeps at every pass (default 1
- * ms): for tests that need a run to last, on machines of any speed. */
+ * ms): for tests that need a run to last, on machines of any speed. It stops sleeping once the test
+ * creates its token file, failpoint-NAME-slow-MS. */
 #ifndef VIADUCT_BASE_FAILPOINT_H
 #define VIADUCT_BASE_FAILPOINT_H
 

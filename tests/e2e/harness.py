@@ -21,6 +21,8 @@ PROGRAM = os.environ.get("VIADUCT_PROGRAM", str(ROOT / "viaduct"))   # a sanitiz
 SOURCE = Path("/usr/share/datasets/fashion-mnist")
 DATA = ROOT / "build" / "tests" / "data"
 TIMEOUT_S = 60
+# The layers of the default model, with few channels and images of 8 x 8 pixels.
+TINY_CNN = {"family": "cnn", "classes": 10, "input": [1, 8, 8], "channels": [4, 4], "hidden": [32]}
 
 _lock = threading.Lock()
 _tests = 0
@@ -54,9 +56,9 @@ def finish():
     sys.exit(1 if _failed else 0)
 
 
-def cut(kind, count, magic_dims):
-    """The first `count` entries of an IDX file, as gzip."""
-    out = DATA / f"{kind}-{count}.gz"
+def cut(kind, count, magic_dims, tiny=False):
+    """The first `count` entries of an IDX file, as gzip. tiny: 8 x 8 pixels of each image."""
+    out = DATA / f"{kind}-{count}{'-8x8' if tiny else ''}.gz"
     if out.exists():
         return str(out)
     with gzip.open(SOURCE / f"{kind}-ubyte.gz") as f:
@@ -65,6 +67,10 @@ def cut(kind, count, magic_dims):
         for d in struct.unpack(f">{magic_dims - 1}I", head[8:]):
             size *= d
         body = f.read(count * size)
+    if tiny:
+        rows = (28 * (28 * image + y) for image in range(count) for y in range(3, 27, 3))
+        body = b"".join(body[row + 3:row + 27:3] for row in rows)
+        head = head[:8] + struct.pack(">2I", 8, 8)
     DATA.mkdir(parents=True, exist_ok=True)
     part = out.with_suffix(f".{os.getpid()}-{threading.get_ident()}")
     with gzip.open(part, "wb", compresslevel=1) as f:
@@ -75,13 +81,14 @@ def cut(kind, count, magic_dims):
 
 def spec(directory, images=4000, evaluate=1000, **top):
     """A small job over Fashion-MNIST; `top` replaces whole top-level keys."""
+    tiny = (top.get("model") or {}).get("input") == TINY_CNN["input"]
     keys = {
         "viaduct": "v1",
         "name": "small",
         "model": {"family": "cnn", "classes": 10, "input": [1, 28, 28], "channels": [8, 16], "hidden": [32]},
         "data": {
-            "train": {"format": "idx", "images": cut("train-images-idx3", images, 3), "labels": cut("train-labels-idx1", images, 1)},
-            "eval": {"format": "idx", "images": cut("t10k-images-idx3", evaluate, 3), "labels": cut("t10k-labels-idx1", evaluate, 1)},
+            "train": {"format": "idx", "images": cut("train-images-idx3", images, 3, tiny), "labels": cut("train-labels-idx1", images, 1)},
+            "eval": {"format": "idx", "images": cut("t10k-images-idx3", evaluate, 3, tiny), "labels": cut("t10k-labels-idx1", evaluate, 1)},
         },
         "train": {"steps": 60, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
                   "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}},
@@ -94,6 +101,24 @@ def spec(directory, images=4000, evaluate=1000, **top):
     path = Path(directory) / "job.yaml"
     path.write_text(json.dumps({k: v for k, v in keys.items() if v is not None}, indent=1))
     return str(path)
+
+
+def tiny_spec(directory, **top):
+    """For a test whose subject is not the model. A run of it is brief: see paced()."""
+    return spec(directory, **{"model": TINY_CNN, **top})
+
+
+def paced(failpoint=None, lane_ms=3):
+    """These failpoints, and a sleep in each lane of a built-in model: the run lasts without CPU."""
+    return ",".join(filter(None, [f"worker-lanes:slow:{lane_ms}", failpoint]))
+
+
+def hurry(directory, failpoints):
+    """Ends the sleeps of a run's `slow` failpoints, once the test has done what needs a live run."""
+    for entry in failpoints.split(","):
+        if ":slow:" in entry:
+            with contextlib.suppress(FileNotFoundError):    # a run that never began
+                Path(directory, "state", "failpoint-" + entry.replace(":", "-")).touch()
 
 
 def two_sites(a, b, threads=1):
@@ -180,19 +205,24 @@ def events(directory, kind=None):
     return [e for e in found if kind is None or e["event"] == kind]
 
 
+def command_lines():
+    """(pid, words) of every process. Tests poll this, and pathlib would triple its cost."""
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        try:
+            with open(f"/proc/{name}/cmdline", "rb", buffering=0) as f:
+                line = f.read()
+        except OSError:
+            continue
+        yield int(name), line.split(b"\0")
+
+
 def processes(directory, role=None):
     """pid of every process of a run: {(role, index...): pid}, by command line."""
     found = []
-    for p in Path("/proc").iterdir():
-        if not p.name.isdigit():
-            continue
-        try:
-            words = (p / "cmdline").read_bytes().split(b"\0")
-        except OSError:
-            continue
+    for pid, words in command_lines():
         if len(words) > 3 and str(directory).encode() in words and words[1].decode() in ("coordinator", "agent", "worker", "ps", "export", "run"):
             if role is None or words[1].decode() == role:
-                found.append((int(p.name), [w.decode() for w in words[1:] if w]))
+                found.append((pid, [w.decode() for w in words[1:] if w]))
     return found
 
 
@@ -220,7 +250,8 @@ def wait_for(condition, seconds=60, every=0.02):
 def step_of(directory):
     try:
         with open(Path(directory) / "metrics.jsonl", "rb") as f:
-            lines = f.read().splitlines()
+            f.seek(max(0, f.seek(0, os.SEEK_END) - 16384))
+            lines = f.read().split(b"\n")[:-1]      # without one that is being written
         return json.loads(lines[-1])["step"] if lines else 0
     except (OSError, ValueError):
         return 0
@@ -327,12 +358,8 @@ def workspace():
 
 def below(directory):
     """pid of every process with a run in this folder."""
-    found = []
-    for p in Path("/proc").iterdir():
-        with contextlib.suppress(OSError, ValueError):
-            if any(word.startswith(f"{directory}/".encode()) for word in (p / "cmdline").read_bytes().split(b"\0")[1:]):
-                found.append(int(p.name))
-    return found
+    inside = f"{directory}/".encode()
+    return [pid for pid, words in command_lines() if any(w.startswith(inside) for w in words[1:])]
 
 
 def told_to_end(_signo, _frame):
