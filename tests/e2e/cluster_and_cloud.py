@@ -9,11 +9,13 @@ import time
 from pathlib import Path
 
 import slurm_cluster
-from harness import PROGRAM, ROOT, below, complete, cut, events, finish, logs, report, skip, step_of, test, wait_for
+from harness import (PROGRAM, ROOT, below, complete, cut, events, finish, hurry, logs, report, skip,
+                     step_of, test, wait_for)
 from net import Switch, inside, reason_not
 
 PAGE = ROOT / "docs/manual/cluster-and-cloud.md"
 STAYS = ("viaduct relay", "viaduct join")       # commands that a reader leaves running
+SLOW = "worker-reduce:slow:1000"                # the run must last until the page is read
 # The page's scp names a machine that only the page knows; here both machines share a file system.
 SCP = '#!/bin/sh\nto="${2#cloud.example.org:}"\nexec cp "$1" "$CLOUD/${to:-$(basename "$1")}"\n'
 
@@ -56,6 +58,8 @@ class Reader:
         """What a command printed, and whether it went well. One that stays is left to itself; what it prints grows."""
         out = self.out / str(len(list(self.out.iterdir())))
         env = dict(self.cluster.env if machine == "login" else os.environ, PATH=self.path, CLOUD=str(self.home["cloud"]))
+        if command.startswith("viaduct submit"):
+            env["VIADUCT_FAILPOINT"] = SLOW
         stays = command.startswith(STAYS)
         with open(out, "w") as f:
             p = subprocess.Popen(inside(self.hosts[machine][0], "bash", "-c", f"exec {self.here(command)}" if stays else self.here(command)), cwd=self.home[machine], env=env, stdout=f,
@@ -75,13 +79,16 @@ class Reader:
     def follows(self, step):
         _, machine, command, printed = step
         out, good = self.types(machine, command)
+        if command.startswith("viaduct relay"):
+            wait_for(lambda: "waiting" in out.read_text(errors="replace"))
+            self.cluster.command("scontrol", "update", "PartitionName=main", "State=UP")
 
         def as_shown():
             lines = out.read_text(errors="replace").splitlines()
             return all(any(is_like(self.here(shown), line) for line in lines) for shown in printed)
 
         said = wait_for(as_shown, 90 if command.startswith(STAYS) else 1, 0.1)
-        story = "" if good and said else self.story()      # it takes time, and the relay must start before the run
+        story = "" if good and said else self.story()
         return test(f"{machine}$ {command}", good and said, f"the page shows: {printed}\nit printed: {out.read_text(errors='replace')}\n{story}")
 
     def vanishes(self):
@@ -112,9 +119,7 @@ def whole_page(reader):
     steps = steps_of(PAGE)
     sections = {section.split(".")[0]: [s for s in steps if s[0] == section] for section, *_ in steps}
     test("the page has commands in each of its sections, on both machines", list(sections) == ["1", "2", "3", "4", "5"] and {s[1] for s in steps} == {"login", "cloud"}, list(sections))
-    brake = slurm_cluster.Brake([run_dir, reader.home["cloud"] / "runs/join-cloud"], 0.1)   # the run must last until the page is read
-    brake.on.set()
-    brake.start()
+    cluster.command("scontrol", "update", "PartitionName=main", "State=DOWN")     # the job waits for the relay
     try:
         reader.follows(sections["1"][0])
         reader.has_less_data()
@@ -136,7 +141,7 @@ def whole_page(reader):
         test("near the time limit the job is saved, requeued and started on another node; the cloud machine comes again by itself", reader.works(3) and
              cluster.job(job).get("Restarts") == "1" and cluster.job(job)["NodeList"] != before, reader.story())
     finally:
-        brake.end()
+        hurry(run_dir, SLOW)
     wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2)
     wrong = complete(run_dir, subprocess.CompletedProcess([], 0))
     test("completed, every sample counted once", not wrong, wrong)

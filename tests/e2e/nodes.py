@@ -6,11 +6,13 @@ import tempfile
 from pathlib import Path
 
 import slurm_cluster
-from harness import PROGRAM, complete, events, finish, logs, processes, reference, report, skip, spec, step_of, test, wait_for
+from harness import (PROGRAM, complete, events, finish, hurry, logs, processes, reference, report,
+                     skip, spec, step_of, test, wait_for)
 from net import Switch, reason_not
 
-TRAIN = {"steps": 3000, "batch": 32, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
-MODEL = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": [16]}
+TRAIN = {"steps": 1500, "batch": 32, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
+MODEL = {"family": "mlp", "classes": 10, "input": [1, 8, 8], "hidden": [16]}
+SLOW = "worker-reduce:slow:150"     # the run must not end before everybody has come and gone
 
 
 def sockets_of(pid):
@@ -36,19 +38,16 @@ def two_clusters(folder, first, second, address):
     run_dir, join_dir = Path(folder) / "run", Path(folder) / "cloud"
     sites = [{"name": "onprem", "via": "slurm", "nodes": 2, "ranks": 2, "ps_shards": 1, "partition": "sitea", "time": "30m"},
              {"name": "cloud", "via": "join", "ranks": 1, "ps_shards": 1, "partition": "siteb", "time": "30m", "slurm": {"drain": "60s"}}]
-    job = spec(folder, sites=sites, model=MODEL, train=TRAIN, export=None, checkpoint={"every": "1000 steps"},
+    job = spec(folder, sites=sites, model=MODEL, train=TRAIN, export=None, checkpoint={"every": "500 steps"},
                coordinator={"listen": "0.0.0.0:7311", "address": f"{address}:7311"})
     wanted = reference(job)
-    brake = slurm_cluster.Brake([run_dir, join_dir], 0.025)      # the run must not end before everybody has come and gone
-    brake.on.set()
-    brake.start()
 
     def story():
         out = [f.read_text(errors="replace")[-1500:] for f in (*(run_dir / "slurm").glob("*.out"), Path(folder) / "b.out") if f.exists()]
         told = [f"{e['time']} {e['event']} {e['who']} {e['step']} {e['text'][:120]}" for e in events(run_dir) if e["event"] not in ("published", "checkpoint")]
         return "\n".join([*told[-25:], *out, logs(run_dir), logs(join_dir)])
 
-    r = first.command(PROGRAM, "submit", job, "--dir", run_dir, "--json")
+    r = first.command(PROGRAM, "submit", job, "--dir", run_dir, "--json", VIADUCT_FAILPOINT=SLOW)
     submitted = json.loads(r.stdout)["jobs"][0]["id"] if r.returncode == 0 else 0
     token = run_dir / "state/tokens/cloud.token"
     test("the first cluster's job trains on both of its hosts", r.returncode == 0 and wait_for(lambda: step_of(run_dir) >= 10, 90, 0.2), r.stderr + story())
@@ -82,7 +81,7 @@ def two_clusters(folder, first, second, address):
          len(events(run_dir, "site joined")) >= 3, 120, 0.2) and second.job(number).get("Restarts") == "1", str(second.job(number)) + story())
     step = step_of(run_dir)
     wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2)
-    brake.end()
+    hurry(run_dir, SLOW)
     wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2)
     wrong = complete(run_dir, subprocess.CompletedProcess([], 0), wanted)
     test("completed, with the weights of one process", not wrong, wrong + "\n" + story())

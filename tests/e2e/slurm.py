@@ -11,13 +11,14 @@ import time
 from pathlib import Path
 
 import slurm_cluster
-from harness import (PROGRAM, complete, driver, environment, events, finish, logs, one_site, processes, reference, report, skip, spec, step_of, test, viaduct,
-                     wait_for)
+from harness import (PROGRAM, complete, driver, environment, events, finish, hurry, logs, one_site,
+                     processes, reference, report, skip, spec, step_of, test, viaduct, wait_for)
 
-STEPS = 12000                       # with the brake on they last for four minutes
+STEPS = 1000
+SLOW = "worker-reduce:slow:250"     # the steps last for four minutes, until Scenario.completed()
 TRAIN = {"steps": STEPS, "batch": 64, "lanes": 4, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
-MODEL = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": [16]}
+MODEL = {"family": "mlp", "classes": 10, "input": [1, 8, 8], "hidden": [16]}
 # What a person's profile and another job, from inside which this one is submitted, may have in the environment: none of it reaches the run.
 AROUND = {"SLURM_TIME_FORMAT": "relative", "SQUEUE_STATES": "PENDING", "SLURM_RESTART_COUNT": "3", "SLURM_HET_SIZE": "2", "SLURM_MEM_PER_CPU": "1000", "SLURM_MEM_PER_NODE": "2",
           "SLURM_TIMELIMIT": "1", "SLURM_JOB_NUM_NODES": "7", "SBATCH_NO_REQUEUE": "1", "SBATCH_SIGNAL": "TERM@1", "PMIX_RANK": "1", "PMI_RANK": "1"}
@@ -38,8 +39,6 @@ class Scenario(threading.Thread):
         self.dir.mkdir()
         self.run_dir = self.dir / "run"
         self.spec = spec(self.dir, name=name, sites=sites, model=MODEL, train=TRAIN, checkpoint={"every": "100000 steps"}, export=None, **top)
-        self.brake = slurm_cluster.Brake([self.run_dir], 0.005)
-        self.slow = self.brake.on
 
     def check(self, name, ok, why=""):
         self.results.append((f"{self.name}: {name}", ok, "" if ok else f"{why}\n{self.explain()}"))
@@ -52,16 +51,14 @@ class Scenario(threading.Thread):
                           f"book: {book.read_text() if book.exists() else 'none'}", self.cluster.state(), *out, logs(self.run_dir)])
 
     def run(self):
-        self.brake.start()
         try:
             self.play(self)
         except Exception as e:                                  # noqa: BLE001: a scenario that stumbles is a failed test, whatever the reason
             self.check("went through", False, repr(e))
-        self.brake.end()
 
     # ---- steps of a scenario ----
-    def submit(self):
-        r = viaduct("submit", self.spec, "--dir", self.run_dir, "--json", env=environment(SLURM_CONF=str(self.cluster.conf), **AROUND))
+    def submit(self, failpoint=SLOW):
+        r = viaduct("submit", self.spec, "--dir", self.run_dir, "--json", env=environment(failpoint, SLURM_CONF=str(self.cluster.conf), **AROUND))
         if r.returncode != 0:
             raise RuntimeError(f"submit: {r.stderr}")
         return json.loads(r.stdout)["jobs"][0]["id"]
@@ -73,7 +70,7 @@ class Scenario(threading.Thread):
         return wait_for(lambda: report(self.run_dir).get("status") == status, seconds, 0.1)
 
     def completed(self):
-        self.slow.clear()
+        hurry(self.run_dir, SLOW)
         self.status("completed")
         why = complete(self.run_dir, subprocess.CompletedProcess([], 0), self.wanted)
         return self.check("completed, with the weights of an uninterrupted run", not why, why)
@@ -95,7 +92,6 @@ def local(stamp):
 
 # ---- scenarios ----
 def time_limit(s):
-    s.slow.set()
     job = s.submit()
     s.trained(1)
     end = local(s.cluster.job(job)["EndTime"])                  # when Slurm would have killed it
@@ -114,8 +110,7 @@ def time_limit(s):
             seen.stdout + seen.stderr)
     seen = subprocess.run(login + ["stop", s.run_dir], capture_output=True, text=True)
     s.check("stop on another host says what stops it", seen.returncode == 75 and f"scancel {job}" in seen.stderr, seen.stdout + seen.stderr)
-    s.check("Slurm's signal: saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 130, 0.2))
-    s.slow.clear()
+    s.check("Slurm's signal: saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 130, 1))
     durable = [e for e in events(s.run_dir, "checkpoint")]
     margin = end - utc(durable[0]["time"]) if durable else -1
     s.completed()
@@ -128,11 +123,9 @@ def time_limit(s):
 
 
 def cancelled(s):
-    s.slow.set()
     job = s.submit()
     s.trained()
     s.cluster.command("scancel", job)
-    s.slow.clear()
     s.check("scancel: saved and stopped", s.status("stopped", 60) and report(s.run_dir)["checkpoint"], report(s.run_dir))
     wait_for(lambda: s.cluster.job(job).get("JobState") == "CANCELLED", 30, 0.2)
     s.check("... and not started again", s.cluster.job(job).get("JobState") == "CANCELLED", s.cluster.job(job))
@@ -149,29 +142,30 @@ def cancelled(s):
 
 def node_lost(s):
     """slurmd dies, the job's processes live on unseen: Slurm starts the job on another node, and two starts of one run must not meet."""
-    s.slow.set()
     job = s.submit()
     s.trained()
     node = s.cluster.job(job)["NodeList"]
     old = [pid for pid, _ in processes(s.run_dir)]
     s.cluster.kill_node(node)
-    s.check("a lost node: started again on another", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] not in (node, "(null)"), 120, 0.3))
-    s.slow.clear()
+    s.check("a lost node: started again on another", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] not in (node, "(null)"), 120, 1))
+
+    def survivors():
+        return [pid for pid, _ in processes(s.run_dir) if pid in old]
+
+    wait_for(lambda: not survivors(), 90, 0.5)                  # in a hurry, the old start would complete the run
+    left = survivors()
     s.completed()
-    left = [pid for pid, _ in processes(s.run_dir) if pid in old]
     s.check("nothing of the start on the lost node is left", bool(old) and not left, left)
     s.check("report.json says why: node failure", s.causes() and s.causes()[0] == f"node failure (Slurm job {job}, start 0)", s.causes())
 
 
 def preempted(s):
-    s.slow.set()
     job = s.submit()
     s.trained()
     node = s.cluster.job(job)["NodeList"]
     urgent = s.cluster.command("sbatch", "--parsable", "--partition=urgent", f"--nodelist={node}", "--cpus-per-task=4", "--output=/dev/null",
                                "--wrap=sleep 3").stdout.strip()
     s.check("preempted: saved", s.status("stopped", 60), s.cluster.job(job))
-    s.slow.clear()
     s.completed()
     s.check("... for a job that ran meanwhile", s.cluster.job(urgent).get("JobState") == "COMPLETED", s.cluster.job(urgent))
     r = s.restart_of("preemption")
@@ -180,13 +174,11 @@ def preempted(s):
 
 def not_requeued(s):
     """Slurm's signal by hand, to a job that may not be requeued: it is submitted again."""
-    s.slow.set()
     job = s.submit()
     s.trained()
     s.cluster.command("scontrol", "update", f"JobId={job}", "Requeue=0")
     s.cluster.command("scancel", "--batch", "--signal=USR1", job)
     s.check("a job that may not be requeued: saved", s.status("stopped", 60))
-    s.slow.clear()
     s.completed()
     book = (s.run_dir / "state/slurm").read_text().split("\n")
     s.check("... and submitted again, as another job", len(book) > 3 and book[2] == "resubmitted" and book[3].startswith("start ") and
@@ -194,7 +186,7 @@ def not_requeued(s):
 
 
 def failing(s):
-    job = s.submit()
+    job = s.submit(failpoint=None)
 
     def ends():
         book = s.run_dir / "state/slurm"
@@ -209,15 +201,14 @@ def script(s):
     """The rank is a training script of the user, which runs tests/e2e/own_trainer.c."""
     (s.dir / "train.py").write_text("import os, subprocess\n"
                                       f"subprocess.run([{str(driver('own_trainer'))!r}], check=True)\nprint('end of start', os.environ['VIADUCT_INCARNATION'])\n")
-    keys = {"name": "script", "model": None, "data": None, "worker": {"program": "train.py"}, "train": dict(TRAIN, steps=3000), "export": None, "checkpoint": {"every": "100000 steps"}}
+    keys = {"name": "script", "model": None, "data": None, "worker": {"program": "train.py"}, "train": TRAIN, "export": None, "checkpoint": {"every": "100000 steps"}}
     viaduct("run", spec(s.dir, sites=one_site(1), **keys), "--dir", s.dir / "alone", timeout=WHOLE_S)
     s.wanted = report(s.dir / "alone").get("weights_sha256") or "those of a run that did not complete"
     s.spec = spec(s.dir, sites=[site("onprem", "sitea")], **keys)
-    s.slow.set()
     job = s.submit()
     s.trained()
     s.cluster.command("scancel", "--batch", "--signal=USR1", job)
-    s.check("saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 60, 0.2), s.cluster.job(job))
+    s.check("saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 60, 1), s.cluster.job(job))
     s.completed()
     s.check("... once, from where it was", len(s.causes()) == 1 and (s.restart_of("time limit") or {}).get("lost_steps", 99) <= 1, report(s.run_dir).get("restarts"))
     printed = (s.run_dir / "log/worker-onprem-0.out").read_text()
@@ -226,7 +217,6 @@ def script(s):
 
 def two_sites(s):
     """One heterogeneous job; the agents of its second site, which live on another node, are killed with all that they started."""
-    s.slow.set()
     job = s.submit()
     s.trained()
     shown = s.cluster.command("squeue", "-h", "-j", job, "-o", "%i %N").stdout.split("\n")
@@ -234,7 +224,7 @@ def two_sites(s):
     agents = [pid for pid, words in processes(s.run_dir, "agent") if words[words.index("--site") + 1] == "cloud"]
     for pid in agents:
         os.kill(pid, signal.SIGKILL)
-    s.slow.clear()
+    wait_for(lambda: any(r["seconds"] is not None for r in report(s.run_dir).get("restarts", [])), 60, 0.2)
     s.completed()
     who = [r["who"] for r in report(s.run_dir)["restarts"]]
     s.check("a killed agent is started again by a new step, in the same job", len(agents) == 1 and "agent cloud/0" in who and s.cluster.job(job).get("Restarts") == "0", who)
@@ -263,7 +253,6 @@ def kill_all_on(s, node):
 
 def two_nodes(s):
     """One site on two nodes: its second step is killed with all that it started, then the whole node dies, slurmd first."""
-    s.slow.set()
     job = s.submit()
     s.trained()
     ranks = {words[words.index("--rank") + 1]: node_of(pid) for pid, words in processes(s.run_dir, "worker")}
@@ -278,9 +267,8 @@ def two_nodes(s):
     lost = ranks["3"]
     s.cluster.kill_node(lost)
     kill_all_on(s, lost)
-    s.check("a lost node: the job is started again on others", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] != "(null)", 120, 0.3) and
+    s.check("a lost node: the job is started again on others", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] != "(null)", 120, 1) and
             lost not in s.cluster.command("scontrol", "show", "hostnames", s.cluster.job(job)["NodeList"]).stdout.split(), s.cluster.job(job))
-    s.slow.clear()
     s.completed()
     s.check("report.json says why: node failure", f"node failure (Slurm job {job}, start 0)" in s.causes(), s.causes())
 
@@ -323,7 +311,7 @@ def scenarios(cluster, work):
     drain = {"time": "2m", "slurm": {"drain": "60s"}}
     nan = dict(TRAIN, steps=200, optimizer={"name": "sgd", "lr": 1e6, "weight_decay": 1e6})
     job = spec(work, sites=None, model=MODEL, train=TRAIN, export=None, checkpoint=None)
-    wanted = None if sys.argv[1:] == ["script"] else reference(job)     # it takes a minute, and a script has its own
+    wanted = reference(job)
     two = [site("onprem", "sitea", ps_shards=1), site("cloud", "siteb", ps_shards=1)]
     make = lambda name, sites, play: Scenario(cluster, work, name, sites, wanted, play)   # noqa: E731
     all_of_them = [make("time-limit", [site("onprem", "sitea", **drain)], time_limit), make("scancel", [site("onprem", "sitea")], cancelled),

@@ -8,7 +8,7 @@ import threading
 import time
 from pathlib import Path
 
-from harness import free_ports, processes, script_ranks
+from harness import free_ports
 from hide import hide
 
 COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol", "squeue", "scancel", "unshare")
@@ -45,32 +45,6 @@ MpiDefault=none
 {nodes}
 {partitions}
 """
-
-
-class Brake(threading.Thread):
-    """Ranks run a small part of the time while it is on: a job that lasts, and leaves the machine to others."""
-
-    def __init__(self, directories, run_s):
-        super().__init__(daemon=True)
-        self.directories, self.run_s = directories, run_s
-        self.on, self.over = threading.Event(), threading.Event()
-
-    def run(self):
-        while not self.over.is_set():
-            if not self.on.wait(0.5):
-                continue
-            found = [pid for d in self.directories for pid in [pid for pid, _ in processes(d, "worker")] + script_ranks(d, "own_trainer")]
-            for signo, pause in ((signal.SIGSTOP, 0.5), (signal.SIGCONT, self.run_s)):
-                for pid in found:
-                    try:
-                        os.kill(pid, signo)
-                    except ProcessLookupError:
-                        pass
-                time.sleep(pause)
-
-    def end(self):
-        self.over.set()
-        self.join()
 
 
 def why_not():
