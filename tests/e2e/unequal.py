@@ -1,29 +1,20 @@
 """Sites of unequal speed: the slower one gets fewer lanes, steps become quicker, and the weights stay the same."""
-import contextlib
 import json
-import os
-import signal
 import statistics
-import threading
-import time
 from pathlib import Path
 
-from harness import complete, events, finish, one_site, processes, report, run, spec, start, step_of, test, two_sites, viaduct, wait_for, workspace
+from harness import (PROGRAM, complete, events, finish, one_site, report, run, start, step_of, test,
+                     tiny_spec, two_sites, viaduct, wait_for, workspace)
 
 TRAIN = {"batch": 256, "lanes": 8, "seed": 7, "optimizer": {"name": "sgd", "lr": 0.02}}
 RECENT = 60     # steps
-
-
-def slow_down(directory, over):
-    """Stops the worker of the second site for three quarters of the time, as a slower machine would."""
-    while not over.is_set():
-        found = [pid for pid, words in processes(directory, "worker") if "cloud" in words]
-        for _ in range(20):
-            for what, seconds in ((signal.SIGSTOP, 0.015), (signal.SIGCONT, 0.005)):
-                with contextlib.suppress(ProcessLookupError):
-                    for pid in found:
-                        os.kill(pid, what)
-                time.sleep(seconds)
+# A lane takes four times as long at the second site, as on a slower machine. The lanes sleep, so
+# the load of this machine changes their times little.
+TRAINER = f"""#!/bin/sh
+[ "$VIADUCT_SITE" = cloud ] && lane_ms=40 || lane_ms=10
+VIADUCT_FAILPOINT=worker-lanes:slow:$lane_ms exec "{PROGRAM}" worker --run "$VIADUCT_RUN" \\
+    --site "$VIADUCT_SITE" --rank "$VIADUCT_RANK" --incarnation "$VIADUCT_INCARNATION"
+"""
 
 
 def step_seconds(directory, first, last):
@@ -34,24 +25,23 @@ def step_seconds(directory, first, last):
 def make(w, name, steps, sites):
     folder = Path(w) / name
     folder.mkdir()
-    return spec(folder, train=dict(TRAIN, steps=steps), export=None, checkpoint={"every": "100000 steps"}, sites=sites), folder / "run"
+    return tiny_spec(folder, train=dict(TRAIN, steps=steps), export=None, checkpoint={"every": "100000 steps"}, sites=sites), folder / "run"
 
 
 def train_slowly(w):
     """Until the lanes have moved, and a while longer; then stops, and trains a few steps more. The number of steps depends on this machine."""
     job, directory = make(w, "slow", 100000, two_sites(1, 1))
-    process, over = start(job, directory), threading.Event()
-    brake = threading.Thread(target=slow_down, args=(directory, over))
-    brake.start()
+    trainer = Path(w) / "trainer"
+    trainer.write_text(TRAINER)
+    trainer.chmod(0o755)
+    process = start(job, directory, "--worker", str(trainer))
     moved = wait_for(lambda: events(directory, "lanes moved"), 240)
     if moved:
         wait_for(lambda: step_of(directory) > moved[0]["step"] + RECENT + 20, 120)
-    over.set()
-    brake.join()
     viaduct("stop", directory)
     process.communicate(timeout=60)
     steps = step_of(directory) + 5
-    result = run(job, directory, "--resume", f"train.steps={steps}")
+    result = run(job, directory, "--worker", trainer, "--resume", f"train.steps={steps}")
     return directory, steps, events(directory, "lanes moved"), complete(directory, result)
 
 
