@@ -8,8 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, environment, events, exported, finish, kill_all, one_site, pruned, reference, report, run, skip, spec, start, step_of, test,
-                     two_sites, viaduct, wait_for, workspace)
+from harness import (PROGRAM, ROOT, complete, environment, events, exported, finish, kill_all,
+                     one_site, pruned, reference, report, run, skip, spec, start, step_of, test,
+                     tiny_spec, two_sites, viaduct, wait_for, workspace)
 
 FULL = "--full" in sys.argv
 TIMEOUT_S = 900 if FULL else 60
@@ -63,7 +64,7 @@ def pruning(w):
     for name, sites in layouts:
         folder = Path(w) / ("pruned-" + name.replace(" ", "-"))
         folder.mkdir()
-        job = spec(folder, export=export, checkpoint={"every": "50 steps", "keep": 1})
+        job = tiny_spec(folder, export=export, checkpoint={"every": "50 steps", "keep": 1})
         wanted = wanted or reference(job)
         result = run(job, folder / "run", *overrides(sites), timeout=TIMEOUT_S)
         wrong = pruned(folder / "run", result, wanted, weights, 0.8)

@@ -12,12 +12,14 @@ import threading
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, events, finish, free_ports, kill_all, logs, processes, reference, report, run, spec, start, step_of, test, two_sites, wait_for,
-                     workspace)
+from harness import (PROGRAM, ROOT, complete, driver, events, finish, free_ports, hurry, kill_all,
+                     logs, paced, processes, reference, report, run, start, step_of, test,
+                     tiny_spec, two_sites, wait_for, workspace)
 
 TRAIN = {"steps": 300, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 SHORT = dict(TRAIN, steps=40)
+SLOW = paced(lane_ms=25)                  # until Run.end()
 LISTENS, OPEN = "0A", "01"
 
 
@@ -31,10 +33,10 @@ class Run:
         folder.mkdir()
         keys.setdefault("sites", with_doors())
         keys.setdefault("checkpoint", {"every": "100 steps", "keep": 3})
-        job = spec(folder, train=TRAIN, export=None, **keys)
+        job = tiny_spec(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
-        self.process = start(job, self.directory, VIADUCT_LEASE_MS="120000")
-        wait_for(lambda: step_of(self.directory) >= 40 or self.process.poll() is not None)
+        self.process = start(job, self.directory, failpoint=SLOW, VIADUCT_LEASE_MS="120000")
+        wait_for(lambda: step_of(self.directory) >= 10 or self.process.poll() is not None)
 
     def pids(self, role, site=None):
         return [pid for pid, words in processes(self.directory, role) if site is None or site in words]
@@ -76,6 +78,7 @@ class Run:
         return lines
 
     def end(self, wanted, what):
+        hurry(self.directory, SLOW)
         try:
             _out, err = self.process.communicate(timeout=90)
         except subprocess.TimeoutExpired as hang:
@@ -244,21 +247,22 @@ def strangers(w, wanted):
 def joins(w):
     """A visiting site that sees of the others one TCP port, behind which coordinator and shard stand."""
     port = free_ports(1)[0]
-    train = dict(TRAIN, steps=1500, batch=32, lanes=4)
+    train = dict(TRAIN, steps=600, batch=32, lanes=4)
     sites = [{"name": "home", "via": "local", "ranks": 1, "ps_shards": 1, "door": f"127.0.0.1:{port}"}, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}]
     folder = Path(w) / "joins"
     folder.mkdir()
-    job = spec(folder, train=train, sites=sites, export=None, coordinator={"door": "home", "address": f"127.0.0.1:{port}"},
-               model={"family": "cnn", "classes": 10, "input": [1, 28, 28], "channels": [4, 8], "hidden": 16})
+    job = tiny_spec(folder, train=train, sites=sites, export=None, coordinator={"door": "home", "address": f"127.0.0.1:{port}"})
     wanted = reference(job)
-    p = start(job, folder / "run")
-    wait_for(lambda: step_of(folder / "run") > 20 or p.poll() is not None)
+    p = start(job, folder / "run", failpoint=SLOW)
+    wait_for(lambda: step_of(folder / "run") > 5 or p.poll() is not None)
     where = f"127.0.0.1:{port}/coordinator.{(folder / 'run/state/job').read_text().strip()}"
     visitor = subprocess.Popen([PROGRAM, "join", where, "--site", "edge", "--token", folder / "run/state/tokens/edge.token", "--dir", folder / "edge"],
                                stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT, start_new_session=True)
     came = wait_for(lambda: [pid for pid, words in processes(folder / "edge", "worker")] or p.poll() is not None, 40)
     found = listening([pid for pid, _words in processes(folder / "run") + processes(folder / "edge")])
     test("a visiting site joins through the one port that there is", came and found == [port], f"{found} {port}")
+    wait_for(lambda: events(folder / "run", "site works") or p.poll() is not None, 40)
+    hurry(folder / "run", SLOW)
     out, err = p.communicate(timeout=120)
     wrong = complete(folder / "run", subprocess.CompletedProcess([], p.returncode, out, err), wanted)
     test("and the run completes: the same weights", not wrong, wrong)
@@ -272,7 +276,7 @@ def joins(w):
 def settings(w, short):
     folder = Path(w) / "environment"
     folder.mkdir()
-    job = spec(folder, train=SHORT, export=None, sites=two_sites(1, 1))
+    job = tiny_spec(folder, train=SHORT, export=None, sites=two_sites(1, 1))
     result = run(job, folder / "run", VIADUCT_DOOR="127.0.0.1:0")
     wrong = complete(folder / "run", result, short)
     test("VIADUCT_DOOR gives every site a door", not wrong and (folder / "run/state/door-cloud").exists(), wrong)
@@ -285,7 +289,7 @@ def settings(w, short):
         sites = with_doors()
         sites[1]["door"] = f"127.0.0.1:{holder.getsockname()[1]}"
         for name, coordinator in (("own port", {"listen": "127.0.0.1:0"}), ("behind it", {"door": "cloud"})):
-            job = spec(folder, train=SHORT, export=None, sites=sites, coordinator=coordinator)
+            job = tiny_spec(folder, train=SHORT, export=None, sites=sites, coordinator=coordinator)
             result = run(job, folder / name)
             said = "gateway of site 'cloud'" in result.stderr and "choose another port" in result.stderr
             test(f"a door's port that another process has (coordinator: {name}): one clear error", result.returncode == 6 and said,
@@ -348,8 +352,8 @@ def another_address(w, wanted):
 with workspace() as w:
     for name in ("reference", "reference-short"):
         (Path(w) / name).mkdir()
-    settings(w, reference(spec(Path(w) / "reference-short", train=SHORT)))
-    wanted = reference(spec(Path(w) / "reference", train=TRAIN))
+    settings(w, reference(tiny_spec(Path(w) / "reference-short", train=SHORT)))
+    wanted = reference(tiny_spec(Path(w) / "reference", train=TRAIN))
     Run(w, "plain", sites=two_sites(2, 1)).end(wanted, "two sites without doors")
     doors_and_deaths(w, wanted)
     strangers(w, wanted)

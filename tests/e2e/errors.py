@@ -12,14 +12,17 @@ import ssl
 import struct
 import subprocess
 import threading
+import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, processes, reference, report, run, skip, spec, start, step_of, test,
-                     two_sites, viaduct, wait_for, workspace)
+from harness import (PROGRAM, ROOT, TINY_CNN, complete, driver, environment, events, finish, hurry,
+                     kill_all, logs, one_site, paced, processes, reference, report, run, skip, spec,
+                     start, step_of, test, two_sites, viaduct, wait_for, workspace)
 
 SHORT = {"steps": 20, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {"name": "adamw", "lr": 0.01}}
 LONG = dict(SHORT, steps=150)
 MANY = 300                               # steps: with SLOW they last longer than the attacks, on any machine
+ATTACK_S = 12                            # at least: the run drops a half-open connection after 10 s
 SLOW = "worker-lanes:slow:50"
 
 
@@ -27,6 +30,10 @@ def folder(w, name, **keys):
     f = Path(w) / name
     f.mkdir()
     return spec(f, **{"train": SHORT, **keys}), f / "run"
+
+
+def tiny_folder(w, name, **keys):
+    return folder(w, name, model=TINY_CNN, **keys)
 
 
 def refused(name, result, code, *words):
@@ -151,8 +158,8 @@ def bad_data(w):
 
 def one_full_folder(w, wanted):
     """The disk under one site's checkpoints is full when a run is resumed: the earlier checkpoints stay, and the next resume goes on."""
-    job, run_dir = folder(w, "full", train=LONG, sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    job, run_dir = tiny_folder(w, "full", train=LONG, sites=two_sites(1, 1))
+    p = start(job, run_dir, failpoint=paced(lane_ms=5))
     wait_for(lambda: step_of(run_dir) >= 60)
     viaduct("stop", run_dir)
     p.communicate(timeout=60)
@@ -161,7 +168,7 @@ def one_full_folder(w, wanted):
     kept = run_dir / "cloud-before"
     small.rename(kept)
     small.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(small)], check=False, capture_output=True).returncode != 0:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "tmpfs", str(small)], check=False, capture_output=True).returncode != 0:
         skip("resume: a full disk under one site's checkpoints", "cannot mount a small tmpfs here")
     else:
         result = run(job, run_dir, "--resume")
@@ -360,13 +367,14 @@ def impostor(directory, address, deed):
 
 
 def attacks(w, other, wanted):
-    job, run_dir = folder(w, "attacked", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
+    job, run_dir = tiny_folder(w, "attacked", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
     p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 5)
     doors, over, keep = ports(run_dir), threading.Event(), []
     test("coordinator and both ps listen", len(doors) == 3, doors)
     thread = threading.Thread(target=strangers, args=(run_dir, doors, over, keep), daemon=True)
     thread.start()
+    until = time.monotonic() + ATTACK_S
     again = run(job, run_dir)
     refused("a second run in the same directory", again, 6, run_dir)
     for role in ("ps", "worker"):
@@ -389,6 +397,8 @@ def attacks(w, other, wanted):
                 test(f"ps: a worker's certificate does not allow {deed}", r.returncode == 0, r.stdout + r.stderr)
     test("the run still trains meanwhile", p.poll() is None, p.returncode)
     exposed(run_dir)
+    time.sleep(max(0, until - time.monotonic()))
+    hurry(run_dir, SLOW)
     p.wait(timeout=240)
     over.set()
     thread.join()
@@ -402,8 +412,8 @@ def attacks(w, other, wanted):
 
 def death_elsewhere(w, wanted):
     """An agent says that a rank of another site has died. (It takes the real agent's place for a moment: that one joins again.)"""
-    job, run_dir = folder(w, "deaths", train=LONG, sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    job, run_dir = tiny_folder(w, "deaths", train=LONG, sites=two_sites(1, 1))
+    p = start(job, run_dir, failpoint=paced(lane_ms=5))
     wait_for(lambda: step_of(run_dir) >= 5)
     door = (run_dir / "state" / "coordinator.addr").read_text().splitlines()[0]
     r = impostor(run_dir, door, "death-elsewhere")
@@ -415,7 +425,7 @@ def death_elsewhere(w, wanted):
 
 def replaced_slot(w, wanted):
     """A shard process that was replaced joins once more (it was paused, or cut off): its successor keeps its place, and can still be dialled."""
-    job, run_dir = folder(w, "replaced", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
+    job, run_dir = tiny_folder(w, "replaced", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
     p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 5)
     for pid, words in processes(run_dir, "ps"):
@@ -429,6 +439,7 @@ def replaced_slot(w, wanted):
     for pid, words in processes(run_dir, "worker"):
         if "cloud" in words:
             os.kill(pid, signal.SIGKILL)             # a new view tells everybody where the shards are
+    hurry(run_dir, SLOW)
     went_on = wait_for(lambda: step_of(run_dir) >= min(at + 60, MANY), 40)
     if not went_on:
         kill_all(run_dir)
@@ -458,7 +469,7 @@ def umask_of_one(w):
     """A umask of 077 closes a run to others, but not what servers, collectors and colleagues read."""
     was = os.umask(0o077)
     try:
-        job, run_dir = folder(w, "umask", coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"}, export={"to": ["onnx", "safetensors", "triton"]})
+        job, run_dir = tiny_folder(w, "umask", coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"}, export={"to": ["onnx", "safetensors", "triton"]})
         result = run(job, run_dir)
     finally:
         os.umask(was)
@@ -482,9 +493,9 @@ def nowhere(w, other):
 
 
 def terminated(w):
-    job, run_dir = folder(w, "term", train=LONG, sites=two_sites(1, 1))
+    job, run_dir = tiny_folder(w, "term", train=LONG, sites=two_sites(1, 1))
     for signo in (signal.SIGTERM, signal.SIGINT):
-        p = start(job, run_dir, *(["--resume"] if signo == signal.SIGINT else []))
+        p = start(job, run_dir, *(["--resume"] if signo == signal.SIGINT else []), failpoint=paced(lane_ms=5))
         base = step_of(run_dir)
         wait_for(lambda: step_of(run_dir) >= base + 30)
         p.send_signal(signo)
@@ -497,13 +508,13 @@ def terminated(w):
 
 
 with workspace() as w:
-    other_job, other = folder(w, "other", sites=two_sites(1, 1), export=None)
+    other_job, other = tiny_folder(w, "other", sites=two_sites(1, 1), export=None)
     run(other_job, other)
     lost = nowhere(w, other)
     specs(w)
     directories(w)
-    long_job, _ = folder(w, "reference", train=LONG)
-    longer_job, _ = folder(w, "longer", train=dict(LONG, steps=MANY))
+    long_job, _ = tiny_folder(w, "reference", train=LONG)
+    longer_job, _ = tiny_folder(w, "longer", train=dict(LONG, steps=MANY))
     unreadable(w)
     two_at_once(w)
     longer = reference(longer_job)

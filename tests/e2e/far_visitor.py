@@ -2,7 +2,8 @@
 import subprocess
 from pathlib import Path
 
-from harness import PROGRAM, ROOT, environment, events, finish, kill_all, processes, skip, spec, step_of, test, wait_for, workspace
+from harness import (PROGRAM, ROOT, environment, events, finish, kill_all, paced, processes, skip,
+                     spec, step_of, test, wait_for, workspace)
 from net import reason_not
 from wan import Wan, inside
 
@@ -22,10 +23,10 @@ def job_in(folder):
 def visit(folder, wan):
     run_dir, edge_dir = folder / "run", folder / "edge"
 
-    def start(where, *args):
-        return subprocess.Popen(inside(where, PROGRAM, *map(str, args)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(), cwd=ROOT, start_new_session=True)
+    def start(where, *args, failpoint=None):
+        return subprocess.Popen(inside(where, PROGRAM, *map(str, args)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(failpoint), cwd=ROOT, start_new_session=True)
 
-    run = start(wan.home, "run", job_in(folder), "--dir", run_dir)
+    run = start(wan.home, "run", job_in(folder), "--dir", run_dir, failpoint=paced(lane_ms=10))
     try:
         wait_for(lambda: step_of(run_dir) > 20)
         before = wan.crossed()

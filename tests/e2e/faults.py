@@ -11,7 +11,9 @@ import time
 from pathlib import Path
 
 import harness
-from harness import complete, events, finish, kill_all, logs, one_site, processes, reference, report, skip, spec, start, step_of, test, two_sites, wait_for, workspace
+from harness import (complete, events, finish, kill_all, logs, one_site, paced, processes,
+                     reference, report, skip, start, step_of, test, tiny_spec, two_sites, wait_for,
+                     workspace)
 
 PATIENCE = {"VIADUCT_LEASE_MS": "4000", "VIADUCT_RELAUNCH_MS": "2000"}
 TRAIN = {"steps": 300, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
@@ -26,9 +28,9 @@ class Run:
         folder = Path(w) / name
         folder.mkdir()
         keys.setdefault("checkpoint", {"every": "40 steps", "keep": 3})
-        job = spec(folder, train=TRAIN, export=None, **keys)
+        job = tiny_spec(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
-        self.process = start(job, self.directory, failpoint=failpoint, **PATIENCE)
+        self.process = start(job, self.directory, failpoint=paced(failpoint, 5), **PATIENCE)
         wait_for(lambda: step_of(self.directory) >= 100 or self.process.poll() is not None)
 
     def pids(self, role, site=None):
@@ -191,7 +193,7 @@ def program_replaced(w, wanted):
 
 with workspace() as w:
     (Path(w) / "reference").mkdir()
-    wanted = reference(spec(Path(w) / "reference", train=TRAIN))
+    wanted = reference(tiny_spec(Path(w) / "reference", train=TRAIN))
     program_replaced(w, wanted)
     broken_links(w, wanted)
     both_copies(w, wanted)

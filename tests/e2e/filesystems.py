@@ -9,7 +9,9 @@ import sys
 import time
 from pathlib import Path
 
-from harness import PROGRAM, ROOT, complete, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for, workspace
+from harness import (PROGRAM, ROOT, complete, environment, events, finish, kill_all, logs, one_site,
+                     paced, processes, report, run, skip, spec, start, step_of, test, viaduct,
+                     wait_for, workspace)
 from hide import hide
 
 STEPS = 40
@@ -77,7 +79,7 @@ def coordinator_without_locks(w):
     job = job_in(w)
     for what in ("locks", "flock,locks"):
         env, d = lacking(w, what), Path(w) / f"restart-{what}"
-        ok = coordinator_dies(d, start(job, d, "train.steps=1000000", **env), env)
+        ok = coordinator_dies(d, start(job, d, "train.steps=1000000", failpoint=paced(), **env), env)
         test(f"without {what}: a killed coordinator comes back", ok, logs(d))
 
 
@@ -95,7 +97,7 @@ def second_start(w):
     job = job_in(w)
     for what in ("yesflock", "flock"):
         d, env = Path(w) / f"twice-{what}", lacking(w, what)
-        first = start(job, d, "train.steps=1000000", **env)
+        first = start(job, d, "train.steps=1000000", failpoint=paced(), **env)
         wait_for(lambda d=d: step_of(d) > 5)
         second = run(job, d, "--resume", "train.steps=1000000", **env)
         at = step_of(d)
@@ -104,7 +106,7 @@ def second_start(w):
         test(f"{what}: the first one trains on", moves and first.poll() is None and not events(d, "restarted"), logs(d))
         first.kill()                                   # and what it leaves is ended by the next start
         first.wait()
-        again = run(job, d, "--resume", f"train.steps={step_of(d) + 2000}", **env)
+        again = run(job, d, "--resume", f"train.steps={step_of(d) + 500}", **env)
         test(f"{what}: after its death a start resumes", again.returncode == 0, again.stderr[-800:])
 
 
@@ -115,7 +117,7 @@ def containers(w):
     if subprocess.run([*inside, "true"], capture_output=True).returncode != 0:
         skip("two containers with one host name", "no namespaces here")
         return
-    job, d, env = job_in(w), Path(w) / "containers", environment(**lacking(w, "yesflock"))
+    job, d, env = job_in(w), Path(w) / "containers", environment(paced(), **lacking(w, "yesflock"))
     words = [*inside, PROGRAM, "run", job, "--dir", str(d), "train.steps=1000000"]
     first = subprocess.Popen(words, env=env, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
     wait_for(lambda: step_of(d) > 5)
@@ -173,7 +175,7 @@ def real_ones(w):
     job = job_in(w)
     with mounted(w, "ext2", ["mkfs.ext2", "-q"]) as m:
         if m:
-            ok = coordinator_dies(m / "r", start(job, m / "r", "train.steps=1000000"), {})
+            ok = coordinator_dies(m / "r", start(job, m / "r", "train.steps=1000000", failpoint=paced()), {})
             test("ext2, without fallocate: a killed coordinator comes back", ok, logs(m / "r"))
         else:
             skip("ext2, without fallocate: a killed coordinator comes back", "an ext2 image cannot be made and mounted here")
@@ -190,7 +192,7 @@ def real_ones(w):
 def slow_stop(w):
     """A wrapper passes on the signal that the terminal also sent, while the run records the first one."""
     d = Path(w) / "slow-stop"
-    p = start(job_in(w), d, "train.steps=1000000", "checkpoint.every=1000000 steps", **lacking(w, "speed"))
+    p = start(job_in(w), d, "train.steps=1000000", "checkpoint.every=1000000 steps", failpoint=paced(), **lacking(w, "speed"))
     wait_for(lambda: step_of(d) >= 20)
     p.send_signal(signal.SIGINT)
     recording = wait_for(lambda: list(d.glob("state/*stop*")))

@@ -5,7 +5,8 @@ import signal
 import sys
 from pathlib import Path
 
-from harness import complete, events, one_site, processes, reference, run, spec, start, step_of, two_sites, wait_for
+from harness import (complete, events, one_site, paced, processes, reference, run, start, step_of,
+                     tiny_spec, two_sites, wait_for)
 
 work, ranks = Path(sys.argv[1]), int(sys.argv[3])
 trainer = str(work / "trainer")
@@ -14,7 +15,7 @@ trainer = str(work / "trainer")
 def job_in(name):
     folder = work / name
     folder.mkdir()
-    return spec(folder), folder / "run"
+    return tiny_spec(folder), folder / "run"
 
 
 wanted = reference(job_in("reference")[0])
@@ -28,7 +29,7 @@ for name, sites in (("one-site", one_site(ranks)), ("two-sites", two_sites(ranks
         sys.exit(f"{name}: no rank says that it opened links to other hosts")
 
 job, directory = job_in("killed")
-p = start(job, directory, "sites=" + json.dumps(two_sites(ranks, 1)), "--worker", trainer)
+p = start(job, directory, "sites=" + json.dumps(two_sites(ranks, 1)), "--worker", trainer, failpoint=paced(lane_ms=10))
 wait_for(lambda: step_of(directory) >= 20, 60)
 victim = next(pid for pid, words in processes(directory, "worker") if "onprem" in words)
 os.kill(victim, signal.SIGKILL)

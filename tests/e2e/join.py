@@ -9,20 +9,21 @@ import subprocess
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, free_ports, kill_all, processes, reference, report, skip, spec, step_of, test, viaduct, wait_for,
-                     workspace)
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, free_ports,
+                     hurry, kill_all, paced, processes, reference, report, skip, step_of, test,
+                     tiny_spec, viaduct, wait_for, workspace)
 from net import Nat, inside, reason_not
 
 PATIENCE = {"VIADUCT_LEASE_MS": "3000", "VIADUCT_RELAUNCH_MS": "3000"}
-STEPS = 2500
+STEPS = 1500
+SLOW = paced(lane_ms=20)                 # until World.end(): the run lasts long enough on any machine
 TRAIN = {"steps": STEPS, "batch": 32, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
 
 
 def job_over(folder, home, port, steps=STEPS):
     sites = [{"name": "home", "via": "local", "ranks": 1, "ps_shards": 1}, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}]
-    return spec(folder, train=dict(TRAIN, steps=steps), sites=sites, export=None, checkpoint={"every": "500 steps"},
-                model={"family": "cnn", "classes": 10, "input": [1, 28, 28], "channels": [4, 8], "hidden": 16},
-                coordinator={"listen": f"{home}:{port}", "address": f"{home}:{port}"})
+    return tiny_spec(folder, train=dict(TRAIN, steps=steps), sites=sites, export=None, checkpoint={"every": "500 steps"},
+                     coordinator={"listen": f"{home}:{port}", "address": f"{home}:{port}"})
 
 
 class World:
@@ -33,7 +34,7 @@ class World:
         self.job = job_over(self.folder, self.home, port, steps)
         self.run_dir, self.edge_dir = self.folder / "run", self.folder / "edge"
         self.token = self.run_dir / "state" / "tokens" / "edge.token"
-        self.run = self._start("home", "run", self.job, "--dir", self.run_dir, slow="worker-lanes:slow:20")   # lasts long enough on any machine
+        self.run = self._start("home", "run", self.job, "--dir", self.run_dir, slow=SLOW)
         wait_for(lambda: step_of(self.run_dir) > 20 or self.run.poll() is not None)
 
     def _command(self, where, *args):
@@ -65,6 +66,7 @@ class World:
         return '"name":"edge","ranks":1,"up":1' in status.stdout.replace(" ", "")
 
     def end(self):
+        hurry(self.run_dir, SLOW)
         try:
             _out, err = self.run.communicate(timeout=120)
         except subprocess.TimeoutExpired as hang:
@@ -93,7 +95,7 @@ def life_of_a_visitor(folder):
             wanted = reference(w.job)
             joined = w.join()
             test("a machine behind address translation joins with a token", bool(w.waits("site joined", 1)), w.story() + joined.stderr.read()  if joined.poll() is not None else w.story())
-            test("its shard copies the weights from the nearest replica, and its rank works", bool(wait_for(w.edge_works, 30)), w.story())
+            test("its shard copies the weights from the nearest replica, and its rank works", bool(wait_for(w.edge_works, 30, 0.2)), w.story())
             test("nothing listens on that machine", listening(nat.edge) == [], listening(nat.edge))
             first = step_of(w.run_dir)
             wait_for(lambda: step_of(w.run_dir) > first + 100)
@@ -104,13 +106,14 @@ def life_of_a_visitor(folder):
             test("the run goes on without it", bool(wait_for(lambda: step_of(w.run_dir) > first + 50)))
             joined = w.join()
             test("it comes back with what it has: no second token", bool(w.waits("site joined", 2)), w.story())
-            wait_for(w.edge_works, 30)
+            wait_for(w.edge_works, 30, 0.2)
             nat.cut(True)
             test("it vanishes: the run notices and goes on", bool(w.waits("site left", 2)), w.story())
             first = step_of(w.run_dir)
             wait_for(lambda: step_of(w.run_dir) > first + 50)
             nat.cut(False)
             test("it returns by itself", bool(w.waits("site joined", 3)), w.story())
+            wait_for(w.edge_works, 30, 0.2)
             result = w.end()
             wrong = complete(w.run_dir, result, wanted)
             test("complete, every sample once, the weights of a run without visitors", not wrong, wrong)
@@ -208,11 +211,11 @@ def wrong_tokens(folder):
         viaduct("token", w.run_dir, "--site", "edge")
         joined = w.join()
         w.waits("site joined", 1)
-        wait_for(w.edge_works, 30)
+        wait_for(w.edge_works, 30, 0.2)
         before = w.count("site joined")
         kill_all(w.run_dir)
         seen = stranger_in_its_place(w)
-        w.run = w._start("home", "run", w.job, "--dir", w.run_dir, "--resume")
+        w.run = w._start("home", "run", w.job, "--dir", w.run_dir, "--resume", slow=SLOW)
         back = w.waits("site joined", before + 1)
         test("a stranger at the coordinator's address, with a certificate of its own, ends nothing: the site is back when the run is", seen and back and joined.poll() is None,
              f"{seen} {joined.stderr.read() if joined.poll() is not None else w.story()[-600:]}")

@@ -7,7 +7,8 @@ import signal
 import sys
 from pathlib import Path
 
-from harness import complete, exported, finish, one_site, processes, pruned, reference, report, run, spec, start, step_of, test, two_sites, wait_for, workspace
+from harness import (complete, exported, finish, one_site, paced, processes, pruned, reference,
+                     report, run, start, step_of, test, tiny_spec, two_sites, wait_for, workspace)
 
 SOME = ["worker-lanes:kill:40", "worker-contribute:kill:25", "ps-store:kill:30", "ps-apply:kill:25", "ps-part:kill:1", "coordinator-commit:kill:30",
         "agent-manifest:kill:1", "export-write:kill:1"]
@@ -21,7 +22,7 @@ ALL = ["worker-join:kill", "worker-lanes:kill:100", "worker-reduce:kill:30", "wo
 def at_points(w, job, wanted, points):
     for point in points:
         directory = Path(w) / point.replace(":", "-").replace(",", "+")
-        result = run(job, directory, failpoint=point)
+        result = run(job, directory, failpoint=paced(point))
         wrong = complete(directory, result, wanted)
         fired = list((directory / "state").glob("failpoint-*"))
         if not fired:
@@ -40,12 +41,12 @@ def while_pruning(w):
     for name, points in PRUNING:
         folder = Path(w) / name.replace(" ", "-")
         folder.mkdir()
-        job = spec(folder, sites=two_sites(2, 1) if name == "two sites" else one_site(2), train=train, checkpoint={"every": "1000 steps"},
+        job = tiny_spec(folder, sites=two_sites(2, 1) if name == "two sites" else one_site(2), train=train, checkpoint={"every": "1000 steps"},
                    export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.75, "epochs": 1}})
         wanted, weights = reference(job), None
         for point in [None, *points]:
             directory = folder / (point or "undisturbed").replace(":", "-")
-            result = run(job, directory, failpoint=point)
+            result = run(job, directory, failpoint=paced(point))
             wrong = pruned(directory, result, wanted, weights, 0.75)
             weights = weights or exported(directory)
             died = [r["at_step"] for r in report(directory).get("restarts", [])]
@@ -59,7 +60,7 @@ def at_random(w, job, wanted, count):
         seed = random.randrange(1 << 30)
         rng = random.Random(seed)
         directory = Path(w) / f"random-{i}"
-        p = start(job, directory)
+        p = start(job, directory, failpoint=paced())
         wait_for(lambda: step_of(directory) >= rng.randrange(1, 180) or p.poll() is not None)
         alive = processes(directory)
         victims = [x for x in alive if x[1][0] != "run"]
@@ -76,7 +77,7 @@ everything = "--all" in sys.argv
 with workspace() as w:
     train = {"steps": 200 if everything else 60, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
              "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
-    job = spec(w, sites=two_sites(2, 1), train=train)
+    job = tiny_spec(w, sites=two_sites(2, 1), train=train)
     wanted = reference(job)
     at_points(w, job, wanted, ALL if everything else SOME)
     while_pruning(w)

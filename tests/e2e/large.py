@@ -6,12 +6,14 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
 import memory                                                     # noqa: E402
-from harness import events, finish, processes, report, run, spec, start, step_of, test, two_sites, wait_for, workspace   # noqa: E402
+from harness import events, finish, hurry, paced, processes, report, run, start, step_of, test, tiny_spec, two_sites, wait_for, workspace   # noqa: E402
+
+SLOW = paced(lane_ms=25)
 
 
 def job(folder, sites):
     os.mkdir(folder)
-    return spec(folder, images=2000, evaluate=100, export=None, sites=sites, checkpoint={"every": "20 steps", "keep": 3},
+    return tiny_spec(folder, images=2000, evaluate=100, export=None, sites=sites, checkpoint={"every": "20 steps", "keep": 3},
                 train={"steps": 60, "batch": 64, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {"name": "adamw", "lr": 0.01}})
 
 
@@ -20,10 +22,12 @@ def servers(w):
     wanted = report(f"{w}/two/r").get("weights_sha256")
     for shards in (1, 2):
         d = f"{w}/{shards}/r"
-        p = start(job(f"{w}/{shards}", [{"name": "only", "via": "local", "ranks": 2, "ps_shards": shards}]), d, failpoint="worker-lanes:slow:50")
+        p = start(job(f"{w}/{shards}", [{"name": "only", "via": "local", "ranks": 2, "ps_shards": shards}]), d, failpoint=SLOW)
         wait_for(lambda: step_of(d) >= 30 or p.poll() is not None)
         for pid, _words in processes(d, "ps")[:1]:
             os.kill(pid, signal.SIGKILL)
+        wait_for(lambda: events(d, "dead") or p.poll() is not None)
+        hurry(d, SLOW)
         errors = p.communicate(timeout=120)[1]
         back = events(d, "rollback")
         test(f"one site with {shards} parameter server(s), one killed: the weights of two sites", wanted and report(d).get("weights_sha256") == wanted, errors[-1500:])

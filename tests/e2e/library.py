@@ -4,8 +4,11 @@ import re
 import subprocess
 from pathlib import Path
 
-from harness import ROOT, complete, events, finish, json_lines, logs, one_site, processes, report, run, spec, start, test, two_sites, viaduct, wait_for, workspace
+from harness import (ROOT, complete, events, finish, hurry, json_lines, logs, one_site, processes,
+                     report, run, start, step_of, test, tiny_spec, two_sites, viaduct, wait_for,
+                     workspace)
 
+SLOW = "worker-reduce:slow:20"
 SIZES = {"present": "sizeof(struct viaduct_config)", "first": "offsetof(struct viaduct_config, optimizer)"}
 
 
@@ -20,7 +23,7 @@ def build(w, name, size):
 def job_of(w, name, sites, steps=12):
     directory = Path(w) / name
     directory.mkdir()
-    return spec(directory, sites=sites, train={"steps": steps, "batch": 64, "lanes": 4, "optimizer": {"name": "sgd", "lr": 0.3}, "seed": 3},
+    return tiny_spec(directory, sites=sites, train={"steps": steps, "batch": 64, "lanes": 4, "optimizer": {"name": "sgd", "lr": 0.3}, "seed": 3},
                 checkpoint={"every": "6 steps"}), directory / "r"
 
 
@@ -70,15 +73,17 @@ def own_values(run_dir):
 
 def killed(w, program):
     """The coordinator is killed: the lines before keep their values."""
-    job, run_dir = job_of(w, "killed", two_sites(1, 1), steps=3000)
-    p = start(job, run_dir, "--worker", str(program))
-    wait_for(lambda: (run_dir / "metrics.jsonl").exists() and len(lines_of(run_dir)) > 200)
+    job, run_dir = job_of(w, "killed", two_sites(1, 1), steps=400)
+    p = start(job, run_dir, "--worker", str(program), failpoint=SLOW)
+    wait_for(lambda: step_of(run_dir) > 200, 120)
     before = lines_of(run_dir)[:200]
     subprocess.run(["kill", "-9", str(processes(run_dir, "coordinator")[0][0])], check=True)
+    hurry(run_dir, SLOW)
     out, err = p.communicate(timeout=120)
     wrong = complete(run_dir, subprocess.CompletedProcess([], p.returncode, out, err))
     after = lines_of(run_dir)
-    test("a coordinator that is killed costs no values of earlier steps", not wrong and [m["values"] for m in after[:200]] == [m["values"] for m in before], wrong)
+    test("a coordinator that is killed costs no values of earlier steps", not wrong and events(run_dir, "restarted")
+         and [m["values"] for m in after[:200]] == [m["values"] for m in before], wrong)
 
 
 def starved(w, program):

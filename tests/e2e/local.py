@@ -4,7 +4,8 @@ import json
 import time
 from pathlib import Path
 
-from harness import complete, events, finish, one_site, pruned, report, run, spec, start, step_of, test, two_sites, viaduct, wait_for, workspace
+from harness import (TINY_CNN, complete, events, finish, one_site, paced, pruned, report, run, spec,
+                     start, step_of, test, two_sites, viaduct, wait_for, workspace)
 
 EVERY, STEPS = 8, 160
 LOCAL = {"between": {"mode": "local", "every": EVERY}}
@@ -17,6 +18,11 @@ def make(w, name, **top):
     folder = Path(w) / name
     folder.mkdir()
     return spec(folder, **{"train": TRAIN, "sync": LOCAL, "export": None, **top}), folder / "run"
+
+
+def make_tiny(w, name, **top):
+    """Where neither the loss nor the bytes are measured."""
+    return make(w, name, model=TINY_CNN, **top)
 
 
 def lines(directory):
@@ -49,22 +55,27 @@ def compare(w):
     test("bytes: three times those of a step in each round, as the moments cross too", 2.5 < each < 3.5, (share, each))
     a, b = (r["final"]["eval_loss"] for r in (plain, own))
     test("the evaluation loss is within 10 % of synchronous training", b / a < 1.1, (a, b))
-    return own["weights_sha256"]
+
+
+def undisturbed(w):
+    job, directory = make_tiny(w, "undisturbed")
+    wrong = complete(directory, run(job, directory))
+    return wrong or report(directory)["weights_sha256"]
 
 
 def layouts_and_deaths(w, wanted):
     for name, sites in (("two ranks a site", two_sites(2, 2)), ("two threads", two_sites(1, 1, 2)), ("one site, whose ranks hold the shards", one_site(2))):
-        job, directory = make(w, name.replace(" ", "-"), sites=sites)
+        job, directory = make_tiny(w, name.replace(" ", "-"), sites=sites)
         wrong = complete(directory, run(job, directory), wanted)
         test(f"{name}: the same weights", not wrong, wrong)
     for point in KILLS:
-        job, directory = make(w, point.replace(":", "-"))
-        wrong = complete(directory, run(job, directory, failpoint=point), wanted)
+        job, directory = make_tiny(w, point.replace(":", "-"))
+        wrong = complete(directory, run(job, directory, failpoint=paced(point)), wanted)
         test(f"{point}: the same weights", not wrong and report(directory)["restarts"], wrong or "nothing was killed")
 
 
 def stop_and_resume(w, wanted):
-    job, directory = make(w, "stopped", train=dict(TRAIN, epochs=None), checkpoint={"every": "50 steps"})
+    job, directory = make_tiny(w, "stopped", train=dict(TRAIN, epochs=None), checkpoint={"every": "50 steps"})
     process = start(job, directory, failpoint="worker-reduce:slow:200")
     wait_for(lambda: step_of(directory) >= 70 and events(directory, "checkpoint"))
     began = time.time()
@@ -93,7 +104,7 @@ def other_optimizers(w):
         wrong = complete(directory, run(job, directory))
         losses.append(report(directory).get("final", {}).get("eval_loss", 0))
     test("SGD with momentum: within 20 % of synchronous training", not wrong and losses[1] / losses[0] < 1.2, wrong or losses)
-    job, directory = make(w, "pruned", export={"prune": {"sparsity": 0.5, "epochs": 2}, "to": ["onnx"]})
+    job, directory = make_tiny(w, "pruned", export={"prune": {"sparsity": 0.5, "epochs": 2}, "to": ["onnx"]})
     wrong = pruned(directory, run(job, directory), None, None, 0.5)
     test("pruned: half of the weights are zero, and stay so", not wrong, wrong)
 
@@ -101,7 +112,7 @@ def other_optimizers(w):
 def long_rounds(w):
     """An epoch has 32 steps."""
     sync = {"between": {"mode": "local", "every": 70, "growth": 0, "span_epochs": True}}
-    job, directory = make(w, "span", sync=sync, train=dict(TRAIN, steps=100))
+    job, directory = make_tiny(w, "span", sync=sync, train=dict(TRAIN, steps=100))
     wrong = complete(directory, run(job, directory))
     ends = [(m["step"], m["epoch"]) for m in lines(directory)]
     test("span_epochs: rounds cross epochs, and the last one is short",
@@ -134,7 +145,8 @@ def bytes_between_sites(w):
 
 def main():
     with workspace() as w:
-        wanted = compare(w)
+        compare(w)
+        wanted = undisturbed(w)
         layouts_and_deaths(w, wanted)
         stop_and_resume(w, wanted)
         other_optimizers(w)

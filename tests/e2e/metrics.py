@@ -1,4 +1,5 @@
 """Metrics: clean by promtool, scraped by a real Prometheus over a kill of the coordinator and over TLS; alert rules and dashboard hold together with them."""
+import functools
 import json
 import os
 import re
@@ -13,12 +14,16 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from harness import (ROOT, environment, events, finish, logs, one_site, processes, report, run, skip, spec, start, step_of, test, two_sites, viaduct, wait_for,
-                     workspace)
+import harness
+from harness import (ROOT, environment, events, finish, logs, one_site, paced, processes, report,
+                     run, skip, start, step_of, test, tiny_spec, two_sites, viaduct, workspace)
 from shippers import check_shippers
 
 MONITORING = ROOT / "report" / "monitoring"
 LONG = {"steps": 1000000, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.001}}
+
+# Prometheus scrapes twice a second, and each query costs CPU.
+wait_for = functools.partial(harness.wait_for, every=0.25)
 
 
 def promtool(*words, text=None):
@@ -260,8 +265,8 @@ def over_tls(run_dir, port, name, server_name="viaduct-metrics"):
 
 
 def remote(p, w, taken):
-    job, run_dir = spec(w, sites=one_site(1), train=LONG, name="remote", coordinator={"listen": "127.0.0.1:0", "metrics": f"0.0.0.0:{taken}"}), Path(w) / "remote"
-    process = start(job, run_dir)
+    job, run_dir = tiny_spec(w, sites=one_site(1), train=LONG, name="remote", coordinator={"listen": "127.0.0.1:0", "metrics": f"0.0.0.0:{taken}"}), Path(w) / "remote"
+    process = start(job, run_dir, failpoint=paced(lane_ms=15))
     url = wait_for(lambda: step_of(run_dir) > 3 and url_of(run_dir))
     said = events(run_dir, "metrics")
     port = int((url or ":0/").split(":")[-1].split("/")[0])
@@ -308,7 +313,7 @@ def ended(process, run_dir):
 def failed(w):
     """A loss that is not finite ends a run: its last values say so, and its place stays, so that Prometheus finds nobody there."""
     hot = dict(LONG, optimizer={"name": "sgd", "lr": 1e6})
-    job, run_dir = spec(w, sites=one_site(1), train=hot, name="hot", coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"}), Path(w) / "hot"
+    job, run_dir = tiny_spec(w, sites=one_site(1), train=hot, name="hot", coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"}), Path(w) / "hot"
     result = run(job, run_dir)
     text = (run_dir / "metrics.prom").read_text() if (run_dir / "metrics.prom").exists() else ""
     test("a failed run keeps its place and says failed", result.returncode == 3 and "NaN or infinite" in result.stderr and 'phase="failed"} 1' in text
@@ -322,9 +327,9 @@ def main():
             skip("metrics and a real Prometheus", f"{missing[0]} is not installed (Debian: prometheus)")
             finish()
         rules(w)
-        job = spec(w, sites=two_sites(1, 1), train=LONG, coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"})
+        job = tiny_spec(w, sites=two_sites(1, 1), train=LONG, coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"})
         run_dir = Path(w) / "run"
-        process = start(job, run_dir)
+        process = start(job, run_dir, failpoint=paced(lane_ms=15))
         url = wait_for(lambda: step_of(run_dir) >= 25 and url_of(run_dir))
         if not test("a run shows metrics", bool(url), logs(run_dir)):
             finish()

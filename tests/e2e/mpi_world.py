@@ -7,7 +7,9 @@ import signal
 import subprocess
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, environment, events, finish, kill_all, processes, reference, report, skip, spec, step_of, test, wait_for, workspace)
+from harness import (PROGRAM, ROOT, complete, environment, events, finish, hurry, kill_all, paced,
+                     processes, reference, report, skip, step_of, test, tiny_spec, wait_for,
+                     workspace)
 from net import Nat, inside, reason_not
 
 # A lease that nothing here waits for: whatever is noticed was seen.
@@ -15,13 +17,13 @@ PATIENCE = {"VIADUCT_LEASE_MS": "120000", "VIADUCT_RELAUNCH_MS": "30000"}
 OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1", "OMPI_MCA_rmaps_base_oversubscribe": "1", "OMPI_MCA_btl_tcp_if_include": "lo",
             "OMPI_MCA_oob_tcp_if_include": "lo"}
 FOREVER = 1000000
+SLOW = paced(lane_ms=20)     # until a test has played its part: the run lasts on any machine
 
 
 def job_of(folder, steps, sites, **top):
     train = {"steps": steps, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
-    keys = {"train": train, "sites": sites, "export": None, "checkpoint": {"every": "500 steps"},
-            "model": {"family": "cnn", "classes": 10, "input": [1, 28, 28], "channels": [4, 8], "hidden": 16}}
-    return spec(folder, **{**keys, **top})
+    keys = {"train": train, "sites": sites, "export": None, "checkpoint": {"every": "500 steps"}}
+    return tiny_spec(folder, **{**keys, **top})
 
 
 class Worlds:
@@ -35,7 +37,7 @@ class Worlds:
                           coordinator={"listen": self.address, "address": self.address})
         self.run_dir, self.edge_dir = self.folder / "run", self.folder / "edge"
         self.token = self.run_dir / "state" / "tokens" / "edge.token"
-        self.run = self.start("home", self.mpirun(2, "--dir", self.run_dir), slow="worker-lanes:slow:10")   # lasts long enough on any machine
+        self.run = self.start("home", self.mpirun(2, "--dir", self.run_dir), slow=SLOW)
         wait_for(lambda: step_of(self.run_dir) > 20 or self.run.poll() is not None)
 
     def mpirun(self, ranks, *words, job=None):
@@ -118,11 +120,11 @@ def come_again(w, said):
 
 
 def life_of_a_second_world(folder, nat):
-    w = Worlds(folder / "two", nat, 7351, 2500)
+    w = Worlds(folder / "two", nat, 7351, 1500)
     try:
         wanted = reference(w.job)
         edge = w.join(2)
-        test("an MPI world joins the run of another, with its own number of ranks", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(2))), w.story() + said_by(edge))
+        test("an MPI world joins the run of another, with its own number of ranks", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(2), every=0.2)), w.story() + said_by(edge))
         first = step_of(w.run_dir)
         wait_for(lambda: step_of(w.run_dir) > first + 100)
         kill(workers(w.edge_dir, "edge")[1])
@@ -135,14 +137,14 @@ def life_of_a_second_world(folder, nat):
         wait_for(lambda: step_of(w.run_dir) > first + 50)
 
         edge = come_again(w, err)
-        test("that line brings it back: no second token", edge and bool(w.waits("site joined", 2) and wait_for(lambda: w.up(2))), w.story() + said_by(edge))
+        test("that line brings it back: no second token", edge and bool(w.waits("site joined", 2) and wait_for(lambda: w.up(2), every=0.2)), w.story() + said_by(edge))
         kill(mpirun_of(edge), signal.SIGTERM)
         _code, err = end_of(edge)
         test("mpirun is told to end: the site leaves in good order", bool(w.waits("site left", 2)) and len(events(w.run_dir, "dead")) == 1, w.story())
 
         edge = w.join(2)
         w.waits("site joined", 3)
-        wait_for(lambda: w.up(2))
+        wait_for(lambda: w.up(2), every=0.2)
         late = supervisor_of(w.edge_dir)
         kill(late, signal.SIGSTOP)
         kill(mpirun_of(edge), signal.SIGTERM)
@@ -153,13 +155,14 @@ def life_of_a_second_world(folder, nat):
 
         edge = w.join(1)
         w.waits("site joined", 4)
-        wait_for(lambda: w.up(1))
+        wait_for(lambda: w.up(1), every=0.2)
         kill(mpirun_of(edge), signal.SIGUSR1)
         code, err = end_of(edge)
         test("SIGUSR1 lets it leave in its own time: exit 0", code == 0 and bool(w.waits("site left", 4)), f"{code} {err} {w.story()}")
 
         edge = w.join(3)
-        test("it comes with three ranks to stay", bool(w.waits("site joined", 5) and wait_for(lambda: w.up(3))), w.story() + said_by(edge))
+        test("it comes with three ranks to stay", bool(w.waits("site joined", 5) and wait_for(lambda: w.up(3), every=0.2)), w.story() + said_by(edge))
+        hurry(w.run_dir, SLOW)
         code, err = end_of(w.run)
         result = type("R", (), {"returncode": code, "stderr": err})()
         wrong = complete(w.run_dir, result, wanted)
@@ -188,7 +191,7 @@ def refusals(folder, nat):
         code, err = w.refused(w.mpirun(2, *w.edge_words(), "train.optimizer.lr=0.5"))
         test("a spec that differs: exit 2, names the key and both values", code == 2 and "train.optimizer.lr is 0.05 in the run and 0.5 here" in err, f"{code} {err}")
         plain = w.start("edge", [PROGRAM, "run", w.job, *map(str, w.edge_words())])
-        test("without mpirun the same words join as plain processes; the token is not asked for again", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(1))), w.story())
+        test("without mpirun the same words join as plain processes; the token is not asked for again", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(1), every=0.2)), w.story())
         code, err = w.refused(w.mpirun(2, *w.edge_words()))
         test("a second start of the site: exit 6", code == 6 and "in use" in err, f"{code} {err}")
         kill(plain.pid, signal.SIGINT)
@@ -221,10 +224,10 @@ def exit_codes(folder):
 def launched_by_an_agent(folder):
     where = folder / "agent"
     where.mkdir()
-    job = job_of(where, 2000, [{"name": "home", "via": "mpirun", "ranks": 2, "ps_shards": 1}, {"name": "cloud", "via": "local", "ranks": 1, "ps_shards": 1}])
+    job = job_of(where, 800, [{"name": "home", "via": "mpirun", "ranks": 2, "ps_shards": 1}, {"name": "cloud", "via": "local", "ranks": 1, "ps_shards": 1}])
     run_dir = where / "run"
     wanted = reference(job)
-    p = subprocess.Popen([PROGRAM, "run", job, "--dir", str(run_dir)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment(**PATIENCE), cwd=ROOT,
+    p = subprocess.Popen([PROGRAM, "run", job, "--dir", str(run_dir)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment(SLOW, **PATIENCE), cwd=ROOT,
                          start_new_session=True)
 
     def gang():
@@ -236,12 +239,12 @@ def launched_by_an_agent(folder):
         return wait_for(lambda: (step_of(run_dir) >= at and len(gang()[0]) == 2) or p.poll() is not None)
 
     try:
-        works(100)
+        works(20)
         before = gang()[0]
         kill(before[1])
         relaunched = wait_for(lambda: len(events(run_dir, "dead")) == 1 and len(gang()[0]) == 2 and not set(gang()[0]) & set(before))
         test("an agent launches its gang with mpirun, and again when a rank was killed", bool(relaunched), events(run_dir, "dead"))
-        works(step_of(run_dir) + 200)
+        works(step_of(run_dir) + 50)
         before, mpirun = gang()
         left = shared_files(before)
         kill(mpirun)
@@ -250,7 +253,7 @@ def launched_by_an_agent(folder):
             Path(f).unlink(missing_ok=True)
         again = wait_for(lambda: len(events(run_dir, "dead")) == 2 and len(gang()[0]) == 2)
         test("mpirun killed: its ranks die with it, and another world comes", bool(gone and again), events(run_dir, "dead"))
-        works(step_of(run_dir) + 200)
+        works(step_of(run_dir) + 50)
         before, mpirun = gang()
         returns = len(events(run_dir, "back"))
         kill([pid for pid, words in processes(run_dir, "agent") if "home" in words][0])
@@ -258,6 +261,7 @@ def launched_by_an_agent(folder):
         first = step_of(run_dir)
         wait_for(lambda: step_of(run_dir) > first + 50)
         test("the agent killed: the next one adopts the world, nobody is started again", gang() == (before, mpirun) and len(events(run_dir, "dead")) == 2, events(run_dir, "dead"))
+        hurry(run_dir, SLOW)
         code, err = end_of(p)
         wrong = complete(run_dir, type("R", (), {"returncode": code, "stderr": err})(), wanted)
         test("complete, the weights of one process", not wrong, wrong)

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import browser
-from harness import finish, logs, report, run, skip, spec, test, two_sites, viaduct, workspace
+from harness import (finish, logs, report, run, skip, spec, test, tiny_spec, two_sites, viaduct,
+                     workspace)
 
 HOSTILE = '</script><script>window.hacked=1</script><img src=x onerror="window.hacked=1">&amp;\u2028"\''
 LIMIT_BYTES = 500_000
@@ -117,7 +118,7 @@ def holds(b, path, name):
 
 def a_real_run(b, w):
     directory = w / "real"
-    job = spec(w, sites=two_sites(2, 1))
+    job = tiny_spec(w, sites=two_sites(2, 1))
     result = run(job, directory)
     path = directory / "report.html"
     if not test("a run ends with its page", result.returncode == 0 and path.exists(), result.stderr[-1500:] + logs(directory)):
@@ -155,7 +156,7 @@ def a_real_run(b, w):
 
 def one_that_prunes(b, w):
     directory = w / "pruned"
-    result = run(spec(w, export={"to": ["onnx"], "prune": {"sparsity": 0.5, "epochs": 1}}), directory)
+    result = run(tiny_spec(w, export={"to": ["onnx"], "prune": {"sparsity": 0.5, "epochs": 1}}), directory)
     if not test("a run that prunes has a page", result.returncode == 0, result.stderr[-1500:] + logs(directory)):
         return
     holds(b, directory / "report.html", "a run that prunes")

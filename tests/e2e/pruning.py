@@ -2,7 +2,9 @@
 import json
 from pathlib import Path
 
-from harness import complete, events, exported, finish, kill_all, one_site, pruned, reference, report, run, spec, start, step_of, test, two_sites, viaduct, wait_for, workspace
+from harness import (complete, events, exported, finish, kill_all, one_site, paced, pruned,
+                     reference, report, run, start, test, tiny_spec, two_sites, viaduct, wait_for,
+                     workspace)
 
 HOW = {"sparsity": 0.8, "epochs": 2}      # 64 steps, after 40 of training
 TRAIN = {"steps": 40, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
@@ -12,7 +14,7 @@ def folder(w, name, prune, sites):
     f = Path(w) / name
     f.mkdir()
     export = {"to": ["onnx", "safetensors"], **({"prune": prune} if prune else {})}
-    return spec(f, train=TRAIN, sites=sites, export=export), f / "run"
+    return tiny_spec(f, train=TRAIN, sites=sites, export=export), f / "run"
 
 
 def undisturbed(w):
@@ -33,7 +35,7 @@ def undisturbed(w):
 
 def cut_and_resumed(w, wanted, weights):
     job, run_dir = folder(w, "cut", HOW, two_sites(2, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced(lane_ms=10))
     wait_for(lambda: any(e["step"] > 40 for e in events(run_dir, "checkpoint")))   # durable; the next comes 20 steps later
     kill_all(run_dir)
     p.communicate(timeout=60)

@@ -7,11 +7,14 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, has_exited, kill_all, logs, one_site, paused_pids, processes, reference, report, run, skip, spec, start, step_of, test, thread_states,
-                     two_sites, viaduct, wait_for, workspace)
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, has_exited,
+                     kill_all, logs, one_site, paced, paused_pids, processes, reference, report,
+                     run, skip, spec, start, step_of, test, thread_states, tiny_spec, two_sites,
+                     viaduct, wait_for, workspace)
 
 AS_ROOT = "--allow-run-as-root " if os.geteuid() == 0 else ""   # what Open MPI demands
 LONG = {"steps": 150, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
@@ -21,12 +24,12 @@ LONG = {"steps": 150, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True
 def folder(w, name, **keys):
     f = Path(w) / name
     f.mkdir()
-    return spec(f, train=LONG, **keys), f / "run"
+    return tiny_spec(f, train=LONG, **keys), f / "run"
 
 
 def stop_and_resume(w, wanted):
     job, run_dir = folder(w, "stop", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 30)
     status = viaduct("status", run_dir, "--json")
     test("status tells the step of a running run", status.returncode == 0 and json.loads(status.stdout).get("step", 0) > 0, status.stdout + status.stderr)
@@ -99,7 +102,7 @@ def stopped_while_finishing(w, wanted):
 def stop_outlives_the_coordinator(w):
     """The coordinator dies between `stop` and the end: the next one ends the run all the same."""
     job, run_dir = folder(w, "stop-again", sites=two_sites(1, 1))
-    p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps", failpoint="coordinator-checkpoint:kill")
+    p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps", failpoint=paced("coordinator-checkpoint:kill"))
     wait_for(lambda: step_of(run_dir) >= 20)
     stopped = viaduct("stop", run_dir)
     restarted = events(run_dir, "restarted")
@@ -134,7 +137,7 @@ def stopped_with_a_hung_agent(w, wanted):
 
 def interrupted_twice(w, wanted):
     job, run_dir = folder(w, "twice", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint="coordinator-checkpoint:stop:2")   # the save would never come
+    p = start(job, run_dir, failpoint=paced("coordinator-checkpoint:stop:2"))   # the save would never come
     wait_for(lambda: step_of(run_dir) >= 40)
     p.send_signal(signal.SIGINT)
     wait_for(lambda: (run_dir / "state/stop").exists() and thread_states(p.pid) == {"S"})   # the request is synced
@@ -192,7 +195,7 @@ def published_late(w):
 def rates_after_restart(w):
     """A coordinator that restarts hears at once what everyone has sent so far: that is no rate."""
     job, run_dir = folder(w, "rates", sites=two_sites(1, 1))
-    p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps")
+    p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps", failpoint=paced(lane_ms=10))
     wait_for(lambda: (report(run_dir).get("wan") or {}).get("bytes_sent") and report(run_dir)["wall_seconds"] > 10)
     sent = report(run_dir)["wan"]["bytes_sent"]
     for pid, _words in processes(run_dir, "coordinator"):
@@ -212,7 +215,7 @@ def rates_after_restart(w):
 
 def power_cut(w, wanted):
     job, run_dir = folder(w, "power", sites=two_sites(2, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -226,7 +229,7 @@ def power_cut(w, wanted):
 
 def damaged(w, wanted):
     job, run_dir = folder(w, "damage", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -244,7 +247,7 @@ def damaged(w, wanted):
 
 def only_copy(w):
     job, run_dir = folder(w, "only", sites=one_site(1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -256,7 +259,7 @@ def only_copy(w):
 
 def supervisor_killed(w, wanted):
     job, run_dir = folder(w, "supervisor", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 30)
     os.kill(p.pid, signal.SIGKILL)
     p.communicate(timeout=30)
@@ -294,7 +297,7 @@ def log_tail_lost(w, wanted):
 def log_damaged(w, wanted):
     """decisions.db cannot be read any more: the newest checkpoint is enough."""
     job, run_dir = folder(w, "log", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -312,7 +315,7 @@ def mpi_rank_killed(w, wanted):
         return
     job, run_dir = folder(w, "mpi", sites=one_site(2))
     command = ["mpirun", "-n", "2", PROGRAM, "run", job, "--dir", str(run_dir)]
-    env = environment(OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl_tcp_if_include="lo",
+    env = environment(paced(), OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl_tcp_if_include="lo",
                       OMPI_MCA_oob_tcp_if_include="lo", VIADUCT_LEASE_MS="2000")
     p = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env, cwd=ROOT, start_new_session=True)
     wait_for(lambda: step_of(run_dir) >= 50)
@@ -380,7 +383,7 @@ def own_trainer(w):
 def export_again(w, wanted):
     """`viaduct export RUN`: the stage after training alone; what is missing comes back, byte for byte."""
     job, run_dir = folder(w, "export", sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 30)
     busy = viaduct("export", run_dir)
     test("export of a running run is refused", busy.returncode == 6 and "is running" in busy.stderr, busy.stderr)
@@ -432,7 +435,7 @@ def full_disk(w):
         skip("a full disk: exit 3, the file is named", "cannot mount a small tmpfs here")
         return
     try:
-        job, _ = folder(w, "full", sites=two_sites(1, 1))
+        job = spec(tempfile.mkdtemp(dir=w), train=LONG)   # its checkpoints are larger than the disk
         result = run(job, small / "run")
         error = str(report(small / "run").get("error")) + result.stderr
         test("a full disk: exit 3, the file is named", result.returncode == 3 and "No space left" in error, f"{result.returncode} {error[-800:]}")

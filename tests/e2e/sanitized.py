@@ -4,7 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from harness import ROOT, complete, finish, one_site, reference, spec, test, two_sites, workspace
+from harness import (ROOT, complete, finish, one_site, reference, test, tiny_spec, two_sites,
+                     workspace)
 
 DOORS = [dict(site, door="127.0.0.1:0") for site in two_sites(1, 1)]
 BUILDS = [("tsan", "TSAN_OPTIONS", two_sites(2, 1, 2), None), ("tsan", "TSAN_OPTIONS", one_site(2, 2), None),
@@ -12,7 +13,7 @@ BUILDS = [("tsan", "TSAN_OPTIONS", two_sites(2, 1, 2), None), ("tsan", "TSAN_OPT
           ("asan", "ASAN_OPTIONS", one_site(2, 2), "worker-contribute:kill:9")]
 
 with workspace() as w:
-    job = spec(w, export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}})
+    job = tiny_spec(w, export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}})
     wanted = reference(job)
     for i, (mode, variable, sites, failpoint) in enumerate(BUILDS):
         program = ROOT / "build" / mode / "viaduct"

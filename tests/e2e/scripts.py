@@ -14,6 +14,7 @@ from harness import (PROGRAM, ROOT, complete, driver, environment, events, finis
                      wait_for, workspace)
 
 SHORT = {"steps": 40, "batch": 64, "lanes": 4, "optimizer": {"name": "sgd", "lr": 0.1}}
+SLOW = "worker-reduce:slow:20"   # of a run without an end
 SCRIPT = """import os, subprocess, sys, time
 import helper
 {before}
@@ -70,7 +71,7 @@ def code_behind_the_loop(w):
     test("... also when the export fails", result.returncode == 3 and saved.exists() and report(run_dir).get("status") == "failed", f"{result.stderr[-900:]}\n{logs(run_dir)}")
     saved = Path(w) / "saved-stop"
     job, run_dir = folder(w, "behind-stop", after=after.format(saved), sites=two_sites(1, 1), train=dict(SHORT, steps=1000000))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 20)
     p.send_signal(signal.SIGINT)
     code, err, _took = ends(p)
@@ -130,7 +131,7 @@ def long_error(w):
 def printed(w):
     """`viaduct logs` has what scripts print, at its time, also of a rank that was killed."""
     job, run_dir = folder(w, "printed", before="print('one\\rtwo\\rthree'); print('error\\x1b[31m', file=sys.stderr)", train=dict(SHORT, steps=1000000), sites=two_sites(1, 1))
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 5)
     pid = int(viaduct("logs", run_dir, "--who", "agent", "onprem").stdout.split("launched worker onprem/0 (pid ")[1].split(",")[0])
     (job.parent / "train.py").touch()
@@ -187,13 +188,13 @@ def joined(w):
     port = free_ports(1)[0]
     job, run_dir = folder(w, "joined", train=dict(SHORT, steps=1000000), coordinator={"listen": f"127.0.0.1:{port}", "address": f"127.0.0.1:{port}"},
                           sites=[{"name": "home", "via": "local"}, {"name": "edge", "via": "join"}])
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 5)
     edge = Path(w) / "edge"
     j = subprocess.Popen([PROGRAM, "join", "--token", str(run_dir / "state/tokens/edge.token"), "--dir", str(edge)], cwd=w, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
                          env=environment(), start_new_session=True)
     came = wait_for(lambda: (edge / "log/worker-edge-0.out").exists() and "place edge 0" in (edge / "log/worker-edge-0.out").read_text(), 30)
-    works = wait_for(lambda: json.loads(viaduct("status", run_dir, "--json").stdout or "{}").get("sites", [{}, {}])[1].get("up") == 1, 30)
+    works = wait_for(lambda: json.loads(viaduct("status", run_dir, "--json").stdout or "{}").get("sites", [{}, {}])[1].get("up") == 1, 30, 0.2)
     test("a machine that joins runs the script that it got", came and works and (edge / "script/helper.py").exists(), logs(edge))
     p.send_signal(signal.SIGINT)
     code, err, _took = ends(p)

@@ -12,8 +12,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, driver, environment, events, finish, free_ports, kill_all, logs, one_site, paused_pids, processes, report, run, skip, spec, start, step_of, test, two_sites,
-                     viaduct, wait_for, workspace)
+from harness import (PROGRAM, ROOT, driver, environment, events, finish, free_ports, kill_all, logs,
+                     one_site, paced, paused_pids, processes, report, run, skip, spec, start,
+                     step_of, test, two_sites, viaduct, wait_for, workspace)
 
 TINY = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": 16}
 ENDLESS = {"steps": 1000000, "batch": 64, "lanes": 4, "seed": 1, "optimizer": {"name": "adamw", "lr": 0.001}}
@@ -63,7 +64,7 @@ def two_at_once(w):
     """A terminal signals the whole group, and a wrapper passes the same signal on: one wish."""
     for first, second in ((signal.SIGINT, signal.SIGINT), (signal.SIGTERM, signal.SIGINT)):
         job, run_dir = folder(w, f"twice-{first.name}-{second.name}")
-        p = start(job, run_dir)
+        p = start(job, run_dir, failpoint=paced())
         wait_for(lambda: step_of(run_dir) >= 50)
         p.send_signal(first)
         wait_for(lambda: not is_pending(p.pid, first), every=0.001)   # of two pending signals, the lower number comes first
@@ -75,7 +76,7 @@ def to_everyone(w):
     """As a service manager, a CI runner or a closed session does."""
     for name, signo, sites in (("one site", signal.SIGTERM, one_site(2)), ("two sites", signal.SIGTERM, two_sites(1, 1)), ("one site", signal.SIGHUP, one_site(1))):
         job, run_dir = folder(w, f"all-{signo.name}-{len(sites)}", sites=sites)
-        p = start(job, run_dir)
+        p = start(job, run_dir, failpoint=paced())
         wait_for(lambda: step_of(run_dir) >= 50)
         signal_all(run_dir, signo)
         saved(f"{signo.name} to every process, {name}", run_dir, p, 128 + signo, 50)
@@ -84,7 +85,7 @@ def to_everyone(w):
 def again_later(w):
     """Who asks again after a second does not want to wait for what cannot be saved."""
     job, run_dir = folder(w, "again")
-    p = start(job, run_dir, failpoint="coordinator-checkpoint:stop")
+    p = start(job, run_dir, failpoint=paced("coordinator-checkpoint:stop"))
     wait_for(lambda: step_of(run_dir) >= 20)
     p.send_signal(signal.SIGTERM)
     wait_for(lambda: paused_pids(run_dir, "coordinator"))
@@ -106,7 +107,7 @@ def drain(terminal):
 def closed_terminal(w):
     job, run_dir = folder(w, "terminal")
     terminal, inside = pty.openpty()
-    p = subprocess.Popen(["setsid", "--ctty", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(), stdin=inside, stdout=inside, stderr=inside)
+    p = subprocess.Popen(["setsid", "--ctty", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(paced()), stdin=inside, stdout=inside, stderr=inside)
     os.close(inside)
     os.set_blocking(terminal, False)
     wait_for(lambda: drain(terminal) or step_of(run_dir) >= 50)
@@ -120,7 +121,7 @@ def closed_terminal(w):
 
 def nohup(w):
     job, run_dir = folder(w, "nohup", train=dict(ENDLESS, steps=600))
-    p = subprocess.Popen(["env", "--ignore-signal=HUP", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(), stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    p = subprocess.Popen(["env", "--ignore-signal=HUP", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(paced(lane_ms=1)), stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     wait_for(lambda: step_of(run_dir) >= 20)
     signal_all(run_dir, signal.SIGHUP)
     code = p.wait(timeout=60)
@@ -148,7 +149,7 @@ def mpirun(w):
         skip("SIGTERM to mpirun", "no MPI plugin was built")
         return
     job, run_dir = folder(w, "mpi", sites=[{"name": "onprem", "via": "mpirun", "ranks": 2, "ps_shards": 0}])
-    env = environment(OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1")
+    env = environment(paced(), OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1")
     p = subprocess.Popen(["mpirun", "-n", "2", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     wait_for(lambda: step_of(run_dir) >= 50)
     p.terminate()
@@ -224,7 +225,7 @@ def visitor(w):
     port = free_ports(1)[0]
     address = f"127.0.0.1:{port}"
     job, run_dir = folder(w, "home", sites=[{"name": "home", "via": "local", "ranks": 1}, {"name": "edge", "via": "join"}], coordinator={"listen": address, "address": address})
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 10)
     for how in ("drain", "signals", "everyone"):
         there = Path(w) / "edge"
@@ -276,7 +277,7 @@ def traced(w):
 def second_start(w):
     """A run that trains is not waited for; a folder without a run gets no advice to resume."""
     job, run_dir = folder(w, "second")
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 20)
     for more in ([], ["--resume"]):
         begin = time.time()
@@ -299,7 +300,7 @@ def second_start(w):
 def suspended(w):
     """Ctrl-Z stops only `viaduct run`: the run trains on, and could not end."""
     job, run_dir = folder(w, "suspended")
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=paced())
     wait_for(lambda: step_of(run_dir) >= 20)
     p.send_signal(signal.SIGSTOP)         # a session without a shell ignores SIGTSTP
     said = f"`viaduct run` (process {p.pid}) is suspended"
@@ -314,11 +315,11 @@ def suspended(w):
     test("stop continues it, so that it can end", r.returncode == 0 and "SIGCONT" in r.stderr and "stopped" in r.stderr, f"{r.returncode} {r.stderr}")
     ends = wait_for(lambda: p.poll() is not None, 20)
     test("and nothing lives on", ends and not processes(run_dir), processes(run_dir))
-    p = start(job, run_dir, "--resume", f"train.steps={step_of(run_dir) + 300}")
+    p = start(job, run_dir, "--resume", f"train.steps={step_of(run_dir) + 300}", failpoint=paced())
     wait_for(lambda: events(run_dir, "resumed") or report(run_dir).get("status") == "running")
     p.send_signal(signal.SIGSTOP)
     wait_for(lambda: report(run_dir).get("status") == "completed")
-    r = wait_for(lambda: (s := viaduct("status", run_dir).stdout) and "completed" in s and s, 20)
+    r = wait_for(lambda: (s := viaduct("status", run_dir).stdout) and "completed" in s and s, 20, 0.2)
     test("a run that completes meanwhile: status says both", r and f"kill -CONT {p.pid}" in r, viaduct("status", run_dir).stdout)
     p.send_signal(signal.SIGCONT)
     test("and it ends once it is continued", p.wait(timeout=30) == 0)
@@ -327,7 +328,7 @@ def suspended(w):
 def deleted(w):
     for how, act in (("deleted", lambda d: shutil.rmtree(d, ignore_errors=True)), ("moved", lambda d: d.rename(f"{d}-moved"))):
         job, run_dir = folder(w, how, checkpoint={"every": "100 steps"})
-        p = start(job, run_dir)
+        p = start(job, run_dir, failpoint=paced())
         wait_for(lambda d=run_dir: step_of(d) >= 20)
         begin = time.time()
         act(run_dir)

@@ -10,13 +10,14 @@ import traceback
 from pathlib import Path
 
 import sever
-from harness import (PROGRAM, ROOT, environment, events, finish, logs, processes, report, skip, spec, start, step_of, test, two_sites, viaduct, wait_for,
-                     workspace)
+from harness import (PROGRAM, ROOT, environment, events, finish, logs, paced, processes, report,
+                     skip, spec, start, step_of, test, two_sites, viaduct, wait_for, workspace)
 from net import Tunnel, inside, reason_not
 
 GOES_ON_S = 60
 MODEL = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": [16]}
 TRAIN = {"steps": 10000000, "batch": 32, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05}}
+SLOW = paced(lane_ms=20)    # a run that is not held up waits for the others without CPU
 
 # A rank that believes to be on a host of its own: the ranks of a site then sum over links.
 TRAINER = """#!/bin/sh
@@ -68,7 +69,7 @@ class Run(Case):
         self.directory = folder / "run"
         job = spec(folder, sites=two_sites(ranks, 1), model=MODEL, train=TRAIN, export=None, checkpoint={"every": "100000 steps"})
         more = ["--worker", str(folder / "trainer")] if ranks > 1 else []
-        self.process = start(job, self.directory, *more, VIADUCT=PROGRAM)
+        self.process = start(job, self.directory, *more, failpoint=SLOW, VIADUCT=PROGRAM)
 
     def cut(self):
         wait_for(lambda: step_of(self.directory) >= 20)
@@ -114,7 +115,7 @@ class Hung(Case):
         folder.mkdir()
         self.directory = folder / "run"
         job = spec(folder, sites=two_sites(1, 1), model=MODEL, train=TRAIN, export=None, checkpoint={"every": "100000 steps"})
-        self.process = start(job, self.directory)
+        self.process = start(job, self.directory, failpoint=SLOW)
 
     def cut(self):
         wait_for(lambda: step_of(self.directory) >= 20)
@@ -156,7 +157,7 @@ class Joined(Case):
 
     def begin(self, where, *args):
         with open(self.directory.parent / f"{args[0]}.out", "w") as out:
-            return subprocess.Popen(inside(where, PROGRAM, *map(str, args)), stdout=out, stderr=out, env=environment(VIADUCT_LEASE_MS=str(self.lease_ms)), cwd=ROOT, start_new_session=True)
+            return subprocess.Popen(inside(where, PROGRAM, *map(str, args)), stdout=out, stderr=out, env=environment(SLOW, VIADUCT_LEASE_MS=str(self.lease_ms)), cwd=ROOT, start_new_session=True)
 
     def story(self):
         return "\n".join([story(self.directory), story(self.edge), *(f.read_text()[-600:] for f in self.directory.parent.glob("*.out"))])

@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from harness import (complete, events, finish, one_site, paused_pids, processes, report, run, spec,
-                     start, test, viaduct, wait_for, workspace)
+from harness import (complete, events, finish, one_site, paused_pids, processes, report, run, start,
+                     test, tiny_spec, viaduct, wait_for, workspace)
 
 TRAIN = {"steps": 60, "batch": 32, "lanes": 2, "seed": 7,
          "optimizer": {"name": "adamw", "lr": 0.005, "schedule": "cosine"}}
@@ -19,7 +19,7 @@ def make(w, name, **top):
     folder = Path(w) / name
     folder.mkdir()
     keys = {"train": TRAIN, "sync": SYNC, "export": None, "checkpoint": {"ram_every": 3}, **top}
-    return spec(folder, **keys), folder / "run"
+    return tiny_spec(folder, **keys), folder / "run"
 
 
 def worker_logs(directory):
@@ -136,7 +136,8 @@ def many_deaths(w):
                           sync={"between": {**SYNC["between"], "every": 60}})
     process = start(job, directory, failpoint="worker-step:slow:100")
     for step in (4, 9, 14, 19, 24):
-        wait_for(lambda: (status(directory).get("sites") or [{}])[-1].get("local_step", 0) >= step)
+        wait_for(lambda: (status(directory).get("sites") or [{}])[-1].get("local_step", 0) >= step,
+                 every=0.1)
         for pid, words in processes(directory, "worker"):
             if "cloud" in words:
                 os.kill(pid, signal.SIGKILL)

@@ -4,7 +4,8 @@ import os
 import signal
 from pathlib import Path
 
-from harness import complete, driver, finish, processes, reference, report, run, spec, start, step_of, test, two_sites, wait_for, workspace
+from harness import (complete, driver, finish, paced, processes, reference, report, run, spec,
+                     start, step_of, test, two_sites, wait_for, workspace)
 from narrow import crossed, narrow
 
 HIDDEN = [256, 512, 256]
@@ -42,7 +43,7 @@ def kill_one(directory, name, role, wanted):
     """A run in which one process of that role is killed; bytes beyond those of an undisturbed one, in parameters' bytes."""
     folder = folder_of(directory, name)
     narrow()
-    process = start(job_in(folder, two_sites(2, 2)), folder / "run")
+    process = start(job_in(folder, two_sites(2, 2)), folder / "run", failpoint=paced(lane_ms=10))
     wait_for(lambda: step_of(folder / "run") > STEPS // 3 or process.poll() is not None)
     os.kill(processes(folder / "run", role)[0][0], signal.SIGKILL)
     _out, err = process.communicate(timeout=60)

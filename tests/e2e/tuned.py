@@ -6,14 +6,15 @@ import struct
 import subprocess
 from pathlib import Path
 
-from harness import complete, driver, finish, one_site, report, run, spec, start, step_of, test, two_sites, wait_for, workspace
+from harness import (complete, driver, finish, one_site, report, run, start, step_of, test,
+                     tiny_spec, two_sites, wait_for, workspace)
 
 STEPS, BATCH, SEED = 40, 60, 7
 
 
 def job_in(folder, sites):
     folder.mkdir()
-    return spec(folder, sites=sites, train={"steps": STEPS, "batch": BATCH, "lanes": 8, "seed": SEED}, checkpoint={"every": "10 steps"}, export={"to": ["safetensors"]})
+    return tiny_spec(folder, sites=sites, train={"steps": STEPS, "batch": BATCH, "lanes": 8, "seed": SEED}, checkpoint={"every": "10 steps"}, export={"to": ["safetensors"]})
 
 
 def tensors(directory):
@@ -68,7 +69,7 @@ def stopped(w, trainer, wanted):
     p.communicate(timeout=60)
     manifests = sorted((directory / "ckpt").glob("*/*/manifest.json"))
     past = json.loads(manifests[-1].read_text())["meta"].get("past", {}) if manifests else {}
-    job = spec(folder, sites=one_site(2), train={"steps": STEPS, "batch": BATCH, "lanes": 8, "seed": SEED}, checkpoint={"every": "10 steps"}, export={"to": ["safetensors"]})
+    job = tiny_spec(folder, sites=one_site(2), train={"steps": STEPS, "batch": BATCH, "lanes": 8, "seed": SEED}, checkpoint={"every": "10 steps"}, export={"to": ["safetensors"]})
     result = run(job, directory, "--worker", trainer, "--resume", TUNED="adamw")
     wrong = complete(directory, result, wanted)
     test("stopped after a skipped step, resumed on one site: the same weights", past.get("last_skipped") and not wrong, f"{past} {wrong}")

@@ -12,7 +12,8 @@ import termios
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, complete, environment, events, finish, logs, processes, report, spec, start, step_of, test, two_sites, viaduct, wait_for,
+from harness import (PROGRAM, ROOT, complete, environment, events, finish, logs, paced, processes,
+                     report, start, step_of, test, tiny_spec, two_sites, viaduct, wait_for,
                      workspace)
 
 ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -82,8 +83,8 @@ def stands_still(run_dir, rank, quiet_steps=64):
 
 def running(w):
     """A run is watched while it goes, and one of its ranks stands still for a while."""
-    job, run_dir = spec(w, sites=two_sites(2, 1), train={"steps": 700, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.003}}), w / "run"
-    p = start(job, run_dir)
+    job, run_dir = tiny_spec(w, sites=two_sites(2, 1), train={"steps": 700, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.003}}), w / "run"
+    p = start(job, run_dir, failpoint=paced(lane_ms=5))
     ok = wait_for(lambda: step_of(run_dir) >= 60)
     test("a run goes", bool(ok), logs(run_dir))
     env = environment(LANG="C.UTF-8", TERM="xterm-256color")
