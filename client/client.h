@@ -13,6 +13,7 @@
 #include "base/base.h"
 #include "client/core.h"
 #include "client/snapshot_core.h"
+#include "client/version0.h"
 #include "client/viaduct.h"
 #include "collectives/collectives.h"
 #include "net/net.h"
@@ -27,6 +28,8 @@ struct lane_progress {
 };
 
 struct viaduct {
+    enum caller caller;
+    bool told_unread_weight;
     /* what init() needs; all else that the trainer said is in `declaration` or below */
     void (*init)(void *arg, uint64_t seed, float *arena);
     void *init_arg;

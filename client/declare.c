@@ -65,9 +65,11 @@ static int describe(const struct viaduct_tensor *from, uint32_t index, struct te
         if (utf8_length(p) == 0) /* checkpoints have names as JSON */
             return err_set(err, ERR_USAGE,
                            "the name of tensor %u (the first is 0) is not valid UTF-8", index);
-    bool state = from->flags & VIADUCT_STATE, delta = from->flags & VIADUCT_DELTA,
-         frozen = from->flags & VIADUCT_FROZEN, spare = false;
-    for (unsigned i = 0; i < ARRAY_LEN(from->reserved); i++)
+    /* reserved[0] is the member `state` */
+    bool state = from->flags & VIADUCT_STATE || from->reserved[0] == 1,
+         delta = from->flags & VIADUCT_DELTA, frozen = from->flags & VIADUCT_FROZEN,
+         spare = from->reserved[0] > 1;
+    for (unsigned i = 1; i < ARRAY_LEN(from->reserved); i++)
         spare = spare || from->reserved[i];
     const uint32_t known = VIADUCT_STATE | VIADUCT_DELTA | VIADUCT_FROZEN | VIADUCT_ROUNDED;
     if (spare || from->flags & ~known || from->type >= TENSOR_TYPES)

@@ -427,18 +427,21 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
         return client_misused(
             v, error,
             "viaduct_next: the current step is not finished; call viaduct_contribute first");
+    struct viaduct_step step = {0};
     pthread_mutex_lock(&v->lock);
-    int rc = next(v, out, &err);
+    int rc = next(v, &step, &err);
     if (rc < 0 && v->stopping) { /* an abort that came with the end is the end */
-        fill_step(v, true, out);
+        fill_step(v, true, &step);
         rc = 0;
     } else if (rc < 0 && v->end.code < 0) {
         err = v->end; /* why the gang was aborted */
     }
     pthread_mutex_unlock(&v->lock);
-    v->in_step = rc == 0 && !out->finished;
-    if (rc == 0 && out->finished)
-        say_finished(v, out->steps && out->step >= out->steps);
+    if (rc == 0)
+        caller_give_step(v->caller, &step, out);
+    v->in_step = rc == 0 && !step.finished;
+    if (rc == 0 && step.finished)
+        say_finished(v, step.steps && step.step >= step.steps);
     return rc < 0 ? step_error(v, &err, error) : 0;
 }
 
@@ -450,16 +453,32 @@ static int give_up(struct viaduct *v, const struct err *why, struct viaduct_erro
     return client_error(error, why);
 }
 
-int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
+static void take_totals(struct viaduct *v, const struct viaduct_totals *given,
+                        struct viaduct_totals out[LANES_MAX])
+{
+    for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++) {
+        out[i] = caller_totals(v->caller, given, i);
+        if (v->caller == CALLER_SOURCE && !v->told_unread_weight && given[i].weight != 0) {
+            v->told_unread_weight = true;
+            fputs("viaduct: warning: viaduct_totals.weight is ignored, because "
+                  "viaduct_config.size is not set\n",
+                  stderr);
+        }
+    }
+}
+
+int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
                        struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     struct lane_totals t[LANES_MAX];
     struct coll_sums sums;
-    if (!v || !v->in_step || (!totals && v->lanes.lo < v->lanes.hi))
+    struct viaduct_totals totals[LANES_MAX];
+    if (!v || !v->in_step || (!given && v->lanes.lo < v->lanes.hi))
         return client_misused(v, error,
                               "viaduct_contribute: call it once after each viaduct_next that "
                               "returns a step, with the totals of the lanes");
+    take_totals(v, given, totals);
     if (settings_check(v, totals, &err) < 0 || client_check_puts(v, &err) < 0)
         return give_up(v, &err, error);
     for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
