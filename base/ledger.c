@@ -37,8 +37,19 @@ static uint64_t begin_of(struct ledger l, uint64_t steps, uint64_t k)
 struct ledger_span ledger_step(struct ledger l, uint64_t step)
 {
     uint64_t steps = ledger_epoch_steps(l), k = step % steps, first = begin_of(l, steps, k);
-    return (struct ledger_span){(uint32_t)(step / steps), first,
-                                (uint32_t)(begin_of(l, steps, k + 1) - first)};
+    uint64_t end = begin_of(l, steps, k + 1);
+    if (step / steps < l.uneven_epochs) {
+        first = k * l.batch;
+        end = k + 1 < steps ? first + l.batch : l.samples;
+    }
+    return (struct ledger_span){(uint32_t)(step / steps), first, (uint32_t)(end - first)};
+}
+
+uint32_t ledger_uneven_epochs(struct ledger l, uint64_t step, uint64_t position)
+{
+    uint64_t steps = ledger_epoch_steps(l), k = step % steps;
+    bool uneven = position == k * l.batch && position != begin_of(l, steps, k);
+    return uneven ? (uint32_t)(step / steps) + 1 : 0;
 }
 
 struct ledger_span ledger_lane(struct ledger l, uint64_t step, unsigned lanes, unsigned lane)

@@ -15,6 +15,9 @@
 struct ledger {
     uint64_t samples;
     uint32_t batch;
+    /* So many first epochs have steps of `batch` samples, and the rest in their last one. The first
+     * release cut epochs so, and a run that it saved inside an epoch finishes that epoch so. */
+    uint32_t uneven_epochs;
 };
 /* Positions [first, first + count) of the epoch `pass`, which counts from 0. */
 struct ledger_span {
@@ -32,9 +35,12 @@ uint64_t ledger_run_steps(struct ledger l, uint64_t steps, double epochs);
 /* How many epochs so many steps are; NAN: not known yet. */
 double ledger_epochs(struct ledger l, uint64_t steps);
 struct ledger_span ledger_step(struct ledger l, uint64_t step);
+/* The uneven_epochs with which `step` begins at `position` of its epoch: 0 if an even step does, or
+ * none. */
+uint32_t ledger_uneven_epochs(struct ledger l, uint64_t step, uint64_t position);
 /* The samples of one lane of a step; count is 0 when the step has fewer samples than lanes. */
 struct ledger_span ledger_lane(struct ledger l, uint64_t step, unsigned lanes, unsigned lane);
-/* The fewest and the most samples that a step has, and that a lane has. */
+/* The fewest and the most samples that a step of an even epoch has, and that a lane has. */
 uint32_t ledger_step_min(struct ledger l);
 uint32_t ledger_step_max(struct ledger l);
 uint32_t ledger_lane_min(struct ledger l, unsigned lanes);

@@ -60,6 +60,8 @@ struct core *core_init(void *memory, const struct core_config *config)
     memset(c, 0, offsetof(struct core, norm2));
     c->config = *config;
     c->plan = config->placement.plan;
+    /* from the first entry on: a coordinator that takes over knows only the log */
+    c->plan.uneven_epochs = config->checkpoint.uneven_epochs;
     c->phase = CORE_RECOVERING;
     return c;
 }

@@ -144,7 +144,9 @@ struct core_config {
         uint32_t generation, view;
         uint32_t pass;
         uint64_t first;
-        struct pace pace; /* that its steps were made with */
+        /* that its steps were made with */
+        struct pace pace;
+        uint32_t uneven_epochs;
     } checkpoint;
     /* lr of a round (0-based): pure */
     float (*lr)(const void *arg, const struct phases *phases, uint64_t round);

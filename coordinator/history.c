@@ -40,6 +40,9 @@ static void keep_commit(struct history *h, const struct record *r, double second
     if (r->round != h->count)
         return;
     make_room(h, h->count + 1);
+    if (!pace_is_local(h->pace) && ledger_epoch_steps(h->ledger))
+        h->uneven_epochs =
+            MAX(h->uneven_epochs, ledger_uneven_epochs(h->ledger, r->round, r->first));
     bool loss = isfinite(r->totals.loss_sum);
     h->round[h->count++] = (struct past){.first = r->first,
                                          .samples = r->totals.samples,
@@ -97,15 +100,17 @@ void history_entry(struct history *h, const struct log_entry *e, double seconds)
 
 /* A round below a checkpoint of another log: that checkpoint's manifest says that every sample up
  * to it was trained. */
-static struct past by_manifest(const struct msg_plan *plan, uint64_t round)
+static struct past by_manifest(const struct history *h, const struct msg_plan *plan, uint64_t round)
 {
-    struct ledger_span s = plan_round(plan, round).samples;
+    struct ledger ledger = plan_ledger(plan);
+    ledger.uneven_epochs = MAX(ledger.uneven_epochs, h->uneven_epochs);
+    struct ledger_span s = pace_round(plan->pace, ledger, round).samples;
     return (struct past){.first = s.first, .count = s.count, .pass = s.pass};
 }
 
 static struct past round_at(const struct history *h, const struct msg_plan *plan, uint64_t round)
 {
-    return h->round[round].samples ? h->round[round] : by_manifest(plan, round);
+    return h->round[round].samples ? h->round[round] : by_manifest(h, plan, round);
 }
 
 /* One pass, or its beginning: rounds [from, to), in which `due` samples from 0 on should have been

@@ -35,6 +35,7 @@ struct history {
     uint32_t generation; /* of the newest view; 0: none yet */
     struct pace pace;    /* of the newest plan that knows the data, */
     struct ledger ledger;
+    uint32_t uneven_epochs; /* as the records show them, also those of earlier starts */
     /* decided checkpoints of this line with their log positions, newest last */
     struct {
         uint64_t step, position;

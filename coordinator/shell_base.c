@@ -114,6 +114,8 @@ static void start_from(struct shell *s, const struct ckpt_found *found,
     s->config.checkpoint.pace = meta->pace;
     s->history.pace = meta->pace; /* to say its step, before the log is read */
     s->history.ledger = job_ledger(&s->job.spec, meta->samples_per_pass);
+    s->config.checkpoint.uneven_epochs =
+        ledger_uneven_epochs(s->history.ledger, meta->trained_steps, meta->position);
     s->saved.have = true;
     s->saved.step = meta->step;
     snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%s/step-%08llu", found->site,

@@ -61,7 +61,7 @@ static uint32_t choose_lanes(const struct job_init *w)
 static uint32_t choose_batch(uint64_t samples, uint32_t lanes)
 {
     uint32_t batch = 256;
-    while (batch / 2 >= 4 * lanes && ledger_epoch_steps((struct ledger){samples, batch}) < 64)
+    while (batch / 2 >= 4 * lanes && ledger_epoch_steps((struct ledger){samples, batch, 0}) < 64)
         batch /= 2;
     return batch;
 }
@@ -95,7 +95,7 @@ static void print_model(FILE *out, const struct job_init *w)
 {
     bool cnn = strcmp(w->family, "cnn") == 0;
     uint32_t batch = choose_batch(w->samples, choose_lanes(w));
-    uint64_t warmup = choose_warmup(ledger_epoch_steps((struct ledger){w->samples, batch}));
+    uint64_t warmup = choose_warmup(ledger_epoch_steps((struct ledger){w->samples, batch, 0}));
     fprintf(out,
             "viaduct: v1\nname: %s\nmodel: {family: %s, classes: %u, input: [%u, %u, %u]%s}   # or "
             "%s\ndata:\n",

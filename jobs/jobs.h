@@ -277,8 +277,8 @@ void job_init_print(FILE *out, const struct job_init *what);
  * that differs, or NULL; malloc. */
 int job_resume_check(const struct job *was, const struct job *now, char **changes, struct err *err);
 /* Whether training can resume from a checkpoint: the spec's steps include its step, and the next
- * step begins where the checkpoint says (earlier versions cut an epoch into other steps). ERR_USAGE
- * with both numbers. */
+ * step begins where the checkpoint says, in an even epoch or an uneven one (base/ledger.h).
+ * ERR_USAGE with both numbers. */
 /* round: that many are trained; samples: of an epoch; pass, position: of the next step */
 struct job_trained {
     uint64_t round, samples;
@@ -338,7 +338,7 @@ static inline uint32_t job_every(const struct job_spec *spec) /* local steps of 
 }
 static inline struct ledger job_ledger(const struct job_spec *spec, uint64_t samples)
 {
-    return (struct ledger){samples, spec->batch};
+    return (struct ledger){samples, spec->batch, 0};
 }
 /* Steps of phase train and of phase prune (0: none), and learning rates of a step of each (0-based
  * in its phase; schedule and warm-up as in the contract), for a training set of `samples`. Pure. */

@@ -373,6 +373,8 @@ double job_prune_lr(const struct job_optim *o, uint64_t step, uint64_t total_ste
 int job_resume_trained(const struct job_spec *spec, const struct job_trained *t, struct err *err)
 {
     struct ledger ledger = job_ledger(spec, t->samples);
+    if (!pace_is_local(t->pace))
+        ledger.uneven_epochs = ledger_uneven_epochs(ledger, t->round, t->position);
     struct pace pace = phases_pace(t->pace, ledger, t->round, job_steps(spec, t->samples),
                                    job_prune_steps(spec, t->samples));
     struct phases p = job_phases(spec, t->samples, pace);
@@ -392,10 +394,9 @@ int job_resume_trained(const struct job_spec *spec, const struct job_trained *t,
                        step, steps, step);
     if (next.samples.pass != t->pass || next.samples.first != t->position)
         return err_set(err, ERR_USAGE,
-                       "the checkpoint of step %llu ends at sample %llu of epoch %u, and in this "
-                       "version of Viaduct that step ends at sample %llu: an earlier "
-                       "version wrote it. Resume the run with that version, or start it again in "
-                       "another --dir",
+                       "the checkpoint of step %llu ends at sample %llu of epoch %u, but by the "
+                       "spec that step ends at sample %llu: resume it with the train.batch that it "
+                       "had, or start it again in another --dir",
                        step, (unsigned long long)t->position, t->pass + 1,
                        (unsigned long long)next.samples.first);
     return 0;

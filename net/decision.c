@@ -173,19 +173,24 @@ static void optimizer(struct codec *c, struct optim_config *o)
 /* The decision log has plans of earlier builds, where this byte was `embedded` alone. Plans with
  * local steps say in it that their pace follows. */
 #define LOCAL_STEPS 8
-#define PACE_CUTS 16 /* span_epochs and the cuts follow, too */
+#define PACE_CUTS 16     /* span_epochs and the cuts follow, too */
+#define UNEVEN_EPOCHS 32 /* their number follows */
 static void embedded_encoding_and_pace(struct codec *c, struct msg_plan *m)
 {
     bool local = pace_is_local(m->pace), cuts = m->pace.span_epochs || m->pace.cut_count;
     uint8_t all = (uint8_t)(m->embedded | m->encoding << 1 | (local ? LOCAL_STEPS : 0) |
-                            (cuts ? PACE_CUTS : 0));
-    choice(c, &all, PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
+                            (cuts ? PACE_CUTS : 0) | (m->uneven_epochs ? UNEVEN_EPOCHS : 0));
+    choice(c, &all, UNEVEN_EPOCHS | PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
     m->embedded = all & 1;
     m->encoding = all >> 1 & 3;
     if (m->encoding >= CODECS || (all & (PACE_CUTS | LOCAL_STEPS)) == PACE_CUTS)
         refuse(c);
     if (all & LOCAL_STEPS)
         code_pace(c, &m->pace, all & PACE_CUTS);
+    if (all & UNEVEN_EPOCHS)
+        u32(c, &m->uneven_epochs);
+    if (all & UNEVEN_EPOCHS && !m->uneven_epochs)
+        refuse(c);
 }
 
 void code_plan(struct codec *c, struct msg_plan *m)

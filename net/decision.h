@@ -135,6 +135,7 @@ struct msg_plan {
     struct phases phases;
     uint64_t samples_per_pass;
     uint32_t batch;
+    uint32_t uneven_epochs; /* see struct ledger */
     struct pace pace;
     uint16_t lanes;
     bool deterministic;
@@ -152,7 +153,7 @@ struct msg_plan {
 };
 static inline struct ledger plan_ledger(const struct msg_plan *p)
 {
-    return (struct ledger){p->samples_per_pass, p->batch};
+    return (struct ledger){p->samples_per_pass, p->batch, p->uneven_epochs};
 }
 static inline struct round_steps plan_round(const struct msg_plan *p, uint64_t round)
 {

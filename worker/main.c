@@ -338,10 +338,9 @@ static int load(struct rank *r, struct err *err)
     return 0;
 }
 
-static int open_engine(struct rank *r, struct err *err)
+static int open_engine(struct rank *r, struct lane_slots s, struct err *err)
 {
     const struct job_spec *spec = &r->job.spec;
-    struct lane_slots s = trainee_slots(&r->t, spec, r->threads);
     if (job_every(spec)) { /* a thread makes all local steps of a lane */
         s = (struct lane_slots){r->threads, r->threads, 1, s.samples_max};
         TRY(local_open(&r->t, spec, s.count, &r->local, err));
@@ -356,11 +355,42 @@ static int open_engine(struct rank *r, struct err *err)
                        &r->feeder, err);
 }
 
+static void close_engine(struct rank *r)
+{
+    feeder_close(r->feeder);
+    pool_close(r->pool);
+    engine_close(r->engine);
+    staging_close(r->staging);
+    local_close(r->local);
+    r->feeder = NULL;
+    r->pool = NULL;
+    r->engine = NULL;
+    r->staging = NULL;
+    r->local = NULL;
+}
+
+/* Only the plan tells whether the run has uneven epochs (base/ledger.h). Their lanes can be larger
+ * than the spec's, and step 0 has the largest. */
+static int fit_engine(struct rank *r, struct err *err)
+{
+    struct lane_slots s = r->slots;
+    for (uint32_t lane = 0; lane < viaduct_lanes(r->v); lane++) {
+        uint32_t pass, count;
+        uint64_t first;
+        viaduct_lane_ahead(r->v, 0, lane, &pass, &first, &count);
+        s.samples_max = MAX(s.samples_max, count);
+    }
+    if (s.samples_max == r->slots.samples_max)
+        return 0;
+    close_engine(r);
+    return open_engine(r, s, err);
+}
+
 static int set_up(struct rank *r, struct err *err)
 {
     struct viaduct_error why;
     TRY(load(r, err));
-    TRY(open_engine(r, err));
+    TRY(open_engine(r, trainee_slots(&r->t, &r->job.spec, r->threads), err));
     const char *kernels = r->local ? local_kernels(r->local) : engine_name(r->engine);
     struct viaduct_config c = {.size = sizeof c,
                                .run_dir = r->run,
@@ -389,17 +419,13 @@ static int set_up(struct rank *r, struct err *err)
     /* local.c finds the moments there */
     for (uint32_t i = r->t.layout.tensor_count; i < r->tensor_count; i++)
         CHECK(viaduct_offset(r->v, i) == r->t.layout.elems * (1 + i - r->t.layout.tensor_count));
-    return 0;
+    return fit_engine(r, err);
 }
 
 static void tear_down(struct rank *r)
 {
     viaduct_leave(r->v);
-    feeder_close(r->feeder);
-    pool_close(r->pool);
-    engine_close(r->engine);
-    staging_close(r->staging);
-    local_close(r->local);
+    close_engine(r);
     trainee_close(&r->t);
     job_fini(&r->job);
     free(r->tensors);

@@ -52,7 +52,7 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
     p->visiting = k->visiting ? (uint8_t)(1u << (k->sites - 1)) : 0;
     p->copies = (uint8_t)k->copies;
     c->checkpoint_replicas = 2;
-    struct ledger ledger = {k->samples, k->batch};
+    struct ledger ledger = {k->samples, k->batch, 0};
     c->steps = pace_round(k->pace, ledger, k->rounds - k->prune_rounds).first;
     c->prune_epochs = ((double)(pace_round(k->pace, ledger, k->rounds).first - c->steps) - 0.5) /
                       (double)ledger_epoch_steps(ledger);

@@ -6,7 +6,7 @@
 
 static uint32_t round_steps(const struct world *w, const struct gang *g)
 {
-    return pace_round(w->k.pace, (struct ledger){w->k.samples, w->k.batch}, g->round - 1).count;
+    return pace_round(w->k.pace, (struct ledger){w->k.samples, w->k.batch, 0}, g->round - 1).count;
 }
 
 static void next_step(struct world *w, struct proc *p)

@@ -86,7 +86,7 @@ double truth_norm2(uint64_t sum)
 
 static uint32_t round_count(const struct world *w, uint64_t round)
 {
-    return pace_round(w->k.pace, (struct ledger){w->k.samples, w->k.batch}, round).samples.count;
+    return pace_round(w->k.pace, (struct ledger){w->k.samples, w->k.batch, 0}, round).samples.count;
 }
 
 double truth_loss(const struct world *w, uint64_t digest, uint64_t round, unsigned lane)
@@ -505,7 +505,7 @@ void truth_end(struct world *w)
 
 void truth_cut_rounds(struct knobs *k, bool short_last)
 {
-    struct ledger ledger = {k->samples, k->batch};
+    struct ledger ledger = {k->samples, k->batch, 0};
     struct round_steps last = pace_round(k->pace, ledger, k->rounds - k->prune_rounds - 1);
     uint64_t steps = last.first + (short_last ? 1 : last.count),
              prune = pace_round(k->pace, ledger, k->rounds).first - last.first - last.count;

@@ -40,8 +40,8 @@ static void check(struct pace p, struct ledger l, uint64_t rounds)
 static void rounds_cover_all_steps(void **state)
 {
     (void)state;
-    static const struct ledger ledgers[] = {{1, 1},    {7, 1},    {64, 8},
-                                            {1000, 8}, {999, 10}, {50, 64}};
+    static const struct ledger ledgers[] = {{1, 1, 0},    {7, 1, 0},    {64, 8, 0},
+                                            {1000, 8, 0}, {999, 10, 0}, {50, 64, 0}};
     for (unsigned i = 0; i < ARRAY_LEN(ledgers); i++)
         for (uint32_t every = 0; every < 60; every += 1 + every / 3)
             for (uint32_t growth = 0; growth < 20; growth += 5)
@@ -56,7 +56,7 @@ static uint64_t end_of(struct pace p, struct ledger l, uint64_t steps)
 static void phases_end_exactly_and_trained_rounds_stay(void **state)
 {
     (void)state;
-    const struct ledger l = {999, 40};
+    const struct ledger l = {999, 40, 0};
     for (uint32_t i = 0; i < 200; i++) {
         struct pace p = {.every = 2 + i / 2, .growth = i % 3 * 4, .span_epochs = i % 2};
         struct phases phases;
@@ -80,7 +80,7 @@ static void phases_end_exactly_and_trained_rounds_stay(void **state)
 static void synchronous_rounds_are_steps(void **state)
 {
     (void)state;
-    struct ledger l = {60000, 256};
+    struct ledger l = {60000, 256, 0};
     for (uint32_t every = 0; every < 2; every++)
         for (uint64_t step = 0; step < 500; step += 7) {
             struct round_steps r = pace_round((struct pace){.every = every, .growth = 16}, l, step);
@@ -97,12 +97,12 @@ static void long_runs_and_unknown_data(void **state)
 {
     (void)state;
     struct pace p = {.every = 50, .growth = 16};
-    struct ledger l = {1ull << 40, 8};
+    struct ledger l = {1ull << 40, 8, 0};
     uint64_t rounds = pace_rounds(p, l, 1ull << 37);
     assert_true(rounds > (1ull << 37) / 50 && rounds < (1ull << 37) / 50 + 100);
     assert_true(pace_round(p, l, rounds).first >= 1ull << 37);
-    assert_int_equal(pace_rounds(p, (struct ledger){0, 8}, 9), 9);
-    struct round_steps unknown = pace_round(p, (struct ledger){0, 8}, 9);
+    assert_int_equal(pace_rounds(p, (struct ledger){0, 8, 0}, 9), 9);
+    struct round_steps unknown = pace_round(p, (struct ledger){0, 8, 0}, 9);
     assert_int_equal(unknown.first, 9);
     assert_int_equal(unknown.count, 1);
     assert_int_equal(unknown.samples.count, 0);

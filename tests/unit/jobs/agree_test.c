@@ -56,8 +56,10 @@ static void test_a_resume_needs_a_checkpoint_of_its_own_steps(void **state)
     load(&a, good, NULL, NULL);
     assert_ok(job_resume_trained(&a.spec, &t, &e));
     t.position = 64;
+    assert_ok(job_resume_trained(&a.spec, &t, &e));
+    t.position = 60;
     assert_int_equal(job_resume_trained(&a.spec, &t, &e), ERR_USAGE);
-    assert_non_null(strstr(e.text, "ends at sample 64 of epoch 2"));
+    assert_non_null(strstr(e.text, "ends at sample 60 of epoch 2"));
     /* at the end of an epoch all versions agree */
     assert_ok(job_resume_trained(&a.spec, &whole, &e));
     assert_int_equal(job_resume_trained(&a.spec, &late, &e), ERR_USAGE);
