@@ -218,6 +218,12 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
     struct registry_version *v = calloc(1, sizeof *v);
     CHECK(v != NULL);
     int rc = registry_register(r, a->positional[1], model, v, err);
+    if (rc == 0 && v->needs_vnni)
+        fprintf(stderr,
+                "viaduct models: warning: an earlier version wrote this model with 8-bit weights. "
+                "ONNX Runtime can be far less accurate with it on CPUs without VNNI.\n"
+                "Run `viaduct export %s` and register it again.\n",
+                v->run);
     if (rc == 0 && args_value(a, "--json")) {
         printf("{");
         registry_version_json(v, stdout);

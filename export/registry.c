@@ -240,7 +240,7 @@ static int check_signature(struct registry *r, const struct registry_version *v,
 
 /* In a transaction: files first, then the row. A process that dies between leaves a folder under a
  * number that was never given. */
-static int enter(struct registry *r, struct registry_version *v, const char *file, bool any_cpu,
+static int enter(struct registry *r, struct registry_version *v, const char *file,
                  struct registry_version *scratch, struct err *err)
 {
     struct standing champion;
@@ -253,12 +253,6 @@ static int enter(struct registry *r, struct registry_version *v, const char *fil
                    ? registry_store(r->root, v, file, err)
                    : 0;
     }
-    if (!any_cpu)
-        return err_set(
-            err, ERR_JOB,
-            "an earlier version of viaduct wrote %s with 8-bit weights, which can be inaccurate in "
-            "ONNX Runtime on CPUs without VNNI; export the model again with `viaduct export %s`",
-            file, v->run);
     TRY(check_signature(r, v, scratch, err));
     TRY(registry_db_next(r->db, v->model, &v->version, err));
     TRY(registry_db_standing(r->db, v->model, REGISTRY_CHAMPION, &champion, err));
@@ -285,10 +279,11 @@ int registry_register(struct registry *r, const char *run, const char *model,
     if (rc == 0)
         rc = registry_db_begin(r->db, err);
     if (rc == 0)
-        rc = enter(r, &v[0], file, any_cpu, &v[1], err);
+        rc = enter(r, &v[0], file, &v[1], err);
     if (rc == 0)
         rc = registry_db_commit(r->db, err);
     registry_db_abandon(r->db);
+    v[0].needs_vnni = !any_cpu;
     if (rc == 0)
         *out = v[0];
     free(v);

@@ -43,6 +43,8 @@ struct registry_version {
         exported_sha256[SHA256_HEX];
     int64_t parent; /* where `champion` stood when it was registered; 0: nowhere */
     char created[32];
+    /* Only from registry_register: 8-bit weights, with which a server's CPU changes the answers. */
+    bool needs_vnni;
 };
 
 /* a line of the log: what was done, by whom; chained by hashes */
@@ -77,8 +79,8 @@ bool registry_name_ok(const char *name);
 
 /* The model that RUN/export holds; model NULL: named as its job. The same file of the same run is
  * one version, however often it is registered; a copy of it that was damaged in the store is
- * replaced. ERR_JOB when the gate failed or a file of an earlier version has 8-bit weights,
- * ERR_CONFLICT when input or classes are not those of the model's versions. */
+ * replaced. ERR_JOB when the gate failed, ERR_CONFLICT when input or classes are not those of
+ * the model's versions. */
 /* what can be told before there is a registry: one is not made for nothing */
 int registry_check_run(const char *run, const char *model, struct err *err);
 int registry_register(struct registry *r, const char *run, const char *model,

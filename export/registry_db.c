@@ -58,14 +58,17 @@ static int schema(struct registry_db *d, int64_t *out, struct err *err)
     return rc;
 }
 
-/* Version 1 knew models of images only. Whoever may only read cannot add the column. */
+/* Version 1 knew models of images only. Whoever may only read cannot add the column, and gets a
+ * view that hides the table from this connection. */
 static int add_signature(struct registry_db *d, int64_t *have, struct err *err)
 {
-    if (registry_db_read_only(d))
-        return err_set(err, ERR_DENIED,
-                       "an earlier version of viaduct wrote the registry %s; its owner must run "
-                       "`viaduct models ls` once to update it",
-                       d->path);
+    if (registry_db_read_only(d)) {
+        *have = SCHEMA_VERSION;
+        return sql_run(d,
+                       "PRAGMA temp_store=MEMORY; CREATE TEMP VIEW version AS SELECT *, NULL AS "
+                       "\"signature\" FROM main.version;",
+                       "open", err);
+    }
     TRY(registry_db_begin(d, err));
     int rc = schema(d, have, err);
     if (rc == 0 && *have == 1)

@@ -308,22 +308,41 @@ static int verify_text(const char *dir, const char *name, struct page *want, str
     return rc;
 }
 
-static int verify_manifests(const char *root, const struct registry_version *v, struct err *err)
+/* *same: how many files are right before the first that is not. */
+static int verify_edition(const char *dir, const struct served *s, unsigned *same, struct err *err)
 {
-    char dir[PATH_MAX];
     const char *name;
     struct page want = {0};
-    struct manifests m;
-    TRY(path_of(dir, err, "%s/serving/%s", root, v->model));
-    for (unsigned i = 0; (name = serving_manifest(manifests_of(v, &m), i, &want)); i++)
+    for (*same = 0; (name = serving_manifest(s, *same, &want)); ++*same)
         TRY(verify_text(dir, name, &want, err));
     return 0;
 }
 
-/* A server is another user. */
+/* All files must be of one edition. The one that fits longer names the file that was changed. */
+static int verify_manifests(const char *root, const struct registry_version *v, struct err *err)
+{
+    char dir[PATH_MAX];
+    struct manifests m;
+    struct err why = ERR_INIT, why_first = ERR_INIT;
+    unsigned same, same_first;
+    TRY(path_of(dir, err, "%s/serving/%s", root, v->model));
+    if (verify_edition(dir, manifests_of(v, &m), &same, &why) == 0)
+        return 0;
+    m.served.first_edition = true;
+    if (verify_edition(dir, &m.served, &same_first, &why_first) == 0)
+        return 0;
+    *err = same_first > same ? why_first : why;
+    return err->code;
+}
+
+/* A server is another user. A registry whose database is closed, too, is private as a whole: the
+ * first release left all modes to the umask. */
 static int verify_modes(const char *root, const char *dir, struct err *err)
 {
-    char triton[PATH_MAX];
+    char triton[PATH_MAX], db[PATH_MAX];
+    TRY(path_of(db, err, "%s/registry.db", root));
+    if (!fs_is_shared(db))
+        return 0;
     TRY(path_of(triton, err, "%s/triton", root));
     const char *closed = !fs_is_shared(triton) ? triton : !folder_is_shared(dir) ? dir : NULL;
     return closed ? err_set(err, ERR_DENIED,

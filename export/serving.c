@@ -175,6 +175,34 @@ templates[] = {
      "CMD [\"--model-repository=/models\"]\n"},
 };
 
+/* Users' registries hold the texts of every release, and `models verify` compares them. So whoever
+ * changes a template adds an edition: what stands there now, and what stood there. */
+static const struct {
+    const char *file, *now, *was;
+} first_edition[] = {
+    {"inferenceservice.yaml",
+     "contains triton/\n# KServe allows 63 letters for NAME-predictor-NAMESPACE.\n",
+     "triton/ lies in\n"},
+    {"inferenceservice.yaml", "@kserve@", "@object@"},
+    {"inferenceservice.yaml", ", \"--exit-on-error=false\"", ""},
+    {"inferenceservice.yaml", "/v2/models/@folder@/ready", "/v2/health/ready"},
+    {"Dockerfile", "/v2/models/@folder@/versions/@version@/ready", "/v2/health/ready"},
+};
+
+static void first_template(const struct template *t, struct page *p)
+{
+    const char *rest = t->text;
+    for (unsigned i = 0; i < ARRAY_LEN(first_edition); i++) {
+        if (strcmp(first_edition[i].file, t->file) != 0)
+            continue;
+        const char *at = strstr(rest, first_edition[i].now);
+        CHECK(at != NULL);
+        page_add(p, "%.*s%s", (int)(at - rest), rest, first_edition[i].was);
+        rest = at + strlen(first_edition[i].now);
+    }
+    page_add(p, "%s", rest);
+}
+
 /* A name that Kubernetes takes for a service: it begins with a letter and does not end with a dash,
  * as a model's name may. One that is too long is cut and ends with a hash of the whole, so that two
  * long names stay apart. */
@@ -194,10 +222,22 @@ static void object_name(const char *model, size_t most, char out[LABEL_MAX + 1])
                  hash);
 }
 
+/* The first edition cut a long name, without a hash. */
+static void first_object_name(const char *model, char out[LABEL_MAX + 1])
+{
+    char cut[LABEL_MAX + 1];
+    int room = LABEL_MAX - (isalpha((unsigned char)*model) ? 0 : (int)strlen("model-"));
+    snprintf(cut, sizeof cut, "%.*s", room, model);
+    object_name(cut, LABEL_MAX, out);
+}
+
 static void fill(const struct served *s, const char *template, struct page *p)
 {
     char object[LABEL_MAX + 1], kserve[LABEL_MAX + 1], version[24];
-    object_name(s->model, LABEL_MAX, object);
+    if (s->first_edition)
+        first_object_name(s->model, object);
+    else
+        object_name(s->model, LABEL_MAX, object);
     object_name(s->model, KSERVE_NAME_MAX, kserve);
     snprintf(version, sizeof version, "%lld", (long long)s->version);
     const struct {
@@ -219,7 +259,12 @@ const char *serving_manifest(const struct served *s, unsigned i, struct page *p)
 {
     if (i == ARRAY_LEN(templates))
         return NULL;
-    fill(s, templates[i].text, p);
+    struct page first = {0};
+    if (s->first_edition)
+        first_template(&templates[i], &first);
+    CHECK(!first.failed);
+    fill(s, s->first_edition ? first.at : templates[i].text, p);
+    page_free(&first);
     return templates[i].file;
 }
 

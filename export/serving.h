@@ -19,6 +19,8 @@ struct served {
     const char *sha256; /* of model.onnx */
     /* where it lies below its build context: "serving/Dockerfile" */
     const char *dockerfile;
+    /* The manifests as the first release wrote them: a registry keeps them until a promote. */
+    bool first_edition;
 };
 
 void serving_config(const struct served *s, struct page *p); /* config.pbtxt */

@@ -145,7 +145,7 @@ static void test_weights_for_any_cpu(void **state)
     struct place p;
     struct exported_model m, q = {.config = config};
     struct value_range range[GRAPH_EDGES_MAX];
-    int64_t version;
+    static struct registry_version v;
     place_open(&p);
     make_model(&m, 7);
     assert_ok(quantized_model_fold(m.graph, &m.layout, m.weights, &q.quantized, &e));
@@ -155,11 +155,12 @@ static void test_weights_for_any_cpu(void **state)
     quantized_model_set(q.quantized, range);
     assert_ok(registry_open(p.root, true, &p.r, &e));
     put_run(p.run[0], &q);
-    assert_ok(enter(p.r, p.run[0], &version, &e));
+    assert_ok(registry_register(p.r, p.run[0], NULL, &v, &e));
+    assert_false(v.needs_vnni);
     q.quantized->layer[1].weight[3] = 127;
     put_run(p.run[1], &q);
-    assert_int_equal(enter(p.r, p.run[1], &version, &e), ERR_JOB);
-    assert_non_null(strstr(e.text, "viaduct export"));
+    assert_ok(registry_register(p.r, p.run[1], NULL, &v, &e));
+    assert_true(v.needs_vnni);
     exported_model_close(&q);
     exported_model_close(&m);
     place_close(&p);
