@@ -286,6 +286,13 @@ int rundir_site(const struct rundir *r, const char *name)
     return found;
 }
 
+void rundir_forget_eval_data(const char *run_path)
+{
+    char path[600];
+    snprintf(path, sizeof path, "%s/state/eval-data", run_path);
+    unlink(path);
+}
+
 int rundir_eval_data(const char *run_path, const char *sha256, const char *file, bool keep,
                      struct err *err)
 {

@@ -63,6 +63,7 @@ enum rundir_finished rundir_has_finished(const char *run_path, const char *site,
  * is none yet. ERR_JOB: `file` and its labels are others now. */
 int rundir_eval_data(const char *run_path, const char *sha256, const char *file, bool keep,
                      struct err *err);
+void rundir_forget_eval_data(const char *run_path);
 /* Index of a site by RUN/state/sites (one name a line, in the order of the spec; written with the
  * run directory); -1: none of that name. */
 int rundir_site(const struct rundir *r, const char *name);

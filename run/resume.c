@@ -150,6 +150,16 @@ static void tell_changes(const char *changes)
                 changes);
 }
 
+/* Whoever names other test files means them. Files that change under their names stay refused. */
+static void follow_eval_data(const char *dir, const struct job_spec *old,
+                             const struct job_spec *now)
+{
+    if (old->has_eval != now->has_eval ||
+        (now->has_eval && (strcmp(old->eval.images, now->eval.images) != 0 ||
+                           strcmp(old->eval.labels, now->eval.labels) != 0)))
+        rundir_forget_eval_data(dir);
+}
+
 int rundirs_check_resume(const char *dir, const struct job *job, struct err *err)
 {
     char *changes = NULL;
@@ -162,8 +172,10 @@ int rundirs_check_resume(const char *dir, const struct job *job, struct err *err
         rc = check_trained(dir, &job->spec, err);
     if (rc == 0)
         rc = check_checkpoints(dir, err);
-    if (rc == 0)
+    if (rc == 0) {
         tell_changes(changes);
+        follow_eval_data(dir, &old->spec, &job->spec);
+    }
     free(changes);
     job_fini(old);
     free(old);
