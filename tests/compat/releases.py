@@ -1,0 +1,107 @@
+"""The released commits, built from the git history, and today's build beside them."""
+import fcntl
+import functools
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import harness
+
+# Oldest first. A new release is one more line here.
+RELEASES = {
+    "d8d8168": "d8d8168c0a560706e1a2837650b5daa7903ab762",
+    "833f3ff": "833f3ff300a011da1e194eea4986f6f4f56c4c52",
+}
+FIRST = next(iter(RELEASES))
+WITH_PYTHON = list(RELEASES)[1:]
+
+# Without optimization a release builds several times faster. Its bits stay the same with the plain
+# kernels, which have no fused multiply-add. The first release has no VIADUCT_KERNELS, so the
+# builds are told that the CPU has nothing better. A newer compiler may warn of more.
+MAKE = ["make", "-s", "viaduct", "libviaduct.so", "CFLAGS_release=-pipe", "WARN=-w",
+        "CFLAGS=-O0 '-D__builtin_cpu_supports(feature)=0'"]
+TIMEOUT_S = 300
+
+
+@dataclass(frozen=True)
+class Build:
+    tree: Path
+    program: Path
+
+    def environment(self, failpoint=None):
+        return harness.environment(failpoint, VIADUCT_KERNELS="plain",
+                                   LD_LIBRARY_PATH=str(self.tree))
+
+    def call(self, *args, cwd, code=0, failpoint=None):
+        """Runs the program to its end. code=None accepts any exit code."""
+        result = subprocess.run([self.program, *map(str, args)], cwd=cwd, text=True, check=False,
+                                env=self.environment(failpoint), capture_output=True,
+                                stdin=subprocess.DEVNULL, timeout=TIMEOUT_S)
+        assert code in (None, result.returncode), (
+            f"{result.args}: exit code {result.returncode}\n{result.stdout}{result.stderr}")
+        return result
+
+    def json(self, *args, cwd):
+        return json.loads(self.call(*args, "--json", cwd=cwd).stdout)
+
+    def start(self, *args, cwd, failpoint=None):
+        return subprocess.Popen([self.program, *map(str, args)], cwd=cwd, start_new_session=True,
+                                env=self.environment(failpoint), stdin=subprocess.DEVNULL)
+
+    def start_slowly(self, *args, cwd):
+        """A run that leaves the CPU to others. The first release cannot be slowed down."""
+        slow = "name:slow" in (self.tree / "base/failpoint.h").read_text()
+        return self.start(*args, cwd=cwd, failpoint="worker-lanes:slow:50" if slow else None)
+
+    def train(self, folder, *args, failpoint=None):
+        """Runs folder/job.yaml into folder/run, and returns the report of the completed run."""
+        run = folder / "run"
+        result = self.call("run", "job.yaml", "--dir", run, *args, cwd=folder, code=None,
+                           failpoint=failpoint)
+        wrong = harness.complete(run, result)
+        assert not wrong, wrong
+        return harness.report(run)
+
+    def compile(self, source, out):
+        """A trainer, with this build's header. It loads the library of the build that starts it."""
+        subprocess.run([os.environ.get("CC", "gcc"), "-std=c11", "-D_GNU_SOURCE", "-Wall",
+                        "-Werror", f"-I{self.tree}", source, "-o", out, f"-L{self.tree}",
+                        "-lviaduct", "-lm"], check=True)
+        return out
+
+
+TODAY = Build(harness.ROOT, Path(harness.PROGRAM))
+
+
+def unpack(commit, tree):
+    archive = subprocess.run(["git", "archive", commit], cwd=harness.ROOT, capture_output=True,
+                             check=False)
+    assert archive.returncode == 0, (
+        f"these tests need the git history with {commit}; a shallow clone gets it by "
+        f"`git fetch --unshallow`: {archive.stderr.decode()}")
+    shutil.rmtree(tree, ignore_errors=True)
+    tree.mkdir()
+    subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
+
+
+@functools.cache
+def release(name):
+    """Builds a release below build/compat, once for all test programs."""
+    tree = harness.ROOT / "build/compat" / name
+    tree.parent.mkdir(parents=True, exist_ok=True)
+    stamp, recipe = tree / "built", hashlib.sha256(repr(MAKE).encode()).hexdigest()
+    with open(f"{tree}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not stamp.exists() or stamp.read_text() != recipe:
+            unpack(RELEASES[name], tree)
+            # Nothing of the make that runs the tests, such as MODE, may reach this one.
+            env = {key: value for key, value in os.environ.items()
+                   if key in ("PATH", "HOME", "CC", "PKG_CONFIG_PATH", "TMPDIR")}
+            subprocess.run([*MAKE, f"VIADUCT_COMMIT={RELEASES[name]}"], cwd=tree, env=env,
+                           check=True, stdout=subprocess.DEVNULL)
+            stamp.write_text(recipe)
+    return Build(tree, tree / "viaduct")

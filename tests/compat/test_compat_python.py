@@ -1,0 +1,73 @@
+"""Python scripts of each release train with today's package."""
+import ast
+import shutil
+
+import harness
+import pytest
+from releases import TODAY, WITH_PYTHON, release
+from stored import keep_only_checkpoint
+
+pytestmark = pytest.mark.parametrize("name", WITH_PYTHON)
+
+
+@pytest.mark.parametrize("script", ["init", "gpt"])
+def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace):
+    old = release(name)
+    if script == "init":
+        old.call("init", "--torch", cwd=workspace)
+        (workspace / "train.yaml").rename(workspace / "job.yaml")
+    else:
+        example = old.tree / "jobs/examples" / script
+        shutil.copy(example / "train.py", workspace)
+        shutil.copy(example / "spec.yaml", workspace / "job.yaml")
+    small = ["train={steps: 4, batch: 4, lanes: 2}", "sites=[{name: onprem}]", "export=null",
+             "checkpoint={every: 2 steps}"]
+    wanted = old.train(workspace, *small)["weights_sha256"]
+    keep_only_checkpoint(workspace / "run", 2)
+    assert TODAY.train(workspace, "--resume", *small)["weights_sha256"] == wanted
+    assert harness.events(workspace / "run", "resumed")[0]["step"] == 2
+
+
+def public(name):
+    return not name.startswith("_") or name.endswith("__")
+
+
+def signatures(build):
+    """The functions of `viaduct`, and the methods of the objects that it hands out."""
+    package, found = build.tree / "python/viaduct", {}
+    classes = {node.name: node for path in package.glob("*.py")
+               for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)}
+
+    def members(name):
+        node = classes.get(name)
+        return [] if not node else [
+            *(item for base in node.bases for item in members(ast.unparse(base))), *node.body]
+
+    owners = {name: members(name) for name in ("Run", "Alone", "TrainerCallback")}
+    owners[""] = ast.parse((package / "__init__.py").read_text()).body
+    for owner, body in owners.items():
+        for node in body:
+            if isinstance(node, ast.FunctionDef) and public(node.name):
+                found[f"{owner}.{node.name}"] = node.args
+    return found
+
+
+def defaults(args):
+    """{name: its default as text, or None}"""
+    values = [None] * (len(args.args) - len(args.defaults)) + args.defaults + args.kw_defaults
+    return {arg.arg: value and ast.unparse(value)
+            for arg, value in zip(args.args + args.kwonlyargs, values)}
+
+
+def test_functions_keep_their_arguments(name):
+    old, new = signatures(release(name)), signatures(TODAY)
+    assert {".join", "Run.loader", "Alone.leave", "TrainerCallback.__init__"} <= set(old)
+    assert set(old) <= set(new)
+    for function, was in old.items():
+        now = new[function]
+        assert [a.arg for a in now.args[:len(was.args)]] == [a.arg for a in was.args], function
+        assert now.kwarg or not was.kwarg, function
+        before, after = defaults(was), defaults(now)
+        assert set(before) <= set(after), function
+        for arg, default in after.items():
+            assert (before[arg] in (None, default)) if arg in before else default, (function, arg)

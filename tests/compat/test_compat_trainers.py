@@ -1,0 +1,78 @@
+"""C programs of each release train with today's library, and finish the epoch that they began."""
+from collections import defaultdict
+from pathlib import Path
+
+import harness
+import pytest
+from releases import FIRST, RELEASES, TODAY, release
+from stored import EPOCH_STEPS, SAMPLES, keep_only_checkpoint, write_job
+
+VERSION0 = Path(__file__).with_name("version0_trainer.c")
+
+
+def train_with(build, trainer, folder, *args, failpoint=None):
+    return build.train(folder, "--worker", trainer, "export=null", *args, failpoint=failpoint)
+
+
+def same_weights_as_before(name, source, workspace, *args):
+    old = release(name)
+    binary = old.compile(source, workspace / "binary")
+    rebuilt = TODAY.compile(source, workspace / "rebuilt")
+    wanted = train_with(old, binary, write_job(workspace / "old"), *args)
+    for trainer in (binary, rebuilt):
+        got = train_with(TODAY, trainer, write_job(workspace / f"by-{trainer.name}"), *args)
+        assert got["weights_sha256"] == wanted["weights_sha256"], trainer.name
+        assert losses(workspace / f"by-{trainer.name}") == losses(workspace / "old")
+
+
+def losses(folder):
+    return [line["loss"] for line in harness.json_lines(folder / "run/metrics.jsonl")]
+
+
+@pytest.mark.parametrize("name", RELEASES)
+def test_example_trainer_as_binary_and_compiled_anew(name, workspace):
+    same_weights_as_before(name, release(name).tree / "tests/e2e/own_trainer.c", workspace)
+
+
+def test_all_of_version_0_within_its_structs(workspace):
+    same_weights_as_before(FIRST, VERSION0, workspace, "train.batch=55")  # steps are even
+
+
+def assert_each_sample_once(folder, epochs):
+    """By what the trainer was given. Of a lane that was computed again, the last time counts."""
+    lanes = {}
+    for line in (folder / "samples").read_text().splitlines():
+        step, lane, epoch, *samples = map(int, line.split())
+        lanes[step, lane] = epoch, samples
+    by_epoch, by_step = defaultdict(list), defaultdict(int)
+    for (step, _), (epoch, samples) in lanes.items():
+        by_epoch[epoch] += samples
+        by_step[step] += len(samples)
+    assert {epoch: sorted(samples) for epoch, samples in by_epoch.items()} == {
+        epoch: list(range(SAMPLES)) for epoch in range(epochs)}
+    return [by_step[step] for step in sorted(by_step)]
+
+
+# Each start of today's build: the step that it ends with, and what dies on the way.
+@pytest.mark.parametrize(("starts", "alone", "sites"), [
+    pytest.param([(18, None)], False, None, id="at once"),
+    pytest.param([(9, None), (11, None), (14, None), (18, None)], False, None, id="more stops"),
+    pytest.param([(18, "coordinator-commit:kill:2,worker-reduce:kill:3")], False, None, id="kills"),
+    pytest.param([(18, "coordinator-view:kill:1")], False, None, id="kill before the plan"),
+    pytest.param([(18, "ps-apply:kill:1")], False, harness.two_sites(1, 1)[:1], id="rollback"),
+    pytest.param([(10, None), (14, None), (18, None)], True, None, id="checkpoint alone"),
+])
+def test_epoch_of_the_first_release_is_finished(starts, alone, sites, workspace):
+    trainer = release(FIRST).compile(VERSION0, workspace / "trainer")
+    folder = write_job(workspace / "job")
+    train_with(release(FIRST), trainer, folder, f"train.steps={EPOCH_STEPS + 2}")
+    if alone:
+        keep_only_checkpoint(folder / "run", EPOCH_STEPS + 2)
+    more = [f"sites={sites}"] if sites else []
+    for steps, failpoint in starts:
+        train_with(TODAY, trainer, folder, "--resume", f"train.steps={steps}", *more,
+                   failpoint=failpoint)
+        fired = list((folder / "run/state").glob("failpoint*"))
+        assert len(fired) == (len(failpoint.split(",")) if failpoint else 0)
+    assert bool(harness.events(folder / "run", "rollback")) == bool(sites)
+    assert assert_each_sample_once(folder, 3) == [64, 64, 64, 64, 64, 10] * 2 + [55] * 6

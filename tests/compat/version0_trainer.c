@@ -1,0 +1,115 @@
+/* A trainer for version 0 of viaduct.h that uses all of that header. Each struct ends where its
+ * memory does, and begins as garbage, of which only version 0's members are set. It appends
+ * "step lane pass sample..." for each lane to the file `samples` beside the run directory. */
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "client/viaduct.h"
+
+enum { SAMPLES = 330, BINS = 16, LANES = 4, ARENA_FLOATS = 128 };
+
+static void *before_guard(size_t size_bytes)
+{
+    size_t page = (size_t)sysconf(_SC_PAGESIZE);
+    char *at = mmap(NULL, 2 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (at == MAP_FAILED || mprotect(at + page, page, PROT_NONE) < 0)
+        abort();
+    memset(at, 0x4a, page);
+    return at + page - size_bytes;
+}
+
+static void first_weights(void *arg, uint64_t seed, float *arena)
+{
+    arena[0] = *(const float *)arg + (float)seed;
+}
+
+static struct viaduct_config *make_config(void)
+{
+    static float first = 0.5f;
+    struct viaduct_tensor *t = before_guard(2 * sizeof *t);
+    struct viaduct_config *c = before_guard(sizeof *c);
+    for (unsigned i = 0; i < 2; i++) {
+        t[i].name = i ? "mean" : "weight";
+        t[i].state = i == 1;
+        t[i].dim_count = 1;
+        t[i].dims[0] = BINS;
+    }
+    c->run_dir = getenv("VIADUCT_RUN");
+    c->site = c->transport = c->data_sha256 = NULL;
+    c->rank = c->incarnation = -1;
+    c->tensor = t;
+    c->tensor_count = 2;
+    c->samples_per_pass = SAMPLES;
+    c->model_json = NULL;
+    c->init = first_weights;
+    c->arg = &first;
+    return c;
+}
+
+static int train_lane(struct viaduct *v, const struct viaduct_step *step, uint32_t lane,
+                      struct viaduct_totals *totals, FILE *log, struct viaduct_error *error)
+{
+    static float gradients[LANES][ARENA_FLOATS];
+    float weights[ARENA_FLOATS], *gradient = gradients[lane];
+    uint64_t first, first_ahead;
+    uint32_t count, count_ahead, pass;
+    viaduct_lane(v, lane, &first, &count);
+    viaduct_lane_ahead(v, step->step, lane, &pass, &first_ahead, &count_ahead);
+    int rc = viaduct_fetch_weights(v, (struct viaduct_memory){weights, 0, NULL}, error);
+    if (rc < 0)
+        return rc;
+    if (pass != step->pass || first_ahead != first || count_ahead != count || first < step->first ||
+        first + count > step->first + step->count || step->count > viaduct_batch(v) ||
+        step->step >= step->steps || weights[0] != step->weights[0] || !viaduct_gradient(v, lane)) {
+        viaduct_fail(v, -3, "the library contradicts itself");
+        return -3;
+    }
+    memset(gradient, 0, sizeof gradients[lane]);
+    totals->loss_sum = 0;
+    totals->samples = count;
+    totals->correct = totals->nonfinite = 0;
+    fprintf(log, "%llu %u %u", (unsigned long long)step->step, lane, pass);
+    for (uint32_t i = 0; i < count; i++) {
+        uint64_t sample = viaduct_sample(v, first + i);
+        float miss = weights[sample % BINS] - (float)sample;
+        gradient[viaduct_offset(v, 0) + sample % BINS] += miss;
+        gradient[viaduct_offset(v, 1) + sample % BINS] += (float)sample;
+        totals->loss_sum += (double)(miss * miss);
+        fprintf(log, " %llu", (unsigned long long)sample);
+    }
+    fprintf(log, "\n");
+    fflush(log);
+    return viaduct_put_gradient(v, lane, (struct viaduct_memory){gradient, 0, NULL}, error);
+}
+
+int main(void)
+{
+    struct viaduct_config *config = make_config();
+    struct viaduct_error *error = before_guard(sizeof *error);
+    struct viaduct_step *step = before_guard(sizeof *step);
+    struct viaduct_totals *all = before_guard(LANES * sizeof *all);
+    struct viaduct *v = NULL;
+    char path[4096];
+    snprintf(path, sizeof path, "%s/../samples", config->run_dir ? config->run_dir : ".");
+    FILE *log = fopen(path, "a");
+    if (!log)
+        return 1;
+    int rc = viaduct_join(config, &v, error);
+    if (rc == 0 && (viaduct_elements(v) > ARENA_FLOATS || viaduct_lanes(v) != LANES))
+        abort();
+    while (rc == 0 && (rc = viaduct_next(v, step, error)) == 0 && !step->finished) {
+        struct viaduct_totals *totals = all + LANES - (step->lane_hi - step->lane_lo);
+        for (uint32_t lane = step->lane_lo; rc == 0 && lane < step->lane_hi; lane++)
+            rc = train_lane(v, step, lane, &totals[lane - step->lane_lo], log, error);
+        viaduct_data_wait(v, 0);
+        rc = rc < 0 ? rc : viaduct_contribute(v, totals, error);
+    }
+    viaduct_leave(v);
+    fclose(log);
+    if (rc < 0)
+        fprintf(stderr, "version0_trainer: %.700s\n", error->text);
+    return rc == 0 ? 0 : rc == -11 ? 75 : 1;
+}
