@@ -7,9 +7,22 @@ cd "$(dirname "$0")/../.."
 . tests/pins.sh
 venv=build/venv-oracle
 
-# Python compiles the modules that are imported, which are a small part of these packages.
+# Only the modules that are imported get compiled, which are a small part of these packages. The
+# imports below do that for the usual ones, also under PYTHONDONTWRITEBYTECODE.
 install() { "$venv/bin/python" -m pip install -q --no-compile "$@"; }
 imports() { "$venv/bin/python" -I -c "import $1"; }
+
+create() {
+    # A distribution's Python is built with more optimization, and imports PyTorch faster.
+    local python=python3 version='import ensurepip, sys; print(sys.version_info[:2])'
+    if [ "$(/usr/bin/python3 -c "$version" 2>&1)" = "$(python3 -c "$version")" ]; then
+        python=/usr/bin/python3
+    fi
+    "$python" -m venv "$venv"
+    # Garbage collections take a third of PyTorch's import. Benchmarks do not set the variable.
+    echo 'import gc, os; os.environ.get("TEST_RARE_GC") and gc.set_threshold(100_000)' \
+        >"$("$venv/bin/python" -c 'import site; print(site.getsitepackages()[0])')/rare_gc.pth"
+}
 
 group_lint() {
     install ruff mypy
@@ -27,7 +40,7 @@ group_torch() {
         nvidia-cufile typing-extensions sympy mpmath filelock jinja2 markupsafe networkx fsspec \
         numpy
     imports torch 2>/dev/null || install torch
-    imports 'numpy, torch, torch._dynamo'
+    imports 'numpy, torch, torch._dynamo, torch.distributed.fsdp, torch.distributed.tensor'
 }
 
 group_models() {
@@ -36,7 +49,7 @@ group_models() {
         transformers psutil pyyaml
     install --no-deps accelerate peft    # their dependencies include all of NVIDIA's libraries
     imports 'onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2'
-    imports 'accelerate, transformers, peft'
+    imports 'accelerate, peft, transformers.trainer, transformers.models.gpt2.modeling_gpt2'
 }
 
 # Other programs that read what Viaduct writes.
@@ -54,7 +67,7 @@ is_complete() { [ -x "$venv/bin/python" ] && [ -e "$venv/complete-$1-$versions" 
 need() {
     is_complete "$1" && return
     echo "viaduct: installing Python packages into $venv: $1" >&2
-    [ -x "$venv/bin/pip" ] && [ -x "$venv/bin/python" ] || python3 -m venv "$venv"
+    [ -x "$venv/bin/pip" ] && [ -x "$venv/bin/python" ] || create
     "group_$1"
     touch "$venv/complete-$1-$versions"
 }

@@ -41,6 +41,9 @@ def prepare_environment() -> None:
     if os.path.exists("/dev/nvidiactl"):
         os.environ.setdefault("VIADUCT_DEVICE", "cpu")
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+    # Both shorten the start of PyTorch: see tests/oracle/venv.sh.
+    os.environ["TEST_RARE_GC"] = "1"
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
     if seed == "fresh":
         seed = str(random.randrange(2, 2**31))
