@@ -49,8 +49,10 @@ class Build:
         return json.loads(self.call(*args, "--json", cwd=cwd).stdout)
 
     def start(self, *args, cwd, failpoint=None):
+        # A process that a test has paused is not taken for dead, also on a busy machine.
+        env = {**self.environment(failpoint), "VIADUCT_LEASE_MS": "60000"}
         return subprocess.Popen([self.program, *map(str, args)], cwd=cwd, start_new_session=True,
-                                env=self.environment(failpoint), stdin=subprocess.DEVNULL)
+                                env=env, stdin=subprocess.DEVNULL)
 
     def start_slowly(self, *args, cwd):
         """A run that leaves the CPU to others. The first release cannot be slowed down."""

@@ -103,7 +103,8 @@ def test_interrupted_run_gives_the_same_weights(original, end, workspace):
     else:
         paused = harness.wait_for(lambda: harness.paused_pids(run, "worker"))
         stop = old.start("stop", run, cwd=folder)
-        assert harness.wait_for(lambda: (run / "state/stop").exists())
+        assert harness.wait_for(lambda: stop.poll() is not None or '"stopping"' in old.call(
+            "status", run, "--json", cwd=folder, code=None).stdout, every=0.1)
         for pid in paused:
             os.kill(pid, signal.SIGCONT)
         assert stop.wait() == 0
