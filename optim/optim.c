@@ -52,7 +52,8 @@ struct optim_config optim_with(const struct optim_config *c, const struct group_
     return with;
 }
 
-#ifdef __SANITIZE_THREAD__ /* its runtime is not there yet when clones are chosen */
+/* The runtime of ThreadSanitizer is not there yet when clones are chosen. */
+#if defined(__SANITIZE_THREAD__) || !defined(__x86_64__)
 #define WIDTHS
 #else
 #define WIDTHS __attribute__((target_clones("avx512f", "avx2", "default")))
