@@ -53,6 +53,8 @@ ifeq ($(ARCH),aarch64)
 # char has a sign, as on x86-64.
 ALL_CFLAGS += -fsigned-char
 OTHER_ARCH_SRC := $(wildcard engine/*_avx*.c)
+# The vectorizer of gcc 12 crashes on this file.
+CFLAGS_FILE_tests/unit/engine/int8_test := -fno-tree-vectorize
 endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
