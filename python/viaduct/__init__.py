@@ -64,6 +64,10 @@ def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional
     if not os.environ.get("VIADUCT_RUN"):
         from .alone import Alone
         return Alone(model, samples, epochs)
+    import torch
+
+    from .versions import check_torch
+    check_torch(torch.__version__, on_gpu=torch.cuda.is_initialized())
     if os.environ.get("VIADUCT_EXPORT"):
         from . import export
         export.check_packages()

@@ -30,7 +30,7 @@ from typing import Any, Optional, Union
 
 import torch
 
-from . import frozen, parallel
+from . import frozen, parallel, versions
 from .errors import ViaductError, describe
 from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
@@ -50,12 +50,17 @@ class ExportError(ViaductError):
 
 
 def check_packages(wanted: Optional[str] = None) -> None:
-    """Raises ExportError when a package is missing that the export needs after training.
+    """Raises ExportError when a package that the export needs after training is missing or old.
 
     wanted: formats and steps of the spec's `export` section, as in VIADUCT_EXPORT:
     "onnx,safetensors,quantize".
     """
     words = (os.environ.get("VIADUCT_EXPORT", "") if wanted is None else wanted).split(",")
+    if "onnx" in words and versions.older(torch.__version__, versions.TORCH_FOR_ONNX):
+        raise ExportError(
+            f"after training, the export to ONNX needs torch {versions.TORCH_FOR_ONNX} or newer; "
+            f"this is {torch.__version__}. {versions.upgrade('torch', versions.TORCH_FOR_ONNX)}. "
+            "Or train without: export.to=[safetensors] export.quantize=null")
     needed = dict.fromkeys(p for word in words for p in PACKAGES.get(word, ()))
     missing = [p for p in needed if importlib.util.find_spec(p) is None]
     if missing:
@@ -419,6 +424,7 @@ def write_onnx(module: Outputs, example: tuple[torch.Tensor, ...], path: str) ->
     example: inputs of at least two samples. Returns the largest difference to PyTorch, see
     `difference`.
     """
+    check_packages("onnx")      # `viaduct export` may use another Python than the run
     import onnx
     logging.getLogger("torch").setLevel(logging.ERROR)     # it tells which packages it did not find
     tokens = all(not t.is_floating_point() and t.dim() == 2 and t.shape[1] > 2 for t in example)

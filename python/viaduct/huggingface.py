@@ -15,6 +15,8 @@ from typing import Any, Iterator, Optional
 
 import viaduct
 
+from . import versions
+
 try:
     import transformers
 except ImportError as why:
@@ -30,9 +32,22 @@ def _trainer() -> Any:
     while frame and not isinstance(frame.f_locals.get("self"), transformers.Trainer):
         frame = frame.f_back
     if frame is None or not hasattr(frame.f_locals["self"], "_run_epoch"):
-        raise RuntimeError("viaduct.TrainerCallback needs the Trainer of transformers 5 or newer; "
-                           f"this is {transformers.__version__}.")
+        raise RuntimeError("viaduct.TrainerCallback cannot drive the Trainer of transformers "
+                           f"{transformers.__version__}. Write the loop with viaduct.join.")
     return frame.f_locals["self"]
+
+
+def _log_undivided_loss(trainer: Any, run: Any) -> None:
+    """Before transformers 5.6, Accelerate divides the loss once more before backward(). It does so
+    in the script alone too, so the gradient stays as it is. The run logs the Trainer's own loss."""
+    one_turn = trainer.training_step
+
+    def training_step(*args: Any, **kwargs: Any) -> Any:
+        loss = one_turn(*args, **kwargs)
+        run.log(loss=loss)
+        return loss
+
+    trainer.training_step = training_step
 
 
 class Batches:
@@ -72,6 +87,8 @@ class TrainerCallback(transformers.TrainerCallback):
     """
 
     def __init__(self, ignore_frozen_params: bool = False, **export: Any) -> None:
+        if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
+            versions.check_transformers(transformers.__version__)
         self.run: Any = None
         self._options = {"ignore_frozen_params": ignore_frozen_params}
         self._export = export
@@ -110,6 +127,8 @@ class TrainerCallback(transformers.TrainerCallback):
         args.gradient_accumulation_steps = 1        # the run gathers over train.batch
         state.global_step = run.step
         self._trainer = trainer = _trainer()
+        if trainer.accelerator.gradient_accumulation_steps > 1:
+            _log_undivided_loss(trainer, run)
         one_pass, loader = trainer._run_epoch, run.loader(train_dataloader)
 
         def all_passes(**given: Any) -> None:
@@ -169,4 +188,5 @@ class TrainerCallback(transformers.TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.run:
             del self._trainer._run_epoch
+            vars(self._trainer).pop("training_step", None)
             self.run.leave(**self._export)

@@ -67,7 +67,10 @@ class _Reader(pickle.Unpickler):
             if size:
                 tensor.copy_(self._data[at:at + size].view(dtype).view(shape))
             if spread:
-                from torch.distributed.tensor import DTensor
+                try:
+                    from torch.distributed.tensor import DTensor
+                except ImportError:     # torch 2.4
+                    from torch.distributed._tensor import DTensor
                 tensor = DTensor.from_local(tensor, self._meshes[spread[0]], spread[1],
                                             shape=spread[2], stride=spread[3])
             self._made[at] = tensor
