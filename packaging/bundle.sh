@@ -4,7 +4,7 @@
 set -eu
 name=viaduct-$VERSION packed=$BUNDLE/viaduct-$VERSION-$(uname -m).tar.zst
 root=$BUNDLE/$name
-command -v zstd >/dev/null || { echo "make bundle: zstd is missing: apt-get install zstd" >&2; exit 1; }
+command -v zstd >/dev/null || { echo "make bundle: zstd is missing: apt-get install zstd, or dnf install zstd" >&2; exit 1; }
 rm -rf "$root" "$packed"
 DESTDIR='' PREFIX=$(realpath -m "$root") LIBDIR=$(realpath -m "$root")/lib PC_PREFIX="\${pcfiledir}/../.." \
     PROGRAM=$BUNDLE/made/viaduct LIBRARY=$BUNDLE/made/libviaduct.so PLUGINS=$BUNDLE/made packaging/install.sh install >/dev/null
@@ -17,19 +17,12 @@ cp --parents -t "$root" tests/gpu/*.* tests/e2e/{harness,net}.py tests/oracle/*.
 ln -s lib/viaduct/python "$root/python"
 for program in "${programs[@]}"; do strip -R .note.gnu.build-id "$root/$program"; done
 
-# The host's own: what must fit its kernel, and the loader that the program names. MPI too: the plugin is loaded only inside a world of the host's MPI.
-glibc='^(ld-linux.*|lib(c|m|dl|rt|pthread|resolv|util|anl|mvec|nss_.*|BrokenLocale)\.so.*)$'
-licences=$root/share/doc/viaduct/licences
-mkdir -p "$licences"
-ldd "$BUNDLE/made/viaduct" "$BUNDLE/made/libviaduct.so" "${programs[@]}" |
-    awk '$2 == "=>" && $3 ~ "^/" {print $1, $3}' | sort -u | while read -r soname path; do
-    ! [[ $soname =~ $glibc ]] || continue
+# glibc is the host's: it must fit the kernel, and the program names its loader. MPI too: the plugin is loaded only inside a world of the host's MPI.
+needed=$(packaging/needed.sh "$root/share/doc/viaduct/licences" "$BUNDLE/made/viaduct" "$BUNDLE/made/libviaduct.so" "${programs[@]}")
+while read -r soname package version path; do
     install -m 755 "$path" "$root/lib/$soname"
-    real=$(realpath "$path")
-    package=$(dpkg-query -S "$real" "${real#/usr}" 2>/dev/null | sed -n '1s/:.*//p')   # Debian lists some by where /lib used to be
-    [ -z "$package" ] || install -m 644 "/usr/share/doc/$package/copyright" "$licences/$package"
-    if [ -n "$package" ]; then dpkg-query -W -f="$soname \${Package} \${Version}\n" "$package" | head -1; else echo "$soname - -"; fi
-done >"$root/share/doc/viaduct/libraries"
+    echo "$soname $package $version"
+done <<<"$needed" >"$root/share/doc/viaduct/libraries"
 
 needs=$(find "$root/bin" "$root/lib" -type f -exec objdump -T {} + 2>/dev/null | grep -oE 'GLIBC_[0-9.]+' | sort -uV | tail -1)
 echo "$needs" >"$root/share/doc/viaduct/glibc"

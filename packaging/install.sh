@@ -27,15 +27,17 @@ files() {
     echo "644 $made/viaduct.fish $share/fish/vendor_completions.d/viaduct.fish"
     echo "644 packaging/viaduct-coordinator@.service $PREFIX/lib/systemd/system/viaduct-coordinator@.service"
     for f in report/monitoring/*; do echo "644 $f $share/viaduct/monitoring/${f##*/}"; done
-    for f in README.md docs/concepts.md docs/manual/*.md; do echo "644 $f $share/doc/viaduct/$f"; done
+    for f in README.md docs/concepts.md docs/limits.md docs/manual/*.md; do echo "644 $f $share/doc/viaduct/$f"; done
 }
+
+viaduct() { LD_LIBRARY_PATH=${BUNDLE_LIBS:-${LD_LIBRARY_PATH:-}} ./viaduct "$@"; }   # BUNDLE_LIBS: see needed.sh
 
 # What is written for this place, from the sources and from the program's own words.
 make_texts() {
-    ./viaduct help --man >"$made/viaduct.1"
-    ./viaduct schema --man >"$made/viaduct-spec.5"
+    viaduct help --man >"$made/viaduct.1"
+    viaduct schema --man >"$made/viaduct-spec.5"
     sed 's|"client/viaduct.h"|<viaduct/viaduct.h>|' tests/e2e/own_trainer.c >"$made/own_trainer.c"
-    for shell in bash zsh fish; do ./viaduct completion $shell >"$made/viaduct.$shell"; done
+    for shell in bash zsh fish; do viaduct completion $shell >"$made/viaduct.$shell"; done
     cat >"$made/viaduct.pc" <<EOF
 prefix=${PC_PREFIX:-$PREFIX}
 libdir=\${prefix}${LIBDIR#"$PREFIX"}

@@ -7,8 +7,10 @@ INSTALL_ENV := DESTDIR='$(DESTDIR)' PREFIX='$(PREFIX)' LIBDIR='$(LIBDIR)' VERSIO
 # An empty Debian 12: its packages, the Apptainer definition, the README's two commands (CHROOT_TEST=test: `make test` in there, too).
 PACKAGING_LONG := tests/long/debian.sh tests/long/apptainer.sh tests/long/apptainer_cuda.sh \
     tests/long/chroot.sh
+# Other systems and old packages.
+PACKAGING_LONG += tests/long/test_glibc_2_28.py tests/long/test_aarch64.py tests/long/test_oldest_packages.py
 
-.PHONY: install uninstall bundle wheel deb gpu-programs
+.PHONY: install uninstall bundle wheel wheel-files portable deb gpu-programs
 #: install        into $(DESTDIR)$(PREFIX), /usr/local unless PREFIX= says so: program, library, header, viaduct.pc, plugins, examples, manual, completions, systemd unit
 install: all
 	@$(INSTALL_ENV) packaging/install.sh install
@@ -33,21 +35,38 @@ $(BUNDLE)/made/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a 
 $(BUNDLE)/made/viaduct-cuda.so: $(CUDA_PLUGIN)
 	@mkdir -p $(@D) && strip -R .note.gnu.build-id -o $@ $<
 
-# Tests and benchmarks for GPUs travel with the bundle, where they use its libraries.
+MOVABLE := $(addprefix $(BUNDLE)/made/,viaduct libviaduct.so $(notdir $(PLUGINS)))
+
+# Tests and benchmarks for GPUs travel with the bundle, where they use its libraries. The tests need cmocka.
+CMOCKA := $(if $(CUDA_PLUGIN),$(shell pkg-config --exists cmocka 2>/dev/null && echo yes))
 GPU_PROGRAMS := $(if $(CUDA_PLUGIN),$(patsubst %.c,$B/%,\
-    $(wildcard tests/gpu/*_test.c tests/gpu/*_bench.c) tests/unit/net/rdma_test.c))
+    $(if $(CMOCKA),$(wildcard tests/gpu/*_test.c)) $(wildcard tests/gpu/*_bench.c) $(if $(CMOCKA),tests/unit/net/rdma_test.c)))
 $(GPU_PROGRAMS): private ALL_LDFLAGS += \
     -Wl,--disable-new-dtags,-rpath,'$$ORIGIN/$(shell realpath -ms --relative-to=$(@D) lib)'
 #: gpu-programs   what tests/gpu/run.sh and bench/gpu.sh run
 gpu-programs: all $(GPU_PROGRAMS)
+	@[ -z '$(CUDA_PLUGIN)' ] || [ -n '$(CMOCKA)' ] || \
+	    echo "viaduct: the C tests for GPUs are left out. They need cmocka: apt-get install libcmocka-dev, or dnf install libcmocka-devel" >&2
 
 #: bundle         build/bundle/viaduct-VERSION and the same as .tar.zst: with its own libraries, for nodes where nothing may be installed
-bundle: gpu-programs $(addprefix $(BUNDLE)/made/,viaduct libviaduct.so $(notdir $(PLUGINS)))
+bundle: gpu-programs $(MOVABLE)
 	@$(INSTALL_ENV) BUNDLE=$(BUNDLE) GPU_PROGRAMS='$(GPU_PROGRAMS)' packaging/bundle.sh
 
+# What hatch_hooks.py puts into the package as viaduct/bundle. The second copy of the package is for a worker.python that lacks it.
+wheel-files: $(MOVABLE)
+	@rm -rf build/$@
+	@install -D -m 755 $(BUNDLE)/made/viaduct build/$@/bin/viaduct
+	@install -D -m 755 $(BUNDLE)/made/libviaduct.so build/$@/lib/$(SONAME)
+	@install -D -m 644 -t build/$@/lib/viaduct/python/viaduct python/viaduct/*.py python/viaduct/py.typed
+	@for plugin in $(notdir $(PLUGINS)); do install -m 644 $(BUNDLE)/made/$$plugin build/$@/lib/viaduct || exit; done
+
 #: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`
-wheel: bundle
-	@python3 packaging/wheel.py $(BUNDLE)/viaduct-$(VERSION) build/wheel
+wheel: wheel-files
+	+@packaging/wheel.sh
+
+#: portable       the wheel and the bundle for glibc 2.28 (RHEL 8) and newer, into build/portable; needs micromamba
+portable:
+	+@packaging/portable.sh
 
 #: deb            Debian packages into build/deb: viaduct, viaduct-mpi, libviaduct1, libviaduct-dev
 deb:

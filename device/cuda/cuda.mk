@@ -53,14 +53,14 @@ NVCC_STRICT := $(if $(filter yes,$(STRICT)),$(shell $(NVCC) --version | grep -q 
     echo -Werror all-warnings))
 # No fused multiply-add, as on the CPU. No compression: drivers differ in what they decompress, and
 # the fake driver reads the PTX.
-NVCC_FLAGS := -std=c++17 -I. -fmad=false $(NVCC_STRICT) -Wno-deprecated-gpu-targets --no-compress \
+NVCC_FLAGS := -std=c++17 -I. -fmad=false -Wno-deprecated-gpu-targets --no-compress \
     -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
 build/cuda/flags: always
 	@mkdir -p $(@D)
 	@echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' | cmp -s - $@ || echo '$(CUDA_CFLAGS) $(NVCC_FLAGS)' >$@
 build/cuda/%.fatbin: device/cuda/%.cu build/cuda/flags
 	@echo "  NVCC $<"
-	@$(NVCC) $(NVCC_FLAGS) -MMD -MP -MF $(@:.fatbin=.d) -fatbin -o $@ $< || \
+	@$(NVCC) $(NVCC_FLAGS) $(NVCC_STRICT) -MMD -MP -MF $(@:.fatbin=.d) -fatbin -o $@ $< || \
 	    { echo "to build without GPU support: make NVCC=" >&2; exit 1; }
 -include $(wildcard build/cuda/*.d)
 build/cuda/images.o: device/cuda/images.sh $(CUDA_IMAGES)

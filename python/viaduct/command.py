@@ -6,7 +6,10 @@ from pathlib import Path
 
 
 def main() -> None:
-    program = Path(__file__).resolve().parent / "bundle/bin/viaduct"
+    package = Path(__file__).resolve().parent
+    program = package / "bundle/bin/viaduct"
+    if package.parent.name == "python" and not program.exists():      # pip install -e
+        program = package.parents[1] / "viaduct"
     # For the commands that it prints: as a shell finds this one.
     called = os.path.abspath(sys.argv[0])
     found = shutil.which("viaduct")

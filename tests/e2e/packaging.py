@@ -237,12 +237,12 @@ def gpu_tests(w, bundle):
          r.returncode == 1 and "1 passed, 5 failed" in r.stderr, both(r))
 
 
-def wheel(w):
+def wheel(w, needs):
     """Into an empty virtual environment, without an index: no compiler, no torch, no other package."""
-    r = make("wheel")
+    r = make("wheel", timeout=900)
     found = re.search(r"(\S+manylinux_(\d+)_(\d+)_\S+\.whl): (\d+) bytes", r.stdout)
     if not test("make wheel says its size; its tag is the glibc that the bundle needs", r.returncode == 0 and found
-                and f"glibc {found[2]}.{found[3]} or newer" in r.stdout and int(found[4]) <= BUNDLE_LIMIT, both(r)):
+                and needs == f"GLIBC_{found[2]}.{found[3]}" and f"glibc {found[2]}.{found[3]} or newer" in r.stdout and int(found[4]) <= BUNDLE_LIMIT, both(r)):
         return
     call("python3", "-m", "venv", w / "venv")
     r = call(w / "venv/bin/pip", "install", "--no-index", ROOT / found[1])
@@ -255,10 +255,10 @@ def wheel(w):
     r = call(w / "venv/bin/viaduct", "stop", w / "by-wheel", env={"PATH": "/usr/bin:/bin", "HOME": str(w)}, cwd="/")
     test("... and names itself in the commands that it prints", f"resume with: {w}/venv/bin/viaduct run" in r.stderr, both(r))
     code = ("import ssl, viaduct.library as v; print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9))); "
-            "print(*sorted({line.split()[-1] for line in open('/proc/self/maps') if 'ssl.so' in line}))")
+            "print(*sorted({line.split()[-1] for line in open('/proc/self/maps') if '/libssl' in line}))")
     r = call(w / "venv/bin/python", "-c", f"import viaduct; {code}", cwd="/", env={"PATH": "/usr/bin:/bin"})
     test("`import viaduct` finds its library, beside the OpenSSL of Python's own", r.returncode == 0 and "[0, 1, 2, 3, 4, 5, 6, 7, 8]" in r.stdout
-         and "vdtssl.so" in r.stdout, both(r))
+         and "viaduct.libs/libssl-" in r.stdout and "/libssl.so" in r.stdout, both(r))
 
 
 def unit(w):
@@ -293,8 +293,9 @@ def main():
         if bundle:
             moved(w, bundle)
             gpu_tests(w, bundle)
+            needs = (bundle / "share/doc/viaduct/glibc").read_text().strip()
             in_bare_root(w, bundle, wanted)
-            wheel(w)
+            wheel(w, needs)
         uninstalled(w)
         unit(w)
         container("viaduct.def")

@@ -1,0 +1,26 @@
+"""Environments with the oldest supported versions of torch and transformers."""
+import runpy
+import sys
+
+from installing import ROOT, call
+
+VERSIONS = runpy.run_path(ROOT / "python/viaduct/versions.py")
+
+
+def environment(name, *packages):
+    venv = ROOT / "build" / name
+    if not (venv / "bin/python").exists():
+        call(sys.executable, "-m", "venv", "--without-pip", venv)
+    call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-compile",
+         *(package.format_map(VERSIONS) for package in packages), PIP_CONSTRAINT="")
+    return venv
+
+
+def for_training():
+    return environment("venv-oldest", "torch=={TORCH}.*", "numpy", "transformers=={TRANSFORMERS}.*",
+                       "accelerate")
+
+
+def for_onnx():
+    return environment("venv-oldest-onnx", "torch=={TORCH_FOR_ONNX}.*", "onnx", "onnxscript",
+                       "onnxruntime")

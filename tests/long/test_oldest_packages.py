@@ -1,0 +1,61 @@
+"""The oldest supported torch and transformers, for real. Installs about 10 GB into build/."""
+import harness
+import old_packages
+import pytest
+from installing import call, copy_job, ranks_output
+
+
+@pytest.fixture(scope="module")
+def venv():
+    return old_packages.for_training()
+
+
+def run_job(program, venv, folder, *overrides):
+    return call(program, "run", copy_job(folder), "--dir", folder / "run", *overrides, check=False,
+                PATH=f"{venv}/bin:/usr/bin:/bin")
+
+
+def test_two_sites_train(program, venv, workspace):
+    result = run_job(program, venv, workspace, "export.to=[safetensors]")
+    ranks_output(workspace / "run", result)
+    assert list(workspace.glob("run/export/**/*.safetensors"))
+
+
+@pytest.mark.parametrize("oracle", ["pytorch_binding.py", "pytorch_trainer.py"])
+def test_results_are_those_of_pytorch_alone(program, venv, oracle):
+    printed = call(venv / "bin/python", f"tests/oracle/{oracle}", HF_HUB_DISABLE_TELEMETRY=1).stdout
+    assert "\nok 2 " in printed
+    assert "not ok" not in printed
+
+
+def test_a_snapshot_of_a_split_model_loads(venv):
+    call(venv / "bin/python", "-c", """if True:
+        import torch
+        from torch.distributed._tensor import Shard, distribute_tensor, init_device_mesh
+        from viaduct import snapshots
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0,
+                                             world_size=1)
+        mesh = init_device_mesh("cpu", (1,))
+        saved = distribute_tensor(torch.arange(6.0), mesh, [Shard(0)])
+        writer = snapshots._Writer([mesh])
+        writer.dump(saved)
+        text = writer.text.getvalue()
+        text += bytes(-len(text) % 16)
+        data = torch.cat([snapshots._bytes(len(text).to_bytes(16, "little") + text),
+                          *(part.view(torch.uint8) for part in writer.data)])
+        loaded = snapshots._Reader(data, [mesh], dict()).load()
+        assert loaded.placements == saved.placements
+        assert torch.equal(loaded.to_local(), saved.to_local())""", PYTHONPATH="python")
+
+
+def test_onnx_is_refused_before_training(program, venv, workspace):
+    result = run_job(program, venv, workspace, "export.to=[onnx]")
+    assert result.returncode != 0
+    assert f"pip install 'torch>={old_packages.VERSIONS['TORCH_FOR_ONNX']}'" in result.stdout
+    assert harness.step_of(workspace / "run") == 0
+
+
+def test_onnx_is_exported_with_the_oldest_torch_for_it(program, workspace):
+    result = run_job(program, old_packages.for_onnx(), workspace, "export.to=[onnx]")
+    ranks_output(workspace / "run", result)
+    assert (workspace / "run/export/float/model.onnx").exists()

@@ -1,0 +1,112 @@
+"""The three ways to install with pip. Each trains over two sites after its checkout is gone."""
+import os
+import runpy
+import shutil
+import sys
+import sysconfig
+import zipfile
+from email import message_from_bytes
+
+import pytest
+from installing import ROOT, call, copy_job, copy_sources, ranks_output
+
+# Only the install from git compiles everything. tests/e2e/packaging.py checks the CUDA plugin.
+NO_CUDA = {"NVCC": ""}
+
+
+def install(folder, source, **variables):
+    """A new environment that sees the tests' PyTorch."""
+    venv = folder / "venv"
+    call(sys.executable, "-m", "venv", "--without-pip", venv)
+    call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-cache-dir",
+         source, cwd=variables.pop("cwd", folder), **variables)
+    next(venv.glob("lib/*/site-packages")).joinpath("torch.pth").write_text(
+        sysconfig.get_path("purelib"))
+    return venv
+
+
+def assert_trains(venv, folder):
+    result = call(venv / "bin/viaduct", "run", copy_job(folder), "--dir", folder / "run", cwd="/",
+                  check=False, timeout=300, PATH="/usr/bin:/bin")
+    for text in ranks_output(folder / "run", result):
+        assert f"package: {venv.resolve()}/" in text
+        assert f"library: {venv.resolve()}/" in text
+
+
+def built_checkout(folder):
+    """A copy of the sources with the objects that `make` has left in this clone."""
+    checkout = copy_sources(folder / "checkout")
+    objects = checkout / "build/release"
+    shutil.copytree(ROOT / "build/release", objects,
+                    ignore=shutil.ignore_patterns("tests", "fake", "mutants", "plugins"))
+    return checkout
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory, program):
+    """Of `make wheel`, on a machine whose cmocka.h is of no use."""
+    folder = tmp_path_factory.mktemp("wheel")
+    checkout = built_checkout(folder)
+    tools = ROOT / "build/venv-packaging"
+    (folder / "cmocka.h").write_text("#error the wheel must not need cmocka\n")
+    call("make", "wheel", cwd=checkout, CPATH=folder, PACKAGING_VENV=tools, **NO_CUDA)
+    made, = (checkout / "build/wheel").iterdir()
+    kept = folder / made.name
+    made.rename(kept)
+    shutil.rmtree(checkout)
+    return kept
+
+
+def test_pip_installs_from_a_folder(workspace, program):
+    checkout = built_checkout(workspace)
+    venv = install(workspace, ".", cwd=checkout, **NO_CUDA)
+    shutil.rmtree(checkout)
+    assert_trains(venv, workspace)
+
+
+def test_pip_installs_from_git_although_the_compiler_warns(workspace):
+    checkout = copy_sources(workspace / "checkout")
+    call("git", "init", "-q", cwd=checkout)
+    call("git", "add", ".", cwd=checkout)
+    call("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "-qm", "All",
+         cwd=checkout, GIT_CONFIG_GLOBAL=os.devnull)
+    compiler = workspace / "cc"     # the last -O counts, also over that of the kernels
+    compiler.write_text('#!/bin/sh\nexec gcc "$@" -O0 -g0 -DTWICE=1 -DTWICE=2\n')
+    compiler.chmod(0o755)
+    venv = install(workspace, f"git+{checkout.as_uri()}", CC=compiler, **NO_CUDA)
+    shutil.rmtree(checkout)
+    assert_trains(venv, workspace)
+
+
+def test_pip_installs_the_wheel(workspace, wheel):
+    venv = install(workspace, wheel, PIP_NO_INDEX=1)
+    assert_trains(venv, workspace)
+    loaded = call("ldd", next(venv.glob("lib/*/site-packages/viaduct/bundle/bin/viaduct"))).stdout
+    for library in ("libuv", "libssl", "libsqlite3", "libhdf5", "libhwloc", "libyaml"):
+        line, = (line for line in loaded.splitlines() if line.strip().startswith(library))
+        assert f"=> {venv.resolve()}/" in line
+
+
+def test_wheel_has_every_module_the_licences_and_not_mpi(wheel):
+    with zipfile.ZipFile(wheel) as archive:
+        names = archive.namelist()
+    modules = {path.name for path in (ROOT / "python/viaduct").glob("*.py")} | {"py.typed"}
+    for folder in ("viaduct", "viaduct/bundle/lib/viaduct/python/viaduct"):
+        assert {f"{folder}/{module}" for module in modules} <= set(names)
+    licences = {name.rpartition("/")[2] for name in names if ".dist-info/licenses/" in name}
+    assert {"LICENSE", "libuv1", "libssl3"} <= licences
+    assert "viaduct/bundle/lib/viaduct/viaduct-mpi.so" in names
+    assert not [name for name in names if "libmpi" in name]
+
+
+def test_extras_ask_for_the_versions_that_a_run_checks(wheel):
+    with zipfile.ZipFile(wheel) as archive:
+        name, = (name for name in archive.namelist() if name.endswith(".dist-info/METADATA"))
+        required = message_from_bytes(archive.read(name)).get_all("Requires-Dist")
+    versions = runpy.run_path(ROOT / "python/viaduct/versions.py")
+    assert {f"torch>={versions['TORCH']}; extra == 'torch'",
+            f"torch>={versions['TORCH_FOR_ONNX']}; extra == 'export'",
+            "onnxscript; extra == 'export'",
+            f"transformers>={versions['TRANSFORMERS']}; extra == 'transformers'",
+            "peft; extra == 'adapters'"} <= set(required)
+    assert all("extra ==" in line for line in required)
