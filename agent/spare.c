@@ -12,7 +12,7 @@
 
 #include "base/base.h"
 
-#define IMPORT_MS 300000 /* half of the time that the coordinator gives a script to join */
+#define IMPORT_MS 600000 /* as long as the coordinator waits for a script to join */
 #define FORK_MS 30000
 /* A fork writes its own variables over this one, so that /proc/PID/environ shows them. */
 #define ROOM "VIADUCT_SPARE_ROOM="

@@ -5,6 +5,7 @@ lines: `ready MODULES`, `forked PID`, or `fresh REASON` if ranks need a fresh in
 """
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 import signal
@@ -13,7 +14,7 @@ import sys
 
 from .spare_preload import Preloaded, UnfitImport, check_interpreter, check_not_hidden, preload
 from .spare_rank import Rank, parse_order, show_command
-from .spare_script import LIBRARIES, Unfit, imports_of
+from .spare_script import COMPILER, LIBRARIES, Unfit, imports_of, variables_named
 
 # A terminal or Slurm sends these to all processes of a run. The spare ends with its agent.
 BLOCKED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -22,6 +23,15 @@ ENTRY = "import sys; sys.path[:] = filter(None, sys.path); from viaduct.spare im
 
 def _say(agent: socket.socket, line: str) -> None:
     agent.sendall(os.fsencode(line.replace("\n", " ") + "\n"))
+
+
+def _inheritable() -> set[int]:
+    found = set()
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # the listing's own
+            if os.get_inheritable(fd):
+                found.add(fd)
+    return found
 
 
 def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Preloaded:
@@ -33,13 +43,17 @@ def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Pre
         sys.path.insert(0, folder)
     sys.argv[:] = command
     imports, environment = imports_of(command[0]), dict(os.environ)
+    inherited = _inheritable()
     gc.disable()  # imports make little garbage
     try:
-        done = preload(imports, len(imports.statements) if limit is None else limit)
+        done = preload(imports, len(imports.statements) if limit is None else limit,
+                       variables_named(command[0]))
     except UnfitImport as why:
         if why.index < imports.required:
             raise
         # An import cannot be undone, so a new process stops before it.
+        for fd in _inheritable() - inherited:
+            os.set_inheritable(fd, False)
         agent.set_inheritable(True)
         os.execve(sys.executable, [sys.executable, "-c", ENTRY.format(why.index),
                                    str(agent.fileno()), *command], environment)
@@ -93,7 +107,7 @@ def main(limit: int | None = None) -> None:
     except (Unfit, OSError) as why:
         _say(agent, f"fresh {why}")
         os._exit(0)
-    loaded = [n for n in (*LIBRARIES, "torch._dynamo") if n in sys.modules and n != "viaduct"]
+    loaded = [n for n in (*LIBRARIES, COMPILER) if n in sys.modules and n != "viaduct"]
     _say(agent, f"ready {', '.join(loaded)}")
     order = parse_order(_serve(agent))
     if order is None:

@@ -1,12 +1,16 @@
 """Notices when a forked rank changes a variable that the spare process has read too early.
 
 The spare imports PyTorch's compiler, which a fresh interpreter imports with its first optimizer.
-Until the script joins, such a change would therefore have no effect, although it should.
+Until the script imports it too, such a change would have no effect, although it should.
 """
 from __future__ import annotations
 
 import os
 import posix
+import sys
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
 from typing import Any, Callable
 
 _withheld: dict[str, str] = {}
@@ -44,3 +48,28 @@ def release() -> None:
         os.putenv, os.unsetenv = posix.putenv, posix.unsetenv
     while _withheld:
         os.environ.setdefault(*_withheld.popitem())
+
+
+class _Hidden(MetaPathFinder, Loader):
+    """Hands out a module that is already loaded."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self._module, self._spec = module, module.__spec__
+
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self) if fullname == self._module.__name__ else None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return self._module
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__spec__ = self._spec
+        sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
+        release()
+
+
+def release_at_import(name: str) -> None:
+    """Hides this module of a package, so that the script's own import of it ends the watch."""
+    package, _, member = name.rpartition(".")
+    delattr(sys.modules[package], member)
+    sys.meta_path.insert(0, _Hidden(sys.modules.pop(name)))

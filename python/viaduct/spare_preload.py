@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from .spare_script import Imports, Unfit
+from .spare_script import COMPILER, Imports, Unfit
 
-# With these, OpenMP binds threads to the cores that the process had when it loaded the library.
+# OpenMP's
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
 
@@ -35,7 +35,9 @@ class Preloaded:
     output: bytes = b""
     read: set[str] = field(default_factory=set)  # names of variables
     # The import of the compiler comes earlier than in a fresh interpreter.
-    read_early: set[str] = field(default_factory=set)
+    compiler_is_early: bool = False
+    # PyTorch reads this one for its first tensor, which the check of its generator makes.
+    read_early: set[str] = field(default_factory=lambda: {"THP_MEM_ALLOC_ENABLE"})
     written_early: dict[str, str] = field(default_factory=dict)
     # Shared by all forks: a rank writes here why later ranks need a fresh interpreter.
     veto: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, VETO_BYTES))
@@ -115,13 +117,16 @@ def _run(statement: str, files: set[str]) -> set[str]:
 
 
 def check_interpreter() -> None:
-    """Raises Unfit if code of the user ran when the interpreter started."""
+    """Raises Unfit if the way in which Python was started rules out forks."""
     for name in ("sitecustomize", "usercustomize"):
         file = getattr(sys.modules.get(name), "__file__", None)
         if file and os.path.dirname(file) != os.path.dirname(os.__file__):
             raise Unfit(f"{file} runs when Python starts")
     if "torch" in sys.modules:
         raise Unfit("torch is imported when Python starts")
+    for name in BINDING_VARIABLES:
+        if name in os.environ:
+            raise Unfit(f"{name} binds threads to cores when torch is imported")
 
 
 def check_not_hidden(modules: set[str], folder: str) -> None:
@@ -134,8 +139,8 @@ def check_not_hidden(modules: set[str], folder: str) -> None:
             raise Unfit(f"{entry} beside the script has the name of another module")
 
 
-def preload(imports: Imports, count: int) -> Preloaded:
-    """Runs the first `count` statements. Raises UnfitImport."""
+def preload(imports: Imports, count: int, named: set[str]) -> Preloaded:
+    """Runs the first `count` statements. The script may set `named`. Raises UnfitImport."""
     done = Preloaded(imports, dict(os.environ), os.sched_getaffinity(0))
     printed, printing = os.pipe2(os.O_NONBLOCK)
     for fd in (1, 2):
@@ -143,7 +148,7 @@ def preload(imports: Imports, count: int) -> Preloaded:
     os.close(printing)
     files = _open_files()
     for index, statement in enumerate(imports.statements[:count]):
-        before = dict(os.environ)
+        before, had_compiler = dict(os.environ), COMPILER in sys.modules
         try:
             read = _run(statement, files)
         except Unfit as why:
@@ -151,9 +156,12 @@ def preload(imports: Imports, count: int) -> Preloaded:
         with contextlib.suppress(BlockingIOError):
             done.output += os.read(printed, 1 << 20)
         done.read |= read
-        if imports.compiler and index == len(imports.statements) - 1:
+        if index == len(imports.statements) - 1 and not had_compiler:
+            done.compiler_is_early = True
             done.written_early = dict(os.environ.items() - before.items())
-            done.read_early = read | done.written_early.keys()
+            done.read_early |= read | done.written_early.keys()
+            if named & (read | done.written_early.keys()):
+                raise UnfitImport(index, "the script sets a variable of the compiler")
     os.close(printed)
     return done
 
@@ -166,5 +174,3 @@ def check_rank(done: Preloaded, variables: dict[str, str], cores: set[int]) -> N
     # Thread pools take their size from the cores at the time of the import.
     if len(cores) != len(done.cores):
         raise Unfit("this rank has another number of cores than the first")
-    if cores != done.cores and any(name in done.environment for name in BINDING_VARIABLES):
-        raise Unfit("OpenMP binds its threads to cores")

@@ -16,7 +16,7 @@ from typing import NamedTuple, NoReturn
 from . import spare_guard
 from .errors import EXIT_AGAIN
 from .spare_preload import Preloaded, check_rank
-from .spare_script import Unfit, imports_of
+from .spare_script import COMPILER, Unfit, imports_of
 
 ROOM = "VIADUCT_SPARE_ROOM"  # agent/spare.c
 ARGUMENTS_FIELD, ENVIRONMENT_FIELD = 48, 50  # of /proc/PID/stat: where each begins, then ends
@@ -82,7 +82,8 @@ def _run_as_main(script: str) -> None:
     module = types.ModuleType("__main__")
     vars(module).update(__file__=script, __cached__=None, __builtins__=builtins,
                         __loader__=SourceFileLoader("__main__", script), __annotations__={})
-    sys.modules["__main__"] = module
+    for name in sys.modules.keys() & {"__main__", "__mp_main__"}:  # multiprocessing's alias
+        sys.modules[name] = module
     try:
         with open(script, "rb") as file:
             code = compile(file.read(), script, "exec", dont_inherit=True)
@@ -164,7 +165,10 @@ class Rank:
         _reseed()
         self._take_place()
         os.write(2, done.output)
-        del sys.modules["viaduct"]  # its import depends on the variables of the rank
+        # The import of the package depends on the variables of the rank.
+        del sys.modules["viaduct"], sys.modules["viaduct.errors"]
         atexit.register(gc.unfreeze)  # so that the last collection closes the script's files
         spare_guard.watch(done.read_early, done.written_early, self._on_change)
+        if done.compiler_is_early:
+            spare_guard.release_at_import(COMPILER)
         _run_as_main(script)

@@ -2,16 +2,22 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import importlib.util
+import itertools
 import os
 import re
+from pathlib import Path
 from typing import Callable, NamedTuple
 
 # Their imports are tested to behave the same in a fork. Each of these imports torch at once.
 TORCH_FIRST = ("torch", "viaduct")
 LIBRARIES = (*TORCH_FIRST, "numpy", "transformers", "accelerate", "peft", "safetensors")
-# Settings of the compiler, which it reads when it is imported.
-COMPILER_VARIABLE = re.compile(rb"""["'](TORCH|TRITON_|INDUCTOR_|AOT_|TMPDIR)""")
+# The first optimizer imports it, which takes nearly as long as the import of torch.
+COMPILER = "torch._dynamo"
+# A quoted name of a variable. The first group matches if the variable is only read.
+VARIABLE = re.compile(rb"""(get\(|getenv\()?["']([A-Z][A-Z0-9_]*)["']""")
+NEIGHBOURS_MAX = 500
 
 
 class Unfit(Exception):
@@ -19,11 +25,10 @@ class Unfit(Exception):
 
 
 class Imports(NamedTuple):
-    """Statements in the order of the script."""
+    """Statements in the order of the script, and then the import of COMPILER."""
 
     statements: tuple[str, ...]
     required: int  # up to the one that imports torch; without these a fork gains nothing
-    compiler: bool  # the last one is not the script's, but imports PyTorch's compiler
 
 
 def is_installed_and_known(name: str, folder: str) -> bool:
@@ -82,11 +87,7 @@ def leading_imports(source: bytes, name: str, is_known: Callable[[str], bool]) -
             required = len(statements)
     if not required:
         raise Unfit(stop)
-    # The first optimizer imports the compiler, which takes nearly as long as torch.
-    compiler = not COMPILER_VARIABLE.search(source)
-    if compiler:
-        statements.append("import torch._dynamo")
-    return Imports(tuple(statements), required, compiler)
+    return Imports((*statements, f"import {COMPILER}"), required)
 
 
 def imports_of(script: str) -> Imports:
@@ -99,3 +100,15 @@ def imports_of(script: str) -> Imports:
         raise Unfit(f"{script}: {why.strerror}") from why
     return leading_imports(source, os.path.basename(script),
                            lambda name: is_installed_and_known(name, folder))
+
+
+def variables_named(script: str) -> set[str]:
+    """Variables that the script, or a module beside it, seems to set."""
+    file = Path(script).resolve()
+    named: set[str] = set()
+    for path in (file, *itertools.islice(file.parent.glob("*.py"), NEIGHBOURS_MAX)):
+        with contextlib.suppress(OSError):
+            if path.is_file():
+                named.update(name.decode() for reads, name in VARIABLE.findall(path.read_bytes())
+                             if not reads)
+    return named

@@ -9,7 +9,7 @@ import pytest
 from spare_runs import NOTE, PATIENCE_S, Job, kill
 
 TORCH = """
-import os, types
+import multiprocessing, os, types
 imported_in, saw = os.getpid(), os.environ.get("SETTING")
 cuda = types.SimpleNamespace(is_initialized=bool)
 distributed = types.SimpleNamespace(is_available=lambda: True, is_initialized=bool)
@@ -23,6 +23,7 @@ note(forked=torch.imported_in != os.getpid(), saw=torch.saw, compiler_saw=torch.
 time.sleep(600)
 """
 COMPILER = "import os\nsaw = os.environ.get('OPTION')\nos.environ.setdefault('CACHE', 'default')\n"
+SET_OPTION = "import os\nos.environ['OPTION'] = 'own'\n"
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def test_an_import_that_a_fork_would_change_runs_in_each_rank(start, torch, why)
 
 def test_the_spare_stops_before_a_later_import_that_is_unfit(start):
     job = start("import torch\nimport torch.late\n",
-                files={"site/torch/late.py": "driver = open('/dev/zero')"})
+                files={"site/torch/late.py": "import os\nos.dup2(os.open('/dev/zero', 0), 99)"})
     assert job.notes(1)[0]["forked"]
     spare, = job.spares()
     assert "/dev/zero" not in [os.path.realpath(fd) for fd in os.scandir(f"/proc/{spare}/fd")]
@@ -78,7 +79,7 @@ def test_the_spare_stops_before_a_later_import_that_is_unfit(start):
 
 @pytest.mark.parametrize(("files", "why"), [
     ({"site/sitecustomize.py": ""}, "runs when Python starts"),
-    ({"socket.py": ""}, "socket.py beside the script"),
+    ({"dataclasses.py": ""}, "dataclasses.py beside the script"),
     ({"bin/python3": f'#!/bin/sh\nexec "{sys.executable}" "$@"\n'}, "wrapper script"),
 ], ids=["sitecustomize", "module name", "wrapper"])
 def test_an_unusual_interpreter_is_not_forked(start, workspace, files, why):
@@ -92,15 +93,44 @@ def test_an_unusual_interpreter_is_not_forked(start, workspace, files, why):
     ("os.environ.setdefault('CACHE', 'own')", "cache"),
 ], ids=["read", "written"])
 def test_a_variable_of_the_compiler_takes_effect(start, change, fact):
-    job = start("import torch\nimport mine\n", files={"mine.py": f"import os\n{change}"})
+    job = start("import torch\nimport lib\n", files={"site/lib.py": f"import os\n{change}"})
     assert job.notes(1)[0][fact] == "own"
     assert "fresh interpreter: the script changes" in job.output()
 
 
 def test_connected_ranks_start_again_together_for_such_a_variable(start):
-    job = start("import os, torch\ntorch.distributed.is_initialized = lambda: True\n"
-                "os.environ['OPTION'] = 'own'\n", ranks=2)
+    job = start("import torch\ntorch.distributed.is_initialized = lambda: True\nimport lib\n",
+                files={"site/lib.py": SET_OPTION}, ranks=2)
     assert [n["compiler_saw"] for n in job.notes(2, incarnation=2)] == ["own", "own"]
+
+
+@pytest.mark.parametrize(("then", "saw"), [
+    (SET_OPTION, "own"), ("import mine\n", "own"), ("import torch._dynamo, lib\n", None),
+], ids=["in the script", "beside the script", "after the compiler"])
+def test_the_script_runs_once_where_the_change_can_be_foreseen(start, then, saw):
+    job = start("import torch\nprint('begins')\n" + then, files={
+        "mine.py" if "mine" in then else "site/lib.py": SET_OPTION})
+    seen, = job.notes(1)
+    assert (seen["forked"], seen["compiler_saw"], job.output()) == (True, saw, "begins\n")
+
+
+def test_threads_that_openmp_binds_rule_out_forks(start):
+    job = start(OMP_PROC_BIND="close")
+    assert not job.notes(1)[0]["forked"]
+
+
+def test_a_spawned_process_returns_objects_of_the_script(start):
+    job = start(tail=NOTE + """
+import multiprocessing, os
+class Batch: pass
+def send(pipe): pipe.send(Batch())
+if __name__ == "__main__":
+    ours, theirs = multiprocessing.Pipe()
+    multiprocessing.get_context("spawn").Process(target=send, args=[theirs]).start()
+    note(forked=torch.imported_in != os.getpid(), is_ours=isinstance(ours.recv(), Batch))
+""")
+    seen = job.notes(1)[0]
+    assert (seen["forked"], seen["is_ours"]) == (True, True)
 
 
 def test_other_variables_may_change_after_the_import(start):

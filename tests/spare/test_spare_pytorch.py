@@ -18,7 +18,7 @@ def without_paths(variables):
     own = ("VIADUCT_RUN", "VIADUCT_AGENT_SOCKET", "VIADUCT_SPARE")
     return {name: value for name, value in variables if name not in own}
 
-compiler_is_loaded = "torch._dynamo" in sys.modules
+compiler_is_loaded = "torch._dynamo.config" in sys.modules
 draws = [random.random(), numpy.random.rand(), torch.rand(1, dtype=torch.float64).item()]
 same = dict(
     names=sorted(globals()), file=__file__, name=__name__, argv=sys.argv, path=sys.path,
@@ -36,7 +36,9 @@ model = torch.nn.Sequential(torch.nn.Linear(300, 300), torch.nn.Dropout(), torch
 optimizer = torch.optim.AdamW(model.parameters())
 data = torch.randn(64, 300)
 run = viaduct.join(model, optimizer, samples=len(data))
-same.update(joined=without_paths(os.environ.items()), putenv=repr(os.putenv))
+same.update(joined=without_paths(os.environ.items()), putenv=repr(os.putenv),
+            error=viaduct.errors.ViaductError.__name__, compiler=torch._dynamo.__spec__.origin,
+            finders=[type(finder).__name__ for finder in sys.meta_path])
 note(same=same, draws=draws, forked=compiler_is_loaded, parent=os.getppid())
 for x in run.loader(data, batch_size=4):
     while run.step == 5 and os.path.exists(f"hold-{os.environ['VIADUCT_INCARNATION']}"):
@@ -92,3 +94,26 @@ def test_the_weights_are_those_of_fresh_interpreters(runs):
     fresh, forked = (harness.report(job.directory) for job in runs[:2])
     assert fresh["status"] == forked["status"] == "completed"
     assert forked["weights_sha256"] == fresh["weights_sha256"]
+
+
+def test_hugging_face_libraries_are_the_same_in_a_fork(workspace):
+    script = workspace / "train.py"
+    script.write_text("""
+import logging, os, time, warnings
+import viaduct
+import accelerate, safetensors.torch, torch
+from peft import LoraConfig, get_peft_model
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer
+""" + NOTE + """
+model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=2))
+model = get_peft_model(model, LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True))
+note(same=dict(
+    logits=model(torch.arange(8)[None]).logits.tolist(), filters=sorted(map(str, warnings.filters)),
+    loggers=sorted(logging.root.manager.loggerDict), names=sorted(os.environ),
+    processes=accelerate.PartialState(cpu=True).num_processes))
+time.sleep(600)
+""")
+    forked, fresh = Job(script, "forked"), Job(script, "fresh", spare="off")
+    assert forked.notes(1)[0]["same"] == fresh.notes(1)[0]["same"]
+    assert "transformers, accelerate, peft, safetensors" in forked.log()
+    assert "fresh interpreter" not in forked.output()

@@ -22,10 +22,10 @@ def imports(source):
     ("from torch import nn\nimport math", ["from torch import nn", "import math", COMPILER], 1),
     ("import torch, mine, json", ["import torch", COMPILER], 1),
     ("import torch\nprint()\nimport transformers", ["import torch", COMPILER], 1),
-    ("import os\nimport torch\nos.environ['TORCH_LOGS'] = ''", ["import os", "import torch"], 2),
-], ids=["constants", "from", "own module", "code", "compiler variable"])
+    ("import viaduct\nimport numpy", ["import torch", "import numpy", COMPILER], 1),
+], ids=["constants", "from", "own module", "code", "viaduct"])
 def test_the_leading_imports_run_in_their_order(source, statements, required):
-    assert imports(source) == Imports(tuple(statements), required, COMPILER in statements)
+    assert imports(source) == Imports(tuple(statements), required)
 
 
 @pytest.mark.parametrize(("source", "why"), [
@@ -48,10 +48,6 @@ def test_a_rank_needs_as_many_cores_as_the_spare_had():
     check_rank(done, {}, {2, 3})
     with pytest.raises(Unfit, match="number of cores"):
         check_rank(done, {}, {2})
-    done.environment["OMP_PLACES"] = "cores"
-    check_rank(done, {}, {0, 1})
-    with pytest.raises(Unfit, match="binds"):
-        check_rank(done, {}, {2, 3})
 
 
 def test_only_a_whole_order_counts():
