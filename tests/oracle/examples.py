@@ -34,7 +34,7 @@ def try_example(name, directory):
     (folder / "train.py").write_text(text)
     job, first = folder / "spec.yaml", folder / "run"
     large = name == "lora"
-    length = ("train.epochs=null", f"train.steps={4 if large else STEPS}", *(() if large else ("export=null",)))
+    length = ("train.epochs=null", f"train.steps={4 if large else STEPS}", "train.batch=4" if large else "export=null")
 
     result = run(job, first, *length, timeout=400)
     said = "".join(p.read_text(errors="replace") for p in sorted(first.glob("log/worker-onprem-0*.out")))
