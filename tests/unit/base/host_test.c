@@ -113,6 +113,26 @@ static bool there(const struct run *r)
     return access(path, F_OK) == 0;
 }
 
+/* Each run on this machine sweeps too. It may take the folder while the lock is new and free. */
+static struct shm_hold hold(const struct run *r)
+{
+    char path[SOCKET_DIR_BYTES + 8];
+    struct err e = ERR_INIT;
+    struct shm_hold h = shm_hold(r->job, r->sockets);
+    snprintf(path, sizeof path, "%s/c", r->sockets);
+    assert_ok(socket_dir_mend(path, &e));
+    return h;
+}
+
+/* A sweep passes over what the sweep of another process is removing. */
+static void sweep_until_gone(const struct run *r)
+{
+    uint64_t until_ms = clock_now_ms() + 10000;
+    shm_sweep();
+    while (there(r) && clock_now_ms() < until_ms)
+        usleep(10000);
+}
+
 static void segments_go_with_the_last_process(void **state)
 {
     struct run *r = *state;
@@ -150,7 +170,7 @@ static void segments_go_with_the_last_process(void **state)
     assert_true(there(r)); /* the child holds it */
     kill(child, SIGKILL);
     assert_int_equal(waitpid(child, &status, 0), child);
-    shm_sweep();
+    sweep_until_gone(r);
     assert_false(there(r));
     assert_int_equal(access(r->sockets, F_OK), -1);
     close(ready[0]);
@@ -162,7 +182,7 @@ static void a_sweep_spares_folders_that_are_not_private(void **state)
 {
     struct run *r = *state;
     char path[SOCKET_DIR_BYTES + 8];
-    struct shm_hold own = shm_hold(r->job, r->sockets);
+    struct shm_hold own = hold(r);
     if (!own.lock)
         test_skip("no /dev/shm here");
     snprintf(path, sizeof path, "%s/file", r->sockets);
@@ -179,16 +199,19 @@ static void a_sweep_spares_folders_that_are_not_private(void **state)
 static void what_another_user_made_is_not_used(void **state)
 {
     struct run *r = *state;
-    char name[64], path[80];
+    char name[64], path[80], draft[80];
     static const char *const names[] = {"lock", "a-1-1"};
     if (geteuid() != 0 || !shm_room("/dev/shm"))
         test_skip("only root can make another user's file");
     for (unsigned i = 0; i < ARRAY_LEN(names); i++) {
         snprintf(name, sizeof name, "/viaduct-%s-%s", r->job, names[i]);
         snprintf(path, sizeof path, "/dev/shm%s", name);
-        int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+        /* While the lock is ours, the sweep of any run on this machine would remove it. */
+        snprintf(draft, sizeof draft, "/dev/shm/viaduct-%s-draft", r->job);
+        int fd = open(draft, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
         assert_true(fd >= 0);
         assert_int_equal(fchown(fd, 65534, 65534), 0);
+        assert_int_equal(rename(draft, path), 0);
         close(fd);
     }
     assert_int_equal(shm_file(name, O_RDWR | O_CREAT), -1);

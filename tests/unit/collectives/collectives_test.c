@@ -42,8 +42,8 @@ static struct coll_config config(unsigned rank, unsigned ranks, unsigned lanes,
                                 .at_once = at_once,
                                 .layout = &layout,
                                 .sums_in_weights = in_weights,
-                                .open_timeout_ms = 5000,
-                                .timeout_ms = 2000};
+                                .open_timeout_ms = 60000,
+                                .timeout_ms = 60000};
 }
 
 static float value(unsigned lane, uint64_t i, unsigned round)
@@ -188,6 +188,8 @@ static void gang(unsigned ranks, unsigned lanes, struct lane_range range, unsign
     pid_t pid[LANES_MAX];
     turn++;
     struct coll_config c = config(0, ranks, lanes, range);
+    if (victim >= 0) /* elsewhere, a busy machine must not meet a deadline */
+        c.timeout_ms = 2000;
     for (unsigned r = 0; r < ranks; r++) {
         pid[r] = fork();
         if (pid[r] == 0) {
