@@ -13,9 +13,11 @@ core="GENREC DIFFER AHEAD FINITE NEWVIEW SETTINGS"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
+# Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
+declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
-simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" --seeds "$2" 2>/dev/null; }                # 1 when it found a violation, said in its first line
+simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
 unit_test() { RULE_OFF=$2 CMOCKA_MESSAGE_OUTPUT=TAP "$B/tests/sim/rules/$1" 2>&1; }
 report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
@@ -24,7 +26,7 @@ report() {    # what was taken out; what noticed, or nothing
 simulate "" 1000 >/dev/null
 ok $? "with all rules the simulator finds nothing"
 for rule in $sim; do
-    said=$(simulate "$rule" "$SEEDS")
+    said=$(simulate "$rule" 1 "${likely[$rule]:-1}") && said=$(simulate "$rule" "$SEEDS")
     if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
     report "without $rule" "$noticed"
 done
