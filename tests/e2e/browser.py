@@ -8,6 +8,9 @@ import subprocess
 import tempfile
 import time
 
+# Chromium would render these parts of its own interface anew for each page.
+UNUSED = "--disable-features=InitialWebUI,WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIReloadButton"
+
 
 def find():
     return next((p for p in map(shutil.which, ("chromium", "chromium-browser", "google-chrome")) if p), None)
@@ -23,7 +26,7 @@ class Browser:
         # The descriptors must be 3 and 4 in the browser.
         self._process = subprocess.Popen(
             ["bash", "-c", f'exec 3<&{to_read} 4>&{to_write}; exec "$0" "$@"', program, "--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars",
-             "--no-first-run", "--disable-background-networking", "--disable-component-update", f"--user-data-dir={self._profile.name}", "--remote-debugging-pipe", "about:blank"],
+             "--no-first-run", "--disable-background-networking", "--disable-component-update", UNUSED, f"--user-data-dir={self._profile.name}", "--remote-debugging-pipe", "about:blank"],
             pass_fds=(to_read, to_write), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         os.close(to_read)
         os.close(to_write)

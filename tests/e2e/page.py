@@ -87,7 +87,7 @@ def quick(b, path):
     """Milliseconds until the page answers, and of computing for it; the best of a few loads. A crowded machine makes the first of them long, a slow page both."""
     waited, computed = [], []
     b.call("Performance.enable", timeDomain="threadTicks")
-    while len(waited) < 4 and (not waited or min(waited) >= READY_MS):
+    while len(waited) < 4 and (not waited or min(waited + computed) >= READY_MS):
         b.open(path)
         waited.append(b.value("Number(document.documentElement.dataset.readyMs) || 1e9"))
         computed.append(next(m["value"] * 1e3 for m in b.call("Performance.getMetrics")["metrics"] if m["name"] == "TaskDuration"))
