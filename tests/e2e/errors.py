@@ -15,15 +15,17 @@ import threading
 import time
 from pathlib import Path
 
-from harness import (PROGRAM, ROOT, TINY_CNN, complete, driver, environment, events, finish, hurry,
-                     kill_all, logs, one_site, paced, processes, reference, report, run, skip, spec,
-                     start, step_of, test, two_sites, viaduct, wait_for, workspace)
+from harness import (PROGRAM, ROOT, TINY_CNN, complete, driver, environment, events, finish,
+                     free_ports, hurry, kill_all, logs, one_site, paced, processes, reference,
+                     report, run, skip, spec, start, step_of, test, two_sites, viaduct, wait_for,
+                     workspace)
 
 SHORT = {"steps": 20, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {"name": "adamw", "lr": 0.01}}
 LONG = dict(SHORT, steps=150)
 MANY = 300                               # steps: with SLOW they last longer than the attacks, on any machine
 ATTACK_S = 12                            # at least: the run drops a half-open connection after 10 s
 SLOW = "worker-lanes:slow:50"
+NOBODY = f"127.0.0.1:{free_ports(1)[0]}"
 
 
 def folder(w, name, **keys):
@@ -485,7 +487,7 @@ def nowhere(w, other):
     found = []
     for role in ("ps", "worker"):
         fake = fake_run(w, f"nowhere-{role}", other, other)
-        (fake / "state" / "coordinator.addr").write_text("tls:127.0.0.1:1\n")
+        (fake / "state" / "coordinator.addr").write_text(f"tls:{NOBODY}\n")
         last = ["--slot", "0", "--instance", "1"] if role == "ps" else ["--rank", "0", "--incarnation", "1"]
         found.append((role, subprocess.Popen([PROGRAM, role, "--run", str(fake), "--site", "onprem", *last], stdout=subprocess.PIPE, stderr=subprocess.PIPE,
                                              text=True, env=environment())))
@@ -529,5 +531,5 @@ with workspace() as w:
     terminated(w)
     for role, p in lost:
         _, err = p.communicate(timeout=70)
-        test(f"{role}: no coordinator answers: exit 75", p.returncode == 75 and "127.0.0.1:1" in err, f"{p.returncode} {err}")
+        test(f"{role}: no coordinator answers: exit 75", p.returncode == 75 and NOBODY in err, f"{p.returncode} {err}")
 finish()

@@ -15,6 +15,7 @@ from harness import (PROGRAM, ROOT, complete, driver, environment, events, finis
 from net import Nat, inside, reason_not
 
 PATIENCE = {"VIADUCT_LEASE_MS": "3000", "VIADUCT_RELAUNCH_MS": "3000"}
+NOBODY = f"127.0.0.1:{free_ports(1)[0]}"
 STEPS = 1500
 SLOW = paced(lane_ms=20)                 # until World.end(): the run lasts long enough on any machine
 TRAIN = {"steps": STEPS, "batch": 32, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
@@ -185,14 +186,14 @@ def wrong_tokens(folder):
         r = w.join_to_its_end(directory=folder / "f")
         test("a token is good once: exit 5, says how to get another", r.returncode == 5 and "viaduct token" in r.stderr, r.stderr)
         bad.write_text(text)
-        r = viaduct("join", "127.0.0.1:1", "--site", "edge", "--token", bad, "--dir", folder / "nobody")
-        test("nobody there: exit 75, in words", r.returncode == 75 and "no coordinator answers at 127.0.0.1:1: cannot connect" in r.stderr, r.stderr)
+        r = viaduct("join", NOBODY, "--site", "edge", "--token", bad, "--dir", folder / "nobody")
+        test("nobody there: exit 75, in words", r.returncode == 75 and f"no coordinator answers at {NOBODY}: cannot connect" in r.stderr, r.stderr)
         left = [x for x in "abcdf" if (folder / x).exists()] + [x.name for x in folder.glob("nobody")]
         test("a join that enrolled nothing leaves no folder of its own", not left, left)
         mine = folder / "mine"
         mine.mkdir()
         (mine / "file").write_text("keep")
-        r = viaduct("join", "127.0.0.1:1", "--site", "edge", "--token", bad, "--dir", mine)
+        r = viaduct("join", NOBODY, "--site", "edge", "--token", bad, "--dir", mine)
         test("in a folder that was there all stays", r.returncode == 75 and (mine / "file").read_text() == "keep", r.stderr)
         again = viaduct("token", w.run_dir, "--site", "edge")
         test("`token` makes another", again.returncode == 0 and Path(again.stdout.strip()).stat().st_mode & 0o77 == 0, again.stderr)
@@ -223,7 +224,7 @@ def wrong_tokens(folder):
         code = joined.wait(timeout=30)
         test("`drain` sends it away: both exit 0", r.returncode == 0 and code == 0, r.stderr)
         wait = time.time()
-        r = subprocess.run([PROGRAM, "join", "127.0.0.1:1", "--site", "edge", "--token", str(w.token), "--dir", str(folder / "h")], capture_output=True, text=True, timeout=60, cwd=ROOT)
+        r = subprocess.run([PROGRAM, "join", NOBODY, "--site", "edge", "--token", str(w.token), "--dir", str(folder / "h")], capture_output=True, text=True, timeout=60, cwd=ROOT)
         test("nobody at that address: exit 75 within 30 s", r.returncode == 75 and time.time() - wait < 30, f"{r.returncode} {r.stderr}")
     finally:
         w.run.send_signal(signal.SIGINT)
