@@ -163,7 +163,7 @@ def shut_links(pid):
 
 
 def broken_links(w, wanted):
-    r = Run(w, "links", sites=two_sites(2, 1))
+    r = Run(w, "links", paced(lane_ms=1), sites=two_sites(2, 1))   # short lanes: many cuts hit a transfer
     count = 0
     for _ in range(5):
         for pid in r.pids("worker") + r.pids("ps"):
