@@ -83,7 +83,7 @@ TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.
 QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \
-    $(patsubst %,tests/e2e/%.sh,cli codec elsewhere export kills scripts tuned) \
+    $(patsubst %,tests/e2e/%.sh,bits cli codec elsewhere export kills resume scripts tuned) \
     $(patsubst %,tests/oracle/%.sh,init_torch onnx parity pytorch_binding)
 QUICK_TESTS := $(filter $(QUICK),$(TESTS))
 OTHER_TESTS := $(filter-out $(QUICK),$(TESTS))

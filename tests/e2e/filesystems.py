@@ -186,7 +186,8 @@ def real_ones(w):
             test("exFAT by FUSE, without links, modes and RENAME_NOREPLACE: completes with its checkpoints", not complete(m / "r", result) and found == 2, complete(m / "r", result))
             test("and warns that others may read the keys", "without modes" in result.stderr and "(fuse)" in result.stderr, result.stderr[:800])
         else:
-            skip("exFAT by FUSE", "exfatprogs, exfat-fuse or loop devices are not there")
+            installed = shutil.which("mkfs.exfat") and shutil.which("mount.exfat-fuse")
+            skip("exFAT by FUSE", "no FUSE mounts here" if installed else "exfatprogs or exfat-fuse is not installed")
 
 
 def slow_stop(w):

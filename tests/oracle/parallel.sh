@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Models that several ranks of a site hold together: FSDP, tensor parallelism, both; on one host and on two; a killed rank. Prints TAP.
-# alone: its ranks keep all cores busy, and beside another test it comes near the time limit.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh >&2 || exit 1

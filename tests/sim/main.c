@@ -53,6 +53,7 @@ static int tap(void)
     uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
     bool fixed_ok = campaign(1, 1500, false, &sums, "# ");
     printf("1..2\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
+    fflush(stdout);
     bool fresh_ok = campaign(fresh, 700, false, &sums, "# ");
     printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
            fresh);
