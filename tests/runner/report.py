@@ -5,7 +5,7 @@ import json
 from collections import Counter
 from typing import TextIO
 
-from job import Job
+from job import Job, is_pytest
 from tap import Test
 
 STATUSES = ("passed", "failed", "skipped")
@@ -36,7 +36,8 @@ class Report:
             elif test.status == "failed":
                 show([f"not ok - {test.name}", *test.notes[:60]])
         if failed:
-            show(job.stdout().splitlines()[-15:], "    out: ")
+            if not is_pytest(job.program):
+                show(job.stdout().splitlines()[-15:], "    out: ")
             show(job.stderr.splitlines()[-40:], "    err: ")
         record = {"program": job.program, **self._times(job), "tests": [
             {"name": test.name, "status": test.status, "reason": test.reason, **self._times(test)}
