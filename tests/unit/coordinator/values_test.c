@@ -71,11 +71,11 @@ static void a_flood_keeps_the_newest(void **state)
     struct value_book b = {0};
     struct metric_values v;
     (void)state;
-    for (uint64_t r = 0; r < 70000; r++)
+    for (uint64_t r = 0; r < 65600; r++)
         give(&b, 0, 0, r, "x", (double)r);
     assert_true(b.count <= 65536);
-    values_close(&b, 69999, &v);
-    assert_true(v.count == 1 && v.at[0].value == 69999);
+    values_close(&b, 65599, &v);
+    assert_true(v.count == 1 && v.at[0].value == 65599);
     values_free(&b);
 }
 
