@@ -396,7 +396,7 @@ class Viaduct(System):
             job["sync"] = {"between": {"mode": "local", "every": self.every, **self.between}}
         (self.log / "job.yaml").write_text(json.dumps(job))
         path = f"{ENVIRONMENTS.parent / 'venv-oracle/bin'}:{os.environ['PATH']}"
-        self.spawn(
+        run = self.spawn(
             0,
             ROOT / "viaduct",
             "run",
@@ -408,6 +408,8 @@ class Viaduct(System):
         )
         token = self.log / "run/state/tokens/b.token"
         while not token.exists():
+            if run.poll() is not None:
+                raise RuntimeError("`viaduct run` ended at its start; see its logs with --keep")
             time.sleep(0.05)
         self.spawn(
             1,
@@ -523,6 +525,7 @@ def once(kind, sites, steps, role, keep, every=1):
     """One run, with a process of `role` killed in the middle of it."""
     with contextlib.ExitStack() as stack:
         log = Path(keep or stack.enter_context(tempfile.TemporaryDirectory(prefix="rivals-")))
+        log = log.resolve()  # the processes start in other folders
         log.mkdir(parents=True, exist_ok=True)
         system = kind(stack.enter_context(sites), log, steps, every)
         stack.callback(system.stop)
