@@ -1,6 +1,6 @@
 """The source builds for aarch64, and its unit tests and a small run pass under qemu-user.
 
-Needs root, and Linux 6.7 or newer: the emulator is registered in a namespace of the test's own.
+Needs root, and Linux 6.7 or newer: see emulated.sh.
 """
 import os
 import shutil
@@ -11,11 +11,7 @@ from other_build import JOBS, assert_trains_as, assert_units_pass
 
 WORK = ROOT / "build/aarch64"
 SOURCE = WORK / "source"
-# Viaduct starts its own program again, so the kernel must know the emulator.
-REGISTER = ("mount -t binfmt_misc none /proc/sys/fs/binfmt_misc && "
-            "cat /usr/lib/binfmt.d/qemu-aarch64.conf >/proc/sys/fs/binfmt_misc/register && "
-            'exec "$@"')
-EMULATED = ["unshare", "--map-root-user", "--mount", "sh", "-c", REGISTER, "sh"]
+EMULATED = [ROOT / "tests/long/emulated.sh"]
 
 
 def unpack_libraries(sysroot):
