@@ -11,7 +11,6 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
-#include "ckpt/ckpt.h"
 #include "net/net.h"
 #include "report/report.h"
 
@@ -194,28 +193,6 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     return 0;
 }
 
-/* Of a run of which only `ckpt` is left: a manifest has the job ID and the spec. */
-static int restore_from_checkpoint(const char *dir, bool *run, struct err *err)
-{
-    char path[PATH_MAX + 64];
-    struct ckpt_found found;
-    struct ckpt_manifest m;
-    struct err none = ERR_INIT;
-    snprintf(path, sizeof path, "%s/ckpt", dir);
-    if (ckpt_newest_present(&fs_real, path, &found, &m, NULL, NULL, NULL, &none) < 0)
-        return 0;
-    snprintf(path, sizeof path, "%s/spec.yaml", dir);
-    int rc = make_folders(dir, err);
-    if (rc == 0 && access(path, F_OK) < 0)
-        rc = write_text(dir, "spec.yaml", m.meta.spec_yaml, err);
-    snprintf(path, sizeof path, "%s\n", m.meta.job_id);
-    if (rc == 0)
-        rc = write_text(dir, "state/job", path, err);
-    *run = rc == 0;
-    ckpt_manifest_fini(&m);
-    return rc;
-}
-
 int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
                  struct err *err)
 {
@@ -225,8 +202,6 @@ int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, b
     if (strlen(dir) > DIR_MAX)
         return err_set(err, ERR_USAGE, "--dir is longer than %d bytes", DIR_MAX);
     TRY(look_into(dir, &empty, &made.resumed, err));
-    if (!empty && !made.resumed && resume)
-        TRY(restore_from_checkpoint(dir, &made.resumed, err));
     if (!empty && !made.resumed)
         return err_set(err, ERR_CONFLICT,
                        "%s is not empty and contains no run%s; choose another --dir", dir,

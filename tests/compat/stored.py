@@ -24,12 +24,11 @@ def write_job(folder, **top):
     return folder
 
 
-def keep_only_checkpoint(run, *steps):
-    """Leaves what a backup of a checkpoint has: its folder at one site."""
-    aside = run.rename(run.with_name("lost"))
-    for kept in (f"ckpt/onprem/step-{step:08}" for step in steps):
-        shutil.copytree(aside / kept, run / kept)
-    shutil.rmtree(aside)
+def lose_checkpoints_after(run, step):
+    """A resume must then begin at this step."""
+    for folder in run.glob("ckpt/*/step-*"):
+        if int(folder.name.removeprefix("step-")) > step:
+            shutil.rmtree(folder)
 
 
 def lost(old, new, path=""):

@@ -5,7 +5,7 @@ import shutil
 import harness
 import pytest
 from releases import TODAY, WITH_PYTHON, release
-from stored import keep_only_checkpoint
+from stored import lose_checkpoints_after
 
 pytestmark = pytest.mark.parametrize("name", WITH_PYTHON)
 
@@ -23,7 +23,7 @@ def test_script_continues_its_checkpoint_to_the_same_weights(name, script, works
     small = ["train={steps: 4, batch: 4, lanes: 2}", "sites=[{name: onprem}]", "export=null",
              "checkpoint={every: 2 steps}"]
     wanted = old.train(workspace, *small)["weights_sha256"]
-    keep_only_checkpoint(workspace / "run", 2)
+    lose_checkpoints_after(workspace / "run", 2)
     assert TODAY.train(workspace, "--resume", *small)["weights_sha256"] == wanted
     assert harness.events(workspace / "run", "resumed")[0]["step"] == 2
 

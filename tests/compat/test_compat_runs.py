@@ -8,7 +8,7 @@ from pathlib import Path
 import harness
 import pytest
 from releases import FIRST, RELEASES, TODAY, release
-from stored import EPOCH_STEPS, keep_only_checkpoint, write_job
+from stored import EPOCH_STEPS, lose_checkpoints_after, write_job
 
 EXPORT = {"to": ["onnx", "safetensors", "triton"], "prune": {"sparsity": 0.5, "epochs": 1},
           "quantize": {"images": 16}, "gate": {"max_drop": 1}, "registry": "models"}
@@ -75,11 +75,10 @@ def tensors(run):
 
 
 @pytest.mark.parametrize("step", [8, 14], ids=["training", "pruning"])
-def test_checkpoint_alone_gives_the_same_weights(stored, step):
+def test_earlier_checkpoint_gives_the_same_weights(stored, step):
     _, folder = stored
     was, pruned = harness.report(folder / "run"), tensors(folder / "run")
-    # The export of a pruned model also reads the last checkpoint of the training.
-    keep_only_checkpoint(folder / "run", *([8] if step == 8 else [12, step]))
+    lose_checkpoints_after(folder / "run", step)
     now = TODAY.train(folder, "--resume", *(["export=null"] if step == 8 else []))
     assert harness.events(folder / "run", "resumed")[0]["step"] == step
     if step == 8:

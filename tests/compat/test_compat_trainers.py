@@ -5,7 +5,7 @@ from pathlib import Path
 import harness
 import pytest
 from releases import FIRST, RELEASES, TODAY, release
-from stored import EPOCH_STEPS, SAMPLES, keep_only_checkpoint, write_job
+from stored import EPOCH_STEPS, SAMPLES, write_job
 
 VERSION0 = Path(__file__).with_name("version0_trainer.c")
 
@@ -54,20 +54,17 @@ def assert_each_sample_once(folder, epochs):
 
 
 # Each start of today's build: the step that it ends with, and what dies on the way.
-@pytest.mark.parametrize(("starts", "alone", "sites"), [
-    pytest.param([(18, None)], False, None, id="at once"),
-    pytest.param([(9, None), (11, None), (14, None), (18, None)], False, None, id="more stops"),
-    pytest.param([(18, "coordinator-commit:kill:2,worker-reduce:kill:3")], False, None, id="kills"),
-    pytest.param([(18, "coordinator-view:kill:1")], False, None, id="kill before the plan"),
-    pytest.param([(18, "ps-apply:kill:1")], False, harness.two_sites(1, 1)[:1], id="rollback"),
-    pytest.param([(10, None), (14, None), (18, None)], True, None, id="checkpoint alone"),
+@pytest.mark.parametrize(("starts", "sites"), [
+    pytest.param([(18, None)], None, id="at once"),
+    pytest.param([(9, None), (11, None), (14, None), (18, None)], None, id="more stops"),
+    pytest.param([(18, "coordinator-commit:kill:2,worker-reduce:kill:3")], None, id="kills"),
+    pytest.param([(18, "coordinator-view:kill:1")], None, id="kill before the plan"),
+    pytest.param([(18, "ps-apply:kill:1")], harness.two_sites(1, 1)[:1], id="rollback"),
 ])
-def test_epoch_of_the_first_release_is_finished(starts, alone, sites, workspace):
+def test_epoch_of_the_first_release_is_finished(starts, sites, workspace):
     trainer = release(FIRST).compile(VERSION0, workspace / "trainer")
     folder = write_job(workspace / "job")
     train_with(release(FIRST), trainer, folder, f"train.steps={EPOCH_STEPS + 2}")
-    if alone:
-        keep_only_checkpoint(folder / "run", EPOCH_STEPS + 2)
     more = [f"sites={sites}"] if sites else []
     for steps, failpoint in starts:
         train_with(TODAY, trainer, folder, "--resume", f"train.steps={steps}", *more,
