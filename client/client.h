@@ -29,7 +29,6 @@ struct lane_progress {
 
 struct viaduct {
     enum caller caller;
-    bool told_unread_weight;
     /* what init() needs; all else that the trainer said is in `declaration` or below */
     void (*init)(void *arg, uint64_t seed, float *arena);
     void *init_arg;

@@ -453,18 +453,12 @@ static int give_up(struct viaduct *v, const struct err *why, struct viaduct_erro
     return client_error(error, why);
 }
 
-static void take_totals(struct viaduct *v, const struct viaduct_totals *given,
-                        struct viaduct_totals out[LANES_MAX])
+static int take_totals(const struct viaduct *v, const struct viaduct_totals *given,
+                       struct viaduct_totals out[LANES_MAX], struct err *err)
 {
-    for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++) {
-        out[i] = caller_totals(v->caller, given, i);
-        if (v->caller == CALLER_SOURCE && !v->told_unread_weight && given[i].weight != 0) {
-            v->told_unread_weight = true;
-            fputs("viaduct: warning: viaduct_totals.weight is ignored, because "
-                  "viaduct_config.size is not set\n",
-                  stderr);
-        }
-    }
+    for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
+        TRY(caller_totals(v->caller, given, i, &out[i], err));
+    return 0;
 }
 
 int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
@@ -478,8 +472,8 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
         return client_misused(v, error,
                               "viaduct_contribute: call it once after each viaduct_next that "
                               "returns a step, with the totals of the lanes");
-    take_totals(v, given, totals);
-    if (settings_check(v, totals, &err) < 0 || client_check_puts(v, &err) < 0)
+    if (take_totals(v, given, totals, &err) < 0 || settings_check(v, totals, &err) < 0 ||
+        client_check_puts(v, &err) < 0)
         return give_up(v, &err, error);
     for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
         t[i] = (struct lane_totals){.loss_sum = totals[i].loss_sum,

@@ -17,6 +17,10 @@
 #define STEP0_BYTES offsetof(struct viaduct_step, skipped)
 #define TOTALS0_BYTES offsetof(struct viaduct_totals, weight)
 
+/* Counts of tokens and sums of class weights. Stray pointers and integers are far smaller. */
+#define WEIGHT_MEANT_MIN 1e-9
+#define WEIGHT_MEANT_MAX 1e15
+
 #define NAME0_BYTES 128 /* version 0 cut longer names, and its checkpoints have them so */
 
 struct tensor0 {
@@ -62,7 +66,7 @@ static int check_source_tensor(const struct viaduct_tensor *t, uint32_t index, s
     if (initialized && t->dim_count <= 1 && t->dims[t->dim_count])
         return err_set(err, ERR_USAGE,
                        "tensor %u has more dims than dim_count says; initialize viaduct_tensor by "
-                       "the names of its members",
+                       "the names of its members, and set unused dims to 0",
                        index);
     return 0;
 }
@@ -109,13 +113,18 @@ int version0_config(enum caller caller, const struct viaduct_config *from,
     return 0;
 }
 
-struct viaduct_totals caller_totals(enum caller caller, const struct viaduct_totals *all,
-                                    unsigned i)
+int caller_totals(enum caller caller, const struct viaduct_totals *all, unsigned i,
+                  struct viaduct_totals *out, struct err *err)
 {
-    struct viaduct_totals t = {0};
-    size_t stride = caller == CALLER_BINARY ? TOTALS0_BYTES : sizeof t;
-    memcpy(&t, (const char *)all + i * stride, caller == CALLER_SIZED ? sizeof t : TOTALS0_BYTES);
-    return t;
+    size_t stride = caller == CALLER_BINARY ? TOTALS0_BYTES : sizeof *out;
+    *out = (struct viaduct_totals){0};
+    memcpy(out, (const char *)all + i * stride,
+           caller == CALLER_SIZED ? sizeof *out : TOTALS0_BYTES);
+    /* As for tensors: a weight that makes sense was probably meant. */
+    if (caller == CALLER_SOURCE && !all[i].reserved[0] && !all[i].reserved[1] &&
+        all[i].weight >= WEIGHT_MEANT_MIN && all[i].weight <= WEIGHT_MEANT_MAX)
+        return err_set(err, ERR_JOB, "viaduct_totals has a weight: " SET_SIZE);
+    return 0;
 }
 
 void caller_give_step(enum caller caller, const struct viaduct_step *step, struct viaduct_step *out)

@@ -18,8 +18,8 @@ enum caller caller_of(const struct viaduct_config *config);
 int version0_config(enum caller caller, const struct viaduct_config *from,
                     struct viaduct_config *out, struct viaduct_tensor **tensors, struct err *err);
 /* Element i of the caller's array. */
-struct viaduct_totals caller_totals(enum caller caller, const struct viaduct_totals *all,
-                                    unsigned i);
+int caller_totals(enum caller caller, const struct viaduct_totals *all, unsigned i,
+                  struct viaduct_totals *out, struct err *err);
 /* Writes as much of `step` as the caller's struct holds. */
 void caller_give_step(enum caller caller, const struct viaduct_step *step,
                       struct viaduct_step *out);

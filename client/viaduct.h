@@ -21,7 +21,7 @@
  * libviaduct.so.1. Reserved fields are zero.
  *
  * Programs for version 0, which had no viaduct_config.size, run too, also when compiled against
- * this header. Without the size, viaduct_totals.weight is not read. */
+ * this header. Without the size, viaduct_totals.weight is refused. */
 #ifndef VIADUCT_CLIENT_VIADUCT_H
 #define VIADUCT_CLIENT_VIADUCT_H
 

@@ -335,13 +335,13 @@ static int verify_manifests(const char *root, const struct registry_version *v, 
     return err->code;
 }
 
-/* A server is another user. A registry whose database is closed, too, is private as a whole: the
- * first release left all modes to the umask. */
+/* A server is another user. A registry with a closed folder and database is private as a whole:
+ * the first release left all modes to the umask. */
 static int verify_modes(const char *root, const char *dir, struct err *err)
 {
     char triton[PATH_MAX], db[PATH_MAX];
     TRY(path_of(db, err, "%s/registry.db", root));
-    if (!fs_is_shared(db))
+    if (!fs_is_shared(root) && !fs_is_shared(db))
         return 0;
     TRY(path_of(triton, err, "%s/triton", root));
     const char *closed = !fs_is_shared(triton) ? triton : !folder_is_shared(dir) ? dir : NULL;

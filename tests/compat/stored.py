@@ -25,7 +25,11 @@ def write_job(folder, **top):
 
 
 def lose_checkpoints_after(run, step):
-    """A resume must then begin at this step."""
+    """And the decision log, which knows of later steps. A resume must then begin at this step."""
+    for path in (*run.glob("state/*"), *run.glob("*.json*")):
+        if path.is_file() and path.name != "job":
+            path.unlink()
+    shutil.rmtree(run / "export", ignore_errors=True)
     for folder in run.glob("ckpt/*/step-*"):
         if int(folder.name.removeprefix("step-")) > step:
             shutil.rmtree(folder)

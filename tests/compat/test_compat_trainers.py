@@ -38,6 +38,16 @@ def test_all_of_version_0_within_its_structs(workspace):
     same_weights_as_before(FIRST, VERSION0, workspace, "train.batch=55")  # steps are even
 
 
+def test_a_weight_without_the_size_is_refused(workspace):
+    text = (release(FIRST).tree / "tests/e2e/own_trainer.c").read_text()
+    call = "rc = viaduct_contribute("
+    (workspace / "tokens.c").write_text(text.replace(call, f"totals[0].weight = 7; {call}"))
+    trainer = TODAY.compile(workspace / "tokens.c", workspace / "tokens")
+    result = TODAY.call("run", "job.yaml", "--dir", "run", "--worker", trainer, "export=null",
+                        cwd=write_job(workspace / "job"), code=3)
+    assert "viaduct_totals has a weight: set viaduct_config.size" in result.stderr
+
+
 def assert_each_sample_once(folder, epochs):
     """By what the trainer was given. Of a lane that was computed again, the last time counts."""
     lanes = {}
