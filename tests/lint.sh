@@ -136,7 +136,7 @@ END
 [ "$(wc -l <python/README.md)" -le 40 ] || say "python/README.md has more than 40 lines"
 
 # ---- 6. prose that people read: docs/STYLE.md ----
-while read -r hit; do say "$hit"; done < <(python3 tests/prose.py)
+while read -r hit; do say "$hit"; done < <(python3 tests/prose.py 2>&1)
 
 # ---- 7. nothing that belongs to one machine, no binaries ----
 if git rev-parse --git-dir >/dev/null 2>&1; then

@@ -76,8 +76,8 @@ tsan-programs: $(TSAN_UNITS) $(PROGRAM)
 # Each script and pytest file in a folder of tests/ is a test, unless it is named here.
 NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
     tests/gpu/find.sh tests/fake/ptx.sh
-FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*_test.sh tests/*/*.sh) \
-    $(shell find tests -name 'test_*.py' -o -name '*_test.py'))
+FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
+    $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
 TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
     $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%))
 
@@ -88,9 +88,11 @@ QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh 
 QUICK_TESTS := $(filter $(QUICK),$(TESTS))
 OTHER_TESTS := $(filter-out $(QUICK),$(TESTS))
 
-CORES := $(shell nproc)
+# At most seven, and no more than a container's quota, which nproc does not know.
+CORES := $(shell awk -v n=$$(nproc) '$$1 + 0 && $$1 / $$2 < n {n = int(($$1 + $$2 - 1) / $$2)} \
+    END {print n < 7 ? n : 7}' $(wildcard /sys/fs/cgroup/cpu.max) /dev/null)
 # The cores that the runner hands out (tests/costs.txt). More than eight would meet deadlines.
-TEST_JOBS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
+TEST_JOBS ?= $(shell echo $$(($(CORES) + 1)))
 RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS) \
     TEST_RESULTS=build/results/$@.jsonl; exec tests/run.sh
 # One more job than cores, because installs wait for the network.

@@ -24,11 +24,11 @@ PIDFD_GETFD = 438
 class Run:
     """A run under way at step 100 or later, and how it must end."""
 
-    def __init__(self, w, name, failpoint=None, **keys):
+    def __init__(self, w, name, failpoint=None, write=tiny_spec, **keys):
         folder = Path(w) / name
         folder.mkdir()
         keys.setdefault("checkpoint", {"every": "40 steps", "keep": 3})
-        job = tiny_spec(folder, train=TRAIN, export=None, **keys)
+        job = write(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
         self.process = start(job, self.directory, failpoint=paced(failpoint, 5), **PATIENCE)
         wait_for(lambda: step_of(self.directory) >= 100 or self.process.poll() is not None)
@@ -162,8 +162,11 @@ def shut_links(pid):
     return count
 
 
-def broken_links(w, wanted):
-    r = Run(w, "links", paced(lane_ms=1), sites=two_sites(2, 1))   # short lanes: many cuts hit a transfer
+def broken_links(w):
+    """With the larger model, whose messages fill several TLS records: a cut can leave half a frame."""
+    (Path(w) / "uncut").mkdir()
+    wanted = reference(harness.spec(Path(w) / "uncut", train=TRAIN, export=None))
+    r = Run(w, "links", paced(lane_ms=2), harness.spec, sites=two_sites(2, 1))
     count = 0
     for _ in range(5):
         for pid in r.pids("worker") + r.pids("ps"):
@@ -176,7 +179,7 @@ def broken_links(w, wanted):
         time.sleep(0.15)
     r.end(wanted, f"{count} links broken in the middle of rounds")
     dead = events(r.directory, "dead")
-    test("a broken link is no death", not dead, dead)
+    test("a broken link is no death", count and not dead, f"{count} {dead}")
 
 
 def program_replaced(w, wanted):
@@ -195,7 +198,7 @@ with workspace() as w:
     (Path(w) / "reference").mkdir()
     wanted = reference(tiny_spec(Path(w) / "reference", train=TRAIN))
     program_replaced(w, wanted)
-    broken_links(w, wanted)
+    broken_links(w)
     both_copies(w, wanted)
     before_the_manifest(w, wanted)
     embedded(w, wanted, 1)

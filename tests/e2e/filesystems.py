@@ -187,7 +187,9 @@ def real_ones(w):
             test("and warns that others may read the keys", "without modes" in result.stderr and "(fuse)" in result.stderr, result.stderr[:800])
         else:
             installed = shutil.which("mkfs.exfat") and shutil.which("mount.exfat-fuse")
-            skip("exFAT by FUSE", "no FUSE mounts here" if installed else "exfatprogs or exfat-fuse is not installed")
+            devices = all(os.access(path, os.W_OK) for path in ("/dev/fuse", "/dev/loop-control"))
+            skip("exFAT by FUSE", "exfatprogs or exfat-fuse is not installed" if not installed else
+                 "the image cannot be made and mounted" if devices else "no FUSE mounts here")
 
 
 def slow_stop(w):

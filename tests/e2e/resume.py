@@ -264,7 +264,7 @@ def supervisor_killed(w, wanted):
     os.kill(p.pid, signal.SIGKILL)
     p.communicate(timeout=30)
     gone = wait_for(lambda: not processes(run_dir), 15)
-    test("kill -9 of run: the others save and end by themselves", bool(gone), processes(run_dir))
+    test("kill -9 of run: the others save and end by themselves", bool(gone) and report(run_dir).get("status") != "completed", processes(run_dir))
     result = run(job, run_dir, "--resume")
     wrong = complete(run_dir, result, wanted)
     test("resumed after kill -9 of run: the same weights", not wrong, wrong)

@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from harness import (ROOT, complete, finish, one_site, reference, test, tiny_spec, two_sites,
+from harness import (ROOT, TINY_CNN, complete, finish, one_site, reference, test, tiny_spec, two_sites,
                      workspace)
 
 DOORS = [dict(site, door="127.0.0.1:0") for site in two_sites(1, 1)]
@@ -13,7 +13,9 @@ BUILDS = [("tsan", "TSAN_OPTIONS", two_sites(2, 1, 2), None), ("tsan", "TSAN_OPT
           ("asan", "ASAN_OPTIONS", one_site(2, 2), "worker-contribute:kill:9")]
 
 with workspace() as w:
-    job = tiny_spec(w, export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}})
+    # The wide layer makes messages of several TLS records.
+    job = tiny_spec(w, model=dict(TINY_CNN, hidden=[512]),
+                    export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}})
     wanted = reference(job)
     for i, (mode, variable, sites, failpoint) in enumerate(BUILDS):
         program = ROOT / "build" / mode / "viaduct"

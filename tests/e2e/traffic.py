@@ -48,7 +48,7 @@ def kill_one(directory, name, role, wanted):
     os.kill(processes(folder / "run", role)[0][0], signal.SIGKILL)
     _out, err = process.communicate(timeout=60)
     wrong = complete(folder / "run", type("R", (), {"returncode": process.returncode, "stderr": err})(), wanted)
-    test(f"a {role} killed: same weights", not wrong, wrong)
+    test(f"a {role} killed: same weights", not wrong and report(folder / "run")["restarts"], wrong)
     return crossed() / (4 * PARAMETERS) - 2.05 * (STEPS + 0.5)
 
 

@@ -87,7 +87,7 @@ def test_records_wall_and_cpu_time(run):
     _, [record] = run({"timed": """
         sleep 0.5; echo 'ok 1 - waits'
         python3 -c 'import time\nwhile time.process_time() < 0.5: pass'; echo 'ok 2 - works'
-        echo 1..2"""})
+        sleep 2; echo 1..2"""})
     waits, works = record["tests"]
     assert (waits["name"], works["name"]) == ("waits", "works")
     assert waits["wall_s"] >= 0.5 and record["wall_s"] >= 1 and record["cpu_s"] >= 0.5

@@ -1,9 +1,28 @@
 /* Links: messages both ways, addresses, the end of a link, the death of a peer. The speed is
  * printed, not asserted. */
+#include <netinet/in.h>
 #include <signal.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 
 #include "tests/unit/net/link_bench.h"
+
+/* With a port that this process holds, and on which it does not listen. */
+static const char *closed_address(const char *host)
+{
+    static char text[64];
+    static struct sockaddr_in6 held; /* the port lies where it does for IPv4 */
+    socklen_t size = sizeof held;
+    if (!held.sin6_port) {
+        int fd = socket(held.sin6_family = AF_INET6, SOCK_STREAM | SOCK_CLOEXEC, 0);
+        if (fd < 0)
+            fd = socket(held.sin6_family = AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+        assert_int_equal(bind(fd, (struct sockaddr *)&held, size), 0);
+        assert_int_equal(getsockname(fd, (struct sockaddr *)&held, &size), 0);
+    }
+    snprintf(text, sizeof text, "tls:%s:%u", host, ntohs(held.sin6_port));
+    return text;
+}
 
 /* ---- messages ---- */
 static void messages_local(void **state)
@@ -157,8 +176,8 @@ static void free_while_open(void **state)
     send_numbered(&b->dialer, b->dialer.link, 9);
     assert_ok(net_dial(b->loop, listener_address(b->listener), b->worker, &h, &bench_ops,
                        &b->dialer, &extra, &e));
-    assert_ok(
-        net_dial(b->loop, "tls:localhost:1", b->worker, &h, &bench_ops, &b->dialer, &extra, &e));
+    assert_ok(net_dial(b->loop, closed_address("localhost"), b->worker, &h, &bench_ops, &b->dialer,
+                       &extra, &e));
     assert_int_equal(b->dialer.closed, 0);
 }
 
@@ -184,9 +203,9 @@ static void unreachable(void **state)
     struct msg_hello h = hello_of(ROLE_WORKER, "job-a");
     struct link *link;
     char path[128];
-    expect_unreachable(b, "tls:127.0.0.1:1");
-    expect_unreachable(b, "tls:[::1]:1");
-    expect_unreachable(b, "tls:localhost:1");
+    expect_unreachable(b, closed_address("127.0.0.1"));
+    expect_unreachable(b, closed_address("[::1]"));
+    expect_unreachable(b, closed_address("localhost"));
     snprintf(path, sizeof path, "unix:%s/none", b->dir);
     expect_unreachable(b, path);
     static const char *const bad[] = {"tcp:1",          "tls:",   "tls:host",      "tls:host:",
