@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from .huggingface import TrainerCallback
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 __all__ = ["TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
 
 if os.environ.get("VIADUCT_RUN"):
