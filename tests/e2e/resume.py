@@ -138,7 +138,7 @@ def stopped_with_a_hung_agent(w, wanted):
 def interrupted_twice(w, wanted):
     job, run_dir = folder(w, "twice", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=paced("coordinator-checkpoint:stop:2"))   # the save would never come
-    wait_for(lambda: step_of(run_dir) >= 40)
+    wait_for(lambda: paused_pids(run_dir, "coordinator"))
     p.send_signal(signal.SIGINT)
     wait_for(lambda: (run_dir / "state/stop").exists() and thread_states(p.pid) == {"S"})   # the request is synced
     time.sleep(1.1)

@@ -1,6 +1,7 @@
 """python/viaduct against plain PyTorch, with the parameter servers in this process. Prints TAP."""
 import atexit
 import gc
+import importlib
 import math
 import multiprocessing
 import os
@@ -31,6 +32,9 @@ from viaduct.parts import parts_of_lane         # noqa: E402
 from viaduct.probe import Probe                 # noqa: E402
 from viaduct.tensors import tensors_of, unwrap  # noqa: E402
 from viaduct.run import Run                     # noqa: E402
+
+importlib.import_module("torch._dynamo")
+gc.freeze()     # each join searches all other objects
 
 torch.set_num_threads(1)
 BATCH, LANES, STEPS = 32, 4, 12

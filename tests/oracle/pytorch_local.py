@@ -1,4 +1,5 @@
 """viaduct.join(every=N): rounds of local steps against plain PyTorch, with the parameter servers in this process. Prints TAP."""
+import gc
 import importlib.util
 import os
 import sys
@@ -17,6 +18,9 @@ from pytorch_servers import Servers, serve      # noqa: E402
 
 from viaduct import library                     # noqa: E402
 from viaduct.run import Run                     # noqa: E402
+
+importlib.import_module("torch._dynamo")
+gc.freeze()     # each join searches all other objects
 
 torch.set_num_threads(1)
 BATCH, EVERY, STEPS = 32, 4, 48         # EVERY divides STEPS and a pass
