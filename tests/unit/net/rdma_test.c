@@ -324,8 +324,23 @@ static void test_killed_peer(void **state)
     unlink(path_of(b, "counts"));
 }
 
+static bool obeys_dontfork(void)
+{
+    int status;
+    void *page = mmap(NULL, 1, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    assert_int_equal(madvise(page, 1, MADV_DONTFORK), 0);
+    pid_t pid = fork();
+    if (pid == 0)
+        _exit(msync(page, 1, MS_ASYNC) == 0);
+    waitpid(pid, &status, 0);
+    munmap(page, 1);
+    return status == 0;
+}
+
 static void test_fork(void **state)
 {
+    if (!obeys_dontfork())
+        test_skip("MADV_DONTFORK has no effect, as under qemu-user");
     struct bench *b = any_device(state);
     struct err e = ERR_INIT;
     struct verbs_port port;

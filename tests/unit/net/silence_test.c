@@ -194,7 +194,14 @@ static int end_all(void **state)
 
 static void the_end_that_sends_notices(void **state)
 {
+    struct tcp_info info;
+    socklen_t size = sizeof info;
+    int fd = socket(AF_INET, SOCK_STREAM, 0);
     (void)state;
+    assert_int_equal(getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size), 0);
+    close(fd);
+    if (size <= sizeof(int))
+        test_skip("TCP_INFO is cut short, as under qemu-user");
     assert_int_equal(all.dead.closed, 1);
     assert_true(all.dead.silent);
     assert_in_range(all.dead.closed_ms - all.cut_ms, 14000, 19000);
