@@ -1,4 +1,5 @@
 """Run directories, checkpoints, exports and registries of each release, used by today's build."""
+import contextlib
 import os
 import shutil
 import signal
@@ -105,7 +106,8 @@ def test_interrupted_run_gives_the_same_weights(original, end, workspace):
         assert harness.wait_for(lambda: stop.poll() is not None or '"stopping"' in old.call(
             "status", run, "--json", cwd=folder, code=None).stdout, every=0.1)
         for pid in paused:
-            os.kill(pid, signal.SIGCONT)
+            with contextlib.suppress(ProcessLookupError):  # the stop does not need the workers
+                os.kill(pid, signal.SIGCONT)
         assert stop.wait() == 0
         process.wait()
         assert harness.report(run)["status"] == "stopped"
