@@ -63,3 +63,11 @@ def test_unit_tests_pass(variables):
     # This machine's Python cannot load the library, so its unit tests are left out.
     assert_units_pass(call(*EMULATED, "make", JOBS, "unit", "PYTHON_UNITS=", cwd=SOURCE,
                            check=False, TEST_JOBS=2, CI="", **variables))
+
+
+def test_silent_connections_are_noticed(variables):
+    """It skips in the user namespace of emulated.sh, and starts no program that would need it."""
+    path = "build/release/tests/unit/net/silence_test"
+    call("make", JOBS, path, cwd=SOURCE, **variables)
+    result = call("qemu-aarch64-static", path, cwd=SOURCE, CMOCKA_MESSAGE_OUTPUT="TAP")
+    assert "ok 7" in result.stdout

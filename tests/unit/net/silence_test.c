@@ -3,6 +3,7 @@
  * loop, because each needs 10 s and more; each test then looks at one of them. */
 #include "tests/unit/unit.h"
 
+#include <errno.h>
 #include <linux/filter.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
@@ -271,8 +272,24 @@ static void what_is_known_of_paths(void **state)
     assert_int_equal(paths_segment(&p, "h15"), 1220);
 }
 
+/* Newer kernels allow filters on TCP sockets only with CAP_NET_ADMIN. */
+static bool may_filter(void)
+{
+    struct sock_filter keep = {BPF_RET | BPF_K, 0, 0, UINT32_MAX};
+    struct sock_fprog program = {1, &keep};
+    int fd = socket(AF_INET, SOCK_STREAM, 0);
+    bool denied = setsockopt(fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program) < 0 &&
+                  errno == EPERM;
+    close(fd);
+    return !denied;
+}
+
 int main(void)
 {
+    if (!may_filter()) {
+        puts("1..1\nok 1 - silent connections # SKIP this user may not filter TCP sockets");
+        return 0;
+    }
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(what_is_known_of_paths),
         cmocka_unit_test(the_end_that_sends_notices),
