@@ -16,9 +16,18 @@
 #define CKPT_PARTS_MAX 64
 #define CKPT_SLOTS_MAX 4
 #define CKPT_VERSION 1
+#define CKPT_VERSION_OWN 2 /* of own-loop runs, and of no others */
+#define CKPT_FILES_MAX 65536
+#define CKPT_FILE_NAME_MAX 128 /* with its terminator */
 
 struct ckpt_part { /* one HDF5 file: the blocks of one shard */
     uint32_t index;
+    uint64_t size_bytes;
+    uint8_t sha256[SHA256_BYTES];
+};
+
+struct ckpt_file { /* beside the parts: state that only the script of an own-loop run can read */
+    char name[CKPT_FILE_NAME_MAX];
     uint64_t size_bytes;
     uint8_t sha256[SHA256_BYTES];
 };
@@ -55,6 +64,10 @@ struct ckpt_meta {
     /* model_config_print's text; owned by whoever filled the struct */
     const char *model_json;
     const char *spec_yaml; /* resolved spec, for resume checks */
+    /* Not NULL: of an own-loop run. A JSON object {"label": ..., "summary": ...} that the script's
+     * side wrote. step and trained_steps count steps then, not rounds; log_position, position,
+     * view and samples_per_pass mean nothing, and there are no slots. */
+    const char *script_json;
 };
 
 struct ckpt_manifest { /* decoded manifest.json; owned, ckpt_manifest_fini frees */
@@ -63,6 +76,11 @@ struct ckpt_manifest { /* decoded manifest.json; owned, ckpt_manifest_fini frees
     uint32_t part_count;
     struct ckpt_part part[CKPT_PARTS_MAX];
     uint32_t *part_of_block; /* layout.block_count entries: the box table */
+    /* The rest is of own-loop runs only. file: in bytewise order of their names. empty: tensors
+     * without elements, which a layout cannot hold. */
+    uint32_t file_count, empty_count;
+    struct ckpt_file *file;
+    struct tensor_desc *empty;
     struct arena arena;
 };
 
