@@ -27,14 +27,29 @@ static bool says_more(const struct totals *t)
     return t->weight != 0 || t->settings || t->lr != 0 || t->clip_norm != 0 || t->skips;
 }
 
+/* The next bit says the same of what an own-loop run adds. */
+#define TOTALS_OWN (1ull << 62)
+static void code_own_totals(struct codec *c, struct own_totals *own)
+{
+    u64(c, &own->step);
+    u32(c, &own->pass);
+    choice(c, &own->flags, OWN_PRESENT | OWN_MEETS | OWN_LAST);
+    if (!(own->flags & OWN_PRESENT))
+        refuse(c);
+}
+
 void code_totals(struct codec *c, struct totals *t)
 {
-    uint64_t samples = t->samples | (c->w && says_more(t) ? TOTALS_MORE : 0);
+    bool own = t->own.flags || t->own.step || t->own.pass;
+    uint64_t samples =
+        t->samples | (c->w && says_more(t) ? TOTALS_MORE : 0) | (c->w && own ? TOTALS_OWN : 0);
     f64(c, &t->loss_sum);
     u64(c, &t->correct);
     u64(c, &samples);
-    t->samples = samples & ~TOTALS_MORE;
+    t->samples = samples & ~(TOTALS_MORE | TOTALS_OWN);
     u64(c, &t->nonfinite);
+    if (samples & TOTALS_OWN)
+        code_own_totals(c, &t->own);
     if (!(samples & TOTALS_MORE))
         return;
     f64(c, &t->weight);
@@ -81,7 +96,7 @@ bool cover_eq(const struct name *a, uint16_t a_count, const struct name *b, uint
     return same;
 }
 
-#define RECORD_BYTES_MAX 1024 /* one has at most 632 */
+#define RECORD_BYTES_MAX 1024 /* one has at most 645 */
 
 static size_t record_bytes(const struct record *r, uint8_t out[RECORD_BYTES_MAX])
 {
@@ -175,14 +190,19 @@ static void optimizer(struct codec *c, struct optim_config *o)
 #define LOCAL_STEPS 8
 #define PACE_CUTS 16     /* span_epochs and the cuts follow, too */
 #define UNEVEN_EPOCHS 32 /* their number follows */
+#define OWN_LOOP 64
 static void embedded_encoding_and_pace(struct codec *c, struct msg_plan *m)
 {
     bool local = pace_is_local(m->pace), cuts = m->pace.span_epochs || m->pace.cut_count;
     uint8_t all = (uint8_t)(m->embedded | m->encoding << 1 | (local ? LOCAL_STEPS : 0) |
-                            (cuts ? PACE_CUTS : 0) | (m->uneven_epochs ? UNEVEN_EPOCHS : 0));
-    choice(c, &all, UNEVEN_EPOCHS | PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
+                            (cuts ? PACE_CUTS : 0) | (m->uneven_epochs ? UNEVEN_EPOCHS : 0) |
+                            (m->own ? OWN_LOOP : 0));
+    choice(c, &all, OWN_LOOP | UNEVEN_EPOCHS | PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
     m->embedded = all & 1;
     m->encoding = all >> 1 & 3;
+    m->own = all & OWN_LOOP;
+    if (m->own && (m->embedded || all & LOCAL_STEPS))
+        refuse(c);
     if (m->encoding >= CODECS || (all & (PACE_CUTS | LOCAL_STEPS)) == PACE_CUTS)
         refuse(c);
     if (all & LOCAL_STEPS)

@@ -81,6 +81,19 @@ static inline bool name_eq(const struct name *a, const struct name *b)
 }
 bool cover_eq(const struct name *a, uint16_t a_count, const struct name *b, uint16_t b_count);
 
+/* What a contribution of an own-loop run newly commits. Over a cover: the largest step and pass,
+ * and all flags. Other runs have zeros. */
+enum own_flag {
+    OWN_PRESENT = 1, /* in all totals of such a run */
+    OWN_MEETS = 2,   /* the site is in a meeting */
+    OWN_LAST = 4,    /* its script has left the loop */
+};
+struct own_totals {
+    uint64_t step; /* steps that are sealed */
+    uint32_t pass; /* from 0 */
+    uint8_t flags; /* enum own_flag */
+};
+
 struct totals {
     double loss_sum;
     uint64_t correct, samples, nonfinite;
@@ -92,6 +105,7 @@ struct totals {
     uint64_t settings;
     float lr, clip_norm;
     bool skips;
+    struct own_totals own;
 };
 
 enum record_flag {
@@ -130,6 +144,7 @@ static inline double record_weight(const struct record *r)
 }
 
 /* ---- the job, known to everyone after joining: logged once ---- */
+#define OWN_ROUNDS (1ull << 48) /* the script of an own-loop run decides where it ends */
 struct msg_plan {
     uint64_t rounds; /* of the whole run: where the last phase ends */
     struct phases phases;
@@ -143,6 +158,7 @@ struct msg_plan {
     uint32_t checkpoint_every, ram_every; /* steps; ram_every 0: the spec does not say */
     uint8_t shard_count, slot_count, site_count;
     bool embedded;    /* ps_shards: 0: slot i is rank i of the only gang */
+    bool own;         /* an own-loop run: lane i is site i, a version is the sum of one round */
     uint8_t encoding; /* enum encoding, of parameters' gradients in contributions */
     uint8_t slot_site[SLOTS_LIMIT];
     char site_name[SITES_LIMIT][64];
@@ -164,6 +180,15 @@ static inline struct round_steps plan_round(const struct msg_plan *p, uint64_t r
 static inline uint64_t plan_steps(const struct msg_plan *p, uint64_t version)
 {
     return pace_is_local(p->pace) ? plan_round(p, version).first : version;
+}
+
+/* The lanes that a cover of an own-loop run has, a bit for each. */
+static inline uint64_t view_working_lanes(const struct view *v)
+{
+    uint64_t lanes = 0;
+    for (unsigned i = 0; i < v->site_count; i++)
+        lanes |= lane_mask(v->gang[i].lanes);
+    return lanes;
 }
 
 /* ---- checkpoints ---- */

@@ -389,6 +389,30 @@ static void code_progress(struct codec *c, struct msg_progress *m)
     flag(c, &m->contributed);
 }
 
+static void code_saved(struct codec *c, struct msg_saved *m)
+{
+    count8(c, &m->site, SITES_LIMIT - 1);
+    u32(c, &m->generation);
+    u64(c, &m->step);
+    flag(c, &m->final);
+    flag(c, &m->ok);
+    text(c, m->text, sizeof m->text);
+}
+
+static void code_keep(struct codec *c, struct msg_keep *m)
+{
+    u32(c, &m->generation);
+    u64(c, &m->version);
+    u64(c, &m->step);
+}
+
+static void code_notice(struct codec *c, struct msg_notice *m)
+{
+    text(c, m->kind, sizeof m->kind);
+    u64(c, &m->step);
+    text(c, m->text, sizeof m->text);
+}
+
 static void code_rdma(struct codec *c, struct msg_rdma *m)
 {
     struct rdma_endpoint *e = &m->endpoint;
@@ -423,7 +447,8 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_ENROLLED, enrolled) X(MSG_DRAIN, drain) X(MSG_GANG, gang) X(MSG_INSITE, insite) \
     X(MSG_TIMES, times) X(MSG_BRINGS, brings) X(MSG_READY, ready) X(MSG_WARM, warm) \
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
-    X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma)
+    X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
+    X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

@@ -87,6 +87,9 @@ enum msg_type {
     MSG_VALUES,
     MSG_PROGRESS,
     MSG_RDMA,
+    MSG_SAVED,
+    MSG_KEEP,
+    MSG_NOTICE,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -425,6 +428,30 @@ struct msg_stuck {
     uint32_t slots, ms; /* bit per slot; of the longest */
 };
 
+/* Own-loop runs. Rank 0 of a site -> coordinator, again on each new link: its checkpoint of that
+ * step is published and verified, or `text` says why not. The coordinator sends a final one back to
+ * all ranks of the site. */
+struct msg_saved {
+    uint8_t site;
+    uint32_t generation;
+    uint64_t step;
+    bool final, ok;
+    char text[TEXT_LIMIT];
+};
+/* coordinator -> all ranks of an own-loop run: commits have ended; save the seal of that step */
+struct msg_keep {
+    uint32_t generation;
+    uint64_t version, step;
+};
+
+/* rank -> coordinator with FEATURE_NOTICES: something that the user should read once */
+#define NOTICE_KIND_BYTES 32
+struct msg_notice {
+    char kind[NOTICE_KIND_BYTES];
+    uint64_t step;
+    char text[TEXT_LIMIT];
+};
+
 /* Between the two ends of a link, if both have FEATURE_RDMA (net/link_rdma.c). The owner of the
  * link never sees it. */
 enum rdma_step { RDMA_ENDPOINT, RDMA_READY, RDMA_DECLINE };
@@ -457,7 +484,8 @@ enum feature {
     FEATURE_SILENCE = 16,
     FEATURE_VALUES = 32,
     FEATURE_PROGRESS = 64,
-    FEATURE_RDMA = 128
+    FEATURE_RDMA = 128,
+    FEATURE_NOTICES = 256
 };
 struct msg_hello {
     uint16_t version_min, version_max;

@@ -220,6 +220,7 @@ void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, cons
     if ((type == MSG_TIMES && !(m->features & FEATURE_TIMES)) ||
         (type == MSG_VALUES && !(m->features & FEATURE_VALUES)) ||
         (type == MSG_PROGRESS && !(m->features & FEATURE_PROGRESS)) ||
+        (type == MSG_NOTICE && !(m->features & FEATURE_NOTICES)) ||
         (type == MSG_READY && !(m->features & FEATURE_READY)) ||
         (silence && !(m->features & FEATURE_SILENCE)))
         return;
