@@ -262,6 +262,28 @@ static void read_parallel(struct job *job, const struct tree *root)
     }
 }
 
+static void check_lanes(struct job *job, const struct tree *root, uint32_t ranks)
+{
+    const struct job_spec *s = &job->spec;
+    const struct tree *lanes = tree_at(root, "train.lanes"), *list = tree_at(root, "sites");
+    ranks /= job_model_ranks(s);
+    if (ranks > s->lanes)
+        problem_at(
+            job, lanes ? lanes : list, lanes ? "train.lanes" : "sites",
+            ranks <= 64
+                ? job_text(job, "set train.lanes to %u or more, or reduce sites[].ranks", ranks)
+                : "reduce sites[].ranks: at most 64 lanes are possible",
+            "%u ranks over all sites (%s) need at least as many lanes, but train.lanes is %u (%s)",
+            ranks, line_of(job, list), s->lanes, line_of(job, lanes));
+    if (s->lanes > s->batch)
+        problem_at(
+            job, lanes, "train.lanes",
+            job_text(job, "set train.batch to %u or more, or train.lanes to %u or less", s->lanes,
+                     s->batch),
+            "%u lanes (%s) need a batch of at least as many samples, but train.batch is %u (%s)",
+            s->lanes, line_of(job, lanes), s->batch, line_of(job, tree_at(root, "train.batch")));
+}
+
 static void check_sites(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
@@ -299,23 +321,8 @@ static void check_sites(struct job *job, const struct tree *root)
         problem_at(job, list, "sites", NULL,
                    "all sites join later; at least one site must run from the start, because it "
                    "stores the model");
-    const struct tree *lanes = tree_at(root, "train.lanes");
-    ranks /= job_model_ranks(s);
-    if (ranks > s->lanes)
-        problem_at(
-            job, lanes ? lanes : list, lanes ? "train.lanes" : "sites",
-            ranks <= 64
-                ? job_text(job, "set train.lanes to %u or more, or reduce sites[].ranks", ranks)
-                : "reduce sites[].ranks: at most 64 lanes are possible",
-            "%u ranks over all sites (%s) need at least as many lanes, but train.lanes is %u (%s)",
-            ranks, line_of(job, list), s->lanes, line_of(job, lanes));
-    if (s->lanes > s->batch)
-        problem_at(
-            job, lanes, "train.lanes",
-            job_text(job, "set train.batch to %u or more, or train.lanes to %u or less", s->lanes,
-                     s->batch),
-            "%u lanes (%s) need a batch of at least as many samples, but train.batch is %u (%s)",
-            s->lanes, line_of(job, lanes), s->batch, line_of(job, tree_at(root, "train.batch")));
+    if (!s->own_loop)
+        check_lanes(job, root, ranks);
     const struct tree *replicas = tree_at(root, "checkpoint.replicas");
     if (replicas && s->checkpoint_replicas > s->site_count)
         problem_at(job, replicas, "checkpoint.replicas", NULL,
@@ -553,6 +560,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_rest(job, root);
     read_parallel(job, root);
     read_between(job, root);
+    read_own_loop(job, root);
     check_sites(job, root);
     check_nodes(job, root);
     read_slurm(job, tree_at(root, "sites"));

@@ -5,6 +5,7 @@
 #include "jobs/tree.h"
 
 bool scalar_is_text(const struct tree *t);
+bool scalar_is(const struct tree *t, const char *word); /* either may be NULL */
 bool scalar_number(const struct tree *t, double *out);
 bool scalar_bool(const struct tree *t, bool *out);
 bool scalar_steps(const struct tree *t, double *out);
@@ -21,6 +22,8 @@ void read_slurm(struct job *job, const struct tree *list);
 /* Cross-field rules are looked at as far as the single values allow; the spec is filled when there
  * is no problem at all. */
 void check_whole(struct job *job, const struct tree *root, bool check_files);
+/* own_loop.c: `parallel: script`, after sites and train are read. */
+void read_own_loop(struct job *job, const struct tree *root);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

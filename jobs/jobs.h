@@ -20,7 +20,8 @@
 #define MODEL_CHANNELS_MAX 8
 #define RANKS_MAX 64 /* per site, this version; nodes are not more */
 #define NODE_GPUS_MAX 16
-#define GPUS_AUTO UINT32_MAX /* `gpus: auto`: the GPUs that a node has, possibly none */
+#define GPUS_AUTO UINT32_MAX    /* `gpus: auto`: the GPUs that a node has, possibly none */
+#define WAIT_FOREVER UINT32_MAX /* `sync.between.wait: forever` */
 
 enum job_family { FAMILY_MLP, FAMILY_CNN };
 enum job_schedule { SCHEDULE_CONSTANT, SCHEDULE_LINEAR, SCHEDULE_COSINE, SCHEDULE_STEP };
@@ -150,6 +151,9 @@ struct job_spec {
     struct job_dataset train, eval;
     bool has_eval;
     struct job_worker worker;
+    /* `parallel: script`: the script owns its loop. epochs, steps and batch are then 0 unless the
+     * spec says them, and lanes is site_count. */
+    bool own_loop;
     double epochs;  /* passes; 0 when steps was given */
     uint64_t steps; /* 0 when epochs was given */
     uint32_t batch, lanes;
@@ -172,6 +176,7 @@ struct job_spec {
         uint32_t growth;     /* local: of rounds, see base/pace.h */
         bool span_epochs;    /* local */
         double lr, momentum; /* local: outer optimizer */
+        uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
     } between;
     uint64_t checkpoint_every; /* steps; 0: only at the last step */
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;
@@ -326,7 +331,8 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
 
 static inline struct pace job_pace(const struct job_spec *spec)
 {
-    return spec->between.mode == BETWEEN_LOCAL
+    /* an own loop makes its local steps by itself: each of its rounds is one exchange */
+    return spec->between.mode == BETWEEN_LOCAL && !spec->own_loop
                ? (struct pace){.every = spec->between.every,
                                .growth = spec->between.growth,
                                .span_epochs = spec->between.span_epochs}

@@ -284,9 +284,10 @@ const struct key keys[] = {
     {"sites[].slurm.gpus-per-task", KEY_WORD,
      .refused = "set `gpus` as a key of the site, beside `via`"},
 
-    {"parallel", KEY_MAP, .word = "auto",
-     .doc = "with `worker`: how many ranks of a site hold one model together, for FSDP and tensor "
-            "parallelism; between these groups training is data parallel"},
+    {"parallel", KEY_MAP, .word = "auto", .other_word = "script",
+     .doc = "with `worker`; script: the script has its own loop, optimizers and mesh "
+            "(`viaduct.join`); a map, for the earlier interface: how many ranks of a site hold one "
+            "model together"},
     {"parallel.shard", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.shard),
      .doc = "number of ranks that shard parameters and gradients (FSDP)"},
     {"parallel.tensor", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.tensor),
@@ -317,6 +318,9 @@ const struct key keys[] = {
     {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4"), .later = "top-k",
      .fallback = "none", SPEC(codec),
      .doc = "compression of gradients: int8 sends 4 times fewer bytes, int4 7.5 times"},
+    {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
+     .doc = "with `parallel: script`: how long the other sites wait for a site that is away, "
+            "before they go on with a smaller global batch"},
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),

@@ -276,6 +276,43 @@ static void add_site(struct text *t, const struct job_site *site, bool first)
     add(t, "}\n");
 }
 
+/* Only what the user wrote: a default here would contradict the script. */
+static void add_own_train(struct text *t, const struct job_spec *s)
+{
+    static const char *const paths[] = {"train.epochs", "train.steps", "train.batch", "train.seed"};
+    for (unsigned i = 0, added = 0; i < ARRAY_LEN(paths); i++) {
+        const struct key *k = key_find(paths[i]);
+        if (!has_value(k, s))
+            continue;
+        add(t, "%s%s: ", added++ ? "\n  " : "", key_last(k));
+        add_value(t, k, s);
+    }
+}
+
+static void add_own_loop(struct text *t, const struct job_spec *s)
+{
+    const struct key *child[KEY_CHILDREN_MAX];
+    unsigned n = key_children("sync.between", child, KEY_CHILDREN_MAX);
+    add(t, "parallel: script\nsync: {between: {");
+    for (unsigned i = 0; i < n; i++) {
+        if (!has_value(child[i], s) || strcmp(key_last(child[i]), "span_epochs") == 0)
+            continue;
+        add(t, "%s: ", key_last(child[i]));
+        if (child[i]->type == KEY_MAP) {
+            add(t, "{");
+            add_keys(t, child[i]->path, s, ", ");
+            add(t, "}");
+        } else {
+            add_value(t, child[i], s);
+        }
+        add(t, ", ");
+    }
+    if (s->between.wait_s == WAIT_FOREVER)
+        add(t, "wait: forever}}\n");
+    else
+        add(t, "wait: %us}}\n", s->between.wait_s);
+}
+
 void resolve_text(struct job *job)
 {
     struct job_spec spec = job->spec, *s = &spec;
@@ -297,7 +334,10 @@ void resolve_text(struct job *job)
         add(&t, "\n");
     }
     add(&t, "train:\n  ");
-    add_keys(&t, "train", s, "\n  ");
+    if (s->own_loop)
+        add_own_train(&t, s);
+    else
+        add_keys(&t, "train", s, "\n  ");
     add(&t, "\ncoordinator: {");
     add_keys(&t, "coordinator", s, ", ");
     add(&t, "}\nsites:\n");
@@ -308,7 +348,9 @@ void resolve_text(struct job *job)
         add_keys(&t, "parallel", s, ", ");
         add(&t, "}\n");
     }
-    if (s->codec || s->between.mode) {
+    if (s->own_loop) {
+        add_own_loop(&t, s);
+    } else if (s->codec || s->between.mode) {
         add(&t, "sync: {");
         add_keys(&t, "sync", s, ", ");
         add(&t, "}\n");

@@ -53,7 +53,9 @@ static void print_limits(FILE *out, const struct key *k)
 static void print_type(FILE *out, const struct key *k, unsigned indent)
 {
     char item[200];
-    if (k->word)
+    if (k->other_word)
+        fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\", \"%s\"]}, {", k->other_word, k->word);
+    else if (k->word)
         fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\"]}, {", k->word);
     switch (k->type) {
     case KEY_MAP: print_children(out, k->path, indent); break;

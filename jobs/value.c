@@ -57,6 +57,11 @@ bool scalar_is_text(const struct tree *t)
     return t->kind == TREE_SCALAR && !scalar_number(t, &v) && !scalar_bool(t, &b);
 }
 
+bool scalar_is(const struct tree *t, const char *word)
+{
+    return t && word && t->kind == TREE_SCALAR && strcmp(t->text, word) == 0;
+}
+
 static bool is_name(const char *s)
 {
     size_t n = strlen(s);
@@ -395,15 +400,17 @@ static void check_number(struct job *job, const struct key *k, const struct tree
         wrong_number(job, k, t, path, "a number");
 }
 
-static void check_duration(struct job *job, const struct tree *t, const char *path)
+static void check_duration(struct job *job, const struct key *k, const struct tree *t,
+                           const char *path)
 {
     double v;
     char found[80];
     if (scalar_duration(t, &v))
         return;
     describe(t, found, sizeof found);
-    problem_at(job, t, path, slurm_time_hint(job, t),
-               "expected a duration like 90s, 15m, 12h, 2d or D-HH:MM:SS, found %s", found);
+    problem_at(job, t, path, k->word ? NULL : slurm_time_hint(job, t),
+               "expected %sa duration like 90s, 15m, 12h, 2d or D-HH:MM:SS, found %s",
+               k->word ? job_text(job, "%s or ", k->word) : "", found);
 }
 
 static void check_value(struct job *job, const struct key *k, const struct tree *t,
@@ -412,8 +419,12 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
     bool b;
     if (!is_given(job, k, t, path))
         return;
-    if (k->word && t->kind == TREE_SCALAR && strcmp(t->text, k->word) == 0)
+    if (scalar_is(t, k->word) || scalar_is(t, k->other_word))
         return;
+    if (k->other_word && t->kind == TREE_SCALAR) {
+        wrong_type(job, t, path, job_text(job, "%s, %s or a map of keys", k->other_word, k->word));
+        return;
+    }
     switch (k->type) {
     case KEY_MAP: check_map(job, t, path, k->path); break;
     case KEY_LIST: check_list(job, k, t, path); break;
@@ -425,7 +436,7 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
     case KEY_ENUM: check_enum(job, k, t, path); break;
     case KEY_INTS: check_ints(job, k, t, path); break;
     case KEY_VARIABLES: check_variables(job, k, t, path); break;
-    case KEY_DURATION: check_duration(job, t, path); break;
+    case KEY_DURATION: check_duration(job, k, t, path); break;
     case KEY_ADDRESS:
         if (!scalar_address(t))
             wrong_type(job, t, path, "HOST:PORT with a port from 0 to 65535");

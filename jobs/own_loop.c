@@ -1,0 +1,82 @@
+/* `parallel: script`: the script owns batch, length, optimizers and precision. A key that would
+ * have no effect is an error, so that nobody believes that it has one. */
+#include "base/base.h"
+#include "jobs/check.h"
+
+#define WAIT_S 600
+
+static const struct {
+    const char *path, *why, *way_out;
+} unused[] = {
+    {"train.lanes", "each rank computes its own batches",
+     "remove it; for micro-batches, accumulate gradients before run.average()"},
+    {"train.optimizer", "the script's own optimizers make the steps",
+     "remove it, and set these values in the script"},
+    {"train.loss", "the script computes its own loss", "remove it"},
+    {"train.precision", "the script chooses the precision",
+     "remove it; use torch.autocast in the script"},
+    {"train.deterministic", "PyTorch's kernels and collectives decide the order of sums",
+     "remove it; see torch.use_deterministic_algorithms"},
+    {"sync.inside", "PyTorch adds up the gradients inside a site", "remove it"},
+    {"sync.between.span_epochs", "rounds of local steps do not end with an epoch", "remove it"},
+    {"export.prune", "Viaduct cannot run the script's loop again to fine-tune",
+     "remove it; prune in the script, for example with torch.nn.utils.prune"},
+};
+
+static void read_wait(struct job *job, const struct tree *wait)
+{
+    struct job_spec *s = &job->spec;
+    double seconds = WAIT_S;
+    if (wait && !scalar_duration(wait, &seconds))
+        seconds = WAIT_S;
+    s->between.wait_s = scalar_is(wait, "forever") ? WAIT_FOREVER : (uint32_t)seconds;
+}
+
+/* Each exchange passes through a parameter server, also at a single site. */
+static void read_servers(struct job *job, const struct tree *root, const char *where)
+{
+    struct job_spec *s = &job->spec;
+    const struct tree *list = tree_at(root, "sites");
+    if (s->site_count != 1 || s->sites[0].ps_shards)
+        return;
+    const struct tree *shards =
+        list && list->kind == TREE_LIST ? tree_at(list->item[0], "ps_shards") : NULL;
+    if (shards)
+        problem_at(job, shards, "sites[0].ps_shards", "remove it, or set it to 1 or more",
+                   "with `parallel: script` (%s) a single site needs a parameter server too",
+                   where);
+    s->sites[0].ps_shards = 1;
+}
+
+void read_own_loop(struct job *job, const struct tree *root)
+{
+    struct job_spec *s = &job->spec;
+    const struct tree *parallel = tree_at(root, "parallel"),
+                      *wait = tree_at(root, "sync.between.wait");
+    if (!scalar_is(parallel, "script")) {
+        if (wait)
+            problem_at(job, wait, "sync.between.wait", "remove it",
+                       "this key is for `parallel: script`; in other runs the remaining sites "
+                       "take over the lanes of a site that is away");
+        return;
+    }
+    const char *where = line_of(job, parallel);
+    if (!tree_at(root, "worker")) {
+        problem_at(job, parallel, "parallel", "remove it, or set worker.program to your own script",
+                   "`parallel: script` needs a training script, and the spec has no `worker`");
+        return;
+    }
+    s->own_loop = true;
+    for (unsigned i = 0; i < ARRAY_LEN(unused); i++)
+        if (tree_at(root, unused[i].path))
+            problem_at(job, tree_at(root, unused[i].path), unused[i].path, unused[i].way_out,
+                       "not possible with `parallel: script` (%s): %s", where, unused[i].why);
+    if (!tree_at(root, "train.batch"))
+        s->batch = 0;
+    if (!tree_at(root, "train.epochs"))
+        s->epochs = 0;
+    s->lanes = s->site_count;
+    job->lanes_follow_ranks = false;
+    read_wait(job, wait);
+    read_servers(job, root, where);
+}
