@@ -1,0 +1,123 @@
+"""Which part of a tensor a rank holds, and what the tensor is called without its wrappers."""
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+# Attributes under which torch.compile, activation checkpointing and FSDP1 keep the module.
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+Span = tuple[int, int]      # first index, count
+
+
+class Box(NamedTuple):
+    """Consecutive indices in each dimension of a whole tensor. A scalar's box is ((), ())."""
+
+    first: tuple[int, ...]
+    count: tuple[int, ...]      # type: ignore[assignment]
+
+
+def whole(shape: Sequence[int]) -> Box:
+    return Box((0,) * len(shape), tuple(shape))
+
+
+def intersect(a: Box, b: Box) -> Box | None:
+    """The elements that are in both; None if there are none."""
+    first = tuple(map(max, a.first, b.first))
+    count = tuple(min(i + m, j + n) - at
+                  for at, i, m, j, n in zip(first, a.first, a.count, b.first, b.count))
+    return Box(first, count) if all(n > 0 for n in count) else None
+
+
+def cut(tensor: torch.Tensor, held: Box, part: Box) -> torch.Tensor:
+    """A view of `part`, of a plain tensor that holds the box `held`."""
+    for dim, (origin, first, count) in enumerate(zip(held.first, part.first, part.count)):
+        if count != held.count[dim]:
+            tensor = tensor.narrow(dim, first - origin, count)
+    return tensor
+
+
+def is_distributed(tensor: Any) -> bool:
+    """Whether it is a DTensor. Importing that class would cost a script without any a second."""
+    return hasattr(tensor, "placements")
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """The memory that this rank has of a tensor, outside autograd. Writing to it changes it."""
+    if is_distributed(tensor):
+        with torch.no_grad():
+            tensor = tensor.to_local()
+        if hasattr(tensor, "trigger_wait"):     # the result of a collective that may still run
+            tensor = tensor.trigger_wait()
+    return tensor.detach() if tensor.requires_grad else tensor
+
+
+def _share(spans: list[Span], parts: int, index: int) -> list[Span]:
+    """Part `index` of the indices in `spans`, as torch.chunk divides them."""
+    each = -(-sum(count for _, count in spans) // parts)
+    begin, end, found = each * index, each * (index + 1), []
+    for first, count in spans:
+        low, high = max(begin, 0), min(end, count)
+        if low < high:
+            found.append((first + low, high - low))
+        begin, end = begin - count, end - count
+    return found
+
+
+def box_of(tensor: torch.Tensor) -> Box:
+    """What this rank has of a tensor. A rank outside a DTensor's mesh has a count of zeros, (0,)
+    for a scalar. Raises ValueError where the part is no box."""
+    if not is_distributed(tensor):
+        return whole(tensor.shape)
+    mesh, placements = tensor.device_mesh, tensor.placements
+    at = mesh.get_coordinate()
+    if at is None:
+        return whole((0,) * max(tensor.dim(), 1))
+    spans = [[(0, int(n))] for n in tensor.shape]
+    dims = []
+    for axis, placement in enumerate(placements):
+        if placement.is_replicate():
+            continue
+        if not hasattr(placement, "dim"):
+            raise ValueError(f"a tensor with the placement {placement} has no value of its own on "
+                             "a rank. Redistribute it to Shard or Replicate.")
+        # A strided shard takes its share of each piece that a later axis will cut off.
+        pieces, dim = int(getattr(placement, "split_factor", 1)), placement.dim
+        spans[dim] = [span for piece in range(pieces) for span in
+                      _share(_share(spans[dim], pieces, piece), mesh.size(axis), at[axis])]
+        dims += [dim] if mesh.size(axis) > 1 else []
+    if len(set(dims)) < len(dims) and not hasattr(sys.modules[type(placement).__module__],
+                                                  "_StridedShard"):
+        raise ValueError("this PyTorch does not record in which order a dimension was sharded "
+                         "twice. Use PyTorch 2.5 or later for FSDP2 with tensor parallelism.")
+    box = Box(tuple(found[0][0] if found else n for found, n in zip(spans, tensor.shape)),
+              tuple(sum(count for _, count in found) for found in spans))
+    if any(found and sum(found[-1]) != first + count for found, first, count in zip(spans, *box)):
+        raise ValueError(f"with the placements {placements}, a rank's part of a tensor of shape "
+                         f"{tuple(tensor.shape)} is not contiguous. Use one parameter for each "
+                         "matrix of a fused layer, and sizes that the mesh divides.")
+    has = tuple(local(tensor).shape)
+    if has != box.count and (0 not in has or 0 not in box.count):
+        raise ValueError(f"a rank has {has} of a tensor of shape {tuple(tensor.shape)}, and its "
+                         f"placements {placements} say {box.count}. Divide it as torch.chunk "
+                         "does, and give DTensor.from_local the shape and stride of the whole.")
+    return box
+
+
+def canonical_name(name: str) -> str:
+    """A name within unwrap(model), without the wrappers of inner modules. DDP's `module` is not
+    taken out here, because a script may give that name to a module of its own."""
+    return ".".join(word for word in name.split(".") if word not in WRAPPED)
+
+
+def unwrap(model: torch.nn.Module) -> torch.nn.Module:
+    """The module inside DDP, DataParallel, torch.compile and activation checkpointing."""
+    parallel = (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)
+    while True:
+        keys = ("module",) if isinstance(model, parallel) else WRAPPED
+        inner = next((model._modules[key] for key in keys if key in model._modules), None)
+        if inner is None:
+            return model
+        model = inner
