@@ -16,6 +16,9 @@
 #define STOP_MS 6000    /* children get this long to end by themselves */
 #define STOPPED_MS 1500 /* likewise, in a run that was told to stop */
 #define FAILED_MS 1000  /* likewise, scripts in a run that has failed */
+/* Seals outlive a dead site for sync.between.wait, within these limits. */
+#define SEALS_MIN_S 60u
+#define SEALS_MAX_S (7u * 86400)
 
 bool agent_is_visiting(void)
 {
@@ -51,6 +54,10 @@ void agent_end_if_done(struct agent *a)
         return;
     a->leaving = true;
     segments_end_run(a->run.job, a->site, a->first_rank, a->end_rank);
+    if (a->told_to_stop && a->job.spec.own_loop) {
+        segments_end_seals(a->run.job, &a->job.spec, a->site_index);
+        shm_keep(&a->shm, 0);
+    }
     struct msg_leave m = {.who = a->hello.who};
     agent_tell(a, MSG_LEAVE, &m);
     if (a->link)
@@ -266,6 +273,7 @@ static void stop_asked(struct agent *a, enum stop_why why)
 {
     bool waits = agent_is_visiting() && why == STOP_REQUESTED &&
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
+    a->told_to_stop = true;
     a->sent_away = agent_is_visiting() && why == STOP_FAILED;
     waits = waits || a->goes_without_world;
     a->grace = a->script.program && !a->orphan && why != STOP_DRAINED;
@@ -364,6 +372,15 @@ void agent_tick(void *arg)
     agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
 }
 
+/* `viaduct run` protects the shared memory of its own host. On another host all processes of the
+ * run may be dead for a while, and the site still comes back for its seals. */
+static void keep_seals(const struct agent *a)
+{
+    const struct job_spec *spec = &a->job.spec;
+    if (spec->own_loop && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
+        shm_keep(&a->shm, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
+}
+
 void agent_beat(void *arg)
 {
     struct agent *a = arg;
@@ -371,6 +388,7 @@ void agent_beat(void *arg)
     agent_tell(a, MSG_HEARTBEAT, &m);
     oom_look(&a->children.oom, loop_now_ms(a->loop));
     shm_hold_on(&a->shm, a->run.job, a->run.sockets);
+    keep_seals(a);
 }
 
 /* ---- words from outside: `viaduct run`, signals ---- */

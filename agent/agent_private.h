@@ -6,6 +6,7 @@
 #include "agent/door.h"
 #include "agent/front.h"
 #include "agent/publish.h"
+#include "agent/rendezvous.h"
 #include "agent/segments.h"
 #include "agent/world.h"
 #include "base/base.h"
@@ -49,6 +50,9 @@ struct agent {
     struct children children;
     struct job_worker script;     /* program NULL: the built-in worker */
     struct worker_command worker; /* how it is started here */
+    struct rendezvous rendezvous; /* of an own-loop run */
+    struct timer *looks_again;    /* for the first node's address */
+    bool told_to_stop;            /* by the coordinator: no rank of this site comes back */
     bool grace;           /* the run has ended, and scripts may do what stands behind their loop */
     uint64_t patience_ms; /* ... and the others may take so long to notice the end */
     struct door *door;
@@ -73,6 +77,7 @@ void agent_term(void *arg, int signo);
 void agent_quit(void *arg, int signo);
 void agent_parent_line(void *arg, const char *line);
 bool agent_is_visiting(void);
+void agent_place_rank(struct agent *a, unsigned rank);
 int agent_own_host(const struct agent *a);
 
 /* ---- between agent.c and follow.c ---- */

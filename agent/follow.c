@@ -4,6 +4,8 @@
 
 #include "agent/agent_private.h"
 
+#define STORE_LOOK_MS 20
+
 bool agent_gang_lives(void *arg, uint32_t incarnation)
 {
     const struct agent *a = arg;
@@ -61,9 +63,33 @@ static bool may_launch(const struct agent *a, enum role role, uint16_t index, ui
     return true;
 }
 
+void agent_place_rank(struct agent *a, unsigned rank)
+{
+    struct torchrun_place place = rendezvous_place(&a->rendezvous, rank);
+    if (a->script.own_loop)
+        worker_command_place(&a->worker, &a->script, &place);
+}
+
+static void look_again(void *arg)
+{
+    struct agent *a = arg;
+    a->looks_again = NULL;
+    agent_follow_view(a);
+}
+
+static bool knows_store(struct agent *a, uint32_t incarnation)
+{
+    if (!a->script.own_loop || rendezvous_is_ready(&a->rendezvous, incarnation))
+        return true;
+    if (!a->looks_again)
+        a->looks_again = timer_start(a->loop, STORE_LOOK_MS, 0, look_again, a);
+    return false;
+}
+
 static int launch_gang(struct agent *a, const struct view_gang *gang, struct err *err)
 {
-    if (!spare_prepare(a->children.spare, (unsigned)(a->end_rank - a->first_rank)))
+    if (!spare_prepare(a->children.spare, (unsigned)(a->end_rank - a->first_rank)) ||
+        !knows_store(a, gang->incarnation))
         return 0;
     TRY(children_mark(&a->children, ROLE_WORKER, 0, gang->incarnation, err));
     if (a->children.mpirun)
@@ -72,11 +98,17 @@ static int launch_gang(struct agent *a, const struct view_gang *gang, struct err
             (struct process_id){
                 .role = ROLE_WORKER, .site = a->site_index, .instance = gang->incarnation},
             gang->ranks, err);
+    /* After the mark: no later agent publishes another port for this incarnation. */
+    const char *told = launch_variables_read().host_address;
+    if (a->script.own_loop)
+        TRY(rendezvous_begin(&a->rendezvous, gang->incarnation,
+                             told ? told : a->children.host_address, err));
     for (unsigned r = a->first_rank; r < a->end_rank; r++) {
         struct process_id who = {.role = ROLE_WORKER,
                                  .site = a->site_index,
                                  .index = (uint16_t)r,
                                  .instance = gang->incarnation};
+        agent_place_rank(a, r);
         TRY(children_launch(&a->children, who, NULL, err));
         failpoint(FAIL_AGENT_LAUNCH);
     }

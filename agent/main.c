@@ -141,6 +141,21 @@ static int open_spare(struct agent *a, struct err *err)
     return 0;
 }
 
+/* Before the spare starts, whose imports must see what all ranks of this node have in common. */
+static void prepare_rendezvous(struct agent *a)
+{
+    a->rendezvous = (struct rendezvous){.run_dir = a->run.path,
+                                        .site = a->site,
+                                        .first_rank = a->first_rank,
+                                        .place = {.run_id = a->job.spec.name,
+                                                  .ranks = a->job.spec.sites[a->site_index].ranks,
+                                                  .local_ranks = a->end_rank - a->first_rank,
+                                                  .node = a->node,
+                                                  .nodes = a->nodes,
+                                                  .store = {.host = STORE_LOOPBACK}}};
+    agent_place_rank(a, a->first_rank);
+}
+
 static int take_over(struct agent *a, struct err *err)
 {
     struct children *c = &a->children;
@@ -150,6 +165,7 @@ static int take_over(struct agent *a, struct err *err)
     a->script.exports = job_worker_exports(&a->job.spec, a->site_index);
     if (script)
         TRY(worker_command(&a->script, &a->worker, err));
+    prepare_rendezvous(a);
     *c = (struct children){.loop = a->loop,
                            .log = &a->log,
                            .run_dir = a->run.path,
@@ -219,7 +235,7 @@ static int set_up(struct agent *a, struct err *err)
     a->hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = a->site_index, .index = a->node},
                    a->run.job);
-    if (a->node == 0)
+    if (a->node == 0 && !a->job.spec.own_loop) /* there the ranks publish checkpoints */
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
     TRY(take_over(a, err));
@@ -308,6 +324,7 @@ int agent_main(int argc, char **argv)
     if (a->loop)
         loop_free(a->loop);
     spare_close(a->children.spare);
+    rendezvous_close(&a->rendezvous);
     worker_command_free(&a->worker);
     shm_let_go(&a->shm);
     shm_sweep(); /* the last of the run on this host leaves nothing */

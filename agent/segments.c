@@ -84,3 +84,28 @@ void segments_end_run(const char *job, const char *site, unsigned first, unsigne
         shm_remove(name);
     }
 }
+
+/* Sites "a" and "a-seal" may share a host, so the longest name that fits counts. -1: no seal. */
+static int site_of_seal(const char *name, const char *job, const struct job_spec *spec)
+{
+    char prefix[160];
+    int found = -1, longest = 0;
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        int n = snprintf(prefix, sizeof prefix, "viaduct-%s-%s-seal-", job, spec->sites[i].name);
+        if (n > longest && strncmp(name, prefix, (size_t)n) == 0) {
+            found = (int)i;
+            longest = n;
+        }
+    }
+    return found;
+}
+
+void segments_end_seals(const char *job, const struct job_spec *spec, unsigned site)
+{
+    DIR *d = opendir(shm_dir());
+    for (struct dirent *e; d && (e = readdir(d));)
+        if (site_of_seal(e->d_name, job, spec) == (int)site)
+            shm_remove(e->d_name);
+    if (d)
+        closedir(d);
+}

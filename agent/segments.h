@@ -16,5 +16,8 @@ void segments_sweep(const char *job, const char *site, int host,
 /* The end of the run: versions of ranks `first` to `end` - 1 that were kept for a relaunched
  * gang, and the snapshots of the site's lanes. */
 void segments_end_run(const char *job, const char *site, unsigned first, unsigned end);
+/* The end of an own-loop run at this site. */
+struct job_spec;
+void segments_end_seals(const char *job, const struct job_spec *spec, unsigned site);
 
 #endif

@@ -236,7 +236,8 @@ bool spare_prepare(struct spare *s, unsigned ranks)
 }
 
 /* Fields that end with a zero byte: the output file, the cores, variables, and an empty field. */
-static bool send_order(int fd, const struct launch *what, const char *variable)
+static bool send_order(int fd, const struct launch *what, const char *variable,
+                       const char *const *torchrun)
 {
     char *text = NULL, **told = launch_variables_write(&what->tell);
     size_t size = 0;
@@ -248,6 +249,8 @@ static bool send_order(int fd, const struct launch *what, const char *variable)
             fprintf(f, "%d ", core);
     fputc('\0', f);
     for (char **t = told; *t; t++)
+        fprintf(f, "%s%c", *t, '\0');
+    for (const char *const *t = torchrun; t && *t; t++)
         fprintf(f, "%s%c", *t, '\0');
     if (variable)
         fprintf(f, "%s%c", variable, '\0');
@@ -269,7 +272,7 @@ bool spare_launch(struct spare *s, const struct launch *what, const char *variab
         return false;
     close(output);
     struct waiting_fork taken = s->waiting[--s->waiting_count];
-    bool sent = send_order(taken.fd, what, variable);
+    bool sent = send_order(taken.fd, what, variable, s->setup.command->torchrun);
     close(taken.fd);
     if (sent)
         *pid = taken.pid;

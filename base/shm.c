@@ -12,6 +12,7 @@
 #include <sys/file.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -197,6 +198,21 @@ void shm_hold_on(struct shm_hold *h, const char *job, const char *sockets)
     }
 }
 
+/* The lock file's time of change is the end of the protection. */
+void shm_keep(const struct shm_hold *h, uint32_t seconds)
+{
+    struct timespec times[2] = {{.tv_nsec = UTIME_OMIT}, {.tv_sec = time(NULL) + seconds}};
+    if (h->lock)
+        futimens(h->lock, times);
+}
+
+static bool is_kept(int lock)
+{
+    struct stat st;
+    /* time() may lag behind the clock of the file system by a tick */
+    return fstat(lock, &st) == 0 && st.st_mtime > time(NULL) + 1;
+}
+
 void shm_let_go(struct shm_hold *h)
 {
     if (h->lock)
@@ -297,8 +313,10 @@ void shm_sweep(void)
         int fd = lock_file(path, O_RDWR, LOCK_EX | LOCK_NB); /* of this user only */
         if (fd < 0)
             continue;
-        remove_sockets(job);
-        shm_remove_run(job); /* the lock file too: whoever waits for it makes another */
+        if (!is_kept(fd)) {
+            remove_sockets(job);
+            shm_remove_run(job); /* the lock file too: whoever waits for it makes another */
+        }
         close(fd);
     }
     if (d)

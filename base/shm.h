@@ -38,6 +38,8 @@ struct shm_hold shm_hold(const char *job, const char *sockets);
 /* Takes the locks again if their files were removed, as systemd does with all of a user's shared
  * memory at the logout. */
 void shm_hold_on(struct shm_hold *h, const char *job, const char *sockets);
+/* No sweep removes the run's segments within this time, also if nobody holds them. 0 ends that. */
+void shm_keep(const struct shm_hold *h, uint32_t seconds);
 void shm_let_go(struct shm_hold *h);
 /* How the names of a site's lane snapshots begin; returns the length. */
 #define SHM_NAME_BYTES 200

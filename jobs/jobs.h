@@ -75,6 +75,7 @@ struct job_worker {
     /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,quantize", so that a missing
      * package is told before training; NULL: nothing */
     const char *exports;
+    const struct job_spec *own_loop; /* the spec, if it has `parallel: script`; by job_worker_of */
 };
 
 struct job_optim {

@@ -170,6 +170,7 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out)
     *out = spec->worker;
     if (!out->program && own && *own)
         *out = (struct job_worker){.program = own, .grace_s = GRACE_S};
+    out->own_loop = spec->own_loop ? spec : NULL;
     out->seed = spec->seed;
     out->shard = spec->parallel.shard;
     out->tensor = spec->parallel.tensor;

@@ -69,6 +69,24 @@ static void append_gpu(const char *visible, unsigned gpu, char *out, size_t size
         snprintf(out + n, size - n, "%s%u", comma, gpu);
 }
 
+/* All ranks see one list: their own GPUs in their order, then the rest of the share. Returns where
+ * the rank's own GPU stands. */
+static unsigned list_for_torchrun(const struct node_gpus *g, struct rank_place *p)
+{
+    bool listed[GPUS_MAX] = {false};
+    unsigned count = 0, own = 0, ranks = g->share.ranks - g->share.ranks_before;
+    for (unsigned i = 0; i < ranks + g->share.count; i++) {
+        unsigned gpu = i < ranks ? gpu_of_rank(g->share, i) : gpu_at(g->share, 0, i - ranks);
+        if (listed[gpu])
+            continue;
+        listed[gpu] = true;
+        own = (int)gpu == p->gpu ? count : own;
+        count++;
+        append_gpu(g->visible, gpu, p->visible, sizeof p->visible);
+    }
+    return own;
+}
+
 void rank_place_of(const struct node_gpus *g, unsigned local_rank, struct rank_place *out)
 {
     *out = (struct rank_place){.gpu = -1};
@@ -80,8 +98,11 @@ void rank_place_of(const struct node_gpus *g, unsigned local_rank, struct rank_p
     if (!g->list.count)
         return;
     out->gpu = (int)gpu_of_rank(g->share, local_rank);
-    snprintf(out->device, sizeof out->device, "cuda:%d", g->script ? 0 : out->gpu);
-    for (unsigned i = 0; g->script && i < g->share.count; i++)
+    snprintf(out->device, sizeof out->device, "cuda:%d",
+             g->own_loop ? (int)list_for_torchrun(g, out)
+             : g->script ? 0
+                         : out->gpu);
+    for (unsigned i = 0; g->script && !g->own_loop && i < g->share.count; i++)
         append_gpu(g->visible, gpu_at(g->share, g->share.ranks_before + local_rank, i),
                    out->visible, sizeof out->visible);
     out->nic = g->near[out->gpu].nic[0] ? g->near[out->gpu].nic : NULL;

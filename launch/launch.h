@@ -61,6 +61,7 @@ struct launch_variables {
     struct launch_number seed; /* train.seed */
     const char *exports;       /* what an export will ask the script for: "onnx,quantize" */
     const char *library;       /* path of libviaduct.so */
+    const char *loop;          /* the settings of a script with its own loop, as JSON */
 };
 /* Those of this process. Texts live as long as its environment. */
 struct launch_variables launch_variables_read(void);
@@ -101,11 +102,45 @@ struct worker_command {
     const char **argv, **env;
     const char *folder;
     struct launch_variables tell; /* the caller adds which process of which run it is */
-    char *text[5];                /* which the members above point to */
+    char *text[6];                /* which the members above point to */
+    /* of a script with its own loop: the end of `env`, and its texts; else NULL */
+    const char **torchrun;
+    char *torchrun_text;
 };
-/* ERR_NOT_FOUND: there is no python3. The command points into `w`. */
+/* ERR_NOT_FOUND: there is no python3. The command points into `w`. A script with its own loop is
+ * the only rank of its site, until worker_command_place. */
 int worker_command(const struct job_worker *w, struct worker_command *out, struct err *err);
 void worker_command_free(struct worker_command *c);
+
+/* ---- a script with its own loop: a site is one torchrun job (torchrun.c, store.c) ---- */
+#define STORE_LOOPBACK "127.0.0.1"
+struct store_address { /* MASTER_ADDR, MASTER_PORT */
+    char host[256];
+    uint16_t port;
+};
+struct torchrun_place {
+    const char *run_id;
+    unsigned rank, ranks, local_rank, local_ranks, node, nodes, restarts;
+    struct store_address store;
+};
+/* Replaces torchrun's variables in c->env. */
+void worker_command_place(struct worker_command *c, const struct job_worker *w,
+                          const struct torchrun_place *place);
+/* A free port, which stays reserved for a server with SO_REUSEADDR while *fd is open. */
+int store_reserve(uint16_t *port, int *fd, struct err *err);
+/* Files in the run directory by which the hosts of one gang tell each other their addresses. */
+struct store_board {
+    const char *run_dir, *site;
+    uint32_t incarnation;
+    const char *world; /* name of the MPI job, or "" */
+};
+int store_publish(const struct store_board *b, unsigned writer, const struct store_address *address,
+                  struct err *err);
+/* False: not there yet, or of another gang. */
+bool store_find(const struct store_board *b, unsigned writer, struct store_address *out);
+/* For a rank that mpirun started: fills all of *place but run_id and restarts. Waits for the other
+ * ranks, and sets the board's world itself. */
+int mpi_meet(struct store_board board, struct torchrun_place *place, struct err *err);
 
 /* The parent of a process, and the name of the process itself; 0: it is gone, or has no parent
  * here. */
@@ -129,6 +164,7 @@ unsigned gpu_of_rank(struct gpu_share share, unsigned local_rank);
 
 struct node_gpus {
     bool script;          /* the ranks are not the built-in worker */
+    bool own_loop;        /* they take the GPU with the number LOCAL_RANK, as under torchrun */
     bool by_user;         /* VIADUCT_DEVICE or worker.env chooses the device */
     bool hidden;          /* the ranks must see no GPU */
     unsigned threads;     /* per rank */
@@ -173,6 +209,7 @@ struct mpi_environment {
     unsigned rank, ranks, local_rank, local_ranks;
 };
 struct mpi_environment mpi_environment_read(void);
+const char *mpi_world_name(void); /* no two MPI jobs have the same; NULL: mpirun has not told it */
 /* Another launcher started this process as one of several; launcher NULL: none did. variable: what
  * says so. */
 struct foreign_world {

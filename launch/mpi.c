@@ -37,6 +37,12 @@ struct mpi_environment mpi_environment_read(void)
     return m;
 }
 
+const char *mpi_world_name(void)
+{
+    const char *name = getenv("PMIX_NAMESPACE");
+    return name && *name ? name : getenv("OMPI_MCA_ess_base_jobid");
+}
+
 /* A shell of `srun --pty` is one process, whatever the size of its step. */
 struct foreign_world foreign_world_read(void)
 {

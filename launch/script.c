@@ -9,9 +9,10 @@
 #include "base/base.h"
 #include "jobs/jobs.h"
 #include "launch/launch.h"
+#include "launch/variables.h"
 
 /* texts of a command */
-enum { LIBRARY, PARALLEL, LOCAL_STEPS, PYTHONPATH, THREADS };
+enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, PYTHONPATH, THREADS };
 
 static char *text_of(const char *fmt, ...) __attribute__((format(printf, 1, 2)));
 static char *text_of(const char *fmt, ...)
@@ -81,7 +82,7 @@ static void add_variable(struct worker_command *c, unsigned *count, const char *
 static void add_variables(const struct job_worker *w, struct worker_command *c)
 {
     unsigned n = 0;
-    c->env = calloc(w->env_count + 4, sizeof *c->env);
+    c->env = calloc(w->env_count + 4 + TORCHRUN_VARIABLES_MAX, sizeof *c->env);
     CHECK(c->env != NULL);
     if (w->threads && !job_worker_variable(w, "OMP_NUM_THREADS"))
         c->text[THREADS] = text_of("OMP_NUM_THREADS=%u", w->threads);
@@ -92,6 +93,16 @@ static void add_variables(const struct job_worker *w, struct worker_command *c)
         add_variable(c, &n, w->env[i]);
     /* what a killed rank has printed is not lost */
     add_variable(c, &n, "PYTHONUNBUFFERED=1");
+    if (!w->own_loop)
+        return;
+    c->tell.loop = c->text[LOOP] = loop_settings(w->own_loop);
+    c->torchrun = c->env + n;
+    worker_command_place(c, w,
+                         &(struct torchrun_place){.run_id = w->own_loop->name,
+                                                  .ranks = 1,
+                                                  .local_ranks = 1,
+                                                  .nodes = 1,
+                                                  .store = {.host = STORE_LOOPBACK}});
 }
 
 int worker_command(const struct job_worker *w, struct worker_command *out, struct err *err)
@@ -125,6 +136,7 @@ void worker_command_free(struct worker_command *c)
 {
     for (unsigned i = 0; i < ARRAY_LEN(c->text); i++)
         free(c->text[i]);
+    free(c->torchrun_text);
     free(c->program);
     free((void *)(uintptr_t)c->argv);
     free((void *)(uintptr_t)c->env);

@@ -13,4 +13,8 @@ struct launch_variable {
 extern const struct launch_variable launch_variable_table[];
 extern const unsigned launch_variable_count;
 
+/* torchrun.c */
+#define TORCHRUN_VARIABLES_MAX 24
+char *loop_settings(const struct job_spec *spec); /* VIADUCT_LOOP; malloc */
+
 #endif

@@ -96,6 +96,8 @@ void placement_view(const struct placement *p, struct view *v)
     for (unsigned i = 0; i < v->site_count; i++) {
         v->gang[i] = p->gang[i];
         v->gang[i].wanted = v->gang[i].ranks > 0 && !placement_visits(p, i);
+        if (p->plan.own && !v->gang[i].wanted)
+            v->gang[i].lanes.hi = v->gang[i].lanes.lo;
     }
     for (unsigned s = 0; s < v->slot_count; s++)
         v->slot[s].site = p->plan.slot_site[s];
@@ -153,6 +155,11 @@ static bool was_measured(const struct lane_cut *cut)
 void placement_lanes(const struct placement *p, const struct view *v, uint64_t works,
                      struct lane_cut *cut, struct lane_range lanes[SITES_LIMIT])
 {
+    if (p->plan.own) {
+        for (uint16_t i = 0; i < v->site_count; i++)
+            lanes[i] = (struct lane_range){i, (uint16_t)(i + (works >> i & 1))};
+        return;
+    }
     uint32_t units[SITES_LIMIT];
     uint64_t working = 0;
     bool measured = was_measured(cut),
@@ -179,7 +186,7 @@ void placement_keep(const struct placement *p, const struct view *v, uint64_t wo
     placement_lanes(p, v, works, cut, lanes);
     for (unsigned i = 0; i < v->site_count; i++)
         same = same && lane_range_eq(lanes[i], v->gang[i].lanes);
-    if (same)
+    if (same || p->plan.own)
         return;
     for (unsigned i = 0; i < v->site_count; i++) {
         cut->turn[i] = cut->units_turn[i] = LANE_TURN;

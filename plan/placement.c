@@ -52,6 +52,22 @@ static void place_lanes(const struct job_spec *spec, struct placement *p)
         p->gang[i] = (struct view_gang){.lanes = lanes[i], .ranks = (uint16_t)spec->sites[i].ranks};
 }
 
+/* Servers only add up, and the sites decide about length and checkpoints. */
+static void place_own_loop(const struct job_spec *spec, struct placement *p)
+{
+    p->plan.own = true;
+    p->plan.rounds = OWN_ROUNDS;
+    p->plan.optim = (struct optim_config){.kind = OPTIM_SGD};
+    p->plan.checkpoint_every = 0;
+    p->model_ranks = 1;
+    p->all_ranks_work = true;
+    for (uint16_t i = 0; i < spec->site_count; i++) {
+        p->threads[i] = spec->sites[i].threads;
+        p->gang[i] = (struct view_gang){.lanes = {i, (uint16_t)(i + 1)},
+                                        .ranks = (uint16_t)spec->sites[i].ranks};
+    }
+}
+
 unsigned placement_sums(unsigned lanes, const struct view_gang *gang, unsigned together,
                         unsigned first, unsigned count)
 {
@@ -124,6 +140,9 @@ void placement_of(const struct job_spec *spec, struct placement *p)
     for (uint32_t i = 0; i < spec->site_count; i++)
         snprintf(p->plan.site_name[i], sizeof p->plan.site_name[i], "%s", spec->sites[i].name);
     place_slots(spec, p);
-    place_lanes(spec, p);
+    if (spec->own_loop)
+        place_own_loop(spec, p);
+    else
+        place_lanes(spec, p);
     p->plan.phases.sparsity = spec->prune.sparsity;
 }

@@ -45,7 +45,7 @@ struct lane_cut {
 /* The lanes of each site when those in `works` (bit per site) compute: as planned, while all sites
  * that belong to the run work with the ranks they were planned with, and as quickly as each other;
  * else those that work share all lanes. It is asked after every event, so `cut` is kept between
- * calls. */
+ * calls. In an own-loop run, site i has lane i if it is in `works`, and else none. */
 void placement_lanes(const struct placement *p, const struct view *v, uint64_t works,
                      struct lane_cut *cut, struct lane_range lanes[SITES_LIMIT]);
 /* After a restart, when nobody knows how quick the sites are: those in `works` keep the lanes that

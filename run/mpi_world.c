@@ -42,7 +42,13 @@ static int set_up_visit(struct world *w, struct err *err)
         ranks += i == w->site_index ? 0 : spec->sites[i].ranks;
     if (!w->run->site)
         return err_set(err, ERR_USAGE, "choose the site of this MPI job with --site NAME");
-    if (ranks > spec->lanes)
+    if (spec->own_loop && w->mpi.ranks != spec->sites[w->site_index].ranks)
+        return err_set(err, ERR_USAGE,
+                       "site '%s' has %u ranks in the spec, and this MPI job has %u. With "
+                       "`parallel: script` all sites count on the spec: use mpirun -n %u",
+                       w->site, spec->sites[w->site_index].ranks, w->mpi.ranks,
+                       spec->sites[w->site_index].ranks);
+    if (!spec->own_loop && ranks > spec->lanes)
         return err_set(err, ERR_USAGE,
                        "%u ranks over all sites (%u in this MPI job) need at least as many lanes, "
                        "but train.lanes is %u; start fewer ranks",
@@ -54,8 +60,7 @@ static int set_up_visit(struct world *w, struct err *err)
 static int set_up(struct world *w, struct err *err)
 {
     const struct job_spec *spec = &w->job.spec;
-    const char *name = getenv("PMIX_NAMESPACE");
-    w->name = name && *name ? name : getenv("OMPI_MCA_ess_base_jobid");
+    w->name = mpi_world_name();
     if (!w->name)
         return err_set(err, ERR_USAGE, "mpirun did not set PMIX_NAMESPACE for this process");
     TRY(run_use_worker(spec, w->run->worker, err));

@@ -134,6 +134,8 @@ static int find_shared_memory(const struct supervisor *s, struct err *err)
     uint64_t need = 0, bytes;
     char note[400];
     bool own = job_worker_of(&s->job.spec, &worker);
+    if (s->job.spec.own_loop) /* the user's VIADUCT_SHM_DIR is the way out of a small /dev/shm */
+        return 0;
     for (unsigned i = 0; i < s->job.spec.site_count && !own; i++)
         if (s->job.spec.sites[i].via == VIA_LOCAL) { /* MPI has memory of its own */
             TRY(placement_shared_memory(&s->job.spec, i, 0, &bytes, err));

@@ -267,6 +267,15 @@ static void initial_weights(void *arg, uint64_t seed, float *arena)
     graph_init_weights(r->t.graph, &r->t.layout, seed, arena);
 }
 
+static int place_script(const struct rank *r, const struct job_worker *script,
+                        struct worker_command *c, struct err *err)
+{
+    struct torchrun_place place = {.run_id = r->job.spec.name, .restarts = r->incarnation - 1};
+    TRY(mpi_meet((struct store_board){r->run, r->site, r->incarnation, NULL}, &place, err));
+    worker_command_place(c, script, &place);
+    return 0;
+}
+
 /* mpirun starts `viaduct worker` as each rank; other agents start a script themselves. From here on
  * this process is the script. */
 static int become_script(const struct rank *r, const struct job_worker *script, struct err *err)
@@ -280,7 +289,9 @@ static int become_script(const struct rank *r, const struct job_worker *script, 
     c.tell.ranks = LAUNCH_NUMBER(mpi_environment_read().ranks);
     struct launch what = {
         .tell = c.tell, .program = c.program, .argv = c.argv, .env = c.env, .folder = c.folder};
-    int rc = launch_here(&what, err);
+    int rc = script->own_loop ? place_script(r, script, &c, err) : 0;
+    if (rc == 0)
+        rc = launch_here(&what, err);
     worker_command_free(&c);
     return rc;
 }

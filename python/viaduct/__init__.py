@@ -31,6 +31,10 @@ if os.environ.get("VIADUCT_RUN"):
 
     # The ranks' scripts build the model before they join, and must all get the same first weights.
     seed_all(int(os.environ.get("VIADUCT_SEED", 1)))
+if os.environ.get("VIADUCT_LOOP"):
+    from .rendezvous import prepare as _prepare_rendezvous
+
+    _prepare_rendezvous()
 
 
 def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional[int] = None,

@@ -15,6 +15,9 @@ from .spare_script import COMPILER, Imports, Unfit
 # OpenMP's
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
+# How the variables begin that differ between the forks of one spare.
+OF_RANKS = ("VIADUCT_", "CUDA_VISIBLE_DEVICES", "RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR",
+            "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 
 
 class UnfitImport(Unfit):
@@ -56,8 +59,7 @@ def _variables_read() -> Iterator[set[str]]:
 
     # Some modules copy all variables to find their own. They do not depend on those of a rank.
     def without_those_of_ranks(self: Any) -> Iterator[Any]:
-        return (name for name in names_of(self)
-                if not os.fsdecode(name).startswith(("VIADUCT_", "CUDA_VISIBLE_DEVICES")))
+        return (name for name in names_of(self) if not os.fsdecode(name).startswith(OF_RANKS))
 
     kind.__getitem__, kind.__iter__ = noting, without_those_of_ranks
     try:

@@ -1,0 +1,105 @@
+/* What a script with its own loop is told: the variables that torchrun would set for one site, and
+ * the settings of the spec. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/base.h"
+#include "jobs/jobs.h"
+#include "launch/launch.h"
+#include "launch/variables.h"
+
+/* ---- VIADUCT_LOOP ---- */
+/* 0 stands for a key that the spec does not have. */
+static void print_given(FILE *f, const char *before, double value)
+{
+    char number[NUMBER_TEXT_BYTES];
+    number_text(number, value);
+    fprintf(f, "%s%s", before, value > 0 ? number : "null");
+}
+
+char *loop_settings(const struct job_spec *s)
+{
+    char *text = NULL, lr[NUMBER_TEXT_BYTES], momentum[NUMBER_TEXT_BYTES];
+    size_t size = 0;
+    FILE *f = open_memstream(&text, &size);
+    CHECK(f != NULL);
+    for (uint32_t i = 0; i < s->site_count; i++) /* names need no escapes */
+        fprintf(f, "%s\"%s\"", i ? ", " : "{\"sites\": [", s->sites[i].name);
+    for (uint32_t i = 0; i < s->site_count; i++)
+        fprintf(f, "%s%u", i ? ", " : "], \"ranks\": [", s->sites[i].ranks);
+    fprintf(f, "], \"checkpoint\": {\"every\": %" PRIu64 ", \"keep\": %u, \"ram_every\": %u}",
+            s->checkpoint_every, s->checkpoint_keep, MAX(s->ram_every, 1u));
+    number_text(lr, s->between.lr);
+    number_text(momentum, s->between.momentum);
+    fprintf(f,
+            ", \"between\": {\"mode\": \"%s\", \"every\": %u, \"growth\": %u, "
+            "\"outer\": {\"lr\": %s, \"momentum\": %s}}",
+            s->between.mode == BETWEEN_LOCAL ? "local" : "sync", s->between.every,
+            s->between.growth, lr, momentum);
+    print_given(f, ", \"train\": {\"batch\": ", s->batch);
+    print_given(f, ", \"epochs\": ", s->epochs);
+    print_given(f, ", \"steps\": ", (double)s->steps);
+    fputs("}}", f);
+    CHECK(fclose(f) == 0);
+    return text;
+}
+
+/* ---- torchrun's ---- */
+static void print_number(FILE *f, const char *name, unsigned value)
+{
+    fprintf(f, "%s=%u%c", name, value, '\0');
+}
+
+static void print_default(FILE *f, const struct job_worker *w, const char *name, const char *value)
+{
+    if (!job_worker_variable(w, name))
+        fprintf(f, "%s=%s%c", name, value, '\0');
+}
+
+/* jobs/own_loop.c refuses the fixed ones in worker.env. */
+static void print_variables(FILE *f, const struct job_worker *w, const struct torchrun_place *p)
+{
+    char seed[16];
+    print_number(f, "RANK", p->rank);
+    print_number(f, "LOCAL_RANK", p->local_rank);
+    print_number(f, "ROLE_RANK", p->rank);
+    print_number(f, "WORLD_SIZE", p->ranks);
+    print_number(f, "LOCAL_WORLD_SIZE", p->local_ranks);
+    print_number(f, "ROLE_WORLD_SIZE", p->ranks);
+    print_number(f, "GROUP_RANK", p->node);
+    print_number(f, "GROUP_WORLD_SIZE", p->nodes);
+    fprintf(f, "ROLE_NAME=default%cMASTER_ADDR=%s%c", '\0', p->store.host, '\0');
+    print_number(f, "MASTER_PORT", p->store.port);
+    fprintf(f, "TORCHELASTIC_RUN_ID=%s%c", p->run_id, '\0');
+    print_number(f, "TORCHELASTIC_RESTART_COUNT", p->restarts);
+    print_number(f, "TORCHELASTIC_MAX_RESTARTS", INT32_MAX);
+    /* Rank 0 serves the store. */
+    fprintf(f, "TORCHELASTIC_USE_AGENT_STORE=False%c", '\0');
+    print_default(f, w, "TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
+    /* The order of a set of strings must be the same at all sites, and after a restart. */
+    snprintf(seed, sizeof seed, "%" PRIu32, (uint32_t)w->seed);
+    print_default(f, w, "PYTHONHASHSEED", seed);
+    if (p->nodes > 1)
+        return; /* the Python package finds the interface */
+    print_default(f, w, "GLOO_SOCKET_IFNAME", "lo");
+    print_default(f, w, "NCCL_SOCKET_IFNAME", "=lo");
+}
+
+void worker_command_place(struct worker_command *c, const struct job_worker *w,
+                          const struct torchrun_place *place)
+{
+    size_t size = 0;
+    unsigned n = 0;
+    free(c->torchrun_text);
+    FILE *f = open_memstream(&c->torchrun_text, &size);
+    CHECK(f != NULL);
+    print_variables(f, w, place);
+    CHECK(fclose(f) == 0);
+    for (size_t at = 0; at < size; at += strlen(c->torchrun_text + at) + 1) {
+        CHECK(n < TORCHRUN_VARIABLES_MAX);
+        c->torchrun[n++] = c->torchrun_text + at;
+    }
+    c->torchrun[n] = NULL;
+}
