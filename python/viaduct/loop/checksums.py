@@ -1,0 +1,78 @@
+"""Checksums of a stream's rows, by which readers and restarts notice that a stream differs."""
+from __future__ import annotations
+
+import dataclasses
+import math
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+FLOATS_READ = 256       # of each array
+TOLERANCE = 1e-4        # other CPUs round differently, so floats are not compared bit for bit
+MAX_DEPTH = 16
+
+
+class _Sum:
+    def __init__(self) -> None:
+        self.crc, self.floats, self.scale, self.count = 0, 0.0, 0.0, 0
+
+    def exact(self, data: bytes) -> None:
+        self.crc = zlib.crc32(data, self.crc)
+
+    def inexact(self, values: Iterable[float]) -> None:
+        for value in values:
+            self.count += 1
+            if math.isfinite(value) and abs(value) < 1e100:
+                self.floats += value * math.sin(self.count)     # the order matters
+                self.scale += value * value
+
+    def array(self, flat: Any, is_float: bool) -> None:
+        if is_float:
+            self.inexact(flat[::max(1, len(flat) // FLOATS_READ)].tolist())
+        else:
+            self.exact(repr(flat[::max(1, len(flat) // (4 * FLOATS_READ))].tolist()).encode())
+
+    def add(self, value: Any, depth: int = 0) -> None:
+        if depth > MAX_DEPTH:
+            return
+        if isinstance(value, float):
+            self.inexact([value])
+        elif value is None or isinstance(value, (int, str)):
+            self.exact(ascii(value).encode())
+        elif isinstance(value, (bytes, bytearray)):
+            self.exact(bytes(value))
+        elif isinstance(value, torch.Tensor):
+            if value.layout == torch.strided and not value.is_nested:
+                self.exact(repr(tuple(value.shape)).encode())
+                real = value.detach().real
+                self.array(real.reshape(-1), real.is_floating_point())
+        elif hasattr(value, "dtype") and hasattr(value, "reshape"):     # NumPy
+            if value.dtype.kind in "fcbiuSU":
+                self.array((value.real if value.dtype.kind == "c" else value).reshape(-1),
+                           value.dtype.kind in "fc")
+        elif isinstance(value, Mapping):
+            # WebDataset's __url__ and __local_path__ may differ between sites.
+            for key in sorted(set(value) - {"__url__", "__local_path__"}, key=str):
+                self.add(value[key], depth + 1)
+        elif isinstance(value, (list, tuple)):
+            for item in value:
+                self.add(item, depth + 1)
+        elif dataclasses.is_dataclass(value):
+            self.add([getattr(value, one.name) for one in dataclasses.fields(value)], depth + 1)
+        elif hasattr(value, "tobytes"):     # an image
+            self.exact(value.tobytes())
+        else:
+            self.add(getattr(value, "__dict__", None), depth + 4)
+
+
+def checksum(row: Any) -> list[Any]:
+    total = _Sum()
+    total.add(row)
+    return [total.crc, total.floats, math.sqrt(total.scale)]
+
+
+def same(one: list[Any], other: list[Any]) -> bool:
+    return bool(one[0] == other[0] and abs(one[1] - other[1]) <= TOLERANCE * one[2]
+                and abs(one[2] - other[2]) <= TOLERANCE * one[2])

@@ -1,0 +1,217 @@
+"""The loader of a run: passes, iterators and saved positions.
+
+A feed reads one kind of data (indexed.py, streams.py). Its book is the pure core that decides who
+reads what (dealing.py).
+"""
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any, Protocol, Union
+
+import torch
+
+from .dealing import DataError, Json
+from .indexed import IndexedFeed
+from .recipe import UNSET, Recipe, recipe_of
+from .streams import StreamFeed
+
+Feed = Union[IndexedFeed, StreamFeed]
+
+
+class Host(Protocol):
+    """The run, as a loader sees it."""
+
+    @property
+    def readers(self) -> list[str]:
+        """The data ranks of all sites, in order."""
+
+    @property
+    def reader(self) -> str:
+        """This one. The ranks of one model replica are the same reader."""
+
+    @property
+    def seed(self) -> int: ...
+
+    def settle(self) -> None:
+        """Called first for each batch. May call load_state_dict() and regroup()."""
+
+    def boundary(self) -> None:
+        """Called when a batch exists, before it is taken. May call state_dict() and regroup()."""
+
+    def agree(self, value: Json) -> dict[str, Json]:
+        """The values of all readers, who must call it at the same place. It is an exchange."""
+
+    def notice(self, kind: str, text: str) -> None: ...
+
+
+def _feed_of(recipe: Recipe, host: Host) -> Feed:
+    kind = StreamFeed if recipe.is_stream else IndexedFeed
+    return kind(recipe, host.reader, host.readers, host.seed)
+
+
+class Pass(Iterator[Any]):
+    """An iterator over a loader. The position is the loader's, so a restore moves it."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader: Loader | None = loader
+
+    def __next__(self) -> Any:
+        if self._loader is None or not self._loader._advance(self):
+            self._loader = None
+            raise StopIteration
+        return self._loader._take()
+
+
+class Loader:
+    """This reader's batches. Each iter() is the next pass; after a restore it is the saved one."""
+
+    def __init__(self, host: Host, data: Any, batch_size: int | None = UNSET,
+                 shuffle: bool | None = None, seed: int | None = None,
+                 **options: Any) -> None:
+        self._host = host
+        self._recipe = recipe = recipe_of(data, batch_size, shuffle, seed, host.seed, options)
+        self._feed = _feed_of(recipe, host)
+        self._book = self._feed.book
+        self.dataset, self.batch_size = recipe.dataset, recipe.batch_size
+        self.sampler, self.drop_last = recipe.sampler, recipe.drop_last
+        self.collate_fn, self.num_workers = recipe.collate, recipe.workers
+        self.samples = 0        # that this process has taken
+        self.position = 0       # batches that the present pass has given
+        self._setup = {"kind of data": type(self._feed).__name__, "batch_size": recipe.batch_size,
+                       "drop_last": recipe.drop_last, "shuffle": recipe.shuffle,
+                       "seed": recipe.seed if recipe.shuffle or recipe.is_stream else None}
+        self._iterator: weakref.ref[Pass] | None = None
+        self._restored = False  # and no iterator has gone on from there
+        self._used = False      # by more than a first look
+        self._changes = 0
+
+    def __len__(self) -> int:
+        """The batches of a pass. It changes when sites go or come."""
+        self._notice_break()
+        remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
+        if remaining is None or self._recipe.is_stream:
+            return self._feed.length()
+        return self.position + remaining
+
+    def __iter__(self) -> Iterator[Any]:
+        self._follow_readers()
+        # An iterator that waits at the very end of the saved pass is replaced to get the next one.
+        replaces = self._open_iterator() is not None and self._book.remaining() == 0
+        if not (self._restored and self._book.is_open) or replaces:
+            self._begin()
+        self._restored = False
+        iterator = Pass(self)
+        self._iterator = weakref.ref(iterator)
+        return iterator
+
+    def enumerate(self) -> Iterator[tuple[int, Any]]:
+        """As enumerate(loader), but the numbers go on after a restart."""
+        return ((self.position - 1, batch) for batch in self)
+
+    def _begin(self) -> None:
+        recipe, first = self._recipe, self._book.number < 0
+        # next(iter(loader)) before the training shall not shift the order of all epochs.
+        looked = not (first or self._used) and self.position <= 1
+        self._used = not first
+        self._feed.drop()
+        self._book.begin(again=looked)
+        self.position = 0
+        if not recipe.has_generator and (first or not recipe.fetching.get("persistent_workers")):
+            # DataLoader draws its workers' seed here. Dropout then gets the numbers of torchrun.
+            torch.empty((), dtype=torch.int64).random_()
+
+    def _open_iterator(self) -> Pass | None:
+        return self._iterator() if self._iterator else None
+
+    def _notice_break(self) -> None:
+        if self._book.is_open and not self._restored and self._open_iterator() is None:
+            self._close()
+
+    def _close(self) -> None:
+        self._book.close()
+        self._feed.drop()
+
+    def _in_group(self) -> bool:
+        return self._book.readers == list(self._host.readers)
+
+    def _follow_readers(self) -> None:
+        if not self._in_group():
+            self.regroup()
+
+    def _advance(self, iterator: Pass) -> bool:
+        """Whether the pass has another batch."""
+        if iterator is not self._open_iterator():
+            raise DataError("a newer iterator over this loader has ended the pass. For two loops "
+                            "over the same data at once, call run.loader twice.")
+        self._host.settle()
+        self._restored = False
+        self._follow_readers()
+        exists = self._book.is_open and self._feed.ready()
+        if exists:
+            changes = self._changes
+            self._host.boundary()
+            self._restored = False
+            if changes != self._changes:
+                exists = self._book.is_open and self._feed.ready()
+        if not exists:
+            self._used, self._iterator = True, None
+            self._close()
+        return exists
+
+    def _take(self) -> Any:
+        self.position += 1
+        batch, samples = self._feed.take()
+        self.samples += samples
+        return batch
+
+    def note(self) -> Json:
+        self._notice_break()
+        self._follow_readers()
+        return {"setup": list(self._setup.values()), **self._book.note()}
+
+    def commit(self, notes: Mapping[str, Json]) -> None:
+        """Counts what the readers of an exchange have taken."""
+        for name, note in notes.items():
+            for (key, own), other in zip(self._setup.items(), note["setup"]):
+                if own != other:
+                    raise DataError(f"the loader's {key} is {other} at reader {name}, but {own} at "
+                                    f"reader {self._host.reader}. Use one value on all ranks.")
+        self._feed.compare(notes)
+        missing = self._book.missing
+        self._book.commit(notes)
+        self._used = self._used or self._book.number >= 0
+        self._changes += 1
+        self._report(missing)
+
+    def regroup(self) -> None:
+        """Deals what remains to the present readers."""
+        self._notice_break()
+        missing = self._book.missing
+        self._book.regroup(self._host.readers)
+        self._changes += 1
+        self._report(missing)
+
+    def _report(self, missing_before: int) -> None:
+        if self._book.missing and not missing_before:
+            self._host.notice("samples_missing", (
+                f"A pass left out {self._book.missing} of its samples. The last ones could not "
+                "fill a batch on each rank, or a lost site held them when the pass ended. The "
+                "report counts all missing samples."))
+
+    def ledger(self) -> Json | None:
+        return self._book.ledger()
+
+    def state_dict(self) -> dict[str, Any]:
+        self._notice_break()
+        return {"kind": self._setup["kind of data"], "position": self.position,
+                "used": self._used, "book": self._book.state()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if state["kind"] != self._setup["kind of data"]:
+            raise DataError("the saved position belongs to another kind of data. Create the same "
+                            "loaders in the same order as in the run that saved it.")
+        self._book.load(state["book"])
+        self.position, self._used, self._restored = state["position"], state["used"], True
+        self._changes += 1
+        self._feed.drop()
