@@ -133,19 +133,23 @@ class Site:
             self._widen("broadcast", length)
         return found
 
+    def barrier(self) -> None:
+        if self.size > 1:
+            self._all_gather(b"", 1)
+
     def _widen(self, kind: str, length: int) -> None:
         """So that the next message of this length takes one collective. Equal on all ranks."""
         if length <= MOST_ROOM_BYTES:
             self._room_bytes[kind] = 1 << length.bit_length()
 
-    def _open_group(self) -> Any:
+    def open_group(self) -> Any:
         if self.group is None:
             raise RuntimeError("this rank has left the run, and cannot reach the others any more")
         return self.group
 
     def _all_gather(self, data: bytes, length: int) -> list[bytearray]:
         found = [bytearray(length) for _ in range(self.size)]
-        self._open_group().allgather([[_tensor(each) for each in found]],
+        self.open_group().allgather([[_tensor(each) for each in found]],
                                      [_tensor(bytearray(data).ljust(length, b"\0"))]).wait()
         return found
 
@@ -153,7 +157,7 @@ class Site:
         found = bytearray(data).ljust(length, b"\0")
         options = dist.BroadcastOptions()
         options.rootRank = source
-        self._open_group().broadcast([_tensor(found)], options).wait()
+        self.open_group().broadcast([_tensor(found)], options).wait()
         return found
 
     def close(self) -> None:
