@@ -209,3 +209,12 @@ void encoding_read(enum encoding e, const uint8_t *from, uint64_t first, uint64_
     for (uint64_t at = 0; at < count; at += kind[e].group, from += group_bytes(e))
         read_group(e, from, (uint32_t)MIN(count - at, kind[e].group), to + at);
 }
+
+bool encoding_is_below(enum encoding e, const uint8_t *from, uint64_t elems, float limit)
+{
+    const float integer_max = 128;
+    for (uint64_t at = 0; at < elems; at += kind[e].group, from += group_bytes(e))
+        if (!(fabsf(scale_value((uint16_t)(from[0] | from[1] << 8))) * integer_max < limit))
+            return false;
+    return true;
+}

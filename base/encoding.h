@@ -11,6 +11,7 @@
 #ifndef VIADUCT_BASE_ENCODING_H
 #define VIADUCT_BASE_ENCODING_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -33,5 +34,8 @@ size_t encoding_bytes(enum encoding e, uint64_t elems);
 void encoding_write(enum encoding e, const float *from, uint64_t elems, uint8_t *to);
 /* Elements [first, first + count) of a block that begins at `from`, which has any alignment. */
 void encoding_read(enum encoding e, const uint8_t *from, uint64_t first, uint64_t count, float *to);
+/* True only if every element decodes to a magnitude below `limit`; it reads the scales alone. Not
+ * for ENCODING_FLOAT32. */
+bool encoding_is_below(enum encoding e, const uint8_t *from, uint64_t elems, float limit);
 
 #endif

@@ -167,6 +167,8 @@ static void forget_contributions(struct ps_host *h)
 
 static void act(struct ps_host *h, const struct shard_action *a)
 {
+    if (h->own && own_act(h, a))
+        return;
     switch (a->kind) {
     case SHARD_LOAD_BASE: host_load_base(h, a->version); break;
     case SHARD_APPLY: host_apply(h, a); break;
@@ -372,6 +374,8 @@ void ps_host_message(struct ps_host *h, uint8_t from_slot, uint32_t from_instanc
     log_debug(h->config.log, "%s for shard %u from slot %u; state %d, version %llu",
               msg_type_name(type), h->config.shard, from_slot, shard_state(h->core),
               (unsigned long long)shard_version(h->core));
+    if (h->own && own_message(h, from_slot, from_instance, type, m, (struct bytes){payload, size}))
+        return;
     switch (type) {
     case MSG_CONTRIBUTE: on_contribute(h, peer, m, payload, size); break;
     case MSG_OFFER: on_offer(h, peer, m); break;
@@ -419,6 +423,8 @@ void ps_host_busy(struct ps_host *h, uint8_t slot)
 
 void ps_host_tick(struct ps_host *h)
 {
+    if (h->own)
+        own_tick(h);
     host_retry_load(h);
     shard_on_tick(h->core, now(h), h->out);
     host_run(h);
@@ -443,7 +449,7 @@ static int allocate(struct ps_host *h, const struct shard_config *core, struct e
         return err_set(err, ERR_NO_MEMORY, "no memory for shard %u", h->config.shard);
     }
     h->core = shard_init(memory, core);
-    for (uint32_t b = 0; b < h->block_count; b++) {
+    for (uint32_t b = 0; !core->own && b < h->block_count; b++) {
         h->start[b + 1] = h->start[b] + block_at(h, b)->elems;
         h->given[b + 1] =
             h->given[b] +
@@ -502,11 +508,12 @@ int ps_host_open(const struct ps_host_config *config, struct ps_host **out, stru
                                 .instance = config->instance,
                                 .shard = config->shard,
                                 .lanes = p->lanes,
+                                .own = p->own,
                                 .block_count = h->block_count,
                                 .resend_ms = RESEND_MS};
     int rc = allocate(h, &core, err);
     if (rc == 0)
-        rc = host_settings_open(h, err);
+        rc = p->own ? own_open(h, err) : host_settings_open(h, err);
     if (rc < 0) {
         ps_host_close(h);
         return rc;
@@ -530,6 +537,7 @@ void ps_host_close(struct ps_host *h)
     for (unsigned i = 0; i < NAMES_LIMIT; i++)
         pages_free(h->contribution[i], contribution_bytes(h));
     pthread_mutex_destroy(&h->keep);
+    own_close(h->own);
     free(h->resident);
     free(h->core);
     free(h->start);

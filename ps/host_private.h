@@ -47,6 +47,7 @@ extern const struct numbers_ops numbers_on_host;
 struct ps_host {
     struct ps_host_config config;
     const struct numbers_ops *numbers;
+    struct own_host *own;      /* of an own-loop run, which has no weights; else NULL */
     struct resident *resident; /* of the device row; one allocation */
     /* Where the present version is. Call host_fetch before reading `weights` or `slots`. */
     enum { ON_HOST, ON_DEVICE, ON_BOTH } present;
@@ -173,6 +174,16 @@ void host_send_reply(struct ps_host *h, void *peer, const struct msg_pull *m, ui
                      uint64_t version);
 void host_on_pull(struct ps_host *h, void *peer, const struct msg_pull *m);
 void host_answer_pulls(struct ps_host *h); /* whatever can be answered now */
+
+/* host_own.c. own_act and own_message: false where an own-loop run is like any other */
+int own_open(struct ps_host *h, struct err *err);
+void own_close(struct own_host *own);
+bool own_act(struct ps_host *h, const struct shard_action *a);
+bool own_message(struct ps_host *h, uint8_t from_slot, uint32_t from_instance, enum msg_type type,
+                 const void *m, struct bytes payload);
+/* Adds the payload, and lowers block_count where one message cannot take all. */
+void own_send_reply(struct ps_host *h, void *peer, struct msg_pullreply *m);
+void own_tick(struct ps_host *h);
 
 /* host_settings.c */
 int host_settings_open(struct ps_host *h, struct err *err);

@@ -40,6 +40,10 @@ void host_send_reply(struct ps_host *h, void *peer, const struct msg_pull *m, ui
         r.record = (struct record){.round = UINT64_MAX,
                                    .flags = h->past.last_skipped ? RECORD_SKIPPED : 0,
                                    .norm = h->past.norm};
+    if (h->own) {
+        own_send_reply(h, peer, &r);
+        return;
+    }
     bool payload = status == PULL_OK && !(h->resident && m->moving);
     if (h->fault.code || (payload && !host_fetch(h)))
         return;

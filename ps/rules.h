@@ -45,4 +45,12 @@
 /* a primary that waits for seeds says so to who contributes */
 #define RULE_NEEDSEED RULE(NEEDSEED)
 
+/* ---- own-loop runs ---- */
+/* a cover has no name of a lane that the view has taken from its site */
+#define RULE_WORKING RULE(WORKING)
+/* a site contributes to its own lane only, so it cannot count twice */
+#define RULE_SITELANE RULE(SITELANE)
+/* a copy that applies a record has the whole version: nothing of the one before is in it */
+#define RULE_SUMWHOLE RULE(SUMWHOLE)
+
 #endif

@@ -57,7 +57,7 @@ struct shard *shard_init(void *memory, const struct shard_config *config)
     s->words = (uint32_t)words_of(config);
     s->valid = (uint64_t *)(s + 1);
     s->pieces = s->valid + s->words;
-    s->missing = config->block_count;
+    s->missing = s->copy_pieces = config->block_count;
     return s;
 }
 
@@ -136,9 +136,13 @@ static bool take_record(struct shard *s, const struct record *record, struct sha
     shard_act(out, SHARD_DROP)->index = SHARD_ALL;
     push_ring(s, record);
     names_drop_all(s);
+    if (s->config.own && RULE_SUMWHOLE)
+        shard_set_blocks(s, true);
     for (unsigned i = 0; i < s->peer_count; i++) {
         struct peer *p = &s->peer[i];
         p->due = true;
+        if (s->config.own) /* this version has other pieces */
+            p->block_next = 0;
         if (p->role == COPY_COPYING && p->heard && !p->complete && p->version + 1 < s->version &&
             p->behind < BEHIND_LIMIT)
             p->behind++;
@@ -212,12 +216,7 @@ void shard_seeded(struct shard *s, uint64_t now_ms, uint32_t block_first, uint32
     out->count = 0;
     if (!shard_needs_seed(s))
         return;
-    for (uint32_t b = block_first; b < block_first + block_count; b++) {
-        if (bit_get(s->valid, b))
-            continue;
-        bit_set(s->valid, b);
-        s->missing--;
-    }
+    s->missing -= bits_set(s->valid, block_first, block_count);
     if (s->missing == 0)
         shard_begin_serving(s, now_ms, out);
 }
@@ -242,8 +241,7 @@ static bool takes_names(const struct shard *s, uint32_t view, uint32_t generatio
 enum shard_verdict shard_on_contribute(struct shard *s, const struct msg_contribute *m,
                                        uint16_t *index)
 {
-    if (!blocks_exist(s, m->block_first, m->block_count) ||
-        !lane_is_node(s->config.lanes, m->name.lanes))
+    if (!blocks_exist(s, m->block_first, m->block_count) || !names_sound(s, &m->name, &m->totals))
         return SHARD_REFUSE;
     if (!takes_names(s, m->view, m->generation, m->round))
         return SHARD_STALE;
@@ -324,7 +322,7 @@ enum shard_verdict shard_on_replicate(struct shard *s, uint8_t from_slot, uint32
         return SHARD_STORE;
     for (uint16_t i = 0; i < m->name_count; i++) {
         bool data = bit_get(m->with_data, i);
-        if (!data || m->version != s->version || !lane_is_node(s->config.lanes, m->name[i].lanes))
+        if (!data || m->version != s->version || !names_sound(s, &m->name[i], &m->totals[i]))
             continue;
         uint16_t known = names_find(s, &m->name[i]);
         if (known == UINT16_MAX || !names_whole(s, known))
@@ -411,11 +409,14 @@ enum shard_verdict shard_on_block(struct shard *s, uint8_t from_slot, uint32_t f
 
 void shard_block_stored(struct shard *s, uint64_t now_ms, uint32_t block, struct shard_out *out)
 {
+    shard_blocks_stored(s, now_ms, block, 1, out);
+}
+
+void shard_blocks_stored(struct shard *s, uint64_t now_ms, uint32_t first, uint32_t count,
+                         struct shard_out *out)
+{
     out->count = 0;
-    if (!bit_get(s->valid, block)) {
-        bit_set(s->valid, block);
-        s->missing--;
-    }
+    s->missing -= bits_set(s->valid, first, count);
     if (s->state == SHARD_LOADING && s->missing == 0)
         shard_begin_serving(s, now_ms, out);
     else

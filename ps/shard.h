@@ -81,6 +81,7 @@ struct shard_config {
     uint32_t instance;
     uint8_t shard;
     uint16_t lanes;
+    bool own;             /* an own-loop run: bases are empty, a version is the sum of a round */
     uint32_t block_count; /* of this shard; 0 is allowed */
     uint64_t resend_ms;   /* unanswered REPLICATE, ACK, PREPARED are sent again after this */
 };
@@ -122,6 +123,11 @@ enum shard_verdict shard_on_block(struct shard *s, uint8_t from_slot, uint32_t f
                                   const struct msg_block *m);
 /* on SHARD_DUPLICATE too: it acknowledges */
 void shard_block_stored(struct shard *s, uint64_t now_ms, uint32_t block, struct shard_out *out);
+/* Own-loop runs: a BLOCK spans any number of blocks, since most may be absent. The primary's shell
+ * says in how many pieces it sends the present version; SHARD_SEND_BLOCK counts those. */
+void shard_set_copy_pieces(struct shard *s, uint32_t pieces);
+void shard_blocks_stored(struct shard *s, uint64_t now_ms, uint32_t first, uint32_t count,
+                         struct shard_out *out);
 void shard_on_ack(struct shard *s, uint64_t now_ms, uint8_t from_slot, uint32_t from_instance,
                   const struct msg_ack *m, struct shard_out *out);
 void shard_on_sum(struct shard *s, uint64_t now_ms, const struct msg_sum *m, struct shard_out *out);

@@ -14,6 +14,14 @@ static uint64_t *pieces_of(const struct shard *s, uint16_t index)
     return s->pieces + (size_t)index * s->words;
 }
 
+bool names_sound(const struct shard *s, const struct name *name, const struct totals *totals)
+{
+    uint16_t site = name_home(name);
+    bool sites_lane = lane_range_eq(name->lanes, (struct lane_range){site, (uint16_t)(site + 1)});
+    return lane_is_node(s->config.lanes, name->lanes) &&
+           (!s->config.own || !RULE_SITELANE || (sites_lane && totals->own.flags & OWN_PRESENT));
+}
+
 uint16_t names_find(const struct shard *s, const struct name *name)
 {
     for (uint16_t i = 0; i < NAMES_LIMIT; i++)
@@ -98,14 +106,7 @@ bool names_near(const struct shard *s, const struct peer *p, uint16_t index)
 
 void names_piece(struct shard *s, uint16_t index, uint32_t first, uint32_t count)
 {
-    struct held *h = &s->held[index];
-    uint64_t *pieces = pieces_of(s, index);
-    for (uint32_t b = first; b < first + count; b++) {
-        if (bit_get(pieces, b))
-            continue;
-        bit_set(pieces, b);
-        h->missing--;
-    }
+    s->held[index].missing -= bits_set(pieces_of(s, index), first, count);
 }
 
 bool names_whole(const struct shard *s, uint16_t index)
@@ -118,8 +119,9 @@ bool names_have_piece(const struct shard *s, uint16_t index, uint32_t first, uin
 {
     if (s->held[index].hearsay)
         return false;
-    for (uint32_t b = first; b < first + count; b++)
-        if (!bit_get(pieces_of(s, index), b))
+    const uint64_t *pieces = pieces_of(s, index);
+    for (uint32_t b = first; b < first + count; b = pieces[b / 64] == ~0ull ? (b | 63) + 1 : b + 1)
+        if (!bit_get(pieces, b))
             return false;
     return true;
 }
@@ -191,17 +193,54 @@ static bool cover_node(const struct shard *s, const uint64_t among[2], struct la
            cover_node(s, among, (struct lane_range){mid, node.hi}, out, count);
 }
 
+static uint16_t cover_working_lanes(const struct shard *s, const uint64_t among[2],
+                                    struct name out[COVER_LIMIT])
+{
+    uint16_t count = 0;
+    for (uint16_t lane = 0; lane < s->config.lanes; lane++) {
+        bool works = s->working_lanes >> lane & 1;
+        uint16_t i = newest_of(s, among, (struct lane_range){lane, (uint16_t)(lane + 1)});
+        if (i == UINT16_MAX && works)
+            return 0;
+        if (i != UINT16_MAX && (works || !RULE_WORKING))
+            out[count++] = s->held[i].name;
+    }
+    return count;
+}
+
 uint16_t names_cover(const struct shard *s, const uint64_t among[2], struct name out[COVER_LIMIT])
 {
     uint16_t count = 0;
+    if (s->config.own)
+        return cover_working_lanes(s, among, out);
     if (!(among[0] | among[1]) ||
         !cover_node(s, among, (struct lane_range){0, s->config.lanes}, out, &count))
         return 0;
     return count;
 }
 
+static struct totals own_totals(const struct shard *s, const struct name *cover, uint16_t count)
+{
+    struct totals t = s->held[names_find(s, &cover[0])].totals;
+    for (uint16_t i = 1; i < count; i++) {
+        const struct totals *one = &s->held[names_find(s, &cover[i])].totals;
+        t.loss_sum += one->loss_sum;
+        t.weight += one->weight;
+        t.correct += one->correct;
+        t.samples += one->samples;
+        t.nonfinite += one->nonfinite;
+        t.lr = one->lr > t.lr ? one->lr : t.lr;
+        t.own.step = one->own.step > t.own.step ? one->own.step : t.own.step;
+        t.own.pass = one->own.pass > t.own.pass ? one->own.pass : t.own.pass;
+        t.own.flags |= one->own.flags;
+    }
+    return t;
+}
+
 struct totals names_totals(const struct shard *s, const struct name *cover, uint16_t count)
 {
+    if (s->config.own)
+        return own_totals(s, cover, count);
     struct totals t = {0};
     struct lane_range nodes[COVER_LIMIT], all = {0, s->config.lanes};
     double losses[COVER_LIMIT], weights[COVER_LIMIT];

@@ -58,6 +58,7 @@ struct shard {
     enum shard_state state;
     uint32_t view, generation;
     uint64_t base;
+    uint64_t working_lanes; /* of the view, a bit for each */
     uint8_t base_from, role, copies_active;
     uint8_t primary_slot;
     uint32_t primary_instance;
@@ -87,6 +88,7 @@ struct shard {
     bool report_now;
 
     uint32_t words, missing; /* blocks of the base or copy that have not come */
+    uint32_t copy_pieces;    /* BLOCK messages that make a copy */
     uint64_t *valid;         /* bit per block */
     uint64_t *pieces;        /* `words` for each name */
 };
@@ -98,6 +100,19 @@ static inline bool bit_get(const uint64_t *bits, uint32_t i)
 static inline void bit_set(uint64_t *bits, uint32_t i)
 {
     bits[i / 64] |= 1ull << (i % 64);
+}
+
+/* Sets bits [first, first + count), a word at a time; returns how many were not set. */
+static inline uint32_t bits_set(uint64_t *bits, uint32_t first, uint32_t count)
+{
+    uint32_t fresh = 0;
+    for (uint32_t at = first, end = first + count, n; at < end; at += n) {
+        n = end - at < 64 - at % 64 ? end - at : 64 - at % 64;
+        uint64_t mask = ~0ull >> (64 - n) << (at % 64), had = bits[at / 64] & mask;
+        fresh += had ? n - (uint32_t)__builtin_popcountll(had) : n;
+        bits[at / 64] |= mask;
+    }
+    return fresh;
 }
 
 struct shard_action *shard_act(struct shard_out *out, enum shard_action_kind kind);
@@ -132,7 +147,10 @@ void names_drop_all(struct shard *s);
 /* whole, all of it */
 bool names_hold_cover(const struct shard *s, const struct name *cover, uint16_t count);
 void names_held_by_all(const struct shard *s, uint64_t out[2]);
-/* The coarsest exact cover of all lanes out of the names in `among`; 0 when there is none. */
+/* May a contribution have this name and these totals? */
+bool names_sound(const struct shard *s, const struct name *name, const struct totals *totals);
+/* The coarsest exact cover of all lanes out of the names in `among`; 0 when there is none. In an
+ * own-loop run: of the lanes that the view gives to a site. */
 uint16_t names_cover(const struct shard *s, const uint64_t among[2], struct name out[COVER_LIMIT]);
 struct totals names_totals(const struct shard *s, const struct name *cover, uint16_t count);
 

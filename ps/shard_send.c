@@ -202,9 +202,14 @@ void send_news(struct shard *s, uint64_t now_ms, struct shard_out *out)
     send_report(s, now_ms, out);
 }
 
+void shard_set_copy_pieces(struct shard *s, uint32_t pieces)
+{
+    s->copy_pieces = pieces;
+}
+
 void send_blocks(struct shard *s, struct peer *p, struct shard_out *out)
 {
-    while (p->block_flying < BLOCK_WINDOW && p->block_next < s->config.block_count &&
+    while (p->block_flying < BLOCK_WINDOW && p->block_next < s->copy_pieces &&
            out->count < SHARD_ACTIONS_MAX - COPIES_LIMIT * NAMES_AT_ONCE) {
         struct shard_action *a = shard_act(out, SHARD_SEND_BLOCK);
         a->slot = p->slot;
@@ -227,7 +232,7 @@ void send_again(struct shard *s, uint64_t now_ms, struct shard_out *out)
         p->due = true;
         if ((p->role == COPY_COPYING && !p->complete) || p->loading) {
             p->block_flying = 0;
-            if (p->block_next >= s->config.block_count)
+            if (p->block_next >= s->copy_pieces)
                 p->block_next = 0;
             if (p->heard && p->version == s->version)
                 send_blocks(s, p, out);

@@ -83,6 +83,7 @@ void shard_on_view(struct shard *s, uint64_t now_ms, const struct view *view, st
     s->role = (uint8_t)role_in(s, view);
     s->base = view->base;
     s->base_from = view->base_from;
+    s->working_lanes = view_working_lanes(view);
     learn_peers(s, view);
     s->wants_cover = false;
     s->report.any = false;
@@ -117,7 +118,7 @@ void shard_on_view(struct shard *s, uint64_t now_ms, const struct view *view, st
         shard_enter(s, SHARD_SERVING, out);
     if (s->state == SHARD_NONE) {
         start_base(s, out);
-        if (s->base_from == BASE_SEED && s->config.block_count == 0)
+        if (s->config.own || (s->base_from == BASE_SEED && s->config.block_count == 0))
             shard_begin_serving(s, now_ms, out);
         return;
     }
