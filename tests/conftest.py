@@ -2,6 +2,7 @@
 import importlib
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -30,6 +31,14 @@ def program():
     """The built `viaduct`."""
     assert os.access(harness.PROGRAM, os.X_OK), f"{harness.PROGRAM} is missing: run make"
     return Path(harness.PROGRAM)
+
+
+@pytest.fixture(scope="session")
+def frameworks():
+    """Installs datasets, webdataset, lightning, trl, timm and torchdata. Import them after it."""
+    subprocess.run(["bash", "tests/oracle/venv.sh", "frameworks"], cwd=ROOT, check=True)
+    importlib.invalidate_caches()
+    os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1")
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|pytest|torch|models|tools]...    The default is pytest, torch and models.
+# usage: venv.sh [lint|pytest|torch|models|frameworks|tools]...    Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/pins.sh
@@ -50,6 +50,14 @@ group_models() {
     install --no-deps accelerate peft    # their dependencies include all of NVIDIA's libraries
     imports 'onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2'
     imports 'accelerate, peft, transformers.trainer, transformers.models.gpt2.modeling_gpt2'
+}
+
+# Data and training libraries that scripts with their own loop use.
+group_frameworks() {
+    need models
+    install --no-warn-conflicts datasets webdataset pillow requests lightning-utilities
+    install --no-deps lightning torchmetrics trl timm torchvision torchdata    # as accelerate
+    imports 'datasets, webdataset, lightning, trl, timm, torchdata.stateful_dataloader'
 }
 
 # Other programs that read what Viaduct writes.
