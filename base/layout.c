@@ -11,10 +11,11 @@
 #define KIND_EXTENDED 0x80
 
 static const char *const type_names[TENSOR_TYPES] = {
-    [TENSOR_FP32] = "fp32",   [TENSOR_FP16] = "fp16",   [TENSOR_BF16] = "bf16",
-    [TENSOR_FP64] = "fp64",   [TENSOR_INT64] = "int64", [TENSOR_INT32] = "int32",
-    [TENSOR_INT16] = "int16", [TENSOR_INT8] = "int8",   [TENSOR_UINT8] = "uint8",
-    [TENSOR_BOOL] = "bool"};
+    [TENSOR_FP32] = "fp32",        [TENSOR_FP16] = "fp16",           [TENSOR_BF16] = "bf16",
+    [TENSOR_FP64] = "fp64",        [TENSOR_INT64] = "int64",         [TENSOR_INT32] = "int32",
+    [TENSOR_INT16] = "int16",      [TENSOR_INT8] = "int8",           [TENSOR_UINT8] = "uint8",
+    [TENSOR_BOOL] = "bool",        [TENSOR_COMPLEX64] = "complex64", [TENSOR_FP8_E4M3] = "fp8_e4m3",
+    [TENSOR_FP8_E5M2] = "fp8_e5m2"};
 
 const char *tensor_type_name(enum tensor_type type)
 {

@@ -43,6 +43,9 @@ enum tensor_type {
     TENSOR_INT8,
     TENSOR_UINT8,
     TENSOR_BOOL,
+    TENSOR_COMPLEX64, /* from here on: only in checkpoints of own-loop runs */
+    TENSOR_FP8_E4M3,
+    TENSOR_FP8_E5M2,
     TENSOR_TYPES
 };
 const char *tensor_type_name(enum tensor_type type); /* "fp32", "bf16", ... */

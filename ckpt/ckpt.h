@@ -94,7 +94,7 @@ struct ckpt_part_data {
     const uint32_t *block;
     uint32_t slot_count;
     /* The floats of block[i]; they may go with the next call. Asked for once each; tensors of kind
-     * state have column 0 only. */
+     * state have column 0 only. NULL: they cannot be had, and the part is not written. */
     const float *(*floats)(void *arg, uint32_t i, uint32_t column);
     void *arg;
     /* after each block; NULL: nobody wants to know */
@@ -119,13 +119,34 @@ int ckpt_manifest_encode(const struct ckpt_manifest *m, char **out, size_t *size
 int ckpt_manifest_decode(const char *text, size_t size, struct ckpt_manifest *out, struct err *err);
 void ckpt_manifest_fini(struct ckpt_manifest *m);
 
+/* ---- checkpoints of own-loop runs ---- */
+/* A resume needs every bit. So a tensor of a type that fp32 does not hold lies in the parts as its
+ * bytes, one in each element, with a last dimension of this size. 0: it lies there as its values. */
+unsigned ckpt_own_item_bytes(enum tensor_type type);
+/* Letters, digits and "._-", no dot first, and none of the checkpoint's own names. */
+bool ckpt_file_name_is_safe(const char *name);
+struct ckpt_own {
+    struct ckpt_meta meta;
+    /* Of each: name, kind, type, alias, and dims as the script has them, zeros too. */
+    const struct tensor_desc *tensor;
+    uint32_t tensor_count;
+    const char *const *file; /* in DIR already */
+    uint32_t file_count;
+    /* At most BLOCK_ELEMS elements of a tensor, as fp32 or as their bytes; not 0: it failed. */
+    int (*read)(void *arg, uint32_t tensor, uint64_t first, uint64_t count, void *out);
+    void *arg;
+};
+/* Writes the parts, syncs and hashes the files, and publishes. */
+int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                   struct err *err);
+
 /* ---- reading ---- */
 /* manifest only; ERR_NOT_FOUND without one */
 int ckpt_open(const struct fs *fs, const char *dir, struct ckpt_manifest *out, struct err *err);
-/* Verifies every part's size and SHA-256; ERR_CORRUPT naming the damaged or missing part file. */
+/* Verifies size and SHA-256 of every part and file; ERR_CORRUPT names a damaged or missing one. */
 int ckpt_verify(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
                 struct err *err);
-/* Only whether every part is there, of the size that the manifest says: milliseconds for a
+/* Only whether each of them is there, of the size that the manifest says: milliseconds for a
  * checkpoint of any size. */
 int ckpt_present(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
                  struct err *err);
@@ -146,6 +167,9 @@ int ckpt_reader_open(const char *dir, const struct ckpt_manifest *m, struct ckpt
                      struct err *err);
 /* out: the block's elements, at most BLOCK_ELEMS */
 int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct err *err);
+/* Any elements of a tensor of an own-loop run, in the form that ckpt_own.read gave them. */
+int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
+                    void *out, struct err *err);
 void ckpt_reader_close(struct ckpt_reader *r);
 
 /* ---- folders: ROOT/<site>/step-NNNNNNNN/ ---- */

@@ -21,5 +21,8 @@ int ckpt_part_path(const struct fs *fs, const char *dir, const struct ckpt_manif
 /* Whether part p has the bytes that the manifest says; path: where it lies. */
 int ckpt_part_check(const struct fs *fs, const char *dir, const struct ckpt_manifest *m, uint32_t p,
                     char path[PATH_MAX], struct err *err);
+/* The same for file f. hash false: only whether it is there, with its size. */
+int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file *f, bool hash,
+                    struct err *err);
 
 #endif

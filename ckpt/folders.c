@@ -260,32 +260,66 @@ int ckpt_prune(const struct fs *fs, const char *site_dir, uint32_t keep, uint64_
     return rc;
 }
 
-static int copy_part(const struct fs *fs, const char *from_dir, const char *to_dir,
-                     const struct ckpt_manifest *m, uint32_t p, struct err *err)
+/* `from` becomes the file that `want` describes. kind: "part" or "file". */
+static int copy_checked(const struct fs *fs, const char *from, const char *to_dir,
+                        const struct ckpt_file *want, const char *kind, struct err *err)
 {
-    const struct ckpt_part *part = &m->part[p];
-    char name[PART_NAME_BYTES], from[PATH_MAX], to[PATH_MAX];
+    char to[PATH_MAX];
     uint64_t size;
     uint8_t digest[SHA256_BYTES];
-    struct err none = ERR_INIT;
     struct stream *copy;
-    bool plain;
-    /* what is there already and verifies is not fetched again */
-    if (ckpt_part_check(fs, to_dir, m, p, to, &none) == 0)
-        return 0;
-    TRY(ckpt_part_path(fs, from_dir, m, p, from, &plain, err));
-    part_name(m->meta.generation, m->meta.step, part->index, part->sha256, name);
-    TRY(ckpt_path(to_dir, name, to, err));
-    TRY(stream_create(fs, to_dir, name, &copy, err));
+    TRY(ckpt_path(to_dir, want->name, to, err));
+    TRY(stream_create(fs, to_dir, want->name, &copy, err));
     int rc = stream_read(fs, from, copy, &size, digest, err);
     if (rc == 0)
         rc = stream_finish(copy, &size, digest, err);
-    if (rc == 0 && (size != part->size_bytes || memcmp(digest, part->sha256, sizeof digest) != 0))
-        rc = err_set(err, ERR_CORRUPT, "part %s of the checkpoint is damaged", from);
+    if (rc == 0 && (size != want->size_bytes || memcmp(digest, want->sha256, sizeof digest) != 0))
+        rc = err_set(err, ERR_CORRUPT, "%s %s of the checkpoint is damaged", kind, from);
     if (rc == 0)
         return stream_publish(copy, to, err);
     stream_drop(copy);
     return rc;
+}
+
+static int copy_part(const struct fs *fs, const char *from_dir, const char *to_dir,
+                     const struct ckpt_manifest *m, uint32_t p, struct err *err)
+{
+    const struct ckpt_part *part = &m->part[p];
+    struct ckpt_file want = {.size_bytes = part->size_bytes};
+    char path[PATH_MAX];
+    struct err none = ERR_INIT;
+    bool plain;
+    /* what is there already and verifies is not fetched again */
+    if (ckpt_part_check(fs, to_dir, m, p, path, &none) == 0)
+        return 0;
+    TRY(ckpt_part_path(fs, from_dir, m, p, path, &plain, err));
+    part_name(m->meta.generation, m->meta.step, part->index, part->sha256, want.name);
+    memcpy(want.sha256, part->sha256, sizeof want.sha256);
+    return copy_checked(fs, path, to_dir, &want, "part", err);
+}
+
+/* A file's name has no hash in it, so it must not replace that of another published checkpoint. */
+static int copy_file(const struct fs *fs, const char *from_dir, const char *to_dir,
+                     const struct ckpt_file *f, struct err *err)
+{
+    char from[PATH_MAX];
+    struct err none = ERR_INIT;
+    struct ckpt_manifest there;
+    if (ckpt_file_check(fs, to_dir, f, true, &none) == 0)
+        return 0;
+    bool taken = false;
+    if (ckpt_open(fs, to_dir, &there, &none) == 0) {
+        for (uint32_t i = 0; i < there.file_count; i++)
+            taken = taken || (strcmp(there.file[i].name, f->name) == 0 &&
+                              memcmp(there.file[i].sha256, f->sha256, sizeof f->sha256) != 0);
+        ckpt_manifest_fini(&there);
+    }
+    if (taken)
+        return err_set(err, ERR_CONFLICT,
+                       "%s already has a different checkpoint of this step; keeping that one",
+                       to_dir);
+    TRY(ckpt_path(from_dir, f->name, from, err));
+    return copy_checked(fs, from, to_dir, f, "file", err);
 }
 
 int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, struct err *err)
@@ -295,6 +329,8 @@ int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, str
     int rc = fs_mkdirs(fs, to_dir, err);
     for (uint32_t p = 0; p < m.part_count && rc == 0; p++)
         rc = copy_part(fs, from_dir, to_dir, &m, p, err);
+    for (uint32_t f = 0; f < m.file_count && rc == 0; f++)
+        rc = copy_file(fs, from_dir, to_dir, &m.file[f], err);
     if (rc == 0)
         rc = ckpt_publish(fs, to_dir, &m, err);
     ckpt_manifest_fini(&m);

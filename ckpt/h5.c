@@ -386,7 +386,8 @@ static int put_all(const struct ckpt_part_data *d, const struct outline *o,
         TRY(put_outline(o, at, p->at, put, arg, err));
         for (uint32_t i = p->run.from; i < p->run.from + p->run.count; i++) {
             size_t bytes = d->layout->blocks[d->block[i]].elems * sizeof(float);
-            TRY(put(arg, d->floats(d->arg, i, p->column), bytes, err));
+            const float *floats = d->floats(d->arg, i, p->column);
+            TRY(floats ? put(arg, floats, bytes, err) : fail(err, "get the elements of a tensor"));
             if (d->progress)
                 d->progress(d->arg, bytes);
         }

@@ -1,4 +1,5 @@
-/* The manifest as JSON: keys sorted, no time stamps, so that every site encodes the same bytes. */
+/* The manifest as JSON: keys sorted, no time stamps, so that every site encodes the same bytes.
+ * Those of own-loop runs differ between sites, because each rank has state of its own. */
 #include "ckpt/ckpt.h"
 
 #include <inttypes.h>
@@ -81,10 +82,13 @@ static void add_meta(struct text *t, const struct ckpt_meta *m)
             m->past.skipped);
     add(t, ",\"phase\":");
     add_quoted(t, m->phase);
-    add(t,
-        ",\"position\":%" PRIu64 ",\"samples_per_pass\":%" PRIu64 ",\"seed\":%" PRIu64
-        ",\"slots\":[",
-        m->position, m->samples_per_pass, m->seed);
+    add(t, ",\"position\":%" PRIu64 ",\"samples_per_pass\":%" PRIu64, m->position,
+        m->samples_per_pass);
+    if (m->script_json) {
+        add(t, ",\"script\":");
+        add_quoted(t, m->script_json);
+    }
+    add(t, ",\"seed\":%" PRIu64 ",\"slots\":[", m->seed);
     for (uint32_t s = 0; s < m->slot_count; s++) {
         add(t, "%s", s ? "," : "");
         add_quoted(t, m->slot_name[s]);
@@ -92,7 +96,7 @@ static void add_meta(struct text *t, const struct ckpt_meta *m)
     add(t, "],\"spec\":");
     add_quoted(t, m->spec_yaml ? m->spec_yaml : "");
     add(t, ",\"spec_sha256\":\"%s\",\"step\":%" PRIu64 ",\"version\":%d,\"view\":%u",
-        m->spec_sha256, m->step, CKPT_VERSION, m->view);
+        m->spec_sha256, m->step, m->script_json ? CKPT_VERSION_OWN : CKPT_VERSION, m->view);
 }
 
 /* "alias", "group", "rules" and "type" stand only where they say something: a checkpoint of plain
@@ -132,11 +136,32 @@ static void add_tensor(struct text *t, const struct ckpt_manifest *m, const stru
     add(t, "}");
 }
 
+static void add_own(struct text *t, const struct ckpt_manifest *m)
+{
+    char hex[SHA256_HEX];
+    add(t, "\"empty\":[");
+    for (uint32_t k = 0; k < m->empty_count; k++) {
+        add(t, "%s", k ? ",\n" : "");
+        add_tensor(t, m, &m->empty[k]);
+    }
+    add(t, "],\n\"files\":[");
+    for (uint32_t f = 0; f < m->file_count; f++) {
+        hex_of(m->file[f].sha256, SHA256_BYTES, hex);
+        add(t, "%s{\"bytes\":%" PRIu64 ",\"name\":", f ? ",\n" : "", m->file[f].size_bytes);
+        add_quoted(t, m->file[f].name);
+        add(t, ",\"sha256\":\"%s\"}", hex);
+    }
+    add(t, "],\n");
+}
+
 int ckpt_manifest_encode(const struct ckpt_manifest *m, char **out, size_t *size, struct err *err)
 {
     struct text t = {0};
     char hex[SHA256_HEX];
-    add(&t, "{\"meta\":{");
+    add(&t, "{");
+    if (m->meta.script_json)
+        add_own(&t, m);
+    add(&t, "\"meta\":{");
     add_meta(&t, &m->meta);
     add(&t, "},\n\"parts\":[");
     for (uint32_t p = 0; p < m->part_count; p++) {
@@ -298,7 +323,8 @@ static void read_alias(struct source *s, const json_t *o, struct tensor_desc *t,
     s->bad = s->bad || json_object_set_new(seen, t->name, json_integer(index + 1)) < 0;
 }
 
-static void read_tensor(struct source *s, const json_t *o, struct tensor_desc *t)
+static void read_tensor(struct source *s, const json_t *o, json_int_t min_dim,
+                        struct tensor_desc *t)
 {
     const json_t *dims = json_object_get(o, "dims");
     char kind[16] = "";
@@ -314,7 +340,7 @@ static void read_tensor(struct source *s, const json_t *o, struct tensor_desc *t
     }
     for (uint32_t k = 0; k < t->dim_count; k++) {
         const json_t *v = json_array_get(dims, k);
-        s->bad = s->bad || !json_is_integer(v) || json_integer_value(v) < 1;
+        s->bad = s->bad || !json_is_integer(v) || json_integer_value(v) < min_dim;
         t->dims[k] = (uint64_t)json_integer_value(v);
     }
 }
@@ -338,14 +364,73 @@ static void read_boxes(struct source *s, const json_t *tensors, struct ckpt_mani
     }
 }
 
+static void read_files(struct source *s, const json_t *a, struct ckpt_manifest *m)
+{
+    for (uint32_t i = 0; i < m->file_count && !s->bad; i++) {
+        const json_t *o = json_array_get(a, i);
+        struct ckpt_file *f = &m->file[i];
+        char hex[SHA256_HEX] = "";
+        f->size_bytes = number(s, o, "bytes", INT64_MAX);
+        string(s, o, "name", f->name, sizeof f->name);
+        string(s, o, "sha256", hex, sizeof hex);
+        s->bad = s->bad || hex_read(hex, f->sha256, SHA256_BYTES) < 0 ||
+                 !ckpt_file_name_is_safe(f->name) || (i > 0 && strcmp(f[-1].name, f->name) >= 0);
+    }
+}
+
+/* seen: the names of the tensors so far. */
+static void read_empty(struct source *s, const json_t *a, json_t *seen, struct ckpt_manifest *m)
+{
+    for (uint32_t i = 0; i < m->empty_count && !s->bad; i++) {
+        struct tensor_desc *t = &m->empty[i];
+        bool zero = false;
+        read_tensor(s, json_array_get(a, i), 0, t);
+        for (uint32_t k = 0; k < t->dim_count; k++)
+            zero = zero || t->dims[k] == 0;
+        s->bad = s->bad || !zero || t->type >= TENSOR_TYPES || !*t->name ||
+                 json_object_get(seen, t->name) ||
+                 json_object_set_new(seen, t->name, json_true()) < 0;
+    }
+}
+
+static int read_own(struct source *s, const json_t *o, json_t *seen, struct ckpt_manifest *m,
+                    struct err *err)
+{
+    const json_t *files = json_object_get(o, "files"), *empty = json_object_get(o, "empty");
+    m->meta.script_json = text_in(s, &m->arena, json_object_get(o, "meta"), "script");
+    s->bad = s->bad || m->meta.slot_count || !json_is_array(files) || !json_is_array(empty) ||
+             json_array_size(files) > CKPT_FILES_MAX || json_array_size(empty) > LAYOUT_TENSORS_MAX;
+    if (s->bad)
+        return 0;
+    m->file_count = (uint32_t)json_array_size(files);
+    m->empty_count = (uint32_t)json_array_size(empty);
+    m->file = calloc(m->file_count + 1, sizeof *m->file);
+    m->empty = calloc(m->empty_count + 1, sizeof *m->empty);
+    if (!m->file || !m->empty)
+        return err_set(err, ERR_NO_MEMORY, "no memory for a manifest");
+    read_files(s, files, m);
+    read_empty(s, empty, seen, m);
+    return 0;
+}
+
+/* Whether a tensor's type may occur in this manifest, and has the last dimension that it needs. */
+static bool type_fits(const struct ckpt_manifest *m, const struct tensor_desc *t)
+{
+    if (!m->meta.script_json)
+        return t->type <= TENSOR_BOOL;
+    unsigned bytes = ckpt_own_item_bytes(t->type);
+    return !bytes || (t->dim_count > 0 && t->dims[t->dim_count - 1] == bytes);
+}
+
 static int read_manifest(const json_t *o, struct ckpt_manifest *m, struct err *err)
 {
     struct source s = {0};
     const json_t *tensors = json_object_get(o, "tensors"), *meta = json_object_get(o, "meta");
-    if (number(&s, meta, "version", 1000) != CKPT_VERSION && !s.bad)
-        return err_set(
-            err, ERR_CONFLICT, "the manifest has version %lld; this program reads version %d",
-            (long long)json_integer_value(json_object_get(meta, "version")), CKPT_VERSION);
+    uint64_t version = number(&s, meta, "version", 1000);
+    if (version != CKPT_VERSION && version != CKPT_VERSION_OWN && !s.bad)
+        return err_set(err, ERR_CONFLICT,
+                       "the manifest has version %llu; this program reads version %d and %d",
+                       (unsigned long long)version, CKPT_VERSION, CKPT_VERSION_OWN);
     size_t count = json_array_size(tensors);
     if (!json_is_array(tensors) || count == 0 || count > LAYOUT_TENSORS_MAX)
         return err_set(err, ERR_CORRUPT, "the manifest has no tensors or too many");
@@ -356,14 +441,17 @@ static int read_manifest(const json_t *o, struct ckpt_manifest *m, struct err *e
         return err_set(err, ERR_NO_MEMORY, "no memory for a manifest");
     json_t *seen = json_object();
     for (size_t k = 0; k < count && !s.bad; k++) {
-        read_tensor(&s, json_array_get(tensors, k), &t[k]);
+        read_tensor(&s, json_array_get(tensors, k), 1, &t[k]);
         read_alias(&s, json_array_get(tensors, k), &t[k], seen, (uint32_t)k);
     }
+    int rc = version == CKPT_VERSION_OWN ? read_own(&s, o, seen, m, err) : 0;
     json_decref(seen);
-    int rc = s.bad ? 0 : layout_init(&m->layout, t, (uint32_t)count, err);
+    if (rc == 0 && !s.bad && layout_init(&m->layout, t, (uint32_t)count, err) < 0)
+        rc = err->code = ERR_CORRUPT;
     free(t);
-    if (rc < 0)
-        return err->code = ERR_CORRUPT;
+    TRY(rc);
+    for (uint32_t k = 0; k < m->layout.tensor_count; k++)
+        s.bad = s.bad || !type_fits(m, &m->layout.tensors[k]);
     if (!s.bad) {
         m->part_of_block = calloc(m->layout.block_count, sizeof *m->part_of_block);
         if (!m->part_of_block)
@@ -399,6 +487,8 @@ void ckpt_manifest_fini(struct ckpt_manifest *m)
 {
     layout_fini(&m->layout);
     free(m->part_of_block);
+    free(m->file);
+    free(m->empty);
     if (m->arena.memory)
         arena_fini(&m->arena);
     *m = (struct ckpt_manifest){0};

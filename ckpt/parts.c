@@ -88,12 +88,33 @@ int ckpt_part_check(const struct fs *fs, const char *dir, const struct ckpt_mani
     return 0;
 }
 
+int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file *f, bool hash,
+                    struct err *err)
+{
+    char path[PATH_MAX];
+    uint8_t digest[SHA256_BYTES];
+    TRY(ckpt_path(dir, f->name, path, err));
+    int64_t there = fs->size(fs->state, path);
+    if (there < 0)
+        return err_set(err, ERR_CORRUPT, "file %s of the checkpoint is missing", path);
+    uint64_t size = (uint64_t)there;
+    if (hash && size == f->size_bytes)
+        TRY(stream_read(fs, path, NULL, &size, digest, err));
+    if (size != f->size_bytes || (hash && memcmp(digest, f->sha256, sizeof digest) != 0))
+        return err_set(err, ERR_CORRUPT,
+                       "file %s of the checkpoint is damaged: its %s not the one in the manifest",
+                       path, size != f->size_bytes ? "size is" : "SHA-256 is");
+    return 0;
+}
+
 int ckpt_verify(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
                 struct err *err)
 {
     char path[PATH_MAX];
     for (uint32_t p = 0; p < m->part_count; p++)
         TRY(ckpt_part_check(fs, dir, m, p, path, err));
+    for (uint32_t f = 0; f < m->file_count; f++)
+        TRY(ckpt_file_check(fs, dir, &m->file[f], true, err));
     return 0;
 }
 
@@ -113,6 +134,8 @@ int ckpt_present(const struct fs *fs, const char *dir, const struct ckpt_manifes
                 "part %s of the checkpoint is damaged: its size is not the one in the manifest",
                 path);
     }
+    for (uint32_t f = 0; f < m->file_count; f++)
+        TRY(ckpt_file_check(fs, dir, &m->file[f], false, err));
     return 0;
 }
 

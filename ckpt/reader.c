@@ -1,13 +1,17 @@
 /* A verified checkpoint, read block by block from its parts' files. */
 #include <limits.h>
 #include <stdlib.h>
+#include <string.h>
 
+#include "base/base.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"
 
 struct ckpt_reader {
     const struct ckpt_manifest *manifest;
     int64_t file[CKPT_PARTS_MAX]; /* 0: not open */
+    uint32_t held;                /* 0, or 1 + the block that `floats` has */
+    float floats[BLOCK_ELEMS];
 };
 
 static int open_parts(struct ckpt_reader *r, const char *dir, struct err *err)
@@ -41,6 +45,40 @@ int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct 
     const struct ckpt_manifest *m = r->manifest;
     return h5_part_block(r->file[m->part_of_block[block]], &m->layout, &m->meta, block, 0, out,
                          err);
+}
+
+static int hold(struct ckpt_reader *r, uint32_t block, struct err *err)
+{
+    if (r->held == block + 1)
+        return 0;
+    r->held = 0;
+    TRY(ckpt_reader_block(r, block, r->floats, err));
+    r->held = block + 1;
+    return 0;
+}
+
+int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
+                    void *out, struct err *err)
+{
+    const struct layout *l = &r->manifest->layout;
+    if (tensor >= l->tensor_count)
+        return err_set(err, ERR_USAGE, "the checkpoint has no tensor %u", tensor);
+    const struct tensor_desc *t = &l->tensors[tensor];
+    uint64_t bytes = ckpt_own_item_bytes(t->type), each = MAX(bytes, 1), all = t->elems / each;
+    if (first > all || count > all - first)
+        return err_set(err, ERR_USAGE, "tensor '%s' has %llu elements, not %llu from %llu on",
+                       t->name, (unsigned long long)all, (unsigned long long)count,
+                       (unsigned long long)first);
+    for (uint64_t done = 0, n; done < count * each; done += n) {
+        uint64_t at = first * each + done, in = at % BLOCK_ELEMS;
+        n = MIN(count * each - done, BLOCK_ELEMS - in);
+        TRY(hold(r, t->first_block + (uint32_t)(at / BLOCK_ELEMS), err));
+        if (!bytes)
+            memcpy((uint8_t *)out + done * sizeof(float), r->floats + in, n * sizeof(float));
+        for (uint64_t i = 0; bytes && i < n; i++)
+            ((uint8_t *)out)[done + i] = (uint8_t)r->floats[in + i];
+    }
+    return 0;
 }
 
 void ckpt_reader_close(struct ckpt_reader *r)

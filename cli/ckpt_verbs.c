@@ -75,9 +75,13 @@ static int ls(const char *run, bool json, struct err *err)
     return 0;
 }
 
-static void show_text(const char *dir, const struct ckpt_manifest *m)
+static void show_position(const char *dir, const struct ckpt_manifest *m)
 {
-    const struct layout *l = &m->layout;
+    if (m->meta.script_json) {
+        printf("%s\n  step %llu, generation %u, of a script with its own loop", dir,
+               (unsigned long long)m->meta.step, m->meta.generation);
+        return;
+    }
     printf("%s\n"
            "  step %llu, generation %u, epoch %u, next sample %llu of %llu, phase %s\n"
            "  optimizer %s",
@@ -86,12 +90,20 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
            m->meta.phase, m->meta.optimizer);
     for (uint32_t s = 0; s < m->meta.slot_count; s++)
         printf("%s%s", s ? ", " : " with ", m->meta.slot_name[s]);
+}
+
+static void show_text(const char *dir, const struct ckpt_manifest *m)
+{
+    const struct layout *l = &m->layout;
+    show_position(dir, m);
     printf("\n  %u tensors in %u blocks, %u parts\n", l->tensor_count, l->block_count,
            m->part_count);
-    for (uint32_t t = 0; t < l->tensor_count; t++) {
-        const struct tensor_desc *d = &l->tensors[t];
+    for (uint32_t t = 0; t < l->tensor_count + m->empty_count; t++) {
+        bool stored = t < l->tensor_count;
+        const struct tensor_desc *d = stored ? &l->tensors[t] : &m->empty[t - l->tensor_count];
+        bool as_bytes = stored && m->meta.script_json && ckpt_own_item_bytes(d->type);
         printf("  %-9s %-32s [", d->kind == TENSOR_PARAMETER ? "parameter" : "state", d->name);
-        for (uint32_t k = 0; k < d->dim_count; k++)
+        for (uint32_t k = 0; k < d->dim_count - as_bytes; k++)
             printf("%s%llu", k ? ", " : "", (unsigned long long)d->dims[k]);
         printf("]");
         if (d->type != TENSOR_FP32)
@@ -105,6 +117,12 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
         hex_of(m->part[p].sha256, SHA256_BYTES, hex);
         printf("  part %02u  %10llu bytes  sha256 %s\n", m->part[p].index,
                (unsigned long long)m->part[p].size_bytes, hex);
+    }
+    for (uint32_t f = 0; f < m->file_count; f++) {
+        char hex[SHA256_HEX];
+        hex_of(m->file[f].sha256, SHA256_BYTES, hex);
+        printf("  file     %10llu bytes  sha256 %s  %s\n",
+               (unsigned long long)m->file[f].size_bytes, hex, m->file[f].name);
     }
     printf("  model.h5 contains no weights: it reads them from the part files. Always copy the "
            "whole folder.\n"
@@ -148,7 +166,10 @@ static int verify_one(const char *dir, bool json, struct err *err)
         rc = ckpt_verify(&fs_real, dir, &m, err);
         if (rc == 0)
             rc = ckpt_verify_model(&fs_real, dir, &m, err);
-        if (rc == 0 && !json)
+        if (rc == 0 && !json && m.meta.script_json)
+            printf("%s: step %llu, %u parts, %u files of state and model.h5 are valid\n", dir,
+                   (unsigned long long)step, m.part_count, m.file_count);
+        else if (rc == 0 && !json)
             printf("%s: step %llu, %u parts and model.h5 are valid\n", dir,
                    (unsigned long long)step, m.part_count);
         ckpt_manifest_fini(&m);

@@ -72,7 +72,7 @@ static int describe(const struct viaduct_tensor *from, uint32_t index, struct te
     for (unsigned i = 1; i < ARRAY_LEN(from->reserved); i++)
         spare = spare || from->reserved[i];
     const uint32_t known = VIADUCT_STATE | VIADUCT_DELTA | VIADUCT_FROZEN | VIADUCT_ROUNDED;
-    if (spare || from->flags & ~known || from->type >= TENSOR_TYPES)
+    if (spare || from->flags & ~known || from->type > TENSOR_BOOL)
         return err_set(err, ERR_USAGE,
                        "tensor '%s' has an unknown type, flag or reserved field; set the struct to "
                        "zero before you fill it",

@@ -84,30 +84,35 @@ static void put_integers(const float *from, uint32_t n, void *to)
         out[i] = (uint8_t)from[i];
 }
 
-/* by enum tensor_type; put NULL: an integer */
+/* by enum tensor_type; put NULL: only its bytes can be held */
 static const struct type {
     const char *dtype; /* in a safetensors header */
     unsigned bytes;
     void (*put)(const float *from, uint32_t n, void *to);
-} types[] = {[TENSOR_FP32] = {"F32", 4, put_fp32},  [TENSOR_FP16] = {"F16", 2, put_fp16},
-             [TENSOR_BF16] = {"BF16", 2, put_bf16}, [TENSOR_FP64] = {"F64", 8, put_fp64},
-             [TENSOR_INT64] = {"I64", 8, NULL},     [TENSOR_INT32] = {"I32", 4, NULL},
-             [TENSOR_INT16] = {"I16", 2, NULL},     [TENSOR_INT8] = {"I8", 1, NULL},
-             [TENSOR_UINT8] = {"U8", 1, NULL},      [TENSOR_BOOL] = {"BOOL", 1, NULL}};
+} types[] = {[TENSOR_FP32] = {"F32", 4, put_fp32},    [TENSOR_FP16] = {"F16", 2, put_fp16},
+             [TENSOR_BF16] = {"BF16", 2, put_bf16},   [TENSOR_FP64] = {"F64", 8, put_fp64},
+             [TENSOR_INT64] = {"I64", 8, NULL},       [TENSOR_INT32] = {"I32", 4, NULL},
+             [TENSOR_INT16] = {"I16", 2, NULL},       [TENSOR_INT8] = {"I8", 1, NULL},
+             [TENSOR_UINT8] = {"U8", 1, NULL},        [TENSOR_BOOL] = {"BOOL", 1, NULL},
+             [TENSOR_COMPLEX64] = {"C64", 8, NULL},   [TENSOR_FP8_E4M3] = {"F8_E4M3", 1, NULL},
+             [TENSOR_FP8_E5M2] = {"F8_E5M2", 1, NULL}};
 #define ITEM_BYTES_MAX 8
 
 /* As a trainer of integers declares them: a last dimension of the item's size. */
-static bool is_bytes(const struct tensor_desc *d)
+static bool is_bytes(const struct ckpt_manifest *m, const struct tensor_desc *d)
 {
+    if (m->meta.script_json)
+        return ckpt_own_item_bytes(d->type) != 0;
     return !types[d->type].put && d->rules & TENSOR_DELTA && d->dim_count > 0 &&
            d->dims[d->dim_count - 1] == types[d->type].bytes;
 }
 
 /* Of other integers the arena has the values. */
-static enum tensor_type type_in_file(const struct tensor_desc *d, const struct conversion *how)
+static enum tensor_type type_in_file(const struct ckpt_manifest *m, const struct tensor_desc *d,
+                                     const struct conversion *how)
 {
     if (!types[d->type].put)
-        return is_bytes(d) ? d->type : TENSOR_FP32;
+        return is_bytes(m, d) ? d->type : TENSOR_FP32;
     return how->one_type ? how->type : d->type;
 }
 
@@ -127,35 +132,41 @@ static void plan_free(struct plan *p)
 
 /* A tied weight stands in the file under each of its names: so it loads into the model that it is
  * from, and into one that does not tie. */
-static void add_tensor(struct plan *p, const struct layout *l, uint32_t t,
+static void add_tensor(struct plan *p, const struct ckpt_manifest *m, uint32_t t,
                        const struct conversion *how)
 {
-    const struct tensor_desc *d = &l->tensors[t];
-    const struct type *type = &types[type_in_file(d, how)];
+    uint32_t stored = m->layout.tensor_count;
+    const struct tensor_desc *d = t < stored ? &m->layout.tensors[t] : &m->empty[t - stored];
+    const struct type *type = &types[type_in_file(m, d, how)];
+    bool as_bytes = t < stored && is_bytes(m, d);
     struct safetensor *s = &p->item[p->count++];
-    *s = (struct safetensor){.dtype = type->dtype,
-                             .dim_count = d->dim_count - is_bytes(d),
-                             .bytes = d->elems * (is_bytes(d) ? 1 : type->bytes),
-                             .tensor = d->alias ? d->alias - 1 : t};
+    *s =
+        (struct safetensor){.dtype = type->dtype,
+                            .dim_count = d->dim_count - as_bytes,
+                            .bytes = d->elems / (as_bytes ? types[d->type].bytes : 1) * type->bytes,
+                            .tensor = d->alias ? d->alias - 1 : t};
     snprintf(s->name, sizeof s->name, "%s", d->name);
     memcpy(s->dims, d->dims, s->dim_count * sizeof *s->dims);
     p->bytes += s->bytes;
 }
 
 /* In the order of the declaration, so that the layers of a file lie together. */
-static int make_plan(const struct layout *l, const struct conversion *how, struct plan *p,
+static int make_plan(const struct ckpt_manifest *m, const struct conversion *how, struct plan *p,
                      struct err *err)
 {
+    const struct layout *l = &m->layout;
+    uint32_t count = l->tensor_count + m->empty_count;
     uint64_t used = 0;
-    *p = (struct plan){.item = calloc(l->tensor_count, sizeof *p->item),
-                       .file = calloc(l->tensor_count + 1, sizeof *p->file)};
+    *p = (struct plan){.item = calloc(count, sizeof *p->item),
+                       .file = calloc(count + 1, sizeof *p->file)};
     if (!p->item || !p->file)
-        return err_set(err, ERR_NO_MEMORY, "no memory for %u tensors", l->tensor_count);
-    for (uint32_t t = 0; t < l->tensor_count; t++) {
+        return err_set(err, ERR_NO_MEMORY, "no memory for %u tensors", count);
+    for (uint32_t t = 0; t < count; t++) {
         uint32_t at = p->count;
-        if (strncmp(l->tensors[t].name, TRAINER_PREFIX, sizeof TRAINER_PREFIX - 1) == 0)
+        if (!m->meta.script_json &&
+            strncmp(l->tensors[t].name, TRAINER_PREFIX, sizeof TRAINER_PREFIX - 1) == 0)
             continue;
-        add_tensor(p, l, t, how);
+        add_tensor(p, m, t, how);
         uint64_t bytes = p->item[at].bytes;
         if (at == 0 || (how->file_bytes && used + bytes > how->file_bytes)) {
             p->file[p->file_count++] = at;
@@ -187,6 +198,18 @@ static int put(struct sink *s, const void *p, size_t n, struct err *err)
     return 0;
 }
 
+/* In place: the bytes of doubles become floats. Returns how many. */
+static uint32_t narrow(float *block, uint32_t n)
+{
+    size_t count = n / sizeof(double);
+    for (size_t i = 0; i < count; i++) {
+        double value;
+        put_integers(block + i * sizeof value, sizeof value, &value);
+        block[i] = (float)value;
+    }
+    return (uint32_t)count;
+}
+
 static int put_tensors(struct sink *s, const struct ckpt_manifest *m, struct ckpt_reader *r,
                        const struct safetensor *item, uint32_t count, struct err *err)
 {
@@ -194,17 +217,22 @@ static int put_tensors(struct sink *s, const struct ckpt_manifest *m, struct ckp
     void *out = malloc((size_t)BLOCK_ELEMS * ITEM_BYTES_MAX);
     int rc = block && out ? 0 : err_set(err, ERR_NO_MEMORY, "no memory for one block");
     for (uint32_t i = 0; i < count && rc == 0; i++) {
+        if (item[i].bytes == 0)
+            continue;
         const struct tensor_desc *d = &m->layout.tensors[item[i].tensor];
+        bool same_type = strcmp(types[d->type].dtype, item[i].dtype) == 0;
         struct type type = types[TENSOR_FP32];
         for (unsigned k = 0; k < ARRAY_LEN(types); k++)
             if (strcmp(types[k].dtype, item[i].dtype) == 0)
                 type = types[k];
-        if (!type.put)
+        if (is_bytes(m, d) && same_type)
             type = (struct type){.bytes = 1, .put = put_integers};
         for (uint32_t b = d->first_block; b < d->first_block + d->block_count && rc == 0; b++) {
             uint32_t n = m->layout.blocks[b].elems;
             rc = ckpt_reader_block(r, b, block, err);
             if (rc == 0) {
+                if (is_bytes(m, d) && !same_type)
+                    n = narrow(block, n);
                 type.put(block, n, out);
                 rc = put(s, out, (size_t)n * type.bytes, err);
             }
@@ -380,7 +408,7 @@ int checkpoint_convert(const char *dir, const struct ckpt_manifest *m, const str
     uint32_t id = 0;
     while (id == 0)
         random_bytes(&id, sizeof id);
-    int rc = make_plan(&m->layout, how, &p, err);
+    int rc = make_plan(m, how, &p, err);
     if (rc == 0)
         rc = ckpt_reader_open(dir, m, &r, err);
     if (rc == 0)

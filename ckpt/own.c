@@ -1,0 +1,191 @@
+/* Writes the checkpoint of an own-loop run: the model's tensors into parts, and a manifest over
+ * these and the files that the script's side has written. */
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/base.h"
+#include "ckpt/files.h"
+#include "ckpt/stream.h"
+
+/* The outline of a part takes 8 bytes of memory for each 4096 of the file. */
+#define PART_ELEMS ((uint64_t)1 << 28)
+
+unsigned ckpt_own_item_bytes(enum tensor_type type)
+{
+    static const uint8_t bytes[TENSOR_TYPES] = {
+        [TENSOR_FP64] = 8,     [TENSOR_INT64] = 8,   [TENSOR_INT32] = 4, [TENSOR_INT16] = 2,
+        [TENSOR_INT8] = 1,     [TENSOR_UINT8] = 1,   [TENSOR_BOOL] = 1,  [TENSOR_COMPLEX64] = 8,
+        [TENSOR_FP8_E4M3] = 1, [TENSOR_FP8_E5M2] = 1};
+    return type < TENSOR_TYPES ? bytes[type] : 0;
+}
+
+bool ckpt_file_name_is_safe(const char *name)
+{
+    static const char *const taken[] = {".", "part-", "manifest", "model.h5"};
+    size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-");
+    for (unsigned i = 0; i < ARRAY_LEN(taken); i++)
+        if (strncmp(name, taken[i], strlen(taken[i])) == 0)
+            return false;
+    return n > 0 && n < CKPT_FILE_NAME_MAX && name[n] == '\0';
+}
+
+struct writing {
+    const struct ckpt_own *own;
+    struct ckpt_manifest manifest;
+    struct tensor_desc *stored; /* those with elements, as the layout has them */
+    uint32_t *given;            /* by tensor of the layout: its index in own->tensor */
+    uint32_t *place;            /* the reverse, plus 1; 0: it is empty */
+    uint32_t *block;            /* 0, 1, 2, ... */
+    uint32_t first_block;       /* of the part under way */
+    float floats[BLOCK_ELEMS];
+    _Alignas(16) uint8_t bytes[BLOCK_ELEMS];
+};
+
+static bool is_empty(const struct tensor_desc *t)
+{
+    for (uint32_t k = 0; k < t->dim_count; k++)
+        if (t->dims[k] == 0)
+            return true;
+    return false;
+}
+
+static int lay_out(struct writing *w, struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < w->own->tensor_count; i++) {
+        struct tensor_desc t = w->own->tensor[i];
+        unsigned bytes = ckpt_own_item_bytes(t.type);
+        if (t.dim_count > TENSOR_DIMS_MAX - (bytes != 0))
+            return err_set(err, ERR_USAGE, "tensor '%s' has too many dimensions", t.name);
+        if (is_empty(&t)) {
+            t.alias = 0;
+            m->empty[m->empty_count++] = t;
+            continue;
+        }
+        if (t.alias && (t.alias > i || !w->place[t.alias - 1]))
+            return err_set(err, ERR_USAGE, "tensor '%s' is an alias of no earlier tensor", t.name);
+        if (t.alias) {
+            t.alias = w->place[t.alias - 1];
+            t.kind = w->stored[t.alias - 1].kind;
+        }
+        if (bytes)
+            t.dims[t.dim_count++] = bytes;
+        w->stored[count] = t;
+        w->given[count] = i;
+        w->place[i] = ++count;
+    }
+    return layout_init(&m->layout, w->stored, count, err);
+}
+
+static const float *floats_of(void *arg, uint32_t i, uint32_t column)
+{
+    struct writing *w = arg;
+    const struct block_desc *b = &w->manifest.layout.blocks[w->first_block + i];
+    unsigned bytes = ckpt_own_item_bytes(w->stored[b->tensor].type), each = MAX(bytes, 1);
+    (void)column;
+    if (w->own->read(w->own->arg, w->given[b->tensor], (uint64_t)b->index * BLOCK_ELEMS / each,
+                     b->elems / each, bytes ? (void *)w->bytes : (void *)w->floats) != 0)
+        return NULL;
+    for (uint32_t k = 0; bytes && k < b->elems; k++)
+        w->floats[k] = w->bytes[k];
+    return w->floats;
+}
+
+static int write_parts(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    const struct layout *l = &m->layout;
+    w->block = calloc(l->block_count, sizeof *w->block);
+    m->part_of_block = calloc(l->block_count, sizeof *m->part_of_block);
+    if (!w->block || !m->part_of_block)
+        return err_set(err, ERR_NO_MEMORY, "no memory for %u blocks", l->block_count);
+    for (uint32_t b = 0; b < l->block_count; b++)
+        w->block[b] = b;
+    m->part_count = (uint32_t)MIN(1 + l->elems / PART_ELEMS, CKPT_PARTS_MAX);
+    layout_shards(l, m->part_count, m->part_of_block);
+    for (uint32_t p = 0; p < m->part_count; p++) {
+        struct ckpt_part_data data = {.layout = l, .floats = floats_of, .arg = w};
+        layout_shard(l, m->part_count, p, &w->first_block, &data.block_count);
+        data.block = w->block + w->first_block;
+        TRY(ckpt_part_write(fs, dir, m->meta.generation, m->meta.step, p, &data, &m->meta,
+                            &m->part[p], err));
+    }
+    return 0;
+}
+
+static int take_file(const struct fs *fs, const char *dir, const char *name, struct ckpt_file *f,
+                     struct err *err)
+{
+    char path[PATH_MAX];
+    if (!ckpt_file_name_is_safe(name))
+        return err_set(err, ERR_USAGE, "a file of a checkpoint cannot have the name '%s'", name);
+    snprintf(f->name, sizeof f->name, "%s", name);
+    TRY(ckpt_path(dir, name, path, err));
+    int fd = fs->open(fs->state, path, O_RDONLY, 0), rc = fd < 0 ? fd : fs->fsync(fs->state, fd);
+    if (fd >= 0)
+        fs->close(fs->state, fd);
+    if (rc < 0)
+        return err_errno(err, -rc, "cannot sync %s", path);
+    return stream_read(fs, path, NULL, &f->size_bytes, f->sha256, err);
+}
+
+static int by_name(const void *a, const void *b)
+{
+    return strcmp(((const struct ckpt_file *)a)->name, ((const struct ckpt_file *)b)->name);
+}
+
+/* The decoder has all the rules, so nothing is published that cannot be opened again. */
+static int check_manifest(const struct ckpt_manifest *m, struct err *err)
+{
+    struct ckpt_manifest again;
+    char *text;
+    size_t size;
+    TRY(ckpt_manifest_encode(m, &text, &size, err));
+    int rc = ckpt_manifest_decode(text, size, &again, err);
+    free(text);
+    if (rc < 0)
+        return err_wrap(err, "the checkpoint could not be opened again");
+    ckpt_manifest_fini(&again);
+    return 0;
+}
+
+static int write_all(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    size_t count = (size_t)w->own->tensor_count + 1;
+    w->stored = calloc(count, sizeof *w->stored);
+    w->given = calloc(count, sizeof *w->given);
+    w->place = calloc(count, sizeof *w->place);
+    m->empty = calloc(count, sizeof *m->empty);
+    m->file = calloc((size_t)w->own->file_count + 1, sizeof *m->file);
+    if (!w->stored || !w->given || !w->place || !m->empty || !m->file)
+        return err_set(err, ERR_NO_MEMORY, "no memory for a manifest");
+    TRY(lay_out(w, err));
+    for (; m->file_count < w->own->file_count; m->file_count++)
+        TRY(take_file(fs, dir, w->own->file[m->file_count], &m->file[m->file_count], err));
+    qsort(m->file, m->file_count, sizeof *m->file, by_name);
+    TRY(write_parts(fs, dir, w, err));
+    TRY(check_manifest(m, err));
+    return ckpt_publish(fs, dir, m, err);
+}
+
+int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                   struct err *err)
+{
+    struct writing *w = calloc(1, sizeof *w);
+    if (!w)
+        return err_set(err, ERR_NO_MEMORY, "no memory to write %s", dir);
+    w->own = own;
+    w->manifest.meta = own->meta;
+    int rc = write_all(fs, dir, w, err);
+    ckpt_manifest_fini(&w->manifest);
+    free(w->stored);
+    free(w->given);
+    free(w->place);
+    free(w->block);
+    free(w);
+    return rc;
+}
