@@ -64,7 +64,7 @@ class Site:
 
     def __init__(self, model: torch.nn.Module, data_mesh: Any = None) -> None:
         self.model = model
-        self.group: Any = None
+        self._group: Any = None
         self._room_bytes = {"gather": ROOM_BYTES, "broadcast": ROOM_BYTES}
         self._pid, self._started = os.getpid(), None
         if int(os.environ.get("WORLD_SIZE") or 1) > 1 and not dist.is_initialized():
@@ -78,7 +78,7 @@ class Site:
             # Not new_group(): this one outlasts the script's destroy_process_group().
             store = dist.PrefixStore(f"viaduct/{next(_serial)}",
                                      dist.distributed_c10d._get_default_store())
-            self.group = dist.ProcessGroupGloo(store, self.rank, self.size, WAIT)
+            self._group = dist.ProcessGroupGloo(store, self.rank, self.size, WAIT)
             atexit.register(self._exit)
         found = self.share(lambda: self._describe(data_mesh))
         self.data_rank, self.data_size = _data_place(found, self.rank)
@@ -142,27 +142,29 @@ class Site:
         if length <= MOST_ROOM_BYTES:
             self._room_bytes[kind] = 1 << length.bit_length()
 
-    def open_group(self) -> Any:
-        if self.group is None:
+    def collective(self, name: str, *arguments: Any) -> None:
+        """Runs a method of the site's gloo group to its end."""
+        group = self._group     # if close() in another thread freed it, it would wait for this
+        if group is None:
             raise RuntimeError("this rank has left the run, and cannot reach the others any more")
-        return self.group
+        getattr(group, name)(*arguments).wait()
 
     def _all_gather(self, data: bytes, length: int) -> list[bytearray]:
         found = [bytearray(length) for _ in range(self.size)]
-        self.open_group().allgather([[_tensor(each) for each in found]],
-                                     [_tensor(bytearray(data).ljust(length, b"\0"))]).wait()
+        self.collective("allgather", [[_tensor(each) for each in found]],
+                        [_tensor(bytearray(data).ljust(length, b"\0"))])
         return found
 
     def _broadcast(self, data: bytes, length: int, source: int) -> bytearray:
         found = bytearray(data).ljust(length, b"\0")
         options = dist.BroadcastOptions()
         options.rootRank = source
-        self.open_group().broadcast([_tensor(found)], options).wait()
+        self.collective("broadcast", [_tensor(found)], options)
         return found
 
     def close(self) -> None:
         """No collective. torch.distributed stays, as the script may use it after the loop."""
-        self.group = None
+        self._group = None
 
     def _exit(self) -> None:
         """A thread of gloo that frees a tensor while the interpreter ends aborts the process, so

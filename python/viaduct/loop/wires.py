@@ -47,7 +47,7 @@ class Collective:
         sent, taken = self._bytes[source], self._bytes[target]
         arguments = self._room[target][:sum(taken)], self._room[source][:sum(sent)], taken, sent
         if self.device.type == "cpu":
-            self._site.open_group().alltoall_base(*arguments, dist.AllToAllOptions()).wait()
+            self._site.collective("alltoall_base", *arguments, dist.AllToAllOptions())
         else:
             dist.all_to_all_single(*arguments)
 
