@@ -6,6 +6,8 @@
 #include "ps/host_private.h"
 #include "ps/sums.h"
 
+/* 1 MiB of data in one message: it stays in the cache from the sum to the socket */
+#define OWN_BLOCKS_AT_ONCE 4
 #define SPAN_BYTES sizeof(uint32_t) /* in front of a BLOCK's payload: how many blocks it spans */
 
 struct own_host {
@@ -31,7 +33,7 @@ static void out_of_memory(struct ps_host *h)
 
 static uint32_t blocks_at_once(const struct ps_host *h)
 {
-    return h->config.blocks_at_once ? h->config.blocks_at_once : PS_BLOCKS_AT_ONCE;
+    return h->config.blocks_at_once ? h->config.blocks_at_once : OWN_BLOCKS_AT_ONCE;
 }
 
 static void forget(struct block_set *set)
