@@ -9,6 +9,7 @@ sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER AT
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
+host_own="WORKING SITELANE SUMWHOLE"
 core="GENREC DIFFER AHEAD FINITE NEWVIEW SETTINGS"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
@@ -30,7 +31,7 @@ for rule in $sim; do
     if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
     report "without $rule" "$noticed"
 done
-for program in shard shard_copies host core core_deaths core_rules rank; do
+for program in shard shard_copies host host_own core core_deaths core_rules rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -47,7 +48,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $shard $shard_copies $host $core $core_deaths $core_rules $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $shard $shard_copies $host $host_own $core $core_deaths $core_rules $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

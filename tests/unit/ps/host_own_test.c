@@ -92,7 +92,7 @@ static void send_piece(struct rig *r, const struct msg_contribute *m, long extra
     uint32_t present = 0;
     for (uint32_t b = 0; b < m->block_count; b++)
         present += n->used[m->block_first + b] != 0;
-    uint8_t *payload = calloc(1, 2 * sizeof *n);
+    uint8_t *payload = calloc(BLOCKS + 1, BLOCK_ELEMS * sizeof(float));
     size_t size = sparse_table_bytes(present);
     sparse_put_head(payload, present);
     for (uint32_t b = 0, entry = 0; b < m->block_count; b++) {
