@@ -13,15 +13,6 @@
 #define WARM_PART 32
 #define FLUSH_MS 1500 /* for the last words of a failing rank */
 
-int client_error(struct viaduct_error *out, const struct err *err)
-{
-    if (out) {
-        out->code = err->code;
-        snprintf(out->text, sizeof out->text, "%s", err->text);
-    }
-    return err->code;
-}
-
 int client_misused(const struct viaduct *v, struct viaduct_error *out, const char *when)
 {
     struct err err = ERR_INIT;

@@ -12,6 +12,8 @@
 #include <stdatomic.h>
 #include "base/base.h"
 #include "client/core.h"
+#include "client/declare.h"
+#include "client/membership.h"
 #include "client/snapshot_core.h"
 #include "client/version0.h"
 #include "client/viaduct.h"
@@ -155,14 +157,6 @@ struct viaduct {
     size_t scratch_size;
 };
 
-/* declare.c: the trainer's arguments, checked */
-/* As much of `from` as this library knows; the rest must be zero. */
-int config_take(const struct viaduct_config *from, struct viaduct_config *out, struct err *err);
-int config_declare(const struct viaduct_config *c, struct declaration *out, struct err *err);
-/* *out: the placed parts, for free(), also after an error; NULL if the config has none. */
-int config_parts(const struct viaduct_config *c, const struct layout *l, struct tensor_part **out,
-                 struct err *err);
-
 /* settings.c */
 bool settings_own(const struct viaduct *v); /* the trainer has an optimizer of its own */
 /* what rides with a contribution to a shard */
@@ -181,7 +175,6 @@ void client_end(struct viaduct *v, const struct err *why);
 bool client_send(struct viaduct *v, uint8_t slot, enum msg_type type, const void *m,
                  const struct bytes *payload, unsigned pieces);
 bool client_is_member(const struct viaduct *v);
-int client_error(struct viaduct_error *out, const struct err *err);
 /* Wrong use of viaduct.h, such as a call after viaduct_leave, is told like any other error. v: may
  * be NULL. when: the call's place among the others. */
 int client_misused(const struct viaduct *v, struct viaduct_error *out, const char *when);

@@ -96,13 +96,18 @@ static uint32_t portion_of(const struct rank_core *c, unsigned shard, uint32_t f
     return at - first;
 }
 
-uint8_t rank_primary(const struct rank_core *c, unsigned shard)
+uint8_t rank_primary_in(const struct view *view, unsigned shard)
 {
-    const struct view_shard *vs = &c->view.shard[shard];
+    const struct view_shard *vs = &view->shard[shard];
     for (unsigned i = 0; i < vs->copy_count; i++)
         if (vs->copy[i].role == COPY_PRIMARY)
             return vs->copy[i].slot;
     return UINT8_MAX;
+}
+
+uint8_t rank_primary(const struct rank_core *c, unsigned shard)
+{
+    return rank_primary_in(&c->view, shard);
 }
 
 /* The in-sync copy at the own site, else the primary; but for a gang without lanes no weights cross
@@ -187,9 +192,37 @@ static void ask_on(struct rank_core *c, uint64_t now_ms, unsigned shard, struct 
     }
 }
 
+static uint32_t stripe_of(const struct rank_core *c, unsigned shard)
+{
+    const struct rank_config *k = &c->config;
+    return MAX(k->at_once, (c->piece[shard].count + k->window - 1) / k->window);
+}
+
+/* What is missing of the stripe in which block `from` lies. Returns the stripe's end. */
+static uint32_t ask_stripe(struct rank_core *c, uint64_t now_ms, unsigned shard, uint32_t from,
+                           struct rank_out *out)
+{
+    const struct rank_piece *p = &c->piece[shard];
+    uint32_t stripe = stripe_of(c, shard),
+             end = p->first + MIN(((from - p->first) / stripe + 1) * stripe, p->count);
+    while (from < end && holds(c, shard, from, 1))
+        from++;
+    if (from < end || p->count == 0)
+        ask_for(c, now_ms, shard, source_of(c, shard), from, end - from, out);
+    return end;
+}
+
 static void ask(struct rank_core *c, uint64_t now_ms, unsigned shard, struct rank_out *out)
 {
     struct rank_piece *p = &c->piece[shard];
+    if (c->config.sparse) {
+        uint32_t at = p->first;
+        do
+            at = ask_stripe(c, now_ms, shard, at, out);
+        while (at < p->first + p->count);
+        p->answered = false;
+        return;
+    }
     p->next = p->first;
     p->flying = 0;
     /* first lanes come right after a commit: that version is there */
@@ -305,6 +338,7 @@ static void seed(struct rank_core *c, uint64_t now_ms, unsigned shard, struct ra
 void rank_open(struct rank_core *c, struct lane_range lanes, uint32_t first, uint32_t count)
 {
     const struct rank_config *k = &c->config;
+    bool silent = true;
     forget_held(c); /* in the memory of another gang */
     c->held_generation = c->view.generation;
     c->lanes = lanes;
@@ -322,7 +356,10 @@ void rank_open(struct rank_core *c, struct lane_range lanes, uint32_t first, uin
             /* an empty shard is rank 0's, or its host's */
             c->piece[s].speaks = k->index == (k->embedded ? s : 0);
         }
+        silent = silent && !c->piece[s].speaks;
     }
+    if (k->sparse && silent)
+        c->piece[0].speaks = c->piece[0].listens = true;
 }
 
 void rank_close(struct rank_core *c)
@@ -420,8 +457,22 @@ void rank_reduced(struct rank_core *c, const struct lane_range *node, unsigned c
     for (unsigned s = 0; s < k->shard_count; s++) {
         c->piece[s].have = false;
         c->piece[s].offers.ask_ms = k->offer_ms;
-        offers_begin(&c->piece[s].offers, &c->view, s, k->site, count);
+        offers_begin(&c->piece[s].offers, &c->view, s, k->site, c->piece[s].listens ? 0 : count);
     }
+}
+
+void rank_seek(struct rank_core *c, uint64_t version)
+{
+    c->target = MAX(c->target, version);
+    forget_held(c);
+    for (unsigned s = 0; s < c->config.shard_count; s++)
+        c->piece[s].have = false;
+}
+
+void rank_give(struct rank_core *c, uint64_t round)
+{
+    c->target = round;
+    rank_reduced(c, &c->lanes, 1);
 }
 
 /* ---- events ---- */
@@ -500,7 +551,9 @@ void rank_stored(struct rank_core *c, uint64_t now_ms, const struct msg_pullrepl
     bool newer = m->version > c->target, first = !p->answered;
     out->count = 0;
     c->target = m->version;
-    for (uint32_t b = m->block_first; b < m->block_first + m->block_count; b++)
+    uint32_t end = m->block_first + m->block_count;
+    bool news = !holds(c, m->shard, m->block_first, m->block_count);
+    for (uint32_t b = m->block_first; b < end; b++)
         *held_of(c, m->shard, b) = m->version + 1;
     p->have = holds_piece(c, m->shard);
     p->fixed = p->fixed || p->have;
@@ -516,8 +569,12 @@ void rank_stored(struct rank_core *c, uint64_t now_ms, const struct msg_pullrepl
     }
     p->flying -= p->flying > 0 && (!newer || first);
     p->flowing = p->answered = true;
-    if (!p->have)
+    if (p->have)
+        return;
+    if (!c->config.sparse)
         ask_on(c, now_ms, m->shard, out);
+    else if (news && (!newer || first) && (end - p->first) % stripe_of(c, m->shard) != 0)
+        ask_stripe(c, now_ms, m->shard, end, out); /* an answer that came twice is followed once */
 }
 
 void rank_on_wanted(struct rank_core *c, uint64_t now_ms, uint8_t slot, const struct msg_wanted *m,

@@ -63,6 +63,9 @@ struct rank_config {
     uint16_t index; /* of the rank in its gang */
     uint32_t instance;
     bool embedded;
+    /* An own-loop run: the rank cannot know which blocks of a version have bytes, so it asks for
+     * long stripes, and an answer may bring only their beginning. `block` is not read. */
+    bool sparse;
     uint8_t shard_count;
     /* blocks of each shard: a run of the layout's */
     struct {
@@ -85,6 +88,7 @@ struct rank_config {
 
 struct rank_piece { /* what this rank owns of one shard */
     bool speaks;
+    bool listens;          /* it owns nothing at all, and asks here only to learn the version */
     uint32_t first, count; /* in the shard's own block order */
     bool have;             /* all of it, at `version` */
     uint64_t version;
@@ -166,6 +170,12 @@ bool rank_compute(struct rank_core *c);
 /* The gang's sums of the step on version `target`: then rank_on_trainer, which sends them. */
 void rank_reduced(struct rank_core *c, const struct lane_range *node, unsigned count);
 
+/* ---- a rank of an own-loop run is a gang by itself, and its caller names the rounds ---- */
+/* The next wait fetches the newest version anew, `version` at least. Not while `contributed`. */
+void rank_seek(struct rank_core *c, uint64_t version);
+/* As rank_reduced, for its own lanes and that round. */
+void rank_give(struct rank_core *c, uint64_t round);
+
 /* ---- events. `out` is reset, filled and must be executed before the next event ---- */
 void rank_on_trainer(struct rank_core *c, uint64_t now_ms, struct rank_out *out);
 void rank_on_view(struct rank_core *c, uint64_t now_ms, const struct view *view,
@@ -190,6 +200,7 @@ void rank_on_tick(struct rank_core *c, uint64_t now_ms, const struct rank_traffi
 
 /* ---- reading ---- */
 uint8_t rank_primary(const struct rank_core *c, unsigned shard); /* its slot; 255: none */
+uint8_t rank_primary_in(const struct view *view, unsigned shard);
 uint32_t rank_needs(const struct rank_core *c); /* slots that a step waits for; bits */
 /* The messages of a RANK_CONTRIBUTE or RANK_SEED, one after the other, until false. *at begins as
  * zero; at->node: whose sum. The totals are the shell's. */

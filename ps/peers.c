@@ -11,6 +11,7 @@
 #define STUCK_MS 3000 /* without progress, before a link is called stuck */
 /* Fewer in that time are no progress: a handshake alone takes some thousand. */
 #define STUCK_BYTES 32768
+#define FULL_BYTES ((size_t)1 << 20)
 
 struct peer {
     struct ps_peers *owner;
@@ -45,6 +46,13 @@ static uint64_t sent_over(const struct link *link)
     return sent;
 }
 
+static void on_drained(void *arg, struct link *link)
+{
+    struct peer *p = arg;
+    if (link == p->link)
+        p->owner->config.drained(p->owner->config.arg, p->slot);
+}
+
 static void on_opened(void *arg, struct link *link, const struct msg_hello *hello)
 {
     struct peer *p = arg;
@@ -65,6 +73,8 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *hell
         return;
     }
     p->open = true;
+    if (p->owner->config.drained)
+        link_on_drain(link, FULL_BYTES, on_drained);
     p->told = false;
     p->warm_bytes = 0;
     p->came = p->went = p->warm = false;
@@ -274,6 +284,11 @@ uint64_t ps_peers_received(const struct ps_peers *p, uint8_t slot)
 size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot)
 {
     return slot < SLOTS_LIMIT && p->peer[slot].open ? link_under_way(p->peer[slot].link) : 0;
+}
+
+bool ps_peers_full(const struct ps_peers *p, uint8_t slot)
+{
+    return ps_peers_linked(p, slot) && link_queued(p->peer[slot].link) >= FULL_BYTES;
 }
 
 uint32_t ps_peers_stuck(struct ps_peers *p, uint32_t needed, uint32_t *ms)

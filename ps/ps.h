@@ -156,6 +156,8 @@ struct ps_peers_config {
     void (*opened)(void *arg, uint8_t slot);
     void (*message)(void *arg, uint8_t slot, uint32_t instance, enum msg_type type, void *m,
                     const uint8_t *payload, size_t payload_size);
+    /* the link to that slot is no longer ps_peers_full; or NULL */
+    void (*drained)(void *arg, uint8_t slot);
     /* link_silence says why. Once until a link to that process opens again. */
     void (*silent)(void *arg, struct process_id to, const struct link *link);
     void *arg;
@@ -176,6 +178,8 @@ bool ps_peers_linked(const struct ps_peers *p, uint8_t slot);
 /* bytes, over the present link */
 uint64_t ps_peers_received(const struct ps_peers *p, uint8_t slot);
 size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot); /* bytes on their way to it */
+/* Enough waits for that link to keep it busy: a sender that has more waits for `drained`. */
+bool ps_peers_full(const struct ps_peers *p, uint8_t slot);
 /* Asked each second or so: those of the slots `needed` that nothing has passed to or from for some
  * seconds, though something waits; *ms: for how long. */
 uint32_t ps_peers_stuck(struct ps_peers *p, uint32_t needed, uint32_t *ms);

@@ -1,0 +1,43 @@
+/* Outbox and inbox of an own-loop rank: the memory of its own tensors, how much of each block is
+ * used, and the sparse payloads (base/sparse.h) made from them and stored into them. No lock and no
+ * link inside. Blocks are counted in the layout. */
+#ifndef VIADUCT_CLIENT_BOXES_H
+#define VIADUCT_CLIENT_BOXES_H
+
+#include "base/sparse.h"
+#include "net/net.h"
+
+#define PARCEL_BLOCKS_MAX 256 /* present ones */
+#define PARCEL_ELEMS_MAX ((size_t)4 * BLOCK_ELEMS)
+
+/* The payload of one message. Its pieces point into itself and into the outbox. */
+struct parcel {
+    uint32_t block_count; /* that it spans */
+    unsigned pieces;
+    struct bytes piece[1 + PARCEL_BLOCKS_MAX];
+    uint8_t table[sizeof(uint32_t) * (1 + 2 * PARCEL_BLOCKS_MAX)];
+    uint8_t encoded[PARCEL_ELEMS_MAX * sizeof(float)];
+};
+
+struct boxes;
+/* For tensors [first, first + count) of a layout that outlives them. */
+int boxes_open(const struct layout *layout, uint32_t first, uint32_t count, struct boxes **out,
+               struct err *err);
+void boxes_close(struct boxes *b);
+void boxes_blocks(const struct boxes *b, uint32_t *first, uint32_t *count);
+/* NULL: not an own tensor */
+float *boxes_outbox(const struct boxes *b, uint32_t tensor);
+float *boxes_inbox(const struct boxes *b, uint32_t tensor);
+
+/* A new contribution, with all blocks absent. raw: none of it is encoded. */
+void boxes_begin(struct boxes *b, bool raw);
+int boxes_use(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err);
+/* The leading own blocks of `range` that fit into one message; at least one, if it has any. */
+void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out);
+
+/* A sum of own blocks. False: not a sound payload; nothing has changed. */
+bool boxes_store(struct boxes *b, uint32_t first, uint32_t count, const uint8_t *payload,
+                 size_t size);
+uint64_t boxes_received(const struct boxes *b, uint32_t tensor);
+
+#endif

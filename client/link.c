@@ -1,0 +1,306 @@
+/* The calls of an own-loop rank. Each rank is on its own: its lane is its site. */
+#include <math.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "client/declare.h"
+#include "client/link_private.h"
+#include "launch/launch.h"
+
+/* For STOP after a failure. The coordinator first waits for checkpoints, for a bounded time. */
+#define FAIL_PATIENCE_MS 900000
+
+static int result(int rc, const struct err *err, struct viaduct_error *error)
+{
+    return rc < 0 ? client_error(error, err) : rc;
+}
+
+/* Locked. Why a wait has ended without what it waited for. */
+static int interrupted(struct viaduct_link *l, struct err *err)
+{
+    if (l->is->end.code < 0)
+        return *err = l->is->end, err->code;
+    if (l->left)
+        return err_set(err, ERR_USAGE, "this rank has left the run");
+    if (!l->finished)
+        membership_say_finished(l->member, l->is->stop_why == STOP_FINISHED);
+    l->finished = true;
+    return VIADUCT_LINK_STOPPED + l->is->stop_why;
+}
+
+static bool goes_on(const struct viaduct_link *l)
+{
+    return membership_goes_on(l->member) && !l->left;
+}
+
+/* ---- joining and leaving ---- */
+static int declare(struct viaduct_link *l, const struct viaduct_link_tensor *from, uint32_t count,
+                   struct err *err)
+{
+    struct viaduct_tensor *tensor = calloc(MAX(count, 1u), sizeof *tensor);
+    if (!tensor)
+        return err_set(err, ERR_NO_MEMORY, "no memory for %u tensors", count);
+    for (uint32_t i = 0; i < count; i++)
+        tensor[i] = (struct viaduct_tensor){.name = from[i].name,
+                                            .dim_count = 1,
+                                            .dims = {from[i].elems},
+                                            .flags = from[i].exact ? VIADUCT_STATE : 0};
+    struct viaduct_config config = {.tensor = tensor, .tensor_count = count};
+    int rc = config_declare(&config, &l->declaration, err);
+    free(tensor);
+    TRY(rc);
+    uint32_t blocks = l->declaration.layout.block_count;
+    l->held = calloc(blocks, sizeof *l->held);
+    return l->held ? 0 : err_set(err, ERR_NO_MEMORY, "no memory for %u blocks", blocks);
+}
+
+static int join(struct viaduct_link *l, struct viaduct_link_place *place, struct err *err)
+{
+    const char *transport = launch_variables_read().transport;
+    /* The coordinator decides when the run ends. But mpirun ends its ranks by SIGTERM. */
+    if (!transport || strcmp(transport, "mpi") != 0)
+        process_outlive_signals();
+    TRY(membership_open((struct membership_place){.rank = -1, .incarnation = -1}, &l->member, err));
+    l->is = membership_standing(l->member);
+    struct membership_offer offer = {&l->declaration, true, &link_membership_ops, l};
+    int rc = membership_join(l->member, offer, err);
+    membership_lock(l->member);
+    while (rc == 0 && goes_on(l) && l->generation == 0)
+        membership_wait(l->member);
+    if (!goes_on(l))
+        rc = interrupted(l, err);
+    *place = (struct viaduct_link_place){.site = l->is->who.site, .generation = l->generation};
+    snprintf(place->job, sizeof place->job, "%s", l->is->run.job);
+    membership_unlock(l->member);
+    return rc;
+}
+
+int viaduct_link_open(const struct viaduct_link_tensor *tensor, uint32_t tensor_count,
+                      uint32_t own_first, uint32_t own_count, struct viaduct_link **out,
+                      struct viaduct_link_place *place, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct viaduct_link *l = calloc(1, sizeof *l);
+    *out = NULL;
+    if (!l)
+        return result(err_set(&err, ERR_NO_MEMORY, "no memory to join a run"), &err, error);
+    int rc = declare(l, tensor, tensor_count, &err);
+    if (rc == 0)
+        rc = boxes_open(&l->declaration.layout, own_first, own_count, &l->boxes, &err);
+    if (rc == 0)
+        rc = join(l, place, &err);
+    if (rc == 0) {
+        *out = l;
+        return 0;
+    }
+    membership_leave(l->member, l->finished);
+    viaduct_link_free(l);
+    return result(rc, &err, error);
+}
+
+void viaduct_link_leave(struct viaduct_link *l)
+{
+    membership_lock(l->member);
+    bool finished = l->finished;
+    l->left = true;
+    membership_wake(l->member);
+    membership_unlock(l->member);
+    membership_leave(l->member, finished);
+    membership_lock(l->member);
+    membership_stop(l->member); /* no STOP can come any more */
+    membership_wake(l->member);
+    membership_unlock(l->member);
+}
+
+void viaduct_link_free(struct viaduct_link *l)
+{
+    membership_close(l->member);
+    boxes_close(l->boxes);
+    declaration_fini(&l->declaration);
+    free(l->held);
+    free(l);
+}
+
+/* ---- rounds ---- */
+float *viaduct_link_outbox(const struct viaduct_link *l, uint32_t tensor)
+{
+    return boxes_outbox(l->boxes, tensor);
+}
+
+float *viaduct_link_inbox(const struct viaduct_link *l, uint32_t tensor)
+{
+    return boxes_inbox(l->boxes, tensor);
+}
+
+uint64_t viaduct_link_received(const struct viaduct_link *l, uint32_t tensor)
+{
+    return boxes_received(l->boxes, tensor);
+}
+
+static bool has_version(const struct viaduct_link *l)
+{
+    return rank_level(&l->core) && !rank_other_lanes(&l->core);
+}
+
+/* Locked. One version, from the core's target on. */
+static int take_version(struct viaduct_link *l, struct err *err)
+{
+    if (!goes_on(l))
+        return interrupted(l, err);
+    rank_wait(&l->core);
+    loop_post(l->is->loop, link_go_on, l); /* if not now, then at a tick */
+    while (goes_on(l) && !has_version(l))
+        membership_wait(l->member);
+    if (l->is->end.code < 0 || !has_version(l))
+        return interrupted(l, err);
+    rank_vote(&l->core, false);
+    rank_compute(&l->core);
+    l->version = l->core.target;
+    return 0;
+}
+
+int viaduct_link_wait(struct viaduct_link *l, uint64_t at_least, uint64_t *version,
+                      struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    membership_lock(l->member);
+    /* A contribution is offered until its round is over, however far the caller looks. */
+    bool given = l->core.contributed;
+    int rc = given ? take_version(l, &err) : 0;
+    if (rc == 0 && (!given || l->version < at_least)) {
+        rank_seek(&l->core, at_least);
+        rc = take_version(l, &err);
+    }
+    *version = l->version;
+    membership_unlock(l->member);
+    return result(rc, &err, error);
+}
+
+static int take_totals(const struct viaduct_link_totals *from, struct totals *out, struct err *err)
+{
+    if (!(from->weight >= 0) || isinf(from->weight))
+        return err_set(err, ERR_USAGE, "the loss has the weight %g", from->weight);
+    unsigned flags = OWN_PRESENT | (from->meets ? OWN_MEETS : 0) | (from->last ? OWN_LAST : 0);
+    *out = (struct totals){.loss_sum = from->loss_sum,
+                           .samples = from->samples,
+                           .weight = from->weight,
+                           .lr = isfinite(from->lr) ? from->lr : 0,
+                           .own = {from->step, from->pass, (uint8_t)flags}};
+    return 0;
+}
+
+static int give(struct viaduct_link *l, uint64_t round, const struct viaduct_link_used *used,
+                uint32_t used_count, const struct viaduct_link_totals *totals, bool raw,
+                struct err *err)
+{
+    if (!goes_on(l) || round < l->version) /* the next wait says what has happened */
+        return 0;
+    if (l->core.contributed)
+        return err_set(err, ERR_USAGE, "round %llu: wait for the sum of round %llu first",
+                       (unsigned long long)round, (unsigned long long)l->core.target - 1);
+    if (round >= l->is->plan.rounds)
+        return err_set(err, ERR_USAGE, "a run has no round %llu", (unsigned long long)round);
+    TRY(take_totals(totals, &l->totals, err));
+    boxes_begin(l->boxes, raw);
+    for (uint32_t i = 0; i < used_count; i++)
+        TRY(boxes_use(l->boxes, used[i].tensor, used[i].elems, err));
+    rank_give(&l->core, round);
+    loop_post(l->is->loop, link_go_on, l); /* if not now, then at the next tick */
+    return 0;
+}
+
+int viaduct_link_give(struct viaduct_link *l, uint64_t round, const struct viaduct_link_used *used,
+                      uint32_t used_count, const struct viaduct_link_totals *totals, bool raw,
+                      struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    failpoint(FAIL_WORKER_REDUCE);
+    membership_lock(l->member);
+    int rc = give(l, round, used, used_count, totals, raw, &err);
+    membership_unlock(l->member);
+    return result(rc, &err, error);
+}
+
+/* ---- checkpoints and the end ---- */
+static bool has_order(const struct viaduct_link *l)
+{
+    return l->keep.generation == l->generation && !l->keep_taken;
+}
+
+bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, uint64_t *step)
+{
+    membership_lock(l->member);
+    while (goes_on(l) && !has_order(l))
+        membership_wait(l->member);
+    bool ordered = goes_on(l);
+    l->keep_taken = true;
+    *version = l->keep.version;
+    *step = l->keep.step;
+    membership_unlock(l->member);
+    return ordered;
+}
+
+int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final, const char *why_not,
+                       struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct msg_saved m = {.site = l->is->who.site, .step = step, .final = final, .ok = !*why_not};
+    letter_text(m.text, why_not);
+    membership_lock(l->member);
+    m.generation = l->generation;
+    int rc = membership_letter(l->member, MSG_SAVED, &m, &err);
+    membership_unlock(l->member);
+    return result(rc, &err, error);
+}
+
+int viaduct_link_finish(struct viaduct_link *l, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    int rc = 0;
+    membership_lock(l->member);
+    while (goes_on(l) && !l->acknowledged)
+        membership_wait(l->member);
+    if (!l->acknowledged) {
+        rc = interrupted(l, &err);
+    } else if (!l->finished) {
+        l->finished = true;
+        membership_say_finished(l->member, true);
+    }
+    membership_unlock(l->member);
+    /* Enough other sites have saved the last step. */
+    return rc == VIADUCT_LINK_STOPPED + STOP_FINISHED ? 0 : result(rc, &err, error);
+}
+
+void viaduct_link_fail(struct viaduct_link *l, int code, const char *text)
+{
+    membership_lock(l->member);
+    membership_fail(l->member, code, l->totals.own.step, text, FAIL_PATIENCE_MS);
+    membership_unlock(l->member);
+}
+
+/* ---- beside the protocol ---- */
+int viaduct_link_value(struct viaduct_link *l, const char *name, double value, uint64_t step,
+                       struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    membership_lock(l->member);
+    int rc = membership_value(l->member, name, step, value, true, &err);
+    membership_unlock(l->member);
+    return result(rc, &err, error);
+}
+
+int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step, const char *text,
+                        struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    membership_lock(l->member);
+    int rc = membership_notice(l->member, kind, step, text, &err);
+    membership_unlock(l->member);
+    return result(rc, &err, error);
+}
+
+void viaduct_link_progress(struct viaduct_link *l)
+{
+    membership_progress(l->member);
+}

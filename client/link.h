@@ -1,0 +1,70 @@
+/* The rank of an own-loop run, as python/viaduct/loop/link.py calls it; that file describes the
+ * calls. The library exports them for the Python package of its own version only. They are no part
+ * of the promise of viaduct.h, whose codes they return. */
+#ifndef VIADUCT_CLIENT_LINK_H
+#define VIADUCT_CLIENT_LINK_H
+
+#include "client/viaduct.h"
+
+/* Not an error: the run ends. The code is this plus the enum stop_why. */
+#define VIADUCT_LINK_STOPPED 1
+
+struct viaduct_link;
+
+struct viaduct_link_tensor {
+    const char *name;
+    uint64_t elems;
+    bool exact;
+};
+
+struct viaduct_link_place {
+    char job[40];
+    uint32_t site, generation;
+};
+
+struct viaduct_link_totals {
+    uint64_t step, samples;
+    double loss_sum, weight;
+    float lr;
+    uint32_t pass;
+    bool meets, last;
+};
+
+struct viaduct_link_used {
+    uint64_t tensor, elems;
+};
+
+/* The rank gives and takes tensors [own_first, own_first + own_count). */
+VIADUCT_API int viaduct_link_open(const struct viaduct_link_tensor *tensor, uint32_t tensor_count,
+                                  uint32_t own_first, uint32_t own_count, struct viaduct_link **out,
+                                  struct viaduct_link_place *place, struct viaduct_error *error);
+/* NULL, and 0: not an own tensor. */
+VIADUCT_API float *viaduct_link_outbox(const struct viaduct_link *l, uint32_t tensor);
+VIADUCT_API float *viaduct_link_inbox(const struct viaduct_link *l, uint32_t tensor);
+VIADUCT_API uint64_t viaduct_link_received(const struct viaduct_link *l, uint32_t tensor);
+
+/* These two, and the three above, come from one thread at a time. */
+VIADUCT_API int viaduct_link_wait(struct viaduct_link *l, uint64_t at_least, uint64_t *version,
+                                  struct viaduct_error *error);
+VIADUCT_API int viaduct_link_give(struct viaduct_link *l, uint64_t round,
+                                  const struct viaduct_link_used *used, uint32_t used_count,
+                                  const struct viaduct_link_totals *totals, bool raw,
+                                  struct viaduct_error *error);
+
+/* False: the link has ended. */
+VIADUCT_API bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, uint64_t *step);
+VIADUCT_API int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final,
+                                   const char *why_not, struct viaduct_error *error);
+VIADUCT_API int viaduct_link_finish(struct viaduct_link *l, struct viaduct_error *error);
+VIADUCT_API int viaduct_link_value(struct viaduct_link *l, const char *name, double value,
+                                   uint64_t step, struct viaduct_error *error);
+VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
+                                    const char *text, struct viaduct_error *error);
+VIADUCT_API void viaduct_link_progress(struct viaduct_link *l);
+VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char *text);
+
+/* Calls that wait in other threads return. When they have, viaduct_link_free may follow. */
+VIADUCT_API void viaduct_link_leave(struct viaduct_link *l);
+VIADUCT_API void viaduct_link_free(struct viaduct_link *l);
+
+#endif
