@@ -220,6 +220,22 @@ static int place_files(const char *given, struct torch_files *f, struct err *err
     return 0;
 }
 
+/* Only the earlier interface has these calls, and it never calls average(). */
+static bool uses_earlier_interface(const char *script)
+{
+    struct err none = ERR_INIT;
+    void *text;
+    size_t size;
+    if (fs_read_file(&fs_real, script, WORKER_PACK_BYTES, &text, &size, &none) < 0)
+        return false;
+    bool earlier = (strstr(text, "viaduct.join(") || strstr(text, "import join") ||
+                    strstr(text, "viaduct.TrainerCallback") ||
+                    strstr(text, "viaduct import TrainerCallback")) &&
+                   !strstr(text, ".average(");
+    free(text);
+    return earlier;
+}
+
 static int init_torch(const struct args *a, struct job_init *what, struct err *err)
 {
     static const char *const of_others[] = {"--family", "--data", "--out"};
@@ -235,6 +251,7 @@ static int init_torch(const struct args *a, struct job_init *what, struct err *e
     TRY(place_files(a->positional_count ? a->positional[0] : ".", &f, err));
     what->name = f.name;
     what->script = f.file;
+    what->own_loop = !uses_earlier_interface(f.script);
     TRY(make(what, &text, &size, err));
     bool own = access(f.script, F_OK) == 0;
     int rc = own ? 0 : write_new(f.script, init_script, strlen(init_script), "folder", err);
@@ -246,7 +263,12 @@ static int init_torch(const struct args *a, struct job_init *what, struct err *e
                 "wrote %s for your %s, which must call viaduct.join (see docs/manual/pytorch.md); "
                 "train with: viaduct run %s\n",
                 f.spec, f.script, f.spec);
-    else if (rc == 0)
+    if (rc == 0 && !what->own_loop)
+        fprintf(stderr,
+                "%s seems to use the earlier interface, without run.average(); if it does "
+                "not, replace `train` in the spec with `parallel: script`\n",
+                f.script);
+    if (rc == 0 && !own)
         fprintf(stderr, "wrote %s and %s; train with: viaduct run %s\n", f.spec, f.script, f.spec);
     return rc;
 }

@@ -116,8 +116,11 @@ static bool must_stay(const char *path)
 }
 
 /* The resolved text has `sync` only where it says something. */
-static void pace_text(struct pace p, char out[80])
+static void pace_text(const struct job_spec *spec, char out[80])
 {
+    struct pace p = job_pace(spec);
+    if (spec->own_loop && spec->between.mode == BETWEEN_LOCAL)
+        p = (struct pace){.every = spec->between.every, .growth = spec->between.growth};
     if (pace_is_local(p))
         snprintf(out, 80, "{mode: local, every: %u, growth: %u%s}", p.every, p.growth,
                  p.span_epochs ? ", span_epochs: true" : "");
@@ -128,13 +131,13 @@ static void pace_text(struct pace p, char out[80])
 struct resume {
     FILE *kept, *changed;
     unsigned kept_count, changed_count;
-    bool lanes_follow_ranks; /* the spec does not say how many there are */
+    const char *follows_ranks; /* a key that changes with the number of ranks, or "" */
 };
 
 static void on_resume(void *arg, const char *path, const char *was, const char *is)
 {
     struct resume *r = arg;
-    if (must_stay(path) && !(r->lanes_follow_ranks && strcmp(path, "train.lanes") == 0))
+    if (must_stay(path) && strcmp(path, r->follows_ranks) != 0)
         fprintf(r->kept, "%s%s was %.100s and is %.100s now", r->kept_count++ ? ", " : "", path,
                 was, is);
     else
@@ -146,13 +149,22 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
 {
     char *kept;
     size_t size, changed_size;
+    *changes = NULL;
+    if (was->spec.own_loop != now->spec.own_loop)
+        return err_set(err, ERR_USAGE,
+                       "the run began %s `parallel: script`, and the checkpoints of one interface "
+                       "do not load into the other; resume it as it was, or start the changed run "
+                       "in another --dir",
+                       was->spec.own_loop ? "with" : "without");
     struct resume r = {.kept = open_memstream(&kept, &size),
                        .changed = open_memstream(changes, &changed_size),
-                       .lanes_follow_ranks = now->lanes_follow_ranks};
+                       .follows_ranks = now->spec.own_loop        ? "train.batch"
+                                        : now->lanes_follow_ranks ? "train.lanes"
+                                                                  : ""};
     CHECK(r.kept && r.changed);
     char before[80], after[80];
-    pace_text(job_pace(&was->spec), before);
-    pace_text(job_pace(&now->spec), after);
+    pace_text(&was->spec, before);
+    pace_text(&now->spec, after);
     if (strcmp(before, after) != 0)
         fprintf(r.kept, "%ssync.between was %s and is %s now", r.kept_count++ ? ", " : "", before,
                 after);
@@ -196,8 +208,9 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
     struct err found = ERR_INIT;
     struct joining j = {
         .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
-                "worker.program", "worker.folder", "coordinator", ranks, gpus,
-                here->lanes_follow_ranks ? "train.lanes" : NULL},
+                "worker.program", "worker.folder", "coordinator", gpus,
+                /* in an own-loop run, all sites number their ranks by the spec */
+                run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
         .err = &found};
     TRY(compare_jobs(&(struct comparison){on_joining, &j}, run, here, err));
     if (found.code)

@@ -330,6 +330,16 @@ static void check_sites(struct job *job, const struct tree *root)
                    s->checkpoint_replicas, s->site_count, line_of(job, list));
 }
 
+static void check_servers(struct job *job, const struct tree *root)
+{
+    uint32_t servers = 0;
+    for (uint32_t i = 0; i < job->spec.site_count; i++)
+        servers += job->spec.sites[i].ps_shards;
+    if (servers > SERVERS_MAX)
+        problem_at(job, tree_at(root, "sites"), "sites", "reduce sites[].ps_shards",
+                   "%u parameter servers over all sites; the maximum is %u", servers, SERVERS_MAX);
+}
+
 static void check_residency(struct job *job, const struct tree *root)
 {
     const struct tree *list = tree_at(root, "data.residency");
@@ -562,6 +572,8 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_between(job, root);
     read_own_loop(job, root);
     check_sites(job, root);
+    if (check_files) /* the stored spec of an earlier release may have more, and must still load */
+        check_servers(job, root);
     check_nodes(job, root);
     read_slurm(job, tree_at(root, "sites"));
     check_residency(job, root);

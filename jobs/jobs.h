@@ -18,7 +18,8 @@
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4
 #define MODEL_CHANNELS_MAX 8
-#define RANKS_MAX 64 /* per site, this version; nodes are not more */
+#define RANKS_MAX 64   /* per site, this version; nodes are not more */
+#define SERVERS_MAX 32 /* ps_shards of all sites together */
 #define NODE_GPUS_MAX 16
 #define GPUS_AUTO UINT32_MAX    /* `gpus: auto`: the GPUs that a node has, possibly none */
 #define WAIT_FOREVER UINT32_MAX /* `sync.between.wait: forever` */
@@ -265,6 +266,7 @@ void job_schema_print(FILE *out);
 /* A short spec, commented, for `viaduct init`. */
 struct job_init {
     const char *script; /* a file beside the spec; NULL: a model of ours, with all that follows */
+    bool own_loop;      /* of the script; false: it uses the earlier interface */
     const char *name, *family;
     const char *train[2], *eval[2]; /* images, labels; eval[0] NULL: no held-out set */
     unsigned classes, channels, height, width, sites, ranks; /* ranks: of each site */

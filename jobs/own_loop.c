@@ -23,6 +23,35 @@ static const struct {
      "remove it; prune in the script, for example with torch.nn.utils.prune"},
 };
 
+/* launch/torchrun.c sets these. */
+static const char *const torchrun_variables[] = {"RANK",
+                                                 "LOCAL_RANK",
+                                                 "ROLE_RANK",
+                                                 "WORLD_SIZE",
+                                                 "LOCAL_WORLD_SIZE",
+                                                 "ROLE_WORLD_SIZE",
+                                                 "GROUP_RANK",
+                                                 "GROUP_WORLD_SIZE",
+                                                 "ROLE_NAME",
+                                                 "MASTER_ADDR",
+                                                 "MASTER_PORT",
+                                                 "TORCHELASTIC_RUN_ID",
+                                                 "TORCHELASTIC_RESTART_COUNT",
+                                                 "TORCHELASTIC_MAX_RESTARTS",
+                                                 "TORCHELASTIC_USE_AGENT_STORE"};
+
+static void check_variables(struct job *job, const struct tree *env, const char *where)
+{
+    for (unsigned i = 0; i < ARRAY_LEN(torchrun_variables); i++) {
+        const char *name = torchrun_variables[i];
+        if (tree_at(env, name))
+            problem_at(job, tree_at(env, name), job_text(job, "worker.env.%s", name), "remove it",
+                       "with `parallel: script` (%s) Viaduct sets %s for each rank, as torchrun "
+                       "does",
+                       where, name);
+    }
+}
+
 static void read_wait(struct job *job, const struct tree *wait)
 {
     struct job_spec *s = &job->spec;
@@ -40,7 +69,7 @@ static void read_servers(struct job *job, const struct tree *root, const char *w
     if (s->site_count != 1 || s->sites[0].ps_shards)
         return;
     const struct tree *shards =
-        list && list->kind == TREE_LIST ? tree_at(list->item[0], "ps_shards") : NULL;
+        list && list->kind == TREE_LIST && list->count ? tree_at(list->item[0], "ps_shards") : NULL;
     if (shards)
         problem_at(job, shards, "sites[0].ps_shards", "remove it, or set it to 1 or more",
                    "with `parallel: script` (%s) a single site needs a parameter server too",
@@ -77,6 +106,7 @@ void read_own_loop(struct job *job, const struct tree *root)
         s->epochs = 0;
     s->lanes = s->site_count;
     job->lanes_follow_ranks = false;
+    check_variables(job, tree_at(root, "worker.env"), where);
     read_wait(job, wait);
     read_servers(job, root, where);
 }

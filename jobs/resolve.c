@@ -414,6 +414,14 @@ double job_prune_lr(const struct job_optim *o, uint64_t step, uint64_t total_ste
 /* ---- resume ---- */
 int job_resume_trained(const struct job_spec *spec, const struct job_trained *t, struct err *err)
 {
+    if (spec->own_loop)
+        return spec->steps && spec->steps < t->round
+                   ? err_set(err, ERR_USAGE,
+                             "the run has trained %llu steps already, the spec asks for %llu: "
+                             "resume it with train.steps=%llu or more",
+                             (unsigned long long)t->round, (unsigned long long)spec->steps,
+                             (unsigned long long)t->round)
+                   : 0;
     struct ledger ledger = job_ledger(spec, t->samples);
     if (!pace_is_local(t->pace))
         ledger.uneven_epochs = ledger_uneven_epochs(ledger, t->round, t->position);

@@ -4,6 +4,8 @@
 #include "base/base.h"
 #include "plan/plan_private.h"
 
+_Static_assert(SERVERS_MAX == SLOTS_LIMIT, "a spec has no more servers than a view has slots");
+
 static void place_slots(const struct job_spec *spec, struct placement *p)
 {
     unsigned slots = 0, homes = 0, primaries = 0;

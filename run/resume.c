@@ -194,6 +194,14 @@ static bool report_is_of(const char *dir, const struct job *job)
     return !*told || strcmp(told, hex) == 0;
 }
 
+static bool same_arguments(const struct job_worker *a, const struct job_worker *b)
+{
+    bool same = a->arg_count == b->arg_count;
+    for (uint32_t i = 0; same && i < a->arg_count; i++)
+        same = strcmp(a->args[i], b->args[i]) == 0;
+    return same;
+}
+
 int rundirs_completed(const char *dir, const struct job *job, bool *completed, struct err *err)
 {
     char status[32];
@@ -209,6 +217,9 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     bool same = old->spec.epochs == job->spec.epochs && old->spec.steps == job->spec.steps &&
                 old->spec.prune.sparsity == job->spec.prune.sparsity &&
                 old->spec.prune.epochs == job->spec.prune.epochs;
+    /* the length of an own loop is usually one of the script's arguments */
+    if (rc == 0 && job->spec.own_loop)
+        same = same && same_arguments(&old->spec.worker, &job->spec.worker);
     *completed = rc == 0 && same && report_is_of(dir, old);
     job_fini(old);
     free(old);

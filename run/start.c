@@ -201,6 +201,16 @@ static void check_registry(const struct job_spec *spec)
                 why.text);
 }
 
+static int tell_completed(const struct supervisor *s, int *code)
+{
+    if (s->job.spec.own_loop)
+        fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
+                        "resume with its new length: train.steps=N or train.epochs=N\n");
+    supervisor_print_report(s->dir_name);
+    *code = 0;
+    return 0;
+}
+
 /* *code: of a run that needs no supervision, or -1. */
 static int prepare(struct supervisor *s, const struct run_request *q, int *code, struct err *err)
 {
@@ -216,22 +226,16 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(run_use_worker(&s->job.spec, q->worker, err));
     if (resume)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
-    if (completed) {
-        supervisor_print_report(dir);
-        *code = 0;
-        return 0;
-    }
+    if (completed)
+        return tell_completed(s, code);
     TRY(check_gpus(&s->job.spec, err));
     TRY(rundirs_open(&s->dir, dir, &s->job, resume, err));
     s->opened = true;
     /* the lock may have been waited for while another `run` completed it */
     if (resume)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
-    if (completed) {
-        supervisor_print_report(dir);
-        *code = 0;
-        return 0;
-    }
+    if (completed)
+        return tell_completed(s, code);
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
     TRY(keep_words(s, q, err));

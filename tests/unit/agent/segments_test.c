@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "agent/segments.h"
+#include "jobs/jobs.h"
 
 static void name_of(char out[160], const char *job, const char *rest)
 {
@@ -67,8 +68,34 @@ static void test_only_that_launch_ends(void **state)
         assert_true(take(job, others[i]));
 }
 
+static bool none_lives(void *arg, uint32_t incarnation)
+{
+    (void)arg, (void)incarnation;
+    return false;
+}
+
+static void test_seals_go_only_with_their_site(void **state)
+{
+    (void)state;
+    static const struct job_spec spec = {.site_count = 2,
+                                         .sites = {{.name = "a"}, {.name = "a-seal"}}};
+    char job[40];
+    snprintf(job, sizeof job, "segtest%d", (int)getpid());
+    make(job, "a-seal-0-1");
+    segments_sweep(job, "a", -1, none_lives, NULL);
+    segments_end_run(job, "a", 0, 2);
+    segments_end_seals(job, &spec, 1);
+    assert_true(take(job, "a-seal-0-1"));
+    make(job, "a-seal-0-1");
+    make(job, "a-seal-seal-0-1");
+    segments_end_seals(job, &spec, 0);
+    assert_false(take(job, "a-seal-0-1"));
+    assert_true(take(job, "a-seal-seal-0-1"));
+}
+
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(test_only_that_launch_ends)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(test_only_that_launch_ends),
+                                       cmocka_unit_test(test_seals_go_only_with_their_site)};
     return cmocka_run_group_tests_name("segments", tests, NULL, NULL);
 }

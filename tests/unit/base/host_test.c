@@ -177,6 +177,24 @@ static void segments_go_with_the_last_process(void **state)
     close(ready[1]);
 }
 
+static void kept_segments_outlive_all_processes(void **state)
+{
+    struct run *r = *state;
+    char name[64];
+    struct shm_hold own = shm_hold(r->job, r->sockets);
+    snprintf(name, sizeof name, "/viaduct-%s-a-1-1", r->job);
+    assert_int_equal(close(shm_file(name, O_RDWR | O_CREAT)), 0);
+    shm_keep(&own, 600);
+    shm_let_go(&own);
+    shm_sweep();
+    assert_true(there(r));
+    own = shm_hold(r->job, r->sockets);
+    shm_keep(&own, 0);
+    shm_let_go(&own);
+    sweep_until_gone(r);
+    assert_false(there(r));
+}
+
 /* Another user can make a folder with the name of ours, and the mark of a run that is over. */
 static void a_sweep_spares_folders_that_are_not_private(void **state)
 {
@@ -281,6 +299,7 @@ int main(void)
         T(a_removed_folder_is_made_again),
         T(another_folder_is_recorded),
         T(segments_go_with_the_last_process),
+        T(kept_segments_outlive_all_processes),
         T(a_sweep_spares_folders_that_are_not_private),
         T(what_another_user_made_is_not_used),
         T(memory_is_reserved_and_freed_in_pieces),

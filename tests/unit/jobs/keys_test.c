@@ -23,6 +23,8 @@ static const char *const specs[] = {
     CNN "sync: {between: {mode: local}}\nsites: [{name: one}, {name: two}]\n",
     TRAINS("optimizer: {name: sgd, momentum: 0.5}") "worker: {program: train.py}\nsites: [{name: "
                                                     "one, ranks: 4}]\n",
+    "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
+    "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local}}\n",
 };
 
 static bool load(struct job *job, const char *text, const char *override)

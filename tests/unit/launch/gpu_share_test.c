@@ -122,6 +122,22 @@ static void test_a_script_sees_its_own_gpu_first(void **state)
     expect_variables(&g, "", "");
 }
 
+/* There a rank takes the GPU with the number LOCAL_RANK. */
+static void test_an_own_loop_sees_the_gpus_in_the_order_of_its_ranks(void **state)
+{
+    (void)state;
+    struct node_gpus g = {.script = true,
+                          .own_loop = true,
+                          .list.count = 4,
+                          .share = {.node_gpus = 4, .count = 4, .ranks = 2}};
+    expect_variables(&g, "cuda:1", "CUDA_VISIBLE_DEVICES=0,2,1,3");
+    g.share.ranks = 4;
+    g.share.ranks_before = 2;
+    expect_variables(&g, "cuda:1", "CUDA_VISIBLE_DEVICES=2,3,0,1");
+    g.share = (struct gpu_share){.node_gpus = 4, .first = 3, .count = 1, .ranks = 2};
+    expect_variables(&g, "cuda:0", "CUDA_VISIBLE_DEVICES=3");
+}
+
 static void test_advice_fits_the_program(void **state)
 {
     (void)state;
@@ -138,6 +154,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_ranks_spread_over_the_gpus),
+        cmocka_unit_test(test_an_own_loop_sees_the_gpus_in_the_order_of_its_ranks),
         cmocka_unit_test(test_local_sites_divide_their_host),
         cmocka_unit_test(test_ranks_get_the_nearest_cores_and_active_nic),
         cmocka_unit_test(test_binding_respects_the_allowed_cores),

@@ -167,11 +167,40 @@ static void every_rank_of_a_script_has_a_lane(void **state)
     job_fini(&job);
 }
 
+static void in_an_own_loop_a_lane_is_a_site(void **state)
+{
+    static const char text[] =
+        "viaduct: v1\nname: own\nworker: {program: train.py}\nparallel: script\n";
+    const char *overrides[] = {"sites=[{name: a, ranks: 64}, {name: b, via: join}, {name: c}]",
+                               "coordinator={listen: '0.0.0.0:7', address: 'here:7'}"};
+    struct job job;
+    struct placement c;
+    struct view v = {0};
+    struct lane_range lanes[SITES_LIMIT];
+    struct err e = ERR_INIT;
+    (void)state;
+    assert_ok(job_load_text(&job, "test.yaml", text, strlen(text), NULL, 0, false, &e));
+    placement_of(&job.spec, &c);
+    assert_true(c.plan.own && !c.plan.embedded && c.plan.slot_count == 1 && c.plan.lanes == 1);
+    job_fini(&job);
+    assert_ok(job_load_text(&job, "test.yaml", text, strlen(text), overrides, 2, false, &e));
+    placement_of(&job.spec, &c);
+    placement_view(&c, &v);
+    assert_int_equal(view_working_lanes(&v), 5);
+    for (uint64_t works = 0; works < 8; works++) {
+        placement_lanes(&c, &v, works, &(struct lane_cut){0}, lanes);
+        for (unsigned i = 0; i < 3; i++)
+            assert_int_equal(lane_mask(lanes[i]), works & 1u << i);
+    }
+    job_fini(&job);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(two_sites),
                                        cmocka_unit_test(embedded),
                                        cmocka_unit_test(uneven),
+                                       cmocka_unit_test(in_an_own_loop_a_lane_is_a_site),
                                        cmocka_unit_test(every_rank_of_a_script_has_a_lane),
                                        cmocka_unit_test(a_wide_site_leaves_a_lane_to_the_others),
                                        cmocka_unit_test(ranks_over_nodes)};
