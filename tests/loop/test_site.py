@@ -71,14 +71,19 @@ def check_data_places():
     def columns(mesh):
         return parallelize_module(nn.Linear(4, 8), mesh["tp"], ColwiseParallel())
 
+    def stage():
+        model = nn.Module()
+        model.add_module(f"layer{rank % 2}", nn.Linear(4, 4))
+        return model
+
     for model, mesh, place in (
             (columns(line), line, (0, 1)),
             (fully_shard(columns(line), mesh=line["dp"]), line, (0, 1)),
             (fully_shard(columns(grid), mesh=grid["dp"]), grid, (rank // 2, 2)),
-            (fully_shard(nn.Linear(4, 4), mesh=grid["dp"]), grid, (rank // 2, 2)),
-            (DistributedDataParallel(nn.Linear(4, 4), process_group=grid["dp"].get_group()), grid,
+            (fully_shard(stage(), mesh=grid["dp"]), grid, (rank // 2, 2)),
+            (DistributedDataParallel(stage(), process_group=grid["dp"].get_group()), grid,
              (rank // 2, 2)),
-            (nn.ModuleDict({str(rank % 2): nn.Linear(1, 1)}), grid, (rank // 2, 2))):
+            (stage(), grid, (rank // 2, 2))):
         with pytest.raises(ValueError, match="cannot tell which ranks.*data_mesh="):
             Site(model)
         site = Site(model, mesh["dp"])
@@ -88,6 +93,11 @@ def check_data_places():
                          (grid["dp"] if rank else line["tp"], "of the same size")):
         with pytest.raises(ValueError, match=words):
             Site(nn.Linear(1, 1), wrong)
+    # Stages that each count their layers from 0, and then true copies.
+    for model in nn.Linear(4, 4), fully_shard(nn.Linear(4, 4), mesh=grid["dp"]):
+        with pytest.raises(ValueError, match="ranks 0 and 1 have the same samples.*'bias'"):
+            Site(model, grid["dp"])
+    assert Site(DistributedDataParallel(nn.Linear(4, 4)), grid["dp"]).data_size == 2
     sharded = fully_shard(nn.Linear(4, 4), mesh=grid)
     sharded(torch.zeros(4))     # leaves whole copies
     assert Site(sharded).data_rank == rank and isinstance(sharded.weight, DTensor)

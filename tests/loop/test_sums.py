@@ -1,7 +1,9 @@
 """Sums on four gloo ranks, against full_tensor() and against one process with all samples."""
 import copy
 import functools
+import itertools
 import math
+import random
 import sys
 from pathlib import Path
 from unittest import mock
@@ -129,6 +131,7 @@ def check_mesh(kind, shared):
         assert sum((chunks[i] for i in range(len(run.sums.chunks))), []) == sum(
             (bits(run.parameters[name]) for name in sorted(weights)), [])
         for name, got in run.sums.deliver(run.box.__getitem__, weights, 1, {}).items():
+            assert boxes.box_of(got) == boxes.box_of(run.parameters[name])
             assert bits(got) == bits(weights[name])
         results = []
         model(samples.chunk(run.site.data_size)[run.site.data_rank]).square().mean().backward()
@@ -349,6 +352,13 @@ def check_alone(way):
     assert not run.sums._wires
 
 
+def test_a_chunk_is_scaled_in_fp32():
+    model = nn.ParameterDict({"w": torch.randn(100).bfloat16()})
+    run = Joined(model)
+    run.sums.collect(run.parameters, 0.3, run.box.__getitem__, ["w"])
+    assert bits(run.box[0]) == bits(model["w"].float() * 0.3)
+
+
 @pytest.mark.parametrize("way", ["average", "link"])
 def test_one_rank_only_scales(ranks, way):
     ranks(check_alone, way)
@@ -378,3 +388,17 @@ def test_long_names_are_shortened_and_stay_unique():
 
 def test_elements_that_nobody_holds_are_noticed():
     assert layout.cells_of((4,), [(0, boxes.Box((0,), (2,)))]) is None
+
+
+def test_messages_are_bounded_and_both_ends_agree(seed):
+    draw = random.Random(seed)
+    pieces = [layout.Piece(str(i), boxes.whole((draw.randint(1, 9), draw.randint(1, 70))),
+                           tuple(sorted(draw.sample(range(5), draw.randint(1, 5)))),
+                           draw.randrange(5)) for i in range(100)]
+    routes = [layout.route_of(pieces, rank, 5, 50) for rank in range(5)]
+    assert len({len(route.rounds) for route in routes}) == 1
+    for rounds in zip(*(route.rounds for route in routes)):
+        for owner, holder in itertools.permutations(range(5), 2):
+            assert rounds[owner].owned_elements[holder] == rounds[holder].held_elements[owner] <= 50
+            assert [(piece, at[holder]) for piece, at in rounds[owner].owned if holder in at] == [
+                (piece, at) for piece, at in rounds[holder].held if piece.owner == owner]

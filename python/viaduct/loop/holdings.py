@@ -74,11 +74,7 @@ class Holding:
     def new(self) -> torch.Tensor:
         """Like the parameter, as its .grad must be; not initialized."""
         p = self.parameter
-        mine = torch.empty_like(local(p), dtype=getattr(p, "grad_dtype", None) or p.dtype)
-        if not self._spread:
-            return mine
-        return type(p).from_local(mine, p.device_mesh, p.placements, run_check=False,
-                                  shape=p.shape, stride=p.stride())
+        return torch.empty_like(p, dtype=getattr(p, "grad_dtype", None) or p.dtype)
 
 
 def to_dense(value: torch.Tensor) -> torch.Tensor:

@@ -132,31 +132,31 @@ def cell_pieces(cells: Iterable[tuple[str, Cell]], ranks: int, most: int) -> Ite
 
 
 def route_of(pieces: Iterable[Piece], rank: int, ranks: int, most: int) -> Route:
-    """This rank's part in moving the pieces, which all ranks list alike. An owner takes at most
-    `most` elements in a round, so no message between two ranks is longer."""
+    """This rank's part in moving the pieces, which all ranks list alike. In a round, at most `most`
+    elements pass between a holder and an owner, and all such pairs work at once."""
     route = Route([], [])
-    turn, load = [0] * ranks, [0] * ranks
+    free: dict[tuple[int, int], tuple[int, int]] = {}   # owner, holder: round, elements in it
     for piece in pieces:
         owner = piece.owner
-        if piece.holders == (owner,):
+        others = [other for other in piece.holders if other != owner]
+        if not others:
             route.alone.extend([piece] if owner == rank else [])
             continue
-        holds = rank in piece.holders
+        turn, load = max(free.get((owner, other), (0, 0)) for other in others)
+        holds = rank in others
         for box in split(piece.box, most):
             elements = math.prod(box.count)
-            if load[owner] + elements > most:
-                turn[owner], load[owner] = turn[owner] + 1, 0
-            load[owner] += elements
-            if turn[owner] == len(route.rounds):
+            turn, load = (turn + 1, elements) if load + elements > most else (turn, load + elements)
+            if turn == len(route.rounds):
                 route.rounds.append(Round([], [], [0] * ranks, [0] * ranks))
-            now = route.rounds[turn[owner]]
+            now = route.rounds[turn]
             if owner == rank:
-                offsets = {other: now.owned_elements[other]
-                           for other in piece.holders if other != rank}
-                now.owned.append((piece._replace(box=box), offsets))
-                for other in offsets:
+                now.owned.append((piece._replace(box=box),
+                                  {other: now.owned_elements[other] for other in others}))
+                for other in others:
                     now.owned_elements[other] += elements
             elif holds:
                 now.held.append((piece._replace(box=box), now.held_elements[owner]))
                 now.held_elements[owner] += elements
+        free.update(((owner, other), (turn, load)) for other in others)
     return route

@@ -72,6 +72,16 @@ def ignored_by_ddp(model: torch.nn.Module) -> list[str]:
     return [name for name, p in named(model) if id(p) in ignored and not is_distributed(p)]
 
 
+def peers(model: torch.nn.Module) -> list[int]:
+    """The ranks with which this one shares a DTensor's mesh or DDP's group."""
+    meshes = {p.device_mesh for p in model.parameters() if is_distributed(p)}
+    found = {rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()}
+    for module in model.modules():
+        if isinstance(module, torch.nn.parallel.DistributedDataParallel):
+            found.update(torch.distributed.get_process_group_ranks(module.process_group))
+    return sorted(found)
+
+
 def sparse_weights(model: torch.nn.Module) -> list[torch.Tensor]:
     """The parameters whose gradients may be sparse."""
     return [module.weight for module in model.modules()

@@ -18,15 +18,18 @@ WIDE = (torch.float32, torch.float64)
 
 
 def _write(target: torch.Tensor, source: torch.Tensor | None, factor: float) -> None:
-    """The product is computed in at least fp32."""
+    """One of the two has at least fp32, and the product is computed in that."""
     if source is None:
         target.zero_()
     elif factor == 1:
         target.copy_(source)
-    elif source.dtype in WIDE and source.device == target.device:
+    elif source.device != target.device:
+        gpu = target.device if source.is_cpu else source.device
+        target.copy_(source.to(gpu).to(torch.promote_types(source.dtype, torch.float32)) * factor)
+    elif source.dtype in WIDE:
         torch.mul(source, factor, out=target)
     else:
-        target.copy_(source.to(torch.promote_types(source.dtype, torch.float32)) * factor)
+        target.copy_(source).mul_(factor)
 
 
 def _within(message: torch.Tensor, offset: int, piece: Piece) -> torch.Tensor:

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import atexit
-import hashlib
 import itertools
 import json
 import os
@@ -71,7 +70,8 @@ class Site:
             _start()
             self._started = dist.group.WORLD
         several = dist.is_available() and dist.is_initialized()
-        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if several else (0, 1)
+        self.rank: int = dist.get_rank() if several else 0
+        self.size: int = dist.get_world_size() if several else 1
         self.local_rank = int(os.environ.get("LOCAL_RANK", self.rank))
         self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", self.size))
         if self.size > 1:
@@ -81,14 +81,15 @@ class Site:
             self._group = dist.ProcessGroupGloo(store, self.rank, self.size, WAIT)
             atexit.register(self._exit)
         found = self.share(lambda: self._describe(data_mesh))
+        _check_ignored(found)
         self.data_rank, self.data_size = _data_place(found, self.rank)
 
     def _describe(self, data_mesh: Any) -> dict[str, Any]:
         models.reshard(self.model)
         models.check_model(self.model)
-        names = sorted(name for name, _ in models.named(self.model))
         return {"data": _place_in(data_mesh),
-                "names": hashlib.sha256("\n".join(names).encode()).hexdigest(),
+                "names": sorted(name for name, _ in models.named(self.model)),
+                "peers": models.peers(self.model),
                 "ignored": models.ignored_by_ddp(self.model),
                 "doubt": models.not_data_parallel(self.model, self.size) if self.size > 1 else ""}
 
@@ -135,7 +136,7 @@ class Site:
 
     def barrier(self) -> None:
         if self.size > 1:
-            self._all_gather(b"", 1)
+            self.collective("barrier", dist.BarrierOptions())
 
     def _widen(self, kind: str, length: int) -> None:
         """So that the next message of this length takes one collective. Equal on all ranks."""
@@ -195,18 +196,38 @@ def _place_in(data_mesh: Any) -> tuple[int, int] | None:
                      f"contain this rank; it is {data_mesh!r}.")
 
 
-def _data_place(found: list[dict[str, Any]], rank: int) -> tuple[int, int]:
-    """This rank's index among those with different samples, and their number."""
+def _check_ignored(found: list[dict[str, Any]]) -> None:
     for name, holders in Counter(name for each in found for name in each["ignored"]).items():
         if holders > 1:
             raise ValueError(f"DDP ignores '{name}', so it differs between the ranks, but it has "
                              "the same name on each and would be averaged. Give each rank's a name "
                              "of its own (an nn.ModuleDict keyed by the expert's number) or make "
                              "it a DTensor. If it is equal on all ranks, take it off DDP's list.")
+
+
+def _check_namesakes(found: list[dict[str, Any]]) -> None:
+    """Ranks with the same samples divide the model. Where PyTorch does not know of that, tensors of
+    one name are most likely different layers or slices, which must not be averaged."""
+    first: dict[tuple[int, str], int] = {}
+    for rank, each in enumerate(found):
+        peers = {rank, *each["peers"]}
+        for name in each["names"]:
+            other = first.setdefault((each["data"][0], name), rank)
+            if other not in peers:
+                raise ValueError(
+                    f"ranks {other} and {rank} have the same samples and both have '{name}', which "
+                    "would be treated as one tensor. Let pipeline stages keep the names of the "
+                    "whole model (an nn.ModuleDict does), with a name for each copy of a tied "
+                    "weight, and make slices DTensors. If these ranks do hold copies, as in "
+                    "context parallelism, apply DDP or fully_shard over them.")
+
+
+def _data_place(found: list[dict[str, Any]], rank: int) -> tuple[int, int]:
+    """This rank's index among those with different samples, and their number."""
     places = [each["data"] for each in found]
     if not any(places):
         doubt = next((each["doubt"] for each in found if each["doubt"]), "")
-        if not doubt and len({each["names"] for each in found}) > 1:
+        if not doubt and any(each["names"] != found[0]["names"] for each in found):
             doubt = "the ranks have parameters of different names"
         if doubt:
             raise ValueError(f"cannot tell which ranks have different samples: {doubt}. Say it: "
@@ -218,4 +239,5 @@ def _data_place(found: list[dict[str, Any]], rank: int) -> tuple[int, int]:
             (index, places[0][1]) for index in range(places[0][1])}:
         raise ValueError("each rank must give a data_mesh, and all of the same size; their "
                          f"(index, size) are {places}.")
+    _check_namesakes(found)
     return places[rank][0], places[rank][1]
