@@ -1,11 +1,13 @@
 """Viaduct: one PyTorch model, trained over several sites at once.
 
-    run = viaduct.join(model, optimizer, samples=len(data))
-    for x, y in run.loader(data, batch_size=8):
-        loss = loss_of(model(x), y)
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    run = viaduct.join(model, state={"optimizer": optimizer})
+    loader = run.loader(data, batch_size=32, shuffle=True)
+    for epoch in run.epochs(3):
+        for x, y in loader:
+            loss_of(model(x), y).backward()
+            run.average()
+            optimizer.step()
+            optimizer.zero_grad()
     run.leave()
 
 `viaduct run job.yaml` starts the script on every machine; `python train.py` runs it alone.
@@ -13,7 +15,7 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 from .errors import ViaductError
 from .spare_guard import release as _release_guard
@@ -22,11 +24,16 @@ if TYPE_CHECKING:
     import torch
 
     from .huggingface import TrainerCallback
+    from .loop.run import Run
 
 __version__ = "0.2.0"
-__all__ = ["TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
+__all__ = ["Run", "TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
 
-if os.environ.get("VIADUCT_RUN"):
+if os.environ.get("VIADUCT_LOOP"):
+    from .loop.seeds import seed_alike
+
+    seed_alike(int(os.environ.get("VIADUCT_SEED", 1)))
+elif os.environ.get("VIADUCT_RUN"):
     from .loader import seed_all
 
     # The ranks' scripts build the model before they join, and must all get the same first weights.
@@ -37,11 +44,24 @@ if os.environ.get("VIADUCT_LOOP"):
     _prepare_rendezvous()
 
 
+@overload
+def join(model: "torch.nn.Module", *, state: Optional[Mapping[str, Any]] = None,
+         data_mesh: Any = None, broadcast_buffers: Optional[bool] = None) -> "Run": ...
+@overload
 def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional[int] = None,
-         epochs: int = 1, **options: Any) -> Any:
+         epochs: int = 1, **options: Any) -> Any: ...
+def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
+         every: Optional[int] = None, epochs: int = 1, **options: Any) -> Any:
     """Enters the run that this process belongs to; started by hand, the script trains alone.
 
-    model        any nn.Module, also compiled; its parameters and buffers are trained in place
+    model              any nn.Module: bare, compiled, in DDP or FSDP2, or this rank's stage
+    state              by name, all else that a restart must restore: optimizers, schedules, other
+                       modules, anything with state_dict(), and dicts of the script's own values
+    data_mesh          with tensor or pipeline parallelism: the 1-D mesh over which samples differ
+    broadcast_buffers  whether all ranks take the first rank's buffers; by default, as DDP would
+
+    With `optimizer` and `samples`, the parameter servers run the optimizer instead:
+
     optimizer    torch.optim.AdamW, Adam or SGD; groups, rates and schedules stay the script's
     samples      length of the data set
     every        1: exact synchronous training. N: each lane makes up to N steps by itself, with
@@ -56,6 +76,16 @@ def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional
     state_bytes  room for the state of learning rate schedules, where 4096 are too few
     """
     _release_guard()
+    if optimizer is None and samples is None:
+        from .loop.joining import join as join_loop
+        if every is not None or epochs != 1:
+            raise TypeError("viaduct.join: every= and epochs= need optimizer and samples. Set "
+                            "sync.between.every in the spec, and loop with run.epochs(N).")
+        return join_loop(model, **options)
+    if optimizer is None or samples is None or os.environ.get("VIADUCT_LOOP"):
+        raise TypeError('viaduct.join: call join(model, state={"optimizer": optimizer}) with '
+                        "`parallel: script` in the spec, or join(model, optimizer, samples=N) "
+                        "without that key.")
     if every is not None:
         options["every"] = every
     phase = os.environ.get("VIADUCT_PHASE")
@@ -93,6 +123,9 @@ def mesh() -> Any:
 
 
 def __getattr__(name: str) -> Any:
+    if name == "Run":
+        from .loop.run import Run
+        return Run
     if name == "TrainerCallback":       # needs transformers
         from .huggingface import TrainerCallback
         return TrainerCallback

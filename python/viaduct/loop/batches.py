@@ -1,0 +1,154 @@
+"""Joins loaders to the steps. Inside run.epochs(), asking for a batch is what begins a step."""
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any, Optional
+
+import torch
+
+from .loader import Loader
+from .position import EPOCHS
+from .steps import Steps
+
+
+class Feeds:
+    """All sources of batches. The first that an epoch asks leads it: it makes the boundaries."""
+
+    def __init__(self, steps: Steps) -> None:
+        self.steps = steps
+        self._lead: Optional[object] = None
+        self._ended = False
+        self._batches = 0       # that the leads gave in this process
+        self._first_step: Optional[int] = None
+
+    def new_epoch(self) -> None:
+        """Any source may lead it."""
+        self._lead, self._ended = None, False
+
+    def opened(self, source: object) -> None:
+        """The script has begun a loop over a source."""
+        kind = self.steps.position.kind
+        if kind is None:
+            raise RuntimeError(
+                "the run's batches can be read only inside `for epoch in run.epochs(N)` or `for "
+                "step in run.steps(N)`, because a restart must find its place. To look at a batch "
+                "or to evaluate, use a torch.utils.data.DataLoader.")
+        if kind == EPOCHS and (self._ended or self._lead is source):
+            raise RuntimeError(
+                "an epoch of run.epochs() has one loop over the run's batches, and this is its "
+                "second. Evaluate with a torch.utils.data.DataLoader and run.mean(), or write the "
+                "loop with run.steps().")
+        if kind == EPOCHS and self._lead is None:
+            self._lead = source
+            self.steps.position.begin_body()
+
+    def settle(self, source: object) -> None:
+        """Before each batch."""
+        if source is self._lead and self.steps.position.goal:
+            self.steps.restore(arrived=True)
+
+    def boundary(self, source: object) -> None:
+        """A batch is about to be taken."""
+        if source is self._lead and self.steps.position.kind == EPOCHS:
+            if self.steps.averaged or self.steps.due:
+                self.steps.boundary()
+                if self._batches and self._first_step == self.steps.progress.step - 1:
+                    self._estimate(source)
+                if not self._batches:
+                    self._first_step = self.steps.progress.step
+            self._batches += 1
+
+    def _estimate(self, source: Any) -> None:
+        """The first step shows how many batches a step takes."""
+        with contextlib.suppress(TypeError):        # a stream has no length
+            self.steps.expect(-(-(self.steps.position.count or 0) * len(source) // self._batches))
+
+    def ended(self, source: object) -> None:
+        """A source has no more batches in this pass."""
+        if source is self._lead and self.steps.position.kind == EPOCHS:
+            self._ended = True
+            self.steps.end_round()
+
+    def own(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Of a loader that the script keeps itself. It is opened after its state is restored."""
+        steps, source = self.steps, object()
+        self.opened(source)
+        self.settle(source)
+        steps.progress.counted = False
+        name = next((key for key, value in steps.named.items() if value is batches), "")
+        iterator = _reopen(batches) if name in steps.open_batches else iter(batches)
+        steps.open_batches.add(name)
+        try:
+            while True:
+                self.boundary(source)
+                try:
+                    batch = next(iterator)
+                except StopIteration:
+                    break
+                if steps.weights.twins:
+                    steps.weights.twins.saw(batch)
+                yield batch
+        finally:
+            steps.open_batches.discard(name)
+        self.ended(source)
+
+
+def _reopen(batches: Iterable[Any]) -> Iterator[Any]:
+    """Without the random numbers that iter() draws: the sealed generators have given them."""
+    numpy = sys.modules.get("numpy")
+    kept = torch.get_rng_state(), random.getstate(), numpy and numpy.random.get_state()
+    iterator = iter(batches)
+    torch.set_rng_state(kept[0])
+    random.setstate(kept[1])
+    if numpy:
+        numpy.random.set_state(kept[2])
+    return iterator
+
+
+class _Host:
+    """The run, as one Loader sees it."""
+
+    def __init__(self, feeds: Feeds) -> None:
+        self._feeds, self._steps = feeds, feeds.steps
+        self.reader, self.seed = feeds.steps.team.reader, feeds.steps.settings.seed
+        self.loader: Any = None
+        self.samples = 0        # of the loader, before the batch under way
+
+    @property
+    def readers(self) -> list[str]:
+        return self._steps.team.readers
+
+    def settle(self) -> None:
+        self._feeds.settle(self.loader)
+
+    def boundary(self) -> None:
+        self._feeds.boundary(self.loader)
+        self.samples = self.loader.samples
+
+    def agree(self, value: Any) -> dict[str, Any]:
+        heard = self._steps.exchange("agree", {"value": value}, b"", {}, True)
+        return {reader: said.get("value") for reader, said in heard.readers.items()}
+
+    def notice(self, kind: str, text: str) -> None:
+        self._steps.notice(kind, text)
+
+
+class RunLoader(Loader):
+    """What run.loader returns."""
+
+    def __init__(self, feeds: Feeds, data: Any, **options: Any) -> None:
+        self._feeds, self._run_host = feeds, _Host(feeds)
+        self._run_host.loader = self
+        super().__init__(self._run_host, data, **options)
+
+    def __iter__(self) -> Iterator[Any]:
+        feeds = self._feeds
+        feeds.opened(self)
+        feeds.steps.weights.trust_samples()
+        for batch in super().__iter__():
+            feeds.steps.tally.add_samples(self.samples - self._run_host.samples)
+            yield batch
+        feeds.ended(self)

@@ -1,0 +1,140 @@
+"""The rounds between the sites, as a rank sees them. A committed round returns its stored sum.
+
+The layout has one note for each site, which rank 0 fills and reads, and then the chunks of sums.py.
+"""
+from __future__ import annotations
+
+import ctypes
+import json
+from collections.abc import Mapping, Sequence
+from typing import Callable, NamedTuple, Optional, TypeVar
+
+import torch
+
+from ..errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
+from . import notes
+from .journal import Journal
+from .link import Link, Stopped, Totals
+from .notes import Note
+from .settings import Settings
+from .site import Site
+
+NOTE_BYTES = 32 << 20       # besides buffers; only what a note uses takes memory
+T = TypeVar("T")
+Chunks = Callable[[int], torch.Tensor]
+
+
+class Sum(NamedTuple):
+    """Of one round. `chunk` is valid until the next exchange."""
+
+    notes: dict[str, Note]      # of the sites that took part, in the spec's order
+    chunk: Chunks
+
+
+def _memory(address: int, size_bytes: int) -> memoryview:
+    return memoryview((ctypes.c_char * size_bytes).from_address(address)).cast("B")
+
+
+def waiting(call: Callable[[], T]) -> T:
+    """Ends the script if the run ends during a call of the link."""
+    try:
+        return call()
+    except Stopped:
+        # Its clean-up runs, but not the code after its loop: that expects a trained model.
+        raise SystemExit(0) from None
+    except ViaductError as why:
+        if why.code == GANG_OVER:
+            exit_now(EXIT_AGAIN)
+        raise
+
+
+class Exchanges:
+    """Owns the link, the journal, and the number of the next round."""
+
+    def __init__(self, settings: Settings, site: Site, chunks: Sequence[tuple[str, int]],
+                 own: range, buffer_bytes: int) -> None:
+        self._site, self._names, self._chunks = site, settings.sites, chunks
+        first = len(self._names)
+        self._note_bytes = NOTE_BYTES + buffer_bytes
+        layout = [(f"note.{i}", self._note_bytes // 4, True) for i in range(first)]
+        layout += [(name, elements, False) for name, elements in chunks]
+        self._own = range(first + own.start if site.rank else 0, first + own.stop)
+        self.link = waiting(lambda: Link(layout, self._own))
+        self._views: dict[int, torch.Tensor] = {}
+        self.round = self.version = 0
+        self.needed_from = 0        # the newest seal does not contain this round
+
+    def begin(self, journal_prefix: str) -> set[int]:
+        """Collective. Finds the newest version, and returns the rounds that all ranks have kept."""
+        seen = [0, 1]
+        while min(seen) != max(seen):       # a sum from before a restart may commit meanwhile
+            self.version = waiting(lambda: self.link.wait(self.version))
+            seen = [int(said) for said in self._site.gather(b"%d" % self.version)]
+            self.version = max(seen)
+        self.journal = Journal(journal_prefix, self.link.generation)
+        kept = self._site.gather(json.dumps(sorted(self.journal.rounds)).encode())
+        self.round = self.version
+        return set.intersection(*(set(json.loads(rounds)) for rounds in kept))
+
+    def outbox(self, chunk: int) -> torch.Tensor:
+        """Where this rank puts its share of a chunk."""
+        return self._view(self.link.outbox(len(self._names) + chunk), chunk)
+
+    def _inbox(self, chunk: int) -> torch.Tensor:
+        return self._view(self.link.inbox(len(self._names) + chunk), chunk)
+
+    def _view(self, address: int, chunk: int) -> torch.Tensor:
+        if address not in self._views:
+            self._views[address] = torch.frombuffer(_memory(address, 4 * self._chunks[chunk][1]),
+                                                    dtype=torch.float32)
+        return self._views[address]
+
+    def _received(self, tensors: range) -> dict[int, memoryview]:
+        used = {index: self.link.received(index) for index in tensors}
+        return {i: _memory(self.link.inbox(i), 4 * n) for i, n in used.items() if n}
+
+    def stored(self, number: int) -> Sum:
+        """Collective. The sum of a committed round: the newest, or one in the journal."""
+        first = len(self._names)
+        if number == self.version - 1:
+            return Sum(self._notes(self._received(range(0 if self._site.rank else first))),
+                       self._inbox)
+        kept = self.journal.read(number)
+        return Sum(self._notes(kept),
+                   lambda chunk: torch.frombuffer(kept[first + chunk], dtype=torch.float32))
+
+    def _notes(self, tensors: Mapping[int, memoryview]) -> dict[str, Note]:
+        said = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
+        return {note.said["site"]: note for note in notes.decode(self._site.broadcast(said))}
+
+    def exchange(self, note: Note, totals: Totals, fill: Optional[Callable[[], list[int]]] = None,
+                 raw: bool = False) -> Sum:
+        """Collective. Rank 0's note counts. fill() writes into outbox() and returns the chunks."""
+        number, name = self.round, self._names[self.link.site]
+        if number == self.version:
+            if self.needed_from < number and number - 1 not in self.journal.rounds:
+                self.journal.write(number - 1, self._received(self._own))
+            used = {len(self._names) + i: self._chunks[i][1] for i in (fill() if fill else ())}
+            if self._site.rank == 0:
+                used[self.link.site] = self._put(Note({**note.said, "site": name}, note.data))
+            waiting(lambda: self.link.give(number, used, totals, raw))
+            self.version = waiting(lambda: self.link.wait(number + 1))
+        result = None if self._missed(number) else self.stored(number)
+        if result is None or name not in result.notes:
+            print("viaduct: starts again: the other sites went on without this one", flush=True)
+            exit_now(EXIT_AGAIN)
+        assert result is not None
+        self.round += 1
+        return result
+
+    def _missed(self, number: int) -> bool:
+        return number != self.version - 1 and number not in self.journal.rounds
+
+    def _put(self, note: Note) -> int:
+        data = notes.encode([note])
+        if len(data) > self._note_bytes:
+            raise ValueError(f"the values that this site shares in one exchange have {len(data)} "
+                             f"bytes; at most {self._note_bytes} are allowed. run.mean and "
+                             "run.gather are for small values.")
+        ctypes.memmove(self.link.outbox(self.link.site), data, len(data))
+        return len(data) // 4

@@ -1,0 +1,39 @@
+"""viaduct.join(model, state=...): which kind of Run this process gets."""
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any, Optional
+
+import torch
+
+from ..versions import check_torch
+from . import settings
+from .run import Run
+
+_joined = False
+
+
+def join(model: torch.nn.Module, *, state: Optional[Mapping[str, Any]] = None,
+         data_mesh: Any = None, broadcast_buffers: Optional[bool] = None) -> Run:
+    """See viaduct.join."""
+    global _joined
+    options = {"data_mesh": data_mesh, "broadcast_buffers": broadcast_buffers}
+    phase = os.environ.get("VIADUCT_PHASE")
+    if not phase and not os.environ.get("VIADUCT_RUN"):
+        return Run(model, state, **options)
+    if not os.environ.get("VIADUCT_LOOP"):
+        raise ValueError("viaduct.join(model, state=...) needs the line `parallel: script` in the "
+                         "spec, which makes each site one torch.distributed job. Add it.")
+    check_torch(torch.__version__, on_gpu=torch.cuda.is_initialized())
+    if phase:
+        from . import phases
+        return (phases.export if phase == "export" else phases.probe)(model, state, options)
+    if _joined:
+        raise RuntimeError("viaduct.join was called before in this script. Call it once, and name "
+                           'further models there, as in state={"critic": critic}.')
+    if os.environ.get("VIADUCT_EXPORT"):
+        from .. import export
+        export.check_packages()
+    _joined = True
+    return Run(model, state, settings=settings.from_environment(), **options)

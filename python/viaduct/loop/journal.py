@@ -1,0 +1,64 @@
+"""The sums that a rank has received since its seal, in shared memory. No torch.
+
+The servers keep only the newest sum. A step with several exchanges needs the earlier ones again
+after a restart. One file holds this rank's tensors of one round.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+
+class Journal:
+    """Of one rank in one generation."""
+
+    def __init__(self, prefix: str, generation: int) -> None:
+        """Removes what other generations left."""
+        self._folder, self._stem = Path(prefix).parent, f"{Path(prefix).name}-{generation}-"
+        self.rounds: set[int] = set()
+        for path in self._folder.glob(f"{Path(prefix).name}-*"):
+            rest = path.name[len(self._stem):]
+            if path.name.startswith(self._stem) and rest.isdigit():
+                self.rounds.add(int(rest))
+            else:
+                path.unlink()
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"{self._stem}{number}"
+
+    def write(self, number: int, tensors: Mapping[int, memoryview]) -> None:
+        """The file gets its name when it is whole."""
+        partial = self._folder / f"{self._stem}partial"
+        sizes = [[index, data.nbytes] for index, data in tensors.items()]
+        try:
+            with open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as out:
+                out.write(json.dumps(sizes).encode() + b"\n")
+                for data in tensors.values():
+                    out.write(data)
+        except OSError as why:
+            partial.unlink(missing_ok=True)
+            raise RuntimeError(f"cannot keep the sums of this step in {self._folder}: "
+                               f"{why.strerror}. Make room there, or set VIADUCT_SHM_DIR.") from None
+        partial.replace(self._path(number))
+        self.rounds.add(number)
+
+    def read(self, number: int) -> dict[int, memoryview]:
+        """What write() was given."""
+        tensors = {}
+        with open(self._path(number), "rb") as file:
+            for index, size_bytes in json.loads(file.readline()):
+                tensors[index] = memoryview(bytearray(size_bytes))
+                if file.readinto(tensors[index]) != size_bytes:
+                    raise RuntimeError(f"{file.name} is damaged. Resume the run from a checkpoint.")
+        return tensors
+
+    def drop_below(self, number: int) -> None:
+        """A seal has made these rounds useless."""
+        for old in sorted(self.rounds):
+            if old < number:
+                self.rounds.remove(old)
+                with contextlib.suppress(FileNotFoundError):
+                    self._path(old).unlink()

@@ -1,0 +1,107 @@
+"""Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint."""
+from __future__ import annotations
+
+import json
+import os
+import threading
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any, Optional
+
+from . import recovery
+from .checkpoints import Checkpoints
+from .link import Link
+from .recovery import Key, Label, key_of
+from .seals import Seals
+from .settings import Settings
+from .site import Site
+
+
+def memory_prefix(link: Link, settings: Settings) -> str:
+    """Of the site's files in shared memory. The run removes them when it ends."""
+    folder = os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm"
+    return f"{folder}/viaduct-{link.job}-{settings.site}-seal"
+
+
+class Keeper:
+    """The script's thread seals. Another thread saves when the run stops, whatever the script does.
+    """
+
+    def __init__(self, settings: Settings, site: Site, link: Link) -> None:
+        """Collective."""
+        self._site, self._link = site, link
+        self._seals = Seals(memory_prefix(link, settings), site, settings.site)
+        self.checkpoints = Checkpoints(Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site), site,
+                                       settings.site, settings.checkpoint_keep, {})
+        self._lock = threading.Lock()
+        # A seal counts if all ranks have it from the same start.
+        found = [json.loads(said) for said in site.gather(json.dumps(self._seals.labels()).encode())]
+        self.slots: list[Optional[Label]] = [
+            label["label"] if label and all(other[slot] == label for other in found) else None
+            for slot, label in enumerate(found[0])]
+        self._newest: Optional[int] = None
+        self._kept: Optional[int] = None    # the slot that must not be overwritten
+        threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
+
+    @property
+    def newest(self) -> Optional[Label]:
+        """The seal that the next contribution names."""
+        return None if self._newest is None else self.slots[self._newest]
+
+    @property
+    def kept(self) -> Optional[Label]:
+        """The seal that the newest committed round named."""
+        return None if self._kept is None else self.slots[self._kept]
+
+    def slot_of(self, key: Optional[Key]) -> Optional[int]:
+        """None: no seal has this key."""
+        return next((i for i, label in enumerate(self.slots) if label and key_of(label) == key),
+                    None)
+
+    def go_on_from(self, slot: Optional[int], version: int) -> None:
+        """After a start. slot None: from a checkpoint, or from the script's first state."""
+        self._newest = self._kept = slot
+        label = self.newest
+        if label and (label["generation"], label["round"]) == (self._link.generation, version):
+            self._kept = recovery.committed_slot(self.slots, self._link.generation, version)
+
+    def seal(self, label: Label, snapshot: Any) -> None:
+        """Overwrites the slot that no other site counts on."""
+        slot = 1 if self._kept == 0 else 0
+        with self._lock:
+            self.slots[slot] = None
+            self._seals.write(slot, {"label": label, "start": os.environ["VIADUCT_INCARNATION"]},
+                              snapshot)
+            self.slots[slot], self._newest = label, slot
+
+    def committed(self) -> None:
+        """A round that named the newest seal is committed."""
+        self._kept = self._newest
+
+    def open(self, label: Label) -> Any:
+        """A seal, or else a checkpoint, to restore from."""
+        slot = self.slot_of(key_of(label))
+        return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
+
+    def save(self, label: Label) -> Future[None]:
+        """Writes a seal as a checkpoint in the background, and tells the coordinator."""
+        saving = self.checkpoints.save(self._seals, self.slot_of(key_of(label)), label,
+                                       label["summary"])
+        if self._site.rank == 0:
+            saving.add_done_callback(lambda done: self._link.saved(
+                label["step"], label["final"], str(done.exception() or "")))
+        return saving
+
+    def _obey(self) -> None:
+        order = self._link.order()
+        if order is None:
+            return
+        version, step = order
+        with self._lock:
+            slot = recovery.committed_slot(self.slots, self._link.generation, version)
+            label = None if slot is None else self.slots[slot]
+            if label and label["step"] == step and step:
+                self.save(label)
+            elif self._site.rank == 0:
+                saved = any(found["step"] == step for found in self.checkpoints.labels())
+                self._link.saved(step, False, "" if saved else "the site does not have that step")

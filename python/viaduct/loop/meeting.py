@@ -1,0 +1,170 @@
+"""How a site finds the state to go on from: by itself after a restart, or with the other sites.
+
+In a meeting the rounds carry only notes. Each says what its site holds, and everyone draws the same
+conclusion from the sum (recovery.py). So any site may restart in the middle of it.
+"""
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple, Optional
+
+from . import recovery
+from .exchanges import Exchanges, Sum
+from .keeper import Keeper, memory_prefix
+from .link import Totals
+from .notes import MEET, Note
+from .recovery import Agenda, Key, Label, key_of
+from .settings import Settings
+from .site import Site
+
+PIECE_BYTES = 8 << 20
+Members = list[list[Any]]       # name and data ranks of each site that takes part
+
+
+class Outcome(NamedTuple):
+    """label None: the run begins. members None: those of the label go on."""
+
+    label: Optional[Label]
+    members: Optional[Members]
+
+
+def _agenda(result: Sum) -> Optional[Agenda]:
+    if not result.notes:
+        return None
+    return recovery.agenda({site: note.said for site, note in result.notes.items()},
+                           max(len(note.data) for note in result.notes.values()))
+
+
+class Meeting:
+    """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
+
+    def __init__(self, settings: Settings, site: Site, exchanges: Exchanges, keeper: Keeper) -> None:
+        self._settings, self._site = settings, site
+        self._exchanges, self._keeper = exchanges, keeper
+        self._stored: dict[Key, Label] = {}
+        self._damaged: list[str] = []
+        self._ready: Optional[Key] = None
+        self._has: Optional[dict[str, Any]] = None      # of a checkpoint that is coming
+
+    def after_start(self) -> Outcome:
+        """Other sites notice nothing if the seals and the journal reach the open round."""
+        exchanges, keeper = self._exchanges, self._keeper
+        journal = exchanges.begin(
+            f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
+        version = exchanges.version
+        own = exchanges.stored(version - 1).notes.get(self._settings.site)
+        took_part = own is not None and own.kind != MEET
+        slot = recovery.slot_to_resume(keeper.slots, exchanges.link.generation, journal, version,
+                                       took_part)
+        if slot is not None:
+            keeper.go_on_from(slot, version)
+            assert keeper.newest
+            exchanges.round = exchanges.needed_from = keeper.newest["round"]
+            return Outcome(keeper.newest, None)
+        self._list_checkpoints()
+        outcome = self._last_conclusion(journal, took_part) or self._meet(None, Totals(
+            0, 0, True, False, 0, 0.0, 0.0, 0.0))
+        keeper.go_on_from(keeper.slot_of(key_of(outcome.label)) if outcome.label else None,
+                          exchanges.version)
+        return outcome
+
+    def welcome(self, totals: Totals) -> Members:
+        """At a boundary, after its seal: other sites wait to come in."""
+        assert self._keeper.newest
+        self._ready = key_of(self._keeper.newest)
+        return self._meet(self._ready, totals).members or []
+
+    def _last_conclusion(self, journal: set[int], took_part: bool) -> Optional[Outcome]:
+        """Of a meeting after which the site had not yet sealed."""
+        exchanges = self._exchanges
+        number = min(journal, default=exchanges.version - 1)
+        result = exchanges.stored(number)
+        agenda = _agenda(result)
+        if not (agenda and agenda.over and self._settings.site in result.notes
+                and recovery.reaches(number + 1, journal, exchanges.version, took_part)):
+            return None
+        outcome = self._outcome(agenda, result)
+        if agenda.chosen and not outcome.label:
+            return None
+        exchanges.round, exchanges.needed_from = number + 1, number
+        return outcome
+
+    def _list_checkpoints(self) -> None:
+        if self._site.rank == 0:
+            self._stored = {key_of(label): label for label in self._keeper.checkpoints.labels()}
+
+    def _held(self) -> dict[Key, Label]:
+        return {**self._stored, **{key_of(label): label for label in self._keeper.slots if label}}
+
+    def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
+        label = self._held().get(agenda.chosen) if agenda.chosen else None
+        return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
+                       [[site, note.said["size"]] for site, note in result.notes.items()])
+
+    def _meet(self, running: Optional[Key], totals: Totals) -> Outcome:
+        exchanges = self._exchanges
+        piece, data = None, b""
+        while True:
+            exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
+            result = exchanges.exchange(Note({
+                "kind": MEET, "size": self._site.data_size, "running": running,
+                "holds": [recovery.offer(label) for label in self._held().values()],
+                "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
+                "piece": piece}, data), totals)
+            self._keeper.committed()
+            exchanges.journal.drop_below(exchanges.round)
+            totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
+            agenda = _agenda(result)
+            piece, data = None, b""
+            if agenda is None:
+                continue
+            if agenda.over:
+                self._check_nothing_lost(agenda, result)
+                return self._outcome(agenda, result)
+            if self._site.rank == 0:
+                self._take_piece(agenda, result)
+                self._verify(agenda.chosen)
+            if agenda.donor == self._settings.site:
+                piece, data = self._next_piece(agenda)
+
+    def _check_nothing_lost(self, agenda: Agenda, result: Sum) -> None:
+        damaged = [text for note in result.notes.values() for text in note.said["damaged"]]
+        if agenda.chosen is None and damaged:
+            raise RuntimeError(f"no site has a checkpoint that can be read: {damaged[0]}")
+
+    def _verify(self, key: Optional[Key]) -> None:
+        """A damaged checkpoint is no longer offered, so the next round chooses again."""
+        if key == self._ready or (key and key not in self._held()):
+            return
+        if key and self._keeper.slot_of(key) is None:
+            try:
+                self._keeper.checkpoints.verify(self._stored[key])
+            except (OSError, RuntimeError, ValueError) as why:
+                self._damaged.append(str(why))
+                self._exchanges.link.notice("checkpoint damaged", self._stored.pop(key)["step"],
+                                            str(why))
+                return
+        self._ready = key
+
+    def _next_piece(self, agenda: Agenda) -> tuple[Optional[dict[str, Any]], bytes]:
+        assert agenda.chosen
+        label = self._held().get(agenda.chosen)
+        if label and self._keeper.slot_of(agenda.chosen) is not None:
+            self._keeper.save(label).result()
+        if self._site.rank or not label:
+            return None, b""
+        data, total = self._keeper.checkpoints.packed(label, agenda.offset, PIECE_BYTES)
+        return {"key": agenda.chosen, "label": label, "offset": agenda.offset, "total": total}, data
+
+    def _take_piece(self, agenda: Agenda, result: Sum) -> None:
+        if agenda.donor is None or agenda.chosen is None or agenda.chosen in self._held():
+            return
+        note = result.notes[agenda.donor]
+        piece, has = note.said["piece"], recovery.received(self._has, agenda.chosen, agenda.donor)
+        if not piece or key_of(piece["label"]) != agenda.chosen or piece["offset"] != has:
+            return
+        self._has = {"key": agenda.chosen, "donor": agenda.donor, "bytes": has + len(note.data)}
+        if self._keeper.checkpoints.receive(piece["label"], has, note.data, piece["total"]):
+            self._stored[agenda.chosen] = piece["label"]
+            self._has, self._ready = None, agenda.chosen
+            self._exchanges.link.saved(piece["label"]["step"], False)

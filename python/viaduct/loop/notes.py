@@ -1,0 +1,56 @@
+"""Notes: the small values that ranks and sites tell each other in an exchange. No torch.
+
+A note is a JSON object and any bytes. Encoded, it begins with the sizes of both.
+"""
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+SIZES = struct.Struct("<QQ")
+MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are only compared
+
+
+class Note(NamedTuple):
+    """`said` has at least "kind"."""
+
+    said: dict[str, Any]
+    data: bytes = b""
+
+    @property
+    def kind(self) -> str:
+        return str(self.said["kind"])
+
+
+def encode(notes: Sequence[Note]) -> bytes:
+    """Each is padded to whole 32-bit elements."""
+    pieces = []
+    for note in notes:
+        text = json.dumps(note.said, separators=(",", ":")).encode()
+        pieces += [SIZES.pack(len(text), len(note.data)), text, note.data,
+                   bytes(-(len(text) + len(note.data)) % 4)]
+    return b"".join(pieces)
+
+
+def decode(data: bytes) -> list[Note]:
+    """Raises ValueError for anything that encode() cannot have made."""
+    notes, at = [], 0
+    while at < len(data):
+        if len(data) - at < SIZES.size:
+            raise ValueError("a note is cut off")
+        text_bytes, data_bytes = SIZES.unpack_from(data, at)
+        text_at = at + SIZES.size
+        end = text_at + text_bytes + data_bytes
+        if end > len(data):
+            raise ValueError("a note is cut off")
+        try:
+            said = json.loads(data[text_at:text_at + text_bytes])
+        except RecursionError:
+            raise ValueError("a note is nested too deeply") from None
+        if not isinstance(said, dict) or "kind" not in said:
+            raise ValueError("a note has no kind")
+        notes.append(Note(said, data[text_at + text_bytes:end]))
+        at = end + -end % 4
+    return notes

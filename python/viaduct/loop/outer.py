@@ -1,0 +1,83 @@
+"""Local steps: each site trains by itself, and an outer optimizer applies the mean change.
+
+This is DiLoCo (arXiv:2311.08105). All sites make the same outer step, with Nesterov momentum.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from .settings import LocalSteps
+
+SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
+
+
+def _wide(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
+
+
+class Outer:
+    """Has the common weights, and their momentum, of each parameter that was ever trained."""
+
+    def __init__(self, settings: LocalSteps, parameters: Mapping[str, torch.Tensor]) -> None:
+        self._settings, self._parameters = settings, parameters
+        self.steps = 0      # of the open round
+        self.common: dict[str, torch.Tensor] = {}
+        self._momentum: dict[str, torch.Tensor] = {}
+
+    def track(self, names: Iterable[str]) -> None:
+        """Before the first step that changes these."""
+        for name in names:
+            if name in self._parameters and name not in self.common:
+                self.common[name] = _wide(self._parameters[name])
+                self._momentum[name] = torch.zeros_like(self.common[name])
+
+    def is_due(self, step: int) -> bool:
+        """Early rounds are shorter, because early weights change quickly."""
+        every, growth = self._settings.every, self._settings.growth
+        return self.steps >= max(min(every, (step - self.steps) // growth if growth else every), 1)
+
+    @torch.no_grad()
+    def changes(self) -> dict[str, torch.Tensor]:
+        """Of this site, with the sign of a gradient."""
+        return {name: common - self._parameters[name] for name, common in self.common.items()}
+
+    @torch.no_grad()
+    def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
+        """last: takes the plain mean, as the script may have loaded the weights that it wants."""
+        lr, momentum = self._settings.lr, self._settings.momentum
+        if last:
+            lr, momentum = 1.0, 0.0
+        elif self.steps < SHORT_ROUND_STEPS:
+            lr, momentum = lr + momentum / 3, momentum / 2
+        self.track(mean)        # only other sites have trained these
+        for name, change in mean.items():
+            memory = self._momentum[name].mul_(momentum).add_(change)
+            self.common[name].sub_(change.add_(memory, alpha=momentum), alpha=lr)
+        self.discard()
+
+    @torch.no_grad()
+    def discard(self) -> None:
+        """The site goes on from the common weights."""
+        for name, common in self.common.items():
+            self._parameters[name].copy_(common)
+        self.steps = 0
+
+    @torch.no_grad()
+    def adopt(self, names: Iterable[str]) -> None:
+        """These parameters were replaced by another site's."""
+        for name in self.common.keys() & set(names):
+            self.common[name].copy_(self._parameters[name])
+
+    def state_dict(self) -> dict[str, Any]:
+        """For a seal."""
+        return {"steps": self.steps, "common": self.common, "momentum": self._momentum}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """From a seal."""
+        self.steps = state["steps"]
+        self.common, self._momentum = ({
+            name: value.to(self._parameters[name].device) for name, value in state[key].items()
+            if name in self._parameters} for key in ("common", "momentum"))

@@ -1,0 +1,80 @@
+"""Where the script stands in its loops, and the way back there after a restart. Pure.
+
+A restarted script runs from its first line. Loops that were over yield nothing, and the loop of the
+seal begins at its index. Values that the script gathered on the way there are kept in the label.
+"""
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Optional
+
+STEPS, EPOCHS, MANUAL = "steps", "epochs", "begin_step"
+
+
+class Position:
+    """`goal`: what describe() gave at the seal, until the script is back there."""
+
+    def __init__(self) -> None:
+        self.goal: Optional[Mapping[str, Any]] = None
+        self.kind: Optional[str] = None     # of the loop that is under way
+        self.loop = 0                       # counts the loops that the script has entered
+        self.count: Optional[int] = None
+        self.at = 0
+        self._in_body = False               # behind the first batch of an epoch, or in a step
+        self._gathered: dict[str, list[Any]] = {"outside": [], "epoch": []}
+        self._calls = {"outside": 0, "epoch": 0}
+
+    def describe(self, final: bool) -> dict[str, Any]:
+        """For a label. The script has left a loop early if that is still under way at the end."""
+        return {"loop": self.loop, "at": self.at, "count": self.count, "final": final,
+                "broke": final and self.kind is not None,
+                "gathered": {scope: list(kept) for scope, kept in self._gathered.items()}}
+
+    def enter(self, kind: str, count: Optional[int]) -> Optional[int]:
+        """The first index of a loop; None: the goal lies behind this loop."""
+        self.kind, self.count, self.at = kind, count, 0
+        self.loop += 1
+        goal = self.goal
+        if goal and self.loop < goal["loop"]:
+            self.kind = None
+            return None
+        if goal and goal["broke"] and count is not None and count == goal["count"]:
+            self.at = count
+        elif goal:
+            self.at = goal["at"] + (goal["broke"] and kind == EPOCHS)
+        return self.at
+
+    def begin(self, at: int) -> None:
+        """An epoch or a step."""
+        self.at, self._in_body = at, self.kind != EPOCHS
+        self._gathered["epoch"], self._calls["epoch"] = [], 0
+
+    def begin_body(self) -> None:
+        """The epoch has asked for its first batch."""
+        self._in_body = True
+
+    def end(self, at: int) -> None:
+        """The loop has run to its end."""
+        self.kind, self.at, self._in_body = None, at, False
+
+    def _scope(self) -> Optional[str]:
+        return "outside" if self.kind is None else None if self._in_body else "epoch"
+
+    def recall(self) -> Any:
+        """On the way to the goal: the result that this run.gather() had at first."""
+        scope = self._scope()
+        assert self.goal
+        kept = self.goal["gathered"][scope] if scope else []
+        if scope is None or self._calls[scope] >= len(kept):
+            raise RuntimeError(
+                "after a restart the script calls run.mean() or run.gather() more often before its "
+                "loop's step than it did at first. Make such calls depend only on the epoch.")
+        return self.note(kept[self._calls[scope]])
+
+    def note(self, result: Any) -> Any:
+        """Keeps the result of a run.gather() that a restart would come through."""
+        scope = self._scope()
+        if scope:
+            self._gathered[scope].append(result)
+            self._calls[scope] += 1
+        return result

@@ -1,0 +1,113 @@
+"""From which state a site goes on. Pure decisions; meeting.py and keeper.py carry them out.
+
+A state is a seal or a checkpoint. Its label has the generation, the round that follows it, the
+step, and the sites that took part. Equal keys mean the same boundary of the same history.
+"""
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple, Optional
+
+from .notes import MEET
+
+Label = dict[str, Any]
+Key = tuple[int, int, int]
+Said = Mapping[str, Mapping[str, Any]]      # the notes of one round, by site, in the spec's order
+
+
+def key_of(label: Mapping[str, Any]) -> Key:
+    """Newer states have higher keys."""
+    return label["generation"], label["round"], label["step"]
+
+
+def _key(said: Any) -> Optional[Key]:
+    return None if said is None else (said[0], said[1], said[2])
+
+
+# ---- a site that restarts by itself ----
+def reaches(first_round: int, journal: Collection[int], version: int, took_part: bool) -> bool:
+    """Whether the sums of all committed rounds from `first_round` on can be had.
+
+    The servers have only the newest sum. took_part: it has this site's share.
+    """
+    while first_round in journal:
+        first_round += 1
+    return first_round >= version or (first_round == version - 1 and took_part)
+
+
+def slot_to_resume(slots: Sequence[Optional[Label]], generation: int, journal: Collection[int],
+                   version: int, took_part: bool) -> Optional[int]:
+    """The newest seal from which the site can repeat its way to the open round.
+
+    Never the one of run.leave(): the code after the loop may use the loop's variables.
+    """
+    usable = [(key_of(label), slot) for slot, label in enumerate(slots)
+              if label and label["generation"] == generation and not label["final"]
+              and label["round"] <= version
+              and reaches(label["round"], journal, version, took_part)]
+    return max(usable)[1] if usable else None
+
+
+def committed_slot(slots: Sequence[Optional[Label]], generation: int, version: int
+                   ) -> Optional[int]:
+    """The seal that the newest committed round named. All sites have it, so it must stay."""
+    older = [(key_of(label), slot) for slot, label in enumerate(slots)
+             if label and (label["generation"], label["round"]) < (generation, version)]
+    return max(older)[1] if older else None
+
+
+# ---- a meeting ----
+def offer(label: Label) -> list[Any]:
+    """How a note lists a state that its site holds."""
+    return [key_of(label), [name for name, _ in label["members"]]]
+
+
+def choose(said: Said) -> Optional[Key]:
+    """The state that all sites go on from; None: the script's first.
+
+    Sites that train decide. Otherwise a state that all its sites still hold keeps the bits of an
+    undisturbed run. It wins unless some site would lose more than its newest state by it.
+    """
+    running = [_key(note["running"]) for note in said.values() if note["running"]]
+    if running:
+        return running[0]
+    held = {site: sorted({(k[0], k[1], k[2]) for k, _ in note["holds"]}, reverse=True)
+            for site, note in said.items()}
+    members = {(k[0], k[1], k[2]): names for note in said.values() for k, names in note["holds"]}
+    oldest = max((keys[1] for keys in held.values() if len(keys) > 1), default=(0, 0, 0))
+    whole = [key for key, names in members.items()
+             if key >= oldest and all(key in held[site] for site in names if site in held)]
+    return max(whole or members, default=None)
+
+
+class Agenda(NamedTuple):
+    """What follows from one round of a meeting."""
+
+    chosen: Optional[Key]
+    over: bool                  # every site is ready to go on from it
+    donor: Optional[str]        # sends it to the sites that lack it
+    offset: int                 # of the next piece
+
+
+def agenda(said: Said, piece_bytes: int) -> Optional[Agenda]:
+    """None: some sites still train. piece_bytes: size of the piece that this round carried."""
+    if any(note["kind"] != MEET for note in said.values()):
+        return None
+    chosen = choose(said)
+    ready = [site for site, note in said.items() if _key(note["ready"]) == chosen]
+    lacking = [note for note in said.values()
+               if all(_key(key) != chosen for key, _ in note["holds"])]
+    if len(ready) == len(said) or not ready or not lacking:
+        return Agenda(chosen, len(ready) == len(said), None, 0)
+    donor, sent = ready[0], said[ready[0]]["piece"]
+    offsets = []
+    for note in lacking:
+        has = received(note["has"], chosen, donor)
+        takes = sent and _key(sent["key"]) == chosen and sent["offset"] == has
+        offsets.append(has + piece_bytes if takes else has)
+    return Agenda(chosen, False, donor, min(offsets))
+
+
+def received(has: Optional[Mapping[str, Any]], key: Optional[Key], donor: str) -> int:
+    """Bytes of that state that a site has. The folders of two donors differ."""
+    return has["bytes"] if has and (_key(has["key"]), has["donor"]) == (key, donor) else 0

@@ -1,0 +1,301 @@
+"""What a script with its own loop calls. The work is done in steps.py."""
+from __future__ import annotations
+
+import atexit
+import itertools
+import math
+import os
+import sys
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Optional, Union
+
+import torch
+
+from ..errors import JOB_FAILED, Reporter, ViaductError, ends_only_process
+from . import seeds
+from .batches import Feeds, RunLoader
+from .buffers import shares_by_default
+from .link import Link
+from .loader import Loader
+from .position import EPOCHS, MANUAL, STEPS
+from .settings import Settings, check_agrees
+from .site import Site, lost_peer
+from .steps import Steps
+
+Number = Union[float, torch.Tensor]
+Parameters = Union[torch.nn.Module, torch.optim.Optimizer, Iterable[torch.Tensor]]
+
+
+class Run:
+    """This process's part in a run; viaduct.join makes it. All ranks must make the same calls.
+
+    Alone and under torchrun it does the same, without other sites, seals and checkpoints.
+    """
+
+    def __init__(self, model: torch.nn.Module, state: Optional[Mapping[str, Any]] = None, *,
+                 data_mesh: Any = None, broadcast_buffers: Optional[bool] = None,
+                 settings: Optional[Settings] = None) -> None:
+        if not isinstance(model, torch.nn.Module):
+            raise TypeError(f"viaduct.join: the model is a {type(model).__name__}, not an "
+                            "nn.Module. Put several into an nn.ModuleDict, or name the others in "
+                            "state=.")
+        if not isinstance(state, (Mapping, type(None))):
+            raise TypeError('viaduct.join: state= needs names, as in state={"optimizer": optimizer}.')
+        #: What a restart restores besides the model. Entries may be added until the first step.
+        self.state: dict[str, Any] = dict(state or {})
+        self._settings = settings or Settings()
+        if len(self._settings.sites) > 1:
+            _check_stays_in_site([model, *self.state.values()])
+        shares = shares_by_default(model) if broadcast_buffers is None else broadcast_buffers
+        self._steps = Steps(self._settings, Site(model, data_mesh), self.state, shares)
+        self._feeds = Feeds(self._steps)
+        self._link: Optional[Link] = None
+        self._left = False
+        if settings:
+            self._link = self._steps.connect().link
+            self._reporter = Reporter(self._fail,
+                                      lambda why: lost_peer(why) or ends_only_process(why))
+            self._reporter.install()
+            atexit.register(self._on_exit, os.getpid())
+            self._steps.find_start()
+            seeds.seed_apart(self.rank)
+
+    # ---- where the run stands ----
+    @property
+    def rank(self) -> int:
+        """Among the ranks of all sites that have different samples. Use it for data and seeds."""
+        return self._steps.team.readers.index(self._steps.team.reader)
+
+    @property
+    def world_size(self) -> int:
+        """How many such ranks there are. Both numbers change when a site goes or comes."""
+        return len(self._steps.team.readers)
+
+    @property
+    def site(self) -> str:
+        """The name of this site; empty outside a run."""
+        return self._settings.site
+
+    @property
+    def step(self) -> int:
+        """Steps before the present one. After a restart it is right from viaduct.join on."""
+        return self._steps.progress.step
+
+    @property
+    def resumed(self) -> bool:
+        """Whether this process goes on from a saved state."""
+        return self._steps.resumed
+
+    # ---- data ----
+    def loader(self, data: Any, batch_size: Optional[int] = None, shuffle: Optional[bool] = None,
+               seed: Optional[int] = None, **options: Any) -> Loader:
+        """Batches of this rank; each sample of a pass goes to one rank. Make it before the loop.
+
+        data: a data set, a stream, or a DataLoader. options: those of DataLoader.
+        """
+        if self._steps.position.kind == EPOCHS:
+            raise RuntimeError("run.loader(...) was called inside the loop. Call it once, before "
+                               "the loop: each `for batch in loader` is the next pass.")
+        loader = RunLoader(self._feeds, data, batch_size=batch_size, shuffle=shuffle, seed=seed,
+                           **options)
+        self._steps.loaders.append(loader)
+        return loader
+
+    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Iterates over a loader of the script's own. It, or its sampler, must be in `state`."""
+        return self._feeds.own(loader)
+
+    # ---- the loop ----
+    def epochs(self, count: int) -> Iterator[int]:
+        """range(count), but a restart goes on in its epoch, at the batch that is next."""
+        check_agrees("epochs", self._settings.epochs, count, f"trains {count} epochs")
+        check_agrees("steps", self._settings.steps, None, "counts epochs")
+        for epoch in self._loop(EPOCHS, count):
+            self._feeds.new_epoch()
+            yield epoch
+            if self._steps.position.goal:
+                raise RuntimeError(f"after a restart, epoch {epoch} did not read its batches.")
+
+    def steps(self, count: Optional[int] = None) -> Iterator[int]:
+        """range(count), but a restart goes on with its step. None: until the script breaks."""
+        check_agrees("steps", self._settings.steps, count, f"trains {count} steps")
+        check_agrees("epochs", self._settings.epochs, None, "counts steps")
+        for index in self._loop(STEPS, count):
+            self._begin_step()
+            yield index
+            self._check_averaged()
+
+    def begin_step(self) -> None:
+        """For a framework, which has its own loop: call it before each step's first batch.
+
+        The first call after a restart restores the state. The framework must then go on from
+        `step`, by counters that are part of the state.
+        """
+        position = self._steps.position
+        if position.kind == MANUAL:
+            self._check_averaged()
+        else:
+            for key in ("steps", "epochs"):
+                check_agrees(key, getattr(self._settings, key), None, "has a framework's loop")
+            position.enter(MANUAL, None)
+            position.begin(0)
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        if self._steps.position.goal:
+            self._steps.restore(arrived=True)
+        self._steps.boundary()
+
+    def _check_averaged(self) -> None:
+        if not self._steps.averaged:
+            raise RuntimeError(f"step {self.step + 1} ended without run.average(). Each step needs "
+                               "it after its last backward(), on all ranks.")
+
+    def _loop(self, kind: str, count: Optional[int]) -> Iterator[int]:
+        self._check_joined()
+        steps, position = self._steps, self._steps.position
+        steps.end_step()
+        if not self.resumed:
+            check_agrees("batch", self._settings.batch, steps.global_batch(),
+                         f"has {steps.global_batch()} samples in a batch of all ranks"
+                         if steps.loaders else "makes its own batches")
+        at = position.enter(kind, count)
+        if at is None:
+            return
+        loop = position.loop
+        if position.goal:
+            steps.restore(arrived=position.goal["final"] or (count is not None and at >= count))
+        for index in itertools.count(at) if count is None else range(at, count):
+            if position.loop != loop:
+                raise RuntimeError("run.epochs() and run.steps() cannot be nested. Use one of them.")
+            steps.end_step()
+            position.begin(index)
+            if kind == STEPS and index == at and count is not None:
+                steps.expect(self.step + count - at)
+            yield index
+        steps.end_round()
+        position.end(max(at, count or 0))
+
+    def average(self, only: Optional[Parameters] = None, *, loss: Optional[Number] = None,
+                count: Optional[Number] = None) -> None:
+        """Replaces each .grad by its mean over all ranks of all sites; with local steps, of this.
+
+        only   a module, an optimizer or parameters: leaves all other gradients alone
+        loss   this rank's loss, for the terminal and the reports
+        count  the loss was a sum over so many tokens, say: divides the sum of the ranks' gradients
+               by the sum of their counts
+        """
+        self._check_joined()
+        steps = self._steps
+        if not steps.begun or steps.position.kind is None:
+            raise RuntimeError(
+                "run.average() is outside a step. Loop with `for step in run.steps(N)`, or with "
+                "`for epoch in run.epochs(N)` around `for batch in loader`, where the loader is "
+                "run.loader(...) or run.batches(...).")
+        if isinstance(only, torch.nn.Module):
+            only = only.parameters()
+        elif isinstance(only, torch.optim.Optimizer):
+            only = [p for group in only.param_groups for p in group["params"]]
+        amount = None if count is None else _number(count)
+        if loss is not None:
+            steps.tally.add_loss(_number(loss), 1.0 if amount is None else amount)
+        if self._link:
+            self._link.progress()
+        steps.weights.average(only, amount)
+        steps.averaged = True
+
+    # ---- values ----
+    def gather(self, value: Any) -> list[Any]:
+        """Each rank's value, in the order of `rank`. It must be small, and fit into JSON."""
+        self._check_joined()
+        position = self._steps.position
+        if position.goal:
+            return list(position.recall())
+        heard = self._steps.exchange("gather", {"value": value}, b"", {}, True)
+        return list(position.note([said.get("value") for said in heard.readers.values()]))
+
+    def mean(self, value: Any, weight: Number = 1.0) -> Any:
+        """Of a number or a small tensor, over all ranks: for decisions that all must make alike.
+
+        weight: the samples that this rank's value is the mean of, if ranks have unequally many.
+        """
+        own = torch.as_tensor(value, dtype=torch.float64).detach().cpu()
+        pairs = [pair for pair in self.gather([own.tolist(), _number(weight)]) if pair[1]]
+        total = sum((torch.tensor(each, dtype=torch.float64) * share for each, share in pairs),
+                    torch.zeros_like(own))
+        mean = total / sum(share for _, share in pairs)
+        if not isinstance(value, torch.Tensor):
+            return mean.tolist()
+        return mean.to(value.device, value.dtype if value.is_floating_point() else torch.float64)
+
+    def log(self, **values: Number) -> None:
+        """For metrics.jsonl, TensorBoard and the run page, as the mean over the ranks that give it.
+        """
+        steps = self._steps
+        if steps.position.goal or self._left:
+            if self._left and self._link:
+                warnings.warn("run.log was called after run.leave(), when the run is over. Call it "
+                              "before.", stacklevel=2)
+            return
+        for name, value in values.items():
+            if name == "loss" and not steps.due:
+                steps.tally.add_loss(_number(value), 1.0)
+            elif self._link and math.isfinite(number := _number(value)):
+                try:
+                    self._link.value("epoch_loss" if name == "loss" else name, number,
+                                     max(self.step - (steps.due and not steps.averaged), 0))
+                except ViaductError as why:     # a 65th name, say: no reason to end the training
+                    warnings.warn(f"run.log: {why}", stacklevel=2)
+
+    # ---- the end ----
+    def export(self, **_options: Any) -> None:
+        """Does nothing here: after the run the script is started once more to write the files."""
+
+    def leave(self) -> None:
+        """Ends the run as completed, and saves the model as it is now. Call it after the loop."""
+        if self._left or sys.exc_info()[0]:     # `finally: run.leave()` must not complete a run
+            return
+        goal = self._steps.position.goal
+        if goal and not goal["final"]:
+            raise RuntimeError(f"after a restart, the script reached run.leave() and not the loop "
+                               f"of step {self.step + 1}. Name what decides that in state=.")
+        if goal:
+            self._steps.restore(arrived=True)
+        self._steps.leave()
+        self._left = True
+        self._steps.weights.close()
+        self._steps.site.close()
+        if self._link:
+            self._link.leave()
+            self._reporter.remove()
+            atexit.unregister(self._on_exit)
+
+    def _check_joined(self) -> None:
+        if self._left:
+            raise RuntimeError("the run is over: run.leave() was called. Move it behind this line.")
+
+    def _fail(self, text: str) -> None:
+        assert self._link
+        self._link.fail(f"worker {self.site}/{self._steps.site.rank}: {text}", JOB_FAILED)
+
+    def _on_exit(self, pid: int) -> None:
+        """The library's threads must end before the interpreter. A forked child has none."""
+        if os.getpid() != pid or not self._link:
+            return
+        if not self._reporter.told:
+            self._fail(f"the script ended in step {self.step + 1} without run.leave(). Call it "
+                       "after the loop, on all ranks.")
+        self._link.leave()
+
+
+def _number(value: Number) -> float:
+    return float(value.detach() if isinstance(value, torch.Tensor) else value)
+
+
+def _check_stays_in_site(objects: Iterable[Any]) -> None:
+    for model in objects:
+        for name, module in model.named_modules() if isinstance(model, torch.nn.Module) else ():
+            if isinstance(module, torch.nn.SyncBatchNorm):
+                raise ValueError(f"viaduct.join: '{name}' is a SyncBatchNorm, whose statistics "
+                                 "would span one site only. Use BatchNorm or GroupNorm.")

@@ -1,0 +1,52 @@
+"""What the spec says about a script with its own loop. The agent puts it into the environment."""
+from __future__ import annotations
+
+import json
+import os
+from typing import NamedTuple, Optional
+
+
+class LocalSteps(NamedTuple):
+    """sync.between of a spec with `mode: local`."""
+
+    every: int
+    growth: int
+    lr: float
+    momentum: float
+
+
+class Settings(NamedTuple):
+    """The defaults are those of a script outside a run."""
+
+    site: str = ""
+    sites: tuple[str, ...] = ("",)
+    seed: int = 0
+    checkpoint_every: int = 0
+    checkpoint_keep: int = 0
+    seal_every: int = 1
+    local: Optional[LocalSteps] = None
+    # The script owns these. A spec that has them must agree.
+    batch: Optional[int] = None
+    epochs: Optional[int] = None
+    steps: Optional[int] = None
+
+
+def from_environment() -> Settings:
+    """Of the run that started this process."""
+    said = json.loads(os.environ["VIADUCT_LOOP"])
+    between, checkpoint, train = said["between"], said["checkpoint"], said["train"]
+    local = None
+    if between["mode"] == "local":
+        local = LocalSteps(between["every"], between["growth"], between["outer"]["lr"],
+                           between["outer"]["momentum"])
+    return Settings(os.environ.get("VIADUCT_SITE", said["sites"][0]), tuple(said["sites"]),
+                    int(os.environ.get("VIADUCT_SEED", 1)), checkpoint["every"] or 0,
+                    checkpoint["keep"] or 0, checkpoint["ram_every"] or 1, local,
+                    train["batch"], train["epochs"], train["steps"])
+
+
+def check_agrees(key: str, of_spec: Optional[int], of_script: Optional[int], script: str) -> None:
+    """script: what it does, as the end of a sentence."""
+    if of_spec is not None and of_spec != of_script:
+        raise ValueError(f"train.{key} of the spec is {of_spec}, but the script {script}. With "
+                         f"`parallel: script` the script decides: remove train.{key} from the spec.")

@@ -1,0 +1,309 @@
+"""A rank's steps: what happens at a boundary, what a seal keeps, and how the run ends."""
+from __future__ import annotations
+
+import dataclasses
+import warnings
+import zlib
+from collections.abc import MutableMapping
+from typing import Any, Optional
+
+import torch
+
+from . import drift
+from .exchanges import Exchanges, waiting
+from .keeper import Keeper
+from .link import Totals
+from .loader import Loader
+from .meeting import Meeting, Members, Outcome
+from .notes import LEAVE, Note
+from .position import EPOCHS, Position
+from .recovery import Label
+from .settings import Settings
+from .site import Site
+from .state import State
+from .tally import Tally
+from .team import Heard, Team, Tensors
+from .weights import Weights
+
+COMMITS_SAMPLES = ("average", "merge", LEAVE)
+
+
+@dataclasses.dataclass
+class Progress:
+    """Equal on all ranks. With it, a boundary that is repeated does only what is left."""
+
+    step: int = 0
+    compared_step: int = -1
+    saved_step: int = 0
+    samples: int = 0
+    newcomers: bool = False
+    counted: bool = True        # every batch came from run.loader
+
+
+class Steps:
+    """All methods are collective. `keeper` is None outside a run."""
+
+    def __init__(self, settings: Settings, site: Site, named: MutableMapping[str, Any],
+                 share_buffers: bool) -> None:
+        self.settings, self.site, self.named = settings, site, named
+        self.state = State(site, site.model, named)
+        self.state.check()
+        self.team = Team(settings, site, self.state.parameters())
+        self.team.sums.equalize()
+        self.weights = Weights(settings, self.team, self.state, share_buffers, self.exchange)
+        self.position, self.progress, self.tally = Position(), Progress(), Tally()
+        self.loaders: list[Loader] = []
+        self.open_batches: set[str] = set()     # own loaders in the middle of a pass
+        self.keeper: Optional[Keeper] = None
+        self.averaged = False       # since the step began
+        self.due = True             # a boundary must come before the next batch
+        self.begun = False          # this process has passed a boundary
+        self._start = Outcome(None, None)
+
+    # ---- the start ----
+    def connect(self) -> Exchanges:
+        """Joins the run. The state stays as it is until the script reaches its loop."""
+        sums = self.team.sums
+        chunks, own = (sums.chunks, sums.own) if self.team.across else ([], range(0))
+        self.team.exchanges = Exchanges(self.settings, self.site, chunks, own,
+                                        self.weights.buffers.size_bytes)
+        return self.team.exchanges
+
+    def find_start(self) -> None:
+        """After connect()."""
+        assert self.team.exchanges
+        self.keeper = Keeper(self.settings, self.site, self.team.exchanges.link)
+        label, members = self._start = self._meeting().after_start()
+        if label:
+            self.position.goal, self.progress.step = label["position"], label["step"]
+            if label["step"]:
+                self.weights.trust_samples()
+        self.team.set_members(members or (label or {})["members"])
+
+    def _meeting(self) -> Meeting:
+        assert self.team.exchanges and self.keeper
+        return Meeting(self.settings, self.site, self.team.exchanges, self.keeper)
+
+    @property
+    def resumed(self) -> bool:
+        """Whether this process goes on from a seal or a checkpoint."""
+        return self._start.label is not None
+
+    def restore(self, arrived: bool) -> None:
+        """arrived: the script is at the seal's place. Before that, it may change its state again."""
+        label, members = self._start
+        assert label and self.keeper
+        reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
+        own, pending = self.state.restore(self.keeper.open(label), reseed)
+        if len(own["loaders"]) != len(self.loaders):
+            raise RuntimeError(f"the script had {len(own['loaders'])} loaders at step "
+                               f"{label['step']}, and has {len(self.loaders)} now. Call "
+                               "run.loader(...) once for each data set, before the loop.")
+        for loader, state in zip(self.loaders, own["loaders"]):
+            loader.load_state_dict(state)
+        self.progress, self.open_batches = Progress(**own["progress"]), set(own["batches"])
+        self.tally = Tally(**own["tally"]) if own["who"] == self._who() else Tally()
+        self.weights.watch.restore(own["gradients"], pending)
+        if self.weights.outer and own["outer"]:
+            self.weights.outer.load_state_dict(own["outer"])
+        if members:
+            self.progress.newcomers, self.progress.saved_step = False, label["step"]
+            self.team.set_members(label["members"])
+            self._regroup(members)
+        if arrived:
+            self.position.goal = None
+
+    def _who(self) -> list[Any]:
+        return [self.settings.site, self.site.rank, self.site.size]
+
+    # ---- exchanges ----
+    def exchange(self, kind: str, said: dict[str, Any], data: bytes, values: Tensors,
+                 between_sites: bool) -> Heard:
+        """Also commits what is sealed, and notices sites that have gone or come."""
+        commits = between_sites and kind in COMMITS_SAMPLES
+        said = {"kind": kind, "step": self.progress.step, **said}
+        if commits:
+            said.update(loaders=[loader.note() for loader in self.loaders], taken=self.tally.taken)
+        if between_sites:
+            said.update(self.tally.tell(), lr=self._lr())
+        heard = self.team.exchange(Note(said, data), values,
+                                   self._totals(kind == LEAVE) if between_sites else None)
+        if between_sites and self.keeper:
+            self.keeper.committed()
+        self.progress.newcomers |= heard.newcomers
+        if commits:
+            self.tally.taken = 0
+            self.progress.samples += sum(each["taken"] for each in heard.readers.values())
+            for i, loader in enumerate(self.loaders):
+                loader.commit({who: each["loaders"][i] for who, each in heard.readers.items()})
+            self._regroup([member for member in self.team.members if member[0] in heard.sites],
+                          discards=False)
+        return heard
+
+    def _totals(self, last: bool = False) -> Totals:
+        sealed = self.keeper.newest if self.keeper else None
+        label = sealed or self._start.label or {"step": 0, "pass": 0}
+        return Totals(self.progress.step if last else label["step"], label["pass"], False, last,
+                      0, 0.0, 0.0, 0.0)
+
+    def _lr(self) -> Optional[float]:
+        optimizers = self.state.optimizers()
+        rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
+        return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
+
+    def _regroup(self, members: Members, discards: bool = True) -> None:
+        """discards: the samples of an open round are dealt again, so its steps must not count."""
+        if members == self.team.members:
+            return
+        before, batch = self.team.members, self.global_batch()
+        self.team.set_members(members)
+        if discards and self.weights.outer:
+            self.weights.outer.discard()
+            self.tally.taken = 0
+        for loader in self.loaders:
+            loader.regroup()
+        ranks = [", ".join(f"{name} ({size})" for name, size in each) for each in (before, members)]
+        self.notice("global batch changed", f"the sites and their data ranks were {ranks[0]} and "
+                    f"are now {ranks[1]}. " + (
+                        f"A batch of all ranks has {self.global_batch()} samples instead of {batch}"
+                        if batch else "The global batch changes with them, and the script's own "
+                        "loader must deal the samples by run.rank and run.world_size"))
+
+    def global_batch(self) -> Optional[int]:
+        """Samples in one batch of all readers, if run.loader makes them."""
+        size = self.loaders[0].batch_size if self.loaders else None
+        return size * len(self.team.readers) if size else None
+
+    def notice(self, kind: str, text: str) -> None:
+        """For the terminal and the report."""
+        if self.team.exchanges:
+            self.team.exchanges.link.notice(kind, self.progress.step, text)
+        elif self.site.rank == 0:
+            warnings.warn(text, stacklevel=2)
+
+    def expect(self, steps: int) -> None:
+        """Tells the terminal how long the run will be."""
+        if self.team.exchanges:
+            self.team.exchanges.link.value("viaduct.steps", steps, self.progress.step)
+
+    # ---- boundaries ----
+    def end_step(self) -> None:
+        """Counts the step, if there was one."""
+        if self.averaged:
+            self.averaged, self.due = False, True
+            self.progress.step += 1
+            if self.weights.outer:
+                self.weights.outer.steps += 1
+
+    def end_round(self) -> None:
+        """At the end of an epoch or a loop, so that an evaluation sees the common weights."""
+        self.end_step()
+        if self.weights.outer and self.weights.outer.steps:
+            self.weights.merge(last=False)
+
+    def boundary(self) -> None:
+        """Before the first batch of a step."""
+        self.end_step()
+        progress, outer, every = self.progress, self.weights.outer, self.settings.checkpoint_every
+        # The first boundary after a restart is that of the seal. A meeting asks for a new one.
+        sealed = not self.begun and self.resumed and not self._start.members and (
+            self.keeper is not None and self._is_sealed_here())
+        must_seal = not self.begun or progress.step % self.settings.seal_every == 0
+        if not self.begun:
+            self.state.check()
+            self.weights.buffers.remember()
+        self.begun, self.due = True, False
+        if self.keeper is None:
+            if self.weights.watch.has_unchecked:
+                self._capture()
+            return
+        if outer and outer.steps and outer.is_due(progress.step):
+            if not sealed:
+                self._seal()
+            self.weights.merge(last=False)
+            sealed = must_seal = False
+        joint = not outer or not outer.steps
+        saves = joint and every > 0 and progress.step // every > progress.saved_step // every
+        if joint and progress.compared_step < progress.step and (saves or (
+                self.team.across and drift.is_due(progress.step, progress.compared_step))):
+            self._compare()
+            sealed = False
+        meets = joint and progress.newcomers
+        if not sealed and (must_seal or saves or meets):
+            self._seal()
+        if saves:
+            assert self.keeper.newest
+            self.keeper.save(self.keeper.newest)
+            progress.saved_step = progress.step
+        if meets:
+            self._welcome()
+
+    def _is_sealed_here(self) -> bool:
+        assert self.keeper and self.team.exchanges
+        return bool(self.keeper.newest and self.keeper.newest["round"] == self.team.exchanges.round)
+
+    def _compare(self) -> None:
+        news = self.weights.compare(self.progress.step)
+        self.progress.compared_step = self.progress.step
+        if news:
+            self.notice("weights drifted", news)
+
+    def _welcome(self) -> None:
+        self.exchange("compare", {}, b"", {}, True)     # a meeting would not tell their losses
+        members = self._meeting().welcome(self._totals()._replace(meets=True))
+        self.progress.newcomers = False
+        self._regroup(members)
+        self._seal()
+
+    def _capture(self) -> Any:
+        outer, watch = self.weights.outer, self.weights.watch
+        snapshot = self.state.capture({
+            "who": self._who(), "progress": dict(vars(self.progress)),
+            "tally": dict(vars(self.tally)), "batches": sorted(self.open_batches),
+            "loaders": [loader.state_dict() for loader in self.loaders],
+            "gradients": watch.kept(), "outer": outer.state_dict() if outer else None,
+        }, watch.pending())
+        if watch.has_unchecked:
+            watch.check_optimizers(self.named, self.notice)
+        return snapshot
+
+    def _label(self, final: bool) -> Label:
+        assert self.team.exchanges
+        progress, position = self.progress, self.position
+        ledger = self.loaders[0].ledger() if self.loaders and progress.counted else None
+        epoch = position.at if position.kind == EPOCHS else max((ledger or {}).get("passes", 0), 0)
+        return {"generation": self.team.exchanges.link.generation,
+                "round": self.team.exchanges.round, "step": progress.step, "pass": epoch,
+                "members": self.team.members, "final": final, "position": position.describe(final),
+                "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
+                            "epochs": ledger["passes"] if ledger else None,
+                            "samples": progress.samples if ledger else None}}
+
+    def _seal(self, final: bool = False) -> None:
+        assert self.keeper and self.team.exchanges
+        exchanges, before = self.team.exchanges, self.keeper.newest
+        self.tally.seal()
+        self.keeper.seal(self._label(final), self._capture())
+        exchanges.needed_from = exchanges.round
+        if before and self.keeper.kept == before:       # all ranks have it
+            exchanges.journal.drop_below(before["round"])
+
+    # ---- the end ----
+    def leave(self) -> None:
+        """Commits the last step. It returns when this site's checkpoint of it is published."""
+        self.end_step()
+        if self.keeper is None:
+            self.exchange(LEAVE, {}, b"", {}, True)
+            return
+        assert self.team.exchanges
+        if self.weights.outer and self.weights.outer.steps:
+            self.weights.merge(last=True)
+        self._compare()
+        self.tally.seal()
+        self.exchange(LEAVE, {}, b"", {}, True)
+        self._seal(final=True)
+        assert self.keeper.newest
+        failure = self.keeper.save(self.keeper.newest).exception()
+        if failure and self.site.rank:      # rank 0 has told the coordinator of its own
+            raise failure
+        waiting(self.team.exchanges.link.finish)

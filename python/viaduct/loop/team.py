@@ -1,0 +1,137 @@
+"""All ranks of all sites that train together. An exchange first gathers a site, then the sites.
+
+A reader is one data rank, such as "cloud/3". Ranks that hold one model together are one reader.
+"""
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Optional
+
+import torch
+
+from . import notes
+from .exchanges import Exchanges, Sum
+from .link import Totals
+from .notes import LEAVE, MEET, Note
+from .settings import Settings
+from .site import Site
+from .sums import Sums
+
+Tensors = Mapping[str, torch.Tensor]
+CALLS = {"average": "calls run.average()", "gather": "calls run.mean() or run.gather()",
+         "agree": "asks for a batch", "merge": "ends a round of local steps",
+         "compare": "begins a step", "copy": "begins a step", LEAVE: "calls run.leave()"}
+
+
+class Heard(NamedTuple):
+    """The result of an exchange."""
+
+    sites: dict[str, Note]                  # that took part
+    readers: dict[str, dict[str, Any]]      # what each of their readers said
+    used: list[str]                         # parameters for which somebody gave a value
+    sum: Optional[Sum]                      # None: the values have not left this site
+    newcomers: bool = False                 # some site waits for a meeting
+
+
+def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
+    places = {(said["kind"], said["step"]): who for who, said in calls.items()}
+    if len(places) > 1:
+        told = ", but ".join(f"{who} {CALLS.get(kind, kind)} in step {step + 1}"
+                             for (kind, step), who in places.items())
+        raise RuntimeError(
+            f"the ranks take different paths through the script: {told}. All must make the same "
+            "calls of `run`. Decide by values that all have, as in `loss = run.mean(loss)`, and "
+            "name each counter in state=.")
+
+
+class Team:
+    """`exchanges` is None outside a run."""
+
+    def __init__(self, settings: Settings, site: Site, parameters: Tensors) -> None:
+        """Collective."""
+        self.site, self.name = site, settings.site
+        self.sums = Sums(site, parameters)
+        self.across = len(settings.sites) > 1
+        self.exchanges: Optional[Exchanges] = None
+        self.reader = f"{self.name}/{site.data_rank}"
+        self.members: list[list[Any]] = []
+        self.readers: list[str] = []
+        self.set_members([[self.name, site.data_size]])
+        names = site.gather(json.dumps(list(parameters)).encode())
+        self._names = sorted({name for each in names for name in json.loads(each)})
+        self._bit = {name: 1 << i for i, name in enumerate(self._names)}
+
+    def set_members(self, members: list[list[Any]]) -> None:
+        """members: name and data ranks of each site."""
+        self.members = members
+        self.readers = [f"{name}/{i}" for name, size in members for i in range(size)]
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the first site, whose weights and buffers count."""
+        return bool(self.members[0][0] == self.name)
+
+    def exchange(self, mine: Note, values: Tensors, totals: Optional[Totals]) -> Heard:
+        """Collective. mine: "kind", "step", and what this reader says. totals None: in the site.
+
+        "buffers" lists the data of the note. "first" is taken from rank 0 only.
+        """
+        used = sum(self._bit[name] for name in values)
+        note = self._of_site(Note({**mine.said, "reader": self.site.data_rank,
+                                   "used": f"{used:x}"}, mine.data))
+        if totals is None or self.exchanges is None:
+            return self._heard({self.name: note}, None)
+        exchanges, readers = self.exchanges, note.said["readers"]
+        losses = [said["loss"] for said in readers if said.get("loss")]
+        totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
+                                 loss_sum=sum(loss[0] for loss in losses),
+                                 weight=sum(loss[1] for loss in losses),
+                                 lr=readers[0].get("lr", 0.0))
+        if not self.across:     # the round only commits the step
+            exchanges.exchange(Note({"kind": note.kind}), totals)
+            return self._heard({self.name: note}, None)
+        names, copies = self._used(int(note.said["used"], 16)), note.kind == "copy"
+
+        def fill() -> list[int]:
+            return self.sums.collect(values, 1.0 if copies else float(self.site.data_size),
+                                     exchanges.outbox, names, first_only=copies)
+
+        result = exchanges.exchange(note, totals, fill if names else None, raw=copies)
+        sites = {name: each for name, each in result.notes.items() if each.kind != MEET}
+        _check_alike({f"site {name}": each.said for name, each in sites.items()})
+        return self._heard(sites, result)._replace(newcomers=len(sites) < len(result.notes))
+
+    def mean(self, heard: Heard, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
+        """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
+        if heard.sum is None:
+            return self.sums.average(values, self.site.data_size / divisor, heard.used)
+        return self.sums.deliver(heard.sum.chunk, heard.used, 1 / divisor, values)
+
+    def _of_site(self, mine: Note) -> Note:
+        ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
+        _check_alike({f"rank {i}": note.said for i, note in enumerate(ranks)})
+        readers: list[dict[str, Any]] = [{} for _ in range(self.site.data_size)]
+        used, buffers = 0, []
+        for said in (dict(note.said) for note in ranks):
+            used |= int(said.pop("used"), 16)
+            buffers += said.pop("buffers", [])
+            reader = readers[said.pop("reader")]
+            # Of a pipeline, only the last stage knows the loss.
+            for key, value in said.items():
+                if value is not None and key not in ("kind", "step", "first"):
+                    reader.setdefault(key, value)
+        return Note({"kind": mine.kind, "step": mine.said["step"], "used": f"{used:x}",
+                     "buffers": buffers, "readers": readers, "first": ranks[0].said.get("first")},
+                    b"".join(note.data for note in ranks))
+
+    def _used(self, bits: int) -> list[str]:
+        return [name for name, bit in zip(self._names, reversed(f"{bits:b}")) if bit == "1"]
+
+    def _heard(self, sites: dict[str, Note], result: Optional[Sum]) -> Heard:
+        used = 0
+        for note in sites.values():
+            used |= int(note.said["used"], 16)
+        return Heard(sites, {f"{name}/{i}": said for name, note in sites.items()
+                             for i, said in enumerate(note.said["readers"])},
+                     self._used(used), result)
