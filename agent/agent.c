@@ -124,6 +124,12 @@ void agent_begin_stop(struct agent *a, int code)
     agent_end_if_done(a);
 }
 
+void agent_give_up(struct agent *a, int code)
+{
+    kill_children(a);
+    agent_begin_stop(a, code);
+}
+
 /* ---- deaths ---- */
 static bool is_over(void *arg, const struct process_id *who)
 {
@@ -195,8 +201,7 @@ static bool superseded(struct agent *a)
         return false;
     log_error(&a->log, "the run was restarted elsewhere; the processes of this site end");
     a->children.record_path[0] = '\0';
-    kill_children(a);
-    agent_begin_stop(a, err_exit_code(ERR_CONFLICT));
+    agent_give_up(a, err_exit_code(ERR_CONFLICT));
     return true;
 }
 
@@ -335,8 +340,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
     if (is_put_out(a, link, why)) {
         log_error(&a->log, "%s", why->text);
-        kill_children(a);
-        agent_begin_stop(a, err_exit_code(ERR_DENIED));
+        agent_give_up(a, err_exit_code(ERR_DENIED));
     }
 }
 
@@ -368,8 +372,7 @@ void agent_tick(void *arg)
         return;
     log_error(&a->log, "no connection to the coordinator for %llu s; this site stops%s%s",
               (unsigned long long)(lost / 1000), a->lost_why[0] ? "; last: " : "", a->lost_why);
-    kill_children(a);
-    agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
+    agent_give_up(a, err_exit_code(ERR_TEMPORARY));
 }
 
 /* `viaduct run` protects the shared memory of its own host. On another host all processes of the
@@ -417,8 +420,7 @@ void agent_drain(void *arg, int signo)
 void agent_quit(void *arg, int signo)
 {
     struct agent *a = arg;
-    kill_children(a);
-    agent_begin_stop(a, 128 + signo);
+    agent_give_up(a, 128 + signo);
 }
 
 /* A signal may come to every process of a run at once (a service manager, a CI runner, Slurm), and

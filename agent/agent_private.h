@@ -85,6 +85,7 @@ void agent_follow_view(struct agent *a);
 void agent_tell(struct agent *a, enum msg_type type, const void *m);
 void agent_end_if_done(struct agent *a);
 void agent_ask_to_end(struct agent *a);
+void agent_give_up(struct agent *a, int code); /* ends all processes of this node at once */
 void agent_begin_stop(struct agent *a, int code);
 
 #endif

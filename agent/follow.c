@@ -1,6 +1,7 @@
 /* What the agent does to make this node what the coordinator's view says: it starts and ends
  * workers and parameter servers. */
 #include <signal.h>
+#include <string.h>
 
 #include "agent/agent_private.h"
 
@@ -160,7 +161,9 @@ static int end_without_world(struct agent *a, unsigned ranks, struct err *err)
                        a->site, words, a->run.path, a->run.path, a->site);
     log_error(&a->log, "the MPI job of this site has ended; the site leaves the run");
     a->goes_without_world = true;
-    if (a->joined)
+    if (a->job.spec.own_loop) /* no drain: the others wait, and the seals stay for the next job */
+        agent_give_up(a, err_exit_code(ERR_TEMPORARY));
+    else if (a->joined)
         agent_tell(a, MSG_DRAIN, &m); /* answered by STOP */
     else
         agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
@@ -187,13 +190,26 @@ static int follow_world(struct agent *a, const struct view_gang *gang, struct er
 
 /* mpirun ends its ranks a second after a signal, and they may hold what is to be saved. Their last
  * version is still in this host's memory, and plain workers take it from there. */
-static void save_without_world(struct agent *a)
+static void save_without_world(struct agent *a, const char *who_asks)
 {
     struct err err = ERR_INIT;
-    if (rundir_ask_stop(a->run.path, "mpirun, which received a signal to end", &err) < 0)
+    if (rundir_ask_stop(a->run.path, who_asks, &err) < 0)
         log_warn(&a->log, "%s", err.text);
     a->saves_without_world = a->drain = true;
     agent_ask_to_end(a);
+}
+
+/* Whether new ranks on this host can save what the world's ranks held. In an own loop that is
+ * everything, in seals on their hosts; a script that failed by itself has saved already. */
+static bool can_save(const struct agent *a, const struct msg_exited *m)
+{
+    const char *name = launch_variables_read().mpi_world;
+    struct store_board board = {a->run.path, a->site, m->who.instance, name ? name : ""};
+    struct store_address store;
+    if (!a->job.spec.own_loop)
+        return m->code < 0 && m->signal < 0;
+    return (m->signal != 0 || m->code == err_exit_code(ERR_TEMPORARY)) &&
+           store_find(&board, 0, &store) && strcmp(store.host, STORE_LOOPBACK) == 0;
 }
 
 void agent_world_gone(void *arg)
@@ -212,8 +228,9 @@ void agent_world_gone(void *arg)
         return;
     }
     bool nobody_died = m.code < 0 && m.signal < 0;
-    if (nobody_died && m.who.instance && !agent_is_visiting())
-        save_without_world(a);
+    if (m.who.instance && !agent_is_visiting() && can_save(a, &m))
+        save_without_world(a, nobody_died ? "mpirun, which received a signal to end"
+                                          : "mpirun, after the death of a rank");
     if (m.who.instance) {
         children_remember_death(&a->children, &m);
         agent_tell(a, MSG_EXITED, &m);

@@ -230,6 +230,17 @@ static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, s
                    GANG_WAIT_MS / 1000, w->dir);
 }
 
+/* No agent runs on the other hosts of a world. A site that joins may come back for its seals. */
+static void remove_seals(const struct world *w, int code)
+{
+    struct rundir run;
+    struct err none = ERR_INIT;
+    bool first_of_another_host = w->mpi.rank > 0 && w->mpi.local_rank == 0;
+    if (w->job.spec.own_loop && first_of_another_host && (code == 0 || !w->run->coordinator) &&
+        rundir_look(&run, w->dir, &none) == 0)
+        shm_remove_run(run.job);
+}
+
 static int take_part(struct world *w, int *code, struct err *err)
 {
     bool completed = false;
@@ -256,6 +267,7 @@ static int take_part(struct world *w, int *code, struct err *err)
     r.supervisor = w->supervisor;
     if (*code < 0)
         *code = mpi_rank_run(&r);
+    remove_seals(w, *code);
     return 0;
 }
 
