@@ -145,10 +145,12 @@ class RunLoader(Loader):
         super().__init__(self._run_host, data, **options)
 
     def __iter__(self) -> Iterator[Any]:
-        feeds = self._feeds
-        feeds.opened(self)
-        feeds.steps.weights.trust_samples()
-        for batch in super().__iter__():
-            feeds.steps.tally.add_samples(self.samples - self._run_host.samples)
+        self._feeds.opened(self)
+        self._feeds.steps.weights.trust_samples()
+        return self._counted(super().__iter__())
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self._feeds.steps.tally.add_samples(self.samples - self._run_host.samples)
             yield batch
-        feeds.ended(self)
+        self._feeds.ended(self)

@@ -35,6 +35,14 @@ def _agenda(result: Sum) -> Optional[Agenda]:
                            max(len(note.data) for note in result.notes.values()))
 
 
+def _check_one_spec(result: Sum, spec: str) -> None:
+    """The first site's counts. A machine that has joined keeps the spec that it got then."""
+    first = next((note.said["spec"] for note in result.notes.values() if note.kind == MEET), spec)
+    if first != spec:
+        raise RuntimeError("this site has another seed, sync.between or checkpoint.every than the "
+                           "run has now. Join again with a new token and a new --dir.")
+
+
 class Meeting:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
@@ -62,8 +70,7 @@ class Meeting:
             exchanges.round = exchanges.needed_from = keeper.newest["round"]
             return Outcome(keeper.newest, None)
         self._list_checkpoints()
-        outcome = self._last_conclusion(journal, took_part) or self._meet(None, Totals(
-            0, 0, True, False, 0, 0.0, 0.0, 0.0))
+        outcome = self._last_conclusion(journal, took_part) or self._meet(None, Totals(meets=True))
         keeper.go_on_from(keeper.slot_of(key_of(outcome.label)) if outcome.label else None,
                           exchanges.version)
         return outcome
@@ -103,14 +110,15 @@ class Meeting:
 
     def _meet(self, running: Optional[Key], totals: Totals) -> Outcome:
         exchanges = self._exchanges
-        piece, data = None, b""
+        piece, data, spec = None, b"", self._settings.shared()
         while True:
             exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
             result = exchanges.exchange(Note({
                 "kind": MEET, "size": self._site.data_size, "running": running,
                 "holds": [recovery.offer(label) for label in self._held().values()],
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
-                "piece": piece}, data), totals)
+                "piece": piece, "spec": spec}, data), totals)
+            _check_one_spec(result, spec)
             self._keeper.committed()
             exchanges.journal.drop_below(exchanges.round)
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
@@ -141,7 +149,7 @@ class Meeting:
                 self._keeper.checkpoints.verify(self._stored[key])
             except (OSError, RuntimeError, ValueError) as why:
                 self._damaged.append(str(why))
-                self._exchanges.link.notice("checkpoint damaged", self._stored.pop(key)["step"],
+                self._exchanges.link.notice("checkpoint_damaged", self._stored.pop(key)["step"],
                                             str(why))
                 return
         self._ready = key

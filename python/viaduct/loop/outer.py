@@ -56,11 +56,6 @@ class Outer:
         for name, change in mean.items():
             memory = self._momentum[name].mul_(momentum).add_(change)
             self.common[name].sub_(change.add_(memory, alpha=momentum), alpha=lr)
-        self.discard()
-
-    @torch.no_grad()
-    def discard(self) -> None:
-        """The site goes on from the common weights."""
         for name, common in self.common.items():
             self._parameters[name].copy_(common)
         self.steps = 0

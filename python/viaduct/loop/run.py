@@ -19,6 +19,7 @@ from .buffers import shares_by_default
 from .link import Link
 from .loader import Loader
 from .position import EPOCHS, MANUAL, STEPS
+from .recipe import UNSET
 from .settings import Settings, check_agrees
 from .site import Site, lost_peer
 from .steps import Steps
@@ -88,7 +89,7 @@ class Run:
         return self._steps.resumed
 
     # ---- data ----
-    def loader(self, data: Any, batch_size: Optional[int] = None, shuffle: Optional[bool] = None,
+    def loader(self, data: Any, batch_size: Optional[int] = UNSET, shuffle: Optional[bool] = None,
                seed: Optional[int] = None, **options: Any) -> Loader:
         """Batches of this rank; each sample of a pass goes to one rank. Make it before the loop.
 

@@ -30,6 +30,11 @@ class Settings(NamedTuple):
     epochs: Optional[int] = None
     steps: Optional[int] = None
 
+    def shared(self) -> str:
+        """What all sites must have alike, or they would make different exchanges."""
+        return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
+                           self.local])
+
 
 def from_environment() -> Settings:
     """Of the run that started this process."""

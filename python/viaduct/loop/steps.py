@@ -25,7 +25,7 @@ from .tally import Tally
 from .team import Heard, Team, Tensors
 from .weights import Weights
 
-COMMITS_SAMPLES = ("average", "merge", LEAVE)
+COMMITS_SAMPLES = ("average", "merge")
 
 
 @dataclasses.dataclass
@@ -48,9 +48,11 @@ class Steps:
         self.settings, self.site, self.named = settings, site, named
         self.state = State(site, site.model, named)
         self.state.check()
-        self.team = Team(settings, site, self.state.parameters())
+        modules = [value for value in named.values() if isinstance(value, torch.nn.Module)]
+        self.team = Team(settings, site, self.state.parameters(), modules)
         self.team.sums.equalize()
-        self.weights = Weights(settings, self.team, self.state, share_buffers, self.exchange)
+        self.weights = Weights(settings, self.team, self.state, share_buffers,
+                               [site.model, *modules], self.exchange)
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
         self.loaders: list[Loader] = []
         self.open_batches: set[str] = set()     # own loaders in the middle of a pass
@@ -136,8 +138,7 @@ class Steps:
             self.progress.samples += sum(each["taken"] for each in heard.readers.values())
             for i, loader in enumerate(self.loaders):
                 loader.commit({who: each["loaders"][i] for who, each in heard.readers.items()})
-            self._regroup([member for member in self.team.members if member[0] in heard.sites],
-                          discards=False)
+            self._regroup([member for member in self.team.members if member[0] in heard.sites])
         return heard
 
     def _totals(self, last: bool = False) -> Totals:
@@ -151,19 +152,15 @@ class Steps:
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
         return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
 
-    def _regroup(self, members: Members, discards: bool = True) -> None:
-        """discards: the samples of an open round are dealt again, so its steps must not count."""
+    def _regroup(self, members: Members) -> None:
         if members == self.team.members:
             return
         before, batch = self.team.members, self.global_batch()
         self.team.set_members(members)
-        if discards and self.weights.outer:
-            self.weights.outer.discard()
-            self.tally.taken = 0
         for loader in self.loaders:
             loader.regroup()
         ranks = [", ".join(f"{name} ({size})" for name, size in each) for each in (before, members)]
-        self.notice("global batch changed", f"the sites and their data ranks were {ranks[0]} and "
+        self.notice("global_batch_changed", f"the sites and their data ranks were {ranks[0]} and "
                     f"are now {ranks[1]}. " + (
                         f"A batch of all ranks has {self.global_batch()} samples instead of {batch}"
                         if batch else "The global batch changes with them, and the script's own "
@@ -246,7 +243,7 @@ class Steps:
         news = self.weights.compare(self.progress.step)
         self.progress.compared_step = self.progress.step
         if news:
-            self.notice("weights drifted", news)
+            self.notice("weights_drifted", news)
 
     def _welcome(self) -> None:
         self.exchange("compare", {}, b"", {}, True)     # a meeting would not tell their losses

@@ -48,10 +48,11 @@ def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
 class Team:
     """`exchanges` is None outside a run."""
 
-    def __init__(self, settings: Settings, site: Site, parameters: Tensors) -> None:
+    def __init__(self, settings: Settings, site: Site, parameters: Tensors,
+                 modules: list[torch.nn.Module]) -> None:
         """Collective."""
         self.site, self.name = site, settings.site
-        self.sums = Sums(site, parameters)
+        self.sums = Sums(site, parameters, modules)
         self.across = len(settings.sites) > 1
         self.exchanges: Optional[Exchanges] = None
         self.reader = f"{self.name}/{site.data_rank}"

@@ -128,7 +128,7 @@ class Watch:
                 raise RuntimeError(f"the state of {kind} would be lost at a restart. Name it: "
                                    'viaduct.join(model, state={"optimizer": optimizer}).')
             if "initial_lr" in optimizer.param_groups[0] and not _schedule_in(named):
-                notice("state not named",
+                notice("state_not_named",
                        f"{kind} seems to have a schedule that is not in the run's state. After a "
                        'restart it would begin again. Name it: run.state["schedule"] = schedule.')
         self._unchecked = []

@@ -8,6 +8,7 @@ import torch
 
 from . import drift, models, twins
 from .buffers import Buffers
+from .ddp import Handover
 from .outer import Outer
 from .settings import Settings
 from .state import State
@@ -23,17 +24,19 @@ class Weights:
     """All methods are collective."""
 
     def __init__(self, settings: Settings, team: Team, state: State, share_buffers: bool,
-                 exchange: Exchange) -> None:
+                 modules: list[torch.nn.Module], exchange: Exchange) -> None:
         self._team, self._state, self._exchange = team, state, exchange
         self.parameters = state.parameters()
         self.watch = Watch(state, self.parameters)
         self.buffers = Buffers(team.site, state.buffers if share_buffers else dict)
         self.outer = Outer(settings.local, self.parameters) if settings.local else None
+        self._ddp = Handover(modules)
         self.twins: Optional[Twins] = Twins(team.site.model) if team.across else None
 
     def close(self) -> None:
         """Removes all hooks."""
         self.watch.close()
+        self._ddp.close()
         self.trust_samples()
 
     def trust_samples(self) -> None:
