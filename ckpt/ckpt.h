@@ -68,6 +68,10 @@ struct ckpt_meta {
      * side wrote. step and trained_steps count steps then, not rounds; log_position, position,
      * view and samples_per_pass mean nothing, and there are no slots. */
     const char *script_json;
+    /* Of an own-loop run, whose checkpoints of one step differ. A later state has a higher
+     * sequence, and of equal ones the first site's counts, because it has rank 0's buffers. */
+    uint64_t sequence;
+    uint32_t site_index;
 };
 
 struct ckpt_manifest { /* decoded manifest.json; owned, ckpt_manifest_fini frees */
@@ -177,6 +181,8 @@ struct ckpt_found {
     char site[64];
     uint64_t step;
     uint32_t generation;
+    uint64_t sequence; /* these two as in ckpt_meta */
+    uint32_t site_index;
     char dir[1024];
     bool published;
 };

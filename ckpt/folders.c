@@ -28,6 +28,10 @@ static int newest_first(const void *a, const void *b)
         return x->step > y->step ? -1 : 1;
     if (x->generation != y->generation)
         return x->generation > y->generation ? -1 : 1;
+    if (x->sequence != y->sequence)
+        return x->sequence > y->sequence ? -1 : 1;
+    if (x->site_index != y->site_index)
+        return x->site_index < y->site_index ? -1 : 1;
     return strcmp(x->site, y->site);
 }
 
@@ -76,6 +80,8 @@ static void list_site(const char *dir, const char *site, struct list *l)
         f.published = size != -ENOENT && size != -ENOTDIR;
         if (f.published && ckpt_open(&fs_real, f.dir, &m, &none) == 0) {
             f.generation = m.meta.generation;
+            f.sequence = m.meta.sequence;
+            f.site_index = m.meta.site_index;
             ckpt_manifest_fini(&m);
         }
         *at = f;

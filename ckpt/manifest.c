@@ -88,7 +88,10 @@ static void add_meta(struct text *t, const struct ckpt_meta *m)
         add(t, ",\"script\":");
         add_quoted(t, m->script_json);
     }
-    add(t, ",\"seed\":%" PRIu64 ",\"slots\":[", m->seed);
+    add(t, ",\"seed\":%" PRIu64, m->seed);
+    if (m->script_json)
+        add(t, ",\"sequence\":%" PRIu64 ",\"site_index\":%u", m->sequence, m->site_index);
+    add(t, ",\"slots\":[");
     for (uint32_t s = 0; s < m->slot_count; s++) {
         add(t, "%s", s ? "," : "");
         add_quoted(t, m->slot_name[s]);
@@ -185,6 +188,25 @@ int ckpt_manifest_encode(const struct ckpt_manifest *m, char **out, size_t *size
 }
 
 /* ---- decoding ---- */
+unsigned ckpt_own_item_bytes(enum tensor_type type)
+{
+    static const uint8_t bytes[TENSOR_TYPES] = {
+        [TENSOR_FP64] = 8,     [TENSOR_INT64] = 8,   [TENSOR_INT32] = 4, [TENSOR_INT16] = 2,
+        [TENSOR_INT8] = 1,     [TENSOR_UINT8] = 1,   [TENSOR_BOOL] = 1,  [TENSOR_COMPLEX64] = 8,
+        [TENSOR_FP8_E4M3] = 1, [TENSOR_FP8_E5M2] = 1};
+    return type < TENSOR_TYPES ? bytes[type] : 0;
+}
+
+bool ckpt_file_name_is_safe(const char *name)
+{
+    static const char *const taken[] = {".", "part-", "manifest", "model.h5"};
+    size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-");
+    for (unsigned i = 0; i < ARRAY_LEN(taken); i++)
+        if (strncmp(name, taken[i], strlen(taken[i])) == 0)
+            return false;
+    return n > 0 && n < CKPT_FILE_NAME_MAX && name[n] == '\0';
+}
+
 struct source {
     bool bad;
 };
@@ -397,7 +419,10 @@ static int read_own(struct source *s, const json_t *o, json_t *seen, struct ckpt
                     struct err *err)
 {
     const json_t *files = json_object_get(o, "files"), *empty = json_object_get(o, "empty");
-    m->meta.script_json = text_in(s, &m->arena, json_object_get(o, "meta"), "script");
+    const json_t *meta = json_object_get(o, "meta");
+    m->meta.script_json = text_in(s, &m->arena, meta, "script");
+    m->meta.sequence = number(s, meta, "sequence", INT64_MAX);
+    m->meta.site_index = (uint32_t)number(s, meta, "site_index", UINT32_MAX);
     s->bad = s->bad || m->meta.slot_count || !json_is_array(files) || !json_is_array(empty) ||
              json_array_size(files) > CKPT_FILES_MAX || json_array_size(empty) > LAYOUT_TENSORS_MAX;
     if (s->bad)

@@ -12,25 +12,6 @@
 /* The outline of a part takes 8 bytes of memory for each 4096 of the file. */
 #define PART_ELEMS ((uint64_t)1 << 28)
 
-unsigned ckpt_own_item_bytes(enum tensor_type type)
-{
-    static const uint8_t bytes[TENSOR_TYPES] = {
-        [TENSOR_FP64] = 8,     [TENSOR_INT64] = 8,   [TENSOR_INT32] = 4, [TENSOR_INT16] = 2,
-        [TENSOR_INT8] = 1,     [TENSOR_UINT8] = 1,   [TENSOR_BOOL] = 1,  [TENSOR_COMPLEX64] = 8,
-        [TENSOR_FP8_E4M3] = 1, [TENSOR_FP8_E5M2] = 1};
-    return type < TENSOR_TYPES ? bytes[type] : 0;
-}
-
-bool ckpt_file_name_is_safe(const char *name)
-{
-    static const char *const taken[] = {".", "part-", "manifest", "model.h5"};
-    size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-");
-    for (unsigned i = 0; i < ARRAY_LEN(taken); i++)
-        if (strncmp(name, taken[i], strlen(taken[i])) == 0)
-            return false;
-    return n > 0 && n < CKPT_FILE_NAME_MAX && name[n] == '\0';
-}
-
 struct writing {
     const struct ckpt_own *own;
     struct ckpt_manifest manifest;

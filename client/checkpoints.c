@@ -73,6 +73,8 @@ int viaduct_ckpt_write(const char *dir, const struct viaduct_ckpt_config *config
                                     .trained_steps = config->step,
                                     .pass = config->pass,
                                     .seed = config->seed,
+                                    .sequence = config->sequence,
+                                    .site_index = config->site_index,
                                     .samples_per_pass = 1,
                                     .phase = "train",
                                     .optimizer = "script",

@@ -8,8 +8,8 @@
 struct viaduct_ckpt_config {
     const char *run_dir; /* gives the job's id and the spec; NULL: there are none */
     const char *model_json, *script_json;
-    uint64_t step, seed;
-    uint32_t generation, pass;
+    uint64_t step, seed, sequence;
+    uint32_t generation, pass, site_index;
     const struct viaduct_tensor *tensor; /* flags: VIADUCT_STATE or 0; type: enum tensor_type */
     const char *const *file;
     uint32_t tensor_count, file_count;

@@ -53,6 +53,27 @@ static int open_any(struct stage *s, const struct ckpt_found *all, uint32_t coun
                     (unsigned long long)step, generation, s->run);
 }
 
+/* `all` has the best one first. Another site's copy stands in for a damaged one only if it is of
+ * the same state: a script may change its weights between the last step and its end. */
+static int open_own(struct stage *s, const struct ckpt_found *all, uint32_t count, struct err *err)
+{
+    const struct ckpt_found *best = NULL;
+    err_set(err, ERR_NOT_FOUND, "no site has a checkpoint");
+    for (uint32_t i = 0; i < count; i++) {
+        const struct ckpt_found *f = &all[i];
+        if (!f->published || f->step != s->step || f->generation > s->generation)
+            continue;
+        best = best ? best : f;
+        if (f->generation != best->generation || f->sequence != best->sequence)
+            break;
+        if (open_found(s, f, s->step, f->generation, &s->model, err) == 0)
+            return 0;
+        log_warn(&s->log, "%s", err->text);
+    }
+    return err_wrap(err, "no checkpoint of step %llu in %s/ckpt can be read",
+                    (unsigned long long)s->step, s->run);
+}
+
 /* The weights that training ended with lie below those that pruning ended with. */
 static int open_trained(struct stage *s, const struct ckpt_found *all, uint32_t count,
                         struct err *err)
@@ -78,8 +99,9 @@ int stage_open_checkpoints(struct stage *s, struct err *err)
     snprintf(root, sizeof root, "%s/ckpt", s->run);
     int rc = ckpt_list(root, all, FOUND_MAX, &count, err);
     if (rc == 0 || count > 0) /* another site's folder may be out of reach */
-        rc = open_any(s, all, count, s->step, s->generation, &s->model, err);
-    if (rc == 0)
+        rc = s->job.spec.own_loop ? open_own(s, all, count, err)
+                                  : open_any(s, all, count, s->step, s->generation, &s->model, err);
+    if (rc == 0 && !s->job.spec.own_loop)
         rc = open_trained(s, all, count, err);
     free(all);
     return rc;

@@ -89,6 +89,8 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
     if (s->job.spec.has_export)
         TRY(checkpoint_convert(dir, m, &how, &done, err));
     s->script.on = true;
+    if (last)
+        snprintf(s->script.checkpoint, sizeof s->script.checkpoint, "%s", dir);
     s->script.python = m->meta.model_json && script_framework(m->meta.model_json);
     return hash(dir, m, last ? &s->script.last : &s->script.trained, err);
 }
@@ -115,6 +117,11 @@ static int ask(const struct stage *s, const char *request, const char *answer, s
             page_add(&p, "null");
         else
             page_quote(&p, i == 0 ? answer : path);
+        page_add(&p, ",");
+    }
+    if (spec->own_loop) {
+        page_add(&p, "\"folder\":");
+        page_quote(&p, realpath(s->script.checkpoint, path) ? path : s->script.checkpoint);
         page_add(&p, ",");
     }
     page_add(&p,
@@ -195,9 +202,10 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
                    ? err_set(err, ERR_TEMPORARY,
                              "the script was killed by signal %d during the export", end->signo)
                    : err_set(err, ERR_JOB,
-                             "the script ended with exit code %d before run.leave(), which "
+                             "the script ended with exit code %d before %s, which "
                              "writes the export; RUN/log/export-%s-0.out has its output",
-                             end->code, s->site);
+                             end->code, s->job.spec.own_loop ? "its first step" : "run.leave()",
+                             s->site);
     int rc = script_answer_decode(text, size, s, err);
     free(text);
     return rc;
@@ -290,7 +298,8 @@ int script_run(struct stage *s, struct err *err)
     if (rc == 0 || needs_onnx(&s->job.spec))
         return rc;
     /* the tensors are there already: a run is not lost because its script cannot run twice */
-    log_warn(&s->log, "wrote model.safetensors, but could not evaluate it: %s", err->text);
+    log_warn(&s->log, "wrote model.safetensors, but could not evaluate it%s: %s",
+             s->job.spec.own_loop ? " or export the other modules" : "", err->text);
     *err = (struct err)ERR_INIT;
     TRY(path_in(s->attempt_dir, "float", request, err));
     return folder_remove(request, err);

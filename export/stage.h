@@ -27,6 +27,7 @@ struct script_model {
     bool on;
     bool python; /* a PyTorch script: it is started once more and writes the other formats */
     struct script_tensors last, trained;
+    char checkpoint[PATH_MAX]; /* the folder of `last` */
     /* from its answer */
     bool pretrained;                        /* it wrote model.safetensors, as transformers does */
     char signature[REGISTRY_SIGNATURE_MAX]; /* as in struct served */

@@ -11,7 +11,7 @@ for f in build/fuzz/*; do
     case "$f" in
         */spec) cp jobs/examples/*.yaml tests/fixtures/specs/*.yaml "$work"/ ;;
         */card) cp tests/fixtures/model-card.json "$work"/ ;;
-        */manifest) cp tests/fixtures/manifest-v1.json "$work"/ ;;
+        */manifest) cp tests/fixtures/manifest-v*.json "$work"/ ;;
         */client_hello) grep -v '^#' tests/fixtures/client_hello.txt | while IFS='|' read -r name _ _ hex; do
                             printf '%b' "$(tr -d ' ' <<<"$hex" | sed 's/../\\x&/g')" >"$work/$(tr -d ' ' <<<"$name")"; done ;;
         */http) printf 'GET /metrics?a=b HTTP/1.1\r\nHost: localhost:9464\r\nAccept: text/plain\r\nContent-Length: 0\r\n\r\n' >"$work/get" ;;

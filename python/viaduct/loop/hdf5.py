@@ -43,8 +43,9 @@ _Read = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c
 
 class _Config(c.Structure):
     _fields_ = [("run_dir", c.c_char_p), ("model_json", c.c_char_p), ("script_json", c.c_char_p),
-                ("step", c.c_uint64), ("seed", c.c_uint64), ("generation", c.c_uint32),
-                ("epoch", c.c_uint32), ("tensor", c.POINTER(library.Tensor)),
+                ("step", c.c_uint64), ("seed", c.c_uint64), ("sequence", c.c_uint64),
+                ("generation", c.c_uint32), ("epoch", c.c_uint32), ("site_index", c.c_uint32),
+                ("tensor", c.POINTER(library.Tensor)),
                 ("file", c.POINTER(c.c_char_p)), ("tensor_count", c.c_uint32),
                 ("file_count", c.c_uint32), ("read", _Read)]
 
@@ -119,6 +120,12 @@ def check(entries: Sequence[Entry]) -> None:
         raise ValueError(f"the model needs 1 to {_MAX_TENSORS} tensors that have elements.")
 
 
+def _site_index() -> int:
+    sites = json.loads(os.environ.get("VIADUCT_LOOP") or "{}").get("sites", [])
+    site = os.environ.get("VIADUCT_SITE")
+    return sites.index(site) if site in sites else 0
+
+
 def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, int, int], None],
           files: Sequence[str], meta: Any) -> None:
     """Writes the model, and publishes it together with `files`, which are in the folder already.
@@ -140,11 +147,13 @@ def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, in
     numbers = {e.name: i + 1 for i, e in enumerate(entries)}
     tensors = [library.tensor(e.name, e.shape, int(e.is_buffer), DTYPES.index(e.dtype), 0,
                               0 if e.alias is None else numbers[e.alias]) for e in entries]
+    label = meta["script"].get("label", {})
+    sequence = 2 * label.get("round", 0) + bool(label.get("final"))
     config = _Config(
         os.fsencode(os.environ.get("VIADUCT_RUN", "")) or None, b'{"framework": "pytorch"}',
         json.dumps(meta["script"], sort_keys=True).encode(), meta["step"],
-        int(os.environ.get("VIADUCT_SEED") or 0), meta["generation"], meta.get("pass", 0),
-        (library.Tensor * len(tensors))(*tensors),
+        int(os.environ.get("VIADUCT_SEED") or 0), sequence, meta["generation"],
+        meta.get("pass", 0), _site_index(), (library.Tensor * len(tensors))(*tensors),
         (c.c_char_p * len(files))(*(os.fsencode(name) for name in files)),
         len(tensors), len(files), _Read(guarded))
     try:
