@@ -75,6 +75,16 @@ static bool ends_at_bracket(const struct parser *p)
     return false;
 }
 
+static const char *hint_for(const struct parser *p, const char *problem)
+{
+    if (ends_at_bracket(p))
+        return "a value that holds a comma, [ ] or { } needs quotes: \"node[001-003],login1\"";
+    /* libyaml 0.1, as on RHEL 8, takes no colon there */
+    if (strcmp(problem, "found unexpected ':'") == 0)
+        return "inside [ ] or { }, put a value that holds a colon in quotes: \"host:7300\"";
+    return NULL;
+}
+
 static bool next(struct parser *p, yaml_event_t *e)
 {
     if (p->failed)
@@ -89,11 +99,10 @@ static bool next(struct parser *p, yaml_event_t *e)
         at.column = (uint32_t)p->yaml.problem_mark.column + 1;
         at.length = 1;
     }
-    problem_at(p->job, &at, "",
-               ends_at_bracket(p)
-                   ? "a value that holds a comma, [ ] or { } needs quotes: \"node[001-003],login1\""
-                   : NULL,
-               "this is not YAML: %s%s%s", p->yaml.problem ? p->yaml.problem : "unreadable",
+    const char *problem = p->yaml.problem ? p->yaml.problem : "unreadable";
+    if (strstr(problem, "violate intendation")) /* as libyaml 0.1 spells it */
+        problem = "found a tab character that violates indentation";
+    problem_at(p->job, &at, "", hint_for(p, problem), "this is not YAML: %s%s%s", problem,
                p->yaml.context ? ", " : "", p->yaml.context ? p->yaml.context : "");
     p->failed = true;
     return false;

@@ -234,8 +234,8 @@ static void test_slurm_sites(void **state)
     (void)state;
     static struct job a, b;
     load(&a, good,
-         "sites=[{name: a, via: slurm, ranks: 2, time: 1-02:00:00, partition: gpu, slurm: {mem: "
-         "100, exclusive: true, contiguous: false, gres: gpu:2, "
+         "sites=[{name: a, via: slurm, ranks: 2, time: '1-02:00:00', partition: gpu, slurm: {mem: "
+         "100, exclusive: true, contiguous: false, gres: 'gpu:2', "
          "nice: 3, retries: {job_failure: 2}}}, {name: b, via: slurm, account: x.y, time: 3m}]",
          NULL);
     const struct job_slurm *s = &a.spec.sites[0].slurm;
@@ -272,7 +272,7 @@ static void test_nodes(void **state)
     load(&a, good,
          "sites=[{name: a, via: local, ranks: 1}, {name: b, via: join, time: 3h, partition: p, "
          "slurm: {drain: 5m, retries: {preemption: 7}, mem: 1G}}]",
-         "coordinator={listen: 0.0.0.0:7300, address: host:7300}");
+         "coordinator={listen: '0.0.0.0:7300', address: 'host:7300'}");
     /* a site that joins out of a job of another cluster */
     load(&b, a.resolved_yaml, NULL, NULL);
     assert_string_equal(a.resolved_yaml, b.resolved_yaml);
