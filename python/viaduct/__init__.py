@@ -25,9 +25,10 @@ if TYPE_CHECKING:
 
     from .huggingface import TrainerCallback
     from .loop.run import Run
+    from .loop.shards import Shards
 
 __version__ = "0.2.0"
-__all__ = ["Run", "TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
+__all__ = ["Run", "Shards", "TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
 
 if os.environ.get("VIADUCT_LOOP"):
     from .loop.seeds import seed_alike
@@ -126,6 +127,9 @@ def __getattr__(name: str) -> Any:
     if name == "Run":
         from .loop.run import Run
         return Run
+    if name == "Shards":
+        from .loop.shards import Shards
+        return Shards
     if name == "TrainerCallback":       # needs transformers
         from .huggingface import TrainerCallback
         return TrainerCallback

@@ -152,12 +152,9 @@ class Dealer:
     def is_open(self) -> bool:
         return bool(self.deals) and self.deals[-1].status == OPEN
 
-    def begin(self, again: bool = False) -> None:
-        """Opens the next pass, or the newest one `again`."""
+    def begin(self) -> None:
         self.close()
-        if again:
-            self.deals = [deal for deal in self.deals if deal.number != self.number]
-        self.number += not again
+        self.number += 1
         self.deals.append(Deal(self.number, list(self.readers), self._batch, self._drop_last,
                                self._even, [0] * len(self.readers)))
 

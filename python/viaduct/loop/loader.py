@@ -1,10 +1,11 @@
 """The loader of a run: passes, iterators and saved positions.
 
-A feed reads one kind of data (indexed.py, streams.py). Its book is the pure core that decides who
-reads what (dealing.py).
+A feed reads one kind of data (indexed.py, streams.py, sharded.py). Its book is the pure core that
+decides who reads what (dealing.py, sharing.py).
 """
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol, Union
@@ -14,9 +15,11 @@ import torch
 from .dealing import DataError, Json
 from .indexed import IndexedFeed
 from .recipe import UNSET, Recipe, recipe_of
+from .sharded import ShardedFeed
 from .streams import StreamFeed
 
-Feed = Union[IndexedFeed, StreamFeed]
+Feed = Union[IndexedFeed, StreamFeed, ShardedFeed]
+SHARDS = "checksum of the shards' names, order and seed"
 
 
 class Host(Protocol):
@@ -39,15 +42,37 @@ class Host(Protocol):
     def boundary(self) -> None:
         """Called when a batch exists, before it is taken. May call state_dict() and regroup()."""
 
-    def agree(self, value: Json) -> dict[str, Json]:
-        """The values of all readers, who must call it at the same place. It is an exchange."""
+    def agree(self, value: Json) -> dict[str, Json] | None:
+        """The values of all readers, who must call it at the same place. It is an exchange, but no
+        commit. None: no exchange is possible here, before the script's loop."""
 
     def notice(self, kind: str, text: str) -> None: ...
 
 
-def _feed_of(recipe: Recipe, host: Host) -> Feed:
-    kind = StreamFeed if recipe.is_stream else IndexedFeed
-    return kind(recipe, host.reader, host.readers, host.seed)
+def _setup_of(recipe: Recipe) -> dict[str, Json]:
+    """What all readers must have in common."""
+    setup = {"kind of data": "a stream" if recipe.is_stream else "map-style",
+             "shuffle": recipe.shuffle,
+             "seed": recipe.seed if recipe.shuffle or recipe.is_stream else None,
+             "batch_size": recipe.batch_size, "drop_last": recipe.drop_last}
+    if recipe.shards:
+        setup.update({"kind of data": "shards", SHARDS: recipe.shards.mark,
+                      "num_workers": recipe.workers, "lookahead": recipe.lookahead})
+    return setup
+
+
+def _compare(host: Host, setup: Mapping[str, Json], notes: Mapping[str, Json]) -> None:
+    for name, note in notes.items():
+        for (key, own), other in zip(setup.items(), note["setup"]):
+            if own != other:
+                raise DataError(f"the loader's {key} is {other} at reader {name}, but {own} at "
+                                f"reader {host.reader}. Use the same on all ranks.")
+
+
+def _agree(host: Host, setup: Mapping[str, Json], value: Json) -> dict[str, Json] | None:
+    notes = host.agree({"setup": list(setup.values()), **value})
+    _compare(host, setup, notes or {})
+    return notes
 
 
 class Pass(Iterator[Any]):
@@ -71,20 +96,29 @@ class Loader:
                  **options: Any) -> None:
         self._host = host
         self._recipe = recipe = recipe_of(data, batch_size, shuffle, seed, host.seed, options)
-        self._feed = _feed_of(recipe, host)
+        self._setup = _setup_of(recipe)
+        self._feed = self._feed_of(recipe, host)
         self._book = self._feed.book
+        # Workers that the garbage collector ends take seconds to stop.
+        weakref.finalize(self, self._feed.drop)
+        self._unread = self._book.state()
         self.dataset, self.batch_size = recipe.dataset, recipe.batch_size
         self.sampler, self.drop_last = recipe.sampler, recipe.drop_last
         self.collate_fn, self.num_workers = recipe.collate, recipe.workers
         self.samples = 0        # that this process has taken
         self.position = 0       # batches that the present pass has given
-        self._setup = {"kind of data": type(self._feed).__name__, "batch_size": recipe.batch_size,
-                       "drop_last": recipe.drop_last, "shuffle": recipe.shuffle,
-                       "seed": recipe.seed if recipe.shuffle or recipe.is_stream else None}
         self._iterator: weakref.ref[Pass] | None = None
         self._restored = False  # and no iterator has gone on from there
         self._used = False      # by more than a first look
         self._changes = 0
+        self._told: set[str] = set()
+
+    def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
+        if recipe.shards:
+            return ShardedFeed(recipe, recipe.shards, host.reader, host.readers, host.seed,
+                               functools.partial(_agree, host, self._setup))
+        kind = StreamFeed if recipe.is_stream else IndexedFeed
+        return kind(recipe, host.reader, host.readers, host.seed)
 
     def __len__(self) -> int:
         """The batches of a pass. It changes when sites go or come."""
@@ -111,15 +145,24 @@ class Loader:
 
     def _begin(self) -> None:
         recipe, first = self._recipe, self._book.number < 0
-        # next(iter(loader)) before the training shall not shift the order of all epochs.
-        looked = not (first or self._used) and self.position <= 1
-        self._used = not first
+        if self._only_looked():
+            self._forget()
+        self._used = self._used or not first
         self._feed.drop()
-        self._book.begin(again=looked)
+        self._book.begin()
         self.position = 0
         if not recipe.has_generator and (first or not recipe.fetching.get("persistent_workers")):
             # DataLoader draws its workers' seed here. Dropout then gets the numbers of torchrun.
             torch.empty((), dtype=torch.int64).random_()
+
+    def _only_looked(self) -> bool:
+        """next(iter(loader)) before the training shall not shift the order of all epochs."""
+        return self._book.number == 0 and not self._used and self.position <= 1
+
+    def _forget(self) -> None:
+        self._book.load(self._unread)
+        self._book.regroup(self._host.readers)
+        self.position = 0
 
     def _open_iterator(self) -> Pass | None:
         return self._iterator() if self._iterator else None
@@ -147,17 +190,28 @@ class Loader:
         self._host.settle()
         self._restored = False
         self._follow_readers()
-        exists = self._book.is_open and self._feed.ready()
+        exists = self._ready()
         if exists:
             changes = self._changes
             self._host.boundary()
             self._restored = False
             if changes != self._changes:
-                exists = self._book.is_open and self._feed.ready()
+                exists = self._ready()
         if not exists:
             self._used, self._iterator = True, None
             self._close()
         return exists
+
+    def _ready(self) -> bool:
+        if not self._book.is_open:
+            return False
+        if self._feed.ready():
+            return True
+        if not (self._recipe.shards and self._recipe.shards.repeats):
+            return False
+        self._book.begin()
+        self._feed.drop()
+        return self._feed.ready()
 
     def _take(self) -> Any:
         self.position += 1
@@ -168,49 +222,65 @@ class Loader:
     def note(self) -> Json:
         self._notice_break()
         self._follow_readers()
-        return {"setup": list(self._setup.values()), **self._book.note()}
+        use = ("none" if self._book.number < 0
+               else "look" if self._only_looked() and not self._book.is_open else "read")
+        return {"setup": list(self._setup.values()), "use": use, **self._book.note()}
 
     def commit(self, notes: Mapping[str, Json]) -> None:
         """Counts what the readers of an exchange have taken."""
-        for name, note in notes.items():
-            for (key, own), other in zip(self._setup.items(), note["setup"]):
-                if own != other:
-                    raise DataError(f"the loader's {key} is {other} at reader {name}, but {own} at "
-                                    f"reader {self._host.reader}. Use one value on all ranks.")
+        _compare(self._host, self._setup, notes)
+        if {note["use"] for note in notes.values()} == {"none", "look"}:    # as rank 0 may do
+            self._forget()
+            return
         self._feed.compare(notes)
-        missing = self._book.missing
         self._book.commit(notes)
         self._used = self._used or self._book.number >= 0
         self._changes += 1
-        self._report(missing)
+        self._report()
 
     def regroup(self) -> None:
         """Deals what remains to the present readers."""
         self._notice_break()
-        missing = self._book.missing
         self._book.regroup(self._host.readers)
         self._changes += 1
-        self._report(missing)
+        self._report()
 
-    def _report(self, missing_before: int) -> None:
-        if self._book.missing and not missing_before:
-            self._host.notice("samples_missing", (
-                f"A pass left out {self._book.missing} of its samples. The last ones could not "
-                "fill a batch on each rank, or a lost site held them when the pass ended. The "
-                "report counts all missing samples."))
+    def _report(self) -> None:
+        recipe = self._recipe
+        if (recipe.is_stream and not recipe.shards and len(self._book.readers) > 1
+                and getattr(recipe.dataset, "num_shards", 1) > 1):
+            self._tell("whole_stream", (
+                "Each rank reads the whole stream and keeps its share. To let each read only its "
+                "shards, remove take, skip, repeat, interleave_datasets and with_indices."))
+        if self._book.missing:
+            self._tell("samples_missing", (
+                "A pass left out some samples. Its last ones were too few to give each rank a "
+                "batch, or a lost site held them when the pass ended. The report counts them."))
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._host.notice(kind, text)
 
     def ledger(self) -> Json | None:
         return self._book.ledger()
 
+    def _data(self) -> dict[str, Json]:
+        """What a resume must not change."""
+        return {key: value for key, value in self._setup.items()
+                if key in ("kind of data", "shuffle", "seed", SHARDS)}
+
     def state_dict(self) -> dict[str, Any]:
         self._notice_break()
-        return {"kind": self._setup["kind of data"], "position": self.position,
+        return {"data": self._data(), "position": self.position,
                 "used": self._used, "book": self._book.state()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if state["kind"] != self._setup["kind of data"]:
-            raise DataError("the saved position belongs to another kind of data. Create the same "
-                            "loaders in the same order as in the run that saved it.")
+        for key, own in self._data().items():
+            if state["data"].get(key) != own:
+                raise DataError(f"the loader's {key} is {own}, but it was {state['data'].get(key)} "
+                                "when its position was saved. Continue with the same data and "
+                                "seed, and create the loaders in the same order.")
         self._book.load(state["book"])
         self.position, self._used, self._restored = state["position"], state["used"], True
         self._changes += 1

@@ -18,10 +18,13 @@ from torch.utils.data import (
 
 from .dealing import DataError
 from .fetching import WORKER_OPTIONS
+from .shards import Shards, shards_of
 
 UNSET: Any = object()       # batch_size=None means "no batching", as for DataLoader
 FETCHING = ("num_workers", "pin_memory", "worker_init_fn", *WORKER_OPTIONS)
 OPTIONS = ("sampler", "batch_sampler", "drop_last", "collate_fn", "generator", *FETCHING)
+OWN_OPTIONS = ("by_shards", "lookahead")
+LOOKAHEAD = 16      # batches
 IGNORED = ("in_order", "pin_memory_device")     # always in order, always the present device
 
 
@@ -40,6 +43,8 @@ class Recipe:
     collate: Callable[[Any], Any]
     has_generator: bool
     fetching: dict[str, Any]
+    shards: Shards | None
+    lookahead: int                  # batches of a sharded stream
 
     @property
     def workers(self) -> int:
@@ -114,7 +119,7 @@ def iter_is_self(data: Any) -> bool:
 
 
 def _is_stream(data: Any) -> bool:
-    if isinstance(data, IterableDataset):
+    if isinstance(data, (IterableDataset, Shards)):
         return True
     is_hugging_face_stream = hasattr(data, "num_shards") and not hasattr(data, "__len__")
     if hasattr(data, "__getitem__") and hasattr(data, "__len__") and not is_hugging_face_stream:
@@ -128,7 +133,7 @@ def _is_stream(data: Any) -> bool:
 
 def recipe_of(data: Any, batch_size: Any, shuffle: bool | None, seed: int | None,
               default_seed: int, options: dict[str, Any]) -> Recipe:
-    unknown = sorted(set(options) - {*OPTIONS, *IGNORED})
+    unknown = sorted(set(options) - {*OPTIONS, *OWN_OPTIONS, *IGNORED})
     if unknown:
         raise TypeError(f"run.loader has no option {unknown[0]}. It takes those of DataLoader.")
     given: dict[str, Any] = {}
@@ -161,9 +166,16 @@ def recipe_of(data: Any, batch_size: Any, shuffle: bool | None, seed: int | None
     known, generator = known or {}, given.get("generator")
     if seed is None:
         seed = known.get("seed", generator.initial_seed() if generator else default_seed)
+    shards = shards_of(data, given.get("by_shards"))
+    if shards is not None:
+        known = {"shuffle": shards.shuffles}
+    lookahead = given.get("lookahead", LOOKAHEAD)
+    if type(lookahead) is not int or lookahead < 4:
+        raise DataError(f"run.loader: lookahead must be at least 4 batches, not {lookahead!r}.")
     plain = default_convert if size is None and batches is None else default_collate
     return Recipe(
         data, is_stream, size, bool(known.get("shuffle") if shuffle is None else shuffle),
         int(seed), bool(given.get("drop_last")), bool(known.get("even")), sampler, chooser,
         batches is not None, given.get("collate_fn") or plain, generator is not None,
-        {name: given[name] for name in FETCHING if given.get(name) is not None})
+        {name: given[name] for name in FETCHING if given.get(name) is not None}, shards,
+        lookahead)
