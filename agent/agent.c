@@ -2,6 +2,7 @@
  * thread, except publishing (publish.c). */
 #include "agent/agent_private.h"
 #include "agent/scripts.h"
+#include "report/report.h"
 #include "slurm/slurm.h"
 
 #include <signal.h>
@@ -293,6 +294,17 @@ static void stop_asked(struct agent *a, enum stop_why why)
                                      : 0);
 }
 
+/* `viaduct join` shows it from there. */
+static void keep_notice(const struct agent *a, const struct msg_notice *m)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/events.jsonl", a->run.path);
+    FILE *f = fopen(path, "ae");
+    report_notice(f, "coordinator", &(struct notice){m->kind, NULL, m->text, m->step});
+    if (f)
+        fclose(f);
+}
+
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
                        const uint8_t *payload, size_t payload_size)
 {
@@ -308,6 +320,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
             publisher_ask(a->publisher, msg, payload, payload_size);
     } else if (type == MSG_LAUNCH) {
         launch_export(a, msg);
+    } else if (type == MSG_NOTICE) {
+        keep_notice(a, msg);
     } else if (type == MSG_STOP) {
         kill_export(a);
         stop_asked(a, ((const struct msg_stop *)msg)->why);

@@ -75,6 +75,7 @@ static void replay_view(struct core *c, const struct view *view, bool starts)
     if (!newer)
         return;
     rounds_reset(c, view->base);
+    own_generation(c);
     ckpt_forget_above(c, view->base);
     const struct checkpoint_entry *e = ckpt_latest(c);
     bool known = !starts && e && e->step == view->base;
@@ -101,6 +102,7 @@ void core_replay(struct core *c, const struct log_entry *entry)
         break;
     case LOG_COMMIT: rounds_replay(c, &entry->u.record, entry->position); break;
     case LOG_CHECKPOINT: ckpt_remember(c, &entry->u.checkpoint); break;
+    case LOG_OWN: own_replay(c, &entry->u.own); break;
     case LOG_END:
         c->ended = true;
         c->end_why = entry->u.end.why;
@@ -133,8 +135,11 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
         if (RULE_PLANFIRST)
             core_append(c, out, &entry, true);
         rounds_forget_reached(c);
+        if (c->plan.own)
+            own_first(c, out);
         view_first(c);
     } else {
+        own_restarted(c);
         view_again(c);
     }
     for (unsigned s = 0; first && s < c->next.slot_count; s++)
@@ -263,6 +268,8 @@ void core_on_join(struct core *c, uint64_t now_ms, const struct msg_join *m, str
     settle(c, out);
     if (c->view.number == number)
         core_act(out, CORE_SEND_VIEW)->to = m->who;
+    if (c->plan.own && !core_over(c) && rank_is(c, &m->who))
+        own_rank_joined(c, out, m->who);
 }
 
 static void unlink_process(struct core *c, const struct process_id *who)
@@ -304,7 +311,7 @@ void core_on_exited(struct core *c, uint64_t now_ms, const struct msg_exited *m,
     } else if (rank_is(c, &m->who)) {
         bool orderly =
             (m->code == 0 && m->signal <= 0 && c->plan.rounds && core_round(c) >= c->plan.rounds) ||
-            !gang_needed(c);
+            !gang_needed(c, m->who.site);
         if (orderly) {
             c->gang[m->who.site].finished |= 1ull << m->who.index;
             unlink_process(c, &m->who);
@@ -419,6 +426,15 @@ void core_on_published(struct core *c, uint64_t now_ms, const struct msg_publish
     settle(c, out);
 }
 
+void core_on_saved(struct core *c, uint64_t now_ms, struct process_id from,
+                   const struct msg_saved *m, struct core_out *out)
+{
+    begin(c, now_ms, out);
+    if (c->plan.own && !core_over(c) && rank_is(c, &from))
+        own_saved(c, out, from.site, m);
+    settle(c, out);
+}
+
 void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct core_out *out)
 {
     begin(c, now_ms, out);
@@ -455,7 +471,7 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
 {
     begin(c, now_ms, out);
     if (!core_over(c) && site < c->next.site_count)
-        site_left(c, out, site, "another machine replaced it");
+        site_gone(c, out, site, "another machine replaced it");
     settle(c, out);
 }
 
@@ -481,6 +497,8 @@ void core_on_tick(struct core *c, uint64_t now_ms, struct core_out *out)
         view_slept(c, since);
     else if (c->started && !core_over(c)) {
         view_leases(c, out);
+        if (c->plan.own && !core_over(c))
+            own_wait(c, out);
         if (!core_over(c))
             silence_tick(c, out);
         ckpt_tick(c, out);

@@ -36,7 +36,7 @@ enum core_phase {
     MOVE(CORE_FINISHING, CORE_FAILED)
 
 /* ---- log entries: what survives ---- */
-enum log_kind { LOG_JOB = 1, LOG_VIEW, LOG_COMMIT, LOG_CHECKPOINT, LOG_END };
+enum log_kind { LOG_JOB = 1, LOG_VIEW, LOG_COMMIT, LOG_CHECKPOINT, LOG_END, LOG_OWN };
 /* decided: every part is known and agreed by all sites that wrote it */
 struct checkpoint_entry {
     uint32_t generation;
@@ -44,6 +44,17 @@ struct checkpoint_entry {
     uint64_t site_mask;
     uint8_t part_count;
     struct msg_part part[SHARDS_LIMIT];
+};
+/* Of own-loop runs only. began: a fresh start, ok: from that checkpoint; saved: a site's MSG_SAVED;
+ * kept: commits have ended, and these sites are asked to save before the run ends. */
+enum own_what { OWN_BEGAN, OWN_SAVED, OWN_KEPT };
+struct own_entry {
+    uint8_t what, sites; /* enum own_what; a bit for each site */
+    uint64_t step;
+    bool final, ok;
+    uint8_t why;  /* kept: enum stop_why */
+    int32_t code; /* kept: of a failure */
+    char text[TEXT_LIMIT];
 };
 struct log_entry {
     enum log_kind kind;
@@ -55,6 +66,7 @@ struct log_entry {
         struct view view; /* a rollback is a view with a newer generation */
         struct record record;
         struct checkpoint_entry checkpoint;
+        struct own_entry own;
         struct {
             uint8_t why;
             char text[TEXT_LIMIT];
@@ -88,6 +100,9 @@ enum core_action_kind {
     CORE_DISOWN,    /* close the link of `to`: not a member any more */
     CORE_FAIL,      /* the job failed: text */
     CORE_DONE_RUN,  /* everything is over; exit 0 */
+    CORE_SEND_KEEP, /* `keep` to every rank (to.role == ROLE_NONE) or to one */
+    /* `saved` to every rank of its site (to.role == ROLE_NONE) or to one */
+    CORE_SEND_SAVED,
 };
 struct core_action {
     enum core_action_kind kind;
@@ -100,6 +115,8 @@ struct core_action {
         struct checkpoint_entry checkpoint;
         struct msg_launch launch;
         struct msg_stop stop;
+        struct msg_keep keep;
+        struct msg_saved saved;
         struct record record;
         struct {
             char kind[32];
@@ -118,6 +135,7 @@ struct core_out {
 };
 
 /* ---- configuration of this start ---- */
+#define WAIT_FOREVER_MS UINT64_MAX
 struct core_config {
     /* its plan has rounds 0 and layout_hash 0 until the first worker declared layout and samples
      * (core_on_join fills them) */
@@ -135,6 +153,7 @@ struct core_config {
     uint64_t relaunch_ms;
     /* the same for workers that take long to start, such as Python scripts; 0: relaunch_ms */
     uint64_t gang_ms;
+    uint64_t wait_ms; /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
     /* the newest verified checkpoint at this start, for rollbacks and resume; have = false: none */
@@ -147,6 +166,7 @@ struct core_config {
         /* that its steps were made with */
         struct pace pace;
         uint32_t uneven_epochs;
+        uint8_t sites; /* own loop: that have it, a bit for each */
     } checkpoint;
     /* lr of a round (0-based): pure */
     float (*lr)(const void *arg, const struct phases *phases, uint64_t round);
@@ -162,6 +182,13 @@ struct core_config {
 static inline bool core_annuls(uint32_t later, uint64_t base, uint32_t generation, uint64_t step)
 {
     return later > generation && base < step;
+}
+
+/* Whether a record of an own-loop run says where the sites are, also if that is an earlier step. In
+ * a meeting they may not know it yet. */
+static inline bool own_record_is_firm(const struct record *r)
+{
+    return !(r->totals.own.flags & OWN_MEETS) || r->totals.samples > 0 || r->totals.weight > 0;
 }
 
 struct core;
@@ -203,6 +230,8 @@ void core_on_progress(struct core *c, uint64_t now_ms, struct process_id from,
 void core_on_part(struct core *c, uint64_t now_ms, const struct msg_part *m, struct core_out *out);
 void core_on_published(struct core *c, uint64_t now_ms, const struct msg_published *m,
                        struct core_out *out);
+void core_on_saved(struct core *c, uint64_t now_ms, struct process_id from,
+                   const struct msg_saved *m, struct core_out *out);
 /* the log is durable below this position */
 void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct core_out *out);
 void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
@@ -245,5 +274,20 @@ struct site_progress {
 struct site_progress core_site_progress(const struct core *c, unsigned site);
 /* After a stop: local steps of the open round, which a resume repeats. */
 uint32_t core_discarded_steps(const struct core *c);
+uint64_t core_step(const struct core *c); /* committed steps */
+/* Own-loop runs: the newest durable checkpoint, with all copies that are known by now. */
+struct own_checkpoint {
+    bool have;
+    uint64_t step;
+    uint8_t sites; /* a bit for each */
+};
+struct own_checkpoint core_own_checkpoint(const struct core *c);
+/* awaited: the run waits for it; left_ms: until one that is away loses its lane, or
+ * WAIT_FOREVER_MS */
+struct site_wait {
+    bool has_lane, away, awaited;
+    uint64_t left_ms;
+};
+struct site_wait core_site_wait(const struct core *c, unsigned site);
 
 #endif

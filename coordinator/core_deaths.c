@@ -29,8 +29,22 @@ static void forget_workers(struct core *c, const struct line *l, uint64_t round)
             c->gang[i].relaunches = 0;
 }
 
+/* Scripts that start again and again commit the rounds of their meetings each time. */
+static void own_steps(struct core *c, const struct line *l)
+{
+    if (c->own.step > c->own.reached || !RULE_OWNSTEPS)
+        forget(c);
+    else if (c->own.step > 0)
+        forget_workers(c, l, c->own.step - 1);
+    c->own.reached = MAX(c->own.reached, c->own.step);
+}
+
 void deaths_committed(struct core *c, struct line *l, const struct record *record)
 {
+    if (c->plan.own) {
+        own_steps(c, l);
+        return;
+    }
     if (record->round >= l->reached || !RULE_PROGRESS)
         forget(c);
     else if (!c->plan.embedded)
@@ -68,7 +82,7 @@ void deaths_one(struct core *c, struct core_out *out, struct process_id who, con
         [ROLE_WORKER] = "a worker", [ROLE_PS] = "a parameter server"};
     snprintf(c->deaths.last, sizeof c->deaths.last, "%s", why);
     for (struct line *l = c->line; l < c->line + LINES && who.role == ROLE_WORKER; l++)
-        l->died_at[who.site] = l->round;
+        l->died_at[who.site] = c->plan.own ? c->own.step : l->round;
     if (!c->deaths.ckpt_due || visiting(c, who.site) || !RULE_CKDEATH)
         return;
     c->deaths.ckpt_due = false;

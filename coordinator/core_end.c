@@ -7,7 +7,7 @@
 #include "base/base.h"
 #include "base/err.h"
 
-static void end(struct core *c, struct core_out *out, enum stop_why why, const char *text)
+void end_run(struct core *c, struct core_out *out, enum stop_why why, const char *text)
 {
     struct log_entry entry = {.kind = LOG_END};
     uint32_t open = why == STOP_REQUESTED ? local_open_steps(c) : 0;
@@ -26,13 +26,17 @@ static void end(struct core *c, struct core_out *out, enum stop_why why, const c
     c->end_ms = c->now_ms;
 }
 
+void end_failed(struct core *c, struct core_out *out, int code, const char *text)
+{
+    c->failure = code;
+    end_run(c, out, STOP_FAILED, text);
+    snprintf(core_act(out, CORE_FAIL)->u.text, TEXT_LIMIT, "%s", text);
+}
+
 static void give_up(struct core *c, struct core_out *out, int code, const char *text)
 {
-    if (core_over(c))
-        return;
-    c->failure = code;
-    end(c, out, STOP_FAILED, text);
-    snprintf(core_act(out, CORE_FAIL)->u.text, TEXT_LIMIT, "%s", text);
+    if (!core_over(c) && !(c->plan.own && own_keep(c, out, STOP_FAILED, code, text)))
+        end_failed(c, out, code, text);
 }
 
 void core_give_up(struct core *c, struct core_out *out, const char *fmt, ...)
@@ -120,7 +124,7 @@ static bool anyone_linked(const struct core *c)
 /* A visitor may leave, and has no run directory that others read. */
 uint8_t core_export_site(const struct core *c)
 {
-    uint8_t site = 0;
+    uint8_t site = c->own.export_site;
     while (visiting(c, site))
         site++;
     return site;
@@ -139,8 +143,9 @@ void end_export(struct core *c, struct core_out *out)
     a->to = (struct process_id){.role = ROLE_AGENT, .site = site};
     a->u.launch = (struct msg_launch){.what = LAUNCH_EXPORT,
                                       .attempt = c->export_attempt,
-                                      .step = e->step,
-                                      .generation = e->generation};
+                                      /* a site's own checkpoint is of any generation */
+                                      .step = c->plan.own ? own_export_step(c) : e->step,
+                                      .generation = c->plan.own ? 0 : e->generation};
 }
 
 static bool all_reported(const struct core *c)
@@ -170,9 +175,9 @@ static void stop(struct core *c, struct core_out *out)
     const struct checkpoint_entry *newest = ckpt_latest(c);
     bool decided = newest && newest->step == c->stop_step;
     if (core_round(c) == 0)
-        end(c, out, STOP_REQUESTED, "stopped on request, before the first step was done");
+        end_run(c, out, STOP_REQUESTED, "stopped on request, before the first step was done");
     else if (ckpt_durable_at(c, c->stop_step) || stands_at_base(c))
-        end(c, out, STOP_REQUESTED, "stopped on request");
+        end_run(c, out, STOP_REQUESTED, "stopped on request");
     else if (!decided)
         ckpt_save(c, out);
 }
@@ -191,15 +196,19 @@ void end_progress(struct core *c, struct core_out *out)
     }
     if (c->phase == CORE_RECOVERING && all_reported(c))
         core_enter(c, CORE_RUNNING);
+    if (c->plan.own) {
+        own_end_progress(c, out);
+        return;
+    }
     if (c->phase == CORE_RUNNING && c->stopping)
         core_enter(c, CORE_STOPPING);
     if (c->plan.rounds > 0 && core_round(c) >= c->plan.rounds &&
         (c->phase == CORE_RUNNING || c->phase == CORE_STOPPING))
         core_enter(c, CORE_FINISHING);
     if (silence_ends_stop(c)) {
-        end(c, out, STOP_REQUESTED,
-            "stopped on request; the last step was not saved, because no more parts of its "
-            "checkpoint arrived");
+        end_run(c, out, STOP_REQUESTED,
+                "stopped on request; the last step was not saved, because no more parts of its "
+                "checkpoint arrived");
         return;
     }
     if (c->phase == CORE_STOPPING) {
@@ -210,7 +219,7 @@ void end_progress(struct core *c, struct core_out *out)
         return;
     if (c->config.has_export && !c->export_done) {
         if (c->stopping)
-            end(c, out, STOP_REQUESTED, "stopped on request, before the export was done");
+            end_run(c, out, STOP_REQUESTED, "stopped on request, before the export was done");
         else if (!c->export_running)
             end_export(c, out);
         return;
@@ -218,7 +227,7 @@ void end_progress(struct core *c, struct core_out *out)
     if (c->end_ms == 0)
         c->end_ms = c->now_ms + c->config.lease_ms;
     if (gangs_finished(c) || c->plan.embedded || c->stopping || waited_for_gangs(c))
-        end(c, out, STOP_FINISHED, "finished");
+        end_run(c, out, STOP_FINISHED, "finished");
 }
 
 void end_exported(struct core *c, struct core_out *out, const struct msg_exited *m)
@@ -250,8 +259,9 @@ bool end_asked(struct core *c, struct core_out *out)
     /* of this start, and it has no other log */
     bool nothing = c->plan.rounds == 0 || (c->config.fresh && core_round(c) == 0);
     /* While the run finishes, the last checkpoint is kept; an export can be made again. */
-    if (c->phase != CORE_FINISHING && (nothing || ckpt_durable_at(c, core_round(c)))) {
-        end(c, out, STOP_REQUESTED, "stopped on request");
+    if (!c->plan.own && c->phase != CORE_FINISHING &&
+        (nothing || ckpt_durable_at(c, core_round(c)))) {
+        end_run(c, out, STOP_REQUESTED, "stopped on request");
         return false;
     }
     c->stopping = true;

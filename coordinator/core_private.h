@@ -8,6 +8,7 @@
 #include "base/layout.h"
 #include "base/magnitude.h"
 #include "coordinator/core.h"
+#include "coordinator/core_own.h"
 #include "coordinator/rules.h"
 
 enum {
@@ -130,7 +131,8 @@ struct line {
     struct msg_sum asked;                     /* the cover asked for in this round */
     /* rounds that this start has ever committed, also before a rollback */
     uint64_t reached;
-    uint64_t died_at[SITES_LIMIT]; /* the open round when the site's gang last died */
+    /* the open round when the site's gang last died; of an own loop, the open step */
+    uint64_t died_at[SITES_LIMIT];
 };
 
 /* ---- the rest of the state, by concern ---- */
@@ -209,6 +211,7 @@ struct core {
     struct saves saves;
     struct deaths deaths;
     struct silence silence;
+    struct own own;
 
     /* the end */
     bool stopping;
@@ -232,6 +235,8 @@ struct core_action *core_event(struct core *c, struct core_out *out, const char 
                                struct process_id who, const char *fmt, ...)
     __attribute__((format(printf, 5, 6)));
 /* core_end.c */
+void end_run(struct core *c, struct core_out *out, enum stop_why why, const char *text);
+void end_failed(struct core *c, struct core_out *out, int code, const char *text); /* at once */
 void core_give_up(struct core *c, struct core_out *out, const char *fmt, ...)
     __attribute__((format(printf, 3, 4)));
 /* likewise; to go on would end the same way */
@@ -257,7 +262,7 @@ bool core_over(const struct core *c);
 /* for messages: the step that people call a version by */
 static inline unsigned long long step_of(const struct core *c, uint64_t version)
 {
-    return plan_steps(&c->plan, version);
+    return c->plan.own ? c->own.step : plan_steps(&c->plan, version);
 }
 
 /* core_moves.c: what changes these states, except where a view begins or is replayed */
@@ -300,7 +305,8 @@ void slot_died(struct core *c, struct core_out *out, unsigned slot, bool counts,
 void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts, const char *why);
 void slot_joined(struct core *c, struct core_out *out, unsigned slot);
 bool gang_whole(const struct core *c, unsigned site);
-bool gang_needed(const struct core *c);
+bool gang_needed(const struct core *c, unsigned site);
+bool view_copies_lost(const struct core *c); /* some shard has none in sync at a permanent site */
 void gang_unpark(struct core *c, unsigned site);
 void view_slept(struct core *c, uint64_t ms);
 void view_leases(struct core *c, struct core_out *out);
@@ -326,6 +332,8 @@ bool speeds_committed(struct core *c, struct core_out *out); /* true: lanes move
 void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_why how,
                const char *why);
 void site_left(struct core *c, struct core_out *out, unsigned site, const char *why);
+/* likewise, unless an own-loop run waits for it */
+void site_gone(struct core *c, struct core_out *out, unsigned site, const char *why);
 
 /* core_silence.c */
 void silence_report(struct core *c, const struct msg_stuck *m);
@@ -335,6 +343,8 @@ void silence_heard(struct core *c,
 void silence_moved(struct core *c, bool commit);
 void silence_tick(struct core *c, struct core_out *out);
 bool silence_ends_stop(const struct core *c);
+/* For some time the open round has lacked the lanes of this site, and has those of another. */
+bool silence_lags(const struct core *c, unsigned site);
 
 /* core_rounds.c */
 /* the shards of a line: [begin, end) */
@@ -361,6 +371,7 @@ void rounds_synced(struct core *c, uint64_t position);
 /* core_record.c */
 /* of the open round, from what all shards of the line have reported */
 void record_make(const struct core *c, const struct line *l, struct record *r);
+void record_say_tensor(const struct core *c, uint32_t block, char out[TEXT_LIMIT / 2]);
 /* false: the job has ended, and why is said */
 bool record_is_sound(struct core *c, const struct line *l, struct core_out *out,
                      const struct record *record);

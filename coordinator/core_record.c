@@ -125,7 +125,7 @@ static void say_lanes(const struct core *c, struct lane_range lanes, char out[16
     }
 }
 
-static void say_tensor(const struct core *c, uint32_t block, char out[TEXT_LIMIT / 2])
+void record_say_tensor(const struct core *c, uint32_t block, char out[TEXT_LIMIT / 2])
 {
     snprintf(out, TEXT_LIMIT / 2, "block %u", block);
     if (c->config.tensor)
@@ -149,7 +149,7 @@ static void end_as_not_finite(struct core *c, const struct line *l, struct core_
     if (r->totals.skips)
         snprintf(since, sizeof since, ", as in the %u steps before it", SKIPS_LIMIT - 1);
     if (r->nonfinite > 0) {
-        say_tensor(c, r->nonfinite_block, tensor);
+        record_say_tensor(c, r->nonfinite_block, tensor);
         say_lanes(c, r->nonfinite_lanes, lanes);
         core_diverge(c, out,
                      "step %llu: the gradient of %s is NaN or infinite (%llu values, %s)%s; start "

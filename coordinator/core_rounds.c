@@ -30,8 +30,21 @@ static bool keeps_pace(struct core *c, const struct msg_join *m, struct core_out
     return false;
 }
 
+/* The script has its data and its pace to itself. */
+static void fill_own_plan(struct core *c, const struct msg_join *m, struct core_out *out)
+{
+    c->plan.layout_hash = m->layout_hash;
+    struct log_entry entry = {.kind = LOG_JOB, .u.job = c->plan};
+    core_append(c, out, &entry, true);
+    core_act(out, CORE_SEND_PLAN);
+}
+
 void rounds_fill_plan(struct core *c, const struct msg_join *m, struct core_out *out)
 {
+    if (c->plan.own && c->plan.layout_hash == 0)
+        fill_own_plan(c, m, out);
+    if (c->plan.own && c->plan.layout_hash == m->layout_hash)
+        return;
     if (c->plan.layout_hash == 0 && !keeps_pace(c, m, out))
         return;
     if (c->plan.layout_hash == 0) {
@@ -131,6 +144,9 @@ void rounds_replay(struct core *c, const struct record *record, uint64_t positio
         return;
     append(l, record, position);
     l->reached = MAX(l->reached, l->round);
+    if (c->plan.own)
+        own_committed(c, record);
+    c->own.reached = MAX(c->own.reached, c->own.step);
 }
 
 void rounds_reset(struct core *c, uint64_t base)
@@ -266,7 +282,12 @@ static void ask_for_one_cover(struct core *c, struct line *l, struct core_out *o
 {
     struct name cover[COVER_LIMIT];
     uint16_t count = 0;
-    if (!joint_cover(c, l, (struct lane_range){0, c->plan.lanes}, cover, &count))
+    for (unsigned i = 0; c->plan.own && i < c->view.site_count; i++) {
+        struct lane_range lane = c->view.gang[i].lanes;
+        if (lane.lo < lane.hi && !joint_cover(c, l, lane, cover, &count))
+            return;
+    }
+    if (!c->plan.own && !joint_cover(c, l, (struct lane_range){0, c->plan.lanes}, cover, &count))
         return;
     bool asked = l->asked.view == c->view.number && l->asked.version == l->round &&
                  cover_eq(l->asked.cover, l->asked.cover_count, cover, count);
@@ -292,6 +313,8 @@ static void take(struct core *c, struct line *l, struct core_out *out, const str
     uint64_t position = c->position;
     core_append(c, out, &entry, false);
     append(l, record, position);
+    if (c->plan.own)
+        own_committed(c, record);
     core_act(out, CORE_COMMITTED)->u.record = *record;
     silence_moved(c, true);
     visitors_work(c, out, record);
@@ -326,12 +349,14 @@ static void commit(struct core *c, struct line *l, struct core_out *out)
 {
     if (!c->started || core_over(c) || c->plan.rounds == 0 || l->round >= c->plan.rounds)
         return;
-    if ((c->stopping && l->round >= c->stop_step) || !ckpt_phase_saved(c))
+    if ((c->stopping && l->round >= c->stop_step) || !ckpt_phase_saved(c) || own_closed(c))
         return;
     bool ramp = phases_ramp(&c->plan.phases, l->round) > 0;
     for (unsigned s = line_begin(c, l); s < line_end(c, l); s++) {
         const struct shard_report *r = &l->report[s];
         if (!r->have || r->version != l->round || r->cover_count == 0 || (ramp && !r->have_bins))
+            return;
+        if (c->plan.own && !own_cover_is_whole(c, r->cover, r->cover_count))
             return;
     }
     if (!covers_agree(c, l)) {
@@ -341,8 +366,8 @@ static void commit(struct core *c, struct line *l, struct core_out *out)
     if (must_wait_for_log(c, l))
         return;
     struct record record;
-    record_make(c, l, &record);
-    if (!record_is_sound(c, l, out, &record))
+    (c->plan.own ? own_record : record_make)(c, l, &record);
+    if (!(c->plan.own ? own_record_is_sound : record_is_sound)(c, l, out, &record))
         return;
     take(c, l, out, &record);
     /* before the commit: else ranks would begin the next step with the lanes that they had */

@@ -67,7 +67,7 @@ static void heard_progress(struct core *c, const struct msg_heartbeat *m)
         return;
     *progress = m->progress;
     c->silence.idle_ms = c->now_ms;
-    if (shard || c->plan.embedded)
+    if (shard || c->plan.embedded || own_awaits(c, m->who.site))
         c->silence.moved_ms = c->now_ms;
 }
 
@@ -142,8 +142,8 @@ static struct gaps find_gaps(const struct core *c)
  * there or will be. */
 static bool others_can_go_on(const struct core *c, unsigned site, bool whole)
 {
-    bool works = !gang_needed(c);
-    for (unsigned i = 0; i < c->next.site_count; i++)
+    bool works = c->plan.own ? own_can_spare(c, site) : !gang_needed(c, site);
+    for (unsigned i = 0; i < c->next.site_count && !c->plan.own; i++)
         works = works || (i != site && gives_lanes(c, i));
     for (unsigned s = 0; s < c->next.shard_count; s++) {
         bool held = false;
@@ -183,6 +183,7 @@ static void set_aside(struct core *c, struct core_out *out, unsigned site, const
                "no data between it and site %s for %u s; the other sites take its lanes until its "
                "workers reach all parameter servers again",
                c->plan.site_name[g->who.site == site ? g->shard.site : g->who.site], g->ms / 1000);
+    own_lane_lost(c, out, site, "no data reaches it");
     a->on = true;
     a->until_ms = c->now_ms + (c->config.lease_ms << MIN(a->times, BACK_DOUBLINGS));
     a->times++;
@@ -218,6 +219,15 @@ static bool lanes_missing(const struct core *c, unsigned site)
     return false;
 }
 
+bool silence_lags(const struct core *c, unsigned site)
+{
+    bool other = false;
+    for (unsigned i = 0; i < c->view.site_count; i++)
+        other = other || (i != site && gives_lanes(c, i) && !lanes_missing(c, i));
+    return other && lanes_missing(c, site) &&
+           c->now_ms - c->silence.waits_ms >= c->config.lease_ms / 2;
+}
+
 static void name_process(const struct core *c, struct process_id who, char out[100])
 {
     snprintf(out, 100, "%s %u of site %s", who.role == ROLE_PS ? "parameter server" : "worker",
@@ -242,8 +252,25 @@ static bool too_long(const struct core *c, uint64_t waited)
     return MIN(waited, idle) >= MAX(STEP_LEASES * c->config.lease_ms, 10 * c->silence.longest_ms);
 }
 
+/* An own loop may evaluate or receive a checkpoint for hours, and own_wait judges those that are
+ * away. True: the round waits for a script. */
+static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t waited)
+{
+    bool any = false;
+    for (unsigned i = 0; i < c->next.site_count; i++) {
+        any = any || (own_has_lane(c, i) && (!own_is_there(c, i) || lanes_missing(c, i)));
+        if (gives_lanes(c, i) && silence_lags(c, i) && waited >= 3 * c->silence.longest_ms)
+            name_site(c, out, i, "its workers have not contributed yet");
+    }
+    if (any)
+        c->silence.idle_ms = c->now_ms;
+    return any;
+}
+
 static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)
 {
+    if (c->plan.own && RULE_OWNSLOW && waits_for_scripts(c, out, waited))
+        return;
     bool late = too_long(c, waited), any = false;
     if (pace_is_local(c->plan.pace)) /* workers that make their steps are not late */
         waited = MIN(waited, c->now_ms - MAX(c->silence.idle_ms, c->silence.waits_ms));
@@ -291,16 +318,18 @@ static bool judge_gap(struct core *c, struct core_out *out, int site, const stru
     name_process(c, g->who, one);
     name_process(c, g->shard, other);
     snprintf(why, sizeof why, "no data between %s and %s", one, other);
-    if (site >= 0 && g->ms >= aside_ms(c) && waited >= aside_ms(c))
+    bool awaited = c->plan.own && RULE_OWNWAIT && (site < 0 || own_has_lane(c, (unsigned)site));
+    uint64_t limit_ms = awaited ? MAX(aside_ms(c), c->config.wait_ms) : aside_ms(c);
+    if (site >= 0 && g->ms >= limit_ms && waited >= limit_ms)
         set_aside(c, out, (unsigned)site, g);
-    else if (site < 0 && g->ms >= aside_ms(c) && too_long(c, waited))
+    else if (site < 0 && g->ms >= limit_ms && too_long(c, waited))
         core_give_up(c, out,
                      "%s for %llu s, and no site can continue alone; check the network between "
                      "them, then resume",
                      why, (unsigned long long)waited / 1000);
     else
         name_site(c, out, site >= 0 ? (unsigned)site : g->who.site, why);
-    return !too_long(c, waited);
+    return c->plan.own || !too_long(c, waited);
 }
 
 /* ---- other things that the run waits for ---- */
@@ -358,7 +387,7 @@ void silence_tick(struct core *c, struct core_out *out)
     for (unsigned i = 0; i < c->next.site_count; i++)
         works = works || gives_lanes(c, i);
     shards_back(c);
-    if (saves && !open && ckpt_durable_at(c, c->plan.rounds)) {
+    if (own_closed(c) || (saves && !open && ckpt_durable_at(c, c->plan.rounds))) {
         if (c->export_running)
             name_export(c, out);
         return;

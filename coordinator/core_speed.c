@@ -54,7 +54,7 @@ void speeds_measured(struct core *c, const uint32_t busy_us[SITES_LIMIT])
     struct lane_cut cut = c->cut;
     struct lane_range now[SITES_LIMIT], then[SITES_LIMIT];
     c->recut = false;
-    if (!speeds_of(c, busy_us, &s))
+    if (c->plan.own || !speeds_of(c, busy_us, &s))
         return;
     for (unsigned i = 0; i < c->next.site_count; i++) {
         uint64_t turn = (s.turn_us[i] * LANE_TURN + s.least_us / 2) / s.least_us;

@@ -29,8 +29,10 @@ static struct process_id gang_process(const struct core *c, unsigned site)
 
 /* After the last round nobody computes; but embedded shards live in the ranks until the last
  * checkpoint is decided. */
-bool gang_needed(const struct core *c)
+bool gang_needed(const struct core *c, unsigned site)
 {
+    if (c->plan.own)
+        return !own_closed(c) || own_awaits(c, site);
     if (c->phase != CORE_FINISHING && c->phase != CORE_STOPPING)
         return true;
     const struct checkpoint_entry *newest = ckpt_latest(c);
@@ -62,7 +64,7 @@ void gang_unpark(struct core *c, unsigned site)
     bool reaches = g->ready_ms &&
                    (c->committed_ms == c->now_ms || c->now_ms - g->ready_ms >= LANES_WAIT_MS) &&
                    (!a->on || c->now_ms >= a->until_ms);
-    if (gang_place(c, site) != GANG_PARKED || !gang_whole(c, site) ||
+    if (gang_place(c, site) != GANG_PARKED || !gang_whole(c, site) || own_closed(c) ||
         ((visiting(c, site) || a->on) && !reaches))
         return;
     gang_enter(c, site, GANG_PLACED);
@@ -96,6 +98,7 @@ static void begin_generation(struct core *c)
     ckpt_forget_above(c, c->next.base);
     if (RULE_CKGEN)
         memset(c->saves.open, 0, sizeof c->saves.open);
+    own_generation(c);
     c->wants_ram_base = false;
     const struct checkpoint_entry *newest = ckpt_latest(c);
     bool stop_is_safe = newest && newest->step >= c->stop_step;
@@ -119,6 +122,8 @@ void view_first(struct core *c)
         v->generation = c->config.checkpoint.generation;
     v->generation++;
     placement_view(&c->config.placement, v);
+    if (c->plan.own)
+        own_first_view(c);
     c->view.number = v->number;
     uint32_t incarnation = 0;
     for (unsigned i = 0; i < SITES_LIMIT; i++)
@@ -128,7 +133,7 @@ void view_first(struct core *c)
         v->gang[i].incarnation = incarnation + 1;
     for (unsigned s = 0; s < v->slot_count; s++)
         v->slot[s].instance = c->plan.embedded ? incarnation + 1 : old.slot[s].instance + 1;
-    if (c->config.checkpoint.have) {
+    if (c->config.checkpoint.have && !c->plan.own) {
         ckpt_forget_above(c, c->config.checkpoint.step);
         ckpt_start_from(c, c->config.checkpoint.step, c->config.checkpoint.generation);
     } else {
@@ -149,9 +154,10 @@ void view_again(struct core *c)
     for (unsigned i = 0; i < c->next.site_count; i++) {
         c->gang[i].since_ms = c->now_ms;
         c->gang[i].patience_ms = c->config.lease_ms;
-        c->gang[i].parked =
-            c->next.gang[i].wanted && c->next.gang[i].lanes.lo == c->next.gang[i].lanes.hi &&
-            c->config.placement.gang[i].lanes.lo != c->config.placement.gang[i].lanes.hi;
+        c->gang[i].parked = c->next.gang[i].wanted &&
+                            c->next.gang[i].lanes.lo == c->next.gang[i].lanes.hi &&
+                            (c->plan.own || c->config.placement.gang[i].lanes.lo !=
+                                                c->config.placement.gang[i].lanes.hi);
     }
     placement_keep(&c->config.placement, &c->next, working_sites(c), &c->cut);
     c->wants_ram_base = c->plan.embedded && c->next.shard[0].copy[0].role == COPY_NONE;
@@ -173,6 +179,8 @@ static void roll_back(struct core *c, struct core_out *out)
     }
     v->generation++;
     base_from_checkpoint(c);
+    if (c->plan.own && RULE_OWNBASE) /* an empty version; the sites have the state */
+        v->base = core_round(c);
     const struct checkpoint_entry *e = ckpt_for_rollback(c);
     uint64_t mask = e ? e->site_mask : ~0ull;
     bool skips_newest = e != ckpt_latest(c);
@@ -459,7 +467,7 @@ static bool another_gang_works(const struct core *c, unsigned site)
 static void gang_lease(struct core *c, struct core_out *out, unsigned site)
 {
     struct gang_state *g = &c->gang[site];
-    if (!c->next.gang[site].wanted || !gang_needed(c))
+    if (!c->next.gang[site].wanted || !gang_needed(c, site))
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
         if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > c->config.lease_ms) {
@@ -471,6 +479,9 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
         gang_unpark(c, site);
         return;
     }
+    /* A script may prepare its data for hours before it joins, and own_wait moves its lane. */
+    if (c->plan.own && g->patience_ms >= gang_ms(c) && RULE_OWNSLOW)
+        return;
     if (age > g->patience_ms + gang_ms(c) || (g->patience_ms < gang_ms(c) && age > g->patience_ms))
         gang_died(c, out, site, g->patience_ms < gang_ms(c), "did not join in time");
     else if (age > g->patience_ms && gang_place(c, site) == GANG_PLACED &&
@@ -505,7 +516,8 @@ void view_leases(struct core *c, struct core_out *out)
         if (c->now_ms - c->agent[i].heard_ms <= c->config.lease_ms)
             continue;
         c->agent[i].joined = false;
-        site_left(c, out, i, "no heartbeat in time");
+        if (!own_has_lane(c, i) || !RULE_OWNWAIT)
+            site_left(c, out, i, "no heartbeat in time");
     }
     for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded && !core_over(c); s++)
         slot_lease(c, out, s);
@@ -527,7 +539,7 @@ static void plan_lanes(struct core *c)
 }
 
 /* ---- one new view for all that an event changed ---- */
-static bool copies_lost(const struct core *c)
+bool view_copies_lost(const struct core *c)
 {
     for (unsigned s = 0; s < c->next.shard_count; s++) {
         bool alive = false;
@@ -544,8 +556,10 @@ void view_settle(struct core *c, struct core_out *out)
 {
     if (!c->started || core_over(c))
         return;
-    bool nothing_to_lose = c->phase == CORE_FINISHING && ckpt_durable_at(c, c->plan.rounds);
-    if (!c->plan.embedded && !nothing_to_lose && copies_lost(c))
+    bool nothing_to_lose = c->plan.own
+                               ? !own_needs_servers(c)
+                               : c->phase == CORE_FINISHING && ckpt_durable_at(c, c->plan.rounds);
+    if (!c->plan.embedded && !nothing_to_lose && view_copies_lost(c))
         roll_back(c, out);
     if (c->plan.embedded && c->wants_ram_base &&
         (gang_whole(c, 0) || c->now_ms - c->gang[0].since_ms > gang_ms(c)))

@@ -17,7 +17,12 @@ void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t r
     ranks = ranks ? ranks : c->config.placement.gang[site].ranks;
     if (ranks == c->next.gang[site].ranks)
         return;
-    site_left(c, out, site, "joins with a different number of ranks");
+    site_gone(c, out, site, "joins with a different number of ranks");
+    if (c->plan.own) { /* its ranks share one lane */
+        c->next.gang[site].ranks = MIN(ranks, (uint16_t)LANES_MAX);
+        c->dirty = true;
+        return;
+    }
     for (unsigned i = 0; i < c->next.site_count; i++)
         all += i == site ? ranks : c->next.gang[i].ranks;
     c->next.gang[site].ranks = all > c->plan.lanes ? 0 : ranks;
@@ -33,7 +38,7 @@ void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t r
 void site_arrived(struct core *c, struct core_out *out, unsigned site)
 {
     struct view_gang *gang = &c->next.gang[site];
-    if (!visiting(c, site) || gang->wanted || gang->ranks == 0 || !gang_needed(c))
+    if (!visiting(c, site) || gang->wanted || gang->ranks == 0 || !gang_needed(c, site))
         return;
     gang->incarnation++;
     c->gang[site] = (struct gang_state){.since_ms = c->now_ms, .patience_ms = gang_ms(c)};
@@ -101,11 +106,18 @@ void site_left(struct core *c, struct core_out *out, unsigned site, const char *
         return;
     core_event(c, out, "site left", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
                "%s", why);
+    own_lane_lost(c, out, site, why);
     for (unsigned s = 0; s < c->next.slot_count; s++)
         if (c->next.slot[s].site == site)
             slot_vacate(c, s, 0);
     gang_enter(c, site, GANG_AWAY);
     c->gang[site] = (struct gang_state){0};
+}
+
+void site_gone(struct core *c, struct core_out *out, unsigned site, const char *why)
+{
+    if (visiting(c, site) && !own_site_gone(c, out, site))
+        site_left(c, out, site, why);
 }
 
 /* Its processes are told to end; its agent, to come back or not as its person likes. */
@@ -116,5 +128,7 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     stop->to = (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site};
     stop->u.stop.why = (uint8_t)how;
     c->agent[site].sent_away = true;
-    site_left(c, out, site, why);
+    if (how != STOP_DRAINED && own_has_lane(c, site))
+        core_event(c, out, "site failed", stop->to, "%s", why);
+    (how == STOP_DRAINED ? site_left : site_gone)(c, out, site, why);
 }

@@ -79,12 +79,17 @@ static void keep_checkpoint(struct history *h, const struct checkpoint_entry *e,
 
 uint64_t history_steps(const struct history *h, uint64_t version)
 {
+    if (h->own)
+        return h->own_step;
     return pace_is_local(h->pace) ? pace_round(h->pace, h->ledger, version).first : version;
 }
 
 void history_entry(struct history *h, const struct log_entry *e, double seconds)
 {
-    if (e->kind == LOG_JOB && e->u.job.layout_hash) {
+    if (h->own) {
+        h->own_rounds += e->kind == LOG_COMMIT;
+        h->generation = e->kind == LOG_VIEW ? e->u.view.generation : h->generation;
+    } else if (e->kind == LOG_JOB && e->u.job.layout_hash) {
         h->pace = e->u.job.pace;
         h->ledger = plan_ledger(&e->u.job);
     } else if (e->kind == LOG_COMMIT) {

@@ -25,6 +25,32 @@ static void code_checkpoint(struct codec *c, struct checkpoint_entry *k)
         code_part(c, &k->part[i]);
 }
 
+static void code_own(struct codec *c, struct own_entry *e)
+{
+    if (c->w) {
+        put_u8(c->w, e->what);
+        put_u8(c->w, e->sites);
+        put_u64(c->w, e->step);
+        put_u8(c->w, (uint8_t)(e->final | e->ok << 1));
+        put_u8(c->w, e->why);
+        put_u32(c->w, (uint32_t)e->code);
+        put_str(c->w, e->text);
+        return;
+    }
+    e->what = get_u8(c->r);
+    e->sites = get_u8(c->r);
+    e->step = get_u64(c->r);
+    uint8_t flags = get_u8(c->r);
+    e->final = flags & 1;
+    e->ok = flags & 2;
+    e->why = get_u8(c->r);
+    e->code = (int32_t)get_u32(c->r);
+    get_str(c->r, e->text, sizeof e->text);
+    if (e->what > OWN_KEPT || flags > 3 || e->why > STOP_DRAINED ||
+        (e->what == OWN_SAVED && __builtin_popcount(e->sites) != 1))
+        c->r->bad = true;
+}
+
 static void code_entry(struct codec *c, struct log_entry *e)
 {
     switch (e->kind) {
@@ -32,6 +58,7 @@ static void code_entry(struct codec *c, struct log_entry *e)
     case LOG_VIEW: code_view(c, &e->u.view); return;
     case LOG_COMMIT: code_record(c, &e->u.record); return;
     case LOG_CHECKPOINT: code_checkpoint(c, &e->u.checkpoint); return;
+    case LOG_OWN: code_own(c, &e->u.own); return;
     case LOG_END:
         if (c->w) {
             put_u8(c->w, e->u.end.why);

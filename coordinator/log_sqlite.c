@@ -27,6 +27,7 @@
 #include "base/fsprobe.h"
 
 #define SCHEMA_VERSION 2 /* 2: phases in the plan, thresholds in records */
+#define OWN_VERSION 3    /* of logs of own-loop runs only, which have entries of their own */
 #define BUSY_MS 5000
 #define LOG_BYTES_MAX ((size_t)16 << 30)
 
@@ -78,17 +79,17 @@ static int set_up(struct decision_log *l, struct err *err)
     }
     TRY(run(l, "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;", "open", err));
     TRY(number(l, "PRAGMA user_version", &version, err));
-    if (version > SCHEMA_VERSION)
+    if (version > OWN_VERSION)
         return err_set(err, ERR_CONFLICT,
                        "the decision log %s has version %llu, but this program writes version %d; "
                        "install a newer version",
-                       l->path, (unsigned long long)version, SCHEMA_VERSION);
+                       l->path, (unsigned long long)version, OWN_VERSION);
     if (version > 0 && version < SCHEMA_VERSION)
         return err_set(err, ERR_CORRUPT,
                        "the decision log %s has version %llu, but this program reads version %d; "
                        "use the version that created the run",
                        l->path, (unsigned long long)version, SCHEMA_VERSION);
-    if (!l->alone || version == 0)
+    if ((!l->alone && version < OWN_VERSION) || version == 0)
         TRY(run(l,
                 "BEGIN IMMEDIATE;"
                 "CREATE TABLE IF NOT EXISTS entry (position INTEGER PRIMARY KEY, leader INTEGER "
@@ -239,6 +240,8 @@ static int log_append(struct decision_log *l, const struct log_entry *entry, con
 {
     struct writer w = writer_over(l->body, sizeof l->body);
     CHECK(log_entry_encode(entry, &w));
+    if (entry->kind == LOG_JOB && entry->u.job.own)
+        TRY(run(l, "PRAGMA user_version=3;", "append to", err));
     sqlite3_reset(l->insert);
     sqlite3_bind_int64(l->insert, 1, (int64_t)l->next);
     sqlite3_bind_int64(l->insert, 2, (int64_t)l->leader);

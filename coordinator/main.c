@@ -64,12 +64,25 @@ static int take_blob(struct shell *s, const void *blob, size_t size, struct err 
     return 0;
 }
 
+/* The layout of an own-loop run has a note for each site, and a resume may change the sites. */
+static void forget_declaration(struct shell *s)
+{
+    declaration_fini(&s->declaration);
+    free(s->declaration_bytes);
+    s->declaration = (struct declaration){0};
+    s->declaration_bytes = NULL;
+}
+
 static int visit(void *arg, const struct log_entry *e, const void *blob, size_t blob_size,
                  struct err *err)
 {
     struct shell *s = arg;
     if (e->kind == LOG_JOB && blob_size > 0)
         TRY(take_blob(s, blob, blob_size, err));
+    if (s->history.own && e->kind == LOG_JOB && (blob_size == 0 || s->fresh))
+        forget_declaration(s);
+    if (s->history.own && e->kind == LOG_COMMIT)
+        shell_metrics_replayed(s, &e->u.record);
     history_entry(&s->history, e, 0);
     core_replay(s->core, e);
     return 0;
@@ -139,6 +152,8 @@ static int open_log(struct shell *s, struct err *err)
     for (unsigned i = 0; i < spec->site_count; i++)
         if (s->scripted || job_required_gpus(&spec->sites[i]))
             s->config.gang_ms = SLOW_START_MS;
+    s->config.wait_ms =
+        spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.lr = learning_rate;
     s->config.lr_arg = &s->job.spec.optimizer;
     s->config.tensor = name_tensor;
@@ -152,6 +167,10 @@ static int open_log(struct shell *s, struct err *err)
     s->core = core_init(memory, &s->config);
     TRY(decision_log_sqlite.replay(s->db, visit, s, err));
     uint64_t base = s->config.checkpoint.have ? s->config.checkpoint.step : 0;
+    if (s->history.own) {
+        s->history.own_step = s->fresh ? base : core_step(s->core);
+        return 0;
+    }
     s->ended.lost_steps = s->history.count > base ? history_steps(&s->history, s->history.count) -
                                                         history_steps(&s->history, base)
                                                   : 0;
@@ -205,7 +224,7 @@ static int listen_all(struct shell *s, struct err *err)
     char address[ADDRESS_LIMIT];
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
-                        FEATURE_VALUES | FEATURE_PROGRESS;
+                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES;
     snprintf(address, sizeof address, "unix:%s/c", s->run.sockets);
     s->superseded = true;
     TRY(net_listen(s->loop, address, NULL, &s->hello, &shell_link_ops, s, &s->listen_unix, err));
@@ -398,6 +417,8 @@ static int begin(struct shell *s, struct err *err)
 {
     core_start(s->core, loop_now_ms(s->loop), s->out);
     shell_run(s);
+    if (s->history.own)
+        shell_own_checkpoint(s);
     TRY(has_begun(s, err));
     char who[200];
     if (rundir_stop_asked(s->run.path, who)) /* the coordinator before this one died over it */
@@ -446,6 +467,7 @@ static int set_up(struct shell *s, struct err *err)
     char path[700];
     snprintf(path, sizeof path, "%s/spec.yaml", s->run.path);
     TRY(job_load(&s->job, path, NULL, 0, false, err));
+    s->history.own = s->job.spec.own_loop;
     TRY(loop_new(&s->loop, err));
     s->started_ms = loop_now_ms(s->loop);
     uint64_t died_ms = last_written_ms(s);
@@ -502,10 +524,9 @@ static void tell_end(struct shell *s)
                     failed ? s->error
                     : kept ? s->saved.path
                            : "no checkpoint");
+    uint64_t made = history_steps(&s->history, steps), saved = kept ? shell_saved_step(s) : 0;
     if (failed)
-        restarts_unmended(s->restarts, steps > kept ? history_steps(&s->history, steps) -
-                                                          history_steps(&s->history, kept)
-                                                    : 0);
+        restarts_unmended(s->restarts, made > saved ? made - saved : 0);
     shell_report(s, status);
     shell_scrape_end(s, status);
 }

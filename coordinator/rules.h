@@ -57,4 +57,22 @@
 #define RULE_REBEAT RULE(REBEAT)
 #define RULE_ASIDE RULE(ASIDE) /* the others go on without a site that no data reaches */
 
+/* ---- own-loop runs ---- */
+#define RULE_OWNCOVER RULE(OWNCOVER) /* a cover has the lanes of the view, and no others */
+#define RULE_OWNLAST RULE(OWNLAST)   /* no round follows RECORD_LAST */
+#define RULE_OWNKEEP RULE(OWNKEEP)   /* no round follows MSG_KEEP */
+#define RULE_OWNLOG RULE(OWNLOG)     /* MSG_KEEP and MSG_SAVED are synced before they are sent */
+#define RULE_OWNAGAIN RULE(OWNAGAIN) /* a rank that joins later gets them, too */
+#define RULE_OWNMEETS RULE(OWNMEETS) /* a meeting takes no step back */
+#define RULE_OWNSTEPS RULE(OWNSTEPS) /* only a new step is progress between deaths */
+#define RULE_OWNBASE RULE(OWNBASE)   /* a rollback takes no round back */
+#define RULE_OWNWAIT RULE(OWNWAIT)   /* a site that is away keeps its lane for the wait */
+#define RULE_OWNSTAYS RULE(OWNSTAYS) /* the last permanent site keeps its lane */
+#define RULE_OWNCOPY RULE(OWNCOPY)   /* a durable checkpoint is at a permanent site */
+#define RULE_OWNSAVE RULE(OWNSAVE)   /* the sites save before a stop or a failure */
+/* a script may take any time between two exchanges */
+#define RULE_OWNSLOW RULE(OWNSLOW)
+/* a job whose steps are never finite ends */
+#define RULE_OWNFINITE RULE(OWNFINITE)
+
 #endif

@@ -164,6 +164,8 @@ static void rolled_back(struct shell *s, uint64_t lost)
 {
     struct err err = ERR_INIT;
     shell_scrape_rolled_back(s, lost);
+    if (s->history.own) /* its sites say later whether steps are lost */
+        return;
     if (lost)
         restarts_lost(s->restarts, lost);
     if (shell_metrics_rewrite(s, &err) < 0)
@@ -176,6 +178,7 @@ static void keep(struct shell *s, const struct log_entry *e)
     uint32_t generation = s->history.generation;
     history_entry(&s->history, e,
                   s->seconds_before + (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3);
+    s->history.own_step = core_step(s->core);
     if (e->kind != LOG_VIEW)
         return;
     if (generation && s->history.generation != generation)
@@ -258,11 +261,40 @@ void shell_sync(void *arg)
 }
 
 /* ---- actions ---- */
+static void on_own_committed(struct shell *s, const struct record *r)
+{
+    int64_t moved = shell_metrics_step(s, r);
+    if (moved > 0)
+        shell_report_committed(s, r);
+    if (moved >= 0)
+        return;
+    shell_event(s, "went back", "coordinator", 0,
+                "the sites repeat %" PRId64 " steps, because none of them has a newer state",
+                -moved);
+    shell_scrape_lost(s, (uint64_t)-moved);
+    if (restarts_added(s->restarts))
+        restarts_lost(s->restarts, (uint64_t)-moved);
+    shell_own_checkpoint(s);
+}
+
 static void on_committed(struct shell *s, const struct record *r)
 {
+    if (s->history.own) {
+        on_own_committed(s, r);
+        return;
+    }
     shell_metrics_committed(s, r->round);
     shell_scrape_committed(s, r);
     shell_report_committed(s, r);
+}
+
+static void on_own_durable(struct shell *s, const struct checkpoint_entry *e)
+{
+    char text[64];
+    shell_own_checkpoint(s);
+    snprintf(text, sizeof text, "durable at %d of %u sites", __builtin_popcountll(e->site_mask),
+             s->job.spec.site_count);
+    shell_event_at(s, "checkpoint", "coordinator", e->step, text);
 }
 
 static void on_durable(struct shell *s, const struct checkpoint_entry *e)
@@ -291,6 +323,8 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         id.index = s->exited.index;
     shell_who(s, id, who);
     shell_event(s, a->u.event.kind, who, a->u.event.step, "%s", a->u.event.text);
+    if (s->history.own)
+        shell_own_event(s, a);
     if (a->u.event.died) {
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
                       a->u.event.text, loop_now_ms(s->loop));
@@ -311,6 +345,19 @@ static void send_stop(struct shell *s, const struct core_action *a)
         struct member *m = &s->member[i];
         if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site))
             send_to(s, m, MSG_STOP, &a->u.stop, NULL);
+    }
+}
+
+/* to.role NONE: every rank; of that site only, unless it is SITES_LIMIT. */
+static void send_ranks(struct shell *s, struct process_id to, unsigned site, enum msg_type type,
+                       const void *msg)
+{
+    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+        struct member *m = &s->member[i];
+        if (m->link && m->joined && m->who.role == ROLE_WORKER && shell_is_current(s, m->who) &&
+            (site == SITES_LIMIT || m->who.site == site) &&
+            (to.role == ROLE_NONE || shell_same(m->who, to)))
+            send_to(s, m, type, msg, NULL);
     }
 }
 
@@ -339,7 +386,9 @@ static bool act(struct shell *s, const struct core_action *a)
         break;
     case CORE_EVENT: on_core_event(s, a); break;
     case CORE_COMMITTED: on_committed(s, &a->u.record); break;
-    case CORE_DURABLE: on_durable(s, &a->u.checkpoint); break;
+    case CORE_DURABLE: (s->history.own ? on_own_durable : on_durable)(s, &a->u.checkpoint); break;
+    case CORE_SEND_KEEP: send_ranks(s, a->to, SITES_LIMIT, MSG_KEEP, &a->u.keep); break;
+    case CORE_SEND_SAVED: send_ranks(s, a->to, a->u.saved.site, MSG_SAVED, &a->u.saved); break;
     case CORE_DISOWN:
         m = shell_member(s, a->to);
         if (m)

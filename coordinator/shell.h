@@ -2,7 +2,8 @@
  * shell_links.c (links and messages in), shell_join.c (who joins), shell_report.c (what people are
  * told), shell_metrics.c (what is written of each step), shell_scrape.c (what Prometheus reads),
  * history.c (what the log says, as manifests, metrics and the ledger need it), values.c (what
- * trainers measured), busy.c (how long sites compute). One loop's thread does all of it. */
+ * trainers measured), busy.c (how long sites compute), steps.c and shell_own.c (metrics and
+ * checkpoints of own-loop runs; notices). One loop's thread does all of it. */
 #ifndef VIADUCT_COORDINATOR_SHELL_H
 #define VIADUCT_COORDINATOR_SHELL_H
 
@@ -43,6 +44,10 @@ struct history {
     } checkpoint[16];
     unsigned checkpoint_count;
     bool counts_correct; /* the trainer says how many samples were right */
+    /* An own-loop run keeps no rounds here: only its committed step, which every version stands
+     * for, and the number of its exchanges. */
+    bool own;
+    uint64_t own_step, own_rounds;
 };
 /* Of the last step of a round, from 1. */
 uint32_t history_epoch(const struct history *h, const struct past *p);
@@ -90,8 +95,38 @@ struct value_book { /* sorted by round, name, site, rank; zeroed: empty */
 void values_take(struct value_book *b, struct process_id who, const struct given_value *given);
 /* The round's line is written now: its values, and no more of that round or older ones. */
 void values_close(struct value_book *b, uint64_t round, struct metric_values *out);
+/* Likewise for a line of several rounds: the newest value of each name. */
+void values_close_all(struct value_book *b, uint64_t round, struct metric_values *out);
 void values_forget(struct value_book *b); /* a rollback: those rounds come again */
+void values_forget_above(struct value_book *b, uint64_t round);
 void values_free(struct value_book *b);
+
+/* ---- steps.c: lines of an own-loop run ---- */
+enum { STEPS_DUE = 256 };
+struct due_line { /* waits for the values of its step */
+    struct metric metric;
+    uint64_t at_ms;
+};
+struct steps {     /* zeroed: none yet */
+    uint64_t step; /* of the newest line, or where the sites have gone back to */
+    bool known;    /* a record has said so */
+    uint64_t base; /* of the checkpoint of this start: reaching it is no step */
+    struct due_line due[STEPS_DUE];
+    unsigned first, count;
+    struct metric newest, written; /* step 0: none */
+    uint64_t samples;              /* of the written lines */
+    double loss_sum, weight;       /* of those of the newest epoch */
+};
+/* By how many steps the record moves. Forwards: a line is due, and of more than STEPS_DUE the
+ * oldest is dropped. Backwards: the file must be cut. */
+int64_t steps_record(struct steps *st, const struct record *r, double seconds, uint64_t now_ms);
+const struct due_line *steps_due(const struct steps *st); /* the oldest; NULL: none */
+void steps_next(struct steps *st);
+void steps_written(struct steps *st, const struct metric *m);
+uint64_t steps_samples(const struct steps *st);
+/* Removes the lines above the step and a torn one, and visits those that stay. */
+typedef void steps_visit(void *arg, const struct metric *m, const struct metric_values *values);
+int steps_cut(struct steps *st, const char *path, steps_visit *visit, void *arg, struct err *err);
 
 /* ---- busy.c: how long sites compute ---- */
 #define BUSY_MS 10000
@@ -206,6 +241,7 @@ struct shell {
         bool have;
         uint64_t step, sites; /* sites: bit set */
         char path[256];
+        struct summary summary; /* own loop: from its manifest */
     } saved;
     char kernels[64]; /* instruction sets that ranks have computed with, as in struct report */
     struct restarts *restarts;
@@ -245,6 +281,11 @@ struct shell_metrics *shell_metrics_new(void);
 void shell_metrics_free(struct shell_metrics *m);
 int shell_metrics_rewrite(struct shell *s, struct err *err); /* at a start and at a rollback */
 void shell_metrics_committed(struct shell *s, uint64_t round);
+/* own loop: a record from the log; a new one, which returns by how many steps it moves */
+void shell_metrics_replayed(struct shell *s, const struct record *r);
+int64_t shell_metrics_step(struct shell *s, const struct record *r);
+const struct steps *shell_metrics_steps(const struct shell *s);
+uint64_t shell_planned_steps(const struct shell *s); /* 0: not known */
 void shell_metrics_times(struct shell *s, struct process_id who, const struct msg_times *m);
 void shell_metrics_values(struct shell *s, struct process_id who, const struct msg_values *m);
 /* the lines that need not wait any longer; all: every one */
@@ -255,6 +296,9 @@ struct shell_scrape *shell_scrape_new(void);
 void shell_scrape_free(struct shell_scrape *c);
 void shell_scrape_open(struct shell *s);
 void shell_scrape_committed(struct shell *s, const struct record *r);
+/* own loop; seconds: of each, NAN: not known */
+void shell_scrape_steps(struct shell *s, uint64_t steps, uint64_t samples, double seconds);
+void shell_scrape_lost(struct shell *s, uint64_t steps);
 void shell_scrape_rolled_back(struct shell *s, uint64_t lost_steps);
 void shell_scrape_synced(struct shell *s, uint64_t since_ns); /* the log, which took that long */
 void shell_scrape_anomaly(struct shell *s, enum anomaly_kind kind);
@@ -288,11 +332,20 @@ int shell_find_base(struct shell *s, struct err *err);
 /* after a replay: the report names the newest checkpoint that is published, as it did before */
 void shell_find_published(struct shell *s);
 
+/* shell_own.c */
+void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);
+void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */
+void shell_own_checkpoint(struct shell *s);                         /* `saved`, from the core */
+uint64_t shell_saved_step(const struct shell *s);
+
 /* shell_report.c */
 /* "worker onprem/0" */
 void shell_who(const struct shell *s, struct process_id who, char out[120]);
 void shell_event(struct shell *s, const char *kind, const char *who, uint64_t version,
                  const char *fmt, ...) __attribute__((format(printf, 5, 6)));
+/* own loop: about another step than the committed one */
+void shell_event_at(struct shell *s, const char *kind, const char *who, uint64_t step,
+                    const char *text);
 struct shell_report *shell_report_new(void);
 void shell_report_free(struct shell_report *r);
 void shell_report_open(struct shell *s); /* what earlier starts told */

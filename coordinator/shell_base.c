@@ -19,6 +19,7 @@ struct finding {
     /* every generation of the log: each voids what older ones made above its base */
     struct generation *later;
     size_t count, room;
+    bool own; /* an own-loop run: the base of a generation is no step, and takes none back */
 };
 
 static void on_damaged(void *arg, const char *text)
@@ -37,6 +38,7 @@ static int note_generation(void *arg, const struct log_entry *e, const void *blo
 {
     struct finding *f = arg;
     (void)blob, (void)blob_size, (void)err;
+    f->own = f->own || (e->kind == LOG_JOB && e->u.job.own);
     if (e->kind != LOG_VIEW || (f->count && f->later[f->count - 1].number == e->u.view.generation))
         return 0;
     if (f->count == f->room) {
@@ -112,10 +114,13 @@ static void start_from(struct shell *s, const struct ckpt_found *found,
     s->config.checkpoint.pass = meta->pass;
     s->config.checkpoint.first = meta->position;
     s->config.checkpoint.pace = meta->pace;
+    s->history.own_step = meta->step;
     s->history.pace = meta->pace; /* to say its step, before the log is read */
     s->history.ledger = job_ledger(&s->job.spec, meta->samples_per_pass);
     s->config.checkpoint.uneven_epochs =
-        ledger_uneven_epochs(s->history.ledger, meta->trained_steps, meta->position);
+        s->history.own
+            ? 0
+            : ledger_uneven_epochs(s->history.ledger, meta->trained_steps, meta->position);
     s->saved.have = true;
     s->saved.step = meta->step;
     snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%s/step-%08llu", found->site,
@@ -135,6 +140,13 @@ static int only_damaged(const struct finding *f, int code, struct err *err)
 
 int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *m, struct err *err)
 {
+    if (spec->own_loop != (m->script_json != NULL))
+        return err_set(err, ERR_USAGE,
+                       "the checkpoint was made %s `parallel: script`, and a resume cannot change "
+                       "that; start a new run in another --dir",
+                       spec->own_loop ? "without" : "with");
+    if (spec->own_loop) /* its script decides whether there is more to do */
+        return 0;
     struct job_trained t = {.round = m->step,
                             .pace = m->pace,
                             .samples = m->samples_per_pass,
@@ -157,7 +169,8 @@ int coordinator_base(const char *run_dir, struct ckpt_found *out, uint64_t *step
         decision_log_sqlite.close(db);
     }
     snprintf(path, sizeof path, "%s/ckpt", run_dir);
-    int rc = ckpt_newest_present(&fs_real, path, out, &m, is_void, on_damaged, &f, err);
+    int rc =
+        ckpt_newest_present(&fs_real, path, out, &m, f.own ? NULL : is_void, on_damaged, &f, err);
     if (rc == 0) {
         *steps = m.meta.trained_steps;
         ckpt_manifest_fini(&m);
@@ -194,7 +207,8 @@ static int find(struct finding *f, struct err *err)
     struct ckpt_found found;
     struct ckpt_manifest m;
     snprintf(root, sizeof root, "%s/ckpt", s->run.path);
-    int rc = ckpt_newest(&fs_real, root, &found, &m, is_void, on_damaged, f, err);
+    int rc = ckpt_newest(&fs_real, root, &found, &m, s->history.own ? NULL : is_void, on_damaged, f,
+                         err);
     if (rc == ERR_NOT_FOUND && f->damaged) {
         name_damaged(s, root);
         return only_damaged(f, ERR_NOT_FOUND, err);
@@ -208,6 +222,7 @@ static int find(struct finding *f, struct err *err)
     ckpt_manifest_fini(&m);
     TRY(rc);
     verify_copies(f, root, &found);
+    s->config.checkpoint.sites = (uint8_t)s->saved.sites;
     return 0;
 }
 

@@ -39,8 +39,10 @@ void shell_fail_job(struct shell *s, struct process_id who, int code, int exit_c
 {
     struct msg_failed m = {.who = who, .code = code};
     snprintf(m.text, sizeof m.text, "%.*s", (int)sizeof m.text - 1, text);
+    int before = core_failure(s->core); /* an own-loop run fails when its sites have saved */
     core_on_failed(s->core, loop_now_ms(s->loop), &m, s->out);
-    if (core_phase(s->core) == CORE_FAILED)
+    if (core_phase(s->core) == CORE_FAILED ? !s->history.own || !before
+                                           : core_failure(s->core) != before)
         s->failed_code = exit_code;
 }
 
@@ -179,6 +181,14 @@ static void on_failed(struct shell *s, const struct member *me, const struct msg
     shell_fail_job(s, me->who, m->code, err_exit_code(m->code), m->text);
 }
 
+static const char *on_saved(struct shell *s, const struct member *me, const struct msg_saved *m)
+{
+    if (!s->history.own || me->who.role != ROLE_WORKER || m->site != me->who.site)
+        return "reports a checkpoint that is not its own";
+    core_on_saved(s->core, loop_now_ms(s->loop), me->who, m, s->out);
+    return NULL;
+}
+
 static const char *from_agent(struct shell *s, const struct member *me, enum msg_type type, void *m)
 {
     if (me->who.role != ROLE_AGENT)
@@ -253,6 +263,8 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
             return "reports another process as stuck";
         core_on_stuck(s->core, now, m, s->out);
         return NULL;
+    case MSG_SAVED: return on_saved(s, me, m);
+    case MSG_NOTICE: shell_notice(s, me->who, m); return NULL;
     case MSG_FAILED: on_failed(s, me, m); return NULL;
     case MSG_EXITED:
     case MSG_PUBLISHED: return from_agent(s, me, type, m);

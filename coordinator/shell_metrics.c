@@ -2,13 +2,16 @@
  * have seen it published: its line waits for them, but not long, and never holds up a commit. */
 #include "coordinator/shell.h"
 
+#include <errno.h>
 #include <math.h>
 #include <stdlib.h>
+#include <string.h>
 #include <time.h>
 
 /* after the next commit: every rank that gave to it had told the one before */
 #define WAIT_MS 300
 #define WAIT_MAX_MS 5000
+#define PLANNED_STEPS "viaduct.steps" /* a value of an own loop that is no metric */
 
 struct shell_metrics {
     FILE *file;       /* metrics.jsonl */
@@ -22,6 +25,9 @@ struct shell_metrics {
     struct value_book values;
     bool has_values; /* the trainer has ever given one */
     struct busy busy;
+    /* own loop */
+    struct steps steps;
+    uint64_t planned_steps;
 };
 
 struct shell_metrics *shell_metrics_new(void)
@@ -87,18 +93,20 @@ static double round_seconds(const struct history *h, uint64_t round)
                : NAN;
 }
 
-static void look_for_anomalies(struct shell *s, uint64_t round, const struct metric *m)
+/* A step in which the membership changed took its time for a reason that has events of its own. */
+static double usual_step_seconds(const struct history *h, uint64_t round)
 {
-    const struct history *h = &s->history;
-    struct anomaly_seen seen;
-    char text[200];
-    /* A step in which the membership changed took its time for a reason that has events of its
-     * own. */
     bool same_view = round > 0 && h->round[round].view == h->round[round - 1].view;
     double steps = (double)(history_steps(h, round + 1) - history_steps(h, round));
+    return same_view ? round_seconds(h, round) / steps : NAN;
+}
+
+static void look_for_anomalies(struct shell *s, const struct metric *m, double step_seconds)
+{
+    struct anomaly_seen seen;
+    char text[200];
     const double value[ANOMALY_KINDS] = {
-        [ANOMALY_LOSS] = m->loss,
-        [ANOMALY_STEP_SECONDS] = same_view ? round_seconds(h, round) / steps : NAN};
+        [ANOMALY_LOSS] = m->loss, [ANOMALY_STEP_SECONDS] = step_seconds};
     for (unsigned kind = 0; kind < ANOMALY_KINDS; kind++)
         if (anomaly_see(&s->metrics->anomaly, (enum anomaly_kind)kind, value[kind], &seen)) {
             shell_scrape_anomaly(s, (enum anomaly_kind)kind);
@@ -125,8 +133,100 @@ static void flush_tensorboard(struct shell *s)
     s->metrics->tb = NULL;
 }
 
+/* ---- own loop ---- */
+static void own_to_tensorboard(void *shell, const struct metric *m,
+                               const struct metric_values *values)
+{
+    struct shell_metrics *to = ((struct shell *)shell)->metrics;
+    double seconds = to->steps.written.step ? m->seconds - to->steps.written.seconds : 0;
+    if (to->tb)
+        tb_step(to->tb, m, values, to->wall_at_zero + m->seconds,
+                seconds > 0 && m->samples ? (double)m->samples / seconds : NAN);
+}
+
+/* The newest line waits for the next one or the end: what a script measures after its last step
+ * belongs to it. Values that come after their line go into the next. A script's steps take very
+ * different times, with its evaluations in them, so only the loss can be an anomaly. */
+static void write_own(struct shell *s, bool all)
+{
+    struct shell_metrics *to = s->metrics;
+    struct steps *st = &to->steps;
+    struct metric_values values;
+    uint64_t now = s->loop ? loop_now_ms(s->loop) : 0, before = st->written.step;
+    for (const struct due_line *due; to->file && !s->superseded && (due = steps_due(st));) {
+        bool newest = st->count == 1, early = now - due->at_ms < WAIT_MS;
+        if (!all && st->count < STEPS_DUE && (early || (newest && to->has_values)))
+            break;
+        struct metric m = due->metric;
+        m.seconds = MAX(m.seconds, st->written.seconds); /* one from the log has none */
+        values_close_all(&to->values, newest && all ? m.step : m.step - 1, &values);
+        report_metric(to->file, &m, &values);
+        shell_scrape_metric(s, &m, &values);
+        own_to_tensorboard(s, &m, &values);
+        look_for_anomalies(s, &m, NAN);
+        steps_written(st, &m);
+        steps_next(st);
+    }
+    if (st->written.step != before)
+        flush_tensorboard(s);
+}
+
+void shell_metrics_replayed(struct shell *s, const struct record *r)
+{
+    steps_record(&s->metrics->steps, r, 0, 0);
+}
+
+int64_t shell_metrics_step(struct shell *s, const struct record *r)
+{
+    struct steps *st = &s->metrics->steps;
+    struct err err = ERR_INIT;
+    uint64_t now = loop_now_ms(s->loop);
+    double seconds = s->seconds_before + (double)(now - s->started_ms) / 1e3,
+           before = shell_has_committed(s) ? st->newest.seconds : NAN;
+    int64_t moved = steps_record(st, r, seconds, now);
+    if (moved > 0)
+        shell_scrape_steps(s, (uint64_t)moved, r->totals.samples,
+                           (seconds - before) / (double)moved);
+    if (moved < 0 && shell_metrics_rewrite(s, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+    write_own(s, false);
+    return moved;
+}
+
+const struct steps *shell_metrics_steps(const struct shell *s)
+{
+    return &s->metrics->steps;
+}
+
+uint64_t shell_planned_steps(const struct shell *s)
+{
+    const struct msg_plan *p = s->core ? core_plan(s->core) : &s->config.placement.plan;
+    if (!s->history.own)
+        return plan_steps(p, p->rounds);
+    if (s->metrics->planned_steps)
+        return s->metrics->planned_steps;
+    uint64_t told_before = s->fresh ? 0 : restarts_planned_before(s->restarts);
+    return told_before ? told_before : s->job.spec.steps;
+}
+
+static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
+{
+    if (strcmp(v->name, PLANNED_STEPS) != 0) {
+        s->metrics->has_values = true;
+        values_take(&s->metrics->values, who, v);
+    } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS) {
+        s->metrics->planned_steps = (uint64_t)v->value;
+        shell_report_soon(s);
+    }
+}
+
+/* ---- all runs ---- */
 void shell_metrics_write(struct shell *s, bool all)
 {
+    if (s->history.own) {
+        write_own(s, all);
+        return;
+    }
     struct metric m;
     struct metric_values values;
     uint64_t now = s->loop ? loop_now_ms(s->loop) : 0, before = s->metrics->written;
@@ -142,32 +242,36 @@ void shell_metrics_write(struct shell *s, bool all)
         report_metric(s->metrics->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
         to_tensorboard(s, r, &m, &values);
-        look_for_anomalies(s, r, &m);
+        look_for_anomalies(s, &m, usual_step_seconds(&s->history, r));
     }
     if (s->metrics->written != before)
         flush_tensorboard(s);
 }
 
-static void rewrite_tensorboard(struct shell *s)
+static void open_tensorboard(struct shell *s, uint64_t first_step)
 {
     char dir[700];
     struct err err = ERR_INIT;
-    struct metric m;
-    struct metric_values values;
     struct timespec t;
-    uint64_t first = 0;
     clock_gettime(CLOCK_REALTIME, &t);
     s->metrics->wall_at_zero = (double)t.tv_sec + (double)t.tv_nsec / 1e9 - s->seconds_before -
                                (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
     tb_close(s->metrics->tb);
     s->metrics->tb = NULL;
+    snprintf(dir, sizeof dir, "%s/tb", s->run.path);
+    if (tb_open(dir, first_step, &s->metrics->tb, &err) < 0)
+        log_warn(&s->log, "cannot write TensorBoard events: %s", err.text);
+}
+
+static void rewrite_tensorboard(struct shell *s, const char *path)
+{
+    struct metric m;
+    struct metric_values values;
+    uint64_t first = 0;
     while (first < s->history.count && !s->history.round[first].samples)
         first++;
-    snprintf(dir, sizeof dir, "%s/tb", s->run.path);
-    if (tb_open(dir, history_steps(&s->history, first) + 1, &s->metrics->tb, &err) < 0)
-        log_warn(&s->log, "cannot write TensorBoard events: %s", err.text);
-    snprintf(dir, sizeof dir, "%s/metrics.jsonl", s->run.path);
-    FILE *lines = fopen(dir, "re");
+    open_tensorboard(s, history_steps(&s->history, first) + 1);
+    FILE *lines = fopen(path, "re");
     for (uint64_t r = first; r < s->history.count; r++)
         if (history_metric(&s->history, r, &m)) {
             metrics_values_of(lines, m.step, &values);
@@ -178,15 +282,32 @@ static void rewrite_tensorboard(struct shell *s)
     flush_tensorboard(s);
 }
 
+static int cut_own(struct shell *s, const char *path, struct err *err)
+{
+    struct shell_metrics *to = s->metrics;
+    if (!to->file && s->fresh)
+        to->steps.base = s->config.checkpoint.step;
+    open_tensorboard(s, 1);
+    TRY(steps_cut(&to->steps, path, own_to_tensorboard, s, err));
+    flush_tensorboard(s);
+    if (!to->file)
+        to->file = fopen(path, "ae");
+    return to->file ? 0 : err_errno(err, errno, "cannot write %s", path);
+}
+
 int shell_metrics_rewrite(struct shell *s, struct err *err)
 {
     char path[700];
     snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);
+    anomaly_forget(&s->metrics->anomaly);
+    if (s->history.own) {
+        values_forget_above(&s->metrics->values, s->metrics->steps.step);
+        return cut_own(s, path, err);
+    }
     TRY(history_write_metrics(&s->history, path, &s->metrics->file, err));
     s->metrics->written = s->history.count;
     values_forget(&s->metrics->values);
-    anomaly_forget(&s->metrics->anomaly);
-    rewrite_tensorboard(s);
+    rewrite_tensorboard(s, path);
     return 0;
 }
 
@@ -214,7 +335,7 @@ void shell_metrics_times(struct shell *s, struct process_id who, const struct ms
 {
     uint32_t busy_us[SITES_LIMIT];
     bool computed = false;
-    if (m->generation != core_view(s->core)->generation)
+    if (s->history.own || m->generation != core_view(s->core)->generation)
         return;
     for (unsigned i = 0; i < m->count; i++) {
         history_times(&s->history, &m->step[i]);
@@ -228,7 +349,9 @@ void shell_metrics_times(struct shell *s, struct process_id who, const struct ms
 
 void shell_metrics_values(struct shell *s, struct process_id who, const struct msg_values *m)
 {
-    if (m->generation != core_view(s->core)->generation)
+    for (unsigned i = 0; s->history.own && shell_is_current(s, who) && i < m->count; i++)
+        take_own_value(s, who, &m->value[i]);
+    if (s->history.own || m->generation != core_view(s->core)->generation)
         return;
     s->metrics->has_values = true;
     for (unsigned i = 0; i < m->count; i++)

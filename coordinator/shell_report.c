@@ -29,6 +29,7 @@ struct shell_report {
     unsigned wan_count, wan_room;
     /* of this start; samples: after its first commit */
     uint64_t first_commit_ms, last_commit_ms, samples_here;
+    uint64_t first_step; /* own loop: of the first commit */
     struct {
         uint64_t ms, samples;
     } round; /* the newest, when it has local steps and took long; else ms is 0 */
@@ -57,6 +58,7 @@ void shell_report_open(struct shell *s)
     uint8_t digest[SHA256_BYTES];
     r->name = s->job.spec.name;
     r->site_count = s->job.spec.site_count;
+    r->own = s->job.spec.own_loop;
     r->lanes = s->job.spec.lanes;
     for (uint32_t i = 0; i < s->job.spec.site_count; i++) {
         r->site[i].name = s->job.spec.sites[i].name;
@@ -86,7 +88,12 @@ void shell_event(struct shell *s, const char *kind, const char *who, uint64_t ve
     va_start(args, fmt);
     vsnprintf(text, sizeof text, fmt, args);
     va_end(args);
-    uint64_t step = history_steps(&s->history, version);
+    shell_event_at(s, kind, who, history_steps(&s->history, version), text);
+}
+
+void shell_event_at(struct shell *s, const char *kind, const char *who, uint64_t step,
+                    const char *text)
+{
     report_event(s->events, kind, who, step, text);
     bool own = strcmp(who, "coordinator") == 0; /* whose log it is anyway */
     log_info(&s->log, "%s%s%s (step %llu): %s", kind, own ? "" : ": ", own ? "" : who,
@@ -98,8 +105,11 @@ void shell_report_committed(struct shell *s, const struct record *r)
 {
     uint64_t now = loop_now_ms(s->loop), took_ms = now - s->report->last_commit_ms;
     bool is_long = s->report->last_commit_ms && took_ms > WINDOW_MS / 4;
-    s->report->round.ms = is_long && pace_is_local(s->history.pace) ? took_ms : 0;
+    s->report->round.ms =
+        is_long && (s->history.own || pace_is_local(s->history.pace)) ? took_ms : 0;
     s->report->round.samples = r->totals.samples;
+    if (!s->report->first_commit_ms || r->totals.own.step < s->report->first_step)
+        s->report->first_step = r->totals.own.step;
     if (!s->report->first_commit_ms)
         s->report->first_commit_ms = now;
     else
@@ -252,6 +262,13 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
         struct site_progress p = core_site_progress(s->core, site);
         add(t, ",\"activity\":\"%s\",\"local_step\":%u", words[p.activity], p.steps);
     }
+    if (s->history.own) {
+        struct site_wait w = core_site_wait(s->core, site);
+        add(t, ",");
+        add_number(t, "wait_seconds", w.left_ms == WAIT_FOREVER_MS ? NAN : (double)w.left_ms / 1e3);
+        add(t, "\"takes_part\":%s,\"away\":%s,\"awaited\":%s", w.has_lane ? "true" : "false",
+            w.away ? "true" : "false", w.awaited ? "true" : "false");
+    }
     add(t, "}");
 }
 
@@ -261,8 +278,11 @@ static void add_checkpoint(const struct shell *s, struct text *t)
         add(t, "\"checkpoint\":null,");
         return;
     }
-    add(t, "\"checkpoint\":{\"path\":\"%s\",\"step\":%" PRIu64 ",\"verified_sites\":[",
-        s->saved.path, history_steps(&s->history, s->saved.step));
+    add(t, "\"checkpoint\":{\"path\":\"%s\",\"step\":%" PRIu64 ",", s->saved.path,
+        shell_saved_step(s));
+    if (s->history.own)
+        add(t, "\"replicas\":%u,", s->config.checkpoint_replicas);
+    add(t, "\"verified_sites\":[");
     for (unsigned i = 0, n = 0; i < s->job.spec.site_count; i++)
         if (s->saved.sites >> i & 1)
             add(t, "%s\"%s\"", n++ ? "," : "", s->job.spec.sites[i].name);
@@ -278,41 +298,71 @@ const char *shell_outcome(const struct shell *s)
     return s->end_why == STOP_FINISHED ? "completed" : "stopped";
 }
 
-size_t shell_status(const struct shell *s, char *out, size_t size)
+/* The time that is left goes by the mean step of this start, evaluations included. */
+static void add_own_progress(const struct shell *s, struct text *t, double rate)
 {
-    static const char *const words[] = {"starting", "running", "finishing",
-                                        "stopping", "done",    "failed"};
-    struct text t = {.at = out, .size = size};
+    const struct shell_report *r = s->report;
+    const struct metric *m = &shell_metrics_steps(s)->newest;
+    uint64_t step = core_step(s->core), steps = shell_planned_steps(s);
+    char lr[NUMBER_TEXT_BYTES];
+    bool timed = step > r->first_step && r->last_commit_ms > r->first_commit_ms && steps >= step;
+    add(t, "\"own_loop\":true,");
+    add_number(t, "epoch", m->step ? (double)m->epoch : NAN);
+    add_number(t, "epochs", s->job.spec.epochs > 0 ? s->job.spec.epochs : NAN);
+    add_number(t, "loss", m->step ? m->loss : NAN);
+    number_text_float(lr, (float)m->lr);
+    add(t, "\"lr\":%s,", m->step && isfinite(m->lr) ? lr : "null");
+    add_number(t, "samples_per_second", r->samples_here ? rate : NAN);
+    add_number(t, "eta_seconds",
+               timed ? (double)(steps - step) * (double)(r->last_commit_ms - r->first_commit_ms) /
+                           1e3 / (double)(step - r->first_step)
+                     : NAN);
+}
+
+static void add_progress(const struct shell *s, struct text *t, double rate)
+{
     const struct msg_plan *p = core_plan(s->core);
-    const struct view *v = core_view(s->core);
     uint64_t round = core_round(s->core), step = plan_steps(p, round),
              steps = plan_steps(p, p->rounds);
     struct ledger ledger = plan_ledger(p);
     const struct past *last = s->history.count ? &s->history.round[s->history.count - 1] : NULL;
     bool known = last && last->samples;
     char lr[NUMBER_TEXT_BYTES];
-    double rate, wan;
-    rates(s, &rate, &wan);
-    uint64_t first;
-    const struct phase *training = phases_find(&p->phases, round, &first);
-    add(&t, "{\"training_phase\":\"%s\",", training ? phase_name(training->kind) : "");
-    add(&t,
-        "\"phase\":\"%s\",\"status\":\"%s\",\"step\":%" PRIu64 ",\"steps\":%" PRIu64
-        ",\"view\":%u,\"generation\":%u,",
-        words[core_phase(s->core)], shell_outcome(s), step, steps, v->number, v->generation);
     if (pace_is_local(p->pace))
-        add(&t, "\"round\":%" PRIu64 ",\"rounds\":%" PRIu64 ",\"local_steps\":%u,", round,
-            p->rounds, plan_round(p, round).count);
-    add_number(&t, "epoch", known ? history_epoch(&s->history, last) : NAN);
-    add_number(&t, "epochs", ledger_epochs(ledger, steps));
-    add_number(&t, "loss", known && last->weight > 0 ? last->loss_sum / last->weight : NAN);
+        add(t, "\"round\":%" PRIu64 ",\"rounds\":%" PRIu64 ",\"local_steps\":%u,", round, p->rounds,
+            plan_round(p, round).count);
+    add_number(t, "epoch", known ? history_epoch(&s->history, last) : NAN);
+    add_number(t, "epochs", ledger_epochs(ledger, steps));
+    add_number(t, "loss", known && last->weight > 0 ? last->loss_sum / last->weight : NAN);
     number_text_float(lr, known ? last->lr : 0);
-    add(&t, "\"lr\":%s,", known ? lr : "null");
-    add_number(&t, "samples_per_second", rate);
-    add_number(&t, "eta_seconds",
+    add(t, "\"lr\":%s,", known ? lr : "null");
+    add_number(t, "samples_per_second", rate);
+    add_number(t, "eta_seconds",
                rate > 0 ? ledger_epochs(ledger, steps > step ? steps - step : 0) *
                               (double)ledger.samples / rate
                         : NAN);
+}
+
+size_t shell_status(const struct shell *s, char *out, size_t size)
+{
+    static const char *const words[] = {"starting", "running", "finishing",
+                                        "stopping", "done",    "failed"};
+    struct text t = {.at = out, .size = size};
+    const struct view *v = core_view(s->core);
+    uint64_t steps = shell_planned_steps(s), first;
+    double rate, wan;
+    rates(s, &rate, &wan);
+    const struct phase *training =
+        phases_find(&core_plan(s->core)->phases, core_round(s->core), &first);
+    add(&t, "{\"training_phase\":\"%s\",", training ? phase_name(training->kind) : "");
+    add(&t, "\"phase\":\"%s\",\"status\":\"%s\",\"step\":%" PRIu64 ",", words[core_phase(s->core)],
+        shell_outcome(s), core_step(s->core));
+    if (s->history.own && !steps)
+        add(&t, "\"steps\":null,");
+    else
+        add(&t, "\"steps\":%" PRIu64 ",", steps);
+    add(&t, "\"view\":%u,\"generation\":%u,", v->number, v->generation);
+    (s->history.own ? add_own_progress : add_progress)(s, &t, rate);
     add_number(&t, "wan_bytes_per_second", wan);
     add_checkpoint(s, &t);
     char url[256];
@@ -347,6 +397,25 @@ static void fill_ledger(struct shell *s)
     history_free(&h);
 }
 
+/* The script's own count is in its checkpoints; between them, the lines of the steps add up. */
+static void fill_own(struct shell *s, struct report *r)
+{
+    const struct steps *st = shell_metrics_steps(s);
+    const struct summary *saved = &s->saved.summary;
+    bool current = saved->have && saved->steps == r->steps;
+    r->samples = current ? saved->samples : steps_samples(st);
+    r->epochs = current ? saved->epochs : NAN;
+    r->batch = saved->batch;
+    r->have_ledger = saved->have_ledger;
+    r->passes = saved->passes;
+    r->missing = saved->missing;
+    r->duplicated = saved->duplicated;
+    r->train_loss = st->weight > 0 ? st->loss_sum / st->weight : NAN;
+    r->samples_per_second = s->report->samples_here ? r->samples_per_second : NAN;
+    r->wan_rounds = s->job.spec.site_count > 1 ? s->history.own_rounds : 0;
+    r->checkpoint_replicas = s->config.checkpoint_replicas;
+}
+
 static void fill(struct shell *s, const char *status)
 {
     struct report *r = &s->report->values;
@@ -359,7 +428,7 @@ static void fill(struct shell *s, const char *status)
     r->error_code = s->error[0] ? err_code_name(s->error_code) : NULL;
     r->steps = history_steps(&s->history, s->history.count);
     r->discarded_steps = s->core ? core_discarded_steps(s->core) : 0;
-    r->planned_steps = plan_steps(p, p->rounds);
+    r->planned_steps = shell_planned_steps(s);
     r->samples = history_samples(&s->history, p);
     r->epochs = p->samples_per_pass ? (double)r->samples / (double)p->samples_per_pass : NAN;
     r->wall_seconds = s->seconds_before + (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
@@ -372,11 +441,13 @@ static void fill(struct shell *s, const char *status)
     r->wan_bytes_sent = s->fresh ? wan_before + wan : MAX(wan_before, wan);
     r->wan_rounds = s->job.spec.site_count > 1 ? s->history.count : 0;
     r->have_checkpoint = s->saved.have;
-    r->checkpoint_step = history_steps(&s->history, s->saved.step);
+    r->checkpoint_step = shell_saved_step(s);
     r->checkpoint_sites = s->saved.sites;
     snprintf(r->checkpoint_path, sizeof r->checkpoint_path, "%s", s->saved.path);
     snprintf(r->kernels, sizeof r->kernels, "%s", s->kernels);
     snprintf(r->data_sha256, sizeof r->data_sha256, "%s", s->declaration.data_sha256);
+    if (s->history.own)
+        fill_own(s, r);
 }
 
 /* ---- topology ---- */
@@ -445,7 +516,7 @@ void shell_report(struct shell *s, const char *status)
     if (topology_is_due(s, running))
         write_topology(s);
     fill(s, status);
-    if (s->core && !running)
+    if (s->core && !running && !s->history.own)
         fill_ledger(s);
     if (report_write(s->run.path, &s->report->values, s->restarts, &err) < 0)
         log_error(&s->log, "%s", err.text);

@@ -58,10 +58,23 @@ void shell_scrape_committed(struct shell *s, const struct record *r)
                     (h->round[r->round].seconds - h->round[r->round - 1].seconds) / steps);
 }
 
+void shell_scrape_steps(struct shell *s, uint64_t steps, uint64_t samples, double seconds)
+{
+    s->scrape->values.steps += (double)steps;
+    s->scrape->values.samples += (double)samples;
+    if (!isnan(seconds))
+        scrape_time(&s->scrape->values, TIMING_STEP, seconds);
+}
+
+void shell_scrape_lost(struct shell *s, uint64_t steps)
+{
+    s->scrape->values.lost_steps += (double)steps;
+}
+
 void shell_scrape_rolled_back(struct shell *s, uint64_t lost_steps)
 {
     s->scrape->values.rollbacks++;
-    s->scrape->values.lost_steps += (double)lost_steps;
+    shell_scrape_lost(s, lost_steps);
 }
 
 void shell_scrape_synced(struct shell *s, uint64_t since_ns)
@@ -101,9 +114,9 @@ static double durable_since(const struct shell *s)
 
 static void fill_checkpoint(struct shell *s, struct scrape *out)
 {
-    bool have = s->saved.have, began = s->config.checkpoint.have;
+    bool have = s->saved.have, began = s->config.checkpoint.have && !s->history.own;
     out->checkpoint_every = (double)s->job.spec.checkpoint_every;
-    out->checkpoint_step = have    ? (double)history_steps(&s->history, s->saved.step)
+    out->checkpoint_step = have    ? (double)shell_saved_step(s)
                            : began ? (double)history_steps(&s->history, s->config.checkpoint.step)
                                    : NAN;
     out->checkpoint_time = have ? durable_since(s) : NAN;
@@ -136,8 +149,8 @@ static void fill_sites(struct shell *s, struct scrape *out)
         out->site_up[i] = wanted ? agents_there(s, i) : NAN;
         out->wan_sent[i] = shell_wan_sent(s, i);
         struct site_progress local = core_site_progress(s->core, i);
-        out->local_step[i] = local.steps;
-        out->waiting[i] = local.activity == SITE_WAITING;
+        out->local_step[i] = s->history.own ? NAN : (double)local.steps;
+        out->waiting[i] = s->history.own ? NAN : (double)(local.activity == SITE_WAITING);
     }
 }
 
@@ -156,9 +169,14 @@ static void fill_progress(struct shell *s, struct scrape *out)
     uint64_t first;
     const struct phase *training = phases_find(&p->phases, core_round(s->core), &first);
     bool known = s->history.count && history_metric(&s->history, s->history.count - 1, &m);
+    uint64_t planned = shell_planned_steps(s);
+    if (p->own && shell_metrics_steps(s)->newest.step) {
+        m = shell_metrics_steps(s)->newest;
+        known = true;
+    }
     out->step = (double)history_steps(&s->history, s->history.count);
-    out->round = (double)s->history.count;
-    out->steps_planned = p->rounds ? (double)plan_steps(p, p->rounds) : NAN;
+    out->round = (double)(p->own ? s->history.own_rounds : s->history.count);
+    out->steps_planned = planned ? (double)planned : NAN;
     out->epoch = known ? (double)m.epoch : NAN;
     out->epochs_planned = ledger_epochs(plan_ledger(p), plan_steps(p, p->rounds));
     out->loss = m.loss;
@@ -167,7 +185,7 @@ static void fill_progress(struct shell *s, struct scrape *out)
     for (unsigned i = 0; i < SCRAPE_PHASES; i++)
         out->phase[i] = i == (unsigned)core_phase(s->core);
     for (unsigned i = 0; i < SCRAPE_TRAINING; i++)
-        out->training[i] = training ? i == training->kind : NAN;
+        out->training[i] = training ? i == training->kind : p->own ? i == PHASE_TRAIN : NAN;
 }
 
 static const struct scrape *fill(struct shell *s)

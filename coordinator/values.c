@@ -84,9 +84,25 @@ void values_close(struct value_book *b, uint64_t round, struct metric_values *ou
     b->count -= i;
 }
 
+void values_close_all(struct value_book *b, uint64_t round, struct metric_values *out)
+{
+    struct metric_values one;
+    out->count = 0;
+    while (b->count > 0 && b->value[0].given.round <= round) {
+        values_close(b, b->value[0].given.round, &one);
+        metric_values_renew(out, &one);
+    }
+}
+
 void values_forget(struct value_book *b)
 {
     b->count = 0;
+}
+
+void values_forget_above(struct value_book *b, uint64_t round)
+{
+    while (b->count > 0 && b->value[b->count - 1].given.round > round)
+        b->count--;
 }
 
 void values_free(struct value_book *b)

@@ -1,4 +1,4 @@
-/* report.json, whole at every moment; the book of restarts; lines of events.jsonl. */
+/* report.json, whole at every moment; the book of restarts and notices; lines of events.jsonl. */
 #include "report/report.h"
 
 #include <ctype.h>
@@ -7,6 +7,7 @@
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 
 #include "base/base.h"
 
@@ -44,7 +45,9 @@ static json_t *text_or_null(const char *s)
 #define OPEN_MAX 256
 
 struct restarts {
-    json_t *list;
+    json_t *list, *notices;
+    bool added;
+    uint64_t planned_before;
     double wall_before;
     bool wan_known;
     uint64_t wan_before;
@@ -55,6 +58,12 @@ struct restarts {
     } open[OPEN_MAX];
 };
 
+static uint64_t count_at(const json_t *object, const char *key)
+{
+    json_int_t n = json_integer_value(json_object_get(object, key));
+    return n > 0 ? (uint64_t)n : 0;
+}
+
 struct restarts *restarts_open(const char *run_dir, bool keep_old)
 {
     char path[700];
@@ -64,6 +73,9 @@ struct restarts *restarts_open(const char *run_dir, bool keep_old)
     json_t *old = keep_old ? json_load_file(path, 0, NULL) : NULL;
     json_t *list = json_object_get(old, "restarts");
     b->list = json_is_array(list) ? json_incref(list) : json_array();
+    list = json_object_get(old, "notices");
+    b->notices = json_is_array(list) ? json_incref(list) : json_array();
+    b->planned_before = count_at(old, "planned_steps");
     b->wall_before = json_number_value(json_object_get(old, "wall_seconds"));
     const json_t *wan = json_object_get(json_object_get(old, "wan"), "bytes_sent");
     b->wan_known = json_is_integer(wan) && json_integer_value(wan) >= 0;
@@ -77,6 +89,7 @@ void restarts_close(struct restarts *b)
     if (!b)
         return;
     json_decref(b->list);
+    json_decref(b->notices);
     free(b);
 }
 
@@ -89,6 +102,16 @@ bool restarts_wan_before(const struct restarts *b, uint64_t *bytes)
 {
     *bytes = b->wan_before;
     return b->wan_known;
+}
+
+uint64_t restarts_planned_before(const struct restarts *b)
+{
+    return b->planned_before;
+}
+
+bool restarts_added(const struct restarts *b)
+{
+    return b->added;
 }
 
 double restarts_count(const struct restarts *b, const char *role)
@@ -109,6 +132,7 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
 {
     json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
                           (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
+    b->added = true;
     if (json_array_append_new(b->list, e) < 0 || b->open_count == OPEN_MAX)
         return;
     b->open[b->open_count].entry = e;
@@ -145,7 +169,101 @@ void restarts_unmended(struct restarts *b, uint64_t steps)
             json_object_set_new(b->open[i].entry, "lost_steps", json_integer((json_int_t)steps));
 }
 
+/* ---- notices ---- */
+static bool same_at(const json_t *a, const json_t *b, const char *key)
+{
+    return json_equal(json_object_get(a, key), json_object_get(b, key));
+}
+
+static json_t *notice_of(const struct notice *n)
+{
+    return json_pack("{s:o, s:I, s:o, s:o}", "kind", text_of(n->kind), "step", (json_int_t)n->step,
+                     "site", text_or_null(n->site), "text", text_of(n->text));
+}
+
+bool notices_add(struct restarts *b, const struct notice *n)
+{
+    json_t *entry = notice_of(n), *old;
+    size_t i;
+    json_array_foreach(b->notices, i, old)
+    {
+        if (same_at(old, entry, "kind") && same_at(old, entry, "step") &&
+            same_at(old, entry, "text")) {
+            json_decref(entry);
+            return false;
+        }
+    }
+    if (json_array_size(b->notices) >= NOTICES_MAX)
+        json_array_remove(b->notices, NOTICES_MAX / 2);
+    json_array_append_new(b->notices, entry);
+    return true;
+}
+
+void report_notice(FILE *f, const char *who, const struct notice *n)
+{
+    char stamp[32];
+    time_text(stamp);
+    json_t *event = json_pack("{s:s, s:s, s:o, s:I, s:o, s:o}", "time", stamp, "event", "notice",
+                              "who", text_of(who), "step", (json_int_t)n->step, "text",
+                              text_of(n->text), "kind", text_of(n->kind));
+    char *line = json_dumps(event, JSON_COMPACT);
+    if (f && line) {
+        fprintf(f, "%s\n", line);
+        fflush(f);
+    }
+    free(line);
+    json_decref(event);
+}
+
+long notices_end(const char *run_dir)
+{
+    char path[PATH_MAX + 64];
+    struct stat st;
+    snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
+    return stat(path, &st) == 0 ? (long)st.st_size : 0;
+}
+
+void notices_follow(const char *run_dir, long *offset, void (*show)(void *arg, const char *line),
+                    void *arg)
+{
+    char path[PATH_MAX + 64], text[1024], *line = NULL;
+    size_t room = 0;
+    snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
+    FILE *f = notices_end(run_dir) > *offset ? fopen(path, "re") : NULL;
+    bool placed = f && fseek(f, *offset, SEEK_SET) == 0;
+    for (ssize_t n; placed && (n = getline(&line, &room, f)) > 0 && line[n - 1] == '\n';) {
+        *offset += n;
+        json_t *event = strstr(line, "\"event\":\"notice\"") ? json_loads(line, 0, NULL) : NULL;
+        const char *said = json_string_value(json_object_get(event, "text"));
+        snprintf(text, sizeof text, "notice: %s", said ? said : "");
+        if (said) /* another site wrote it, and a terminal obeys some characters */
+            show(arg, text_plain(text));
+        json_decref(event);
+    }
+    free(line);
+    if (f)
+        fclose(f);
+}
+
 /* ---- report.json ---- */
+bool summary_read(const char *script_json, struct summary *out)
+{
+    json_t *script = script_json ? json_loads(script_json, 0, NULL) : NULL;
+    const json_t *all = json_object_get(script, "summary"),
+                 *ledger = json_object_get(all, "ledger"), *epochs = json_object_get(all, "epochs");
+    *out = (struct summary){.have = json_is_object(all),
+                            .have_ledger = json_is_object(ledger),
+                            .steps = count_at(all, "steps"),
+                            .samples = count_at(all, "samples"),
+                            .batch = count_at(all, "batch"),
+                            .epochs = json_is_number(epochs) ? json_number_value(epochs) : NAN,
+                            .passes = count_at(ledger, "passes"),
+                            .missing = count_at(ledger, "missing"),
+                            .duplicated = count_at(ledger, "duplicated")};
+    json_decref(script);
+    return out->have;
+}
+
 static json_t *world_of(const struct report *r)
 {
     json_t *sites = json_array();
@@ -160,8 +278,8 @@ static json_t *world_of(const struct report *r)
     memcpy(words, r->kernels, sizeof words);
     for (char *word; *r->kernels && (word = strsep(&rest, " "));)
         json_array_append_new(kernels, text_of(word));
-    return json_pack("{s:o, s:i, s:i, s:o}", "sites", sites, "ranks", (int)ranks, "lanes",
-                     (int)r->lanes, "kernels", kernels);
+    return json_pack("{s:o, s:i, s:o, s:o}", "sites", sites, "ranks", (int)ranks, "lanes",
+                     r->own ? json_null() : json_integer(r->lanes), "kernels", kernels);
 }
 
 static json_t *checkpoint_of(const struct report *r)
@@ -172,8 +290,11 @@ static json_t *checkpoint_of(const struct report *r)
     for (unsigned i = 0; i < r->site_count; i++)
         if (r->checkpoint_sites >> i & 1)
             json_array_append_new(sites, json_string(r->site[i].name));
-    return json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
-                     (json_int_t)r->checkpoint_step, "verified_sites", sites);
+    json_t *all = json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
+                            (json_int_t)r->checkpoint_step, "verified_sites", sites);
+    if (r->own)
+        json_object_set_new(all, "replicas", json_integer(r->checkpoint_replicas));
+    return all;
 }
 
 static json_t *from_result(json_t *result, const char *key)
@@ -237,12 +358,18 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
         set_error(all, r->error, r->error_code);
     if (r->discarded_steps)
         json_object_set_new(all, "discarded_steps", json_integer(r->discarded_steps));
+    if (r->own && r->steps && !r->samples)
+        json_object_set_new(all, "samples", json_null());
+    if (r->own)
+        json_object_set_new(all, "batch",
+                            r->batch ? json_integer((json_int_t)r->batch) : json_null());
     json_object_set_new(all, "world", world_of(r));
     json_object_set_new(all, "final", final_of(r, result));
     json_object_set_new(all, "weights_sha256", from_result(result, "weights_sha256"));
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "ledger", ledger_of(r));
     json_object_set(all, "restarts", b->list);
+    json_object_set(all, "notices", b->notices);
     json_object_set_new(all, "wan", wan_of(r));
     json_object_set_new(all, "checkpoint", checkpoint_of(r));
     json_object_set_new(all, "export", export_of(result));

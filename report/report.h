@@ -38,9 +38,23 @@ struct report { /* plain values; whoever fills them owns what they point to */
     char checkpoint_path[256];
     uint64_t checkpoint_step, checkpoint_sites; /* sites: bit set */
     char spec_sha256[65], data_sha256[65];      /* "": null */
+    /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
+    bool own;
+    uint64_t batch;               /* own: global; 0: null */
+    unsigned checkpoint_replicas; /* own: copies that the spec asks for */
 };
 
-/* Restarts live in a book of their own, which a later start of the same run continues. */
+/* What the script of an own-loop run had counted when it wrote a checkpoint. */
+struct summary {
+    bool have, have_ledger;
+    uint64_t steps, samples, batch; /* 0: not known */
+    double epochs;                  /* NAN: not known */
+    uint64_t passes, missing, duplicated;
+};
+/* script_json: of a manifest, or NULL. Returns out->have. */
+bool summary_read(const char *script_json, struct summary *out);
+
+/* Restarts and notices live in a book of their own, which a later start of the same run continues. */
 struct restarts;
 struct restarts *restarts_open(const char *run_dir, bool keep_old);
 void restarts_close(struct restarts *b);
@@ -48,6 +62,8 @@ void restarts_close(struct restarts *b);
 double restarts_wall_before(const struct restarts *b);
 /* wan.bytes_sent, likewise; false: null */
 bool restarts_wan_before(const struct restarts *b, uint64_t *bytes);
+uint64_t restarts_planned_before(const struct restarts *b); /* planned_steps, likewise; 0: null */
+bool restarts_added(const struct restarts *b);              /* any, since the book was opened */
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms);
 /* closes the open entries of that name */
@@ -57,6 +73,22 @@ void restarts_lost(struct restarts *b, uint64_t steps);
 
 /* the run ends while the newest entry is open: its lost steps */
 void restarts_unmended(struct restarts *b, uint64_t steps);
+
+/* ---- notices: what the user should read once ---- */
+#define NOTICES_MAX 200
+struct notice {
+    const char *kind, *site, *text; /* site: NULL for the run as a whole */
+    uint64_t step;
+};
+/* False: the book has one of that kind, step and text. A full book keeps its first half and the
+ * newest ones. */
+bool notices_add(struct restarts *b, const struct notice *n);
+void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
+/* Where the events of that directory end now. */
+long notices_end(const char *run_dir);
+/* Calls `show` with a line for the terminal for each notice from *offset on, which it advances. */
+void notices_follow(const char *run_dir, long *offset, void (*show)(void *arg, const char *line),
+                    void *arg);
 
 /* RUN/report.json, whole or not at all; RUN/export/result.json is merged in when it is there. */
 int report_write(const char *run_dir, const struct report *r, const struct restarts *b,

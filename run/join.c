@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "launch/launch.h"
+#include "report/report.h"
 #include "run/joining.h"
 #include "run/mpi_world.h"
 #include "run/script_ends.h"
@@ -201,10 +202,17 @@ static bool is_agent(void *arg, pid_t child)
     return ((struct joining *)arg)->agent == child;
 }
 
+static void show_notice(void *arg, const char *line)
+{
+    (void)arg;
+    fprintf(stderr, "%s\n", line);
+}
+
 static int supervise(struct joining *j, struct err *err)
 {
     struct sigaction act = {.sa_handler = on_signal};
     struct process_end end;
+    long notices = notices_end(j->dir);
     sigaction(SIGINT, &act, NULL);
     sigaction(SIGTERM, &act, NULL);
     if (!process_ignores(SIGHUP)) /* else: nohup */
@@ -217,7 +225,9 @@ static int supervise(struct joining *j, struct err *err)
     TRY(start_agent(j, err));
     for (;;) {
         process_reap_adopted(is_agent, j); /* those whose agent died */
-        if (process_look(j->agent, &end) == PROCESS_RUNS) {
+        bool runs = process_look(j->agent, &end) == PROCESS_RUNS;
+        notices_follow(j->dir, &notices, show_notice, NULL);
+        if (runs) {
             nanosleep(&(struct timespec){0, 100000000}, NULL);
         } else {
             if (!agent_ended(j, process_exit_code(end)))

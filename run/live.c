@@ -22,6 +22,8 @@ struct live {
     uint64_t heard_ms;     /* the coordinator's newest answer; 0: none yet */
     uint64_t next_plain_ms;
     char last[512], printed[512]; /* newest line; the one last printed without a terminal */
+    bool waits;                   /* that one names a site that the run waits for */
+    long notices;                 /* offset in events.jsonl up to which they are shown */
 };
 
 /* ---- text ---- */
@@ -101,6 +103,30 @@ static void round_text(const json_t *status, char *out, size_t size)
         snprintf(out, size, "%s", exchanging ? "  exchanging" : "");
 }
 
+/* In an own-loop run: the sites that it waits for, and for how long at most. */
+static void wait_text(const json_t *status, char *out, size_t size)
+{
+    char left[32];
+    json_t *site;
+    size_t i, n = 0;
+    bool runs = strcmp(string(status, "phase"), "running") == 0, trains = false;
+    json_array_foreach(json_object_get(status, "sites"), i, site)
+    {
+        trains = trains || (json_is_true(json_object_get(site, "takes_part")) &&
+                            !json_is_true(json_object_get(site, "awaited")));
+    }
+    json_array_foreach(json_object_get(status, "sites"), i, site)
+    {
+        if (!json_is_true(json_object_get(site, "awaited")) || n + 110 > size || (runs && !trains))
+            continue;
+        eta_text(number(site, "wait_seconds"), left, sizeof left);
+        n += (size_t)snprintf(out + n, size - n, "%s%.60s", n ? ", " : "  waiting for ",
+                              string(site, "name"));
+        if (!isnan(number(site, "wait_seconds")))
+            n += (size_t)snprintf(out + n, size - n, " (%s left)", left);
+    }
+}
+
 void live_line(const char *json, unsigned width, char *out, size_t size)
 {
     /* Most columns first; each further row does without one thing more. */
@@ -114,10 +140,13 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], sites[400], phase[48], local[128];
+    char eta[32], sites[400], phase[48], local[256];
     double step = number(s, "step"), steps = number(s, "steps"), loss = number(s, "loss"),
            rate = number(s, "samples_per_second"), wan = number(s, "wan_bytes_per_second"),
            round = number(s, "round"), rounds = number(s, "rounds"); /* with local steps */
+    const json_t *checkpoint = json_object_get(s, "checkpoint");
+    double copies = (double)json_array_size(json_object_get(checkpoint, "verified_sites")),
+           replicas = number(checkpoint, "replicas");
     /* else nothing is trained that a rate would tell of */
     bool running = strcmp(string(s, "phase"), "running") == 0;
     /* its processes leave, which is no loss */
@@ -127,6 +156,8 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
              running ? string(s, "training_phase") : "");
     eta_text(number(s, "eta_seconds"), eta, sizeof eta);
     round_text(s, local, sizeof local);
+    wait_text(s, local, sizeof local);
+    bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
         size_t n = (size_t)snprintf(out, size, "%s", s && !isnan(step) ? phase : "starting");
 #define ADD(have, ...)                                             \
@@ -135,11 +166,13 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
             n += (size_t)snprintf(out + n, size - n, __VA_ARGS__); \
     } while (0)
         ADD(steps > 0, "  step %.0f/%.0f", step, steps);
+        ADD(own && !(steps > 0), "  step %.0f", step);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
-        ADD(rows[i].loss && running, "%s", local);
+        ADD(own || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
-        ADD(rows[i].eta && running && rate > 0, "  ETA %s", eta);
+        ADD(rows[i].eta && running && (own ? *eta != '-' : rate > 0), "  ETA %s", eta);
+        ADD(rows[i].rate && copies < replicas, "  checkpoint copies %.0f/%.0f", copies, replicas);
         sites_text(json_object_get(s, "sites"), rows[i].sites, sites, sizeof sites);
         ADD(!ends, "%s", sites);
         ADD(rows[i].wan && running && wan > 0, "  WAN %.1f MB/s", wan / 1e6);
@@ -188,7 +221,8 @@ static void show(struct live *l, const char *json)
         live_line(json, sized ? w.ws_col - 1u : 79u, line, sizeof line);
         fprintf(stderr, "\r\033[K%s", line);
         l->shown = true;
-    } else if (now >= l->next_plain_ms) {
+    } else if (now >= l->next_plain_ms || (!l->waits && strstr(l->last, " left)"))) {
+        l->waits = strstr(l->last, " left)") != NULL;
         print_plain(l);
         l->next_plain_ms = now + PLAIN_EVERY_MS;
     }
@@ -233,14 +267,21 @@ int live_open(struct loop *loop, const struct rundir *run, struct live **out, st
         return err_set(err, ERR_NO_MEMORY, "no memory for the live line");
     *l = (struct live){
         .loop = loop, .run = run, .terminal = isatty(STDERR_FILENO) && !getenv("NO_LIVE")};
+    l->notices = notices_end(run->path);
     *out = l;
     return 0;
+}
+
+static void show_notice(void *live, const char *line)
+{
+    live_note(live, line);
 }
 
 void live_close(struct live *l)
 {
     if (!l)
         return;
+    notices_follow(l->run->path, &l->notices, show_notice, l);
     if (l->terminal)
         live_clear(l);
     else
@@ -254,6 +295,7 @@ void live_tick(struct live *l)
     char address[ADDRESS_LIMIT];
     struct msg_status ask = {0};
     struct msg_stop stop = {.why = STOP_REQUESTED};
+    notices_follow(l->run->path, &l->notices, show_notice, l);
     if (l->open && *l->stop_wanted && !l->stop_sent) {
         /* on a full disk the reason is lost, not the stop */
         (void)rundir_ask_stop(l->run->path, l->stop_wanted, &err);
@@ -413,7 +455,7 @@ void live_from_files(const char *run_dir, FILE *out)
     if (newest.step)
         fprintf(out, steps > 0 ? "  step %llu/%.0f" : "  step %llu",
                 (unsigned long long)newest.step, steps);
-    if (newest.step)
+    if (newest.step && !isnan(newest.loss))
         fprintf(out, "  loss %.4f", newest.loss);
     json_decref(report);
 }
@@ -432,6 +474,7 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
                                            {"epochs", "epochs"},
                                            {"wall_seconds", "wall_seconds"},
                                            {"checkpoint", "checkpoint"},
+                                           {"notices", "notices"},
                                            {"final", "final"},
                                            {"weights_sha256", "weights_sha256"},
                                            {"export", "export"}};
@@ -508,6 +551,8 @@ static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)
             *path == '/' ? "" : run_dir, *path == '/' ? "" : "/", path, number(ckpt, "step"),
             json_array_size(sites) ? "" : " no site");
     json_array_foreach(sites, i, site) fprintf(out, "%s %s", i ? "," : "", json_string_value(site));
+    if ((double)json_array_size(sites) < number(ckpt, "replicas"))
+        fprintf(out, " (%zu of %.0f copies)", json_array_size(sites), number(ckpt, "replicas"));
     fputc('\n', out);
 }
 
@@ -559,6 +604,9 @@ void live_summary(const char *run_dir, FILE *out)
     print_ledger(out, r, ledger);
     print_number(out, "MB between sites", number(wan, "bytes_sent") / 1e6, "%.1f");
     print_number(out, "restarts", (double)json_array_size(json_object_get(r, "restarts")), "%.0f");
+    if (json_array_size(json_object_get(r, "notices")))
+        fprintf(out, "  %-18s %zu, see report.json\n", "notices",
+                json_array_size(json_object_get(r, "notices")));
     print_checkpoint(out, run_dir, ckpt);
     print_file(out, "exported", run_dir, string(floats, "path"));
     print_number(out, "float accuracy", number(floats, "accuracy"), "%.4f");

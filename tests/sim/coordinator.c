@@ -234,6 +234,8 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
         else
             violate(w, "the job failed: %s", a->u.text);
         break;
+    case CORE_SEND_KEEP:
+    case CORE_SEND_SAVED: break;
     case CORE_DONE_RUN:
         p->coordinator.done = true;
         w->finished = true;

@@ -1,0 +1,86 @@
+/* Own-loop runs (plan.own) in the core: core_own.c (rounds and steps), core_own_sites.c (sites that
+ * are away), core_own_end.c (checkpoints that sites report, and the end). All state of such a run
+ * lives at its sites, so the core decides no checkpoint, and a rollback takes no step back. */
+#ifndef VIADUCT_COORDINATOR_CORE_OWN_H
+#define VIADUCT_COORDINATOR_CORE_OWN_H
+
+#include "coordinator/core.h"
+
+enum { OWN_CHECKPOINTS = 8 }; /* whose copies are counted: the newest */
+
+/* Sets of sites have a bit for each. */
+struct own_copies {
+    uint64_t step, since_ms; /* since a permanent site has it */
+    uint8_t saved, refused;
+    bool durable;
+};
+struct own {
+    uint64_t step;    /* committed */
+    uint64_t reached; /* the most of this start */
+    bool trained;     /* in this start, a record has said where the sites are */
+    /* steps in a row with a sum that is not finite, before the open one; the open one has one */
+    uint32_t bad_steps;
+    bool bad;
+
+    /* sites */
+    uint64_t away_ms[SITES_LIMIT]; /* for which the others have waited */
+    uint64_t counted_ms;           /* when away_ms last rose */
+    uint8_t starting;              /* their gangs have not been whole in this generation */
+    uint8_t named;                 /* an event has said that they are away */
+
+    struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */
+    uint8_t copies_count;
+    bool short_of_copies; /* the newest durable one was, when it became durable */
+
+    /* the end. last: RECORD_LAST is committed; keeps: MSG_KEEP is decided */
+    bool last, last_meets, keeps;
+    struct own_entry keep;
+    uint8_t asked;                  /* sites whose SAVED is awaited */
+    uint8_t answered, final, saved; /* at all; with a final one; with a final one that is there */
+    uint64_t final_step[SITES_LIMIT];
+    uint64_t closed_ms; /* since when no round is open, or this coordinator knows it */
+    uint8_t export_site;
+    char refusal[TEXT_LIMIT]; /* the newest of a permanent site */
+};
+
+struct core;
+struct line;
+
+/* core_own.c */
+/* No round will be committed any more. */
+bool own_closed(const struct core *c);
+void own_first(struct core *c, struct core_out *out); /* a fresh start, after its plan is logged */
+void own_replay(struct core *c, const struct own_entry *e);
+void own_log(struct core *c, struct core_out *out, const struct own_entry *e); /* and applies it */
+void own_generation(struct core *c);                                           /* one begins */
+bool own_cover_is_whole(const struct core *c, const struct name *cover, uint16_t count);
+void own_record(const struct core *c, const struct line *l, struct record *r);
+/* false: the job has ended */
+bool own_record_is_sound(struct core *c, const struct line *l, struct core_out *out,
+                         const struct record *r);
+void own_committed(struct core *c, const struct record *r); /* also in a replay */
+
+/* core_own_sites.c */
+bool own_has_lane(const struct core *c, unsigned site);
+bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link */
+bool own_can_spare(const struct core *c, unsigned site);
+void own_first_view(struct core *c);
+/* A visiting site's processes are gone. True: it has a lane, and keeps it for the wait. */
+bool own_site_gone(struct core *c, struct core_out *out, unsigned site);
+void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why);
+void own_wait(struct core *c, struct core_out *out); /* every tick */
+
+/* core_own_end.c */
+void own_copy(struct core *c, const struct own_entry *e); /* OWN_BEGAN, OWN_SAVED */
+void own_forget_copies_above(struct core *c, uint64_t step);
+void own_restarted(struct core *c); /* this coordinator continues a start */
+void own_saved(struct core *c, struct core_out *out, unsigned site, const struct msg_saved *m);
+void own_rank_joined(struct core *c, struct core_out *out, struct process_id who);
+bool own_awaits(const struct core *c, unsigned site); /* closed, and its SAVED is missing */
+bool own_needs_servers(const struct core *c);
+/* True: the sites save first, and own_end_progress ends the run. */
+bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code, const char *text);
+void own_end_progress(struct core *c, struct core_out *out);
+uint64_t own_export_step(const struct core *c);
+
+#endif

@@ -1,0 +1,124 @@
+/* Sites of an own-loop run that are away. Nobody can compute in their place, and without them the
+ * global batch is another one. So a site keeps its lane, however it went, until the others have
+ * waited for as long as the spec says. */
+#include "base/base.h"
+#include "coordinator/core_private.h"
+
+bool own_has_lane(const struct core *c, unsigned site)
+{
+    return c->plan.own && gang_place(c, site) == GANG_PLACED;
+}
+
+bool own_is_there(const struct core *c, unsigned site)
+{
+    return gang_whole(c, site) &&
+           __builtin_popcountll(c->gang[site].linked) >= (int)c->next.gang[site].ranks;
+}
+
+/* Checkpoints count at permanent sites only, so one of them must have the state. */
+bool own_can_spare(const struct core *c, unsigned site)
+{
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (i != site && own_has_lane(c, i) && own_is_there(c, i) &&
+            (!visiting(c, i) || !RULE_OWNSTAYS))
+            return true;
+    return false;
+}
+
+void own_first_view(struct core *c)
+{
+    for (unsigned i = 0; i < c->next.site_count && c->config.wait_ms == WAIT_FOREVER_MS; i++)
+        c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
+}
+
+bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
+{
+    if (!own_has_lane(c, site) || !RULE_OWNWAIT)
+        return false;
+    for (unsigned s = 0; s < c->next.slot_count; s++)
+        if (c->next.slot[s].site == site)
+            slot_vacate(c, s, 0);
+    c->gang[site].relaunches = 0;
+    gang_died(c, out, site, false, "its machine has left");
+    return true;
+}
+
+void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why)
+{
+    if (own_has_lane(c, site) && !own_closed(c))
+        core_event(c, out, "lane lost",
+                   (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
+                   "%s; the other sites go on without it, with a smaller global batch", why);
+}
+
+/* A script that starts at all sites at once is not away where it takes longer. */
+static uint64_t limit_ms(const struct core *c, unsigned site)
+{
+    bool starts = c->own.starting >> site & 1 && c->agent[site].joined;
+    return starts ? MAX(c->config.wait_ms, gang_ms(c)) : c->config.wait_ms;
+}
+
+static void name_away(struct core *c, struct core_out *out, unsigned site)
+{
+    const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};
+    uint64_t after_ms =
+        c->own.starting >> site & 1 ? c->config.relaunch_ms : c->config.lease_ms / 2;
+    if (c->own.named >> site & 1 || c->own.away_ms[site] < after_ms)
+        return;
+    c->own.named |= (uint8_t)(1U << site);
+    if (c->config.wait_ms == WAIT_FOREVER_MS)
+        core_event(c, out, "waiting", who,
+                   "site %s is away; the others wait until it is back (sync.between.wait: forever)",
+                   c->plan.site_name[site]);
+    else
+        core_event(c, out, "waiting", who,
+                   "site %s is away; the others wait up to %llu s for it (sync.between.wait)",
+                   c->plan.site_name[site], (unsigned long long)limit_ms(c, site) / 1000);
+}
+
+static void take_lane(struct core *c, struct core_out *out, unsigned site)
+{
+    own_lane_lost(c, out, site, "it was away for longer than sync.between.wait");
+    gang_enter(c, site, GANG_PARKED);
+    if (c->agent[site].sent_away)
+        site_left(c, out, site, "its workers have failed");
+    /* Ranks that have only lost their links would be whole at once, and get the lane again. */
+    else if (gang_whole(c, site))
+        gang_died(c, out, site, false, "it was away for too long");
+}
+
+/* Only time counts in which another site could have gone on, and in which this process ran. */
+void own_wait(struct core *c, struct core_out *out)
+{
+    struct own *own = &c->own;
+    uint64_t passed_ms = MIN(c->now_ms - own->counted_ms, (uint64_t)ASLEEP_MS);
+    own->counted_ms = c->now_ms;
+    for (unsigned i = 0; i < c->next.site_count && !own_closed(c); i++) {
+        if (own_is_there(c, i))
+            own->starting &= (uint8_t) ~(1U << i);
+        if (!own_has_lane(c, i) || own_is_there(c, i)) {
+            own->away_ms[i] = 0;
+            own->named &= (uint8_t) ~(1U << i);
+        } else if (own_can_spare(c, i)) {
+            own->away_ms[i] += passed_ms;
+            if (own->away_ms[i] > limit_ms(c, i))
+                take_lane(c, out, i);
+            else
+                name_away(c, out, i);
+        }
+    }
+}
+
+struct site_wait core_site_wait(const struct core *c, unsigned site)
+{
+    struct site_wait w = {.has_lane = own_has_lane(c, site), .left_ms = WAIT_FOREVER_MS};
+    if (own_closed(c)) {
+        w.awaited = own_awaits(c, site);
+        return w;
+    }
+    w.away = w.has_lane && !own_is_there(c, site);
+    w.awaited = w.away || (w.has_lane && silence_lags(c, site));
+    if (w.away && own_can_spare(c, site) && c->config.wait_ms != WAIT_FOREVER_MS)
+        w.left_ms = limit_ms(c, site) - MIN(limit_ms(c, site), c->own.away_ms[site]);
+    return w;
+}

@@ -1,0 +1,114 @@
+/* What people are told of the checkpoints of an own-loop run, and notices of all runs. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "coordinator/shell.h"
+
+/* ---- notices ---- */
+/* `viaduct run` finds notices in events.jsonl; a visitor has no such file of the run. */
+static void tell_visitors(struct shell *s, const struct msg_notice *m)
+{
+    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+        const struct member *to = &s->member[i];
+        struct err err = ERR_INIT;
+        bool wants = to->link && to->joined && to->who.role == ROLE_AGENT && to->who.index == 0 &&
+                     shell_visits(s, to->who.site) &&
+                     link_peer(to->link)->features & FEATURE_NOTICES;
+        if (wants && link_send(to->link, MSG_NOTICE, 0, m, NULL, 0, &err) < 0)
+            log_warn(&s->log, "%s", err.text);
+    }
+}
+
+void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m)
+{
+    char who[120];
+    bool at_site = from.role > ROLE_COORDINATOR && from.site < s->job.spec.site_count;
+    const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
+                                  m->text, m->step};
+    if (!notices_add(s->restarts, &notice))
+        return;
+    shell_who(s, from, who);
+    report_notice(s->events, who, &notice);
+    log_info(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
+    tell_visitors(s, m);
+    shell_report_soon(s);
+}
+
+void shell_own_event(struct shell *s, const struct core_action *a)
+{
+    static const char *const kinds[] = {"lane lost", "few copies", "checkpoint failed", "not saved",
+                                        "site failed"};
+    struct process_id who = a->u.event.who;
+    struct msg_notice m = {.step = core_step(s->core)};
+    for (unsigned i = 0; i < ARRAY_LEN(kinds); i++) {
+        if (strcmp(kinds[i], a->u.event.kind) != 0)
+            continue;
+        snprintf(m.kind, sizeof m.kind, "%s", kinds[i]);
+        *strchr(m.kind, ' ') = '_';
+        if (who.role == ROLE_AGENT)
+            snprintf(m.text, sizeof m.text, "site %.64s: %.520s", s->job.spec.sites[who.site].name,
+                     a->u.event.text);
+        else
+            snprintf(m.text, sizeof m.text, "%s", a->u.event.text);
+        shell_notice(s, who, &m);
+    }
+}
+
+/* ---- checkpoints ---- */
+/* The first permanent site's copy. The site that a resume began from may have left the spec. */
+static void find_path(struct shell *s)
+{
+    char root[700];
+    struct err ignored = ERR_INIT;
+    struct ckpt_found found[SITES_LIMIT];
+    uint32_t count = 0;
+    uint64_t here = s->saved.sites & ~(uint64_t)s->config.placement.visiting;
+    const char *site = here ? s->job.spec.sites[__builtin_ctzll(here)].name : NULL;
+    snprintf(root, sizeof root, "%s/ckpt", s->run.path);
+    if (!site)
+        (void)ckpt_list_step(root, s->saved.step, found, SITES_LIMIT, &count, &ignored);
+    for (uint32_t i = 0; i < count && !site; i++)
+        site = found[i].published ? found[i].site : NULL;
+    s->saved.have = site != NULL;
+    snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%s/step-%08llu", site ? site : "",
+             (unsigned long long)s->saved.step);
+}
+
+static void read_summary(struct shell *s)
+{
+    static const struct msg_notice uncounted = {
+        .kind = "samples_not_counted",
+        .text = "Viaduct did not count the samples, because the script reads its data without "
+                "run.loader(); the report has no ledger"};
+    char dir[1024];
+    struct ckpt_manifest m;
+    struct err err = ERR_INIT;
+    snprintf(dir, sizeof dir, "%s/%s", s->run.path, s->saved.path);
+    if (ckpt_open(&fs_real, dir, &m, &err) < 0) {
+        log_warn(&s->log, "%s", err.text);
+        return;
+    }
+    bool read = summary_read(m.meta.script_json, &s->saved.summary);
+    ckpt_manifest_fini(&m);
+    if (read && !s->saved.summary.have_ledger)
+        shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, &uncounted);
+}
+
+void shell_own_checkpoint(struct shell *s)
+{
+    struct own_checkpoint newest = core_own_checkpoint(s->core);
+    s->saved.have = newest.have;
+    s->saved.step = newest.step;
+    s->saved.sites = newest.sites;
+    s->saved.summary = (struct summary){0};
+    if (newest.have)
+        find_path(s);
+    if (s->saved.have)
+        read_summary(s);
+    shell_report_soon(s);
+}
+
+uint64_t shell_saved_step(const struct shell *s)
+{
+    return s->history.own ? s->saved.step : history_steps(&s->history, s->saved.step);
+}

@@ -1,0 +1,113 @@
+/* The lines of metrics.jsonl in an own-loop run: one for each record that raises the step. Only the
+ * newest are in memory; the file has the others. */
+#include <errno.h>
+#include <math.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "coordinator/shell.h"
+
+static struct due_line *due_at(struct steps *st, unsigned i)
+{
+    return &st->due[(st->first + i) % STEPS_DUE];
+}
+
+static struct metric metric_of(const struct totals *t, double seconds)
+{
+    struct metric m = {.step = t->own.step,
+                       .epoch = (uint64_t)t->own.pass + 1,
+                       .samples = t->samples,
+                       .loss = t->weight > 0 ? t->loss_sum / t->weight : NAN,
+                       .lr = (double)t->lr,
+                       .accuracy = NAN,
+                       .seconds = seconds};
+    for (unsigned k = 0; k < METRIC_PARTS; k++)
+        m.part[k] = m.part_max[k] = NAN;
+    return m;
+}
+
+int64_t steps_record(struct steps *st, const struct record *r, double seconds, uint64_t now_ms)
+{
+    uint64_t step = r->totals.own.step;
+    int64_t moved = (int64_t)(step - st->step);
+    bool firm = own_record_is_firm(r);
+    if (moved <= 0 && !firm)
+        return 0;
+    st->step = step;
+    st->known = true;
+    while (st->count > 0 && due_at(st, st->count - 1)->metric.step > step)
+        st->count--;
+    if (moved <= 0 || step <= st->base)
+        return MIN(moved, (int64_t)0);
+    st->base = 0;
+    if (st->count == STEPS_DUE)
+        steps_next(st);
+    st->newest = metric_of(&r->totals, seconds);
+    *due_at(st, st->count++) = (struct due_line){st->newest, now_ms};
+    return moved;
+}
+
+const struct due_line *steps_due(const struct steps *st)
+{
+    return st->count ? &st->due[st->first] : NULL;
+}
+
+void steps_next(struct steps *st)
+{
+    st->first = (st->first + 1) % STEPS_DUE;
+    st->count--;
+}
+
+void steps_written(struct steps *st, const struct metric *m)
+{
+    double weight = m->samples ? (double)m->samples : 1;
+    if (m->epoch != st->written.epoch)
+        st->loss_sum = st->weight = 0;
+    if (isfinite(m->loss)) {
+        st->loss_sum += m->loss * weight;
+        st->weight += weight;
+    }
+    st->samples += m->samples;
+    st->written = *m;
+}
+
+int steps_cut(struct steps *st, const char *path, steps_visit *visit, void *arg, struct err *err)
+{
+    char line[METRIC_LINE_BYTES];
+    struct metric m;
+    struct metric_values values;
+    off_t end = 0;
+    st->written = (struct metric){0};
+    st->samples = 0;
+    FILE *f = fopen(path, "re");
+    if (!f && errno != ENOENT)
+        return err_errno(err, errno, "cannot read %s", path);
+    while (f && fgets(line, sizeof line, f) && strchr(line, '\n')) {
+        bool sound = metric_read(line, &m);
+        if (sound && st->known && m.step > st->step)
+            break;
+        end = ftello(f);
+        if (!sound)
+            continue;
+        metric_read_values(line, &values);
+        visit(arg, &m, &values);
+        steps_written(st, &m);
+    }
+    if (f)
+        fclose(f);
+    if (f && truncate(path, end) < 0)
+        return err_errno(err, errno, "cannot cut %s", path);
+    while (st->count > 0 && steps_due(st)->metric.step <= st->written.step)
+        steps_next(st);
+    st->step = MAX(st->step, st->written.step);
+    st->newest = st->count ? due_at(st, st->count - 1)->metric : st->written;
+    return 0;
+}
+
+uint64_t steps_samples(const struct steps *st)
+{
+    uint64_t samples = st->samples;
+    for (unsigned i = 0; i < st->count; i++)
+        samples += st->due[(st->first + i) % STEPS_DUE].metric.samples;
+    return samples;
+}
