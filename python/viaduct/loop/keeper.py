@@ -10,6 +10,7 @@ from typing import Any, Optional
 
 from . import recovery
 from .checkpoints import Checkpoints
+from .frozen import Frozen
 from .link import Link
 from .recovery import Key, Label, key_of
 from .seals import Seals
@@ -27,10 +28,10 @@ class Keeper:
     """The script's thread seals. Another thread saves when the run stops, whatever the script does.
     """
 
-    def __init__(self, settings: Settings, site: Site, link: Link) -> None:
+    def __init__(self, settings: Settings, site: Site, link: Link, frozen: Frozen) -> None:
         """Collective."""
         self._site, self._link = site, link
-        self._seals = Seals(memory_prefix(link, settings), site, settings.site)
+        self._seals = Seals(memory_prefix(link, settings), site, settings.site, frozen)
         self.checkpoints = Checkpoints(Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site), site,
                                        settings.site, settings.checkpoint_keep, {})
         self._lock = threading.Lock()

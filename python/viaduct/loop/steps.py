@@ -47,10 +47,10 @@ class Steps:
                  share_buffers: bool) -> None:
         self.settings, self.site, self.named = settings, site, named
         self.state = State(site, site.model, named)
-        self.state.check()
         modules = [value for value in named.values() if isinstance(value, torch.nn.Module)]
         self.team = Team(settings, site, self.state.parameters(), modules)
         self.team.sums.equalize()
+        self.state.check()
         self.weights = Weights(settings, self.team, self.state, share_buffers,
                                [site.model, *modules], self.exchange)
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
@@ -61,6 +61,7 @@ class Steps:
         self.due = True             # a boundary must come before the next batch
         self.begun = False          # this process has passed a boundary
         self._start = Outcome(None, None)
+        self._optimizers: list[torch.optim.Optimizer] = []
 
     # ---- the start ----
     def connect(self) -> Exchanges:
@@ -74,7 +75,7 @@ class Steps:
     def find_start(self) -> None:
         """After connect()."""
         assert self.team.exchanges
-        self.keeper = Keeper(self.settings, self.site, self.team.exchanges.link)
+        self.keeper = Keeper(self.settings, self.site, self.team.exchanges.link, self.state.frozen)
         label, members = self._start = self._meeting().after_start()
         if label:
             self.position.goal, self.progress.step = label["position"], label["step"]
@@ -96,7 +97,7 @@ class Steps:
         label, members = self._start
         assert label and self.keeper
         reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
-        own, pending = self.state.restore(self.keeper.open(label), reseed)
+        own, pending = self.state.restore(self.keeper.open(label), reseed, early=not arrived)
         if len(own["loaders"]) != len(self.loaders):
             raise RuntimeError(f"the script had {len(own['loaders'])} loaders at step "
                                f"{label['step']}, and has {len(self.loaders)} now. Call "
@@ -143,13 +144,12 @@ class Steps:
 
     def _totals(self, last: bool = False) -> Totals:
         sealed = self.keeper.newest if self.keeper else None
-        label = sealed or self._start.label or {"step": 0, "pass": 0}
-        return Totals(self.progress.step if last else label["step"], label["pass"], False, last,
+        label = sealed or self._start.label or {"step": 0, "epoch": 0}
+        return Totals(self.progress.step if last else label["step"], label["epoch"], False, last,
                       0, 0.0, 0.0, 0.0)
 
     def _lr(self) -> Optional[float]:
-        optimizers = self.state.optimizers()
-        rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
+        rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
         return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
 
     def _regroup(self, members: Members) -> None:
@@ -207,7 +207,9 @@ class Steps:
             self.keeper is not None and self._is_sealed_here())
         must_seal = not self.begun or progress.step % self.settings.seal_every == 0
         if not self.begun:
-            self.state.check()
+            if not self.resumed:
+                self.state.check()
+            self._optimizers = self.state.optimizers()
             self.weights.buffers.remember()
         self.begun, self.due = True, False
         if self.keeper is None:
@@ -227,7 +229,7 @@ class Steps:
             sealed = False
         meets = joint and progress.newcomers
         if not sealed and (must_seal or saves or meets):
-            self._seal()
+            self._seal(thorough=saves or meets)
         if saves:
             assert self.keeper.newest
             self.keeper.save(self.keeper.newest)
@@ -252,14 +254,14 @@ class Steps:
         self._regroup(members)
         self._seal()
 
-    def _capture(self) -> Any:
+    def _capture(self, thorough: bool = False) -> Any:
         outer, watch = self.weights.outer, self.weights.watch
         snapshot = self.state.capture({
             "who": self._who(), "progress": dict(vars(self.progress)),
             "tally": dict(vars(self.tally)), "batches": sorted(self.open_batches),
             "loaders": [loader.state_dict() for loader in self.loaders],
             "gradients": watch.kept(), "outer": outer.state_dict() if outer else None,
-        }, watch.pending())
+        }, watch.pending(), thorough)
         if watch.has_unchecked:
             watch.check_optimizers(self.named, self.notice)
         return snapshot
@@ -270,17 +272,17 @@ class Steps:
         ledger = self.loaders[0].ledger() if self.loaders and progress.counted else None
         epoch = position.at if position.kind == EPOCHS else max((ledger or {}).get("passes", 0), 0)
         return {"generation": self.team.exchanges.link.generation,
-                "round": self.team.exchanges.round, "step": progress.step, "pass": epoch,
+                "round": self.team.exchanges.round, "step": progress.step, "epoch": epoch,
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
                             "epochs": ledger["passes"] if ledger else None,
                             "samples": progress.samples if ledger else None}}
 
-    def _seal(self, final: bool = False) -> None:
+    def _seal(self, final: bool = False, thorough: bool = False) -> None:
         assert self.keeper and self.team.exchanges
         exchanges, before = self.team.exchanges, self.keeper.newest
         self.tally.seal()
-        self.keeper.seal(self._label(final), self._capture())
+        self.keeper.seal(self._label(final), self._capture(thorough or final))
         exchanges.needed_from = exchanges.round
         if before and self.keeper.kept == before:       # all ranks have it
             exchanges.journal.drop_below(before["round"])

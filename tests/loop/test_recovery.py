@@ -1,0 +1,133 @@
+"""The pure decisions about restarts and meetings, and the files and bytes that they rest on."""
+import importlib
+import random
+import sys
+
+import harness
+import pytest
+
+sys.path.insert(0, str(harness.ROOT / "python"))
+drift, journal, notes, position, recovery = (
+    importlib.import_module(f"viaduct.loop.{name}")
+    for name in ("drift", "journal", "notes", "position", "recovery"))
+
+
+def label(step, round_, generation=1, final=False):
+    return {"step": step, "round": round_, "generation": generation, "final": final,
+            "members": [["a", 1], ["b", 1]]}
+
+
+def meets(*held, **more):
+    return {"kind": "meet", "running": None, "ready": None, "has": None, "piece": None,
+            "holds": [recovery.offer(each) for each in held], **more}
+
+
+@pytest.mark.parametrize(("kept", "version", "took_part", "wanted"), [
+    ((), 12, False, 1),         # nothing is committed since the seal
+    ((), 13, True, 1),          # the servers have the one sum that it lacks
+    ((), 13, False, None),      # the others went on without this site
+    ((), 14, True, None),
+    ((12,), 14, True, 1),
+    ((12, 14), 16, True, None),
+])
+def test_a_seal_is_resumed_if_every_sum_since_can_be_had(kept, version, took_part, wanted):
+    slots = [label(4, 10), label(5, 12)]
+    assert recovery.slot_to_resume(slots, 1, kept, version, took_part) == wanted
+
+
+def test_seals_of_another_generation_and_the_final_one_are_not_resumed():
+    assert recovery.slot_to_resume([label(5, 12), None], 2, (), 12, True) is None
+    assert recovery.slot_to_resume([label(4, 11), label(5, 12, final=True)], 1, (), 12, True) == 0
+
+
+def test_the_committed_seal_is_the_one_before_the_newest_round():
+    slots = [label(4, 10), label(5, 12)]
+    assert [recovery.committed_slot(slots, 1, version) for version in (10, 12, 13)] == [None, 0, 1]
+
+
+def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
+    s199, s200, s389, s390 = (label(step, step) for step in (199, 200, 389, 390))
+    assert recovery.choose({"a": meets(s389, s390), "b": meets(s200, s389)}) == (1, 389, 389)
+    assert recovery.choose({"a": meets(s200, s389, s390), "b": meets(s199, s200)}) == (1, 390, 390)
+    assert recovery.choose({"a": meets(s390), "b": meets()}) == (1, 390, 390)
+    assert recovery.choose({"a": meets(s390), "b": meets(running=[1, 9, 9])}) == (1, 9, 9)
+    assert recovery.choose({"a": meets(s390), "b": meets(label(200, 3, 2))}) == (2, 3, 200)
+    assert recovery.choose({"a": meets(), "b": meets()}) is None
+
+
+def test_a_transfer_goes_on_where_the_slowest_receiver_is():
+    state, key = label(5, 12), [1, 12, 5]
+    donor = meets(state, ready=key, piece={"key": key, "offset": 100})
+    on_track = meets(has={"key": key, "donor": "a", "bytes": 100})
+    assert recovery.agenda({"a": donor, "b": on_track}, 50) == ((1, 12, 5), False, "a", 150)
+    assert recovery.agenda({"a": donor, "b": on_track, "c": meets()}, 50).offset == 0
+    assert recovery.agenda({"x": donor, "b": on_track}, 50).offset == 0
+    assert recovery.agenda({"a": donor, "b": meets(state, ready=key)}, 0).over
+    assert recovery.agenda({"a": {"kind": "average"}, "b": meets()}, 0) is None
+
+
+def test_notes_come_back_and_damaged_ones_raise_only_value_errors(seed):
+    sent = [notes.Note({"kind": "x", "value": [1.5, None]}, b"abcde"), notes.Note({"kind": "y"})]
+    data, choice = notes.encode(sent), random.Random(seed)
+    assert len(data) % 4 == 0
+    assert notes.decode(data) == sent
+    refused = 0
+    for _ in range(2000):
+        damaged = bytearray(data[:choice.randrange(1, len(data) + 1)])
+        damaged[choice.randrange(len(damaged))] = choice.randrange(256)
+        try:
+            notes.decode(bytes(damaged))
+        except ValueError:
+            refused += 1
+    assert refused > 1000
+
+
+def test_a_journal_survives_a_restart_but_not_a_generation(tmp_path):
+    prefix = str(tmp_path / "journal1")
+    journal.Journal(prefix + "0", 1).write(7, {})
+    first = journal.Journal(prefix, 1)
+    for number in (7, 8):
+        first.write(number, {3: memoryview(b"four"), 5: memoryview(bytes([number]) * 8)})
+    first.drop_below(8)
+    again = journal.Journal(prefix, 1)
+    assert (again.rounds, again.read(8)) == ({8}, {3: b"four", 5: b"\x08" * 8})
+    assert journal.Journal(prefix, 2).rounds == set()
+    assert [path.name for path in tmp_path.iterdir()] == ["journal10-1-7"]
+
+
+def test_a_restart_skips_finished_loops_and_recalls_what_was_gathered():
+    first = position.Position()
+    first.note(["before"])
+    first.enter(position.EPOCHS, 2)
+    first.end(2)
+    first.enter(position.EPOCHS, 5)
+    for epoch in (0, 1):
+        first.begin(epoch)
+        first.note([epoch])
+        first.begin_body()
+        first.note(["in a step"])
+    again = position.Position()
+    again.goal = first.describe(final=False)
+    assert again.recall() == ["before"]
+    assert [again.enter(position.EPOCHS, count) for count in (2, 5)] == [None, 1]
+    again.begin(1)
+    assert again.recall() == [1]
+    with pytest.raises(RuntimeError, match="more often"):
+        again.recall()
+
+
+@pytest.mark.parametrize(("count", "wanted"), [(5, 5), (8, 3)])
+def test_an_early_stop_holds_unless_the_script_asks_for_more_epochs(count, wanted):
+    first, again = position.Position(), position.Position()
+    first.enter(position.EPOCHS, 5)
+    first.begin(2)
+    again.goal = first.describe(final=True)
+    assert again.enter(position.EPOCHS, count) == wanted
+
+
+def test_weights_are_compared_at_the_start_and_then_rarely():
+    compared, due = -1, []
+    for step in range(250):
+        if drift.is_due(step, compared):
+            due.append(compared := step)
+    assert due == [0, 1, 100, 200]
