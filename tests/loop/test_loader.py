@@ -131,11 +131,8 @@ def test_rounding_of_another_cpu_is_no_difference():
     assert len(rows_of(readers.whole_pass())) == 20
 
 
-def test_a_loop_on_one_rank_is_refused_but_not_a_first_look():
-    readers = Readers.of(2, DATA, batch_size=5, shuffle=True, collate_fn=list)
-    looked = next(iter(readers.first))
-    readers.commit()
-    assert readers.whole_pass()[0][0] == looked
+def test_a_loop_on_one_rank_is_refused():
+    readers = Readers.of(2, DATA, batch_size=5)
     list(readers.first)
     with pytest.raises(DataError, match="all ranks must iterate"):
         readers.commit()
@@ -160,6 +157,12 @@ class OwnGenerator(list):
 
     def __iter__(self):
         return iter(self.rng.sample(DATA, 50))
+
+
+def test_a_stream_that_depends_on_earlier_reads_is_refused_at_its_first_batch():
+    for data in Rows(OwnGenerator), Shards([0], lambda *_: OwnGenerator()):
+        with pytest.raises(DataError, match="same rows"):
+            next(iter(alone(data)))
 
 
 class Endless:
@@ -191,12 +194,6 @@ def test_a_break_ends_the_pass_also_for_a_restart():
     restored.load_state_dict(loader.state_dict())
     list(oracle)
     assert list(loader) == list(restored) == list(oracle)
-
-
-def test_a_first_look_does_not_use_up_a_pass():
-    loader = alone(batch_size=5, shuffle=True)
-    next(iter(loader))
-    assert list(loader) == list(alone(batch_size=5, shuffle=True))
 
 
 def test_two_loops_at_once_are_refused():

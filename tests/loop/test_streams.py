@@ -170,7 +170,7 @@ def test_readers_read_only_their_shards_and_rarely_exchange():
     readers = Readers.of(4, counting(reads), batch_size=2, collate_fn=list)
     assert sorted(rows_of(readers.whole_pass())) == list(range(2400))
     assert [reads[shard] for shard in range(1, 24)] == [100] * 23
-    assert reads[0] < 110       # all compare its first row
+    assert reads[0] < 120       # all compare its first row
     assert readers.agreements <= 2
 
 
@@ -185,16 +185,6 @@ def test_a_restart_reads_one_shard_again():
     readers.cycle()
     readers.commit()
     assert set(reads) == {10, 11}
-
-
-def test_a_first_look_needs_no_exchange():
-    class Early(Host):
-        def agree(self, value):
-            return None
-
-    data = Shards(FILES, lambda shard, seed: shard)
-    looked = next(iter(Loader(Early(names(3), "site/1"), data, 8, collate_fn=list)))
-    assert looked == Readers.of(3, data, batch_size=8, collate_fn=list).cycle()["site/1"]
 
 
 def test_workers_read_shards_side_by_side_and_a_resume_may_have_none():

@@ -42,9 +42,8 @@ class Host(Protocol):
     def boundary(self) -> None:
         """Called when a batch exists, before it is taken. May call state_dict() and regroup()."""
 
-    def agree(self, value: Json) -> dict[str, Json] | None:
-        """The values of all readers, who must call it at the same place. It is an exchange, but no
-        commit. None: no exchange is possible here, before the script's loop."""
+    def agree(self, value: Json) -> dict[str, Json]:
+        """The values of all readers, who must call it at the same place. It is an exchange."""
 
     def notice(self, kind: str, text: str) -> None: ...
 
@@ -69,9 +68,9 @@ def _compare(host: Host, setup: Mapping[str, Json], notes: Mapping[str, Json]) -
                                 f"reader {host.reader}. Use the same on all ranks.")
 
 
-def _agree(host: Host, setup: Mapping[str, Json], value: Json) -> dict[str, Json] | None:
+def _agree(host: Host, setup: Mapping[str, Json], value: Json) -> dict[str, Json]:
     notes = host.agree({"setup": list(setup.values()), **value})
-    _compare(host, setup, notes or {})
+    _compare(host, setup, notes)
     return notes
 
 
@@ -101,7 +100,6 @@ class Loader:
         self._book = self._feed.book
         # Workers that the garbage collector ends take seconds to stop.
         weakref.finalize(self, self._feed.drop)
-        self._unread = self._book.state()
         self.dataset, self.batch_size = recipe.dataset, recipe.batch_size
         self.sampler, self.drop_last = recipe.sampler, recipe.drop_last
         self.collate_fn, self.num_workers = recipe.collate, recipe.workers
@@ -109,7 +107,6 @@ class Loader:
         self.position = 0       # batches that the present pass has given
         self._iterator: weakref.ref[Pass] | None = None
         self._restored = False  # and no iterator has gone on from there
-        self._used = False      # by more than a first look
         self._changes = 0
         self._told: set[str] = set()
 
@@ -145,24 +142,12 @@ class Loader:
 
     def _begin(self) -> None:
         recipe, first = self._recipe, self._book.number < 0
-        if self._only_looked():
-            self._forget()
-        self._used = self._used or not first
         self._feed.drop()
         self._book.begin()
         self.position = 0
         if not recipe.has_generator and (first or not recipe.fetching.get("persistent_workers")):
             # DataLoader draws its workers' seed here. Dropout then gets the numbers of torchrun.
             torch.empty((), dtype=torch.int64).random_()
-
-    def _only_looked(self) -> bool:
-        """next(iter(loader)) before the training shall not shift the order of all epochs."""
-        return self._book.number == 0 and not self._used and self.position <= 1
-
-    def _forget(self) -> None:
-        self._book.load(self._unread)
-        self._book.regroup(self._host.readers)
-        self.position = 0
 
     def _open_iterator(self) -> Pass | None:
         return self._iterator() if self._iterator else None
@@ -198,7 +183,7 @@ class Loader:
             if changes != self._changes:
                 exists = self._ready()
         if not exists:
-            self._used, self._iterator = True, None
+            self._iterator = None
             self._close()
         return exists
 
@@ -222,19 +207,13 @@ class Loader:
     def note(self) -> Json:
         self._notice_break()
         self._follow_readers()
-        use = ("none" if self._book.number < 0
-               else "look" if self._only_looked() and not self._book.is_open else "read")
-        return {"setup": list(self._setup.values()), "use": use, **self._book.note()}
+        return {"setup": list(self._setup.values()), **self._book.note()}
 
     def commit(self, notes: Mapping[str, Json]) -> None:
         """Counts what the readers of an exchange have taken."""
         _compare(self._host, self._setup, notes)
-        if {note["use"] for note in notes.values()} == {"none", "look"}:    # as rank 0 may do
-            self._forget()
-            return
         self._feed.compare(notes)
         self._book.commit(notes)
-        self._used = self._used or self._book.number >= 0
         self._changes += 1
         self._report()
 
@@ -272,8 +251,7 @@ class Loader:
 
     def state_dict(self) -> dict[str, Any]:
         self._notice_break()
-        return {"data": self._data(), "position": self.position,
-                "used": self._used, "book": self._book.state()}
+        return {"data": self._data(), "position": self.position, "book": self._book.state()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for key, own in self._data().items():
@@ -282,6 +260,6 @@ class Loader:
                                 "when its position was saved. Continue with the same data and "
                                 "seed, and create the loaders in the same order.")
         self._book.load(state["book"])
-        self.position, self._used, self._restored = state["position"], state["used"], True
+        self.position, self._restored = state["position"], True
         self._changes += 1
         self._feed.drop()

@@ -105,7 +105,7 @@ def nested(sampler: Any) -> Iterator[Any]:
 def _check_chooser(chooser: Any) -> None:
     if iter_is_self(chooser):
         raise DataError("run.loader: the sampler is an iterator, which can be read only once. "
-                        "Pass a list, or an object whose __iter__ starts anew.")
+                        "Pass a list, or an object whose __iter__ starts again.")
     for sampler in nested(chooser):
         if getattr(sampler, "num_replicas", getattr(sampler, "num_processes", 1)) not in (1, None):
             raise DataError(
@@ -127,7 +127,7 @@ def _is_stream(data: Any) -> bool:
     if not hasattr(data, "__iter__") or iter_is_self(data):
         raise DataError(
             f"run.loader cannot read a {type(data).__name__} again after a restart. Pass a data "
-            "set with __getitem__ and __len__, or an IterableDataset whose __iter__ starts anew.")
+            "set with __getitem__ and __len__, or an IterableDataset whose __iter__ starts again.")
     return True
 
 

@@ -16,8 +16,8 @@ from .sharing import Share, Sharer
 
 class ShardedFeed:
     def __init__(self, recipe: Recipe, shards: Shards, reader: str, readers: Sequence[str],
-                 run_seed: int, agree: Callable[[Json], Mapping[str, Json] | None]) -> None:
-        """agree(value): the values of all readers, or None where no exchange is possible."""
+                 run_seed: int, agree: Callable[[Json], Mapping[str, Json]]) -> None:
+        """agree(value): the values of all readers."""
         self._recipe, self._shards, self._run_seed, self._agree = recipe, shards, run_seed, agree
         self.book = Sharer(reader, readers, len(shards.shards), recipe.units, recipe.drop_last,
                            recipe.workers, self._report)
@@ -57,13 +57,12 @@ class ShardedFeed:
 
     def _reports(self) -> Mapping[str, Json]:
         book, report = self.book, self._report()
+        row = first_row(self._shards) if book.is_new else None
+        if row is not None and not same(row, first_row(self._shards)):
+            raise DataError(f"the first shard begins with another row each time. {REPEATABLE}")
         if len(book.shares) == 1:
             return {book.reader: report}
-        row = first_row(self._shards) if book.is_new else None
         notes = self._agree({"place": book.place(), "report": report, "row": row})
-        if notes is None:       # a first look at the data, before the script's loop
-            return {name: self._cursor_of(share, None).report()
-                    for name, share in book.shares.items()}
         book.check_places(notes)
         for name, note in notes.items():
             if row is not None and not same(row, note["row"]):

@@ -45,8 +45,8 @@ class _Rows:
             place = self._count
             self._count += 1
             if place in self._expected and not same(self._expected.pop(place), checksum(row)):
-                raise DataError(f"row {place} of pass {deal.number} is another one than before "
-                                f"the restart. {REPEATABLE}")
+                raise DataError(f"row {place} of pass {deal.number} is another one than when it "
+                                f"was first read. {REPEATABLE}")
             if place in keep:
                 self.kept[place] = row
             if place in probe:
@@ -60,7 +60,15 @@ class _Rows:
 
 
 def _produce(recipe: Recipe, deal: Deal, name: str, run_seed: int) -> Iterator[Read]:
-    rows, draws = _Rows(recipe, deal), Draws(mixed(run_seed, recipe.seed, "stream", deal.number))
+    seed = mixed(run_seed, recipe.seed, "stream", deal.number)
+    if deal.number == 0 and deal.probe is None and not recipe.workers:
+        # A stream that depends on earlier reads would change unnoticed at a restart between passes.
+        trial = _Rows(recipe, deal)
+        with Draws(seed).active():
+            trial.read(1, set(), {0})
+        deal.probe = list(trial.sums.items())
+        del trial
+    rows, draws = _Rows(recipe, deal), Draws(seed)
     reader, count, first = deal.readers.index(name), len(deal.readers), deal.taken(name)
     group = count * deal.batch
 
