@@ -24,7 +24,7 @@ struct top_state {
     unsigned site_count, restarts;
     struct {
         char name[80];
-        char activity[16]; /* with local steps */
+        char activity[40]; /* with local steps; of an own loop: whether it is missed */
         unsigned ranks, up, shards, shards_up, local_step;
         double sent;
     } site[REPORT_SITES_MAX];

@@ -199,6 +199,8 @@ static void draw_progress(struct canvas *c, const struct top_state *s)
         print(c, "  %.0f %%", 100 * part);
         if (s->phase[0] && isfinite(s->eta) && s->eta > 0)
             print(c, "  %s left", eta);
+    } else if (s->step > 0) {
+        print(c, "step %.0f", s->step);
     } else {
         put(c, "no step yet");
     }
@@ -206,6 +208,8 @@ static void draw_progress(struct canvas *c, const struct top_state *s)
     if (isfinite(s->epoch) && isfinite(s->epochs))
         /* the last may be a part of one */
         print(c, "epoch %.0f of %.0f   ", s->epoch, ceil(s->epochs));
+    else if (isfinite(s->epoch))
+        print(c, "epoch %.0f   ", s->epoch);
     if (isfinite(s->lr))
         print(c, "learning rate %.3g   ", s->lr);
     if (isfinite(s->rate))
@@ -354,6 +358,9 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
         if (local) {
             pad_to(c, name + 54);
             print(c, "%u/%.0f %s", s->site[i].local_step, s->local_steps, s->site[i].activity);
+        } else if (s->site[i].activity[0]) {
+            pad_to(c, name + 54);
+            put(c, s->site[i].activity);
         }
         end_line(c);
     }

@@ -43,6 +43,18 @@ static json_t *load(const struct rundir *run, const char *name)
     return json_load_file(path, 0, NULL);
 }
 
+/* Of an own-loop run. */
+static void take_wait(const json_t *site, char *out, size_t size)
+{
+    double left = number(site, "wait_seconds");
+    if (json_is_true(json_object_get(site, "away")))
+        snprintf(out, size, isnan(left) ? "away" : "away, awaited for %.0f s more", left);
+    else if (json_is_true(json_object_get(site, "awaited")))
+        snprintf(out, size, "awaited");
+    else if (json_is_false(json_object_get(site, "takes_part")))
+        snprintf(out, size, "takes no part");
+}
+
 void top_take_status(const char *json, struct top_state *out)
 {
     json_t *s = json_loads(json, 0, NULL), *site;
@@ -68,6 +80,7 @@ void top_take_status(const char *json, struct top_state *out)
         copy_text(site, "name", out->site[i].name, sizeof out->site[i].name);
         out->site[i].ranks = count_of(site, "ranks");
         copy_text(site, "activity", out->site[i].activity, sizeof out->site[i].activity);
+        take_wait(site, out->site[i].activity, sizeof out->site[i].activity);
         out->site[i].local_step = count_of(site, "local_step");
         out->site[i].up = count_of(site, "up");
         out->site[i].shards = count_of(site, "shards");
@@ -87,7 +100,10 @@ static void take_report(const struct rundir *run, struct top_state *out)
     if (!out->phase[0]) {
         double planned = number(r, "planned_steps");
         out->step = number(r, "steps");
-        out->steps = planned > 0 ? planned : out->step;
+        /* an own loop without a total has one only at its end */
+        bool open = json_is_null(json_object_get(json_object_get(r, "world"), "lanes")) &&
+                    strcmp(out->status, "completed") != 0;
+        out->steps = planned > 0 ? planned : open ? NAN : out->step;
         out->rate = number(r, "samples_per_second");
         out->loss = number(json_object_get(r, "final"), "train_loss");
         json_array_foreach(json_object_get(json_object_get(r, "world"), "sites"), i, site)

@@ -141,11 +141,12 @@ void end_export(struct core *c, struct core_out *out)
     c->export_running = true;
     struct core_action *a = core_act(out, CORE_SEND_LAUNCH);
     a->to = (struct process_id){.role = ROLE_AGENT, .site = site};
-    a->u.launch = (struct msg_launch){.what = LAUNCH_EXPORT,
-                                      .attempt = c->export_attempt,
-                                      /* a site's own checkpoint is of any generation */
-                                      .step = c->plan.own ? own_export_step(c) : e->step,
-                                      .generation = c->plan.own ? 0 : e->generation};
+    a->u.launch =
+        (struct msg_launch){.what = LAUNCH_EXPORT,
+                            .attempt = c->export_attempt,
+                            /* own loop: of this generation or an earlier one */
+                            .step = c->plan.own ? own_export_step(c) : e->step,
+                            .generation = c->plan.own ? c->view.generation : e->generation};
 }
 
 static bool all_reported(const struct core *c)

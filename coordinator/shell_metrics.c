@@ -27,7 +27,9 @@ struct shell_metrics {
     struct busy busy;
     /* own loop */
     struct steps steps;
+    struct metric_values newest_values; /* of the last line in the file */
     uint64_t planned_steps;
+    bool last; /* the script has left its loop */
 };
 
 struct shell_metrics *shell_metrics_new(void)
@@ -139,27 +141,64 @@ static void own_to_tensorboard(void *shell, const struct metric *m,
 {
     struct shell_metrics *to = ((struct shell *)shell)->metrics;
     double seconds = to->steps.written.step ? m->seconds - to->steps.written.seconds : 0;
+    to->newest_values = *values;
     if (to->tb)
         tb_step(to->tb, m, values, to->wall_at_zero + m->seconds,
                 seconds > 0 && m->samples ? (double)m->samples / seconds : NAN);
 }
 
-/* The newest line waits for the next one or the end: what a script measures after its last step
- * belongs to it. Values that come after their line go into the next. A script's steps take very
- * different times, with its evaluations in them, so only the loss can be an anomaly. */
+static void keep_values(void *shell, const struct metric *m, const struct metric_values *values)
+{
+    (void)m;
+    ((struct shell *)shell)->metrics->newest_values = *values;
+}
+
+/* At the end: values that came after the last line, such as those of a last evaluation. */
+static void amend_own(struct shell *s)
+{
+    struct shell_metrics *to = s->metrics;
+    struct steps *st = &to->steps;
+    struct metric m = st->written;
+    struct metric_values late, values = to->newest_values;
+    struct err err = ERR_INIT;
+    char path[700];
+    values_close_all(&to->values, to->last ? m.step : m.step - 1, &late);
+    if (late.count == 0)
+        return;
+    snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);
+    st->step = m.step - 1;
+    st->known = true;
+    if (steps_cut(st, path, keep_values, s, &err) < 0) {
+        log_warn(&s->log, "%s", err.text);
+        return;
+    }
+    metric_values_renew(&values, &late);
+    report_metric(to->file, &m, &values);
+    shell_scrape_metric(s, &m, &late);
+    steps_written(st, &m);
+    st->step = m.step;
+    st->newest = m;
+    m.loss = m.lr = NAN; /* TensorBoard has them */
+    own_to_tensorboard(s, &m, &late);
+    flush_tensorboard(s);
+}
+
+/* Values that come after their line go into the next. A script's steps take very different times,
+ * with its evaluations in them, so only the loss can be an anomaly. */
 static void write_own(struct shell *s, bool all)
 {
     struct shell_metrics *to = s->metrics;
     struct steps *st = &to->steps;
     struct metric_values values;
     uint64_t now = s->loop ? loop_now_ms(s->loop) : 0, before = st->written.step;
-    for (const struct due_line *due; to->file && !s->superseded && (due = steps_due(st));) {
-        bool newest = st->count == 1, early = now - due->at_ms < WAIT_MS;
-        if (!all && st->count < STEPS_DUE && (early || (newest && to->has_values)))
+    if (!to->file || s->superseded)
+        return;
+    for (const struct due_line *due; (due = steps_due(st));) {
+        if (!all && st->count < STEPS_DUE && now - due->at_ms < WAIT_MS)
             break;
         struct metric m = due->metric;
         m.seconds = MAX(m.seconds, st->written.seconds); /* one from the log has none */
-        values_close_all(&to->values, newest && all ? m.step : m.step - 1, &values);
+        values_close_all(&to->values, m.step - 1, &values);
         report_metric(to->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
         own_to_tensorboard(s, &m, &values);
@@ -169,11 +208,14 @@ static void write_own(struct shell *s, bool all)
     }
     if (st->written.step != before)
         flush_tensorboard(s);
+    if (all && st->written.step)
+        amend_own(s);
 }
 
 void shell_metrics_replayed(struct shell *s, const struct record *r)
 {
     steps_record(&s->metrics->steps, r, 0, 0);
+    s->metrics->last = r->flags & RECORD_LAST;
 }
 
 int64_t shell_metrics_step(struct shell *s, const struct record *r)
@@ -184,6 +226,7 @@ int64_t shell_metrics_step(struct shell *s, const struct record *r)
     double seconds = s->seconds_before + (double)(now - s->started_ms) / 1e3,
            before = shell_has_committed(s) ? st->newest.seconds : NAN;
     int64_t moved = steps_record(st, r, seconds, now);
+    s->metrics->last = r->flags & RECORD_LAST;
     if (moved > 0)
         shell_scrape_steps(s, (uint64_t)moved, r->totals.samples,
                            (seconds - before) / (double)moved);
@@ -212,7 +255,6 @@ uint64_t shell_planned_steps(const struct shell *s)
 static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
 {
     if (strcmp(v->name, PLANNED_STEPS) != 0) {
-        s->metrics->has_values = true;
         values_take(&s->metrics->values, who, v);
     } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS) {
         s->metrics->planned_steps = (uint64_t)v->value;

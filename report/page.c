@@ -162,7 +162,7 @@ static void read_curves(const char *run_dir, struct curves *c)
 static double point_rate(const struct point *p)
 {
     double seconds = p->seconds - p->seconds_from;
-    return seconds > 0 ? (double)p->samples / seconds : NAN;
+    return seconds > 0 && p->samples ? (double)p->samples / seconds : NAN;
 }
 
 static double point_value(const struct point *p, unsigned series)

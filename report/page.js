@@ -6,7 +6,8 @@ const world = R.world || { sites: [], ranks: 0, lanes: 0 };
 function head() {
   const [tone, word] = STATUS[R.status] || ['', R.status || 'unknown'];
   const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${number(R.epochs, 3).replace(/\.?0+$/, '')} epochs)` : ''} in ${span(R.wall_seconds)}`,
-    `${plural(world.sites.length, 'site')}, ${plural(world.ranks, 'rank')}, ${plural(world.lanes, 'lane')}`,
+    `${plural(world.sites.length, 'site')}, ${plural(world.ranks, 'rank')}${is(world.lanes) ? `, ${plural(world.lanes, 'lane')}` : ''}`,
+    ...(is(R.batch) ? [`global batch ${grouped(R.batch)}`] : []),
     `${R.status === 'running' ? 'as of' : 'ended'} ${when(D.events.length && R.status !== 'running' ? D.events[D.events.length - 1].time : D.made)}`];
   return [h('div', { class: 'brand' }, s('svg', { width: 26, height: 16, viewBox: '0 0 26 16', 'aria-hidden': 'true', fill: 'none', stroke: 'currentColor',
     'stroke-width': 2 },
@@ -21,7 +22,7 @@ function tiles() {
   if (is(f.eval_accuracy)) tile('Accuracy', (f.eval_accuracy * 100).toFixed(2), '%', 'whole evaluation set');
   if (is(f.eval_loss)) tile('Evaluation loss', number(f.eval_loss), null, is(f.train_loss) ? `training ${number(f.train_loss)}, last pass` : null);
   else if (is(f.train_loss)) tile('Training loss', number(f.train_loss), null, 'mean of the last pass');
-  if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', `${grouped(R.samples)} samples`);
+  if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', is(R.samples) ? `${grouped(R.samples)} samples` : null);
   if (R.ledger) {
     const wrong = R.ledger.missing + R.ledger.duplicated;
     tile('Sample ledger', wrong ? grouped(wrong) : 'exact', wrong ? 'wrong' : null,
@@ -29,7 +30,7 @@ function tiles() {
       : `${plural(R.ledger.passes, 'pass', 'passes')}, each sample once`);
   }
   if (world.sites.length > 1 && is(w.bytes_sent)) tile('Between sites', ...bytes(w.bytes_sent).split(' '),
-    w.rounds ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
+    w.rounds && R.steps ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
   if (w.rounds && w.rounds < R.steps) {
     const open = R.discarded_steps ? `; a resume repeats ${grouped(R.discarded_steps)}` : '';
     tile('Rounds', grouped(w.rounds), null,
@@ -40,12 +41,14 @@ function tiles() {
   return h('dl', { class: 'card tiles' }, out);
 }
 const failure = () => R.error ? h('div', { class: 'card failure', role: 'alert' }, h('h3', {}, 'Why it ended'), h('p', {}, R.error)) : null;
+const notices = () => (R.notices || []).length ? section('Notices', h('div', { class: 'card' }, table([right('Step'), keep('Site'), wide('What')],
+  R.notices.map((n) => [grouped(n.step), n.site || '–', n.text]), 'Notices', 'scroll rows tall'))) : null;
 
 /* ---- learning ---- */
 function learning() {
   if (!X.length) return section('Learning', h('div', { class: 'card soft' }, 'No step was finished, so there is nothing to draw.'));
   const f = R.final || {};
-  const loss = curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: (v) => number(v, 3).replace(/\.?0+$/,
+  const loss = S.loss && curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: (v) => number(v, 3).replace(/\.?0+$/,
     '') || '0', level: f.eval_loss,
     levelName: 'evaluation', range: (e) => [Math.min(e[0], 0), e[1]], more: (i) => S.lr ? [[null, 'learning rate', number(S.lr[i], 3)]] : [] });
   const accuracy = S.accuracy && curve({ key: 'accuracy', title: 'Accuracy', name: 'on each step\u2019s samples', colour: 'inside', show: (v) => percent(v),
@@ -57,6 +60,8 @@ function learning() {
     return v.some(is) ? curve({ key, title: name, name, colour: 'between', show: (x) => number(x), text: (x) => number(x, 3).replace(/\.?0+$/, '') || '0',
       height: 200, range: (e) => e }) : null;
   });
+  if (!loss && !accuracy && !own.some(Boolean))
+    return section('Learning', h('div', { class: 'card soft' }, 'The script told no loss, so there is nothing to draw.'));
   return section('Learning', h('div', { class: accuracy || own.length ? 'grid' : '' }, loss, accuracy, own));
 }
 
@@ -145,7 +150,7 @@ function arrow(x1, y1, x2, y2) {
 }
 function layout(sites, width) {
   const g = s('g'), narrow = width < 620, sent = (i) => is(sites[i].sent) ? bytes(sites[i].sent) : 'not measured';
-  const per = (i) => is(sites[i].sent) && R.wan && R.wan.rounds ? `${bytes(sites[i].sent / R.steps)} a step` : '';
+  const per = (i) => is(sites[i].sent) && R.wan && R.wan.rounds && R.steps ? `${bytes(sites[i].sent / R.steps)} a step` : '';
   if (sites.length === 1) {
     const box = siteBox(sites[0], sites[0].shards, 0.5, 0.5, Math.min(width - 1, 360));
     g.append(box.g);
@@ -298,7 +303,8 @@ function results() {
   if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled`);
   if (R.checkpoint) {
     fact('Checkpoint', h('span', { class: 'mono' }, R.checkpoint.path), ` (step ${grouped(R.checkpoint.step)})`);
-    fact('Verified at', (R.checkpoint.verified_sites || []).join(', ') || 'no site yet');
+    const sites = R.checkpoint.verified_sites || [];
+    fact('Verified at', sites.join(', ') || 'no site yet', sites.length < R.checkpoint.replicas ? ` (${sites.length} of ${R.checkpoint.replicas} copies)` : '');
   }
   if (facts.length) out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Ledger and checkpoint')), h('dl', { class: 'facts' },
     facts)));
@@ -318,7 +324,7 @@ function lineage() {
 
 /* ---- together ---- */
 const page = document.getElementById('page');
-page.append(...[...head(), failure(), tiles(), learning(), time(), topology(), events(), results(), lineage(),
+page.append(...[...head(), failure(), tiles(), notices(), learning(), time(), topology(), events(), results(), lineage(),
   h('p', { class: 'foot' }, [`Written ${when(D.made)} from report.json, metrics.jsonl and events.jsonl.`,
     S.lines > X.length ? `Each point of a curve stands for ${number(S.lines / X.length, 2)} steps on average.` : '', 'This file is whole: it loads nothing.'].join(' '))].filter(Boolean));
 /* All widths are read before anything is drawn: else each drawing would have the browser lay out the whole page again. */

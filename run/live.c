@@ -22,7 +22,6 @@ struct live {
     uint64_t heard_ms;     /* the coordinator's newest answer; 0: none yet */
     uint64_t next_plain_ms;
     char last[512], printed[512]; /* newest line; the one last printed without a terminal */
-    bool waits;                   /* that one names a site that the run waits for */
     long notices;                 /* offset in events.jsonl up to which they are shown */
 };
 
@@ -221,8 +220,7 @@ static void show(struct live *l, const char *json)
         live_line(json, sized ? w.ws_col - 1u : 79u, line, sizeof line);
         fprintf(stderr, "\r\033[K%s", line);
         l->shown = true;
-    } else if (now >= l->next_plain_ms || (!l->waits && strstr(l->last, " left)"))) {
-        l->waits = strstr(l->last, " left)") != NULL;
+    } else if (now >= l->next_plain_ms) {
         print_plain(l);
         l->next_plain_ms = now + PLAIN_EVERY_MS;
     }
