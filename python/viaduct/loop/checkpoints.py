@@ -23,7 +23,7 @@ from . import hashes, hdf5, joined_model, parcel
 from .boxes import box_of, local
 from .frozen import Frozen
 from .seals import SealFile, Seals
-from .shelf import NEW, Shelf, folder_name, label_of
+from .shelf import NEW, Shelf, folder_name, label_of, same
 from .source import Source
 from .tensor_file import (
     MALFORMED,
@@ -94,8 +94,8 @@ class Checkpoints:
             if offset == 0:
                 folder_name(label)
                 unpacker = parcel.Unpacker(folder, label, total)
-            if not unpacker or (unpacker.label, unpacker.offset, unpacker.total) != (label, offset,
-                                                                                     total):
+            if not unpacker or not same([unpacker.label, unpacker.offset, unpacker.total],
+                                        [label, offset, total]):
                 raise ViaductError("a piece of another site's checkpoint came out of order")
             if not unpacker.take(data):
                 self._unpacker = unpacker
@@ -178,7 +178,7 @@ class Checkpoints:
         with self._shelved() as shelf:
             final = shelf.folder / folder_name(label)
         try:
-            if label_of(final) == label:
+            if same(label_of(final), label):
                 hdf5.verify(final)
                 return True
         except ViaductError:

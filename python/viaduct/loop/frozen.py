@@ -56,7 +56,7 @@ class Frozen:
                                                            start.sample)
         version = _version(parameter)
         if same and (version != start.version or parameter is not self.live[name]):
-            # Copying equal values in, as a restore does, is no change. Once is let pass.
+            # Copying equal values in, as at a join, is no change. Once is let pass.
             same, thorough = not start.doubted, True
             start.version, start.doubted, self.live[name] = version, True, parameter
         if same and (not thorough or hash_of(parameter) == start.hash):
@@ -65,11 +65,10 @@ class Frozen:
         return None
 
     def restored(self, name: str, parameter: torch.Tensor) -> None:
-        if name in self.starts:
-            self.starts[name].doubted = False
+        start = self.starts.get(name)
+        if start is not None:
+            start.version, self.live[name] = _version(parameter), parameter
             self.unchanged(name, parameter, True)
-        if name in self.starts:
-            self.starts[name].doubted = False
 
     def changed(self, name: str) -> None:
         self.starts.pop(name, None)

@@ -1,14 +1,18 @@
 """Hashes of tensors that notice accidents. They are no defence against an adversary."""
 from __future__ import annotations
 
+import ctypes
 import functools
 import math
+import zlib
+from collections.abc import Sequence
 
 import torch
 
 MASK = (1 << 64) - 1
 CHUNK_ELEMENTS = 1 << 17
 SAMPLE_ELEMENTS = 256
+GLANCE_BYTES = 256
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -54,6 +58,20 @@ def quick_hash(tensor: torch.Tensor) -> int:
             and bits.storage_offset() * bits.element_size() % 8 == 0):
         bits = bits.view(-1).view(torch.int64)
     return int(bits.sum())
+
+
+def glance(tensors: Sequence[torch.Tensor]) -> int:
+    """Of a few bytes in the middle of each."""
+    value = 0
+    others: dict[torch.device, list[torch.Tensor]] = {}     # to wait for a GPU only once
+    for tensor in tensors:
+        if tensor.is_cpu and tensor.is_contiguous():
+            count = min(tensor.nbytes, GLANCE_BYTES)
+            middle = ctypes.string_at(tensor.data_ptr() + (tensor.nbytes - count) // 2, count)
+            value = zlib.crc32(middle, value)
+        else:
+            others.setdefault(tensor.device, []).append(sample(tensor).reshape(-1))
+    return value + sum(int(torch.cat(parts).sum()) for parts in others.values())
 
 
 def sample(tensor: torch.Tensor) -> torch.Tensor:

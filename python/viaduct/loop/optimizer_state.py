@@ -56,7 +56,7 @@ def write(optimizer: Any, path: str, index: int, writer: Writer, inventory: Inve
         extra = holder.state_dict()
         found = _indices(extra, holder)
         if found is None:
-            return {"class": type(optimizer).__name__,
+            return {"class": type(holder).__name__,
                     "whole": writer.write(extra, f"{path}/{index}", True)}
         state, keys = dict(extra["state"]), found
         extra = {key: value for key, value in extra.items() if key not in ("state", "param_groups")}
@@ -69,7 +69,8 @@ def write(optimizer: Any, path: str, index: int, writer: Writer, inventory: Inve
                "options": writer.write({k: v for k, v in group.items() if k not in MEMBERS},
                                        f"{path}/{index}/param_groups/{i}", True)}
               for i, group in enumerate(optimizer.param_groups)]
-    return {"class": type(optimizer).__name__, "groups": groups, "slots": slots,
+    return {"class": type(holder).__name__, "groups": groups, "slots": slots,
+            "partial": holder is not optimizer,
             "rest": writer.write([state, extra], f"{path}/{index}", True)}
 
 
@@ -86,7 +87,7 @@ def restore(optimizers: Sequence[Any], saved: Sequence[tuple[Reader, list[Any]]]
     """All optimizers under one name. `saved`: those of each rank, the preferred rank first."""
     taken = {inventory.names.get(id(p)) for optimizer in optimizers for p in _parameters(optimizer)}
     for index, optimizer in enumerate(optimizers):
-        kind = type(optimizer).__name__
+        kind = type(_holder(optimizer)).__name__
         found = [(reader, node) for reader, nodes in saved
                  for node in nodes[index:index + 1] + nodes[:index] + nodes[index + 1:]
                  if node["class"] == kind]
@@ -157,7 +158,8 @@ def _restore_slots(holder: Any, found: list[tuple[Reader, Any]], path: str, inve
                    mine: bool) -> None:
     reader, first = found[0]
     # An optimizer may keep the state of a parameter on one rank only.
-    listed = {name for group in first["groups"] for name in group["params"]} if mine else set()
+    groups = first["groups"] if mine and not first["partial"] else []
+    listed = {name for group in groups for name in group["params"]}
     standard = _is_standard(holder)
     packed = {} if standard else holder.state_dict()
     slots = {}

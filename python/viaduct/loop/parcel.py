@@ -13,7 +13,7 @@ from typing import Any
 
 from ..errors import ViaductError
 from . import hdf5
-from .shelf import sync
+from .shelf import same, sync
 
 MAX_LIST_BYTES, MAX_FILES, MAX_MANIFEST_BYTES = 16 << 20, 100_000, 64 << 20
 NAME = re.compile(r"part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors|"
@@ -109,5 +109,5 @@ class Unpacker:
         hdf5.adopt(self.folder, bytes(self._manifest))
         if {*self._names, "model.h5"} != set(hdf5.all_files(self.folder)):
             raise _refusal("it has files that its manifest lacks")
-        if hdf5.script_of(self.folder).get("label") != self.label:
+        if not same(hdf5.script_of(self.folder).get("label"), self.label):
             raise _refusal("it is of another step")

@@ -2,6 +2,7 @@
 
 No optimizer's class says that. The ranks compare hashes in their first steps, and rarely after.
 A tensor is shared once it has changed alike on all its holders, until it first differs.
+In each step they compare a few bytes of each shared tensor, and all of it if those differ.
 """
 from __future__ import annotations
 
@@ -12,7 +13,6 @@ from typing import Any, NamedTuple
 from . import hashes
 from .tensor_file import ELSEWHERE, STATE, Item
 
-SHARE_BYTES = 1 << 10       # less is not worth a comparison
 COMPARE_AT = (1, 2, 3, 4, 16, 64)
 COMPARE_EVERY = 256
 
@@ -50,6 +50,7 @@ class Replicas:
         self._differ: set[Any] = set()
         self._lowest: dict[Any, int] = {}
         self._duties: dict[Any, Duty] = {}
+        self._holders: dict[Any, str] = {}      # a name for the set of ranks that share it
 
     def assign(self, trained: Sequence[Item], resting: Sequence[Item],
                known: dict[str, int], private: Collection[str]) -> None:
@@ -58,10 +59,11 @@ class Replicas:
         if self._site.size == 1:
             return
         self._captures += 1
-        if self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0:
+        places = [_place(item) for item in trained]
+        if (self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
+                or self._has_parted(trained, places)):
             self._compare([item for item in trained if item.key not in private], resting, known)
-        for item in trained:
-            place = _place(item)
+        for item, place in zip(trained, places):
             duty = self._duties.get(place)
             if duty is not None:
                 item.sealed, item.role = duty.seals, item.role if duty.keeps else ELSEWHERE
@@ -74,11 +76,22 @@ class Replicas:
             elif self._lowest.get(place, self._site.rank) != self._site.rank:
                 item.role = ELSEWHERE
 
+    def _has_parted(self, trained: Sequence[Item], places: Sequence[Any]) -> bool:
+        shared: dict[str, list[Any]] = {holders: [] for holders in self._holders.values()}
+        for item, place in zip(trained, places):
+            if place in self._holders:
+                shared[self._holders[place]].append(item.tensor)
+        mine = {holders: hashes.glance(tensors) for holders, tensors in shared.items()}
+        first: dict[str, int] = {}
+        return any(first.setdefault(holders, value) != value
+                   for data in self._site.gather(json.dumps(mine).encode())
+                   for holders, value in json.loads(data).items())
+
     def _compare(self, trained: Sequence[Item], resting: Sequence[Item],
                  known: dict[str, int]) -> None:
         site = self._site
         rows = [[*_place(item), item.tensor.nbytes, True, hashes.quick_hash(item.tensor)]
-                for item in trained if item.tensor.nbytes >= SHARE_BYTES]
+                for item in trained]
         rows += [[*_place(item), item.tensor.nbytes, False,
                   known[item.key] if item.key in known
                   else hashes.box_hash(item.tensor, item.first)] for item in resting]
@@ -99,3 +112,6 @@ class Replicas:
         shared = {place: ranks for place, ranks in holders.items()
                   if place in self._moved and place not in self._differ and now[place][0]}
         self._duties = deal(shared, size_bytes, [node for node, _ in found], site.rank)
+        names = {ranks: str(i) for i, ranks in enumerate(sorted({*map(tuple, shared.values())}))}
+        self._holders = {place: names[tuple(shared[place])] for place in self._duties
+                         if len(shared[place]) > 1}

@@ -1,6 +1,7 @@
 """Puts a seal or a checkpoint into the live objects of one rank."""
 from __future__ import annotations
 
+import functools
 from collections.abc import Collection, MutableMapping
 from typing import Any
 
@@ -19,9 +20,16 @@ from .tree_reader import Reader
 SAME_SCRIPT = "Go on with the model and the state that were saved, or start a new run."
 
 
-def has_extra_state(module: torch.nn.Module) -> bool:
-    base = torch.nn.Module.get_extra_state
-    return getattr(type(module), "get_extra_state", base) is not base
+@functools.cache
+def extras_of(kind: type) -> list[tuple[str, str]]:
+    """The methods that get and set what a module has beyond parameters and buffers."""
+    def own(name: str) -> bool:
+        return getattr(kind, name) is not getattr(torch.nn.Module, name)
+
+    found = [("get_extra_state", "set_extra_state")] if own("get_extra_state") else []
+    if own("state_dict") and own("load_state_dict") and not kind.__module__.startswith("torch."):
+        found.append(("state_dict", "load_state_dict"))     # its parameters are only references
+    return found
 
 
 class Restore:
@@ -124,8 +132,11 @@ class Restore:
         for prefix, (_, training) in self._section("training").items():
             if prefix in modules:
                 modules[prefix].training = bool(training)
-        for prefix, (reader, node) in self._section("extra").items():
-            if prefix in modules:
-                module = modules[prefix]
-                module.set_extra_state(reader.read(node, module.get_extra_state(),
-                                                   f"extra/{prefix}", True))
+        extras = self._section("extra")
+        for prefix, module in modules.items():
+            for get, put in extras_of(type(module)):
+                if prefix + get not in extras:
+                    raise ViaductError(f"{self._source.name} has no '{prefix}{get}()'. "
+                                       + SAME_SCRIPT)
+                reader, node = extras[prefix + get]
+                getattr(module, put)(reader.read(node, getattr(module, get)(), prefix + get, True))

@@ -5,6 +5,7 @@ until then.
 """
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -29,6 +30,11 @@ def label_of(folder: Path) -> Any:
         return label if label and folder.name == folder_name(label) else None
     except (ViaductError, LookupError, TypeError):
         return None
+
+
+def same(a: Any, b: Any) -> bool:
+    """As JSON, which has no tuples, and in which nan equals itself."""
+    return json.dumps(a, sort_keys=True) == json.dumps(b, sort_keys=True)
 
 
 def sync(path: Path) -> None:
@@ -57,7 +63,7 @@ class Shelf:
 
     def find(self, label: Any) -> Path:
         for site in self._sites():
-            if label_of(site / folder_name(label)) == label:
+            if same(label_of(site / folder_name(label)), label):
                 return site / folder_name(label)
         own = self.folder / folder_name(label)
         if (own / hdf5.MANIFEST).exists():

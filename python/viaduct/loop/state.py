@@ -14,7 +14,7 @@ from .boxes import box_of, local
 from .frozen import Frozen
 from .inventory import Inventory
 from .replicas import Replicas
-from .restore import Restore, has_extra_state
+from .restore import Restore, extras_of
 from .source import Source
 from .tensor_file import DTYPE_NAMES, MALFORMED, STATE, WEIGHTS, Item, Snapshot, damaged
 from .tree import Origins, Writer
@@ -131,8 +131,8 @@ class State:
                                    key not in module._non_persistent_buffers_set]
                             for name, (module, key) in inventory.buffers.items()},
                 "training": {prefix: module.training for prefix, module in modules},
-                "extra": {prefix: writer.write(module.get_extra_state(), f"extra/{prefix}", True)
-                          for prefix, module in modules if has_extra_state(module)},
+                "extra": {prefix + get: writer.write(getattr(module, get)(), prefix + get, True)
+                          for prefix, module in modules for get, _ in extras_of(type(module))},
                 "named": {key: writer.write(value, f"state/{key}")
                           for key, value in self._named.items()}}
 

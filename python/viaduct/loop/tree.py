@@ -5,6 +5,7 @@ None, bool, int, float and str stand for themselves. All else is a list that beg
 from __future__ import annotations
 
 import collections
+import contextlib
 import enum
 import functools
 import inspect
@@ -131,6 +132,9 @@ class Writer:
         kind = type(value)
         if kind in SCALARS:
             return ["int", hex(value)] if kind is int and value.bit_length() > 64 else value
+        if not copied and self._origins.open and hasattr(kind, "__array__"):
+            with contextlib.suppress(TypeError):        # a number has no weak references
+                self._origins.is_first(path, value)     # also if it is saved as a reference
         if not copied and id(value) in self._paths:
             return ["same", self._paths[id(value)][0]]
         if isinstance(value, torch.Tensor):

@@ -216,6 +216,7 @@ class Reader:
                     order: str, in_place: bool) -> Any:
         value = self._flat(dtype, node, path).reshape(sizes(shape), order=order)
         if (in_place and not copied and type(live) is type(value) and live.flags.writeable
+                and self._origins.is_first(path, live)
                 and (live.shape, live.dtype) == (value.shape, value.dtype)):
             live[...] = value
             return live
@@ -250,6 +251,7 @@ class Reader:
                      options: Any) -> Any:
         shape = self._shape(key, dtype, shape)
         if (options.get("in_place") and not copied and isinstance(live, torch.Tensor)
+                and self._origins.is_first(path, live)
                 and live.layout == torch.strided and not live.is_inference()):
             value = live
             if (live.shape, live.dtype) != (shape, DTYPES[dtype]):

@@ -1,0 +1,254 @@
+"""The state of several ranks: shared out among them, and loaded into another mesh."""
+import copy
+import shutil
+import threading
+
+import pytest
+import torch
+import torch.distributed as dist
+from mesh_ranks import Ranks
+from safetensors.torch import load_file
+from state_rig import WAIT_S, Rig, Site, ViaductError, bits, exact, label, net, train, weights
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from viaduct.loop import frozen
+from viaduct.loop.replicas import Duty, deal
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    made = Ranks(2, tmp_path_factory.mktemp("ranks"))
+    yield made
+    made.close()
+
+
+def script(folder, mesh, seed=0, kind=torch.optim.AdamW):
+    model, data_mesh = net(seed), None
+    if mesh in ("tensor", "pipeline"):
+        data_mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("data", "model"))
+    if mesh == "fsdp":
+        for module in (model[0], model):
+            fully_shard(module, mesh=init_device_mesh("cpu", (2,)))
+    elif mesh == "tensor":
+        parallelize_module(model, data_mesh["model"],
+                           {"0": ColwiseParallel(), "2": RowwiseParallel()})
+    elif mesh == "pipeline":
+        model[2 - 2 * dist.get_rank()] = nn.Identity()
+    groups = [{"params": list(layer.parameters()), "lr": 0.01 * (i + 1)}
+              for i, layer in enumerate(model) if isinstance(layer, nn.Linear)]
+    if mesh == "ddp":
+        model = nn.parallel.DistributedDataParallel(model)
+    optimizer = (ZeroRedundancyOptimizer(groups, kind) if mesh == "zero" else kind(groups))
+    site = Site(model, data_mesh and data_mesh["data"])
+    return Rig(folder, model, {"optimizer": optimizer, "rank": None, "best": None}, site=site)
+
+
+def seen(rig):
+    """By name: the whole parameter, its rate, and its state where this rank has that."""
+    optimizer = rig.named["optimizer"]
+    state = getattr(optimizer, "optim", optimizer).state
+    rates = {p: group["lr"] for group in optimizer.param_groups for p in group["params"]}
+    return {name: (bits(p), rates[p], exact(state[p]))
+            for name, p in rig.state.parameters().items() if bits(p) and p in state}
+
+
+def joined(parts):
+    return {name: value for part in parts for name, value in part.items()}
+
+
+def run_and_save(folder, mesh, kind=torch.optim.AdamW):
+    rig = script(folder, mesh, kind=kind)
+    for step in range(5):
+        rig.named["rank"] = torch.full((2,), rig.site.rank)
+        train(rig.model, rig.state.optimizers(), [step])
+        rig.named["optimizer"].param_groups[0]["lr"] *= 0.5
+        if mesh in ("fsdp", "one"):
+            rig.named["best"] = copy.deepcopy(rig.model.state_dict())
+            with torch.no_grad():
+                rig.model(torch.ones(1, 32))        # FSDP2 leaves the root unsharded
+        rig.seal(step + 1)
+    rig.save(5)
+    return seen(rig), rig.state.digest(True), exact(rig.named["best"])
+
+
+def load(folder, mesh, stored, kind=torch.optim.AdamW):
+    rig = script(folder, mesh, seed=1, kind=kind)
+    if mesh == "fsdp":
+        with torch.no_grad():
+            rig.model(torch.ones(1, 32))
+    rig.restore(5, stored)
+    found = seen(rig), rig.state.digest(True), exact(rig.named["best"]), int(rig.named["rank"][0])
+    train(rig.model, rig.state.optimizers(), [5])       # the state has layouts that work
+    return found
+
+
+MESHES = ["one", "ddp", "fsdp", "tensor", "pipeline", "zero"]
+
+
+@pytest.mark.parametrize("saved", MESHES)
+def test_a_checkpoint_loads_into_other_meshes_and_a_seal_into_its_own(tmp_path, ranks, saved):
+    def on(mesh, function, *more):
+        return [function(tmp_path, mesh, *more)] if mesh == "one" else ranks(function, tmp_path,
+                                                                             mesh, *more)
+
+    expected = on(saved, run_and_save)
+    assert len(joined(part[0] for part in expected)) == 4
+    others = MESHES if saved == "one" else sorted({"one", "fsdp", saved})
+    for mesh, stored in [(saved, False), *((mesh, True) for mesh in others)]:
+        found = on(mesh, load, stored)
+        assert joined(part[0] for part in found) == joined(part[0] for part in expected), mesh
+        for name, (value, norm) in expected[0][1].items():
+            assert found[-1][1][name] == [value, pytest.approx(norm)]
+        assert found[-1][2] == expected[0][2]
+        assert found[-1][3] == int("one" not in (mesh, saved))
+
+
+class Factored(torch.optim.SGD):
+    """Has sharded state for each row of a matrix, and replicated state for each column."""
+
+    @torch.no_grad()
+    def step(self):
+        for p in (p for group in self.param_groups for p in group["params"]):
+            state, column = self.state[p], p.grad.sum(0, keepdim=True)
+            if isinstance(column, DTensor):
+                column = column.redistribute(placements=[Replicate()])
+            state["column"] = state.get("column", 0) + column
+            if p.dim() == 2:
+                state["row"] = state.get("row", 0) + p.grad.sum(1, keepdim=True)
+                p.sub_(state["row"] * state["column"])
+
+
+def test_state_with_another_layout_than_its_parameter(tmp_path, ranks):
+    expected = ranks(run_and_save, tmp_path, "fsdp", Factored)[0][0]
+    assert ranks(load, tmp_path, "fsdp", False, Factored)[0][0] == expected
+    assert load(tmp_path, "one", True, Factored)[0] == expected
+
+
+def large(keys):
+    return sorted(key for key in keys if "weight" in key and not key.endswith("step"))
+
+
+def sealed(folder):
+    return [large(piece.key for piece in file.pieces)
+            for file in script(folder, "ddp").seals.open(1).files]
+
+
+def test_replicated_state_is_stored_once(tmp_path, ranks):
+    ranks(run_and_save, tmp_path, "ddp")
+    first, second = ranks(sealed, tmp_path)[0]
+    assert len(first) > 1 and len(second) > 1 and len({*first, *second}) == len(first + second) == 6
+    keys = large(key for path in tmp_path.glob("ckpt/a/step-*/state-*") for key in load_file(path))
+    assert keys == large(key for key in first + second if key.startswith("state/"))
+
+
+def test_each_node_seals_all_and_the_first_keeps():
+    places = {"a": [0, 1, 2, 3], "b": [0, 1, 2, 3], "c": [1, 3]}
+    duties = [deal(places, {"a": 8, "b": 4, "c": 2}, [0, 0, 2, 2], rank) for rank in range(4)]
+    assert duties[0] == {"a": Duty(True, True), "b": Duty(False, False)}
+    assert duties[1] == {"a": Duty(False, False), "b": Duty(True, True), "c": Duty(True, True)}
+    assert duties[2] == {"a": Duty(True, False), "b": Duty(False, False)}
+    assert duties[3] == {"a": Duty(False, False), "b": Duty(True, False), "c": Duty(True, False)}
+
+
+def diverge(folder, alike):
+    def make():
+        model = net().append(nn.BatchNorm1d(9))
+        return Rig(folder, model, {"optimizer": torch.optim.Adagrad(model.parameters())})
+
+    def all_of(rig):
+        return weights(rig.model), exact(rig.named["optimizer"].state_dict()), bits(torch.rand(2))
+
+    rig = make()
+    torch.manual_seed(rig.site.rank)
+    for step in range(8):
+        if step > 1:        # equal in the first two seals, but only because nothing has changed
+            train(rig.model, rig.state.optimizers(), [10 * step + rig.site.rank * (step > alike)])
+        rig.seal(step)
+    rig.save(7)
+    expected = all_of(rig)
+    for stored in (False, True):
+        again = make()
+        again.restore(7, stored)
+        assert all_of(again) == expected
+    return expected
+
+
+@pytest.mark.parametrize("alike", [0, 6])
+def test_ranks_that_differ_each_get_their_own(tmp_path, ranks, alike):
+    first, second = ranks(diverge, tmp_path, alike)
+    assert all(a != b for a, b in zip(first, second))
+
+
+def save_frozen(folder, sharded):
+    frozen.SEAL_ALL_BYTES, usual = 1000, frozen.SEAL_ALL_BYTES
+    model, teacher = net(0, 128), net(1, 128).requires_grad_(False)
+    model[0].requires_grad_(False)
+    for module in (model, teacher) if sharded else ():
+        fully_shard(module, mesh=init_device_mesh("cpu", (2,)))
+    rig = Rig(folder, model, {"teacher": teacher})
+    frozen.SEAL_ALL_BYTES = usual
+    rig.seal()
+    rig.save()
+    assert len(rig.state.frozen.starts) == 2
+    return weights(model), weights(teacher)
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_frozen_parameters_of_two_ranks_reach_the_checkpoint(tmp_path, ranks, sharded):
+    expected = ranks(save_frozen, tmp_path, sharded)[0]
+    assert len(list(tmp_path.glob("ckpt/a/step-*/*frozen*"))) == 1 + sharded
+    rig = Rig(tmp_path, net(2, 128), {"teacher": net(3, 128)})
+    rig.restore(stored=True)
+    assert (weights(rig.model), weights(rig.named["teacher"])) == expected
+
+
+def leave_files(folder):
+    """Rank 1 has written its files of step 5, and rank 0 has died before it began."""
+    rig = script(folder, "ddp", seed=3)
+    rig.seal(5)
+    if rig.site.rank:
+        rig.checkpoints.save(rig.seals, 1, label(5), {}).result(WAIT_S)
+
+
+def save_alone(folder):
+    rig = script(folder, "ddp")
+    rig.seal(5)
+    if rig.site.rank == 0:
+        saving = rig.checkpoints.save(rig.seals, 1, label(5), {})
+        rig.seal(7)     # the slot is free again while rank 0 waits
+        assert not saving.done() and rig.checkpoints.labels() == []
+        assert all(thread.daemon for thread in threading.enumerate()
+                   if thread.name == "viaduct-checkpoints")
+    else:
+        rig.seal(7)
+    rig.site.gather(b"")
+    if rig.site.rank:
+        rig.seals.write(1, label(5), None)
+        saving = rig.checkpoints.save(rig.seals, 1, label(5), {})
+    with pytest.raises(ViaductError, match="holds no state") as raised:
+        saving.result(WAIT_S)
+    return str(raised.value)
+
+
+def test_rank_0_waits_for_the_ranks_of_its_own_start_and_hears_their_errors(tmp_path, ranks):
+    ranks(leave_files, tmp_path)
+    assert "rank 1: " in ranks(save_alone, tmp_path)[0]
+    ranks(run_and_save, tmp_path, "ddp")
+    assert [path.name for path in (tmp_path / "ckpt" / "a").iterdir()] == ["step-00000005"]
+
+
+def restore_fails(folder):
+    rig = script(folder, "ddp")
+    with pytest.raises(ViaductError, match="of another step"):
+        rig.seals.open(1)
+
+
+def test_seals_of_other_steps_or_sizes_do_not_mix(tmp_path, ranks):
+    ranks(run_and_save, tmp_path, "ddp")
+    assert script(tmp_path, "one").seals.labels() == [None, None]
+    shutil.copy(tmp_path / "a-seal-state-1-0", tmp_path / "a-seal-state-1-1")
+    ranks(restore_fails, tmp_path)
