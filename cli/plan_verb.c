@@ -17,7 +17,8 @@ static int plan_of_script(const struct job_spec *spec, struct run_plan **out, st
     struct err why = ERR_INIT;
     if (!job_worker_is_python(&spec->worker))
         return run_plan_make_script(spec, NULL, NULL, out, err);
-    fprintf(stderr, "starting %s once to measure it\n", spec->worker.program);
+    fprintf(stderr, "starting %s %s to measure it\n", spec->worker.program,
+            spec->own_loop ? "for a few steps" : "once");
     bool measured = script_probe(spec, &probe, &why) == 0;
     int rc = run_plan_make_script(spec, measured ? &probe.told : NULL, why.text, out, err);
     script_probe_free(&probe);

@@ -1,6 +1,7 @@
 /* A training script, started once without a run so that `viaduct plan` can measure it. The script
  * gets VIADUCT_PHASE=probe, VIADUCT_PROBE_SAMPLES (samples of one lane) and VIADUCT_PROBE, the file
- * into which viaduct.join() writes what it found; then the script ends. */
+ * into which viaduct.join() writes what it found; then the script ends. A script with its own loop
+ * is started as all ranks of a site, once for each size of site. */
 #ifndef VIADUCT_CLI_SCRIPT_PROBE_H
 #define VIADUCT_CLI_SCRIPT_PROBE_H
 
@@ -9,6 +10,7 @@
 struct script_probe {
     struct plan_script told;
     struct tensor_desc *tensors; /* told.tensors */
+    struct plan_loop *loop;      /* told.loop */
 };
 /* The error says what the script said last, when it did not get as far. */
 int script_probe(const struct job_spec *spec, struct script_probe *out, struct err *err);

@@ -57,16 +57,21 @@ static void add_lineage(const struct stage *s, struct page *p)
     hex_of(s->train_sha256, SHA256_BYTES, train);
     /* what a script reads, only the script knows */
     bool evaluated = s->evaluated && !s->script.on, quantized = s->quantized && !s->script.on;
+    char batch[16] = "null", lanes[16] = "null"; /* a script with its own loop decides these */
+    if (!s->job.spec.own_loop) {
+        snprintf(batch, sizeof batch, "%u", s->job.spec.batch);
+        snprintf(lanes, sizeof lanes, "%u", s->job.spec.lanes);
+    }
     page_add(
         p,
-        "{\"batch\":%u,\"commit\":" COMMIT
+        "{\"batch\":%s,\"commit\":" COMMIT
         ",\"data_sha256\":%s%s%s,\"eval_sha256\":%s%s%s,\"exported_sha256\":\"%s\",\"generation\":%"
-        "u,\"job\":\"%s\",\"lanes\":%u,\"seed\":%llu,\"spec_sha256\":\"%s\",\"state_sha256\":\"%"
+        "u,\"job\":\"%s\",\"lanes\":%s,\"seed\":%llu,\"spec_sha256\":\"%s\",\"state_sha256\":\"%"
         "s\",\"step\":%llu,"
         "\"train_sha256\":%s%s%s,\"viaduct\":\"" VIADUCT_VERSION "\",\"weights_sha256\":\"%s\"}",
-        s->job.spec.batch, *s->data_sha256 ? "\"" : "", *s->data_sha256 ? s->data_sha256 : "null",
+        batch, *s->data_sha256 ? "\"" : "", *s->data_sha256 ? s->data_sha256 : "null",
         *s->data_sha256 ? "\"" : "", evaluated ? "\"" : "", evaluated ? eval : "null",
-        evaluated ? "\"" : "", s->exported_sha256, s->generation, s->job_id, s->job.spec.lanes,
+        evaluated ? "\"" : "", s->exported_sha256, s->generation, s->job_id, lanes,
         (unsigned long long)s->job.spec.seed, s->spec_sha256, s->state_sha256,
         (unsigned long long)s->trained_steps, quantized ? "\"" : "", quantized ? train : "null",
         quantized ? "\"" : "", s->weights_sha256);

@@ -149,13 +149,16 @@ static void ladder(const struct stage *s, struct page *p)
 static void lineage(const struct stage *s, struct page *p)
 {
     const struct model_config *c = &s->model.config;
+    char batch[64] = "";
+    if (!s->job.spec.own_loop)
+        snprintf(batch, sizeof batch, "batch %u in %u lanes, ", s->job.spec.batch,
+                 s->job.spec.lanes);
     page_add(p,
-             "<h2>Lineage</h2><p>Step %llu, generation %u, seed %llu, batch %u in %u lanes, "
+             "<h2>Lineage</h2><p>Step %llu, generation %u, seed %llu, %s"
              "viaduct " VIADUCT_VERSION "<br>weights_sha256 <code>%s</code>"
              "<br>spec_sha256 <code>%s</code></p>",
              (unsigned long long)s->trained_steps, s->generation,
-             (unsigned long long)s->job.spec.seed, s->job.spec.batch, s->job.spec.lanes,
-             s->weights_sha256, s->spec_sha256);
+             (unsigned long long)s->job.spec.seed, batch, s->weights_sha256, s->spec_sha256);
     if (s->script.on) {
         page_add(p, "<h2>Use</h2><p>Inputs and outputs, in the format of Triton:</p><pre>");
         page_escape(p, s->script.signature);

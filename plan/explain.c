@@ -140,8 +140,9 @@ static void explain_joins(struct run_plan *p)
         if (p->site[i].later)
             reason(p,
                    "%s joins later, with %u rank%s, and is not in this plan; when it joins, it "
-                   "gets a share of the lanes, then replicas of the shards",
-                   p->site[i].name, p->site[i].ranks, S(p->site[i].ranks));
+                   "gets %s, then replicas of the shards",
+                   p->site[i].name, p->site[i].ranks, S(p->site[i].ranks),
+                   p->own.on ? "the state of another site" : "a share of the lanes");
 }
 
 /* "200M", "64G": what sbatch is asked for; a plain number is in megabytes. 0: nothing that says
@@ -183,9 +184,10 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
     if (here > p->machine.memory_bytes)
         reason(p,
                "limit: does NOT fit: the run needs about %.0f MB, but the limit of %s is %.0f MB; "
-               "lower train.batch, ranks or threads, or allow more memory",
+               "lower %s, ranks or threads, or allow more memory",
                (double)here / 1048576, p->machine.memory_of,
-               (double)p->machine.memory_bytes / 1048576);
+               (double)p->machine.memory_bytes / 1048576,
+               p->own.on ? "the script's batch size" : "train.batch");
 }
 
 static void explain_limits(struct run_plan *p)
@@ -236,6 +238,53 @@ static void explain_rank_memory(struct run_plan *p)
                MB(p->data_bytes));
 }
 
+static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
+{
+    uint64_t shared_here = 0, room = shm_room(shm_dir());
+    for (uint32_t i = 0; i < p->site_count; i++) {
+        const struct plan_site *s = &p->site[i];
+        const struct plan_loop_memory *m = &s->largest;
+        reason(p,
+               "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %.0f "
+               "MB for two seals of its state, %.0f MB for sums that it sends and receives, and "
+               "at times %.0f MB for sums that it keeps for a restart",
+               s->name, MB(m->plain_bytes), MB(m->seal_bytes), MB(m->box_bytes),
+               MB(m->journal_bytes));
+        if (s->measured_ranks != s->ranks)
+            reason(p,
+                   "limit: %s has %u ranks, but one was measured alone, with the whole state. "
+                   "Ranks that share the state need less memory, and more time to communicate",
+                   s->name, s->ranks);
+        shared_here += job_site_is_local(&spec->sites[i]) ? s->shared_memory_bytes : 0;
+    }
+    if (shared_here > room)
+        reason(p,
+               "limit: does NOT fit: the sites of this machine need %.0f MB in %s, which has %.0f "
+               "MB free; enlarge it (docker: --shm-size), or set VIADUCT_SHM_DIR",
+               MB(shared_here), shm_dir(), MB(room));
+}
+
+static void explain_own(struct run_plan *p, const struct job_spec *spec)
+{
+    reason(p,
+           "the script made %u step%s here. A step takes %.2f ms to compute, %.2f ms to seal, "
+           "%.2f ms to move sums (%.1f GB/s through a local socket), and %.2f ms for messages in "
+           "sequence (assumed). Evaluations and checkpoints are not included",
+           p->own.measured_steps, S(p->own.measured_steps), p->compute_ms, p->own.seal_ms,
+           p->link_ms, p->probe.link_bytes_per_second / 1e9, p->hops_ms);
+    if (sites_there(p) > 1) {
+        reason(p,
+               "%" PRIu64 " of the %" PRIu64 " parameters had gradients, and only those cross the "
+               "link. Layers that thaw later add to traffic and memory",
+               p->own.trained_parameters, p->parameters);
+        explain_bytes(p);
+    }
+    explain_own_sites(p, spec);
+    if (p->threads > p->machine.cores)
+        reason(p, "limit: %u compute threads share %u cores if all sites run on this machine",
+               p->threads, p->machine.cores);
+}
+
 void plan_explain_gpus(struct run_plan *p)
 {
     bool any = false;
@@ -249,8 +298,9 @@ void plan_explain_gpus(struct run_plan *p)
                    "limit: does NOT fit: a GPU of %s needs about %.0f MB and has %.0f MB; use "
                    "fewer ranks per GPU, or %s",
                    s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
-                   p->script ? "a smaller batch_size in the script, or parallel.shard"
-                             : "more train.lanes");
+                   p->own.on   ? "a smaller batch_size in the script, or FSDP2"
+                   : p->script ? "a smaller batch_size in the script, or parallel.shard"
+                               : "more train.lanes");
         if (g->missing)
             reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
                    g->count, S(g->count));
@@ -259,7 +309,7 @@ void plan_explain_gpus(struct run_plan *p)
                 p,
                 "limit: %s uses only %u of its %u GPUs; raise `ranks`, which counts over all nodes",
                 s->name, s->ranks, g->count * s->nodes);
-        if (g->count && s->ranks > g->count * s->nodes)
+        if (!p->own.on && g->count && s->ranks > g->count * s->nodes)
             reason(p, "limit: ranks of %s share a GPU, so they sum in host memory, without NCCL",
                    s->name);
     }
@@ -270,7 +320,9 @@ void plan_explain_gpus(struct run_plan *p)
 
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why)
 {
-    if (p->measured) {
+    if (p->measured && p->own.on) {
+        explain_own(p, spec);
+    } else if (p->measured) {
         explain_time(p);
         explain_bytes(p);
         explain_pruning(p, spec);
@@ -287,10 +339,11 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
     else
         reason(p, "the script was not measured; to see its memory, transfer and time per step, run "
                   "`viaduct plan SPEC`");
-    explain_nodes(p);
+    if (!p->own.on)
+        explain_nodes(p);
     explain_joins(p);
     explain_memory(p, spec);
-    if (p->measured)
+    if (p->measured && !p->own.on)
         explain_limits(p);
     p->first_gpu_reason = p->reason_count;
     plan_explain_gpus(p);

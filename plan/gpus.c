@@ -24,6 +24,9 @@ static uint64_t script_bytes(const struct run_plan *p)
  * its own, and all but the gradients include the moments. */
 static uint64_t rank_bytes(const struct run_plan *p, const struct plan_site *s, unsigned rank)
 {
+    if (p->own.on)
+        return CONTEXT_BYTES +
+               (s->largest.gpu_bytes ? s->largest.gpu_bytes : s->largest.plain_bytes);
     if (p->script)
         return CONTEXT_BYTES + script_bytes(p);
     bool local = pace_is_local(p->pace);

@@ -70,10 +70,11 @@ static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum enc
         bytes = ((double)(p->wan.contributed + p->wan.replicated) * size +
                  (double)p->wan.pulled * pulled) /
                 2;
-    w.exchange_ms = 1e3 * bytes / p->link.bytes_per_second + HOPS * p->link.delay_ms;
+    w.exchange_ms = 1e3 * bytes / p->link.bytes_per_second +
+                    HOPS * p->link.delay_ms * (p->own.on && every == 1 ? p->own.exchanges : 1);
     /* Rounds end with their epoch if that is enough, because scripts may rely on it. */
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + every - 1) / every;
-    w.span_epochs = every > epoch;
+    w.span_epochs = every > epoch && !p->own.on;
     double steps = w.span_epochs || !rounds ? every : (double)epoch / (double)rounds;
     w.share = w.exchange_ms / (w.exchange_ms + steps * compute_ms(p));
     return w;
@@ -88,6 +89,8 @@ static struct plan_way best_of(const struct run_plan *p)
             return w;
     }
     uint32_t lo = 2, hi = PACE_EVERY_MAX;
+    if (p->own.on) /* its rounds end with their epoch */
+        hi = (uint32_t)MAX(MIN(hi, ledger_epoch_steps(p->ledger)), lo);
     while (lo < hi) {
         uint32_t every = (lo + hi) / 2;
         if (way_of(p, every, ENCODING_INT4).share <= SHARE_MAX)

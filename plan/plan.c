@@ -10,8 +10,6 @@
 #include "optim/optim.h"
 #include "plan/plan_private.h"
 
-#define TLS_BYTES_PER_SECOND 1.5e9 /* AES-GCM at both ends on one core */
-
 /* ---- what the coordinator would do ---- */
 static void place(const struct job_spec *spec, struct placement *placement, struct view *view)
 {
@@ -401,6 +399,17 @@ static int fill_costs(struct run_plan *p, const struct job_spec *spec, const str
     return 0;
 }
 
+static int fill_own_costs(struct run_plan *p, const struct job_spec *spec, const struct subject *s,
+                          const struct view *view, struct err *err)
+{
+    plan_own_steps(p, s->script);
+    TRY(take_shards(p, view, &s->layout, err));
+    TRY(plan_probe_link(&p->probe, err));
+    count_bytes(p);
+    plan_own_costs(p, spec, s->script->loop);
+    return 0;
+}
+
 /* Scripts exchange Adam's moments, and none of other optimizers. */
 static unsigned moments_of(const struct plan_script *script)
 {
@@ -428,7 +437,10 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->moments = p->optimizer_slots;
     if (s->script)
         p->moments = moments_of(s->script);
+    p->own.on = spec->own_loop;
     p->pace.every = s->script ? s->script->every : job_every(spec);
+    if (p->own.on)
+        p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;
     p->link.growth = spec->between.growth;
     p->pace.span_epochs = job_pace(spec).span_epochs;
@@ -445,7 +457,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->parallel.tensor = spec->parallel.tensor;
     take_sites(p, spec, view);
     if (p->measured)
-        TRY(fill_costs(p, spec, s, view, err));
+        TRY((p->own.on ? fill_own_costs : fill_costs)(p, spec, s, view, err));
     plan_gpus(p, spec);
     plan_explain(p, spec, s->why);
     return 0;

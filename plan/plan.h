@@ -72,6 +72,30 @@ int placement_shared_memory(const struct job_spec *spec, unsigned site, unsigned
 
 /* ---- the plan as people see it ---- */
 struct run_plan;
+/* Of a rank of a script with its own loop. start: its most memory before the loop; plain: in the
+ * loop, without Viaduct. The others come on top of `plain`; seals and journal are in shared memory. */
+struct plan_loop_memory {
+    uint64_t start_bytes, plain_bytes, seal_bytes, box_bytes, journal_bytes, gpu_bytes;
+};
+/* By the clock for the slowest rank, and of the cores for all ranks together. */
+struct plan_loop_time {
+    double ms, cpu_ms;
+};
+#define PLAN_RANKS_MAX 64
+/* One site's ranks of such a script, measured here. */
+struct plan_loop_site {
+    uint32_t ranks, data_ranks; /* that were started: those of the site, or 1 */
+    struct plan_loop_memory rank[PLAN_RANKS_MAX];
+    /* the script's step alone; a seal, per step; filling and emptying the boxes, per round */
+    struct plan_loop_time step, seal, exchange;
+};
+struct plan_loop {
+    struct plan_loop_site site[SITES_LIMIT];
+    uint64_t steps, epochs;  /* of the script's first loop; 0: it does not count these */
+    uint32_t reader_samples; /* of one data rank in a step; 0: Viaduct does not count them */
+    uint32_t measured_steps, exchanges;                    /* exchanges: of a round */
+    uint64_t parameters, exchanged_elements, buffer_bytes; /* the last two: of a round */
+};
 /* What a script told when it was started once for the plan (`viaduct plan`). Of a model over
  * several ranks, times and memory are those of one rank, and the tensors are whole. */
 struct plan_script {
@@ -85,6 +109,9 @@ struct plan_script {
     uint32_t every;              /* local steps of a round at most; 0: none */
     const struct tensor_desc *tensors;
     uint32_t tensor_count;
+    /* Of a script with its own loop. Then only `samples` (0: not known) and the tensors count
+     * besides. These are the layout of its exchanges, and those that stay off the link are frozen. */
+    const struct plan_loop *loop;
 };
 /* Topology by hwloc, placement, memory per rank, bytes between sites per step, and the step time
  * predicted from a probe of this machine made in the call (lanes of synthetic samples through the

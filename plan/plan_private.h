@@ -41,6 +41,8 @@ int plan_probe_script(const struct job_spec *spec, const struct plan_script *scr
                       const struct layout *l, uint32_t lane_samples, struct plan_probe *out,
                       struct err *err);
 
+int plan_probe_link(struct plan_probe *out, struct err *err); /* only link_bytes_per_second */
+
 struct plan_gpus {
     unsigned count;           /* per node; 0: none, or `auto` on another machine */
     bool missing;             /* the site is local, and this machine has too few */
@@ -63,6 +65,10 @@ struct plan_site {
     unsigned names;
     uint64_t memory_per_rank_bytes;
     struct plan_gpus gpus;
+    /* Of a script with its own loop: its largest rank, and shared memory of its fullest node. */
+    struct plan_loop_memory largest;
+    uint64_t shared_memory_bytes;
+    uint32_t measured_ranks;
 };
 struct plan_shard {
     uint32_t blocks;
@@ -87,6 +93,12 @@ struct run_plan {
     struct machine machine;
     const char *script; /* that the ranks run; NULL: a model of ours */
     bool measured;      /* else model, memory, bytes and times are not known */
+    struct {
+        bool on; /* the script has its own loop; then steps and batch are 0 where not known */
+        uint32_t measured_steps, exchanges;
+        uint64_t trained_parameters;
+        double seal_ms;
+    } own;
     unsigned optimizer_slots;
     bool embedded;
     enum encoding encoding; /* of contributions */
@@ -139,18 +151,22 @@ struct run_plan {
 /* One round waits for this many messages, one after the other: contribute, replicate, acknowledge,
  * prepared, commit, record to the copies, pull. */
 #define PLAN_HOPS 7
-#define PLAN_HOP_MS 0.1 /* a message between two processes that have to be woken */
+#define TLS_BYTES_PER_SECOND 1.5e9 /* AES-GCM at both ends on one core */
+#define PLAN_HOP_MS 0.1            /* a message between two processes that have to be woken */
 
 /* plan.c */
 uint64_t plan_wan_bytes(const struct run_plan *p); /* a round */
 /* steps that a round has on average */
 static inline double plan_round_steps(const struct run_plan *p)
 {
-    return (double)p->steps / (double)MAX(p->rounds, 1u);
+    return p->steps ? (double)p->steps / (double)MAX(p->rounds, 1u) : MAX(p->pace.every, 1u);
 }
 unsigned plan_node_of(const struct plan_site *s, unsigned rank);
 /* lanes that a rank of the site computes one after the other, at most */
 unsigned plan_waves(const struct run_plan *p, const struct plan_site *s);
+/* own.c: the steps, and then the memory and the times of a script with its own loop */
+void plan_own_steps(struct run_plan *p, const struct plan_script *script);
+void plan_own_costs(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop);
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why);
 void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs */

@@ -47,15 +47,19 @@ static void print_lanes(const struct plan_site *s, FILE *out)
     fprintf(out, "%s", s->ranks > 8 ? " | ...)" : s->ranks > 1 ? ")" : "");
 }
 
-static void print_nodes(const struct plan_site *s, bool measured, FILE *out)
+static void print_nodes(const struct run_plan *p, const struct plan_site *s, FILE *out)
 {
     char memory[32], lanes[40];
     for (uint32_t n = 0; n < s->nodes && s->nodes > 1; n++) {
         unsigned from = s->first_rank[n], end = s->first_rank[n + 1], lo = s->rank_lanes[from].lo,
                  hi = s->rank_lanes[end - 1].hi;
-        snprintf(lanes, sizeof lanes, lo < hi ? "lanes %u-%u" : "no lanes", lo, hi - 1);
-        fprintf(out, "    node %-4u ranks %u-%u, %s, %s%s\n", n, from, end - 1, lanes,
-                measured ? bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
+        snprintf(lanes, sizeof lanes,
+                 p->own.on ? ""
+                 : lo < hi ? "lanes %u-%u, "
+                           : "no lanes, ",
+                 lo, hi - 1);
+        fprintf(out, "    node %-4u ranks %u-%u, %s%s%s\n", n, from, end - 1, lanes,
+                p->measured ? bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
                 n == 0 ? "; starts the parameter servers, publishes checkpoints and exports" : "");
     }
 }
@@ -136,7 +140,7 @@ static void print_link(const struct run_plan *p, FILE *out)
     fprintf(out, "%.1f %% of the time (%.0f ms per exchange)\n", 100 * best->share,
             best->exchange_ms);
     char total[32];
-    if (best->every > 1)
+    if (best->every > 1 && p->steps)
         fprintf(out,
                 "    the whole run, with its shorter rounds: %" PRIu64
                 " exchanges take %.0f %% of %s\n",
@@ -151,10 +155,13 @@ static void print_link(const struct run_plan *p, FILE *out)
 static void print_costs(const struct run_plan *p, FILE *out)
 {
     char a[32], b[32];
-    fprintf(out, "  step: %.2f ms predicted, %.0f samples/s, %s in total\n", p->step_ms,
-            ledger_step_max(p->ledger) / p->step_ms * 1e3,
-            duration_text(p->step_ms / 1e3 * (double)p->steps, a));
-    if (pace_is_local(p->pace))
+    fprintf(out, "  step: %.2f ms predicted", p->step_ms);
+    if (p->batch)
+        fprintf(out, ", %.0f samples/s", ledger_step_max(p->ledger) / p->step_ms * 1e3);
+    if (p->steps)
+        fprintf(out, ", %s in total", duration_text(p->step_ms / 1e3 * (double)p->steps, a));
+    fprintf(out, "\n");
+    if (pace_is_local(p->pace) && p->steps)
         fprintf(out, "  rounds: %" PRIu64 ", of %u steps at most\n", p->rounds, p->pace.every);
     fprintf(out, "  between sites: %s per %s; total memory: %s\n", bytes_text(plan_wan_bytes(p), a),
             pace_is_local(p->pace) ? "round" : "step", bytes_text(p->memory_bytes, b));
@@ -162,10 +169,24 @@ static void print_costs(const struct run_plan *p, FILE *out)
         print_link(p, out);
 }
 
+static void print_own_sizes(const struct run_plan *p, FILE *out)
+{
+    fprintf(out, "plan of %s: a script with its own loop", p->name);
+    if (p->steps)
+        fprintf(out, ", about %" PRIu64 " steps", p->steps);
+    if (p->measured && p->batch)
+        fprintf(out, ", %u samples per step", p->batch);
+    if (p->measured)
+        fprintf(out, ", %" PRIu64 " parameters", p->parameters);
+    fprintf(out, "\n");
+}
+
 void run_plan_print(const struct run_plan *p, FILE *out)
 {
     char a[32];
-    if (p->measured)
+    if (p->own.on)
+        print_own_sizes(p, out);
+    else if (p->measured)
         print_sizes(p, out);
     else
         fprintf(out, "plan of %s: a global batch of %u samples in %u lanes\n", p->name, p->batch,
@@ -175,15 +196,18 @@ void run_plan_print(const struct run_plan *p, FILE *out)
     fprintf(out, "  machine: %s, %u cores, %.1f GB, %s kernels\n", p->machine.cpu_name,
             p->machine.cores, (double)p->machine.memory_bytes / 1e9, engine_kernels());
     fprintf(out, "  %-10s %-7s %5s %7s %9s  %s\n", "site", "via", "ranks", "threads", "memory",
-            "lanes");
+            p->own.on ? "shared memory per node" : "lanes");
     for (uint32_t i = 0; i < p->site_count; i++) {
         const struct plan_site *s = &p->site[i];
         fprintf(out, "  %-10s %-7s %5u %7u %9s  ", s->name, s->via, s->ranks, s->threads,
                 p->measured ? bytes_text(s->memory_per_rank_bytes, a) : "unknown");
-        print_lanes(s, out);
+        if (p->own.on)
+            fputs(p->measured ? bytes_text(s->shared_memory_bytes, a) : "unknown", out);
+        else
+            print_lanes(s, out);
         fprintf(out, "\n");
         print_gpus(&s->gpus, out);
-        print_nodes(s, p->measured, out);
+        print_nodes(p, s, out);
     }
     if (p->measured) {
         print_shards(p, out);
@@ -222,6 +246,13 @@ static void json_site(const struct plan_site *s, bool measured, FILE *out)
         fprintf(out, "%s[%u,%u]", r ? "," : "", s->rank_lanes[r].lo, s->rank_lanes[r].hi);
     fprintf(out, "],\"memory_per_rank_bytes\":");
     json_bytes(measured, s->memory_per_rank_bytes, out);
+    if (s->measured_ranks)
+        fprintf(out,
+                ",\"measured_ranks\":%u,\"shared_memory_bytes\":%" PRIu64
+                ",\"rank_memory_bytes\":{\"plain\":%" PRIu64 ",\"seals\":%" PRIu64
+                ",\"boxes\":%" PRIu64 ",\"journal\":%" PRIu64 "}",
+                s->measured_ranks, s->shared_memory_bytes, s->largest.plain_bytes,
+                s->largest.seal_bytes, s->largest.box_bytes, s->largest.journal_bytes);
     if (s->gpus.count) {
         fprintf(out, ",\"gpus\":{\"per_node\":%u,\"needed_bytes\":", s->gpus.count);
         json_bytes(measured, s->gpus.needed_bytes, out);
@@ -299,7 +330,23 @@ static void json_way(const struct plan_way *w, FILE *out)
             w->share, w->span_epochs ? "true" : "false");
 }
 
-static void json_costs(const struct run_plan *p, FILE *out)
+static void json_own_steps(const struct run_plan *p, FILE *out)
+{
+    fprintf(out, ",\"steps\":");
+    json_bytes(p->steps, p->steps, out);
+    fprintf(out, ",\"samples_per_pass\":");
+    json_bytes(p->samples_per_pass, p->samples_per_pass, out);
+    fprintf(out, ",\"batch\":");
+    json_bytes(p->batch, p->batch, out);
+    fprintf(out,
+            ",\"parameters\":%" PRIu64 ",\"memory_bytes\":%" PRIu64
+            ",\"step_seconds_predicted\":%.6f,\"step_parts_ms\":{\"compute\":%.4f,\"seal\":%.4f,"
+            "\"bytes\":%.4f,\"messages\":%.4f}",
+            p->parameters, p->memory_bytes, p->step_ms / 1e3, p->compute_ms, p->own.seal_ms,
+            p->link_ms, p->hops_ms);
+}
+
+static void json_steps(const struct run_plan *p, FILE *out)
 {
     fprintf(out, ",\"phases\":[{\"name\":\"train\",\"first_step\":1,\"last_step\":%" PRIu64 "}",
             p->train_steps);
@@ -323,12 +370,17 @@ static void json_costs(const struct run_plan *p, FILE *out)
             "\"link_bytes_per_second\":%.0f}",
             p->probe.lane_ms, p->probe.lane_samples, p->probe.at_once, p->probe.apply_ms,
             p->probe.link_bytes_per_second);
+}
+
+static void json_costs(const struct run_plan *p, FILE *out)
+{
+    (p->own.on ? json_own_steps : json_steps)(p, out);
     fprintf(out,
             ",\"wan_bytes_per_step\":%.0f,\"wan\":{\"contributed\":%" PRIu64
             ",\"replicated\":%" PRIu64 ",\"pulled\":%" PRIu64 "}",
             (double)plan_wan_bytes(p) / plan_round_steps(p), p->wan.contributed, p->wan.replicated,
             p->wan.pulled);
-    if (pace_is_local(p->pace))
+    if (pace_is_local(p->pace) && p->steps)
         fprintf(out, ",\"rounds\":%" PRIu64, p->rounds);
     if (*p->link.text) {
         fprintf(out, ",\"link\":{\"bytes_per_second\":%.0f,\"delay_ms\":%g,\"synchronous\":",
@@ -338,7 +390,9 @@ static void json_costs(const struct run_plan *p, FILE *out)
         json_way(&p->link.best, out);
         fprintf(out, "}");
     }
-    fprintf(out, ",\"total_seconds_predicted\":%.3f", p->step_ms / 1e3 * (double)p->steps);
+    fprintf(out,
+            p->steps ? ",\"total_seconds_predicted\":%.3f" : ",\"total_seconds_predicted\":null",
+            p->step_ms / 1e3 * (double)p->steps);
 }
 
 int run_plan_print_json(const struct run_plan *p, FILE *out)
@@ -367,8 +421,11 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
         json_costs(p, out);
     else
         json_unknown(out);
-    fprintf(out, ",\"parallel\":{\"data\":%u,\"tensor\":%u,\"pipeline\":1,\"zero\":%u}",
-            data_parallel(p), p->parallel.tensor, p->parallel.shard);
+    if (p->own.on)
+        fprintf(out, ",\"parallel\":\"script\"");
+    else
+        fprintf(out, ",\"parallel\":{\"data\":%u,\"tensor\":%u,\"pipeline\":1,\"zero\":%u}",
+                data_parallel(p), p->parallel.tensor, p->parallel.shard);
     fprintf(out, ",\"reasons\":[");
     for (unsigned i = 0; i < p->reason_count; i++) {
         fprintf(out, "%s", i ? "," : "");

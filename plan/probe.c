@@ -161,7 +161,7 @@ static int pass_through(int from, int to, const uint8_t *sent, uint8_t *got)
     return xxh64_of(sent, CHUNK, 0) == xxh64_of(got, CHUNK, 0) ? 0 : -1;
 }
 
-static int time_link(struct plan_probe *out, struct err *err)
+int plan_probe_link(struct plan_probe *out, struct err *err)
 {
     int fd[2], rc = 0;
     uint8_t *buffer = calloc(2, CHUNK);
@@ -209,7 +209,7 @@ static int measure(struct bench *b, const struct job_spec *spec, const struct la
     free(r);
     TRY(rc);
     time_optimizer(spec, l, memory, out);
-    return time_link(out, err);
+    return plan_probe_link(out, err);
 }
 
 int plan_probe(const struct job_spec *spec, const struct graph *g, const struct layout *l,
@@ -259,5 +259,5 @@ int plan_probe_script(const struct job_spec *spec, const struct plan_script *scr
                                .gpu_bytes = script->gpu_bytes,
                                .engine_bytes = script->memory_bytes};
     TRY(time_part(spec, l, out, err));
-    return time_link(out, err);
+    return plan_probe_link(out, err);
 }

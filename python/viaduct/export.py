@@ -73,7 +73,8 @@ def check_packages(wanted: Optional[str] = None) -> None:
 # ---- tensors of a checkpoint ----
 DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16,
           "I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8,
-          "U8": torch.uint8, "BOOL": torch.bool}
+          "U8": torch.uint8, "BOOL": torch.bool, "C64": torch.complex64,
+          "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2}
 
 
 def load_file(path: str) -> dict[str, torch.Tensor]:
@@ -88,8 +89,9 @@ def load_file(path: str) -> dict[str, torch.Tensor]:
             first, end = entry["data_offsets"]
             dtype = DTYPES[entry["dtype"]]
             count = (end - first) // dtype.itemsize
-            tensors[name] = torch.frombuffer(data, dtype=dtype, count=count,
-                                             offset=8 + length + first).reshape(entry["shape"])
+            flat = (torch.frombuffer(data, dtype=dtype, count=count, offset=8 + length + first)
+                    if count else torch.empty(0, dtype=dtype))
+            tensors[name] = flat.reshape(entry["shape"])
     return tensors
 
 
@@ -107,6 +109,12 @@ def load_checkpoint(model: torch.nn.Module, path: str, ignored: Iterable[str] = 
 
 
 # ---- batches ----
+def is_indexed(data: Any) -> bool:
+    """Whether it is a data set whose samples can be drawn by number."""
+    return (hasattr(data, "__getitem__") and hasattr(data, "__len__")
+            and not isinstance(data, torch.utils.data.IterableDataset))
+
+
 class Data:
     """Batches of a data set, again and again.
 
@@ -194,9 +202,10 @@ class Outputs(torch.nn.Module):
     Of a Hugging Face output the tensors by their names, without caches; of tuples their tensors.
     """
 
-    def __init__(self, model: torch.nn.Module, inputs: Inputs):
+    def __init__(self, model: torch.nn.Module, inputs: Inputs,
+                 constants: Optional[Mapping[str, Any]] = None):
         super().__init__()
-        self.model = model
+        self.model, self.constants = model, dict(constants or {})
         self.keywords = list(inputs) if isinstance(inputs, Mapping) else None
         self.input_names = self.keywords or self._positional(len(inputs))
         self.output_names: list[str] = []
@@ -207,8 +216,8 @@ class Outputs(torch.nn.Module):
         return names + [f"input_{i}" for i in range(len(names), count)]
 
     def forward(self, *tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        out = (self.model(**dict(zip(self.keywords, tensors))) if self.keywords
-               else self.model(*tensors))
+        out = (self.model(**dict(zip(self.keywords, tensors)), **self.constants) if self.keywords
+               else self.model(*tensors, **self.constants))
         if isinstance(out, torch.Tensor):
             out = {"output": out}
         elif not isinstance(out, Mapping):
@@ -501,6 +510,24 @@ def quantize(source: str, out: str, samples: list[tuple[torch.Tensor, ...]],
 
 
 # ---- the script's last run ----
+def read_request() -> dict[str, Any]:
+    """What the stage wants."""
+    path = os.environ.get("VIADUCT_EXPORT_REQUEST", "")
+    if not path:
+        raise ExportError("VIADUCT_PHASE is export, and VIADUCT_EXPORT_REQUEST is not set: "
+                          "`viaduct export RUN` starts a script for the export")
+    with open(path, encoding="utf-8") as f:
+        return json.load(f)
+
+
+def write_answer(request: dict[str, Any], answer: dict[str, Any]) -> None:
+    """For the stage."""
+    if "error" in answer:        # the run reports only the last line of the stage's output
+        answer = {"error": " ".join(answer["error"].split())}
+    with open(request["answer"], "w", encoding="utf-8") as f:
+        json.dump(answer, f)
+
+
 class NoBatches:
     """The loader of a run that is over. len(): steps of a pass, for schedules."""
 
@@ -582,7 +609,7 @@ class Export:
         tokenizer: of a Hugging Face model; saved beside it.
         """
         try:
-            answer = _Work(self, eval, metric, inputs, module, tokenizer).run_all()
+            answer = Work(self, eval, metric, inputs, module, tokenizer).run_all()
         except ExportError as e:
             answer = {"error": str(e)}
         except Exception as e:       # a bug of ours or in the script's functions: the log has it
@@ -593,10 +620,7 @@ class Export:
 
     # -- for the stage --
     def _answer(self, answer: dict[str, Any]) -> None:
-        if "error" in answer:        # the run reports only the last line of the stage's output
-            answer = {"error": " ".join(answer["error"].split())}
-        with open(self.request["answer"], "w", encoding="utf-8") as f:
-            json.dump(answer, f)
+        write_answer(self.request, answer)
 
     def _died(self, kind: type, value: BaseException, trace: Any) -> None:
         traceback.print_exception(kind, value, trace)
@@ -605,10 +629,10 @@ class Export:
                       "run.leave() must not need the loop's variables"})
 
 
-class _Work:
+class Work:
     """One export: its steps, and what they hand to each other."""
 
-    def __init__(self, run: Export, eval_data: Any, metric: Optional[Callable],
+    def __init__(self, run: Any, eval_data: Any, metric: Optional[Callable],
                  inputs: Optional[Callable], module: Optional[torch.nn.Module], tokenizer: Any):
         self.run, self.request = run, run.request
         self.metric, self.tokenizer = metric, tokenizer
@@ -618,6 +642,7 @@ class _Work:
         self.eval = None if eval_data is None else Data(eval_data, run.batch_size, run.collate)
         self.inputs = inputs or (lambda batch: default_inputs(self.model, batch))
         self.shifted = type(self.model).__name__.endswith(("LMHeadModel", "ForCausalLM"))
+        self.constants: Mapping[str, Any] = {}      # further arguments of the model
         self.answer: dict[str, Any] = {}
 
     # -- the model --
@@ -653,11 +678,14 @@ class _Work:
     def measure(self, model: Callable, data: Iterable[Batch]) -> Scores:
         return evaluate(model, data, self.inputs, self.metric, self.shifted)
 
-    def wrap(self, batch: Batch) -> tuple[torch.Tensor, ...]:
+    def example(self) -> Inputs:
+        """What the model is called with for one batch of the training data."""
+        return self.inputs(to_cpu(next(iter(self.training_data(self.request["seed"])))))
+
+    def wrap(self, given: Inputs) -> tuple[torch.Tensor, ...]:
         """Finds out how the model is called and what it returns; gives an example of its inputs."""
-        given = self.inputs(to_cpu(batch))
         example = values_of(given)
-        self.outputs = Outputs(self.model, given)
+        self.outputs = Outputs(self.model, given, self.constants)
         try:
             self.call(*example)
         except Exception as e:       # whatever a model raises for inputs that are not its own
@@ -673,7 +701,7 @@ class _Work:
         wants, answer = self.request, {"float": {}, "eval": None, "trained": None, "gate": None}
         self.trained.cpu()
         self.model.cpu().eval()
-        example = self.wrap(next(iter(self.training_data(wants["seed"]))))
+        example = self.wrap(self.example())
         if wants["trained"] and self.eval:
             self.load(wants["trained"])
             answer["trained"] = self.measure(self.call, self.eval).summary()
@@ -742,12 +770,7 @@ class _Work:
 def join(model: torch.nn.Module, optimizer: Any = None, samples: int = 0,
          ignore_frozen_params: bool = False, **_: Any) -> Export:
     """`viaduct.join` of the export phase."""
-    path = os.environ.get("VIADUCT_EXPORT_REQUEST", "")
-    if not path:
-        raise ExportError("VIADUCT_PHASE is export, and VIADUCT_EXPORT_REQUEST is not set: "
-                          "`viaduct export RUN` starts a script for the export")
-    with open(path, encoding="utf-8") as f:
-        request = json.load(f)
+    request = read_request()
     ignored: frozenset[str] = frozenset()
     if ignore_frozen_params:
         groups = unwrap_optimizer(optimizer).param_groups

@@ -3,16 +3,13 @@ import ctypes
 import json
 import shutil
 import subprocess
-import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
 import safetensors
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
-from viaduct.errors import ViaductError  # noqa: E402
-from viaduct.loop import hdf5  # noqa: E402
+from viaduct.errors import ViaductError
+from viaduct.loop import hdf5
 
 SCRIPT = {"label": {"step": 7, "note": "\u00e9\n\""}, "summary": {"steps": 7}}
 

@@ -66,6 +66,11 @@ class Feeds:
         with contextlib.suppress(TypeError):        # a stream has no length
             self.steps.expect(-(-(self.steps.position.count or 0) * len(source) // self._batches))
 
+    def delivered(self, batch: Any) -> None:
+        """The script is about to get it."""
+        if self.steps.weights.twins:
+            self.steps.weights.twins.saw(batch)
+
     def ended(self, source: object) -> None:
         """A source has no more batches in this pass."""
         if source is self._lead and self.steps.position.kind == EPOCHS:
@@ -88,8 +93,7 @@ class Feeds:
                     batch = next(iterator)
                 except StopIteration:
                     break
-                if steps.weights.twins:
-                    steps.weights.twins.saw(batch)
+                self.delivered(batch)
                 yield batch
         finally:
             steps.open_batches.discard(name)
@@ -152,5 +156,6 @@ class RunLoader(Loader):
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
             self._feeds.steps.tally.add_samples(self.samples - self._run_host.samples)
+            self._feeds.delivered(batch)
             yield batch
         self._feeds.ended(self)

@@ -250,8 +250,19 @@ class Run:
                     warnings.warn(f"run.log: {why}", stacklevel=2)
 
     # ---- the end ----
-    def export(self, **_options: Any) -> None:
-        """Does nothing here: after the run the script is started once more to write the files."""
+    def export(self, *, eval: Any = None, metric: Any = None, inputs: Any = None,
+               module: Optional[torch.nn.Module] = None, tokenizer: Any = None) -> None:
+        """Options for the export, which starts the script once more. Call it before the loop.
+
+        eval       a data set, or batches: measures the model, and decides the gate of int8
+        metric     (output, batch) -> a score for each sample, higher is better
+        inputs     batch -> the tuple or dict that the model is called with
+        module     goes into the ONNX file instead of the model
+        tokenizer  is saved beside a model of transformers
+        """
+        if self._steps.begun:
+            raise RuntimeError("run.export(...) was called after the first step, but the export "
+                               "runs the script only that far. Move it before the loop.")
 
     def leave(self) -> None:
         """Ends the run as completed, and saves the model as it is now. Call it after the loop."""
