@@ -1,0 +1,136 @@
+"""What the coordinator of an own-loop run decides and tells, with a script that needs no PyTorch."""
+import json
+import os
+import signal
+import subprocess
+
+import harness
+import own_runs
+import pytest
+
+SCRIPT = own_runs.HERE / "counting_script.py"
+
+
+@pytest.fixture(autouse=True)
+def without_pytorch(monkeypatch):
+    """Each agent's spare process would import it."""
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+
+
+def lines(workspace):
+    return harness.json_lines(workspace / "run/metrics.jsonl")
+
+
+def kinds(report):
+    return [notice["kind"] for notice in report["notices"]]
+
+
+def status(workspace):
+    result = harness.viaduct("status", workspace / "run", "--json")
+    return json.loads(result.stdout) if result.returncode == 0 else {}
+
+
+def hold_at(workspace, step, *words):
+    """Starts 12 steps, and returns when `step` is committed and the scripts wait."""
+    spec = own_runs.write_spec(workspace, SCRIPT, 12, f"hold={step + 1}", *words)
+    process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
+    assert harness.wait_for(lambda: harness.step_of(workspace / "run") == step), \
+        harness.logs(workspace / "run")
+    return spec, process
+
+
+def go_on(workspace, process):
+    (workspace / "go").touch()
+    _, terminal = process.communicate(timeout=own_runs.TIMEOUT_S)
+    assert process.returncode == 0, terminal + harness.logs(workspace / "run")
+    return harness.report(workspace / "run"), terminal
+
+
+def kill(workspace, role):
+    for pid, _ in harness.processes(workspace / "run", role):
+        os.kill(pid, signal.SIGKILL)
+
+
+def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(workspace):
+    _, process = hold_at(workspace, 6)
+    assert harness.wait_for(lambda: harness.report(workspace / "run")["planned_steps"] == 12)
+    kill(workspace, "coordinator")
+    assert harness.wait_for(lambda: harness.events(workspace / "run", "restarted"))
+    now = status(workspace)
+    assert (now["step"], now["steps"], now["loss"]) == (6, 12, pytest.approx(1 / 6))
+    assert (now["checkpoint"]["step"], now["checkpoint"]["verified_sites"]) == (4, ["a", "b"])
+    report, terminal = go_on(workspace, process)
+    assert [(line["step"], line["epoch"], line["samples"]) for line in lines(workspace)] == [
+        (step, 1 + (step > 10), 6) for step in range(1, 13)]
+    assert [line["values"] for line in lines(workspace)[:2]] == [{"square": 1}, {"square": 4}]
+    assert lines(workspace)[-1]["values"] == {"square": 144, "final": 7}
+    assert {key: report[key] for key in ("steps", "epochs", "samples", "batch", "ledger")} == {
+        "steps": 12, "epochs": 1.2, "samples": 1012, "batch": 3,
+        "ledger": {"passes": 2, "missing": 0, "duplicated": 1}}
+    assert report["final"]["train_loss"] == pytest.approx((1 / 11 + 1 / 12) / 2)
+    assert report["checkpoint"] == {"path": "ckpt/a/step-00000012", "step": 12, "replicas": 2,
+                                    "verified_sites": ["a", "b"]}
+    assert report["world"]["lanes"] is None
+    assert len(report["weights_sha256"]) == 64
+    assert kinds(report) == ["greeting"]
+    assert terminal.count("from the script") == 1
+    assert "\x1b" not in terminal
+
+
+def test_steps_that_the_sites_repeat_are_cut_and_counted_as_lost(workspace):
+    _, process = hold_at(workspace, 7)
+    kill(workspace, "ps")   # with the sums goes all that this script has beside its checkpoints
+    assert harness.wait_for(lambda: harness.events(workspace / "run", "went back"))
+    report, _ = go_on(workspace, process)
+    assert [line["step"] for line in lines(workspace)] == list(range(1, 13))
+    assert sum(restart["lost_steps"] for restart in report["restarts"]) == 3
+
+
+def test_a_stop_saves_the_committed_step_and_a_completed_run_can_get_longer(workspace):
+    spec, process = hold_at(workspace, 6, "quiet")
+    assert "step 6 " in harness.viaduct("status", workspace / "run").stdout
+    assert harness.viaduct("stop", workspace / "run").returncode == 0
+    report, _ = go_on(workspace, process)
+    assert (report["status"], report["steps"], report["checkpoint"]["step"]) == ("stopped", 6, 6)
+    assert [report[key] for key in ("planned_steps", "samples", "ledger", "batch")] == [None] * 4
+    assert own_runs.completed(spec, "--resume", GO=str(workspace / "go"))["steps"] == 12
+    report = own_runs.completed(spec, "--resume", "worker.args=[14, quiet]",
+                                "sites=[{name: c, via: local, ranks: 1}]")
+    assert [(line["step"], line["loss"]) for line in lines(workspace)] == [
+        (step, None) for step in range(1, 15)]
+    assert report["checkpoint"]["path"] == "ckpt/c/step-00000014"
+    assert sorted(kinds(report)) == ["greeting", "samples_not_counted"]
+
+
+def test_a_failing_script_saves_first(workspace):
+    spec = own_runs.write_spec(workspace, SCRIPT, 12, "fail")
+    assert "the script gave up" in own_runs.failed(spec)
+    checkpoint = harness.report(workspace / "run")["checkpoint"]
+    assert (checkpoint["step"], checkpoint["verified_sites"]) == (5, ["a", "b"])
+
+
+def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspace):
+    port, = harness.free_ports(1)
+    spec = own_runs.write_spec(
+        workspace, SCRIPT, 12, "hold=7", sync={"between": {"wait": "forever"}},
+        coordinator={"listen": f"127.0.0.1:{port}", "address": f"127.0.0.1:{port}"},
+        sites=[{"name": "a", "via": "local", "ranks": 1}, {"name": "b", "via": "join", "ranks": 1}])
+    process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
+    assert harness.wait_for(lambda: "running  step 0  waiting for b" in
+                            harness.viaduct("status", workspace / "run").stdout, every=0.2)
+    with (workspace / "visitor.txt").open("w") as terminal:
+        visitor = subprocess.Popen(
+            [harness.PROGRAM, "join", f"127.0.0.1:{port}", "--site", "b", "--dir", workspace / "b",
+             "--token", workspace / "run/state/tokens/b.token"], stderr=terminal,
+            env=harness.environment(GO=str(workspace / "go")))
+    assert harness.wait_for(lambda: harness.step_of(workspace / "run") == 6), \
+        harness.logs(workspace / "run")
+    assert harness.wait_for(lambda: "from the script" in (workspace / "visitor.txt").read_text())
+    visitor.send_signal(signal.SIGINT)
+    assert harness.wait_for(lambda: harness.events(workspace / "run", "lane lost"))
+    report, terminal = go_on(workspace, process)
+    visitor.wait(timeout=own_runs.TIMEOUT_S)
+    assert [line["samples"] for line in lines(workspace)] == [6] * 6 + [3] * 6
+    assert {"lane_lost", "few_copies"} <= set(kinds(report))
+    assert "smaller global batch" in terminal
+    assert "(1 of 2 copies)" in terminal
