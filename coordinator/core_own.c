@@ -30,7 +30,6 @@ void own_replay(struct core *c, const struct own_entry *e)
         own->keeps = true;
         own->keep = *e;
         own->asked = e->sites;
-        own->closed_ms = c->now_ms;
         c->failure = e->code;
         break;
     }
@@ -147,7 +146,6 @@ void own_committed(struct core *c, const struct record *r)
         return;
     own->last = true;
     own->last_meets = r->totals.own.flags & OWN_MEETS;
-    own->closed_ms = c->now_ms;
     for (uint16_t i = 0; i < r->cover_count; i++)
         own->asked |= (uint8_t)lane_mask(r->cover[i].lanes);
 }

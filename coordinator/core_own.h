@@ -38,7 +38,6 @@ struct own {
     uint8_t asked;                  /* sites whose SAVED is awaited */
     uint8_t answered, final, saved; /* at all; with a final one; with a final one that is there */
     uint64_t final_step[SITES_LIMIT];
-    uint64_t closed_ms; /* since when no round is open, or this coordinator knows it */
     uint8_t export_site;
     char refusal[TEXT_LIMIT]; /* the newest of a permanent site */
 };
@@ -68,6 +67,8 @@ void own_first_view(struct core *c);
 /* A visiting site's processes are gone. True: it has a lane, and keeps it for the wait. */
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site);
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why);
+/* All permanent sites with servers are away: a further rollback would find nobody either. */
+bool own_awaits_servers(const struct core *c);
 void own_wait(struct core *c, struct core_out *out); /* every tick */
 
 /* core_own_end.c */

@@ -87,17 +87,25 @@ void own_copy(struct core *c, const struct own_entry *e)
         own->answered |= e->sites;
 }
 
+/* The last checkpoint replaces an earlier one of its step, whose weights may be others. */
+static uint8_t sites_with(const struct core *c, const struct own_copies *k)
+{
+    uint8_t last = permanent(c, c->own.saved);
+    return last && c->own.final_step[__builtin_ctz(last)] == k->step ? c->own.saved : k->saved;
+}
+
 struct own_checkpoint core_own_checkpoint(const struct core *c)
 {
     int at = newest_durable(&c->own);
-    return at < 0 ? (struct own_checkpoint){0}
-                  : (struct own_checkpoint){true, c->own.copies[at].step, c->own.copies[at].saved};
+    if (at < 0)
+        return (struct own_checkpoint){0};
+    return (struct own_checkpoint){true, c->own.copies[at].step, sites_with(c, &c->own.copies[at])};
 }
 
 static void tell_durable(struct core_out *out, const struct core *c, const struct own_copies *k)
 {
     core_act(out, CORE_DURABLE)->u.checkpoint = (struct checkpoint_entry){
-        .generation = c->view.generation, .step = k->step, .site_mask = k->saved};
+        .generation = c->view.generation, .step = k->step, .site_mask = sites_with(c, k)};
 }
 
 static void make_durable(struct core *c, struct core_out *out, struct own_copies *k)
@@ -237,7 +245,6 @@ bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code,
 /* ---- who is waited for ---- */
 void own_restarted(struct core *c)
 {
-    c->own.closed_ms = c->now_ms;
     c->own.starting = 0;
     for (unsigned i = 0; i < c->own.copies_count; i++)
         c->own.copies[i].since_ms = c->now_ms;
@@ -271,7 +278,7 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
     const struct core_config *config = &c->config;
     bool fails = own->keeps && own->keep.why == STOP_FAILED, hurries = own->keeps || c->stopping;
     bool restarts = c->agent[site].joined && !fails;
-    if (own_is_there(c, site) && (own->keeps || !view_copies_lost(c))) {
+    if (gang_whole(c, site) && (own->keeps || !view_copies_lost(c))) {
         if (fails)
             return FAILURE_LEASES * config->lease_ms;
         if (!own->keeps && own->last_meets && is_safe(c)) /* it may never have got the state */
@@ -289,17 +296,27 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
 
 static bool waits(const struct core *c)
 {
-    uint64_t quiet_ms = c->now_ms - MAX(c->own.closed_ms, c->silence.moved_ms);
-    for (unsigned i = 0; i < c->next.site_count; i++)
+    for (unsigned i = 0; i < c->next.site_count; i++) {
+        uint64_t quiet_ms = c->now_ms - MAX(c->gang[i].since_ms, c->silence.moved_ms);
         if (own_awaits(c, i) && quiet_ms < patience_ms(c, i))
             return true;
+    }
     return false;
 }
 
 /* ---- the end ---- */
 uint64_t own_export_step(const struct core *c)
 {
-    return c->own.final_step[c->own.export_site];
+    return c->own.final_step[__builtin_ctz(permanent(c, c->own.saved))];
+}
+
+/* All permanent sites see the run directory, so another can stand in for one that is silent. */
+static uint8_t exporting_site(const struct core *c)
+{
+    for (uint8_t i = 0; i < c->next.site_count; i++)
+        if (!visiting(c, i) && c->now_ms - c->agent[i].heard_ms <= c->config.lease_ms)
+            return i;
+    return c->own.export_site;
 }
 
 static void end_kept(struct core *c, struct core_out *out)
@@ -331,7 +348,7 @@ static void end_finished(struct core *c, struct core_out *out)
     } else if (!exports) {
         end_run(c, out, STOP_FINISHED, "finished");
     } else if (!c->export_running) {
-        own->export_site = (uint8_t)__builtin_ctz(permanent(c, own->saved));
+        own->export_site = exporting_site(c);
         end_export(c, out);
     }
 }

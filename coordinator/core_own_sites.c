@@ -51,6 +51,20 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
                    "%s; the other sites go on without it, with a smaller global batch", why);
 }
 
+bool own_awaits_servers(const struct core *c)
+{
+    bool awaits = false;
+    for (unsigned s = 0; c->plan.own && RULE_OWNWAIT && s < c->next.slot_count; s++) {
+        const struct agent_state *agent = &c->agent[c->next.slot[s].site];
+        if (visiting(c, c->next.slot[s].site))
+            continue;
+        if (agent->joined)
+            return false;
+        awaits = awaits || c->now_ms - agent->heard_ms <= c->config.wait_ms;
+    }
+    return awaits;
+}
+
 /* A script that starts at all sites at once is not away where it takes longer. */
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {

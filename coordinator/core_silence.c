@@ -253,7 +253,7 @@ static bool too_long(const struct core *c, uint64_t waited)
 }
 
 /* An own loop may evaluate or receive a checkpoint for hours, and own_wait judges those that are
- * away. True: the round waits for a script. */
+ * away. True: the round waits for a script, or did so a moment ago. */
 static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t waited)
 {
     bool any = false;
@@ -264,7 +264,7 @@ static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t wai
     }
     if (any)
         c->silence.idle_ms = c->now_ms;
-    return any;
+    return c->now_ms - c->silence.idle_ms < name_ms(c);
 }
 
 static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)

@@ -452,6 +452,8 @@ static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
     struct slot_state *s = &c->slot[slot];
     if (s->joined && c->now_ms - s->heard_ms > c->config.lease_ms)
         slot_died(c, out, slot, true, "no heartbeat in time");
+    else if (!s->joined && own_awaits_servers(c))
+        s->deadline_ms = c->now_ms + c->config.relaunch_ms;
     else if (!s->joined && c->now_ms > s->deadline_ms && (s->offered || has_role(c, slot)))
         slot_died(c, out, slot, false, "did not join in time");
 }

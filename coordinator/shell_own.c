@@ -31,7 +31,7 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     report_notice(s->events, who, &notice);
     log_info(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
     tell_visitors(s, m);
-    shell_report_soon(s);
+    shell_report(s, "running"); /* the next coordinator knows it from there */
 }
 
 void shell_own_event(struct shell *s, const struct core_action *a)

@@ -13,6 +13,8 @@ host_own="WORKING SITELANE SUMWHOLE"
 core="GENREC DIFFER AHEAD FINITE NEWVIEW SETTINGS"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
+core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
+core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
 declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627)
@@ -31,7 +33,7 @@ for rule in $sim; do
     if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
     report "without $rule" "$noticed"
 done
-for program in shard shard_copies host host_own core core_deaths core_rules rank; do
+for program in shard shard_copies host host_own core core_deaths core_rules core_own core_own_end rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -48,7 +50,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $shard $shard_copies $host $host_own $core $core_deaths $core_rules $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $shard $shard_copies $host $host_own $core $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

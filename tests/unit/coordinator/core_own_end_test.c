@@ -1,0 +1,258 @@
+/* Own-loop runs: copies of checkpoints, and every way to end. */
+#include <stdio.h>
+
+#include "tests/unit/coordinator/own_world.h"
+
+static void stops(void)
+{
+    core_on_stop(core, now, out);
+    took();
+}
+
+static void script_fails(uint8_t site, int code)
+{
+    core_on_failed(core, now,
+                   &(struct msg_failed){.who = rank_of(site), .code = code, .text = "bad batch"},
+                   out);
+    took();
+}
+
+static void exported(uint8_t site)
+{
+    core_on_exited(core, now, &(struct msg_exited){.who = {ROLE_EXPORT, site, 0, 1}}, out);
+    took();
+}
+
+/* ---- copies ---- */
+static void test_a_checkpoint_with_few_copies_is_named_and_a_late_copy_counts(void **state)
+{
+    (void)state;
+    trains(4);
+    saves(0, 4, false, true);
+    assert_false(core_own_checkpoint(core).have);
+    pass(config.relaunch_ms + LEASE_MS);
+    assert_true(core_own_checkpoint(core).sites == 1 && strstr(events, "[few copies]"));
+    saves(1, 4, false, true);
+    assert_int_equal(find(CORE_DURABLE)->u.checkpoint.site_mask, 3);
+    saves(1, 4, false, true); /* over a new link */
+    assert_int_equal(out->count, 0);
+    restart(false);
+    assert_true(core_own_checkpoint(core).step == 4 && core_own_checkpoint(core).sites == 3);
+}
+
+static void test_copies_of_a_visitor_alone_are_not_durable(void **state)
+{
+    (void)state;
+    b_visits();
+    config.checkpoint_replicas = 1;
+    trains(40);
+    saves(0, 1, false, true);
+    for (uint64_t step = 2; step <= 40; step++)
+        saves(1, step, false, true);
+    assert_int_equal(core_own_checkpoint(core).step, 1);
+}
+
+static void test_a_checkpoint_that_no_permanent_site_can_write_ends_the_job(void **state)
+{
+    (void)state;
+    trains(5);
+    saves(0, 4, false, false);
+    assert_null(find(CORE_SEND_KEEP));
+    saves(1, 4, false, false);
+    assert_non_null(find(CORE_SEND_KEEP));
+    saves(0, 5, false, false);
+    saves(1, 5, false, false);
+    assert_ended(STOP_FAILED, "no site could save the checkpoint of step 4: disk full");
+}
+
+/* ---- the script ends ---- */
+static void test_the_end_needs_each_sites_answer_and_then_the_export(void **state)
+{
+    (void)state;
+    trains(4);
+    assert_true(exchange(5, OWN_LAST));
+    assert_true(find(CORE_COMMITTED)->u.record.flags & RECORD_LAST);
+    assert_false(exchange(6, 0));
+    saves(1, 5, true, true);
+    assert_int_equal(out->action[0].kind, CORE_APPEND_SYNC);
+    assert_true(find(CORE_SEND_SAVED)->u.saved.site == 1 && !find(CORE_SEND_LAUNCH));
+    rank_dies(1); /* after its loop */
+    rank_dies(0);
+    assert_true(rank_of(1).instance == 1 && rank_of(0).instance == 2);
+    restart(false);
+    join(core, now, ROLE_AGENT, 0, 0, 0);
+    rank_joins(1);
+    assert_true(find(CORE_SEND_SAVED) && find(CORE_SEND_SAVED)->to.site == 1);
+    rank_joins(0);
+    saves(0, 5, true, true);
+    const struct core_action *launch = find(CORE_SEND_LAUNCH);
+    assert_true(launch->to.site == 0 && launch->u.launch.step == 5);
+    assert_int_equal(launch->u.launch.generation, 1);
+    exported(0);
+    assert_ended(STOP_FINISHED, "finished");
+}
+
+static void test_the_end_goes_on_without_a_site_that_stays_away(void **state)
+{
+    (void)state;
+    config.wait_ms = WAIT_FOREVER_MS;
+    trains(5);
+    saves(0, 5, false, true);
+    saves(1, 5, false, true);
+    exchange(5, OWN_LAST);
+    silent = 1;
+    saves(1, 5, true, true);
+    pass(GANG_MS + 3 * LEASE_MS);
+    exported(1);
+    assert_ended(STOP_FINISHED, "finished");
+    assert_int_equal(core_own_checkpoint(core).sites, 2); /* site a has the state before it */
+}
+
+static void test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail(void **state)
+{
+    (void)state;
+    trains(4);
+    exchange(5, OWN_LAST);
+    pass(HOUR_MS);
+    rank_dies(1);
+    saves(0, 5, true, false);
+    assert_int_equal(core_phase(core), CORE_FINISHING);
+    rank_joins(1);
+    saves(1, 5, true, false);
+    assert_ended(STOP_FAILED, "no permanent site saved the last step, 5: disk full");
+}
+
+static void test_lost_sums_take_the_end_back_until_it_is_saved(void **state)
+{
+    (void)state;
+    trains(4);
+    exchange(5, OWN_LAST);
+    servers_die();
+    assert_true(core_view(core)->generation == 2 && core_phase(core) == CORE_RUNNING);
+    site_joins(0);
+    site_joins(1);
+    assert_true(exchange(5, OWN_LAST));
+    saves(0, 5, true, true);
+    servers_die();
+    pass(2 * LEASE_MS); /* site b cannot get the last sum any more */
+    exported(0);
+    assert_int_equal(core_view(core)->generation, 2);
+    assert_ended(STOP_FINISHED, "finished");
+}
+
+/* ---- stops and failures ---- */
+static void test_a_stop_ends_the_commits_and_waits_for_the_seals(void **state)
+{
+    (void)state;
+    trains(4);
+    stops();
+    assert_non_null(find(CORE_SEND_KEEP));
+    assert_int_equal(out->action[0].kind, CORE_APPEND_SYNC);
+    assert_true(find(CORE_SEND_KEEP)->u.keep.step == 4 &&
+                find(CORE_SEND_KEEP)->u.keep.version == 1);
+    assert_false(exchange(5, 0));
+    servers_die();
+    restart(false);
+    rank_joins(0);
+    assert_non_null(find(CORE_SEND_KEEP));
+    assert_true(core_view(core)->generation == 1 && core_phase(core) == CORE_STOPPING);
+    rank_joins(1);
+    saves(0, 3, false, true); /* begun earlier */
+    saves(1, 4, false, true);
+    assert_int_equal(core_phase(core), CORE_STOPPING);
+    saves(0, 4, false, true);
+    assert_ended(STOP_REQUESTED, "stopped on request");
+    assert_int_equal(core_own_checkpoint(core).sites, 3);
+}
+
+static void test_a_stop_with_nothing_to_save_ends_at_once(void **state)
+{
+    (void)state;
+    trains(0);
+    stops();
+    assert_ended(STOP_REQUESTED, "stopped on request");
+    config.checkpoint.have = true;
+    config.checkpoint.step = 8;
+    restart(true);
+    stops();
+    assert_ended(STOP_REQUESTED, "stopped on request");
+}
+
+static void test_a_stop_does_not_wait_for_a_site_that_is_away(void **state)
+{
+    (void)state;
+    config.wait_ms = WAIT_FOREVER_MS;
+    trains(4);
+    silent = 2;
+    pass(3 * LEASE_MS);
+    stops();
+    saves(0, 4, false, true);
+    pass(2 * LEASE_MS);
+    assert_ended(STOP_REQUESTED, "stopped on request");
+    assert_true(core_own_checkpoint(core).sites == 1 && strstr(events, "[few copies]"));
+}
+
+static void test_a_failure_saves_first_also_through_a_killed_coordinator(void **state)
+{
+    (void)state;
+    trains(4);
+    script_fails(0, ERR_JOB);
+    assert_non_null(find(CORE_SEND_KEEP));
+    restart(false);
+    site_joins(0);
+    site_joins(1);
+    saves(0, 4, false, true);
+    saves(1, 4, false, true);
+    assert_ended(STOP_FAILED, "bad batch");
+    assert_true(core_failure(core) == ERR_JOB && core_own_checkpoint(core).step == 4);
+}
+
+static void test_a_failure_waits_only_so_long(void **state)
+{
+    (void)state;
+    trains(4);
+    script_fails(0, ERR_JOB);
+    pass(31 * LEASE_MS);
+    assert_ended(STOP_FAILED, "bad batch");
+    assert_non_null(strstr(events, "[not saved]"));
+}
+
+static void test_a_divergence_is_not_saved(void **state)
+{
+    (void)state;
+    trains(4);
+    script_fails(0, ERR_DIVERGED);
+    assert_ended(STOP_FAILED, "bad batch");
+}
+
+static void test_a_visitor_that_fails_is_away_and_ends_nothing(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(4);
+    script_fails(1, ERR_JOB);
+    assert_true(has_lane(1) && !find(CORE_SEND_KEEP) && find(CORE_SEND_STOP)->to.site == 1);
+    pass(WAIT_MS + LEASE_MS);
+    assert_true(!core_view(core)->gang[1].wanted && exchange(5, 0));
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_checkpoint_with_few_copies_is_named_and_a_late_copy_counts),
+        OWN_TEST(test_copies_of_a_visitor_alone_are_not_durable),
+        OWN_TEST(test_a_checkpoint_that_no_permanent_site_can_write_ends_the_job),
+        OWN_TEST(test_the_end_needs_each_sites_answer_and_then_the_export),
+        OWN_TEST(test_the_end_goes_on_without_a_site_that_stays_away),
+        OWN_TEST(test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail),
+        OWN_TEST(test_lost_sums_take_the_end_back_until_it_is_saved),
+        OWN_TEST(test_a_stop_ends_the_commits_and_waits_for_the_seals),
+        OWN_TEST(test_a_stop_with_nothing_to_save_ends_at_once),
+        OWN_TEST(test_a_stop_does_not_wait_for_a_site_that_is_away),
+        OWN_TEST(test_a_failure_saves_first_also_through_a_killed_coordinator),
+        OWN_TEST(test_a_failure_waits_only_so_long),
+        OWN_TEST(test_a_divergence_is_not_saved),
+        OWN_TEST(test_a_visitor_that_fails_is_away_and_ends_nothing),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
