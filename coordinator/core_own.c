@@ -21,7 +21,7 @@ void own_replay(struct core *c, const struct own_entry *e)
     struct own *own = &c->own;
     switch (e->what) {
     case OWN_BEGAN:
-        *own = (struct own){.step = e->step, .reached = e->step};
+        *own = (struct own){.step = e->step, .reached = e->step, .with_state = e->sites};
         c->failure = 0;
         own_copy(c, e);
         break;
@@ -142,6 +142,8 @@ void own_committed(struct core *c, const struct record *r)
         own->step = step;
         own->trained = true;
     }
+    if (r->totals.with_state)
+        own->with_state = r->totals.with_state;
     if (!(r->flags & RECORD_LAST))
         return;
     own->last = true;

@@ -26,6 +26,7 @@ struct own {
     uint64_t away_ms[SITES_LIMIT]; /* for which the others have waited */
     uint64_t counted_ms;           /* when away_ms last rose */
     uint8_t starting;              /* their gangs have not been whole in this generation */
+    uint8_t with_state;            /* they have the committed steps; 0: not known */
     uint8_t named;                 /* an event has said that they are away */
 
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */

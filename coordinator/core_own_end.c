@@ -210,11 +210,13 @@ void own_rank_joined(struct core *c, struct core_out *out, struct process_id who
         send_keep(c, out, who);
 }
 
-/* Sites that have the committed step on disk. */
+/* Sites that have the committed step on disk, or the seal after it. */
 static uint8_t have_step(const struct core *c)
 {
-    int at = index_of(&c->own, c->own.step);
-    return c->own.saved | (at < 0 ? 0 : c->own.copies[at].saved);
+    uint8_t sites = c->own.saved;
+    for (unsigned i = 0; i < c->own.copies_count; i++)
+        sites |= c->own.copies[i].step >= c->own.step ? c->own.copies[i].saved : 0;
+    return sites;
 }
 
 bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code, const char *text)
@@ -267,7 +269,8 @@ bool own_awaits(const struct core *c, unsigned site)
     uint8_t done = own->answered | (own->keeps ? have_step(c) : 0);
     /* after the death that ended the job, it has one more start to save */
     return (own->asked & ~done) >> site & 1 && c->next.gang[site].wanted &&
-           !c->agent[site].sent_away && c->gang[site].relaunches <= RELAUNCH_LIMIT + 1;
+           !c->agent[site].sent_away && (own->keeps || !c->aside[site].on) &&
+           c->gang[site].relaunches <= RELAUNCH_LIMIT + 1;
 }
 
 /* A further copy is worth less waiting than the first, and a stop or a failure less than the end of

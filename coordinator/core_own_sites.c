@@ -15,11 +15,28 @@ bool own_is_there(const struct core *c, unsigned site)
            __builtin_popcountll(c->gang[site].linked) >= (int)c->next.gang[site].ranks;
 }
 
+/* Its workers may be dead, but its machine is there, or may still come back. */
+static bool keeps_state(const struct core *c, unsigned site)
+{
+    const uint64_t silent_ms = c->agent[site].joined ? 0 : c->now_ms - c->agent[site].heard_ms;
+    return c->own.with_state >> site & 1 && own_has_lane(c, site) && !visiting(c, site) &&
+           silent_ms <= MAX(c->config.wait_ms, gang_ms(c));
+}
+
+/* A site that still waits for the state would go on from an older one, or from the start. */
+static bool lacks_state(const struct core *c, unsigned site)
+{
+    bool anywhere = false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        anywhere = anywhere || keeps_state(c, i);
+    return anywhere && !(c->own.with_state >> site & 1) && RULE_OWNSTATE;
+}
+
 /* Checkpoints count at permanent sites only, so one of them must have the state. */
 bool own_can_spare(const struct core *c, unsigned site)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if (i != site && own_has_lane(c, i) && own_is_there(c, i) &&
+        if (i != site && own_has_lane(c, i) && own_is_there(c, i) && !lacks_state(c, i) &&
             (!visiting(c, i) || !RULE_OWNSTAYS))
             return true;
     return false;

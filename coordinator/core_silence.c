@@ -387,12 +387,14 @@ void silence_tick(struct core *c, struct core_out *out)
     for (unsigned i = 0; i < c->next.site_count; i++)
         works = works || gives_lanes(c, i);
     shards_back(c);
-    if (own_closed(c) || (saves && !open && ckpt_durable_at(c, c->plan.rounds))) {
+    bool closed = own_closed(c); /* the last sum may still have to reach the sites */
+    if ((closed && !own_needs_servers(c)) ||
+        (saves && !open && ckpt_durable_at(c, c->plan.rounds))) {
         if (c->export_running)
             name_export(c, out);
         return;
     }
-    if (!saves && !works)
+    if (!saves && !works && !closed)
         name_absent(c, out);
     if (c->silence.between && !saves && works) { /* steps get their whole time */
         c->silence.waits_ms = c->now_ms;
@@ -411,7 +413,7 @@ void silence_tick(struct core *c, struct core_out *out)
         return;
     if (saves)
         judge_checkpoint(c, out);
-    else
+    else if (!closed)
         judge_workers(c, out, waited);
 }
 

@@ -68,6 +68,7 @@
 #define RULE_OWNBASE RULE(OWNBASE)   /* a rollback takes no round back */
 #define RULE_OWNWAIT RULE(OWNWAIT)   /* a site that is away keeps its lane for the wait */
 #define RULE_OWNSTAYS RULE(OWNSTAYS) /* the last permanent site keeps its lane */
+#define RULE_OWNSTATE RULE(OWNSTATE) /* and so does the last one that has the state */
 #define RULE_OWNCOPY RULE(OWNCOPY)   /* a durable checkpoint is at a permanent site */
 #define RULE_OWNSAVE RULE(OWNSAVE)   /* the sites save before a stop or a failure */
 /* a script may take any time between two exchanges */

@@ -29,8 +29,10 @@ static bool says_more(const struct totals *t)
 
 /* The next bit says the same of what an own-loop run adds. */
 #define TOTALS_OWN (1ull << 62)
-static void code_own_totals(struct codec *c, struct own_totals *own)
+static void code_own_totals(struct codec *c, struct totals *t)
 {
+    struct own_totals *own = &t->own;
+    u8(c, &t->with_state);
     u64(c, &own->step);
     u32(c, &own->pass);
     choice(c, &own->flags, OWN_PRESENT | OWN_MEETS | OWN_LAST);
@@ -49,7 +51,7 @@ void code_totals(struct codec *c, struct totals *t)
     t->samples = samples & ~(TOTALS_MORE | TOTALS_OWN);
     u64(c, &t->nonfinite);
     if (samples & TOTALS_OWN)
-        code_own_totals(c, &t->own);
+        code_own_totals(c, t);
     if (!(samples & TOTALS_MORE))
         return;
     f64(c, &t->weight);
@@ -96,7 +98,7 @@ bool cover_eq(const struct name *a, uint16_t a_count, const struct name *b, uint
     return same;
 }
 
-#define RECORD_BYTES_MAX 1024 /* one has at most 645 */
+#define RECORD_BYTES_MAX 1024 /* one has at most 646 */
 
 static size_t record_bytes(const struct record *r, uint8_t out[RECORD_BYTES_MAX])
 {

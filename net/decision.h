@@ -106,6 +106,9 @@ struct totals {
     float lr, clip_norm;
     bool skips;
     struct own_totals own;
+    /* Of a cover of an own-loop run: the sites that train, or meet with steps of their own, a bit
+     * for each. The others wait for a state. */
+    uint8_t with_state;
 };
 
 enum record_flag {

@@ -234,6 +234,12 @@ static struct totals own_totals(const struct shard *s, const struct name *cover,
         t.own.pass = one->own.pass > t.own.pass ? one->own.pass : t.own.pass;
         t.own.flags |= one->own.flags;
     }
+    t.with_state = 0;
+    for (uint16_t i = 0; i < count; i++) {
+        const struct own_totals *own = &s->held[names_find(s, &cover[i])].totals.own;
+        if (!(own->flags & OWN_MEETS) || own->step > 0)
+            t.with_state |= (uint8_t)lane_mask(cover[i].lanes);
+    }
     return t;
 }
 

@@ -22,7 +22,7 @@ static void totals_have_their_own_part_only_in_such_runs(void **state)
     (void)state;
     assert_int_equal(there_and_back(MSG_CONTRIBUTE, &in, &out), 65);
     in.totals.own = (struct own_totals){1ULL << 40, 7, OWN_PRESENT | OWN_LAST};
-    assert_int_equal(there_and_back(MSG_CONTRIBUTE, &in, &out), 65 + 13);
+    assert_int_equal(there_and_back(MSG_CONTRIBUTE, &in, &out), 65 + 14);
     in.totals.weight = 3;
     assert_int_not_equal(there_and_back(MSG_CONTRIBUTE, &in, &out), 0);
     assert_true(out.totals.samples == 5 && out.totals.weight == 3 && out.totals.own.pass == 7);

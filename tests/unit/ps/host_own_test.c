@@ -324,6 +324,7 @@ static void a_cover_has_the_newest_name_of_each_working_lane(void **state)
     assert_int_equal(r->prepared.cover[0].attempt, name_attempt(0, 2, 0));
     assert_true(t->loss_sum == 5 && t->weight == 7 && t->samples == 9 && t->lr == 0.25F);
     assert_true(t->own.step == 9 && t->own.pass == 1 && t->own.flags == (OWN_PRESENT | OWN_MEETS));
+    assert_int_equal(t->with_state, 1);
     commit_prepared(r);
     expect(r, 1, 5);
     assert_int_equal(r->reply.record.totals.own.step, 9);
