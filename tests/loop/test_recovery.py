@@ -53,6 +53,7 @@ def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     assert recovery.choose({"a": meets(s390), "b": meets(running=[1, 9, 9])}) == (1, 9, 9)
     assert recovery.choose({"a": meets(s390), "b": meets(label(200, 3, 2))}) == (2, 3, 200)
     assert recovery.choose({"a": meets(), "b": meets()}) is None
+    assert recovery.choose({"a": meets(label(0, 1)), "b": meets()}) is None
 
 
 def test_a_transfer_goes_on_where_the_slowest_receiver_is():

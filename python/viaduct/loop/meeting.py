@@ -12,7 +12,7 @@ from . import recovery
 from .exchanges import Exchanges, Sum
 from .keeper import Keeper, memory_prefix
 from .link import Totals
-from .notes import MEET, Note
+from .notes import LEAVE, MEET, Note
 from .recovery import Agenda, Key, Label, key_of
 from .settings import Settings
 from .site import Site
@@ -70,7 +70,10 @@ class Meeting:
             exchanges.round = exchanges.needed_from = keeper.newest["round"]
             return Outcome(keeper.newest, None)
         self._list_checkpoints()
-        outcome = self._last_conclusion(journal, took_part) or self._meet(None, Totals(meets=True))
+        outcome = self._last_conclusion(journal, took_part)
+        if outcome is None:
+            self._answer_if_over(exchanges.stored(version - 1))
+            outcome = self._meet(None, Totals(meets=True))
         keeper.go_on_from(keeper.slot_of(key_of(outcome.label)) if outcome.label else None,
                           exchanges.version)
         return outcome
@@ -95,6 +98,15 @@ class Meeting:
             return None
         exchanges.round, exchanges.needed_from = number + 1, number
         return outcome
+
+    def _answer_if_over(self, newest: Sum) -> None:
+        """No round follows run.leave(), so the coordinator must not wait for a meeting."""
+        if self._site.rank or all(note.kind != LEAVE for note in newest.notes.values()):
+            return
+        link = self._exchanges.link
+        last = [label["step"] for label in self._stored.values()
+                if label["final"] and label["generation"] == link.generation]
+        link.saved(max(last, default=0), True, "" if last else "the site has lost its last state")
 
     def _list_checkpoints(self) -> None:
         if self._site.rank == 0:

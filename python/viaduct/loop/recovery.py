@@ -77,7 +77,9 @@ def choose(said: Said) -> Optional[Key]:
     oldest = max((keys[1] for keys in held.values() if len(keys) > 1), default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
-    return max(whole or members, default=None)
+    chosen = max(whole or members, default=None)
+    # Before the first step, a site without a seal is no loss: it can make its own first state.
+    return chosen if whole or (chosen and chosen[2]) else None
 
 
 class Agenda(NamedTuple):
