@@ -142,9 +142,10 @@ tsan-builds:
 .PHONY: test-all test-list test-gpu quick-packages all-packages lint-and-build other-builds \
     test-builds asan-builds tsan-builds
 
-#: sim-campaign   100,000 seeds of the protocol's simulator
+#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
+	@$B/tests/sim/sim --seeds 50000 --script
 .PHONY: sim-campaign
 
 #: check-all      longer campaigns, with fresh seeds: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each

@@ -90,6 +90,7 @@ void proc_tick(struct world *w, struct proc *p)
         join(w, p);
         if (p->alive && p->kind != ROLE_AGENT)
             hosts_link(w, p, UINT8_MAX);
+        script_linked(w, p);
     } else if (p->linked_to && w->now_us - p->heartbeat_us > w->k.lease_ms * 1000 / 5) {
         heartbeat(w, p);
     }
@@ -292,6 +293,8 @@ void client_packet(struct world *w, struct proc *p, const struct packet *packet,
         if (p->kind == ROLE_AGENT)
             at(w, 1000 + chance(w, 200000), EV_EXPORT, p->pid, m->u.launch.attempt, 0, 0);
         break;
+    case MSG_KEEP:
+    case MSG_SAVED: script_message(w, p, packet->type, m); break;
     case MSG_STOP: proc_kill(w, p, "stopped"); break;
     default: host_packet(w, p, packet, m);
     }

@@ -79,6 +79,8 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
             c->checkpoint.view = s->manifest.view;
         }
     }
+    if (k->script)
+        script_configure(w, c);
 }
 
 /* ---- the log ---- */
@@ -167,6 +169,8 @@ static void to_agents(struct world *w, struct proc *p, const struct core_action 
 static bool act(struct world *w, struct proc *p, const struct core_action *a)
 {
     struct proc *q;
+    if (w->k.script && script_act(w, p, a))
+        return p->alive;
     switch (a->kind) {
     case CORE_APPEND:
     case CORE_APPEND_SYNC:
@@ -235,7 +239,7 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
             violate(w, "the job failed: %s", a->u.text);
         break;
     case CORE_SEND_KEEP:
-    case CORE_SEND_SAVED: break;
+    case CORE_SEND_SAVED: script_to_ranks(w, p, a); break;
     case CORE_DONE_RUN:
         p->coordinator.done = true;
         w->finished = true;
@@ -303,6 +307,7 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
         core_on_prepared(c, now_ms, packet->from_id, &m->u.prepared, norms, bins, w->core_out);
         break;
     }
+    case MSG_SAVED: core_on_saved(c, now_ms, packet->from_id, &m->u.saved, w->core_out); break;
     case MSG_PART: core_on_part(c, now_ms, &m->u.part, w->core_out); break;
     case MSG_PUBLISHED: core_on_published(c, now_ms, &m->u.published, w->core_out); break;
     default: return;
@@ -347,7 +352,8 @@ void coordinator_synced(struct world *w, struct proc *p, uint64_t position)
 
 void coordinator_stop(struct world *w, struct proc *p)
 {
-    core_on_stop(p->coordinator.core, w->now_us / 1000, w->core_out);
+    if (!w->k.script || !script_raises(w, p))
+        core_on_stop(p->coordinator.core, w->now_us / 1000, w->core_out);
     run(w, p);
 }
 

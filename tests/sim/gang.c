@@ -41,6 +41,8 @@ static void contribute(struct world *w, struct proc *p, unsigned r, const struct
             for (unsigned l = m.name.lanes.lo; l < m.name.lanes.hi; l++)
                 payload.v[b] += truth_lane(w, g->digest, m.round, l,
                                            w->k.shard_first[m.shard] + m.block_first + b, attempt);
+        if (w->k.script)
+            script_fill(w, p, &m, &payload);
         send_slot(w, p, r, a->slot, MSG_CONTRIBUTE, &m, &payload);
     }
 }
@@ -101,11 +103,12 @@ static void configure(struct world *w, struct proc *p)
                                   .index = (uint16_t)r,
                                   .instance = p->instance,
                                   .embedded = w->k.embedded,
+                                  .sparse = w->k.script,
                                   .shard_count = (uint8_t)w->k.shards,
                                   .block_count = w->k.blocks,
                                   .held = g->held[r],
                                   .block = g->block,
-                                  .rounds = w->k.rounds,
+                                  .rounds = w->k.script ? OWN_ROUNDS : w->k.rounds,
                                   .ask_again_ms = w->k.resend_ms,
                                   .offer_ms = w->k.resend_ms,
                                   .at_once = 1 + w->seed % 4,
@@ -120,12 +123,16 @@ static void configure(struct world *w, struct proc *p)
     g->configured = true;
 }
 
+void gang_rank_goes_on(struct world *w, struct proc *p, unsigned r)
+{
+    rank_on_trainer(&p->gang.core[r], w->now_us / 1000, w->rank_out);
+    execute(w, p, r);
+}
+
 static void go_on(struct world *w, struct proc *p)
 {
-    for (unsigned r = 0; r < p->gang.ranks && p->alive; r++) {
-        rank_on_trainer(&p->gang.core[r], w->now_us / 1000, w->rank_out);
-        execute(w, p, r);
-    }
+    for (unsigned r = 0; r < p->gang.ranks && p->alive; r++)
+        gang_rank_goes_on(w, p, r);
 }
 
 static void wait_again(struct world *w, struct proc *p)
@@ -220,7 +227,9 @@ static bool vote(struct world *w, struct proc *p, enum rank_accord *out)
 static void settle(struct world *w, struct proc *p)
 {
     enum rank_accord accord = RANK_LANES;
-    while (p->alive && member(p) && !w->violation[0]) {
+    if (w->k.script && p->alive)
+        script_settle(w, p);
+    while (!w->k.script && p->alive && member(p) && !w->violation[0]) {
         if (!p->gang.changing && !vote(w, p, &accord))
             return;
         if (accord == RANK_STEP) {
@@ -258,7 +267,8 @@ uint32_t gang_needs(const struct proc *p)
 {
     uint32_t slots = 0;
     for (unsigned r = 0; r < p->gang.ranks && !p->gang.finished; r++)
-        slots |= rank_needs(&p->gang.core[r]);
+        if (!p->gang.core[r].config.sparse || !rank_other_lanes(&p->gang.core[r]))
+            slots |= rank_needs(&p->gang.core[r]);
     return slots;
 }
 
@@ -304,6 +314,10 @@ void gang_view(struct world *w, struct proc *p)
     if (!p->alive || !member(p) || g->configured)
         return;
     configure(w, p);
+    if (w->k.script) {
+        script_start(w, p);
+        return;
+    }
     open_gang(w, p, (struct lane_range){0, 0});
     wait_again(w, p);
     settle(w, p);

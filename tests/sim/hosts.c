@@ -33,6 +33,7 @@ static void host_make(struct world *w, struct proc *p, uint8_t shard, uint8_t sl
                                   .instance = p->instance,
                                   .shard = shard,
                                   .lanes = (uint16_t)w->k.lanes,
+                                  .own = w->k.script,
                                   .block_count = w->k.shard_blocks[shard],
                                   .resend_ms = w->k.resend_ms};
     void *memory = malloc(shard_size(&config));
@@ -69,11 +70,12 @@ static void apply(struct world *w, struct host *h, const struct shard_action *a)
         for (unsigned b = 0; b < block_count(w, h); b++)
             sum[b] += h->data[a->name_index[i]][b];
     for (unsigned b = 0; b < block_count(w, h); b++)
-        h->w[b] =
-            truth_mix(block_first(w, h) + b, h->w[b], sum[b], h->settings[a->name_index[0]], r);
-    if (!h->node)
+        h->w[b] = w->k.script ? sum[b]
+                              : truth_mix(block_first(w, h) + b, h->w[b], sum[b],
+                                          h->settings[a->name_index[0]], r);
+    if (!h->node && !w->k.script)
         return;
-    h->node = truth_child(w, h->node, r);
+    h->node = w->k.script ? script_sum(w, r) : truth_child(w, h->node, r);
     if (shard_state(h->core) != SHARD_SERVING)
         return;
     for (unsigned b = 0; b < block_count(w, h); b++)
@@ -115,7 +117,9 @@ static void answer_pulls(struct world *w, struct proc *p, struct host *h)
             m.record.round = UINT64_MAX;
             m.record.flags = h->last_skipped ? RECORD_SKIPPED : 0;
         }
-        struct payload payload = {.node = h->node, .count = q->m.block_count};
+        if (w->k.script && m.block_count > 1 && odds(w, 300)) /* one message does not take all */
+            m.block_count = 1 + (uint32_t)chance(w, m.block_count);
+        struct payload payload = {.node = h->node, .count = m.block_count};
         memcpy(payload.v, h->w + q->m.block_first, q->m.block_count * sizeof payload.v[0]);
         q->used = false;
         send_to(w, p, q->rank, h->slot, q->from_pid, MSG_PULLREPLY, &m, &payload);
@@ -235,6 +239,10 @@ static bool act(struct world *w, struct proc *p, unsigned index, const struct sh
     switch (a->kind) {
     case SHARD_LOAD_BASE:
         h->node = p->view.base_from == BASE_SEED && block_count(w, h) == 0 ? w->root : NULL;
+        if (w->k.script) {
+            h->node = script_base(w, a->version);
+            memset(h->w, 0, sizeof h->w);
+        }
         load_base(w, p, index, a->version);
         break;
     case SHARD_APPLY: apply(w, h, a); break;
@@ -293,7 +301,7 @@ static bool act(struct world *w, struct proc *p, unsigned index, const struct sh
     }
     case SHARD_SEND_PREPARED: {
         struct msg_prepared m = a->u.prepared;
-        struct payload payload = {.count = m.cover_count ? block_count(w, h) : 0};
+        struct payload payload = {.count = m.cover_count && !w->k.script ? block_count(w, h) : 0};
         for (unsigned b = 0; b < payload.count; b++) {
             uint64_t sum = 0;
             for (unsigned i = 0; i < m.cover_count; i++)

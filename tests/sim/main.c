@@ -1,5 +1,6 @@
-/* sim [--seeds N] [--from S] [--verbose]: one summary line; exit 1 at the first violation, which
- * names the seed to replay. Without arguments: TAP, fixed seeds and fresh ones. */
+/* sim [--seeds N] [--from S] [--script] [--verbose]: one summary line; exit 1 at the first
+ * violation, which names the seed to replay. --script: own-loop runs.
+ * Without arguments: TAP, fixed seeds and fresh ones. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -12,12 +13,12 @@ struct sums {
     uint64_t seeds, events, rounds, faults, gave_up;
 };
 
-static bool campaign(uint64_t from, uint64_t count, bool verbose, struct sums *sums,
+static bool campaign(uint64_t from, uint64_t count, bool script, bool verbose, struct sums *sums,
                      const char *comment)
 {
     for (uint64_t s = from; s < from + count; s++) {
         struct sim_result r;
-        sim_run(s, verbose, &r);
+        sim_run(s, script, verbose, &r);
         sums->seeds++;
         sums->events += r.events;
         sums->rounds += r.rounds;
@@ -51,20 +52,24 @@ static int tap(void)
     double start = now_s();
     const char *seed = getenv("VIADUCT_TEST_SEED");
     uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
-    bool fixed_ok = campaign(1, 1500, false, &sums, "# ");
-    printf("1..2\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
+    bool fixed_ok = campaign(1, 1500, false, false, &sums, "# ");
+    printf("1..3\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
     fflush(stdout);
-    bool fresh_ok = campaign(fresh, 700, false, &sums, "# ");
+    bool fresh_ok = campaign(fresh, 700, false, false, &sums, "# ");
     printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
            fresh);
+    fflush(stdout);
+    bool script_ok = campaign(fresh, 1000, true, false, &sums, "# ");
+    printf("%s 3 - simulator, 1000 own-loop runs from %" PRIu64 "\n", script_ok ? "ok" : "not ok",
+           fresh);
     say("# ", &sums, now_s() - start);
-    return fixed_ok && fresh_ok ? 0 : 1;
+    return fixed_ok && fresh_ok && script_ok ? 0 : 1;
 }
 
 int main(int argc, char **argv)
 {
     uint64_t from = 1, seeds = 1000;
-    bool verbose = false;
+    bool script = false, verbose = false;
     if (argc == 1)
         return tap();
     for (int i = 1; i < argc; i++) {
@@ -72,16 +77,18 @@ int main(int argc, char **argv)
             seeds = strtoull(argv[++i], NULL, 10);
         else if (!strcmp(argv[i], "--from") && i + 1 < argc)
             from = strtoull(argv[++i], NULL, 10);
+        else if (!strcmp(argv[i], "--script"))
+            script = true;
         else if (!strcmp(argv[i], "--verbose"))
             verbose = true;
         else {
-            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--verbose]\n");
+            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script] [--verbose]\n");
             return 2;
         }
     }
     struct sums sums = {0};
     double start = now_s();
-    bool ok = campaign(from, seeds, verbose, &sums, "");
+    bool ok = campaign(from, seeds, script, verbose, &sums, "");
     say("", &sums, now_s() - start);
     return ok ? 0 : 1;
 }

@@ -6,6 +6,7 @@ cd "$(dirname "$0")/../.." || exit 1
 B=${B:-build/release}
 SEEDS=${SEEDS:-60000}
 sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO"
+script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED WORKING OWNSTATE"    # own-loop runs
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -17,21 +18,24 @@ core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627)
+declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
-simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
+simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
 unit_test() { RULE_OFF=$2 CMOCKA_MESSAGE_OUTPUT=TAP "$B/tests/sim/rules/$1" 2>&1; }
 report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-simulate "" 1000 >/dev/null
-ok $? "with all rules the simulator finds nothing"
-for rule in $sim; do
-    said=$(simulate "$rule" 1 "${likely[$rule]:-1}") && said=$(simulate "$rule" "$SEEDS")
-    if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
-    report "without $rule" "$noticed"
+for kind in sim script; do
+    if [ "$kind" = script ]; then mode=(--script); else mode=(); fi
+    simulate "" 1000 >/dev/null
+    ok $? "with all rules the simulator finds nothing${mode[*]:+ in own-loop runs}"
+    for rule in ${!kind}; do
+        said=$(simulate "$rule" 1 "${likely[$rule]:-1}") && said=$(simulate "$rule" "$SEEDS")
+        if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
+        report "without $rule" "$noticed"
+    done
 done
 for program in shard shard_copies host host_own core core_deaths core_rules core_own core_own_end rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
@@ -50,7 +54,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $shard $shard_copies $host $host_own $core $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

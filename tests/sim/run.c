@@ -7,7 +7,6 @@
 #include <string.h>
 
 #include "base/err.h"
-#include "ps/shard_private.h"
 
 /* ---- knobs ---- */
 static void lay_out(struct world *w)
@@ -120,10 +119,12 @@ static void choose(struct world *w)
     }
     k->deadly_parts = hash2(w->seed, 7171) % 64 == 0;
     k->own = hash2(w->seed, 8181) % 5 < 2;
+    if (k->script)
+        script_knobs(w);
     lay_out(w);
     /* Last, and by a chance of its own: seeds of before this phase stay the runs that they were. */
     uint64_t own = hash2(w->seed, 4242);
-    if (own % 5 < 3) {
+    if (own % 5 < 3 && !k->script) {
         k->prune_rounds = 1 + (unsigned)(hash2(own, 1) % (k->rounds - 1));
         k->sparsity = (double)(1 + hash2(own, 2) % 19) / 20;
     }
@@ -171,7 +172,9 @@ static void lose_site(struct world *w, unsigned site)
     trace(w, "FAULT site %u", site);
     s->up = false;
     s->back_us = w->now_us + between(w, 200, 3 * w->k.relaunch_ms) * 1000;
-    s->gone_for_good = site > 0 && w->k.copies > 1 && !w->site[1].gone_for_good && odds(w, 300);
+    s->gone_for_good = site > 0 && w->k.copies > 1 && !w->site[1].gone_for_good &&
+                       w->k.wait_ms != WAIT_FOREVER_MS && odds(w, 300);
+    script_lose_memory(w, site);
     memset(s->ram, 0, sizeof s->ram);
     memset(&s->snapshots, 0, sizeof s->snapshots);
     if (site == 0)
@@ -197,7 +200,9 @@ void world_restart(struct world *w)
         memset(w->site[i].ram, 0, sizeof w->site[i].ram);
         w->site[i].export_attempt = 0;
     }
-    for (unsigned i = 0; i < w->k.sites; i++)
+    if (w->k.script)
+        script_restart(w);
+    for (unsigned i = 0; i < w->k.sites && !w->k.script; i++)
         w->k.ranks[i] = (unsigned)between(w, 1, SIM_RANKS);
     if (w->k.embedded) {
         w->k.shards = w->k.ranks[0];
@@ -418,6 +423,7 @@ static void handle(struct world *w, const struct event *e)
     case EV_LOCAL_STEP: local_step(w, p, e->a); break;
     case EV_PART: host_part(w, p, e->a); break;
     case EV_VIEW: gang_rank_view(w, p, (unsigned)e->a); break;
+    case EV_SCRIPT: script_event(w, p, e); break;
     case EV_START: start_process(w, e); break;
     case EV_FAULT: fault_strike(w, (unsigned)e->a); break;
     case EV_PUBLISH: agent_publish(w, p, e->a, (uint32_t)e->b, e->c); break;
@@ -442,7 +448,7 @@ static bool needs_process(enum event_kind k)
 static void finish_or_resume(struct world *w)
 {
     struct proc *c = w->proc[w->coordinator_pid];
-    if (core_round(c->coordinator.core) >= w->k.rounds &&
+    if ((w->k.script ? w->script.complete : core_round(c->coordinator.core) >= w->k.rounds) &&
         core_phase(c->coordinator.core) == CORE_DONE)
         return;
     trace(w, "stopped at round %lu; resuming", core_round(c->coordinator.core));
@@ -489,40 +495,6 @@ static void loop(struct world *w)
         violate(w, "L1: nothing happens any more");
 }
 
-/* Where everybody stands, for whoever reads a violation. */
-static void describe(struct world *w)
-{
-    for (int i = 1; i <= w->proc_count; i++) {
-        struct proc *p = w->proc[i];
-        if (!p->alive)
-            continue;
-        if (p->kind == ROLE_COORDINATOR)
-            trace(w, "pid %d coordinator: phase %d round %lu view %u", i,
-                  core_phase(p->coordinator.core), core_round(p->coordinator.core),
-                  core_view(p->coordinator.core)->number);
-        if (p->kind == ROLE_WORKER)
-            trace(w,
-                  "pid %d gang site %u: view %u round+1 %lu target %lu phase %d contributed %d "
-                  "finished %d linked %d",
-                  i, p->site, p->view.number, p->gang.round, p->gang.core[0].target,
-                  p->gang.core[0].phase, p->gang.core[0].contributed, p->gang.finished,
-                  p->linked_to);
-        for (unsigned h = 0; h < p->host_count; h++) {
-            const struct shard *s = p->host[h]->core;
-            bool any;
-            uint64_t v = shard_published(s, &any);
-            unsigned held = 0;
-            for (uint16_t n = 0; n < NAMES_LIMIT; n++)
-                held += names_whole(s, n);
-            trace(w,
-                  "pid %d slot %u shard %u: role %d state %d version %lu%s view %u names %u "
-                  "missing %u",
-                  i, p->host[h]->slot, p->host[h]->shard, s->role, shard_state(s), v,
-                  any ? " visible" : "", shard_view(s), held, s->missing);
-        }
-    }
-}
-
 static void world_free(struct world *w)
 {
     struct event e;
@@ -535,6 +507,7 @@ static void world_free(struct world *w)
         w->nodes = n;
     }
     free(w->heap);
+    free(w->script.note);
     free(w->log.entry);
     free(w->shard_out);
     free(w->core_out);
@@ -545,13 +518,14 @@ static void world_free(struct world *w)
     free(w);
 }
 
-void sim_run(uint64_t seed, bool verbose, struct sim_result *result)
+void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result)
 {
     struct world *w = calloc(1, sizeof *w);
     CHECK(w);
     w->seed = seed;
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
+    w->k.script = script;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);
     w->rank_out = malloc(sizeof *w->rank_out);
@@ -577,9 +551,9 @@ void sim_run(uint64_t seed, bool verbose, struct sim_result *result)
     at(w, 0, EV_COORDINATOR, 0, 1, 0, 0);
     loop(w);
     if (!w->violation[0] && !w->gave_up)
-        truth_end(w);
+        (script ? script_end : truth_end)(w);
     if (w->violation[0])
-        describe(w);
+        procs_describe(w);
     *result = (struct sim_result){.events = w->events,
                                   .rounds = w->rounds_total,
                                   .faults = w->faults_done,

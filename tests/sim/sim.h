@@ -22,6 +22,7 @@
 #include "coordinator/core.h"
 #include "net/msg.h"
 #include "ps/shard.h"
+#include "tests/sim/script.h"
 
 enum {
     SIM_SITES = 3,
@@ -122,6 +123,8 @@ struct proc {
     unsigned host_count;
     struct host *host[SIM_SHARDS];
     struct gang gang;
+    struct script script; /* of an own-loop run */
+    struct msg_keep keep;
     struct coordinator coordinator;
     uint32_t part_count;
     struct msg_part part[SIM_PARTS]; /* written, told again at every join */
@@ -139,6 +142,7 @@ struct snapshots {
 
 struct site {
     struct snapshots snapshots;
+    struct script_site script;
     bool up, gone_for_good;
     uint64_t back_us;
     /* host1: the newest gang of which the agent of the second host launched its ranks */
@@ -189,7 +193,8 @@ enum event_kind {
     EV_COORDINATOR,
     EV_RESET,
     EV_STOP,
-    EV_VIEW
+    EV_VIEW,
+    EV_SCRIPT
 };
 struct event {
     uint64_t at_us, order;
@@ -242,7 +247,10 @@ struct knobs {
     unsigned shard_first[SIM_SHARDS], shard_blocks[SIM_SHARDS];
     /* who writes a checkpoint part dies, always: the job must give up */
     bool deadly_parts;
-    bool own; /* the gangs have an optimizer of their own */
+    bool own;    /* the gangs have an optimizer of their own */
+    bool script; /* an own-loop run: `rounds` counts its steps */
+    unsigned seal_every;
+    uint64_t wait_ms;
     /* visiting: the last site comes and goes, and nobody can dial it */
     bool embedded, deterministic, has_export, fifo, visiting;
     /* the first site lies on two, each with an agent; a gang begins when both have launched their
@@ -281,6 +289,7 @@ struct world {
     } cut;
     struct sim_log log;
     struct node *nodes, *root;
+    struct script_truth script;
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
     struct record told[SIM_GENERATIONS][SIM_ROUNDS + 1];
     bool was_told[SIM_GENERATIONS][SIM_ROUNDS + 1];
@@ -339,6 +348,8 @@ struct msg_any {
         struct msg_leave leave;
         struct msg_ready ready;
         struct msg_stuck stuck;
+        struct msg_saved saved;
+        struct msg_keep keep;
     } u;
 };
 
@@ -358,6 +369,7 @@ bool next_event(struct world *w, struct event *out);
 struct proc *proc_new(struct world *w, uint8_t kind, uint8_t site, uint16_t index,
                       uint32_t instance);
 void proc_kill(struct world *w, struct proc *p, const char *why);
+void procs_describe(struct world *w); /* where everybody stands, for whoever reads a violation */
 void procs_free(struct world *w);
 /* alive */
 struct proc *proc_find(struct world *w, uint8_t kind, uint8_t site, uint16_t index,
@@ -385,6 +397,7 @@ void host_free(struct host *h);
 /* gang.c */
 void gang_view(struct world *w, struct proc *p);
 void gang_rank_view(struct world *w, struct proc *p, unsigned rank);
+void gang_rank_goes_on(struct world *w, struct proc *p, unsigned rank);
 void gang_tick(struct world *w, struct proc *p);
 /* tells the coordinator, when it has no lanes */
 void gang_ready(struct world *w, struct proc *p);
@@ -418,6 +431,7 @@ void log_lose_tail(struct world *w);
 
 /* truth.c */
 void truth_init(struct world *w);
+struct node *truth_node(struct world *w, struct node *parent, uint64_t version);
 uint64_t truth_lane(const struct world *w, uint64_t digest, uint64_t round, unsigned lane,
                     unsigned block, uint32_t attempt);
 uint64_t truth_digest(const struct world *w, const uint64_t *weights);
@@ -450,7 +464,7 @@ struct sim_result {
     bool violated, gave_up;
     char text[400];
 };
-void sim_run(uint64_t seed, bool verbose, struct sim_result *result);
+void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result);
 void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */

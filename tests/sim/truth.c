@@ -122,7 +122,7 @@ struct totals truth_totals(const struct world *w, uint64_t digest, uint64_t roun
     return t;
 }
 
-static struct node *node_new(struct world *w, struct node *parent, uint64_t version)
+struct node *truth_node(struct world *w, struct node *parent, uint64_t version)
 {
     struct node *n = calloc(1, sizeof *n);
     n->parent = parent;
@@ -134,8 +134,8 @@ static struct node *node_new(struct world *w, struct node *parent, uint64_t vers
 
 void truth_init(struct world *w)
 {
-    w->root = node_new(w, NULL, 0);
-    for (unsigned b = 0; b < w->k.blocks; b++)
+    w->root = truth_node(w, NULL, 0);
+    for (unsigned b = 0; b < w->k.blocks && !w->k.script; b++)
         w->root->w[b] = truth_seed(w, b);
 }
 
@@ -201,7 +201,7 @@ struct node *truth_child(struct world *w, struct node *parent, const struct reco
     for (struct node *n = w->nodes; n; n = n->next)
         if (n->parent == parent && record_eq(&n->record, record))
             return n;
-    struct node *n = node_new(w, parent, record->round + 1);
+    struct node *n = truth_node(w, parent, record->round + 1);
     uint64_t digest = truth_digest(w, parent->w), sums[SIM_BLOCKS] = {0};
     double norm = 0;
     n->record = *record;
@@ -238,7 +238,7 @@ void truth_published(struct world *w, const struct host *h)
     uint32_t g = shard_generation(h->core);
     uint64_t v = shard_version(h->core);
     struct node *n = h->node;
-    if (g >= SIM_GENERATIONS || v > SIM_ROUNDS)
+    if (!w->k.script && (g >= SIM_GENERATIONS || v > SIM_ROUNDS))
         return;
     if (!n || n->version != v) {
         violate(w, "S2: shard %u publishes version %lu without holding it whole", h->shard, v);
@@ -248,6 +248,10 @@ void truth_published(struct world *w, const struct host *h)
         if (h->w[b] != n->w[w->k.shard_first[h->shard] + b])
             violate(w, "S2/I7: block %u of shard %u differs from its history at version %lu", b,
                     h->shard, v);
+    if (w->k.script) {
+        script_published(w, n, g);
+        return;
+    }
     if (w->visible[g][v] && w->visible[g][v] != n)
         violate(w, "S3/S4: version %lu of generation %u is visible with two histories", v, g);
     if (w->visible[g][v] != n)
@@ -313,7 +317,7 @@ static struct node *visible_at(struct world *w, uint32_t generation, uint64_t ve
 
 void truth_view(struct world *w, const struct view *v)
 {
-    if (v->generation >= SIM_GENERATIONS || w->base[v->generation].generation)
+    if (w->k.script || v->generation >= SIM_GENERATIONS || w->base[v->generation].generation)
         return;
     struct node *n =
         v->base_from == BASE_SEED ? w->root : visible_at(w, v->base_generation, v->base);

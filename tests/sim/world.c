@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "base/err.h"
+#include "ps/shard_private.h"
 
 uint64_t hash2(uint64_t a, uint64_t b)
 {
@@ -178,6 +179,39 @@ void proc_kill(struct world *w, struct proc *p, const char *why)
         agent_child_died(w, p);
     if (p->kind == ROLE_AGENT)
         at(w, 100000 + chance(w, 1000000), EV_START, 0, ROLE_AGENT, p->site, p->index);
+}
+
+void procs_describe(struct world *w)
+{
+    for (int i = 1; i <= w->proc_count; i++) {
+        struct proc *p = w->proc[i];
+        if (!p->alive)
+            continue;
+        if (p->kind == ROLE_COORDINATOR)
+            trace(w, "pid %d coordinator: phase %d round %lu view %u", i,
+                  core_phase(p->coordinator.core), core_round(p->coordinator.core),
+                  core_view(p->coordinator.core)->number);
+        if (p->kind == ROLE_WORKER)
+            trace(w,
+                  "pid %d gang site %u: view %u round+1 %lu target %lu phase %d contributed %d "
+                  "finished %d linked %d",
+                  i, p->site, p->view.number, p->gang.round, p->gang.core[0].target,
+                  p->gang.core[0].phase, p->gang.core[0].contributed, p->gang.finished,
+                  p->linked_to);
+        for (unsigned h = 0; h < p->host_count; h++) {
+            const struct shard *s = p->host[h]->core;
+            bool any;
+            uint64_t v = shard_published(s, &any);
+            unsigned held = 0;
+            for (uint16_t n = 0; n < NAMES_LIMIT; n++)
+                held += names_whole(s, n);
+            trace(w,
+                  "pid %d slot %u shard %u: role %d state %d version %lu%s view %u names %u "
+                  "missing %u",
+                  i, p->host[h]->slot, p->host[h]->shard, s->role, shard_state(s), v,
+                  any ? " visible" : "", shard_view(s), held, s->missing);
+        }
+    }
 }
 
 void procs_free(struct world *w)

@@ -1,0 +1,211 @@
+/* Own-loop runs in the simulator. The gang is a script, and a model of what python/viaduct/loop/
+ * does for it: seals, the journal, meetings and checkpoints.
+ *
+ * A site's state is a hash chain over the sums, and a second chain that only it has, like its
+ * random generators. Block i of the layout is the note of site i, and holds the note's number. */
+#ifndef VIADUCT_TESTS_SIM_SCRIPT_H
+#define VIADUCT_TESTS_SIM_SCRIPT_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/rule.h"
+#include "net/msg.h"
+
+/* ---- the rules of the seal ---- */
+#define RULE_SEALFIRST RULE(SEALFIRST) /* a seal is whole before its site contributes again */
+/* the slot that the last committed contribution named is not overwritten */
+#define RULE_SEALKEPT RULE(SEALKEPT)
+/* nor after a restart from the other slot, which no commit has named yet */
+#define RULE_SEALOLDER RULE(SEALOLDER)
+#define RULE_SEALGEN RULE(SEALGEN)   /* a site goes on alone only from a seal of this generation */
+#define RULE_JOURNAL RULE(JOURNAL)   /* a sum is in the journal before its site contributes again */
+#define RULE_TOOKPART RULE(TOOKPART) /* a site goes on only with sums that have its note */
+#define RULE_RUNNING RULE(RUNNING)   /* in a meeting, the state of the sites that train wins */
+/* otherwise one that all its sites still hold, though some have a newer one */
+#define RULE_COMMON RULE(COMMON)
+/* or the first state of the script, in place of a seal of step 0 that only some hold */
+#define RULE_FIRST RULE(FIRST)
+/* a site that restarts right after a meeting goes on from its conclusion */
+#define RULE_CONCLUDED RULE(CONCLUDED)
+/* a site that cannot reach the last round says so, for no meeting will follow */
+#define RULE_TOOLATE RULE(TOOLATE)
+/* MSG_KEEP saves the seal that the last commit named, not the newest */
+#define RULE_KEEPNAMED RULE(KEEPNAMED)
+
+enum {
+    SCRIPT_SITES = 3,
+    SCRIPT_SLOTS = 2,
+    SCRIPT_CHECKPOINTS = 3, /* that a site keeps */
+    SCRIPT_HOLDS = SCRIPT_SLOTS + SCRIPT_CHECKPOINTS,
+    SCRIPT_EXCHANGES = 3, /* of one step at most */
+    SCRIPT_JOURNAL = 64,
+    SCRIPT_LETTERS = 8,
+};
+
+struct world;
+struct proc;
+struct node;
+struct payload;
+struct msg_any;
+struct core_action;
+struct core_config;
+struct event;
+
+/* Which boundary of which history. generation 0: none. */
+struct key {
+    uint32_t generation;
+    uint64_t round, step; /* round: the one that follows */
+};
+
+/* A seal or a checkpoint, and what a script has in memory. */
+struct state {
+    struct key key;
+    uint8_t members; /* sites that took part, a bit for each */
+    uint8_t site;    /* whose `private_chain` it has */
+    uint8_t ranks;
+    bool welcomes; /* sites wait to come in */
+    bool final;    /* the script has left its loop */
+    uint64_t saved_step, compared_step;
+    uint64_t chain, private_chain;
+};
+
+enum note_kind { NOTE_STEP, NOTE_COMPARE, NOTE_MEET, NOTE_LEAVE };
+struct note {
+    enum note_kind kind;
+    /* who gave it, and to which round */
+    uint32_t generation, attempt;
+    uint64_t round;
+    struct totals totals;
+    struct key named;   /* the newest seal of its site */
+    struct state state; /* of a step: what its gradients are made of */
+    uint8_t exchange;   /* within its step */
+    /* of a meeting */
+    struct key running, ready;
+    uint8_t hold_count;
+    struct state holds[SCRIPT_HOLDS]; /* only keys and members are read */
+    struct state piece;               /* a checkpoint for those who lack it */
+};
+
+/* What survives a site's processes. */
+struct script_site {
+    struct {
+        struct state slot[SCRIPT_SLOTS];
+        uint32_t generation; /* of the journal */
+        const struct node *journal[SCRIPT_JOURNAL];
+    } memory;
+    struct state checkpoint[SCRIPT_CHECKPOINTS]; /* newest first */
+};
+
+typedef void script_next(struct world *w, struct proc *p);
+
+struct script {
+    /* the link */
+    uint32_t generation;
+    uint32_t waiting; /* ranks, a bit for each */
+    uint64_t version, round;
+    const struct node *newest, *sum; /* of `version`, and of the last exchange */
+    uint64_t note;                   /* number of the note that is being given */
+    script_next *after_wait, *after_exchange, *after_pause, *after_seal;
+    unsigned letter_count;
+    struct msg_saved letter[SCRIPT_LETTERS];
+    /* seals */
+    uint64_t needed_from; /* the newest seal does not contain this round */
+    int newest_slot, kept_slot, writing_slot;
+    struct state writing, saving[SCRIPT_LETTERS];
+    unsigned saving_count;
+    bool obeyed; /* MSG_KEEP */
+    /* the loop */
+    struct state state;
+    uint64_t sealed_step;
+    uint8_t exchange;
+    bool begun;     /* it has passed a boundary */
+    bool uncounted; /* no commit has the samples of the sealed step */
+    struct note said;
+    script_next *after_heard;
+    /* a meeting */
+    struct key running, ready, chosen;
+    struct state piece;
+    uint8_t met; /* the sites of the last one, a bit for each */
+    script_next *after_meeting;
+};
+
+/* What the checks know. */
+struct script_truth {
+    struct note *note;
+    size_t note_count, note_room;
+    /* of the newest version that was visible and had a step */
+    uint32_t generation;
+    uint64_t committed_step, step_before; /* step_before: that was committed before it */
+    uint8_t committed_at, lost_memory; /* sites that gave to it; that have lost their seals since */
+    struct key named[SCRIPT_SITES];    /* by the newest visible contribution of each site */
+    /* What may change the result: a round lacked a site; one lost its seals, or took another's. */
+    bool fewer_sites, any_lost_memory, took_others;
+    bool complete;
+    unsigned ends; /* stops and failures that were asked for */
+};
+
+enum script_event { SCRIPT_PAUSE, SCRIPT_GIVE, SCRIPT_SEALED, SCRIPT_SAVED };
+
+/* script_link.c: exchanges over the ranks' cores */
+void script_start(struct world *w, struct proc *p);
+void script_settle(struct world *w, struct proc *p); /* after each event of a core */
+void script_event(struct world *w, struct proc *p, const struct event *e);
+void script_message(struct world *w, struct proc *p, enum msg_type type, const struct msg_any *m);
+void script_linked(struct world *w, struct proc *p); /* to the coordinator */
+void script_fill(struct world *w, const struct proc *p, struct msg_contribute *m,
+                 struct payload *payload);
+void script_pause(struct world *w, struct proc *p, uint64_t most_us, script_next *then);
+void script_exchange(struct world *w, struct proc *p, struct note note, script_next *then);
+void script_tell(struct world *w, struct proc *p, struct msg_saved m);
+const struct node *script_stored(struct world *w, const struct proc *p, uint64_t round);
+const struct node *script_journal(struct world *w, const struct proc *p, uint64_t round);
+void script_drop_journal(struct world *w, const struct proc *p, uint64_t below);
+
+/* script_seals.c */
+int key_order(struct key a, struct key b);
+int seals_to_resume(struct world *w, const struct proc *p, bool took_part); /* a slot, or -1 */
+bool seals_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part);
+int seals_slot_of(struct world *w, const struct proc *p, struct key key);
+void seals_go_on_from(struct world *w, struct proc *p, int slot);
+void seals_write(struct world *w, struct proc *p, script_next *then);
+void seals_written(struct world *w, struct proc *p);
+void seals_save(struct world *w, struct proc *p, const struct state *state);
+void seals_saved(struct world *w, struct proc *p, uint64_t index);
+void seals_publish(struct world *w, struct proc *p, const struct state *state);
+void seals_obey(struct world *w, struct proc *p);
+unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRIPT_HOLDS]);
+
+/* script_meeting.c */
+void meeting_after_start(struct world *w, struct proc *p);
+/* running: the seal of a site that trains */
+void meeting_begin(struct world *w, struct proc *p, struct key running, script_next *then);
+
+/* script_loop.c */
+void loop_restore(struct world *w, struct proc *p, const struct state *from); /* NULL: the first */
+
+/* script_truth.c */
+bool script_is_permanent(const struct world *w, unsigned site);
+void script_knobs(struct world *w);
+void script_configure(struct world *w, struct core_config *c);
+void script_lose_memory(struct world *w, unsigned site);
+void script_restart(struct world *w);                                          /* before a resume */
+bool script_act(struct world *w, struct proc *p, const struct core_action *a); /* true: done */
+void script_to_ranks(struct world *w, struct proc *p, const struct core_action *a);
+unsigned script_exchanges(const struct world *w, uint64_t step);
+uint64_t script_gradient(const struct note *note, unsigned block);
+/* The state after an exchange with that sum. */
+void script_apply(const struct world *w, struct state *state, const uint64_t *sum);
+void script_end_step(struct state *state);
+bool script_same_place(const struct note *a, const struct note *b);
+void script_took_others(struct world *w, const struct proc *p);
+bool script_raises(struct world *w, struct proc *p); /* in place of a stop; p: the coordinator */
+struct state script_first_state(const struct world *w, unsigned site);
+const struct note *script_note(const struct world *w, const struct node *sum, unsigned site);
+uint64_t script_add_note(struct world *w, const struct note *note);
+struct node *script_base(struct world *w, uint64_t version);
+struct node *script_sum(struct world *w, const struct record *record);
+void script_published(struct world *w, struct node *n, uint32_t generation);
+void script_end(struct world *w);
+
+#endif

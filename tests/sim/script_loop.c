@@ -1,0 +1,180 @@
+/* The script and its boundaries: the model of loop/steps.py. Each function goes on where the one
+ * before had to wait. */
+#include "base/base.h"
+#include "tests/sim/sim.h"
+
+static script_next boundary, next_exchange, leave;
+
+static const struct state *newest_seal(struct world *w, const struct proc *p)
+{
+    int slot = p->script.newest_slot;
+    return slot < 0 ? NULL : &w->site[p->site].script.memory.slot[slot];
+}
+
+/* ---- exchanges ---- */
+static void heard(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    const struct note *own = script_note(w, s->sum, p->site);
+    if (!own || !script_same_place(own, &s->said) ||
+        own->state.private_chain != s->state.private_chain) {
+        violate(w, "W5: in step %lu site %u takes the sum of round %lu, to which it gave %s",
+                s->state.key.step, p->site, s->round - 1, own ? "something else" : "nothing");
+        return;
+    }
+    s->kept_slot = s->newest_slot;
+    s->uncounted = false;
+    for (unsigned site = 0; site < w->k.sites; site++) {
+        const struct note *note = script_note(w, s->sum, site);
+        s->state.welcomes = s->state.welcomes || (note && note->kind == NOTE_MEET);
+        if (own->kind != NOTE_COMPARE && (!note || note->kind == NOTE_MEET))
+            s->state.members &= (uint8_t) ~(1U << site);
+    }
+    s->after_heard(w, p);
+}
+
+static struct totals totals_of(const struct script *s, enum note_kind kind)
+{
+    bool last = kind == NOTE_LEAVE;
+    return (struct totals){
+        .samples = s->uncounted,
+        .own = {.step = last ? s->state.key.step : s->sealed_step, .flags = last ? OWN_LAST : 0}};
+}
+
+static void exchange(struct world *w, struct proc *p, enum note_kind kind, script_next *then)
+{
+    struct script *s = &p->script;
+    s->said = (struct note){
+        .kind = kind, .totals = totals_of(s, kind), .state = s->state, .exchange = s->exchange};
+    s->after_heard = then;
+    script_exchange(w, p, s->said, heard);
+}
+
+static void seal(struct world *w, struct proc *p, script_next *then)
+{
+    struct script *s = &p->script;
+    s->uncounted = s->uncounted || s->state.key.step > s->sealed_step;
+    s->sealed_step = s->state.key.step;
+    seals_write(w, p, then);
+}
+
+/* ---- a step ---- */
+static void averaged(struct world *w, struct proc *p)
+{
+    script_apply(w, &p->script.state, p->script.sum->w);
+    p->script.exchange++;
+    script_pause(w, p, w->k.compute_us / SCRIPT_EXCHANGES, next_exchange);
+}
+
+static void next_exchange(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    if (s->exchange < script_exchanges(w, s->state.key.step)) {
+        exchange(w, p, NOTE_STEP, averaged);
+        return;
+    }
+    s->exchange = 0;
+    script_end_step(&s->state);
+    (s->state.key.step < w->k.rounds ? boundary : leave)(w, p);
+}
+
+static void begin_step(struct world *w, struct proc *p)
+{
+    script_pause(w, p, w->k.compute_us, next_exchange);
+}
+
+/* ---- a boundary ---- */
+static void welcomed(struct world *w, struct proc *p)
+{
+    p->script.state.welcomes = false;
+    p->script.state.members = p->script.met;
+    seal(w, p, begin_step);
+}
+
+static void welcome(struct world *w, struct proc *p)
+{
+    const struct state *newest = newest_seal(w, p);
+    meeting_begin(w, p, newest ? newest->key : (struct key){0}, welcomed);
+}
+
+static bool saves(const struct world *w, const struct state *state)
+{
+    uint32_t every = w->k.checkpoint_every;
+    return every > 0 && state->key.step / every > state->saved_step / every;
+}
+
+static void after_seal(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    if (saves(w, &s->state) && newest_seal(w, p)) {
+        seals_save(w, p, newest_seal(w, p));
+        s->state.saved_step = s->state.key.step;
+    }
+    if (s->state.welcomes)
+        exchange(w, p, NOTE_COMPARE, welcome);
+    else
+        begin_step(w, p);
+}
+
+static void compared(struct world *w, struct proc *p)
+{
+    p->script.state.compared_step = p->script.state.key.step;
+    seal(w, p, after_seal);
+}
+
+static void boundary(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    bool sealed = !s->begun && !s->met;
+    bool must_seal = !s->begun || s->state.key.step % w->k.seal_every == 0;
+    s->begun = true;
+    if (saves(w, &s->state) && s->state.compared_step < s->state.key.step)
+        exchange(w, p, NOTE_COMPARE, compared);
+    else if (!sealed && (must_seal || saves(w, &s->state) || s->state.welcomes))
+        seal(w, p, after_seal);
+    else
+        after_seal(w, p);
+}
+
+/* ---- the end ---- */
+static void save_last(struct world *w, struct proc *p)
+{
+    seals_save(w, p, RULE_SEALFIRST ? newest_seal(w, p) : &p->script.state);
+}
+
+static void left(struct world *w, struct proc *p)
+{
+    p->script.state.final = true;
+    seal(w, p, save_last);
+}
+
+static void say_last(struct world *w, struct proc *p)
+{
+    exchange(w, p, NOTE_LEAVE, left);
+}
+
+static void leave(struct world *w, struct proc *p)
+{
+    exchange(w, p, NOTE_COMPARE, say_last);
+}
+
+/* ---- the start ---- */
+void loop_restore(struct world *w, struct proc *p, const struct state *from)
+{
+    struct script *s = &p->script;
+    s->state = from ? *from : script_first_state(w, p->site);
+    s->sealed_step = s->state.key.step;
+    if (s->state.site != p->site) {
+        script_took_others(w, p);
+        s->state.site = p->site;
+        s->state.private_chain = hash2(s->state.private_chain, p->site);
+    }
+    if (s->met) {
+        s->state.welcomes = false;
+        s->state.saved_step = s->state.key.step;
+        s->state.members = s->met;
+    }
+    trace(w, "site %u goes on %s with step %lu in round %lu", p->site,
+          s->met ? "after a meeting" : "by itself", s->state.key.step, s->round);
+    script_pause(w, p, w->k.compute_us, s->state.final ? leave : boundary);
+}

@@ -1,0 +1,219 @@
+/* How a site finds its state: the model of loop/meeting.py, and of what loop/recovery.py decides in
+ * a meeting. A checkpoint crosses in one piece. */
+#include "base/base.h"
+#include "tests/sim/sim.h"
+
+struct agenda {
+    bool all_meet, over;
+    struct key chosen; /* generation 0: the script's first state */
+    uint8_t sites;     /* a bit for each */
+    int donor;         /* -1: none */
+};
+
+static bool key_eq(struct key a, struct key b)
+{
+    return key_order(a, b) == 0;
+}
+
+static const struct state *find(const struct state *held, unsigned count, struct key key)
+{
+    for (unsigned i = 0; i < count; i++)
+        if (key_eq(held[i].key, key))
+            return &held[i];
+    return NULL;
+}
+
+static bool holds(const struct note *note, struct key key)
+{
+    return find(note->holds, note->hold_count, key) != NULL;
+}
+
+static struct key newer(struct key a, struct key b)
+{
+    return key_order(a, b) > 0 ? a : b;
+}
+
+/* ---- what follows from one round ---- */
+static struct key second_newest(const struct note *note)
+{
+    struct key first = {0}, second = {0};
+    for (unsigned i = 0; i < note->hold_count; i++)
+        first = newer(first, note->holds[i].key);
+    for (unsigned i = 0; i < note->hold_count; i++)
+        if (!key_eq(note->holds[i].key, first))
+            second = newer(second, note->holds[i].key);
+    return second;
+}
+
+static struct key choose(const struct note *const *said, const uint8_t *site, unsigned count)
+{
+    struct key oldest = {0}, newest = {0}, common = {0};
+    for (unsigned i = 0; i < count; i++) {
+        if (said[i]->running.generation && RULE_RUNNING)
+            return said[i]->running;
+        oldest = newer(oldest, second_newest(said[i]));
+    }
+    for (unsigned i = 0; i < count; i++)
+        for (unsigned k = 0; k < said[i]->hold_count; k++) {
+            const struct state *state = &said[i]->holds[k];
+            bool whole = key_order(state->key, oldest) >= 0;
+            for (unsigned j = 0; j < count; j++)
+                whole = whole && (!(state->members >> site[j] & 1) || holds(said[j], state->key));
+            newest = newer(newest, state->key);
+            common = whole ? newer(common, state->key) : common;
+        }
+    if (common.generation && RULE_COMMON)
+        return common;
+    return newest.step == 0 && RULE_FIRST ? (struct key){0} : newest;
+}
+
+static struct agenda agenda_of(const struct world *w, const struct node *sum)
+{
+    struct agenda a = {.donor = -1};
+    const struct note *said[SCRIPT_SITES];
+    uint8_t site[SCRIPT_SITES];
+    unsigned count = 0, ready = 0, lacking = 0;
+    for (unsigned i = 0; sum && i < w->k.sites; i++) {
+        const struct note *note = script_note(w, sum, i);
+        if (!note)
+            continue;
+        if (note->kind != NOTE_MEET)
+            return a;
+        a.sites |= (uint8_t)(1U << i);
+        site[count] = (uint8_t)i;
+        said[count++] = note;
+    }
+    a.chosen = choose(said, site, count);
+    for (unsigned i = 0; i < count; i++) {
+        lacking += !holds(said[i], a.chosen);
+        if (key_eq(said[i]->ready, a.chosen) && ready++ == 0)
+            a.donor = site[i];
+    }
+    a.all_meet = count > 0;
+    a.over = count > 0 && ready == count;
+    a.donor = lacking && !a.over ? a.donor : -1;
+    return a;
+}
+
+/* ---- a meeting ---- */
+static script_next next_round;
+
+static void offer_piece(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    if (seals_slot_of(w, p, s->piece.key) >= 0) { /* a seal crosses as a checkpoint */
+        seals_publish(w, p, &s->piece);
+        script_tell(
+            w, p,
+            (struct msg_saved){.step = s->piece.key.step, .final = s->piece.final, .ok = true});
+    }
+    if (p->alive)
+        next_round(w, p);
+}
+
+static void round_is_over(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    struct agenda a = agenda_of(w, s->sum);
+    struct state held[SCRIPT_HOLDS];
+    const struct state *own = find(held, seals_held(w, p, held), a.chosen);
+    const struct note *donor = a.donor < 0 ? NULL : script_note(w, s->sum, (unsigned)a.donor);
+    s->kept_slot = s->newest_slot;
+    s->piece = (struct state){0};
+    script_drop_journal(w, p, s->round);
+    if (a.over) {
+        s->met = a.sites;
+        s->chosen = a.chosen;
+        s->after_meeting(w, p);
+        return;
+    }
+    if (a.all_meet && (own || !a.chosen.generation))
+        s->ready = a.chosen;
+    if (donor && !own && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
+        seals_publish(w, p, &donor->piece);
+        s->ready = a.chosen;
+        script_tell(w, p, (struct msg_saved){.step = a.chosen.step, .ok = true});
+    }
+    if (own && a.donor == p->site)
+        s->piece = *own;
+    script_pause(w, p, w->k.compute_us, s->piece.key.generation ? offer_piece : next_round);
+}
+
+static void next_round(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    struct note note = {.kind = NOTE_MEET,
+                        .totals.own = {.step = s->sealed_step, .flags = OWN_MEETS},
+                        .running = s->running,
+                        .ready = s->ready,
+                        .piece = s->piece};
+    note.hold_count = (uint8_t)seals_held(w, p, note.holds);
+    s->needed_from = s->round; /* no round of a meeting is repeated */
+    script_exchange(w, p, note, round_is_over);
+}
+
+void meeting_begin(struct world *w, struct proc *p, struct key running, script_next *then)
+{
+    p->script.running = p->script.ready = running;
+    p->script.after_meeting = then;
+    next_round(w, p);
+}
+
+/* ---- after a start ---- */
+static void go_on_from_chosen(struct world *w, struct proc *p)
+{
+    struct state held[SCRIPT_HOLDS];
+    const struct state *state = find(held, seals_held(w, p, held), p->script.chosen);
+    if (!state && p->script.chosen.generation)
+        violate(w, "W1: site %u was ready for a state that it does not have", p->site);
+    seals_go_on_from(w, p, seals_slot_of(w, p, p->script.chosen));
+    loop_restore(w, p, state);
+}
+
+/* Of a meeting after which the site had not yet sealed. */
+static bool finds_conclusion(struct world *w, struct proc *p, bool took_part)
+{
+    struct script *s = &p->script;
+    struct state held[SCRIPT_HOLDS];
+    uint64_t round = s->version - 1;
+    for (uint64_t back = 1; back <= MIN(s->version, (uint64_t)SCRIPT_JOURNAL); back++)
+        round = script_journal(w, p, s->version - back) ? s->version - back : round;
+    struct agenda a = agenda_of(w, script_stored(w, p, round));
+    if (!a.over || !(a.sites >> p->site & 1) || !seals_reach(w, p, round + 1, took_part) ||
+        (a.chosen.generation && !find(held, seals_held(w, p, held), a.chosen)))
+        return false;
+    s->met = a.sites;
+    s->chosen = a.chosen;
+    s->round = round + 1;
+    s->needed_from = round;
+    return true;
+}
+
+/* No round follows that of run.leave(). */
+static void answer_if_over(struct world *w, struct proc *p)
+{
+    const struct state *last = &w->site[p->site].script.checkpoint[0];
+    bool ok = last->final && last->key.generation == p->script.generation;
+    if (p->script.newest->record.flags & RECORD_LAST && RULE_TOOLATE)
+        script_tell(w, p,
+                    (struct msg_saved){.step = ok ? last->key.step : 0, .final = true, .ok = ok});
+}
+
+void meeting_after_start(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    const struct note *own = script_note(w, s->newest, p->site);
+    bool took_part = own && own->kind != NOTE_MEET;
+    int slot = seals_to_resume(w, p, took_part);
+    if (slot >= 0) {
+        const struct state *seal = &w->site[p->site].script.memory.slot[slot];
+        seals_go_on_from(w, p, slot);
+        s->round = s->needed_from = seal->key.round;
+        loop_restore(w, p, seal);
+    } else if (RULE_CONCLUDED && finds_conclusion(w, p, took_part)) {
+        go_on_from_chosen(w, p);
+    } else {
+        answer_if_over(w, p);
+        meeting_begin(w, p, (struct key){0}, go_on_from_chosen);
+    }
+}

@@ -1,0 +1,199 @@
+/* A site's seals and checkpoints: the model of loop/keeper.py, and of what loop/recovery.py decides
+ * for a site that restarts by itself. */
+#include <stdio.h>
+#include <string.h>
+
+#include "base/base.h"
+#include "tests/sim/sim.h"
+
+static struct state *slots_of(struct world *w, const struct proc *p)
+{
+    return w->site[p->site].script.memory.slot;
+}
+
+static bool is_whole(const struct proc *p, const struct state *seal)
+{
+    return seal->key.generation != 0 && seal->ranks == p->gang.ranks;
+}
+
+int key_order(struct key a, struct key b)
+{
+    if (a.generation != b.generation)
+        return a.generation < b.generation ? -1 : 1;
+    if (a.round != b.round)
+        return a.round < b.round ? -1 : 1;
+    return (a.step > b.step) - (a.step < b.step);
+}
+
+/* The newest seal below that key; -1: none. */
+static int newest_below(struct world *w, const struct proc *p, struct key limit)
+{
+    const struct state *slot = slots_of(w, p);
+    int best = -1;
+    for (int i = 0; i < SCRIPT_SLOTS; i++)
+        if (is_whole(p, &slot[i]) && key_order(slot[i].key, limit) < 0 &&
+            (best < 0 || key_order(slot[i].key, slot[best].key) > 0))
+            best = i;
+    return best;
+}
+
+int seals_slot_of(struct world *w, const struct proc *p, struct key key)
+{
+    for (int i = 0; i < SCRIPT_SLOTS; i++)
+        if (is_whole(p, &slots_of(w, p)[i]) && key_order(slots_of(w, p)[i].key, key) == 0)
+            return i;
+    return -1;
+}
+
+unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRIPT_HOLDS])
+{
+    const struct state *checkpoint = w->site[p->site].script.checkpoint;
+    unsigned count = 0;
+    for (int i = 0; i < SCRIPT_SLOTS; i++)
+        if (is_whole(p, &slots_of(w, p)[i]))
+            out[count++] = slots_of(w, p)[i];
+    for (int i = 0; i < SCRIPT_CHECKPOINTS; i++)
+        if (checkpoint[i].key.generation && seals_slot_of(w, p, checkpoint[i].key) < 0)
+            out[count++] = checkpoint[i];
+    return count;
+}
+
+/* ---- after a start ---- */
+bool seals_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part)
+{
+    while (script_journal(w, p, round))
+        round++;
+    return round >= p->script.version ||
+           (round + 1 == p->script.version && (took_part || !RULE_TOOKPART));
+}
+
+int seals_to_resume(struct world *w, const struct proc *p, bool took_part)
+{
+    struct key limit = {p->script.generation, p->script.version + 1, 0};
+    for (int i = newest_below(w, p, limit); i >= 0; i = newest_below(w, p, limit)) {
+        limit = slots_of(w, p)[i].key;
+        if (!slots_of(w, p)[i].final &&
+            (limit.generation == p->script.generation || !RULE_SEALGEN) &&
+            seals_reach(w, p, limit.round, took_part))
+            return i;
+    }
+    return -1;
+}
+
+void seals_go_on_from(struct world *w, struct proc *p, int slot)
+{
+    struct script *s = &p->script;
+    struct key open = {s->generation, s->version, 0};
+    s->newest_slot = s->kept_slot = slot;
+    if (slot >= 0 && key_order(slots_of(w, p)[slot].key, open) >= 0 && RULE_SEALOLDER)
+        s->kept_slot = newest_below(w, p, open);
+}
+
+/* ---- seals ---- */
+void seals_write(struct world *w, struct proc *p, script_next *then)
+{
+    struct script *s = &p->script;
+    if (s->writing_slot >= 0) { /* only without SEALFIRST */
+        then(w, p);
+        return;
+    }
+    s->state.key.generation = s->generation;
+    s->state.key.round = s->round;
+    s->state.ranks = (uint8_t)p->gang.ranks;
+    s->writing = s->state;
+    s->writing_slot = s->kept_slot == 0 && RULE_SEALKEPT ? 1 : 0;
+    struct key old = slots_of(w, p)[s->writing_slot].key;
+    if (old.generation == s->generation && key_order(old, w->script.named[p->site]) == 0)
+        violate(w, "W6: site %u overwrites the seal of step %lu, which the last commit named",
+                p->site, old.step);
+    slots_of(w, p)[s->writing_slot] = (struct state){0};
+    s->after_seal = RULE_SEALFIRST ? then : NULL;
+    at(w, 100 + chance(w, w->k.compute_us), EV_SCRIPT, p->pid, SCRIPT_SEALED, 0, 0);
+    if (!RULE_SEALFIRST)
+        then(w, p);
+}
+
+/* In some seeds, scripts die just before and just after a seal is whole. */
+static bool dies_at_seal(struct world *w, struct proc *p)
+{
+    if (hash2(w->seed, 3133) % 4 != 0 || w->calm || !odds(w, 50))
+        return false;
+    w->faults_done++;
+    proc_kill(w, p, "at a seal");
+    return true;
+}
+
+void seals_written(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    if (dies_at_seal(w, p))
+        return;
+    trace(w, "site %u seals step %lu before round %lu in slot %d", p->site, s->writing.key.step,
+          s->writing.key.round, s->writing_slot);
+    if (s->newest_slot >= 0 && s->newest_slot == s->kept_slot)
+        script_drop_journal(w, p, slots_of(w, p)[s->kept_slot].key.round);
+    slots_of(w, p)[s->writing_slot] = s->writing;
+    s->newest_slot = s->writing_slot;
+    s->writing_slot = -1;
+    s->needed_from = s->writing.key.round;
+    seals_obey(w, p);
+    if (p->alive && !dies_at_seal(w, p) && s->after_seal)
+        s->after_seal(w, p);
+}
+
+/* ---- checkpoints ---- */
+void seals_save(struct world *w, struct proc *p, const struct state *state)
+{
+    unsigned index = p->script.saving_count++ % SCRIPT_LETTERS;
+    p->script.saving[index] = *state;
+    at(w, 1000 + chance(w, 200000), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
+}
+
+/* It replaces one of the same step. The one with the lowest key gives way. */
+void seals_publish(struct world *w, struct proc *p, const struct state *state)
+{
+    struct state *kept = w->site[p->site].script.checkpoint;
+    struct state all[SCRIPT_CHECKPOINTS + 1] = {*state};
+    unsigned count = 1;
+    for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
+        if (!kept[i].key.generation || kept[i].key.step == state->key.step)
+            continue;
+        unsigned place = count++;
+        for (; place > 0 && key_order(all[place - 1].key, kept[i].key) < 0; place--)
+            all[place] = all[place - 1];
+        all[place] = kept[i];
+    }
+    memcpy(kept, all, SCRIPT_CHECKPOINTS * sizeof *kept);
+    w->kept[state->key.step] |= script_is_permanent(w, p->site);
+    trace(w, "site %u has a checkpoint of step %lu", p->site, state->key.step);
+}
+
+void seals_saved(struct world *w, struct proc *p, uint64_t index)
+{
+    const struct state *state = &p->script.saving[index];
+    seals_publish(w, p, state);
+    script_tell(w, p,
+                (struct msg_saved){.step = state->key.step, .final = state->final, .ok = true});
+}
+
+/* The other thread: it waits only while a seal is being written. */
+void seals_obey(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    if (!s->generation || p->keep.generation != s->generation || s->obeyed || s->writing_slot >= 0)
+        return;
+    s->obeyed = true;
+    int slot = newest_below(
+        w, p, (struct key){s->generation, RULE_KEEPNAMED ? p->keep.version : UINT64_MAX, 0});
+    if (slot >= 0 && slots_of(w, p)[slot].key.step == p->keep.step && p->keep.step) {
+        seals_save(w, p, &slots_of(w, p)[slot]);
+        return;
+    }
+    struct msg_saved m = {.step = p->keep.step};
+    for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
+        const struct key *key = &w->site[p->site].script.checkpoint[i].key;
+        m.ok = m.ok || (key->generation && key->step == m.step);
+    }
+    snprintf(m.text, sizeof m.text, "%s", m.ok ? "" : "the site does not have that step");
+    script_tell(w, p, m);
+}
