@@ -499,6 +499,7 @@ int children_launch_world(struct children *c, struct process_id who, unsigned ra
     const char *const env[] = {root ? "OMPI_ALLOW_RUN_AS_ROOT=1" : NULL,
                                "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1", NULL};
     struct launch what = {.tell = {.transport = "mpi",
+                                   .path = c->worker ? getenv("PATH") : NULL,
                                    .agent_socket = c->socket_path,
                                    .parent_fd = LAUNCH_NUMBER(-1)},
                           .program = c->mpirun,

@@ -61,6 +61,7 @@ struct launch_variables {
     struct launch_number seed; /* train.seed */
     const char *exports;       /* what an export will ask the script for: "onnx,quantize" */
     const char *library;       /* path of libviaduct.so */
+    const char *path;          /* PATH of the agent, in front of which mpirun puts its own folder */
     const char *loop;          /* the settings of a script with its own loop, as JSON */
 };
 /* Those of this process. Texts live as long as its environment. */

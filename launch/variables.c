@@ -44,6 +44,7 @@ const struct launch_variable launch_variable_table[] = {
     NUMBER(seed, "VIADUCT_SEED"),
     TEXT(exports, "VIADUCT_EXPORT"),
     TEXT(library, "VIADUCT_LIBRARY"),
+    TEXT(path, "VIADUCT_PATH"),
     TEXT(loop, "VIADUCT_LOOP"),
 };
 const unsigned launch_variable_count = ARRAY_LEN(launch_variable_table);

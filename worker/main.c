@@ -281,6 +281,9 @@ static int place_script(const struct rank *r, const struct job_worker *script,
 static int become_script(const struct rank *r, const struct job_worker *script, struct err *err)
 {
     struct worker_command c;
+    const char *path = launch_variables_read().path;
+    if (path) /* else /usr/bin/python3 would hide that of a virtual environment */
+        CHECK(setenv("PATH", path, 1) == 0);
     TRY(worker_command(script, &c, err));
     c.tell.run = r->run;
     c.tell.site = r->site;
