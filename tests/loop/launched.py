@@ -44,3 +44,4 @@ for step in run.steps(steps):
     counts["steps"] += 1
 run.leave()
 tell(f"end-{run.rank}", w=model["w"].item(), steps=counts["steps"])
+os._exit(0)  # to unload PyTorch costs a CPU second
