@@ -5,12 +5,12 @@ import contextlib
 import random
 import sys
 from collections.abc import Iterable, Iterator
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
 from .loader import Loader
-from .position import EPOCHS
+from .position import EPOCHS, MANUAL
 from .steps import Steps
 
 
@@ -19,14 +19,15 @@ class Feeds:
 
     def __init__(self, steps: Steps) -> None:
         self.steps = steps
-        self._lead: Optional[object] = None
+        self._lead: object | None = None
         self._ended = False
         self._batches = 0       # that the leads gave in this process
-        self._first_step: Optional[int] = None
+        self._first_step: int | None = None
+        self._dry = self._told = False      # a pass has ended, and no batch has come since
 
     def new_epoch(self) -> None:
         """Any source may lead it."""
-        self._lead, self._ended = None, False
+        self._lead, self._ended, self._dry = None, False, False
 
     def opened(self, source: object) -> None:
         """The script has begun a loop over a source."""
@@ -73,9 +74,27 @@ class Feeds:
 
     def ended(self, source: object) -> None:
         """A source has no more batches in this pass."""
+        # A framework reads a short last group of batches before it computes them.
+        self._dry = self.steps.position.kind != MANUAL
+        self.steps.weights.watch.computed = False
         if source is self._lead and self.steps.position.kind == EPOCHS:
             self._ended = True
             self.steps.end_round()
+
+    def took(self, samples: int) -> None:
+        """A batch goes to the script."""
+        self._dry = False
+        self.steps.tally.add_samples(samples)
+
+    def check_average(self) -> None:
+        """A batch that waits in the script across a boundary is in no seal."""
+        steps = self.steps
+        if self._dry and steps.weights.watch.computed and not self._told:
+            self._told = True
+            steps.notice("batches_held", (
+                "the script trains on a batch after the loader's pass has ended. If it reads "
+                "ahead, or repeats batches with itertools.cycle, a restart loses or changes them. "
+                "Take each batch when its step needs it: `while True: yield from loader`."))
 
     def own(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Of a loader that the script keeps itself. It is opened after its state is restored."""
@@ -94,6 +113,7 @@ class Feeds:
                 except StopIteration:
                     break
                 self.delivered(batch)
+                self.took(0)
                 yield batch
         finally:
             steps.open_batches.discard(name)
@@ -149,13 +169,17 @@ class RunLoader(Loader):
         super().__init__(self._run_host, data, **options)
 
     def __iter__(self) -> Iterator[Any]:
-        self._feeds.opened(self)
-        self._feeds.steps.weights.trust_samples()
-        return self._counted(super().__iter__())
+        early = self._feeds.steps.position.kind is None     # iter() may precede run.steps()
+        if not early:
+            self._feeds.opened(self)
+        return self._counted(super().__iter__(), early)
 
-    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _counted(self, batches: Iterator[Any], early: bool) -> Iterator[Any]:
+        if early:
+            self._feeds.opened(self)
+        self._feeds.steps.weights.trust_samples()
         for batch in batches:
-            self._feeds.steps.tally.add_samples(self.samples - self._run_host.samples)
+            self._feeds.took(self.samples - self._run_host.samples)
             self._feeds.delivered(batch)
             yield batch
         self._feeds.ended(self)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Optional
+from typing import Any
 
 Digest = Mapping[str, list[Any]]        # by parameter: hash and norm
 EVERY_STEPS = 100
@@ -38,7 +38,7 @@ def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
             "learning rates by values of its own rank.")
 
 
-def not_finite(digest: Digest, trained: set[str]) -> Optional[str]:
+def not_finite(digest: Digest, trained: set[str]) -> str | None:
     """The first trained parameter with a NaN or an infinity."""
     return next((name for name, (_, norm) in digest.items()
                  if name in trained and not math.isfinite(norm)), None)

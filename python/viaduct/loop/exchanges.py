@@ -7,7 +7,7 @@ from __future__ import annotations
 import ctypes
 import json
 from collections.abc import Mapping, Sequence
-from typing import Callable, NamedTuple, Optional, TypeVar
+from typing import Callable, NamedTuple, TypeVar
 
 import torch
 
@@ -107,7 +107,7 @@ class Exchanges:
         said = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
         return {note.said["site"]: note for note in notes.decode(self._site.broadcast(said))}
 
-    def exchange(self, note: Note, totals: Totals, fill: Optional[Callable[[], list[int]]] = None,
+    def exchange(self, note: Note, totals: Totals, fill: Callable[[], list[int]] | None = None,
                  raw: bool = False) -> Sum:
         """Collective. Rank 0's note counts. fill() writes into outbox() and returns the chunks."""
         number, name = self.round, self._names[self.link.site]

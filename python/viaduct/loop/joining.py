@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
@@ -14,8 +14,8 @@ from .run import Run
 _joined = False
 
 
-def join(model: torch.nn.Module, *, state: Optional[Mapping[str, Any]] = None,
-         data_mesh: Any = None, broadcast_buffers: Optional[bool] = None) -> Run:
+def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
+         data_mesh: Any = None, broadcast_buffers: bool | None = None) -> Run:
     """See viaduct.join."""
     global _joined
     options = {"data_mesh": data_mesh, "broadcast_buffers": broadcast_buffers}

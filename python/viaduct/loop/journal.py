@@ -40,8 +40,9 @@ class Journal:
                     out.write(data)
         except OSError as why:
             partial.unlink(missing_ok=True)
-            raise RuntimeError(f"cannot keep the sums of this step in {self._folder}: "
-                               f"{why.strerror}. Make room there, or set VIADUCT_SHM_DIR.") from None
+            raise RuntimeError(
+                f"cannot keep the sums of this step in {self._folder}: {why.strerror}. Make room "
+                "there, or set VIADUCT_SHM_DIR.") from None
         partial.replace(self._path(number))
         self.rounds.add(number)
 

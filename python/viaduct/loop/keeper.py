@@ -1,12 +1,11 @@
 """Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint."""
 from __future__ import annotations
 
-import json
 import os
 import threading
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, Optional
+from typing import Any
 
 from . import recovery
 from .checkpoints import Checkpoints
@@ -36,30 +35,30 @@ class Keeper:
                                        settings.site, settings.checkpoint_keep, {})
         self._lock = threading.Lock()
         # A seal counts if all ranks have it from the same start.
-        found = [json.loads(said) for said in site.gather(json.dumps(self._seals.labels()).encode())]
-        self.slots: list[Optional[Label]] = [
+        found = site.share(self._seals.labels)
+        self.slots: list[Label | None] = [
             label["label"] if label and all(other[slot] == label for other in found) else None
             for slot, label in enumerate(found[0])]
-        self._newest: Optional[int] = None
-        self._kept: Optional[int] = None    # the slot that must not be overwritten
+        self._newest: int | None = None
+        self._kept: int | None = None    # the slot that must not be overwritten
         threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
 
     @property
-    def newest(self) -> Optional[Label]:
+    def newest(self) -> Label | None:
         """The seal that the next contribution names."""
         return None if self._newest is None else self.slots[self._newest]
 
     @property
-    def kept(self) -> Optional[Label]:
+    def kept(self) -> Label | None:
         """The seal that the newest committed round named."""
         return None if self._kept is None else self.slots[self._kept]
 
-    def slot_of(self, key: Optional[Key]) -> Optional[int]:
+    def slot_of(self, key: Key | None) -> int | None:
         """None: no seal has this key."""
         return next((i for i, label in enumerate(self.slots) if label and key_of(label) == key),
                     None)
 
-    def go_on_from(self, slot: Optional[int], version: int) -> None:
+    def go_on_from(self, slot: int | None, version: int) -> None:
         """After a start. slot None: from a checkpoint, or from the script's first state."""
         self._newest = self._kept = slot
         label = self.newest
@@ -86,8 +85,9 @@ class Keeper:
 
     def save(self, label: Label) -> Future[None]:
         """Writes a seal as a checkpoint in the background, and tells the coordinator."""
-        saving = self.checkpoints.save(self._seals, self.slot_of(key_of(label)), label,
-                                       label["summary"])
+        slot = self.slot_of(key_of(label))
+        assert slot is not None
+        saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._link.saved(
                 label["step"], label["final"], str(done.exception() or "")))

@@ -6,7 +6,7 @@ conclusion from the sum (recovery.py). So any site may restart in the middle of 
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 from . import recovery
 from .exchanges import Exchanges, Sum
@@ -24,11 +24,11 @@ Members = list[list[Any]]       # name and data ranks of each site that takes pa
 class Outcome(NamedTuple):
     """label None: the run begins. members None: those of the label go on."""
 
-    label: Optional[Label]
-    members: Optional[Members]
+    label: Label | None
+    members: Members | None
 
 
-def _agenda(result: Sum) -> Optional[Agenda]:
+def _agenda(result: Sum) -> Agenda | None:
     if not result.notes:
         return None
     return recovery.agenda({site: note.said for site, note in result.notes.items()},
@@ -46,13 +46,14 @@ def _check_one_spec(result: Sum, spec: str) -> None:
 class Meeting:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
-    def __init__(self, settings: Settings, site: Site, exchanges: Exchanges, keeper: Keeper) -> None:
+    def __init__(self, settings: Settings, site: Site, exchanges: Exchanges,
+                 keeper: Keeper) -> None:
         self._settings, self._site = settings, site
         self._exchanges, self._keeper = exchanges, keeper
         self._stored: dict[Key, Label] = {}
         self._damaged: list[str] = []
-        self._ready: Optional[Key] = None
-        self._has: Optional[dict[str, Any]] = None      # of a checkpoint that is coming
+        self._ready: Key | None = None
+        self._has: dict[str, Any] | None = None      # of a checkpoint that is coming
 
     def after_start(self) -> Outcome:
         """Other sites notice nothing if the seals and the journal reach the open round."""
@@ -84,7 +85,7 @@ class Meeting:
         self._ready = key_of(self._keeper.newest)
         return self._meet(self._ready, totals).members or []
 
-    def _last_conclusion(self, journal: set[int], took_part: bool) -> Optional[Outcome]:
+    def _last_conclusion(self, journal: set[int], took_part: bool) -> Outcome | None:
         """Of a meeting after which the site had not yet sealed."""
         exchanges = self._exchanges
         number = min(journal, default=exchanges.version - 1)
@@ -120,7 +121,7 @@ class Meeting:
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
                        [[site, note.said["size"]] for site, note in result.notes.items()])
 
-    def _meet(self, running: Optional[Key], totals: Totals) -> Outcome:
+    def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
         piece, data, spec = None, b"", self._settings.shared()
         while True:
@@ -152,7 +153,7 @@ class Meeting:
         if agenda.chosen is None and damaged:
             raise RuntimeError(f"no site has a checkpoint that can be read: {damaged[0]}")
 
-    def _verify(self, key: Optional[Key]) -> None:
+    def _verify(self, key: Key | None) -> None:
         """A damaged checkpoint is no longer offered, so the next round chooses again."""
         if key == self._ready or (key and key not in self._held()):
             return
@@ -166,7 +167,7 @@ class Meeting:
                 return
         self._ready = key
 
-    def _next_piece(self, agenda: Agenda) -> tuple[Optional[dict[str, Any]], bytes]:
+    def _next_piece(self, agenda: Agenda) -> tuple[dict[str, Any] | None, bytes]:
         assert agenda.chosen
         label = self._held().get(agenda.chosen)
         if label and self._keeper.slot_of(agenda.chosen) is not None:

@@ -6,7 +6,7 @@ seal begins at its index. Values that the script gathered on the way there are k
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Optional
+from typing import Any
 
 STEPS, EPOCHS, MANUAL = "steps", "epochs", "begin_step"
 
@@ -15,10 +15,10 @@ class Position:
     """`goal`: what describe() gave at the seal, until the script is back there."""
 
     def __init__(self) -> None:
-        self.goal: Optional[Mapping[str, Any]] = None
-        self.kind: Optional[str] = None     # of the loop that is under way
+        self.goal: Mapping[str, Any] | None = None
+        self.kind: str | None = None     # of the loop that is under way
         self.loop = 0                       # counts the loops that the script has entered
-        self.count: Optional[int] = None
+        self.count: int | None = None
         self.at = 0
         self._in_body = False               # behind the first batch of an epoch, or in a step
         self._gathered: dict[str, list[Any]] = {"outside": [], "epoch": []}
@@ -30,7 +30,7 @@ class Position:
                 "broke": final and self.kind is not None,
                 "gathered": {scope: list(kept) for scope, kept in self._gathered.items()}}
 
-    def enter(self, kind: str, count: Optional[int]) -> Optional[int]:
+    def enter(self, kind: str, count: int | None) -> int | None:
         """The first index of a loop; None: the goal lies behind this loop."""
         self.kind, self.count, self.at = kind, count, 0
         self.loop += 1
@@ -57,7 +57,7 @@ class Position:
         """The loop has run to its end."""
         self.kind, self.at, self._in_body = None, at, False
 
-    def _scope(self) -> Optional[str]:
+    def _scope(self) -> str | None:
         return "outside" if self.kind is None else None if self._in_body else "epoch"
 
     def recall(self) -> Any:

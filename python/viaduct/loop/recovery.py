@@ -6,7 +6,7 @@ step, and the sites that took part. Equal keys mean the same boundary of the sam
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 from .notes import MEET
 
@@ -20,7 +20,7 @@ def key_of(label: Mapping[str, Any]) -> Key:
     return label["generation"], label["round"], label["step"]
 
 
-def _key(said: Any) -> Optional[Key]:
+def _key(said: Any) -> Key | None:
     return None if said is None else (said[0], said[1], said[2])
 
 
@@ -35,8 +35,8 @@ def reaches(first_round: int, journal: Collection[int], version: int, took_part:
     return first_round >= version or (first_round == version - 1 and took_part)
 
 
-def slot_to_resume(slots: Sequence[Optional[Label]], generation: int, journal: Collection[int],
-                   version: int, took_part: bool) -> Optional[int]:
+def slot_to_resume(slots: Sequence[Label | None], generation: int, journal: Collection[int],
+                   version: int, took_part: bool) -> int | None:
     """The newest seal from which the site can repeat its way to the open round.
 
     Never the one of run.leave(): the code after the loop may use the loop's variables.
@@ -48,8 +48,8 @@ def slot_to_resume(slots: Sequence[Optional[Label]], generation: int, journal: C
     return max(usable)[1] if usable else None
 
 
-def committed_slot(slots: Sequence[Optional[Label]], generation: int, version: int
-                   ) -> Optional[int]:
+def committed_slot(slots: Sequence[Label | None], generation: int, version: int
+                   ) -> int | None:
     """The seal that the newest committed round named. All sites have it, so it must stay."""
     older = [(key_of(label), slot) for slot, label in enumerate(slots)
              if label and (label["generation"], label["round"]) < (generation, version)]
@@ -62,7 +62,7 @@ def offer(label: Label) -> list[Any]:
     return [key_of(label), [name for name, _ in label["members"]]]
 
 
-def choose(said: Said) -> Optional[Key]:
+def choose(said: Said) -> Key | None:
     """The state that all sites go on from; None: the script's first.
 
     Sites that train decide. Otherwise a state that all its sites still hold keeps the bits of an
@@ -85,13 +85,13 @@ def choose(said: Said) -> Optional[Key]:
 class Agenda(NamedTuple):
     """What follows from one round of a meeting."""
 
-    chosen: Optional[Key]
+    chosen: Key | None
     over: bool                  # every site is ready to go on from it
-    donor: Optional[str]        # sends it to the sites that lack it
+    donor: str | None        # sends it to the sites that lack it
     offset: int                 # of the next piece
 
 
-def agenda(said: Said, piece_bytes: int) -> Optional[Agenda]:
+def agenda(said: Said, piece_bytes: int) -> Agenda | None:
     """None: some sites still train. piece_bytes: size of the piece that this round carried."""
     if any(note["kind"] != MEET for note in said.values()):
         return None
@@ -110,6 +110,6 @@ def agenda(said: Said, piece_bytes: int) -> Optional[Agenda]:
     return Agenda(chosen, False, donor, min(offsets))
 
 
-def received(has: Optional[Mapping[str, Any]], key: Optional[Key], donor: str) -> int:
+def received(has: Mapping[str, Any] | None, key: Key | None, donor: str) -> int:
     """Bytes of that state that a site has. The folders of two donors differ."""
     return has["bytes"] if has and (_key(has["key"]), has["donor"]) == (key, donor) else 0

@@ -8,7 +8,7 @@ import os
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Optional, Union
+from typing import Any, Union
 
 import torch
 
@@ -34,15 +34,15 @@ class Run:
     Alone and under torchrun it does the same, without other sites, seals and checkpoints.
     """
 
-    def __init__(self, model: torch.nn.Module, state: Optional[Mapping[str, Any]] = None, *,
-                 data_mesh: Any = None, broadcast_buffers: Optional[bool] = None,
-                 settings: Optional[Settings] = None) -> None:
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None = None, *,
+                 data_mesh: Any = None, broadcast_buffers: bool | None = None,
+                 settings: Settings | None = None) -> None:
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"viaduct.join: the model is a {type(model).__name__}, not an "
                             "nn.Module. Put several into an nn.ModuleDict, or name the others in "
                             "state=.")
         if not isinstance(state, (Mapping, type(None))):
-            raise TypeError('viaduct.join: state= needs names, as in state={"optimizer": optimizer}.')
+            raise TypeError('viaduct.join: state= needs names: state={"optimizer": optimizer}.')
         #: What a restart restores besides the model. Entries may be added until the first step.
         self.state: dict[str, Any] = dict(state or {})
         self._settings = settings or Settings()
@@ -51,7 +51,7 @@ class Run:
         shares = shares_by_default(model) if broadcast_buffers is None else broadcast_buffers
         self._steps = Steps(self._settings, Site(model, data_mesh), self.state, shares)
         self._feeds = Feeds(self._steps)
-        self._link: Optional[Link] = None
+        self._link: Link | None = None
         self._left = False
         if settings:
             self._link = self._steps.connect().link
@@ -89,8 +89,8 @@ class Run:
         return self._steps.resumed
 
     # ---- data ----
-    def loader(self, data: Any, batch_size: Optional[int] = UNSET, shuffle: Optional[bool] = None,
-               seed: Optional[int] = None, **options: Any) -> Loader:
+    def loader(self, data: Any, batch_size: int | None = UNSET, shuffle: bool | None = None,
+               seed: int | None = None, **options: Any) -> Loader:
         """Batches of this rank; each sample of a pass goes to one rank. Make it before the loop.
 
         data: a data set, a stream, or a DataLoader. options: those of DataLoader.
@@ -118,7 +118,7 @@ class Run:
             if self._steps.position.goal:
                 raise RuntimeError(f"after a restart, epoch {epoch} did not read its batches.")
 
-    def steps(self, count: Optional[int] = None) -> Iterator[int]:
+    def steps(self, count: int | None = None) -> Iterator[int]:
         """range(count), but a restart goes on with its step. None: until the script breaks."""
         check_agrees("steps", self._settings.steps, count, f"trains {count} steps")
         check_agrees("epochs", self._settings.epochs, None, "counts steps")
@@ -153,7 +153,7 @@ class Run:
             raise RuntimeError(f"step {self.step + 1} ended without run.average(). Each step needs "
                                "it after its last backward(), on all ranks.")
 
-    def _loop(self, kind: str, count: Optional[int]) -> Iterator[int]:
+    def _loop(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
         steps, position = self._steps, self._steps.position
         steps.end_step()
@@ -169,7 +169,7 @@ class Run:
             steps.restore(arrived=position.goal["final"] or (count is not None and at >= count))
         for index in itertools.count(at) if count is None else range(at, count):
             if position.loop != loop:
-                raise RuntimeError("run.epochs() and run.steps() cannot be nested. Use one of them.")
+                raise RuntimeError("run.epochs() and run.steps() cannot be nested. Use only one.")
             steps.end_step()
             position.begin(index)
             if kind == STEPS and index == at and count is not None:
@@ -178,8 +178,8 @@ class Run:
         steps.end_round()
         position.end(max(at, count or 0))
 
-    def average(self, only: Optional[Parameters] = None, *, loss: Optional[Number] = None,
-                count: Optional[Number] = None) -> None:
+    def average(self, only: Parameters | None = None, *, loss: Number | None = None,
+                count: Number | None = None) -> None:
         """Replaces each .grad by its mean over all ranks of all sites; with local steps, of this.
 
         only   a module, an optimizer or parameters: leaves all other gradients alone
@@ -203,6 +203,7 @@ class Run:
             steps.tally.add_loss(_number(loss), 1.0 if amount is None else amount)
         if self._link:
             self._link.progress()
+        self._feeds.check_average()
         steps.weights.average(only, amount)
         steps.averaged = True
 
@@ -251,7 +252,7 @@ class Run:
 
     # ---- the end ----
     def export(self, *, eval: Any = None, metric: Any = None, inputs: Any = None,
-               module: Optional[torch.nn.Module] = None, tokenizer: Any = None) -> None:
+               module: torch.nn.Module | None = None, tokenizer: Any = None) -> None:
         """Options for the export, which starts the script once more. Call it before the loop.
 
         eval       a data set, or batches: measures the model, and decides the gate of int8

@@ -7,11 +7,11 @@ from __future__ import annotations
 import random
 import sys
 import zlib
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
-_given: Optional[tuple[int, Any, Any]] = None
+_given: tuple[int, Any, Any] | None = None
 
 
 def _numpy_state() -> Any:

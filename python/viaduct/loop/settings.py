@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import json
 import os
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 
 
 class LocalSteps(NamedTuple):
@@ -24,11 +24,11 @@ class Settings(NamedTuple):
     checkpoint_every: int = 0
     checkpoint_keep: int = 0
     seal_every: int = 1
-    local: Optional[LocalSteps] = None
+    local: LocalSteps | None = None
     # The script owns these. A spec that has them must agree.
-    batch: Optional[int] = None
-    epochs: Optional[int] = None
-    steps: Optional[int] = None
+    batch: int | None = None
+    epochs: int | None = None
+    steps: int | None = None
 
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
@@ -50,8 +50,8 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"])
 
 
-def check_agrees(key: str, of_spec: Optional[int], of_script: Optional[int], script: str) -> None:
+def check_agrees(key: str, of_spec: int | None, of_script: int | None, script: str) -> None:
     """script: what it does, as the end of a sentence."""
     if of_spec is not None and of_spec != of_script:
         raise ValueError(f"train.{key} of the spec is {of_spec}, but the script {script}. With "
-                         f"`parallel: script` the script decides: remove train.{key} from the spec.")
+                         f"`parallel: script` the script decides: remove that key from the spec.")

@@ -5,7 +5,7 @@ import dataclasses
 import warnings
 import zlib
 from collections.abc import MutableMapping
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
@@ -56,7 +56,7 @@ class Steps:
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
         self.loaders: list[Loader] = []
         self.open_batches: set[str] = set()     # own loaders in the middle of a pass
-        self.keeper: Optional[Keeper] = None
+        self.keeper: Keeper | None = None
         self.averaged = False       # since the step began
         self.due = True             # a boundary must come before the next batch
         self.begun = False          # this process has passed a boundary
@@ -93,7 +93,7 @@ class Steps:
         return self._start.label is not None
 
     def restore(self, arrived: bool) -> None:
-        """arrived: the script is at the seal's place. Before that, it may change its state again."""
+        """arrived: the script is at the seal's place. Until then it may change its state."""
         label, members = self._start
         assert label and self.keeper
         reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
@@ -148,7 +148,7 @@ class Steps:
         return Totals(self.progress.step if last else label["step"], label["epoch"], False, last,
                       0, 0.0, 0.0, 0.0)
 
-    def _lr(self) -> Optional[float]:
+    def _lr(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
         return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
 
@@ -166,7 +166,7 @@ class Steps:
                         if batch else "The global batch changes with them, and the script's own "
                         "loader must deal the samples by run.rank and run.world_size"))
 
-    def global_batch(self) -> Optional[int]:
+    def global_batch(self) -> int | None:
         """Samples in one batch of all readers, if run.loader makes them."""
         size = self.loaders[0].batch_size if self.loaders else None
         return size * len(self.team.readers) if size else None
@@ -241,8 +241,8 @@ class Steps:
         assert self.keeper and self.team.exchanges
         return bool(self.keeper.newest and self.keeper.newest["round"] == self.team.exchanges.round)
 
-    def _compare(self) -> None:
-        news = self.weights.compare(self.progress.step)
+    def _compare(self, last: bool = False) -> None:
+        news = self.weights.compare(self.progress.step, last)
         self.progress.compared_step = self.progress.step
         if news:
             self.notice("weights_drifted", news)
@@ -269,13 +269,15 @@ class Steps:
     def _label(self, final: bool) -> Label:
         assert self.team.exchanges
         progress, position = self.progress, self.position
-        ledger = self.loaders[0].ledger() if self.loaders and progress.counted else None
+        ledgers = [loader.ledger() or {} for loader in self.loaders if progress.counted]
+        ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
+            ledgers and all(ledgers)) else None
         epoch = position.at if position.kind == EPOCHS else max((ledger or {}).get("passes", 0), 0)
         return {"generation": self.team.exchanges.link.generation,
                 "round": self.team.exchanges.round, "step": progress.step, "epoch": epoch,
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
-                            "epochs": ledger["passes"] if ledger else None,
+                            "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
                             "samples": progress.samples if ledger else None}}
 
     def _seal(self, final: bool = False, thorough: bool = False) -> None:
@@ -297,7 +299,7 @@ class Steps:
         assert self.team.exchanges
         if self.weights.outer and self.weights.outer.steps:
             self.weights.merge(last=True)
-        self._compare()
+        self._compare(last=True)
         self.tally.seal()
         self.exchange(LEAVE, {}, b"", {}, True)
         self._seal(final=True)

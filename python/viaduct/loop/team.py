@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import torch
 
@@ -19,9 +19,11 @@ from .site import Site
 from .sums import Sums
 
 Tensors = Mapping[str, torch.Tensor]
-CALLS = {"average": "calls run.average()", "gather": "calls run.mean() or run.gather()",
-         "agree": "asks for a batch", "merge": "ends a round of local steps",
-         "compare": "begins a step", "copy": "begins a step", LEAVE: "calls run.leave()"}
+# What the script does when it makes an exchange of each kind.
+CALLS = {"first": "calls run.average()", "average": "calls run.average()",
+         "gather": "calls run.mean() or run.gather()", "agree": "asks for a batch",
+         "merge": "ends a round of local steps", "compare": "is at the start",
+         "copy": "is at the start", "last": "calls run.leave()", LEAVE: "calls run.leave()"}
 
 
 class Heard(NamedTuple):
@@ -30,7 +32,7 @@ class Heard(NamedTuple):
     sites: dict[str, Note]                  # that took part
     readers: dict[str, dict[str, Any]]      # what each of their readers said
     used: list[str]                         # parameters for which somebody gave a value
-    sum: Optional[Sum]                      # None: the values have not left this site
+    sum: Sum | None                      # None: the values have not left this site
     newcomers: bool = False                 # some site waits for a meeting
 
 
@@ -54,7 +56,7 @@ class Team:
         self.site, self.name = site, settings.site
         self.sums = Sums(site, parameters, modules)
         self.across = len(settings.sites) > 1
-        self.exchanges: Optional[Exchanges] = None
+        self.exchanges: Exchanges | None = None
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: list[list[Any]] = []
         self.readers: list[str] = []
@@ -73,7 +75,7 @@ class Team:
         """Whether this is the first site, whose weights and buffers count."""
         return bool(self.members[0][0] == self.name)
 
-    def exchange(self, mine: Note, values: Tensors, totals: Optional[Totals]) -> Heard:
+    def exchange(self, mine: Note, values: Tensors, totals: Totals | None) -> Heard:
         """Collective. mine: "kind", "step", and what this reader says. totals None: in the site.
 
         "buffers" lists the data of the note. "first" is taken from rank 0 only.
@@ -129,7 +131,7 @@ class Team:
     def _used(self, bits: int) -> list[str]:
         return [name for name, bit in zip(self._names, reversed(f"{bits:b}")) if bit == "1"]
 
-    def _heard(self, sites: dict[str, Note], result: Optional[Sum]) -> Heard:
+    def _heard(self, sites: dict[str, Note], result: Sum | None) -> Heard:
         used = 0
         for note in sites.values():
             used |= int(note.said["used"], 16)

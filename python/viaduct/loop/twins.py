@@ -5,7 +5,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Iterator, Mapping
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
@@ -27,7 +27,7 @@ class Twins:
     """Equal inputs show it. If the script never calls the model itself, equal gradients do."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self._input: Optional[str] = None
+        self._input: str | None = None
         self._hook = model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
 
     def close(self) -> None:
@@ -53,7 +53,7 @@ class Twins:
         return {"input": self._input, "norms": list(itertools.islice(filter(None, norms), TENSORS))}
 
 
-def check(described: Mapping[str, Optional[Mapping[str, Any]]]) -> None:
+def check(described: Mapping[str, Mapping[str, Any] | None]) -> None:
     """described: by site, what its rank 0 said."""
     for (one, a), (other, b) in itertools.combinations(described.items(), 2):
         if not a or not b:

@@ -4,13 +4,15 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Callable, Optional
+from typing import Any, Callable
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from .state import State
+
+TRIAL_SEALS = 3
 
 
 def _flat(values: Iterable[Any]) -> Iterator[Any]:
@@ -29,7 +31,10 @@ class Watch:
         self._name = {id(parameter): name for name, parameter in parameters.items()}
         self.own: set[str] = set()          # gradients of this rank alone
         self._unused: set[str] = set()      # averaged, but no optimizer has made a step since
-        self._averages = 0
+        self.computed = False               # a backward pass has run since this was cleared
+        self._used: dict[str, tuple[weakref.ref[Any], int]] = {}
+        self._adds_up = False               # the script does not zero gradients after a step
+        self._averages = self._seals = 0
         self._stepped_at: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._unchecked: list[Optimizer] = []
         self._hooks = [register_optimizer_step_post_hook(self._on_step)]
@@ -62,7 +67,10 @@ class Watch:
 
     def pending(self) -> list[str]:
         """Gradients that the script still needs, so that a seal must keep them."""
-        return sorted(name for name in self.own | self._unused
+        # In the first steps nobody knows yet whether the script zeroes them.
+        keeps_all = self._adds_up or self._seals < TRIAL_SEALS
+        self._seals += 1
+        return sorted(name for name in (self._parameters if keeps_all else self.own | self._unused)
                       if self._parameters[name].grad is not None)
 
     def kept(self) -> list[str]:
@@ -75,8 +83,13 @@ class Watch:
         self._unused = set(pending) - self.own
         self._averages += bool(self._unused)
 
-    def _on_gradient(self, name: str, _: torch.Tensor) -> None:
+    def _on_gradient(self, name: str, parameter: Any) -> None:
         self.own.add(name)
+        self.computed = True
+        used = self._used.pop(name, None)
+        gradient: Any = parameter.grad
+        if used and used[0]() is gradient and gradient._version == used[1] + 1:
+            self._adds_up = True        # the only change since the step is this addition
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
         """After the step, because a closure may compute and average the gradients inside it."""
@@ -97,6 +110,9 @@ class Watch:
             self._unchecked.append(optimizer)
         self._stepped_at[optimizer] = self._averages
         self._unused.difference_update(names)
+        if self._seals <= TRIAL_SEALS:
+            self._used.update({self._name[id(p)]: (weakref.ref(p.grad), p.grad._version)
+                               for p in stepped if id(p) in self._name})
 
     def _check_strangers(self, kind: str, tensors: list[torch.Tensor]) -> None:
         """An optimizer may work on inputs, or on copies of the weights that its state has."""
@@ -134,7 +150,7 @@ class Watch:
         self._unchecked = []
 
 
-def _schedule_in(named: Mapping[str, Any]) -> Optional[Any]:
+def _schedule_in(named: Mapping[str, Any]) -> Any | None:
     """Any object that can be saved may be one, or contain one."""
     return next((value for value in _flat(named.values()) if hasattr(value, "state_dict")
                  and not isinstance(value, (torch.nn.Module, Optimizer))

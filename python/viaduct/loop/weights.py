@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Callable, Optional
+from typing import Any, Callable
 
 import torch
 
@@ -31,7 +31,7 @@ class Weights:
         self.buffers = Buffers(team.site, state.buffers if share_buffers else dict)
         self.outer = Outer(settings.local, self.parameters) if settings.local else None
         self._ddp = Handover(modules)
-        self.twins: Optional[Twins] = Twins(team.site.model) if team.across else None
+        self.twins: Twins | None = Twins(team.site.model) if team.across else None
 
     def close(self) -> None:
         """Removes all hooks."""
@@ -45,7 +45,7 @@ class Weights:
             self.twins.close()
         self.twins = None
 
-    def average(self, only: Optional[Iterable[torch.Tensor]], count: Optional[float]) -> None:
+    def average(self, only: Iterable[torch.Tensor] | None, count: float | None) -> None:
         """With local steps, over this site only."""
         names = self.parameters if only is None else self.watch.names_of(only)
         gradients = {name: gradient for name in names
@@ -53,7 +53,7 @@ class Weights:
         if self.twins:
             first = self.twins.describe(gradients)
             self.trust_samples()
-            heard = self._exchange("compare", {"first": first}, b"", {}, True)
+            heard = self._exchange("first", {"first": first}, b"", {}, True)
             twins.check({site: note.said["first"] for site, note in heard.sites.items()})
         listed, data = self.buffers.pack() if self._team.leads or self.outer else ([], b"")
         heard = self._exchange("average", {"count": count, "buffers": listed}, data, gradients,
@@ -81,7 +81,7 @@ class Weights:
         if len(heard.readers) > 1:
             self.buffers.take(next(iter(heard.sites.values())))
 
-    def compare(self, step: int) -> str:
+    def compare(self, step: int, last: bool) -> str:
         """All sites get the first one's weights. Returns what differed, if that is news."""
         digest = self._state.digest(frozen=step == 0)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
@@ -93,7 +93,7 @@ class Weights:
             return ""
         if self.outer and step:     # an average of the weights, say, follows its own site
             digest = {name: digest[name] for name in digest if name in self.outer.common}
-        heard = self._exchange("compare", {"first": digest}, b"", {}, True)
+        heard = self._exchange("last" if last else "compare", {"first": digest}, b"", {}, True)
         digests = {site: note.said["first"] for site, note in heard.sites.items()}
         names = drift.differing(digests)
         if names:
