@@ -16,6 +16,7 @@ from state_rig import Rig, ViaductError, bits, exact, label, net, train, weights
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.optim import lr_scheduler, swa_utils
+
 from viaduct.loop import frozen
 
 both = pytest.mark.parametrize("stored", [False, True], ids=["seal", "checkpoint"])
@@ -72,7 +73,7 @@ def test_values_keep_their_types_and_bits(tmp_path, stored):
 def test_the_scripts_own_objects_are_restored_in_place(tmp_path):
     def script():
         model, data, shared = net(), torch.arange(8.0).view(2, 4), []
-        named = {"it": 0, "total": torch.zeros(2), "progress": Progress(), "twice": [shared, shared],
+        named = {"it": 0, "total": torch.zeros(2), "progress": Progress(), "twice": [shared] * 2,
                  "space": SimpleNamespace(hidden=None, counts=numpy.zeros(3)), "model": model,
                  "my": {"last": data[0], "best": model.state_dict(), "stale": 1, "view": None},
                  "parted": [[]] * 2, "scale": nn.Parameter(torch.ones(()))}
@@ -160,7 +161,7 @@ def test_an_optimizer_goes_on_with_the_same_bits(tmp_path, name):
 
 
 class Warm:
-    """As timm's schedules do, it gives all its attributes, functions among them."""
+    """Gives all its attributes: a function, its optimizer and another schedule."""
 
     def __init__(self, optimizer):
         self.optimizer, self.shape, self.t = optimizer, math.sqrt, 0
@@ -183,7 +184,13 @@ def cosine_of_transformers(optimizer):
     return lr_scheduler.LambdaLR(optimizer, functools.partial(lambda t, n: math.cos(t / n), n=9))
 
 
+def of_timm(name, optimizer):
+    from timm.scheduler import create_scheduler_v2
+    return create_scheduler_v2(optimizer, name, 20, warmup_epochs=1, patience_epochs=2)[0]
+
+
 SCHEDULES = [
+    functools.partial(of_timm, "cosine"), functools.partial(of_timm, "plateau"),
     Warm, cosine_of_transformers, lambda o: lr_scheduler.LambdaLR(o, lambda t: 1 / (t + 1)),
     lambda o: lr_scheduler.MultiplicativeLR(o, lambda t: 0.9), lr_scheduler.PolynomialLR,
     lambda o: lr_scheduler.MultiStepLR(o, [2, 4]), lambda o: lr_scheduler.OneCycleLR(o, 0.1, 20),
@@ -192,31 +199,37 @@ SCHEDULES = [
     lambda o: lr_scheduler.CosineAnnealingWarmRestarts(o, 2), lambda o: swa_utils.SWALR(o, 0.05),
     lambda o: lr_scheduler.ReduceLROnPlateau(o, patience=1),
     lambda o: lr_scheduler.SequentialLR(
-        o, [lr_scheduler.LinearLR(o), lr_scheduler.CosineAnnealingLR(o, 5)], [4]),
+        o, [lr_scheduler.LinearLR(o), lr_scheduler.CosineAnnealingLR(o, 5)], [6]),
     lambda o: lr_scheduler.ChainedScheduler(
         [lr_scheduler.ConstantLR(o), lr_scheduler.ExponentialLR(o, 0.9)])]
 
 
 @pytest.mark.parametrize("make", SCHEDULES, ids=map(str, range(len(SCHEDULES))))
-def test_a_schedule_goes_on_with_the_same_rates(tmp_path, make):
+def test_a_schedule_goes_on_with_the_same_rates(tmp_path, request, make):
+    if getattr(make, "func", None) is of_timm:
+        request.getfixturevalue("frameworks")
+
     def script():
         model = net()
         optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
         return Rig(tmp_path, model, {"schedule": make(optimizer), "optimizer": optimizer})
 
-    def rates(rig):
-        for _ in range(3):
+    def rates(rig, epochs):
+        for epoch in epochs:
             schedule = rig.named["schedule"]
             rig.named["optimizer"].step()
-            schedule.step(*[1.0] * isinstance(schedule, lr_scheduler.ReduceLROnPlateau))
+            if type(schedule).__module__.startswith("timm"):
+                schedule.step(epoch, 1.0)
+            else:
+                schedule.step(*[1.0] * isinstance(schedule, lr_scheduler.ReduceLROnPlateau))
             yield rig.named["optimizer"].param_groups[0]["lr"]
 
     rig = script()
-    list(rates(rig))
+    list(rates(rig, range(4)))
     rig.seal()
     again = script()
     again.restore()
-    assert list(rates(again)) == list(rates(rig))
+    assert list(rates(again, range(4, 9))) == list(rates(rig, range(4, 9)))
 
 
 class Odd(nn.Module):
@@ -368,7 +381,7 @@ def test_what_a_restart_would_lack_is_refused_at_once(tmp_path, key, value, said
     (lambda model, named: setattr(model[2].bias, "data", torch.ones(3)),
      r"'2.bias' as float32 \(9,\), and the script as float32 \(3,\)"),
     (lambda model, named: model.register_buffer("b", torch.ones(1)), "has no buffer 'b'"),
-    (lambda model, named: named.update(dice=torch.Generator()), "has random:Random as 'state/dice'"),
+    (lambda model, named: named.update(dice=torch.Generator()), "Random as 'state/dice'"),
     (lambda model, named: named.update(o=torch.optim.SGD(model.parameters())), "saved as Adam")])
 def test_another_script_is_refused(tmp_path, change, said):
     def script():

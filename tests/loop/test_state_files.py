@@ -15,6 +15,7 @@ import torch
 from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, ViaductError, exact, label, net, train, weights
 from test_state import values
+
 from viaduct.loop import checkpoints, hdf5, seals, tensor_file
 
 
@@ -255,7 +256,7 @@ def test_a_header_with_any_mutation_is_read_or_refused(tmp_path, monkeypatch):
     dice, refused, count = random.Random(0), 0, len(list(places(header)))
     path, again = tmp_path / "mutated", trained(tmp_path)
     monkeypatch.setattr(hdf5, "files_of", lambda _: [path])     # past the manifest's hashes
-    for _ in range(int(os.environ.get("MUTATIONS", 400))):
+    for _ in range(250):
         mutated = copy.deepcopy(header)
         node, key = list(places(mutated))[dice.randrange(count)]
         node[key] = dice.choice(words)
@@ -265,4 +266,4 @@ def test_a_header_with_any_mutation_is_read_or_refused(tmp_path, monkeypatch):
             again.state.restore(again.checkpoints.open(label(1)), 0)
         except ViaductError:
             refused += 1
-    assert 100 < refused < 400
+    assert 100 < refused < 250

@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
 from viaduct.loop import frozen
 from viaduct.loop.replicas import Duty, deal
 
@@ -126,6 +127,29 @@ def test_state_with_another_layout_than_its_parameter(tmp_path, ranks):
     expected = ranks(run_and_save, tmp_path, "fsdp", Factored)[0][0]
     assert ranks(load, tmp_path, "fsdp", False, Factored)[0][0] == expected
     assert load(tmp_path, "one", True, Factored)[0] == expected
+
+
+class Flat(torch.optim.SGD):
+    """Has its state from the start, under flat names, as torchtitan's optimizers have."""
+
+    def __init__(self, groups):
+        super().__init__(groups, momentum=0.9)
+        self.flat = {f"momentum {tuple(p.shape)}": p for group in groups for p in group["params"]}
+        for p in self.flat.values():
+            self.state[p]["momentum_buffer"] = torch.zeros_like(p)
+
+    def state_dict(self):
+        return {key: self.state[p]["momentum_buffer"] for key, p in self.flat.items()}
+
+    def load_state_dict(self, state):
+        for key, p in self.flat.items():
+            self.state[p]["momentum_buffer"] = state[key]
+
+
+def test_a_flat_state_dict_of_a_pipeline_loads_into_fsdp(tmp_path, ranks):
+    expected = joined(part[0] for part in ranks(run_and_save, tmp_path, "pipeline", Flat))
+    found = ranks(load, tmp_path, "fsdp", True, Flat)[1][0]
+    assert len(found) == 4 and all(found[name][2] == expected[name][2] for name in expected)
 
 
 def large(keys):

@@ -158,7 +158,8 @@ class Checkpoints:
                 parts = sorted(folder.glob("weights-*"))
                 files += [path.name for path in sorted(folder.glob("state-*-frozen.safetensors"))]
                 source = Source(f"the seals of step {label['step']}",
-                                [TensorFile(folder / name) for name in [*files, *parts]],
+                                [*(TensorFile(folder / name) for name in files),
+                                 *map(TensorFile, parts)],
                                 self._site, self._site_name)
                 joined_model.write(folder, source, files, {
                     "pass": label.get("epoch", 0), **self._meta, "step": label["step"],

@@ -5,6 +5,8 @@ import argparse
 import collections
 import dataclasses
 import functools
+import random
+import sys
 import types
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -20,6 +22,25 @@ MAX_DEPTH = 64
 def is_stateful(value: Any) -> bool:
     return (callable(getattr(value, "state_dict", None)) and not isinstance(value, type)
             and callable(getattr(value, "load_state_dict", None)))
+
+
+def accessors_of(value: Any) -> tuple[Any, Any] | None:
+    """The functions that get and set an object's state."""
+    numpy: Any = sys.modules.get("numpy.random")
+    if isinstance(value, torch.Generator):
+        return value.get_state, value.set_state
+    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        return value.getstate, value.setstate
+    if numpy and isinstance(value, numpy.RandomState):
+        return functools.partial(value.get_state, legacy=False), value.set_state
+    if numpy and isinstance(value, (numpy.Generator, numpy.BitGenerator)):
+        bits = getattr(value, "bit_generator", value)
+        return lambda: bits.state, functools.partial(setattr, bits, "state")
+    if type(value).__module__ == "timm.scheduler.plateau_lr":
+        # Its state_dict() lacks the count of bad epochs.
+        return (lambda: {k: v for k, v in vars(value).items() if k != "optimizer"},
+                vars(value).update)
+    return (value.state_dict, value.load_state_dict) if is_stateful(value) else None
 
 
 def fields_of(value: Any) -> dict[str, Any] | None:
@@ -95,7 +116,7 @@ class Inventory:
         if id(module) in self.seen:
             return
         self.seen.add(id(module))
-        if _is_fsdp(type(module)):
+        if _is_fsdp(module.__class__):
             module.reshard()        # after an evaluation it shows whole copies
         self.modules[prefix] = module       # a wrapper makes way for what it wraps
         for key, parameter in module._parameters.items():

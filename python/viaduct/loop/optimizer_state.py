@@ -96,13 +96,31 @@ def restore(optimizers: Sequence[Any], saved: Sequence[tuple[Reader, list[Any]]]
                                f"{saved[0][1][0]['class']}. Use the same optimizer, or a new run.")
         reader, first = found[0]
         if "whole" in first:
-            optimizer.load_state_dict(reader.read(first["whole"], optimizer.state_dict(),
-                                                  f"{path}/{index}", True))
+            _restore_whole(optimizer, found, f"{path}/{index}")
             continue
         if not early:
             _add_groups(optimizer, found, path, inventory, taken)
         _restore_groups(optimizer, found, path, inventory)
         _restore_slots(_holder(optimizer), found, path, inventory, mine)
+
+
+def _restore_whole(optimizer: Any, found: list[tuple[Reader, Any]], path: str) -> None:
+    """A state_dict of another form, such as torchtitan's flat one. If the ranks saved different
+    keys, as stages of a pipeline do, each takes the keys that it has now."""
+    live = optimizer.state_dict()
+    reader, node = found[0][0], found[0][1]["whole"]
+    owners: dict[str, tuple[Reader, Any]] = {}
+    for owner, (tag, flat, *_) in ((owner, one["whole"]) for owner, one in found):
+        for key, value in zip(flat[::2], flat[1::2]) if tag == "dict" else ():
+            if type(key) is str:
+                owners.setdefault(key, (owner, value))
+    if (node[0] == "dict" and len(owners) > len(node[1]) // 2
+            and not live.keys() <= {key for key in node[1][::2] if type(key) is str}):
+        state = {key: owners[key][0].read(owners[key][1], old, f"{path}/{key}", True)
+                 for key, old in live.items() if key in owners}
+    else:
+        state = reader.read(node, live, path, True)
+    optimizer.load_state_dict(state)
 
 
 def _add_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str, inventory: Inventory,
@@ -181,7 +199,7 @@ def _restore_slots(holder: Any, found: list[tuple[Reader, Any]], path: str, inve
                             "param_groups": packed["param_groups"]})
     for p, slot in slots.items():
         for key, value in slot.items() if isinstance(slot, dict) else ():
-            now = holder.state.get(p, {}).get(key)
+            now: Any = holder.state.get(p, {}).get(key)
             if isinstance(value, (torch.Tensor, str)) and type(now) is type(value):
                 if isinstance(value, str) or now.dtype != value.dtype:
                     holder.state[p][key] = value        # undoes the cast of the base class

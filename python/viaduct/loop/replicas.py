@@ -98,7 +98,8 @@ class Replicas:
         mine = json.dumps([site.rank - site.local_rank, rows]).encode()
         found = [json.loads(data) for data in site.gather(mine)]
         holders: dict[Any, list[int]] = {}
-        size_bytes, now = {}, {}
+        size_bytes: dict[Any, int] = {}
+        now: dict[Any, tuple[bool, int]] = {}
         for rank, (_, theirs) in enumerate(found):
             for key, first, extent, size, trains, value in theirs:
                 place = key, tuple(first), tuple(extent)

@@ -134,7 +134,7 @@ class Restore:
                 modules[prefix].training = bool(training)
         extras = self._section("extra")
         for prefix, module in modules.items():
-            for get, put in extras_of(type(module)):
+            for get, put in extras_of(module.__class__):
                 if prefix + get not in extras:
                     raise ViaductError(f"{self._source.name} has no '{prefix}{get}()'. "
                                        + SAME_SCRIPT)

@@ -27,7 +27,8 @@ def label_of(folder: Path) -> Any:
     """None unless it is a checkpoint of a script's own loop, with all its files."""
     try:
         label = hdf5.script_of(folder)["label"] if hdf5.present(folder) else None
-        return label if label and folder.name == folder_name(label) else None
+        whole = label and all(type(label[key]) is int for key in ("generation", "round"))
+        return label if whole and folder.name == folder_name(label) else None
     except (ViaductError, LookupError, TypeError):
         return None
 

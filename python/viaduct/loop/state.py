@@ -71,7 +71,8 @@ class State:
         self._captures += 1
         thorough = thorough or self._captures in THOROUGH_CAPTURES
         writer = Writer(inventory, self._origins)
-        rows, known = {}, {}
+        rows: dict[str, Any] = {}
+        known: dict[str, int] = {}
         trained: list[Item] = []
         resting: list[Item] = []
         for name, p in inventory.parameters.items():
@@ -132,7 +133,7 @@ class State:
                             for name, (module, key) in inventory.buffers.items()},
                 "training": {prefix: module.training for prefix, module in modules},
                 "extra": {prefix + get: writer.write(getattr(module, get)(), prefix + get, True)
-                          for prefix, module in modules for get, _ in extras_of(type(module))},
+                          for prefix, module in modules for get, _ in extras_of(module.__class__)},
                 "named": {key: writer.write(value, f"state/{key}")
                           for key, value in self._named.items()}}
 

@@ -10,7 +10,6 @@ import enum
 import functools
 import inspect
 import pathlib
-import random
 import sys
 import weakref
 from typing import Any
@@ -19,13 +18,13 @@ import torch
 
 from ..errors import ViaductError
 from .boxes import box_of, is_distributed, local
-from .inventory import MAX_DEPTH, SCALARS, Inventory, fields_of, is_stateful, layout_of
+from .inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, layout_of
 from .tensor_file import DTYPE_NAMES, Item
 
-SEQUENCES = {list: "list", tuple: "tuple", set: "set", frozenset: "frozenset", torch.Size: "Size",
-             collections.deque: "deque"}
-MAPPINGS = {dict: "dict", collections.OrderedDict: "OrderedDict", collections.Counter: "Counter",
-            collections.defaultdict: "defaultdict"}
+SEQUENCES: dict[Any, str] = {kind: kind.__name__ for kind in (
+    list, tuple, set, frozenset, torch.Size, collections.deque)}
+MAPPINGS: dict[Any, str] = {kind: kind.__name__ for kind in (
+    dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
 FACTORIES = {kind.__name__: kind for kind in (int, float, str, bool, list, tuple, set, dict,
                                               collections.Counter, collections.OrderedDict)}
 # Parts of a script's set-up that a state_dict may refer to.
@@ -54,21 +53,6 @@ def code_name(value: Any) -> str | None:
     if inspect.isroutine(value) or isinstance(value, type) or inspect.ismodule(value):
         return str(getattr(value, "__name__", ""))
     return type(value).__name__ if type(value).__name__ in SET_UP else None
-
-
-def generator_of(value: Any) -> tuple[Any, Any] | None:
-    """The functions that get and set the state of a random number generator."""
-    numpy: Any = sys.modules.get("numpy.random")
-    if isinstance(value, torch.Generator):
-        return value.get_state, value.set_state
-    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-        return value.getstate, value.setstate
-    if numpy and isinstance(value, numpy.RandomState):
-        return functools.partial(value.get_state, legacy=False), value.set_state
-    if numpy and isinstance(value, (numpy.Generator, numpy.BitGenerator)):
-        bits = getattr(value, "bit_generator", value)
-        return lambda: bits.state, functools.partial(setattr, bits, "state")
-    return None
 
 
 class Origins:
@@ -223,11 +207,9 @@ class Writer:
         if copied and code_name(value) is not None:
             return ["kept", self._remade(value, path) and code_name(value)]
         self._meet(value, path, copied)
-        generator, fields = generator_of(value), fields_of(value)
-        if generator or is_stateful(value):
-            name = self._remade(value, path)
-            state = generator[0]() if generator else value.state_dict()
-            return ["object", name, self.write(state, path, True)]
+        accessors, fields = accessors_of(value), fields_of(value)
+        if accessors:
+            return ["object", self._remade(value, path), self.write(accessors[0](), path, True)]
         if fields is None:
             raise self._refusal(path, value)
         return ["record", self._remade(value, path, True), self._pairs(fields, path, copied, None)]

@@ -18,19 +18,10 @@ import torch
 
 from ..errors import ViaductError
 from .boxes import box_of, is_distributed, local, whole
-from .inventory import MAX_DEPTH, SCALARS, Inventory, fields_of, is_stateful, layout_of
+from .inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, layout_of
 from .source import Source
 from .tensor_file import DTYPES, sizes
-from .tree import (
-    FACTORIES,
-    MAPPINGS,
-    SEQUENCES,
-    Origins,
-    class_name,
-    code_name,
-    find_class,
-    generator_of,
-)
+from .tree import FACTORIES, MAPPINGS, SEQUENCES, Origins, class_name, code_name, find_class
 
 KINDS: dict[str, Any] = {tag: kind for kind, tag in {**SEQUENCES, **MAPPINGS}.items()}
 WORDS: dict[str, Any] = {"int": lambda text: int(text, 16), "dtype": DTYPES.__getitem__,
@@ -134,12 +125,11 @@ class Reader:
         return live
 
     def _read_object(self, live: Any, path: str, copied: bool, name: str, node: Any) -> Any:
-        generator = generator_of(live)
+        accessors = accessors_of(live)
         # The module may differ: it is __main__ only for a script that was run by its file's name.
-        if (type(live).__qualname__ != name.partition(":")[2]
-                or not (generator or is_stateful(live))):
+        if type(live).__qualname__ != name.partition(":")[2] or not accessors:
             raise self._differs(path, name, live)
-        get, put = generator or (live.state_dict, live.load_state_dict)
+        get, put = accessors
         put(self.read(node, get(), path, True))
         return live
 
@@ -258,9 +248,9 @@ class Reader:
                 if not self._source.mine:
                     raise ViaductError(f"{self._source.name} has '{path}' as {dtype} {shape}, and "
                                        f"the script as {live.dtype} {tuple(live.shape)}")
-                live.data = self._new(None, DTYPES[dtype], shape, options)      # it was resized
+                live.data = self._new(None, DTYPES[dtype], shape, options, False)   # it was resized
         else:
-            value = self._new(live, DTYPES[dtype], shape, options)
+            value = self._new(live, DTYPES[dtype], shape, options, copied)
             self._origins.replaced(path)
         self.fill(key, value)
         return value
@@ -275,13 +265,14 @@ class Reader:
         else:
             self._source.read(key, tuple(tensor.shape), box_of(tensor), part, self._rank)
 
-    def _new(self, live: Any, dtype: torch.dtype, shape: tuple[int, ...], options: Any) -> Any:
+    def _new(self, live: Any, dtype: torch.dtype, shape: tuple[int, ...], options: Any,
+             copied: bool) -> Any:
         like = self._parameters.get(options.get("like"))
-        if like is None and "mesh" in options and is_distributed(live):
+        if is_distributed(live) and live.shape == shape and (copied or "mesh" in options):
             like = live
         like = like if like is not None and like.shape == shape else None
         device = _device(options.get("device"), like)
-        if is_distributed(like):
+        if like is not None and is_distributed(like):
             return torch.empty_like(like.detach(), dtype=dtype)
         if like is None and "mesh" in options:
             meshes = [layout_of(p)[1] for p in self._parameters.values() if is_distributed(p)]
