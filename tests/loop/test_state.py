@@ -19,6 +19,7 @@ from torch.optim import lr_scheduler, swa_utils
 
 from viaduct.loop import frozen
 
+pytestmark = pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
 both = pytest.mark.parametrize("stored", [False, True], ids=["seal", "checkpoint"])
 Pair = collections.namedtuple("Pair", "left right")
 Phase = enum.Enum("Phase", "WARM COOL")
@@ -158,6 +159,23 @@ def test_an_optimizer_goes_on_with_the_same_bits(tmp_path, name):
     assert exact(other.state_dict()) == exact(optimizer.state_dict())
     assert again.state.optimizers() == [other]
     assert name == "Counting" or other.param_groups[0] is group
+
+
+def test_an_optimizer_inside_another_object_keeps_its_types(tmp_path):
+    def script():
+        model = net().bfloat16()
+        inner = Counting(model.parameters())
+        holder = SimpleNamespace(state_dict=lambda: {"inner": inner.state_dict()},
+                                 load_state_dict=lambda got: inner.load_state_dict(got["inner"]))
+        return Rig(tmp_path, model, {"holder": holder}), inner
+
+    rig, optimizer = script()
+    train(rig.model, [optimizer], range(2))
+    rig.seal()
+    assert rig.state.covers(optimizer.state[rig.model[0].bias]["master"])
+    again, other = script()
+    again.restore()
+    assert exact(other.state_dict()) == exact(optimizer.state_dict())
 
 
 class Warm:
@@ -364,9 +382,10 @@ def test_what_cannot_be_saved_is_refused(tmp_path, value, said):
 @pytest.mark.parametrize("key, value, said", [
     ("new", 1, "'state/new' was added after the first step"),
     ("x", net(), "'state/x/0.bias' was added"),
-    ("x", random.Random(), "'state/x'.*made after the first step")])
+    ("x", random.Random(), "'state/x'.*made after the first step"),
+    ("dice", random.Random(), "'state/dice'.*made after the first step")])
 def test_what_a_restart_would_lack_is_refused_at_once(tmp_path, key, value, said):
-    rig = Rig(tmp_path, net(), {"x": None})
+    rig = Rig(tmp_path, net(), {"x": None, "dice": torch.Generator()})
     rig.seal()
     rig.named[key] = value
     with pytest.raises(ViaductError, match=said):

@@ -43,6 +43,26 @@ def accessors_of(value: Any) -> tuple[Any, Any] | None:
     return (value.state_dict, value.load_state_dict) if is_stateful(value) else None
 
 
+def undo_casts(saved: Any, now: Any) -> None:
+    """Optimizer.load_state_dict() casts state to its parameter's type, and garbles strings."""
+    if isinstance(saved, dict) and isinstance(now, dict):
+        for key, value in saved.items():
+            found = now.get(key)
+            if isinstance(value, torch.Tensor) and isinstance(found, torch.Tensor):
+                if found.dtype != value.dtype:
+                    now[key] = value.to(found.device)
+            elif isinstance(value, str) and isinstance(found, str):
+                now[key] = value
+            else:
+                undo_casts(value, found)
+
+
+def load_exactly(get: Any, put: Any, state: Any) -> None:
+    """The object may hold an optimizer, whose state_dict() has each parameter's live dict."""
+    put(state)
+    undo_casts(state, get())
+
+
 def fields_of(value: Any) -> dict[str, Any] | None:
     """The attributes of an object that is only a holder of values."""
     if isinstance(value, (types.SimpleNamespace, argparse.Namespace)):

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from ..errors import ViaductError
-from .inventory import Inventory
+from .inventory import Inventory, load_exactly, undo_casts
 from .tree import Writer
 from .tree_reader import Reader
 
@@ -120,7 +120,7 @@ def _restore_whole(optimizer: Any, found: list[tuple[Reader, Any]], path: str) -
                  for key, old in live.items() if key in owners}
     else:
         state = reader.read(node, live, path, True)
-    optimizer.load_state_dict(state)
+    load_exactly(optimizer.state_dict, optimizer.load_state_dict, state)
 
 
 def _add_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str, inventory: Inventory,
@@ -198,8 +198,4 @@ def _restore_slots(holder: Any, found: list[tuple[Reader, Any]], path: str, inve
     holder.load_state_dict({**extra, "state": {**state, **rest},
                             "param_groups": packed["param_groups"]})
     for p, slot in slots.items():
-        for key, value in slot.items() if isinstance(slot, dict) else ():
-            now: Any = holder.state.get(p, {}).get(key)
-            if isinstance(value, (torch.Tensor, str)) and type(now) is type(value):
-                if isinstance(value, str) or now.dtype != value.dtype:
-                    holder.state[p][key] = value        # undoes the cast of the base class
+        undo_casts(slot, holder.state.get(p))

@@ -61,7 +61,7 @@ class Origins:
     def __init__(self) -> None:
         self.open = True
         self._arrays: dict[str, Any] = {}
-        self._objects: set[str] = set()
+        self._objects: set[tuple[str, str]] = set()
 
     def is_first(self, path: str, array: Any) -> bool:
         """Whether a tensor is the one from the start. Only such a one is restored in place: after
@@ -73,10 +73,10 @@ class Origins:
     def replaced(self, path: str) -> None:
         self._arrays[path] = lambda: None
 
-    def was_there(self, path: str) -> bool:
+    def was_there(self, path: str, kind: str) -> bool:
         if self.open:
-            self._objects.add(path)
-        return path in self._objects
+            self._objects.add((path, kind))
+        return (path, kind) in self._objects
 
 
 class Writer:
@@ -145,7 +145,7 @@ class Writer:
 
     def _remade(self, value: Any, path: str, findable: bool = False) -> str:
         name = class_name(type(value))
-        if not self._origins.was_there(path) and not (findable and find_class(name)):
+        if not self._origins.was_there(path, name) and not (findable and find_class(name)):
             raise self._refusal(path, value, "It was made after the first step, so a restarted "
                                 "script would not have it. Make it before the loop.")
         return name

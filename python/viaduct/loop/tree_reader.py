@@ -18,7 +18,7 @@ import torch
 
 from ..errors import ViaductError
 from .boxes import box_of, is_distributed, local, whole
-from .inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, layout_of
+from .inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, load_exactly
 from .source import Source
 from .tensor_file import DTYPES, sizes
 from .tree import FACTORIES, MAPPINGS, SEQUENCES, Origins, class_name, code_name, find_class
@@ -129,8 +129,7 @@ class Reader:
         # The module may differ: it is __main__ only for a script that was run by its file's name.
         if type(live).__qualname__ != name.partition(":")[2] or not accessors:
             raise self._differs(path, name, live)
-        get, put = accessors
-        put(self.read(node, get(), path, True))
+        load_exactly(*accessors, self.read(node, accessors[0](), path, True))
         return live
 
     def _read_record(self, live: Any, path: str, copied: bool, name: str, flat: Any) -> Any:
@@ -275,7 +274,7 @@ class Reader:
         if like is not None and is_distributed(like):
             return torch.empty_like(like.detach(), dtype=dtype)
         if like is None and "mesh" in options:
-            meshes = [layout_of(p)[1] for p in self._parameters.values() if is_distributed(p)]
+            meshes = [p.device_mesh for p in self._parameters.values() if is_distributed(p)]
             if meshes:
                 return _distributed(meshes, dtype, shape, options)
         order = sizes(options.get("order", range(len(shape))))
