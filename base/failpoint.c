@@ -10,6 +10,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/base.h"
+
 static const char *const names[FAILPOINTS] = {
     "worker-join",
     "worker-lanes",
@@ -48,7 +50,8 @@ static const char *const names[FAILPOINTS] = {
 
 /* The one process-wide state of the program: a failpoint must be reachable from any depth without a
  * parameter in every signature, and it changes nothing unless a test asks for it. */
-enum { EXIT = -1, SLOW = -2 };
+enum { EXIT = -1, SLOW = -2, BUSY = -3, HANG = -4 };
+enum { BUSY_MS = 6000 };
 /* signo: or one of the above */
 struct armed {
     int signo;
@@ -81,11 +84,14 @@ static const char *arm(const char *state_dir, char *entry)
                    : strcmp(action, "stop") == 0 ? SIGSTOP
                    : strcmp(action, "exit") == 0 ? EXIT
                    : strcmp(action, "slow") == 0 ? SLOW
+                   : strcmp(action, "busy") == 0 ? BUSY
+                   : strcmp(action, "hang") == 0 ? HANG
                                                  : 0;
         a->at = count ? (unsigned)strtoul(count, NULL, 10) : 1;
         snprintf(a->token, sizeof a->token, "%s/failpoint-%s-%s-%u", state_dir, entry, action,
                  a->at);
-        return a->signo ? NULL : "VIADUCT_FAILPOINT: the action is kill, stop, exit or slow";
+        return a->signo ? NULL
+                        : "VIADUCT_FAILPOINT: the action is kill, stop, exit, slow, busy or hang";
     }
     return "VIADUCT_FAILPOINT: unknown name; `viaduct doctor --json` lists them";
 }
@@ -104,6 +110,16 @@ const char *failpoint_init(const char *state_dir)
     }
     atomic_store(&any_armed, true);
     return NULL;
+}
+
+/* With pauses, so that a test costs little CPU time. */
+static void be_busy(void)
+{
+    for (uint64_t until = clock_now_ms() + BUSY_MS; clock_now_ms() < until;) {
+        for (uint64_t pause_ms = clock_now_ms() + 10; clock_now_ms() < pause_ms;)
+            ;
+        nanosleep(&(struct timespec){0, 90000000}, NULL);
+    }
 }
 
 void failpoint(enum failpoint f)
@@ -125,5 +141,10 @@ void failpoint(enum failpoint f)
     close(fd);
     if (a->signo == EXIT)
         _exit(1);
-    kill(getpid(), a->signo);
+    while (a->signo == HANG)
+        pause();
+    if (a->signo == BUSY)
+        be_busy();
+    else
+        kill(getpid(), a->signo);
 }

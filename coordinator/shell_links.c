@@ -374,6 +374,36 @@ static struct member *make_place(struct shell *s, bool asks)
     return idle;
 }
 
+/* ---- links that carry only heartbeats, while the loop of their process is busy ---- */
+static void on_work(struct shell *s, struct member *me, enum msg_type type, void *m,
+                    const uint8_t *payload, size_t size);
+
+static void on_pulse(void *arg, struct link *link, enum msg_type type, void *m,
+                     const uint8_t *payload, size_t size)
+{
+    struct shell *s = arg;
+    struct member *me = shell_member(s, link_peer(link)->who);
+    if (type != MSG_HEARTBEAT)
+        shell_refuse(s, link, "sends other messages over its link for heartbeats");
+    else if (me && !s->ending)
+        on_work(s, me, type, m, payload, size);
+}
+
+static void on_pulse_closed(void *arg, struct link *link, const struct err *why)
+{
+    (void)link, (void)why;
+    ((struct shell *)arg)->pulses--;
+}
+
+static void take_pulse(struct shell *s, struct link *link)
+{
+    static const struct link_ops ops = {NULL, on_pulse, on_pulse_closed};
+    link_limit_payload(link, 0);
+    link_set_arg(link, &ops, s);
+    if (++s->pulses > MEMBERS_MAX)
+        shell_refuse(s, link, "cannot connect, because all places for heartbeats are taken");
+}
+
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct shell *s = arg;
@@ -385,6 +415,11 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
                      "connection closed",
                      link_peer_site(link));
         link_close(link);
+        return;
+    }
+    if (peer->features & FEATURE_PULSE &&
+        (peer->who.role == ROLE_WORKER || peer->who.role == ROLE_PS)) {
+        take_pulse(s, link);
         return;
     }
     struct member *place = make_place(s, peer->who.role == ROLE_JOIN);

@@ -485,7 +485,10 @@ enum feature {
     FEATURE_VALUES = 32,
     FEATURE_PROGRESS = 64,
     FEATURE_RDMA = 128,
-    FEATURE_NOTICES = 256
+    FEATURE_NOTICES = 256,
+    /* Of a coordinator: it takes such links. Of others: this link carries only the heartbeats of a
+     * process that has joined over another (ps/pulse.h). */
+    FEATURE_PULSE = 512
 };
 struct msg_hello {
     uint16_t version_min, version_max;

@@ -11,9 +11,9 @@
 #include "base/base.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
+#include "ps/pulse.h"
 
 #define RETRY_MS 100
-#define HEARTBEAT_MS 1000
 #define COORDINATOR_LOST_MS 60000
 #define AGENT_LOST_MS 10000
 
@@ -28,6 +28,7 @@ struct ps_member {
     bool agent_there;
     struct msg_heartbeat beat; /* the newest, and when it was sent */
     uint64_t beat_ms;
+    struct pulse *pulse; /* NULL: no coordinator has offered to take it yet */
 };
 
 static void end(struct ps_member *m, const struct err *why)
@@ -39,6 +40,16 @@ static void end(struct ps_member *m, const struct err *why)
 }
 
 /* ---- the coordinator ---- */
+static void start_pulse(struct ps_member *m)
+{
+    const struct ps_member_config *c = &m->config;
+    struct err err = ERR_INIT;
+    bool taken = m->features & FEATURE_PULSE;
+    if (taken && !m->pulse && pulse_open(c->run, c->identity, c->hello, &m->pulse, &err) < 0)
+        log_warn(c->log, "long work may be taken for a death: %s", err.text);
+    pulse_want(m->pulse, taken);
+}
+
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct ps_member *m = arg;
@@ -68,6 +79,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     m->joined = true;
     m->features = peer->features;
     m->link_lost_ms = 0;
+    start_pulse(m);
     m->config.linked(m->config.arg);
 }
 
@@ -88,6 +100,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         log_info(m->config.log, "connection to the coordinator closed: %s", why->text);
     m->link = NULL;
     m->joined = false;
+    pulse_want(m->pulse, false);
     if (!m->link_lost_ms)
         m->link_lost_ms = loop_now_ms(m->config.loop);
     snprintf(m->lost_why, sizeof m->lost_why, "%.*s", (int)sizeof m->lost_why - 1, why->text);
@@ -167,10 +180,16 @@ static void on_beat(void *arg)
     m->config.heartbeat(m->config.arg, &m->beat);
     m->beat_ms = loop_now_ms(m->config.loop);
     ps_member_send(m, MSG_HEARTBEAT, 0, &m->beat, NULL, 0);
+    pulse_beat(m->pulse, &m->beat);
 }
 
 void ps_member_works(struct ps_member *m)
 {
+    if (m->pulse && m->features & FEATURE_PULSE) {
+        pulse_works(m->pulse);
+        return;
+    }
+    /* a coordinator of an earlier release */
     uint64_t now = loop_now_ms(m->config.loop);
     if (now - m->beat_ms < HEARTBEAT_MS)
         return;
@@ -195,6 +214,8 @@ int ps_member_open(const struct ps_member_config *config, struct ps_member **out
 
 void ps_member_close(struct ps_member *m)
 {
+    if (m)
+        pulse_close(m->pulse);
     free(m);
 }
 

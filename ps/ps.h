@@ -136,8 +136,8 @@ void ps_member_close(struct ps_member *m);
 /* Dropped while there is no link: the protocol sends everything again. */
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces);
-/* In the middle of work that may keep the loop for longer than the coordinator waits for a sign of
- * life: sends the last heartbeat again when one is due. Cheap: for every block. */
+/* While the loop is busy, a thread of its own sends the heartbeats (pulse.h). This tells it that a
+ * piece of work is done, which may then go on for any time. Cheap: for every block. */
 void ps_member_works(struct ps_member *m);
 /* For an event, when that link ended because nothing passed. */
 void ps_member_silence(struct ps_member *m, struct process_id to, const struct link *link);
