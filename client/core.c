@@ -5,14 +5,15 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "client/core_private.h"
 #include "client/rules.h"
 
 /* after seeding, other ranks may still have to seed theirs */
 #define SEEDED_MS 10
 #define NOT_COUNTED UINT64_MAX /* of bytes received: the next count is no news */
 
-static struct rank_action *act(struct rank_out *out, enum rank_action_kind kind, uint8_t slot,
-                               unsigned shard)
+struct rank_action *rank_act(struct rank_out *out, enum rank_action_kind kind, uint8_t slot,
+                             unsigned shard)
 {
     struct rank_action *a =
         out->count < RANK_ACTIONS_MAX ? &out->action[out->count++] : &out->left_out;
@@ -26,102 +27,6 @@ void rank_enter(struct rank_core *c, enum rank_phase next)
         c->phase = next;
     else
         c->wrong_move = true;
-}
-
-/* ---- which blocks, and from whom ---- */
-static uint64_t *held_of(const struct rank_core *c, unsigned shard, uint32_t block)
-{
-    return &c->config.held[c->config.shard[shard].first + block];
-}
-
-static bool frozen(const struct rank_core *c, unsigned shard, uint32_t block)
-{
-    return c->config.block[c->config.shard[shard].first + block].frozen;
-}
-
-static void forget_held(struct rank_core *c)
-{
-    memset(c->config.held, 0, c->config.block_count * sizeof *c->config.held);
-    for (unsigned s = 0; s < c->config.shard_count; s++)
-        c->piece[s].here = 0;
-}
-
-static bool holds(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t count)
-{
-    for (uint32_t b = first; b < first + count; b++)
-        if (*held_of(c, shard, b) != c->target + 1)
-            return false;
-    return true;
-}
-
-/* All that this rank owns of the shard. Of a large model every answer asks this, so it goes on
- * where it last came to. */
-static bool holds_piece(struct rank_core *c, unsigned shard)
-{
-    struct rank_piece *p = &c->piece[shard];
-    if (p->here_of != c->target + 1)
-        p->here = 0;
-    p->here_of = c->target + 1;
-    while (p->here < p->count && holds(c, shard, p->first + p->here, 1))
-        p->here++;
-    return p->here == p->count;
-}
-
-/* How many blocks from `first` on, below `end`, make a message of `most` blocks. Those of frozen
- * tensors have no bytes in it. */
-static uint32_t portion(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t end,
-                        uint32_t most)
-{
-    uint32_t at = first;
-    for (uint32_t counted = 0; at < end; at++) {
-        counted += !frozen(c, shard, at);
-        if (counted > most)
-            break;
-    }
-    return at - first;
-}
-
-/* The same by what an answer carries: a model has thousands of tensors of some floats, and each of
- * them is a block. One block fits always. */
-static uint32_t portion_of(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t end,
-                           uint64_t most_elems, bool moving)
-{
-    const struct rank_block *block = &c->config.block[c->config.shard[shard].first];
-    uint32_t at = first;
-    for (uint64_t elems = 0; at < end; at++) {
-        elems += moving && block[at].frozen ? 0 : block[at].elems;
-        if (elems > most_elems && at > first)
-            break;
-    }
-    return at - first;
-}
-
-uint8_t rank_primary_in(const struct view *view, unsigned shard)
-{
-    const struct view_shard *vs = &view->shard[shard];
-    for (unsigned i = 0; i < vs->copy_count; i++)
-        if (vs->copy[i].role == COPY_PRIMARY)
-            return vs->copy[i].slot;
-    return UINT8_MAX;
-}
-
-uint8_t rank_primary(const struct rank_core *c, unsigned shard)
-{
-    return rank_primary_in(&c->view, shard);
-}
-
-/* The in-sync copy at the own site, else the primary; but for a gang without lanes no weights cross
- * between sites. */
-static uint8_t source_of(const struct rank_core *c, unsigned shard)
-{
-    const struct view_shard *vs = &c->view.shard[shard];
-    const struct view_gang *gang = &c->view.gang[c->config.site];
-    for (unsigned i = 0; i < vs->copy_count; i++) {
-        bool in_sync = vs->copy[i].role == COPY_PRIMARY || vs->copy[i].role == COPY_SYNC;
-        if (in_sync && c->view.slot[vs->copy[i].slot].site == c->config.site)
-            return vs->copy[i].slot;
-    }
-    return gang->lanes.lo == gang->lanes.hi ? UINT8_MAX : rank_primary(c, shard);
 }
 
 static bool is_member(const struct rank_core *c)
@@ -141,109 +46,31 @@ static bool gives(const struct rank_core *c)
     return is_member(c) && c->phase != RANK_OUT && c->contributed;
 }
 
-static bool wants(const struct rank_core *c, unsigned shard)
+/* ---- contributing ---- */
+static bool frozen(const struct rank_core *c, unsigned shard, uint32_t block)
 {
-    const struct rank_piece *p = &c->piece[shard];
-    return p->speaks && !(p->have && p->version >= c->target);
+    return c->config.block[c->config.shard[shard].first + block].frozen;
 }
 
-/* ---- asking ---- */
-static void ask_for(struct rank_core *c, uint64_t now_ms, unsigned shard, uint8_t slot,
-                    uint32_t first, uint32_t count, struct rank_out *out)
+/* How many blocks from `first` on, below `end`, make a message of `most` blocks. Those of frozen
+ * tensors have no bytes in it. */
+static uint32_t portion(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t end,
+                        uint32_t most)
 {
-    struct rank_piece *p = &c->piece[shard];
-    p->ask_at_ms = now_ms + c->config.ask_again_ms;
-    if (slot != UINT8_MAX)
-        act(out, RANK_PULL, slot, shard)->u.pull =
-            (struct msg_pull){.view = c->view.number,
-                              .generation = c->view.generation,
-                              .shard = (uint8_t)shard,
-                              .version = c->target,
-                              .block_first = first,
-                              .block_count = count,
-                              .moving = p->fixed};
-}
-
-/* From another site, and where it is large, in chunks, one until the version is there: a question
- * that crosses its answer is answered twice. */
-static void ask_on(struct rank_core *c, uint64_t now_ms, unsigned shard, struct rank_out *out)
-{
-    const struct rank_config *k = &c->config;
-    struct rank_piece *p = &c->piece[shard];
-    uint8_t slot = source_of(c, shard);
-    bool nobody = slot == UINT8_MAX,
-         near = nobody || k->embedded || c->view.slot[slot].site == k->site;
-    if (nobody || k->embedded || (near && p->count <= k->at_once)) {
-        if (p->flying == 0)
-            ask_for(c, now_ms, shard, slot, p->first, p->count, out);
-        p->flying = 1;
-        return;
-    }
-    uint32_t end = p->first + p->count, window = p->flowing ? k->window : 1, count;
-    uint64_t most = near ? k->near_elems : k->far_elems;
-    for (; (p->next < end || p->count == 0) && p->flying < window; p->next += count) {
-        count = portion_of(c, shard, p->next, end, most, p->fixed);
-        if (count && holds(c, shard, p->next, count))
-            continue;
-        ask_for(c, now_ms, shard, slot, p->next, count, out);
-        p->flying++;
-        if (p->count == 0)
+    uint32_t at = first;
+    for (uint32_t counted = 0; at < end; at++) {
+        counted += !frozen(c, shard, at);
+        if (counted > most)
             break;
     }
+    return at - first;
 }
 
-static uint32_t stripe_of(const struct rank_core *c, unsigned shard)
-{
-    const struct rank_config *k = &c->config;
-    return MAX(k->at_once, (c->piece[shard].count + k->window - 1) / k->window);
-}
-
-/* What is missing of the stripe in which block `from` lies. Returns the stripe's end. */
-static uint32_t ask_stripe(struct rank_core *c, uint64_t now_ms, unsigned shard, uint32_t from,
-                           struct rank_out *out)
-{
-    const struct rank_piece *p = &c->piece[shard];
-    uint32_t stripe = stripe_of(c, shard),
-             end = p->first + MIN(((from - p->first) / stripe + 1) * stripe, p->count);
-    while (from < end && holds(c, shard, from, 1))
-        from++;
-    if (from < end || p->count == 0)
-        ask_for(c, now_ms, shard, source_of(c, shard), from, end - from, out);
-    return end;
-}
-
-static void ask(struct rank_core *c, uint64_t now_ms, unsigned shard, struct rank_out *out)
-{
-    struct rank_piece *p = &c->piece[shard];
-    if (c->config.sparse) {
-        uint32_t at = p->first;
-        do
-            at = ask_stripe(c, now_ms, shard, at, out);
-        while (at < p->first + p->count);
-        p->answered = false;
-        return;
-    }
-    p->next = p->first;
-    p->flying = 0;
-    /* first lanes come right after a commit: that version is there */
-    p->flowing = !c->works;
-    p->answered = false;
-    ask_on(c, now_ms, shard, out);
-}
-
-static void ask_all(struct rank_core *c, uint64_t now_ms, struct rank_out *out)
-{
-    for (unsigned s = 0; s < c->config.shard_count; s++)
-        if (wants(c, s))
-            ask(c, now_ms, s, out);
-}
-
-/* ---- contributing ---- */
 static void offer(const struct rank_core *c, unsigned shard, const struct offer_step *step,
                   struct rank_out *out)
 {
     const struct rank_piece *p = &c->piece[shard];
-    struct msg_offer *m = &act(out, RANK_OFFER, step->slot, shard)->u.offer;
+    struct msg_offer *m = &rank_act(out, RANK_OFFER, step->slot, shard)->u.offer;
     *m = (struct msg_offer){.view = c->view.number,
                             .generation = c->view.generation,
                             .shard = (uint8_t)shard,
@@ -264,7 +91,7 @@ static void contribute(struct rank_core *c, uint64_t now_ms, unsigned shard, str
         if (step.kind == OFFER_ASK)
             offer(c, shard, &step, out);
         else
-            act(out, RANK_CONTRIBUTE, step.slot, shard)->nodes = step.nodes;
+            rank_act(out, RANK_CONTRIBUTE, step.slot, shard)->nodes = step.nodes;
     }
 }
 
@@ -322,9 +149,9 @@ static void seed(struct rank_core *c, uint64_t now_ms, unsigned shard, struct ra
     if (!waits(c) || !offers_seed(&c->view, shard, c->config.site))
         return;
     if (p->speaks && now_ms >= p->seed_at_ms && !c->has_seed) {
-        act(out, RANK_MAKE_SEED, UINT8_MAX, shard);
+        rank_act(out, RANK_MAKE_SEED, UINT8_MAX, shard);
     } else if (p->speaks && now_ms >= p->seed_at_ms) {
-        act(out, RANK_SEED, rank_primary(c, shard), shard)->again = p->seeded;
+        rank_act(out, RANK_SEED, rank_primary(c, shard), shard)->again = p->seeded;
         p->seeded = true;
         p->seed_at_ms = now_ms + c->config.ask_again_ms;
     }
@@ -339,7 +166,7 @@ void rank_open(struct rank_core *c, struct lane_range lanes, uint32_t first, uin
 {
     const struct rank_config *k = &c->config;
     bool silent = true;
-    forget_held(c); /* in the memory of another gang */
+    pulls_forget(c); /* in the memory of another gang */
     c->held_generation = c->view.generation;
     c->lanes = lanes;
     c->turn++;
@@ -464,7 +291,7 @@ void rank_reduced(struct rank_core *c, const struct lane_range *node, unsigned c
 void rank_seek(struct rank_core *c, uint64_t version)
 {
     c->target = MAX(c->target, version);
-    forget_held(c);
+    pulls_forget(c);
     for (unsigned s = 0; s < c->config.shard_count; s++)
         c->piece[s].have = false;
 }
@@ -481,7 +308,7 @@ void rank_on_trainer(struct rank_core *c, uint64_t now_ms, struct rank_out *out)
     out->count = 0;
     contribute_all(c, now_ms, out);
     if (waits(c))
-        ask_all(c, now_ms, out);
+        pulls_ask_all(c, now_ms, out);
 }
 
 void rank_on_view(struct rank_core *c, uint64_t now_ms, const struct view *view,
@@ -493,7 +320,7 @@ void rank_on_view(struct rank_core *c, uint64_t now_ms, const struct view *view,
         return;
     /* of another generation, it may be */
     if (RULE_VOID)
-        forget_held(c);
+        pulls_forget(c);
     for (unsigned s = 0; c->held_generation != view->generation && s < SHARDS_LIMIT; s++)
         c->piece[s].fixed = false;
     c->held_generation = view->generation;
@@ -510,7 +337,7 @@ void rank_on_view(struct rank_core *c, uint64_t now_ms, const struct view *view,
     }
     /* else the gang is opened anew first, and what comes before that is lost */
     if (!rank_other_lanes(c))
-        ask_all(c, now_ms, out);
+        pulls_ask_all(c, now_ms, out);
 }
 
 void rank_on_link(struct rank_core *c, uint64_t now_ms, uint8_t slot, struct rank_out *out)
@@ -519,8 +346,8 @@ void rank_on_link(struct rank_core *c, uint64_t now_ms, uint8_t slot, struct ran
     for (unsigned s = 0; s < c->config.shard_count; s++) {
         offers_linked(&c->piece[s].offers, slot);
         contribute(c, now_ms, s, out);
-        if (waits(c) && source_of(c, s) == slot && wants(c, s))
-            ask(c, now_ms, s, out);
+        if (waits(c) && pulls_source(c, s) == slot && pulls_wanted(c, s))
+            pulls_ask(c, now_ms, s, out);
     }
 }
 
@@ -544,39 +371,6 @@ bool rank_on_reply(struct rank_core *c, uint64_t now_ms, const struct msg_pullre
            !(p->have && p->version >= m->version);
 }
 
-void rank_stored(struct rank_core *c, uint64_t now_ms, const struct msg_pullreply *m,
-                 struct rank_out *out)
-{
-    struct rank_piece *p = &c->piece[m->shard];
-    bool newer = m->version > c->target, first = !p->answered;
-    out->count = 0;
-    c->target = m->version;
-    uint32_t end = m->block_first + m->block_count;
-    bool news = !holds(c, m->shard, m->block_first, m->block_count);
-    for (uint32_t b = m->block_first; b < end; b++)
-        *held_of(c, m->shard, b) = m->version + 1;
-    p->have = holds_piece(c, m->shard);
-    p->fixed = p->fixed || p->have;
-    p->version = m->version;
-    /* others were faster: all pieces must be of one version */
-    if (newer) {
-        c->contributed = c->contributed && !RULE_OVER;
-        for (unsigned s = 0; s < c->config.shard_count; s++)
-            if (wants(c, s) && (s != m->shard || !first))
-                /* what of this one is under way is that version too, when nothing older came
-                 * before */
-                ask(c, now_ms, s, out);
-    }
-    p->flying -= p->flying > 0 && (!newer || first);
-    p->flowing = p->answered = true;
-    if (p->have)
-        return;
-    if (!c->config.sparse)
-        ask_on(c, now_ms, m->shard, out);
-    else if (news && (!newer || first) && (end - p->first) % stripe_of(c, m->shard) != 0)
-        ask_stripe(c, now_ms, m->shard, end, out); /* an answer that came twice is followed once */
-}
-
 void rank_on_wanted(struct rank_core *c, uint64_t now_ms, uint8_t slot, const struct msg_wanted *m,
                     struct rank_out *out)
 {
@@ -595,7 +389,7 @@ static void note_traffic(struct rank_core *c, uint64_t now_ms, const struct rank
 {
     for (unsigned s = 0; s < c->config.shard_count; s++) {
         struct rank_piece *p = &c->piece[s];
-        uint8_t source = source_of(c, s);
+        uint8_t source = pulls_source(c, s);
         uint64_t received = source == UINT8_MAX ? 0 : traffic->received[source];
         /* an answer is on its way in: the round is committed, nothing is asked for again */
         bool answered = p->received != NOT_COUNTED && received != p->received;
@@ -616,8 +410,8 @@ void rank_on_tick(struct rank_core *c, uint64_t now_ms, const struct rank_traffi
     out->count = 0;
     note_traffic(c, now_ms, traffic);
     for (unsigned s = 0; s < c->config.shard_count; s++) {
-        if (waits(c) && wants(c, s) && now_ms > c->piece[s].ask_at_ms)
-            ask(c, now_ms, s, out);
+        if (waits(c) && pulls_wanted(c, s) && now_ms > c->piece[s].ask_at_ms)
+            pulls_ask(c, now_ms, s, out);
         contribute(c, now_ms, s, out);
     }
 }
@@ -628,7 +422,7 @@ uint32_t rank_needs(const struct rank_core *c)
     if (!(waits(c) || gives(c)) || c->config.embedded || c->lanes.lo == c->lanes.hi)
         return 0;
     for (unsigned s = 0; s < c->config.shard_count; s++) {
-        uint8_t source = source_of(c, s), primary = rank_primary(c, s);
+        uint8_t source = pulls_source(c, s), primary = rank_primary(c, s);
         if (!c->piece[s].speaks)
             continue;
         slots |= source == UINT8_MAX ? 0 : 1u << source;

@@ -5,7 +5,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "client/client.h"
+#include "base/base.h"
+#include "base/pace.h"
+#include "client/declare.h"
+#include "collectives/collectives.h"
 
 /* The header's numbers are the protocol's. */
 _Static_assert((int)VIADUCT_BOOL == (int)TENSOR_BOOL && (int)VIADUCT_FP16 == (int)TENSOR_FP16 &&

@@ -1,47 +1,47 @@
 /* A rank that holds a shard itself, because the run has no parameter servers: how the shard's host
  * talks to this rank and to the coordinator. */
-#include "client/client.h"
+#include "client/embedded_private.h"
 
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#define COPY_BYTES ((size_t)8 << 20) /* a heartbeat may be sent after each piece */
-
-bool embedded_send(struct viaduct *v, enum msg_type type, const void *m,
+bool embedded_send(struct embedded *e, uint8_t slot, enum msg_type type, const void *m,
                    const struct bytes *payload, unsigned pieces)
 {
     size_t size = 0;
+    if (!e->host || slot != e->is->who.index)
+        return false;
     for (unsigned i = 0; i < pieces; i++)
         size += payload[i].size;
-    if (size > v->scratch_size) {
-        uint8_t *more = realloc(v->scratch, size);
+    if (size > e->scratch_size) {
+        uint8_t *more = realloc(e->scratch, size);
         if (!more)
             return false;
-        v->scratch = more;
-        v->scratch_size = size;
+        e->scratch = more;
+        e->scratch_size = size;
     }
     size_t at = 0;
     for (unsigned i = 0; i < pieces; i++) {
-        memcpy(v->scratch + at, payload[i].data, payload[i].size);
+        memcpy(e->scratch + at, payload[i].data, payload[i].size);
         at += payload[i].size;
     }
-    ps_host_message(v->host, (uint8_t)v->hello.who.index, v->hello.who.instance, v, type, m,
-                    v->scratch, size);
+    ps_host_message(e->host, (uint8_t)e->is->who.index, e->is->who.instance, e, type, m, e->scratch,
+                    size);
     return true;
 }
 
 static void host_send(void *arg, uint8_t slot, enum msg_type type, const void *m,
                       const struct bytes *payload, unsigned pieces)
 {
-    struct viaduct *v = arg;
+    struct embedded *e = arg;
     if (slot == PS_TO_COORDINATOR)
-        ps_member_send(v->member, type, v->view.view.number, m, payload, pieces);
+        membership_send(e->config.member, type, m, payload, pieces);
 }
 
 /* Posted, because the host is in the middle of its own actions. */
 struct answer {
-    struct viaduct *v;
+    struct embedded *e;
     bool offer; /* of an offer: `wanted`; else of a pull */
     struct msg_wanted wanted;
     struct msg_pullreply m;
@@ -52,31 +52,22 @@ struct answer {
 static void deliver(void *arg)
 {
     struct answer *a = arg;
-    pthread_mutex_lock(&a->v->lock);
+    const struct embedded_config *c = &a->e->config;
+    uint8_t slot = (uint8_t)a->e->is->who.index;
+    membership_lock(c->member);
     if (a->offer)
-        rounds_wanted(a->v, (uint8_t)a->v->hello.who.index, &a->wanted);
+        c->answer(c->arg, slot, MSG_WANTED, &a->wanted, NULL, 0);
     else
-        rounds_reply(a->v, &a->m, a->payload, a->size);
-    pthread_mutex_unlock(&a->v->lock);
-    a->v->answers_posted -= !a->offer;
+        c->answer(c->arg, slot, MSG_PULLREPLY, &a->m, a->payload, a->size);
+    membership_unlock(c->member);
+    a->e->answers_posted -= !a->offer;
     free(a);
-}
-
-/* Copies in pieces, because an answer holds the whole shard. */
-static void append(struct answer *a, struct bytes piece)
-{
-    for (size_t at = 0; at < piece.size; at += COPY_BYTES) {
-        size_t size = MIN(piece.size - at, COPY_BYTES);
-        memcpy(a->payload + a->size, (const uint8_t *)piece.data + at, size);
-        a->size += size;
-        ps_member_works(a->v->member);
-    }
 }
 
 static void host_reply(void *arg, void *peer, const struct msg_pullreply *m,
                        const struct bytes *payload, unsigned pieces)
 {
-    struct viaduct *v = arg;
+    struct embedded *e = arg;
     size_t size = 0;
     for (unsigned i = 0; i < pieces; i++)
         size += payload[i].size;
@@ -84,63 +75,66 @@ static void host_reply(void *arg, void *peer, const struct msg_pullreply *m,
     (void)peer;
     if (!a) /* asked again in a while */
         return;
-    a->v = v;
+    a->e = e;
     a->offer = false;
     a->m = *m;
     a->size = 0;
-    for (unsigned i = 0; i < pieces; i++)
-        append(a, payload[i]);
-    if (loop_post(v->loop, deliver, a) < 0)
+    for (unsigned i = 0; i < pieces; i++) {
+        memcpy(a->payload + a->size, payload[i].data, payload[i].size);
+        a->size += payload[i].size;
+    }
+    if (loop_post(e->is->loop, deliver, a) < 0)
         free(a); /* asked again in a while */
     else
-        v->answers_posted++;
+        e->answers_posted++;
 }
 
 /* A large answer takes so long to copy that the rank asks again before it is delivered. */
 static bool host_busy(void *arg, void *peer)
 {
     (void)peer;
-    return ((struct viaduct *)arg)->answers_posted > 0;
+    return ((struct embedded *)arg)->answers_posted > 0;
 }
 
 static void host_wanted(void *arg, void *peer, const struct msg_wanted *m)
 {
-    struct viaduct *v = arg;
+    struct embedded *e = arg;
     struct answer *a = calloc(1, sizeof *a);
     (void)peer;
     if (!a) /* offered again in a while */
         return;
-    a->v = v;
+    a->e = e;
     a->offer = true;
     a->wanted = *m;
-    if (loop_post(v->loop, deliver, a) < 0)
+    if (loop_post(e->is->loop, deliver, a) < 0)
         free(a); /* offered again in a while */
 }
 
 static void host_fail(void *arg, int code, uint64_t step, const char *text)
 {
-    client_tell_failure(arg, code, step, text);
+    membership_tell_failure(((struct embedded *)arg)->config.member, code, step, text);
 }
 
 static void host_works(void *arg)
 {
-    ps_member_works(((struct viaduct *)arg)->member);
+    membership_works(((struct embedded *)arg)->config.member);
 }
 
-void embedded_ram_name(const struct viaduct *v, char out[160])
+static void ram_name(const struct embedded *e, char out[160])
 {
-    snprintf(out, 160, "/viaduct-%s-%s-ram-%u", v->run.job, v->site, v->hello.who.index);
+    snprintf(out, 160, "/viaduct-%s-%s-ram-%u", e->is->run.job, e->is->site, e->is->who.index);
 }
 
-static void open_ram(struct viaduct *v)
+static void open_ram(struct embedded *e)
 {
-    uint16_t rank = v->hello.who.index;
+    uint16_t rank = e->is->who.index;
     char name[160];
-    embedded_ram_name(v, name);
+    ram_name(e, name);
     struct err no_copy = ERR_INIT; /* it saves steps after a death, and no more */
-    if (ps_ram_open(name, layout_hash(&v->layout), ps_state_floats(&v->plan, &v->declaration, rank),
-                    host_works, v, &v->ram, &no_copy) < 0)
-        log_warn(&v->log,
+    if (ps_ram_open(name, layout_hash(&e->config.declaration->layout),
+                    ps_state_floats(&e->is->plan, e->config.declaration, rank), host_works, e,
+                    &e->ram, &no_copy) < 0)
+        log_warn(e->is->log,
                  "cannot keep a copy of the weights in memory, so the run returns to its last "
                  "checkpoint if a rank dies: %s",
                  no_copy.text);
@@ -149,56 +143,141 @@ static void open_ram(struct viaduct *v)
 /* The loop's thread, not locked. */
 static void add_ram(void *arg)
 {
-    struct viaduct *v = arg;
-    if (v->ram)
+    struct embedded *e = arg;
+    if (e->ram)
         return;
-    open_ram(v);
-    if (v->ram)
-        ps_host_use_ram(v->host, v->ram);
+    open_ram(e);
+    if (e->ram)
+        ps_host_use_ram(e->host, e->ram);
 }
 
-int embedded_gang_opened(struct viaduct *v, struct err *err)
+int embedded_gang_opened(struct embedded *e, struct err *err)
 {
-    return v->host && loop_post(v->loop, add_ram, v) < 0
+    return e->host && loop_post(e->is->loop, add_ram, e) < 0
                ? err_set(err, ERR_NO_MEMORY, "no memory to copy the weights")
                : 0;
 }
 
 /* A predecessor's copy may become the base of this generation. */
-static bool inherits_ram(const struct viaduct *v)
+static bool inherits_ram(const struct embedded *e)
 {
     char name[160];
     uint64_t version[2];
     uint32_t generation[2];
-    embedded_ram_name(v, name);
-    ps_ram_peek(name, layout_hash(&v->layout), version, generation);
+    ram_name(e, name);
+    ps_ram_peek(name, layout_hash(&e->config.declaration->layout), version, generation);
     return version[0] || version[1];
 }
 
-int embedded_open(struct viaduct *v, struct err *err)
+static int open_host(struct embedded *e, struct err *err)
 {
-    uint16_t rank = v->hello.who.index;
-    if (inherits_ram(v))
-        open_ram(v);
-    TRY(work_thread_open(v->loop, &v->disk, err));
-    struct ps_host_config c = {.loop = v->loop,
-                               .disk = v->disk,
-                               .log = &v->log,
-                               .plan = &v->plan,
-                               .declaration = &v->declaration,
-                               .run_dir = v->run.path,
-                               .job = v->run.job,
-                               .site = v->hello.who.site,
+    uint16_t rank = e->is->who.index;
+    if (inherits_ram(e))
+        open_ram(e);
+    TRY(work_thread_open(e->is->loop, &e->disk, err));
+    struct ps_host_config c = {.loop = e->is->loop,
+                               .disk = e->disk,
+                               .log = e->is->log,
+                               .plan = &e->is->plan,
+                               .declaration = e->config.declaration,
+                               .run_dir = e->is->run.path,
+                               .job = e->is->run.job,
+                               .site = e->is->who.site,
                                .slot = (uint8_t)rank,
                                .shard = (uint8_t)rank,
-                               .instance = v->hello.who.instance,
+                               .instance = e->is->who.instance,
                                .send = host_send,
                                .reply = host_reply,
                                .wanted = host_wanted,
                                .busy = host_busy,
                                .fail = host_fail,
                                .works = host_works,
-                               .ram = v->ram,
-                               .arg = v};
-    return ps_host_open(&c, &v->host, err);
+                               .ram = e->ram,
+                               .arg = e};
+    return ps_host_open(&c, &e->host, err);
+}
+
+/* ---- the coordinator ---- */
+void embedded_fill_join(const struct embedded *e, struct msg_join *join)
+{
+    char name[160];
+    ram_name(e, name);
+    ps_ram_peek(name, join->layout_hash, join->ram_version, join->ram_generation);
+}
+
+void embedded_linked(struct embedded *e)
+{
+    struct msg_part part[32];
+    if (!e->host)
+        return;
+    unsigned n = ps_host_parts(e->host, part, ARRAY_LEN(part));
+    for (unsigned i = 0; i < n; i++)
+        membership_send(e->config.member, MSG_PART, &part[i], NULL, 0);
+    ps_host_linked(e->host, PS_TO_COORDINATOR);
+}
+
+void embedded_planned(struct embedded *e)
+{
+    struct err err = ERR_INIT;
+    if (e->is->plan.embedded && open_host(e, &err) < 0)
+        membership_tell_failure(e->config.member, err.code, 0, err.text);
+    if (e->is->have_view)
+        embedded_viewed(e);
+}
+
+void embedded_viewed(struct embedded *e)
+{
+    if (e->host)
+        ps_host_view(e->host, &e->is->view);
+}
+
+void embedded_message(struct embedded *e, enum msg_type type, const void *m, const uint8_t *payload,
+                      size_t size)
+{
+    if (e->host)
+        ps_host_message(e->host, PS_TO_COORDINATOR, 0, NULL, type, m, payload, size);
+}
+
+void embedded_tick(struct embedded *e)
+{
+    if (e->host)
+        ps_host_tick(e->host);
+    embedded_watch_gpu(e);
+}
+
+uint64_t embedded_saved_bytes(const struct embedded *e)
+{
+    return e->host ? ps_host_saved(e->host) : 0;
+}
+
+bool embedded_held(struct embedded *e, struct step_times *out)
+{
+    return e->host && ps_host_held(e->host, out);
+}
+
+/* ---- beginning and end ---- */
+int embedded_new(const struct embedded_config *config, struct embedded **out, struct err *err)
+{
+    struct embedded *e = *out = calloc(1, sizeof *e);
+    if (!e)
+        return err_set(err, ERR_NO_MEMORY, "no memory for this rank's shard");
+    e->config = *config;
+    e->is = membership_standing(config->member);
+    return config->has_gpu ? embedded_read_wish(e, err) : 0;
+}
+
+void embedded_finish_writing(struct embedded *e)
+{
+    if (e)
+        work_thread_close(e->disk);
+}
+
+void embedded_free(struct embedded *e)
+{
+    if (!e)
+        return;
+    ps_host_close(e->host);
+    ps_ram_close(e->ram);
+    free(e->scratch);
+    free(e);
 }

@@ -21,11 +21,13 @@ struct letter {
 
 void letters_send(struct membership *m, bool again)
 {
+    pthread_mutex_lock(&m->letters_lock);
     for (struct letter *l = m->letters; l; l = l->next) {
         if (again || !l->sent)
             membership_send(m, l->type, l->msg, NULL, 0);
         l->sent = true;
     }
+    pthread_mutex_unlock(&m->letters_lock);
 }
 
 static void send_now(void *arg)
@@ -70,7 +72,9 @@ int membership_letter(struct membership *m, enum msg_type type, const void *msg,
         return err_set(err, ERR_NO_MEMORY, "no memory for a message to the coordinator");
     l->type = type;
     memcpy(l->msg, msg, msg_struct_size(type));
+    pthread_mutex_lock(&m->letters_lock);
     *make_room(m, type) = l;
+    pthread_mutex_unlock(&m->letters_lock);
     send_soon(m);
     return 0;
 }

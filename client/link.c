@@ -245,13 +245,13 @@ int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final, const 
                        struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
-    struct msg_saved m = {.site = l->is->who.site, .step = step, .final = final, .ok = !*why_not};
+    struct msg_saved m = {.site = l->is->who.site,
+                          .generation = l->generation,
+                          .step = step,
+                          .final = final,
+                          .ok = !*why_not};
     letter_text(m.text, why_not);
-    membership_lock(l->member);
-    m.generation = l->generation;
-    int rc = membership_letter(l->member, MSG_SAVED, &m, &err);
-    membership_unlock(l->member);
-    return result(rc, &err, error);
+    return result(membership_letter(l->member, MSG_SAVED, &m, &err), &err, error);
 }
 
 int viaduct_link_finish(struct viaduct_link *l, struct viaduct_error *error)
@@ -294,10 +294,7 @@ int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
                         struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
-    membership_lock(l->member);
-    int rc = membership_notice(l->member, kind, step, text, &err);
-    membership_unlock(l->member);
-    return result(rc, &err, error);
+    return result(membership_notice(l->member, kind, step, text, &err), &err, error);
 }
 
 void viaduct_link_progress(struct viaduct_link *l)

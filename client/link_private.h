@@ -13,7 +13,7 @@ struct viaduct_link {
     const struct standing *is;
     struct declaration declaration;
     struct boxes *boxes;
-    uint32_t generation; /* 0: the run has not begun */
+    uint32_t generation; /* 0: the run has not begun; then constant */
 
     struct rank_core core;
     struct rank_out out;

@@ -159,7 +159,8 @@ static void viewed(void *arg)
         membership_end(l->member, &err);
         return;
     }
-    l->generation = l->is->view.generation;
+    if (!l->generation)
+        l->generation = l->is->view.generation;
     owe_nothing(l); /* the core asks what the copies of this view lack */
     rank_on_view(&l->core, now_ms(l), &l->is->view, &l->out);
     execute(l);

@@ -217,9 +217,7 @@ static void fill_join(void *arg, struct msg_join *join, struct bytes *payload)
 static void on_linked(void *arg)
 {
     struct membership *m = arg;
-    membership_lock(m);
     letters_send(m, true);
-    membership_unlock(m);
     if (m->offer.ops->linked)
         m->offer.ops->linked(m->offer.arg);
 }

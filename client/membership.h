@@ -71,7 +71,9 @@ struct membership_offer {
 int membership_join(struct membership *m, struct membership_offer offer, struct err *err);
 /* Sends the last words and ends the loop's thread. finished: this is no death. */
 void membership_leave(struct membership *m, bool finished);
-void membership_close(struct membership *m); /* after that */
+/* After that: closes the links, so that the others hear of the end before memory is freed. */
+void membership_unlink(struct membership *m);
+void membership_close(struct membership *m); /* last; it unlinks too */
 
 /* ---- the lock ---- */
 void membership_lock(struct membership *m);
@@ -84,21 +86,22 @@ bool membership_is_member(const struct membership *m);
 bool membership_goes_on(const struct membership *m);              /* neither over nor stopping */
 void membership_end(struct membership *m, const struct err *why); /* the first reason stays */
 void membership_stop(struct membership *m);                       /* another rank heard of it */
-/* A message for the coordinator that is repeated on each new link; from any thread. A notice is
- * kept beside earlier ones; any other replaces those of its type that were sent. */
-int membership_letter(struct membership *m, enum msg_type type, const void *msg, struct err *err);
-/* The job cannot go on. Does not wait. */
-void membership_tell_failure(struct membership *m, int code, uint64_t step, const char *text);
-/* The same, then waits for the coordinator's STOP, `patience_ms` at most. */
+/* membership_tell_failure; then waits for the coordinator's STOP, `patience_ms` at most. */
+#define FAIL_FLUSH_MS 1500 /* enough for the last words */
 void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
                      uint64_t patience_ms);
-int membership_notice(struct membership *m, const char *kind, uint64_t step, const char *text,
-                      struct err *err);
 /* A value that the trainer measured. counted: the name is one of the trainer's own. */
 int membership_value(struct membership *m, const char *name, uint64_t round, double value,
                      bool counted, struct err *err);
 
 /* ---- any thread, locked or not ---- */
+/* A message for the coordinator that is repeated on each new link. A notice is
+ * kept beside earlier ones; any other replaces those of its type that were sent. */
+int membership_letter(struct membership *m, enum msg_type type, const void *msg, struct err *err);
+/* The job cannot go on. Does not wait. */
+void membership_tell_failure(struct membership *m, int code, uint64_t step, const char *text);
+int membership_notice(struct membership *m, const char *kind, uint64_t step, const char *text,
+                      struct err *err);
 void membership_progress(struct membership *m); /* a trainer that computes for hours gets on */
 /* Tells the agent that the training loop is over; see rundir_say_finished. */
 void membership_say_finished(struct membership *m, bool whole);

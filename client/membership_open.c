@@ -71,6 +71,7 @@ int membership_open(struct membership_place place, struct membership **out, stru
         return err_set(err, ERR_NO_MEMORY, "no memory to join a run");
     m->is.log = &m->log;
     pthread_mutex_init(&m->lock, NULL);
+    pthread_mutex_init(&m->letters_lock, NULL);
     pthread_condattr_t monotonic; /* deadlines, whatever becomes of the host's clock */
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
@@ -79,20 +80,28 @@ int membership_open(struct membership_place place, struct membership **out, stru
     return identify(m, place, err);
 }
 
+void membership_unlink(struct membership *m)
+{
+    if (!m || !m->is.loop)
+        return;
+    loop_free(m->is.loop);
+    m->is.loop = NULL;
+    ps_member_close(m->member);
+    ps_peers_close(m->peers);
+}
+
 void membership_close(struct membership *m)
 {
     if (!m)
         return;
-    if (m->is.loop)
-        loop_free(m->is.loop);
-    ps_member_close(m->member);
-    ps_peers_close(m->peers);
+    membership_unlink(m);
     shm_let_go(&m->shm);
     identity_free(m->is.identity);
     letters_free(m);
     free(m->declaration_bytes);
     log_close(&m->log);
     pthread_mutex_destroy(&m->lock);
+    pthread_mutex_destroy(&m->letters_lock);
     pthread_cond_destroy(&m->wake);
     free(m);
 }

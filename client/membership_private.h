@@ -28,14 +28,15 @@ struct membership {
     struct ps_peers *peers;
     atomic_ullong progress;
 
-    struct letter *letters; /* oldest first */
+    pthread_mutex_t letters_lock; /* an embedded shard fails with or without `lock` */
+    struct letter *letters;       /* oldest first */
     /* values that are not yet told; and the names that the trainer has used */
     struct given_value *given;
     unsigned given_count, given_room, value_names;
     char value_name[VALUE_NAMES_LIMIT][VALUE_NAME_BYTES];
 };
 
-/* Locked, in the loop's thread. again: also those that went over an earlier link. */
+/* In the loop's thread. again: also those that went over an earlier link. */
 void letters_send(struct membership *m, bool again);
 void letters_free(struct membership *m);
 

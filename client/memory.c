@@ -5,8 +5,6 @@
 
 #include "client/client.h"
 
-#define NCCL_TIMEOUT_S 30
-
 /* as struct viaduct_memory says */
 enum { OF_HOST, OF_GPU, OF_TESTS };
 
@@ -47,38 +45,15 @@ static int memory_of(struct viaduct *v, struct viaduct_memory m, struct memory *
     }
     unsigned gpu;
     TRY(gpu_of_pointer(m.pointer, &gpu, err));
-    pthread_mutex_lock(&v->lock);
+    membership_lock(v->member);
     rc = find_stream(v, gpu, m.stream, &out->stream, err);
-    pthread_mutex_unlock(&v->lock);
+    membership_unlock(v->member);
     return rc;
-}
-
-int client_open_gpu(struct viaduct *v, struct err *err)
-{
-    const char *use = getenv("VIADUCT_NCCL"), *limit = getenv("VIADUCT_NCCL_TIMEOUT");
-    char *end = NULL;
-    if (!v->device[0])
-        return 0;
-    v->nccl_off = use && strcmp(use, "off") == 0;
-    if (use && *use && !v->nccl_off && strcmp(use, "auto") != 0)
-        return err_set(err, ERR_USAGE, "VIADUCT_NCCL is '%.40s'; set it to auto or off", use);
-    long seconds = limit && *limit ? strtol(limit, &end, 10) : NCCL_TIMEOUT_S;
-    if ((end && *end) || seconds < 1 || seconds > 86400)
-        return err_set(
-            err, ERR_USAGE,
-            "VIADUCT_NCCL_TIMEOUT is '%.40s'; set it to a number of seconds from 1 to 86400",
-            limit);
-    TRY(embedded_read_wish(v, err));
-    return coll_gpu_open(v->device, (uint64_t)seconds * 1000, &v->gpu, err);
 }
 
 void client_close_memory(struct viaduct *v)
 {
-    struct err unused = ERR_INIT;
-    if (v->coll)
-        coll_wait_lanes(v->coll, &unused); /* an aborted stream writes no more either */
-    coll_close(v->coll);
-    coll_gpu_close(v->gpu);
+    group_free(v->group);
     while (v->stream_count > 0)
         stream_close(v->stream[--v->stream_count].stream);
     free(v->put);
@@ -137,7 +112,8 @@ static int memory_of_run(struct viaduct *v, struct coll_run run, struct viaduct_
 static int fetch(struct viaduct *v, struct coll_run part, struct viaduct_memory to, struct err *err)
 {
     struct memory at;
-    if (memory_of_run(v, part, to, &at, err) < 0 || coll_get_weights(v->coll, part, at, err) < 0)
+    if (memory_of_run(v, part, to, &at, err) < 0 ||
+        coll_get_weights(group_coll(v->group), part, at, err) < 0)
         return err_wrap(err, "copying the weights of step %llu",
                         (unsigned long long)v->step.step + 1);
     return 0;
@@ -146,7 +122,7 @@ static int fetch(struct viaduct *v, struct coll_run part, struct viaduct_memory 
 int viaduct_fetch_weights(struct viaduct *v, struct viaduct_memory to, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
-    if (!v || !v->coll)
+    if (!v || !group_coll(v->group))
         return client_misused(v, error, "viaduct_fetch_weights: call viaduct_next first");
     return fetch(v, coll_whole(&v->layout), to, &err) < 0 ? client_error(error, &err) : 0;
 }
@@ -156,7 +132,7 @@ int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_t count,
 {
     struct err err = ERR_INIT;
     struct coll_run part = {0};
-    if (!v || !v->coll)
+    if (!v || !group_coll(v->group))
         return client_misused(v, error, "viaduct_fetch_tensors: call viaduct_next first");
     if (part_of(&v->layout, first, count, &part, &err) < 0 || fetch(v, part, to, &err) < 0)
         return client_error(error, &err);
@@ -178,7 +154,7 @@ int client_begin_puts(struct viaduct *v, struct err *err)
 {
     free(v->put);
     v->put = NULL;
-    if (!v->device[0] || v->lanes.lo == v->lanes.hi)
+    if (!v->on_gpu || v->lanes.lo == v->lanes.hi)
         return 0;
     v->put = calloc((size_t)(v->lanes.hi - v->lanes.lo) * v->layout.tensor_count, sizeof *v->put);
     return v->put ? 0 : err_set(err, ERR_NO_MEMORY, "no memory for the list of gradients");
@@ -198,16 +174,16 @@ int client_check_puts(const struct viaduct *v, struct err *err)
 int client_reduce(struct viaduct *v, const struct lane_totals *totals, struct coll_sums *sums,
                   struct err *err)
 {
-    struct coll_drafts before = coll_drafts(v->coll);
-    TRY(coll_reduce(v->coll, totals, sums, err));
-    struct coll_drafts now = coll_drafts(v->coll);
+    struct coll_drafts before = coll_drafts(group_coll(v->group));
+    TRY(coll_reduce(group_coll(v->group), totals, sums, err));
+    struct coll_drafts now = coll_drafts(group_coll(v->group));
     if (now.repeated_buckets && !before.repeated_buckets)
         log_info(
-            &v->log,
+            v->is->log,
             "gradients changed after the backward pass of step %llu, so the site summed them again",
             (unsigned long long)v->step.step + 1);
     if (before.wanted && !now.wanted)
-        log_info(&v->log,
+        log_info(v->is->log,
                  "gradients keep changing after the backward pass, so sums no longer overlap it");
     return 0;
 }
@@ -234,11 +210,11 @@ static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll
                            "lane %u already has a gradient for tensor '%s'; add up its parts "
                            "first, and put it once",
                            lane, l->tensors[t].name);
-    atomic_fetch_add(&v->progress, 1);
+    membership_progress(v->member);
     TRY(memory_of_run(v, part, from, &at, err));
     if (kind == PUT_DRAFT)
-        return coll_draft_lane(v->coll, lane, part, at, err);
-    TRY(coll_put_lane(v->coll, lane, part, at, err));
+        return coll_draft_lane(group_coll(v->group), lane, part, at, err);
+    TRY(coll_put_lane(group_coll(v->group), lane, part, at, err));
     for (uint32_t t = first; v->put && t <= last; t++)
         atomic_store(was_put(v, lane, t), true);
     return 0;
@@ -283,5 +259,5 @@ int viaduct_draft_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint
 
 bool viaduct_wants_drafts(const struct viaduct *v)
 {
-    return v && v->in_step && coll_drafts(v->coll).wanted;
+    return v && v->in_step && coll_drafts(group_coll(v->group)).wanted;
 }

@@ -72,9 +72,9 @@ int viaduct_set_optimizer(struct viaduct *v, const struct viaduct_settings *grou
         return client_misused(
             v, error,
             "viaduct_set_optimizer: call it after viaduct_next and before viaduct_contribute");
-    pthread_mutex_lock(&v->lock);
+    membership_lock(v->member);
     int rc = take(v, group, group_count, clip, &err);
-    pthread_mutex_unlock(&v->lock);
+    membership_unlock(v->member);
     return rc < 0 ? client_error(error, &err) : 0;
 }
 
@@ -121,7 +121,7 @@ int settings_check(const struct viaduct *v, const struct viaduct_totals *totals,
             return err_set(err, ERR_DIVERGED,
                            "step %llu: the loss is NaN or infinite in lane %u (site %s, rank %u); "
                            "check the data, or start a new run with a lower learning rate",
-                           step, v->lanes.lo + i, v->site, v->hello.who.index);
+                           step, v->lanes.lo + i, v->is->site, v->is->who.index);
     }
     return 0;
 }
@@ -139,5 +139,5 @@ int settings_check_gang(const struct viaduct *v, const struct coll_sums *sums, s
                    "step %llu: the ranks of site %s have different optimizer settings (lr is %s in "
                    "the first group of rank %u). Compute the settings only from the step, not from "
                    "time, random numbers or the loss of one rank",
-                   (unsigned long long)v->step.step + 1, v->site, lr, v->hello.who.index);
+                   (unsigned long long)v->step.step + 1, v->is->site, lr, v->is->who.index);
 }

@@ -7,38 +7,13 @@
 
 #include "client/client.h"
 
-/* pulls are small, and a shard that was not ready yet knows nothing of them */
-#define ASK_AGAIN_MS 250
-/* after data went out: does the shard hold them? A message of some bytes, and rarer each time */
-#define OFFER_MS 500
-/* floats of an answer from the own site, where a whole piece is too much for one: 1 MiB */
-#define NEAR_ELEMS (4 * BLOCK_ELEMS)
-/* from another site: 512 KiB. A version that is overtaken costs only what is under way */
-#define PULL_ELEMS (2 * BLOCK_ELEMS)
-/* such answers under way: a link of 600 Mbit/s and 50 ms stays full */
-#define PULL_WINDOW 8
-
 /* ---- which blocks ---- */
 void rounds_configure(struct viaduct *v)
 {
     struct rank_config *c = &v->core.config;
-    *c = (struct rank_config){.site = v->hello.who.site,
-                              .index = v->hello.who.index,
-                              .instance = v->hello.who.instance,
-                              .embedded = v->plan.embedded,
-                              .shard_count = v->plan.shard_count,
-                              .block_count = v->layout.block_count,
-                              .held = v->held,
-                              .block = v->block,
-                              .rounds = v->plan.rounds,
-                              .ask_again_ms = ASK_AGAIN_MS,
-                              .offer_ms = OFFER_MS,
-                              .at_once = PS_BLOCKS_AT_ONCE,
-                              .near_elems = NEAR_ELEMS,
-                              .far_elems = PULL_ELEMS,
-                              .window = PULL_WINDOW};
-    for (unsigned s = 0; s < v->plan.shard_count; s++)
-        ps_shard_blocks(&v->layout, v->plan.shard_count, s, &c->shard[s].first, &c->shard[s].count);
+    *c = membership_core_config(v->member);
+    c->held = v->held;
+    c->block = v->block;
     for (uint32_t b = 0; b < v->layout.block_count; b++)
         v->block[b] =
             (struct rank_block){v->layout.blocks[b].elems, layout_block_frozen(&v->layout, b)};
@@ -83,7 +58,7 @@ static int gather_sums(struct viaduct *v, const struct msg_contribute *m, unsign
                        struct bytes *out, unsigned *count, struct err *err)
 {
     const float *sum = v->sums.sum[node]; /* NULL: the GPU has encoded it */
-    if (sum && !v->plan.encoding) {
+    if (sum && !v->is->plan.encoding) {
         *count = gather_blocks(v, m->shard, m->block_first, m->block_count, true, sum,
                                v->sums.first_offset, out);
         return 0;
@@ -98,39 +73,64 @@ static int gather_sums(struct viaduct *v, const struct msg_contribute *m, unsign
         uint32_t block = v->core.config.shard[m->shard].first + i;
         if (frozen(v, m->shard, i))
             continue;
-        enum encoding e = layout_block_encoding(&v->layout, block, v->plan.encoding);
+        enum encoding e = layout_block_encoding(&v->layout, block, v->is->plan.encoding);
         struct bytes *piece = &out[(*count)++];
         *piece = (struct bytes){to, encoding_bytes(e, d->elems)};
         if (sum) {
             encoding_write(e, sum + (d->offset - v->sums.first_offset), d->elems, to);
             to += piece->size;
         } else {
-            TRY(coll_staged_block(v->coll, node, block, &piece->data, err));
+            TRY(coll_staged_block(group_coll(v->group), node, block, &piece->data, err));
         }
     }
     return 0;
 }
 
 /* ---- what the core says ---- */
+static void send_to(struct viaduct *v, uint8_t slot, enum msg_type type, const void *m,
+                    const struct bytes *payload, unsigned pieces)
+{
+    if (v->is->plan.embedded)
+        embedded_send(v->embedded, slot, type, m, payload, pieces);
+    else
+        membership_send_slot(v->member, slot, type, m, payload, pieces);
+}
+
+static void contribute_on_gpu(struct viaduct *v, const struct rank_action *a)
+{
+    struct rank_cursor at = {0};
+    struct msg_contribute m;
+    struct bytes settings = {0};
+    if (!rank_contribution(&v->core, a, &at, &m))
+        return;
+    m.block_count = v->core.config.shard[m.shard].count; /* no message limits the size */
+    m.totals = settings_totals(v, &v->sums.totals[at.node]);
+    settings_piece(v, &settings);
+    failpoint(FAIL_WORKER_CONTRIBUTE);
+    embedded_give_sum(v->embedded, &m, at.node, settings.data);
+}
+
 static void contribute(struct viaduct *v, const struct rank_action *a)
 {
     struct bytes piece[PS_BLOCKS_AT_ONCE + 1];
     struct rank_cursor at = {0};
     struct msg_contribute m;
     struct err err = ERR_INIT;
-    if (embedded_give_sum(v, a))
+    embedded_place(v->embedded);
+    if (embedded_on_gpu(v->embedded)) {
+        contribute_on_gpu(v, a);
         return;
+    }
     while (rank_contribution(&v->core, a, &at, &m)) {
         m.totals = settings_totals(v, &v->sums.totals[at.node]);
         unsigned n = 0;
         if (gather_sums(v, &m, at.node, piece, &n, &err) < 0) {
-            client_end(v, &err);
+            membership_end(v->member, &err);
             return;
         }
         n += settings_piece(v, &piece[n]);
         failpoint(FAIL_WORKER_CONTRIBUTE);
-        ps_member_works(v->member); /* a large model keeps this thread for long */
-        client_send(v, a->slot, MSG_CONTRIBUTE, &m, piece, n);
+        send_to(v, a->slot, MSG_CONTRIBUTE, &m, piece, n);
     }
 }
 
@@ -145,27 +145,27 @@ float *client_make_seed(const struct viaduct *v, struct err *err)
 {
     float *seed = calloc(v->layout.elems, sizeof *seed);
     if (seed)
-        v->init(v->init_arg, v->plan.seed, seed);
+        v->init(v->init_arg, v->is->plan.seed, seed);
     else
         err_set(err, ERR_NO_MEMORY, "no memory for the first weights, %.1f GB",
                 (double)v->layout.elems * sizeof(float) / 1e9);
     return seed;
 }
 
-/* By the trainer's thread, while it can: the loop's would be silent for as long as that takes.
+/* By the trainer's thread, while it can: the loop's would answer nobody for as long as that takes.
  * A trainer that takes other lanes waits again soon, and no rank needs the seed before that. */
 static void want_seed(struct viaduct *v)
 {
     struct err err = ERR_INIT;
     if (v->core.phase == RANK_WAITING || rank_other_lanes(&v->core)) {
         v->seed_wanted = true;
-        pthread_cond_broadcast(&v->wake);
+        membership_wake(v->member);
         return;
     }
     v->seed = client_make_seed(v, &err);
     v->core.has_seed = v->seed;
     if (!v->seed)
-        client_end(v, &err);
+        membership_end(v->member, &err);
 }
 
 static void seed(struct viaduct *v, const struct rank_action *a)
@@ -173,13 +173,13 @@ static void seed(struct viaduct *v, const struct rank_action *a)
     struct bytes piece[PS_BLOCKS_AT_ONCE];
     struct rank_cursor at = {0};
     struct msg_seed m;
-    if (a->again && !v->plan.embedded && ps_peers_queued(v->peers, a->slot) > 0)
+    if (a->again && !v->is->plan.embedded &&
+        ps_peers_queued(membership_peers(v->member), a->slot) > 0)
         return;
     while (rank_seeding(&v->core, a, &at, &m)) {
         unsigned n =
             gather_blocks(v, m.shard, m.block_first, m.block_count, false, v->seed, 0, piece);
-        ps_member_works(v->member);
-        client_send(v, a->slot, MSG_SEED, &m, piece, n);
+        send_to(v, a->slot, MSG_SEED, &m, piece, n);
     }
 }
 
@@ -190,9 +190,9 @@ static void execute(struct viaduct *v)
         switch (a->kind) {
         case RANK_PULL:
             failpoint(FAIL_WORKER_PULL);
-            client_send(v, a->slot, MSG_PULL, &a->u.pull, NULL, 0);
+            send_to(v, a->slot, MSG_PULL, &a->u.pull, NULL, 0);
             break;
-        case RANK_OFFER: client_send(v, a->slot, MSG_OFFER, &a->u.offer, NULL, 0); break;
+        case RANK_OFFER: send_to(v, a->slot, MSG_OFFER, &a->u.offer, NULL, 0); break;
         case RANK_CONTRIBUTE: contribute(v, a); break;
         case RANK_SEED: seed(v, a); break;
         case RANK_MAKE_SEED: want_seed(v); break;
@@ -205,22 +205,20 @@ static bool store(struct viaduct *v, const struct msg_pullreply *m, const uint8_
                   size_t size)
 {
     struct err err = ERR_INIT;
-    if (v->shard_on_gpu && m->moving)
-        return embedded_take_weights(v, m->version);
+    if (embedded_on_gpu(v->embedded) && m->moving)
+        return embedded_take_weights(v->embedded, m->version);
     if (size != bytes_of_blocks(v, m))
         return false;
     for (uint32_t i = m->block_first; i < m->block_first + m->block_count; i++) {
         const struct block_desc *d = block_of(v, m->shard, i);
         if (m->moving && frozen(v, m->shard, i))
             continue;
-        if (coll_store_block(v->coll, v->core.config.shard[m->shard].first + i, payload, &err) <
-            0) {
-            client_end(v, &err);
+        if (coll_store_block(group_coll(v->group), v->core.config.shard[m->shard].first + i,
+                             payload, &err) < 0) {
+            membership_end(v->member, &err);
             return false;
         }
         payload += d->elems * sizeof(float);
-        if (v->plan.embedded) /* the whole shard is one answer */
-            ps_member_works(v->member);
     }
     return true;
 }
@@ -238,44 +236,40 @@ static void note_past(struct viaduct *v, const struct msg_pullreply *m)
 void rounds_reply(struct viaduct *v, const struct msg_pullreply *m, const uint8_t *payload,
                   size_t size)
 {
-    log_debug(&v->log, "shard %u answers with version %llu, status %u; wanted %llu", m->shard,
+    log_debug(v->is->log, "shard %u answers with version %llu, status %u; wanted %llu", m->shard,
               (unsigned long long)m->version, m->status, (unsigned long long)v->core.target);
-    bool mine = rank_on_reply(&v->core, loop_now_ms(v->loop), m, &v->out);
+    bool mine = rank_on_reply(&v->core, loop_now_ms(v->is->loop), m, &v->out);
     execute(v);
     if (!mine || !store(v, m, payload, size))
         return;
     note_past(v, m);
-    rank_stored(&v->core, loop_now_ms(v->loop), m, &v->out);
+    rank_stored(&v->core, loop_now_ms(v->is->loop), m, &v->out);
     execute(v);
-    pthread_cond_broadcast(&v->wake);
+    membership_wake(v->member);
 }
 
 void rounds_wanted(struct viaduct *v, uint8_t slot, const struct msg_wanted *m)
 {
-    rank_on_wanted(&v->core, loop_now_ms(v->loop), slot, m, &v->out);
+    rank_on_wanted(&v->core, loop_now_ms(v->is->loop), slot, m, &v->out);
     execute(v);
 }
 
 void rounds_view(struct viaduct *v)
 {
-    rank_on_view(&v->core, loop_now_ms(v->loop), &v->view.view, &v->out);
+    rank_on_view(&v->core, loop_now_ms(v->is->loop), &v->is->view, &v->out);
     execute(v);
 }
 
 void rounds_linked(struct viaduct *v, uint8_t slot)
 {
-    rank_on_link(&v->core, loop_now_ms(v->loop), slot, &v->out);
+    rank_on_link(&v->core, loop_now_ms(v->is->loop), slot, &v->out);
     execute(v);
 }
 
 void rounds_tick(struct viaduct *v)
 {
-    struct rank_traffic traffic = {0};
-    for (uint8_t slot = 0; slot < v->core.view.slot_count && !v->plan.embedded; slot++) {
-        traffic.received[slot] = ps_peers_received(v->peers, slot);
-        traffic.queued |= ps_peers_queued(v->peers, slot) > 0 ? 1u << slot : 0;
-    }
-    rank_on_tick(&v->core, loop_now_ms(v->loop), &traffic, &v->out);
+    struct rank_traffic traffic = membership_traffic(v->member);
+    rank_on_tick(&v->core, loop_now_ms(v->is->loop), &traffic, &v->out);
     execute(v);
 }
 
@@ -284,10 +278,10 @@ void rounds_tick(struct viaduct *v)
 void rounds_go_on(void *arg)
 {
     struct viaduct *v = arg;
-    pthread_mutex_lock(&v->lock);
-    if (v->end.code == 0) {
-        rank_on_trainer(&v->core, loop_now_ms(v->loop), &v->out);
+    membership_lock(v->member);
+    if (v->is->end.code == 0) {
+        rank_on_trainer(&v->core, loop_now_ms(v->is->loop), &v->out);
         execute(v);
     }
-    pthread_mutex_unlock(&v->lock);
+    membership_unlock(v->member);
 }

@@ -30,15 +30,15 @@ void viaduct_data_wait(struct viaduct *v, double seconds)
     if (!v)
         return;
     v->spent.seconds[TIME_DATA] = MAX(v->spent.seconds[TIME_DATA], 0.0) + MAX(seconds, 0.0);
-    atomic_fetch_add(&v->progress, 1);
+    membership_progress(v->member);
 }
 
 static void tell_now(void *arg)
 {
     struct viaduct *v = arg;
-    pthread_mutex_lock(&v->lock);
+    membership_lock(v->member);
     times_tell(v);
-    pthread_mutex_unlock(&v->lock);
+    membership_unlock(v->member);
 }
 
 void times_keep(struct viaduct *v, uint64_t round)
@@ -55,20 +55,21 @@ void times_keep(struct viaduct *v, uint64_t round)
     values_take_wait(v, v->spent.seconds[TIME_BETWEEN]);
     /* quick steps: the next tick would find more than a message holds */
     if (m->count == TIMES_LIMIT / 2)
-        loop_post(v->loop, tell_now, v);
+        loop_post(v->is->loop, tell_now, v);
 }
 
 void times_tell(struct viaduct *v)
 {
-    struct msg_times *m = &v->times, held = {.generation = v->view.view.generation};
-    values_tell(v); /* first: the coordinator writes a step's line when all ranks told its times */
-    if (v->host && ps_host_held(v->host, &held.step[0])) {
+    struct msg_times *m = &v->times, held = {.generation = v->is->view.generation};
+    /* first: the coordinator writes a step's line when all ranks told its times */
+    membership_tell_values(v->member);
+    if (embedded_held(v->embedded, &held.step[0])) {
         held.count = 1;
-        ps_member_send(v->member, MSG_TIMES, v->view.view.number, &held, NULL, 0);
+        membership_send(v->member, MSG_TIMES, &held, NULL, 0);
     }
     if (!m->count)
         return;
-    m->generation = v->view.view.generation;
-    ps_member_send(v->member, MSG_TIMES, v->view.view.number, m, NULL, 0);
+    m->generation = v->is->view.generation;
+    membership_send(v->member, MSG_TIMES, m, NULL, 0);
     m->count = 0;
 }

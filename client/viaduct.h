@@ -334,6 +334,12 @@ VIADUCT_API int viaduct_set_optimizer(struct viaduct *v, const struct viaduct_se
 VIADUCT_API int viaduct_value(struct viaduct *v, const char *name, double value,
                               struct viaduct_error *error);
 
+/* Something that the user should read. It appears on the terminal of `viaduct run`, in events.jsonl
+ * and in report.json; once, however many ranks or restarts say the same. Any thread. The kind: 1 to
+ * 31 letters, digits and "_./-". The text is cut after 599 bytes. */
+VIADUCT_API int viaduct_notice(struct viaduct *v, const char *kind, const char *text,
+                               struct viaduct_error *error);
+
 /* of one lane */
 struct viaduct_totals {
     double loss_sum;

@@ -116,6 +116,7 @@ FUNCTIONS: List[Tuple[str, Any, List[Any]]] = [
     ("viaduct_set_optimizer", c.c_int, [c.c_void_p, c.POINTER(Group), c.c_uint32, c.c_float,
                                         c.POINTER(Error)]),
     ("viaduct_value", c.c_int, [c.c_void_p, c.c_char_p, c.c_double, c.POINTER(Error)]),
+    ("viaduct_notice", c.c_int, [c.c_void_p, c.c_char_p, c.c_char_p, c.POINTER(Error)]),
     ("viaduct_contribute", c.c_int, [c.c_void_p, c.POINTER(Totals), c.POINTER(Error)]),
     ("viaduct_fail", None, [c.c_void_p, c.c_int, c.c_char_p]),
 ]
@@ -293,6 +294,11 @@ class Rank:
     def value(self, name: str, value: float) -> None:
         self._check(self._lib.viaduct_value(self._handle, name.encode(), value,
                                             c.byref(self._error)))
+
+    def notice(self, kind: str, text: str) -> None:
+        """For the user's terminal and the report; equal ones appear once."""
+        self._check(self._lib.viaduct_notice(self._handle, kind.encode(),
+                                             text.encode(errors="replace"), c.byref(self._error)))
 
     def contribute(self, lanes: Sequence[Totals]) -> None:
         totals = (Totals * max(len(lanes), 1))(*lanes)

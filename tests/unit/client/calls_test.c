@@ -39,6 +39,7 @@ static void calls_without_a_run_are_told(void **state)
     (void)state;
     assert_int_equal(viaduct_value(NULL, "accuracy", 0.9, &error), ERR_USAGE);
     assert_non_null(strstr(error.text, "viaduct_leave"));
+    assert_int_equal(viaduct_notice(NULL, "kind", "text", &error), ERR_USAGE);
     assert_int_equal(viaduct_next(NULL, &step, &error), ERR_USAGE);
     assert_int_equal(viaduct_contribute(NULL, totals, &error), ERR_USAGE);
     assert_int_equal(viaduct_fetch_weights(NULL, memory, &error), ERR_USAGE);
@@ -55,22 +56,38 @@ static void calls_without_a_run_are_told(void **state)
     assert_true(viaduct_offset(NULL, 0) == UINT64_MAX);
 }
 
+static int open_gpu(struct err *e)
+{
+    struct membership *member;
+    struct group *group = NULL;
+    struct embedded *embedded;
+    struct membership_place nowhere = {"/nonexistent", "a", 0, 1};
+    assert_true(membership_open(nowhere, &member, e) < 0);
+    int rc =
+        embedded_new(&(struct embedded_config){.member = member, .has_gpu = true}, &embedded, e);
+    if (rc == 0)
+        rc = group_new(&(struct group_config){.member = member, .device = "gpu"}, &group, e);
+    group_free(group);
+    embedded_free(embedded);
+    membership_close(member);
+    return rc;
+}
+
 static void wrong_gpu_settings_are_named(void **state)
 {
     static const char *const wrong[][2] = {{"VIADUCT_GPU_OPTIMIZER", "1"},
                                            {"VIADUCT_NCCL", "no"},
                                            {"VIADUCT_NCCL_TIMEOUT", "5m"},
                                            {"VIADUCT_NCCL_TIMEOUT", "0"}};
-    static struct viaduct v = {.device = "gpu"};
     struct err e = ERR_INIT;
     (void)state;
     for (unsigned i = 0; i < ARRAY_LEN(wrong); i++) {
         setenv(wrong[i][0], wrong[i][1], 1);
-        assert_int_equal(client_open_gpu(&v, &e), ERR_USAGE);
+        assert_int_equal(open_gpu(&e), ERR_USAGE);
         assert_non_null(strstr(e.text, wrong[i][0]));
         unsetenv(wrong[i][0]);
     }
-    assert_int_equal(client_open_gpu(&v, &e), ERR_NOT_FOUND);
+    assert_int_equal(open_gpu(&e), ERR_NOT_FOUND);
     assert_non_null(strstr(e.text, "cuda:N"));
 }
 

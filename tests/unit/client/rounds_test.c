@@ -4,11 +4,11 @@
 #include <unistd.h>
 
 #include "client/client.h"
+#include "client/membership_private.h"
 
 enum { BLOCKS = 3 }; /* the last one of 64 elements */
 struct rig {
     struct viaduct v;
-    char segment[80];
     float payload[2 * BLOCK_ELEMS + 64];
 };
 
@@ -22,33 +22,34 @@ static int set_up(void **state)
         {.name = "x", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {BLOCK_ELEMS + 64}}};
     t[0].rules = TENSOR_FROZEN;
     assert_ok(layout_init(&v->layout, t, 2, &e));
-    assert_ok(loop_new(&v->loop, &e));
-    log_open(&v->log, NULL, "test", "");
-    snprintf(v->run.path, sizeof v->run.path, "/nonexistent");
-    pthread_mutex_init(&v->lock, NULL);
-    pthread_cond_init(&v->wake, NULL);
-    snprintf(r->segment, sizeof r->segment, "/viaduct-rounds-test-%d", (int)getpid());
-    struct coll_config c = {.transport = "shm",
-                            .segment = r->segment,
-                            .rank = 0,
-                            .ranks = 1,
-                            .lanes = 4,
-                            .gang = {0, 4},
-                            .layout = &v->layout,
-                            .open_timeout_ms = 1000,
-                            .timeout_ms = 1000};
-    assert_ok(coll_open(&c, &v->coll, &e));
-    v->hello.who = (struct process_id){.role = ROLE_WORKER, .instance = 3};
-    v->plan = (struct msg_plan){
+    /* a membership without a run or links, which this test tells what they would */
+    struct membership_place nowhere = {"/nonexistent", "a", 0, 3};
+    assert_true(membership_open(nowhere, &v->member, &e) < 0);
+    struct standing *is = &v->member->is;
+    v->is = is;
+    v->declaration.layout = v->layout;
+    v->member->offer.declaration = &v->declaration;
+    assert_ok(loop_new(&is->loop, &e));
+    log_open(is->log, NULL, "test", "");
+    snprintf(is->run.path, sizeof is->run.path, "/nonexistent");
+    snprintf(is->run.job, sizeof is->run.job, "rounds-test-%d", (int)getpid());
+    is->who = (struct process_id){.role = ROLE_WORKER, .instance = 3};
+    is->plan = (struct msg_plan){
         .shard_count = 1, .lanes = 4, .rounds = 5, .batch = 8, .samples_per_pass = 40};
-    v->view.view.number = 7;
-    v->view.view.generation = 2;
-    v->view.view.gang[0] = (struct view_gang){.lanes = {0, 4}, .ranks = 1, .incarnation = 3};
+    is->view = (struct view){.number = 7, .generation = 2};
+    is->view.gang[0] = (struct view_gang){.lanes = {0, 4}, .ranks = 1, .incarnation = 3};
+    struct group_config group = {.member = v->member, .layout = &v->layout, .transport = "shm"};
+    assert_ok(group_new(&group, &v->group, &e));
+    assert_ok(embedded_new(&(struct embedded_config){.member = v->member}, &v->embedded, &e));
+    assert_ok(snapshots_new(v->member, 1, v->layout.elems, &v->snapshots, &e));
+    membership_lock(v->member);
+    assert_ok(group_open(v->group, (struct group_opening){.lanes = {0, 4}}, &e));
+    membership_unlock(v->member);
     v->held = calloc(BLOCKS, sizeof *v->held);
     v->block = calloc(BLOCKS, sizeof *v->block);
     rounds_view(v);
     rounds_configure(v);
-    rank_open(&v->core, c.gang, 0, BLOCKS);
+    rank_open(&v->core, is->view.gang[0].lanes, 0, BLOCKS);
     v->core.target = 5;
     rank_wait(&v->core);
     for (unsigned i = 0; i < ARRAY_LEN(r->payload); i++)
@@ -60,8 +61,10 @@ static int set_up(void **state)
 static int tear_down(void **state)
 {
     struct rig *r = *state;
-    coll_close(r->v.coll);
-    loop_free(r->v.loop);
+    group_free(r->v.group);
+    embedded_free(r->v.embedded);
+    snapshots_free(r->v.snapshots);
+    membership_close(r->v.member);
     layout_fini(&r->v.layout);
     free(r->v.held);
     free(r->v.block);
@@ -80,7 +83,7 @@ static void blocks_go_to_their_places(void **state)
     struct rig *r = *state;
     struct msg_pullreply m = {
         .view = 7, .generation = 2, .version = 5, .block_count = BLOCKS, .record = {.round = 4}};
-    const float *weights = coll_weights(r->v.coll);
+    const float *weights = coll_weights(group_coll(r->v.group));
     assert_false(taken(r, &m, sizeof r->payload - 4));
     assert_true(weights[63] == 0.0f);
     assert_true(taken(r, &m, sizeof r->payload));
@@ -103,7 +106,7 @@ static void a_stop_before_the_last_weights_is_no_whole_run(void **state)
     struct viaduct_step step;
     r->v.step = (struct viaduct_step){.step = 4, .steps = 5};
     r->v.version = 4;
-    r->v.stopping = true;
+    membership_stop(r->v.member);
     assert_int_equal(viaduct_next(&r->v, &step, NULL), 0);
     assert_true(step.finished);
     assert_int_equal(step.step, 4);
@@ -118,7 +121,7 @@ static void a_stop_after_the_last_weights_takes_them_from_nobody(void **state)
     r->v.step = (struct viaduct_step){.step = 4, .steps = 5};
     r->v.version = 4;
     assert_true(taken(r, &m, sizeof r->payload));
-    r->v.stopping = true;
+    membership_stop(r->v.member);
     assert_int_equal(viaduct_next(&r->v, &step, NULL), 0);
     assert_true(step.finished);
     assert_int_equal(step.step, 5);
