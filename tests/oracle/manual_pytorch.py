@@ -1,4 +1,4 @@
-"""Each diff of docs/manual/pytorch.md is a script before and after: both must run. Prints TAP."""
+"""Each diff of docs/manual/earlier-interface.md is a script before and after: both must run. Prints TAP."""
 import importlib.util
 import os
 import re
@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests/e2e"))
 from harness import complete, finish, run, skip, test, workspace   # noqa: E402
 
-PAGE = ROOT / "docs/manual/pytorch.md"
+PAGE = ROOT / "docs/manual/earlier-interface.md"
 MINE = '''
 import torch
 class Net(torch.nn.Sequential):
