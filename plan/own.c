@@ -6,7 +6,7 @@
 
 /* libviaduct with its buffers for messages, and the threads that write a checkpoint
  * (bench/own_memory.py) */
-#define LIBRARY_BYTES 40000000ULL
+#define LIBRARY_BYTES 20000000ULL
 /* An epoch of a loop that has none: longer than any round. */
 #define ENDLESS_STEPS 1000000U
 
@@ -84,7 +84,8 @@ static void count_ranks(struct plan_site *s, const struct plan_loop_site *measur
     }
 }
 
-/* A server has the contribution of each site, and the sum of the round before. */
+/* A server has the sum of the round before, the contribution of each site, and one in the queue of
+ * a connection. */
 static void count_memory(struct run_plan *p, const struct plan_loop *loop)
 {
     unsigned sites = 0;
@@ -96,7 +97,7 @@ static void count_memory(struct run_plan *p, const struct plan_loop *loop)
     for (uint32_t k = 0; k < p->shard_count; k++) {
         struct plan_shard *shard = &p->shard[k];
         shard->bytes = shard->moving_bytes;
-        shard->memory_bytes = shard->moving_bytes + sites * shard->sum_bytes;
+        shard->memory_bytes = shard->moving_bytes + (sites + 1) * shard->sum_bytes;
         for (unsigned c = 0; c < shard->copy_count; c++)
             p->site[p->slot_site[shard->slot[c]]].node_memory_bytes[0] += shard->memory_bytes;
     }

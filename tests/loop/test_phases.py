@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from viaduct.export import ExportError
 from viaduct.loop.phases_call import Call
+from viaduct.loop.phases_export import check_whole
 
 SCRIPT = own_runs.HERE / "phases_script.py"
 TRAINED = 256 * 256 + 4 * 256 + 256 * 4 + 4 + 5
@@ -47,7 +48,7 @@ def test_onnx_computes_what_the_loop_calls(trained):
     session = onnxruntime.InferenceSession(trained / "run/export/float/model.onnx")
     got = torch.from_numpy(session.run(None, {"x": x.numpy()})[0])
     torch.testing.assert_close(got, net(x, scale=2.0), rtol=1e-4, atol=1e-4)
-    loss = harness.report(trained / "run")["eval"]["loss"]
+    loss = harness.report(trained / "run")["final"]["eval_loss"]
     assert loss == pytest.approx(torch.nn.functional.cross_entropy(got, y).item(), rel=1e-4)
 
 
@@ -58,18 +59,26 @@ def test_a_module_of_the_state_is_evaluated_with_its_own_weights(trained, tmp_pa
     assert done.returncode == 0, done.stderr
     ema, (x, y) = phases_script.Net().eval(), phases_script.samples().tensors
     ema.load_state_dict(torch.load(trained / "final.pt")["state-slow-ema"])
-    loss = json.loads((run / "export/result.json").read_text())["eval"]["loss"]
+    loss = json.loads((run / "export/result.json").read_text())["eval_loss"]
     assert loss == pytest.approx(ema(x, y, scale=2.0).item(), rel=1e-4)
     assert (trained / "epochs.txt").read_text() == "x" * 6, "an export ran the end of an epoch"
 
 
-def test_plan_counts_steps_and_the_bytes_of_trained_parameters(trained, tmp_path):
+def test_a_part_of_the_model_is_not_exported_as_the_whole(trained):
+    folder, net = trained / "run/ckpt/a/step-00000008", phases_script.Net()
+    check_whole(net, folder)
+    del net.head
+    with pytest.raises(ExportError, match="'head.*whole model"):
+        check_whole(net, folder)
+
+
+def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path):
     spec = spec_in(tmp_path, "ddp", ranks=(2, 2))
     done = harness.viaduct("plan", spec, "--json", "--link", "1Mbit/s,50ms",
                            timeout=own_runs.TIMEOUT_S)
     plan = json.loads(done.stdout)
     assert (plan["steps"], plan["batch"]) == (6, 32), plan["reasons"]
-    assert plan["parameters"] > TRAINED + 9 * 256
+    assert plan["parameters"] == TRAINED + 9 * 256
     assert plan["wan_bytes_per_step"] == pytest.approx(2 * 4 * TRAINED, rel=0.01)
     site = plan["sites"][1]
     assert site["measured_ranks"] == 2

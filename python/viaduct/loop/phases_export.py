@@ -62,7 +62,9 @@ class ExportRun(ShortRun):
         self.options: dict[str, Any] = {}
         self.call: Call | None = None
         self.source: Any = None         # of training batches
-        self.data, self.batch_size, self.collate = None, 1, None
+        self.data: Any = None           # its data set, if samples can be drawn from that
+        self.batch_size = 1
+        self.collate: Any = None
         self._batch: Any = None
         self._hook: Any = None
 
@@ -141,10 +143,24 @@ class ExportRun(ShortRun):
     def _restore(self) -> None:
         """The modules only: the state of optimizers would take twice their memory."""
         site, folder = self._steps.site, Path(self.request["folder"])
+        check_whole(self.model, folder)
         named = {key: value for key, value in self.state.items()
                  if _other_modules(self.model, {key: value})}
         source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
         State(site, self.model, named).restore(source, 0, early=True)
+
+
+def check_whole(model: torch.nn.Module, folder: Path) -> None:
+    """A script for a pipeline may build only its first stage."""
+    reader = hdf5.Reader(folder)
+    reader.close()
+    names = {canonical_name(name)
+             for name, _ in unwrap(model).named_parameters(remove_duplicate=False)}
+    for entry in reader.entries:
+        if not entry.is_buffer and entry.name not in names:
+            raise ExportError(f"the trained model has '{entry.name}', which the script's lacks. "
+                              "For the export it runs with WORLD_SIZE=1, and must build the whole "
+                              "model. Or export without: export.to=[safetensors]")
 
 
 def _other_modules(model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
