@@ -92,7 +92,7 @@ static void send_piece(struct rig *r, const struct msg_contribute *m, long extra
     uint32_t present = 0;
     for (uint32_t b = 0; b < m->block_count; b++)
         present += n->used[m->block_first + b] != 0;
-    uint8_t *payload = calloc(BLOCKS + 1, BLOCK_ELEMS * sizeof(float));
+    static uint8_t payload[2 * sizeof *n];
     size_t size = sparse_table_bytes(present);
     sparse_put_head(payload, present);
     for (uint32_t b = 0, entry = 0; b < m->block_count; b++) {
@@ -109,7 +109,6 @@ static void send_piece(struct rig *r, const struct msg_contribute *m, long extra
         if (r->end[slot].host && (slot == 0 || site == 1))
             ps_host_message(r->end[slot].host, 9, 1, r, MSG_CONTRIBUTE, m, payload,
                             (size_t)((long)size + extra_bytes));
-    free(payload);
     pump(r);
 }
 
