@@ -18,7 +18,7 @@ core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431)
+declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
 simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line

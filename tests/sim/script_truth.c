@@ -204,8 +204,8 @@ static void check_steps(struct world *w, const struct note *note, uint8_t sites)
     uint64_t step = note->totals.own.step;
     if (note->kind == NOTE_LEAVE) /* its step is not sealed yet */
         return;
-    /* For a site that lost its lane or its seals, all may go back to the seal before, if it has that
-     * one too. */
+    /* For a site that lost its lane or its seals, all may go back to the seal before, if it has
+     * that one too. */
     uint64_t least = t->lost_memory || t->fewer_sites ? t->step_before : t->committed_step;
     if (step < least && t->committed_at & ~t->lost_memory)
         violate(w, "W3: round %lu goes on from step %lu, but step %lu was committed", note->round,
