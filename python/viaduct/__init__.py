@@ -18,17 +18,20 @@ import os
 from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 from .errors import ViaductError
+from .loop.adapt import adapt
 from .spare_guard import release as _release_guard
 
 if TYPE_CHECKING:
     import torch
 
     from .huggingface import TrainerCallback
+    from .loop.hf_accelerator import Accelerator
     from .loop.run import Run
     from .loop.shards import Shards
 
 __version__ = "0.2.0"
-__all__ = ["Run", "Shards", "TrainerCallback", "ViaductError", "__version__", "join", "mesh"]
+__all__ = ["Accelerator", "Run", "Shards", "TrainerCallback", "ViaductError", "__version__",
+           "adapt", "join", "mesh"]
 
 if os.environ.get("VIADUCT_LOOP"):
     from .loop.seeds import seed_alike
@@ -127,6 +130,9 @@ def __getattr__(name: str) -> Any:
     if name == "Run":
         from .loop.run import Run
         return Run
+    if name == "Accelerator":           # needs accelerate
+        from .loop.hf_accelerator import Accelerator
+        return Accelerator
     if name == "Shards":
         from .loop.shards import Shards
         return Shards

@@ -65,7 +65,8 @@ class Feeds:
     def _estimate(self, source: Any) -> None:
         """The first step shows how many batches a step takes."""
         with contextlib.suppress(TypeError):        # a stream has no length
-            self.steps.expect(-(-(self.steps.position.count or 0) * len(source) // self._batches))
+            if epochs := self.steps.position.count:
+                self.steps.expect(-(-epochs * len(source) // self._batches))
 
     def delivered(self, batch: Any) -> None:
         """The script is about to get it."""

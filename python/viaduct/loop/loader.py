@@ -140,6 +140,10 @@ class Loader:
         """As enumerate(loader), but the numbers go on after a restart."""
         return ((self.position - 1, batch) for batch in self)
 
+    def has_next(self) -> bool:
+        """Whether the present pass has another batch. All readers must ask at the same place."""
+        return self._ready()
+
     def _begin(self) -> None:
         recipe, first = self._recipe, self._book.number < 0
         self._feed.drop()

@@ -60,6 +60,10 @@ class Position:
     def _scope(self) -> str | None:
         return "outside" if self.kind is None else None if self._in_body else "epoch"
 
+    def is_repeated(self) -> bool:
+        """Whether a restart may come through this place on the way to its goal."""
+        return self._scope() is not None
+
     def recall(self) -> Any:
         """On the way to the goal: the result that this run.gather() had at first."""
         scope = self._scope()

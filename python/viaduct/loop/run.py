@@ -112,6 +112,9 @@ class Run:
         """range(count), but a restart goes on in its epoch, at the batch that is next."""
         check_agrees("epochs", self._settings.epochs, count, f"trains {count} epochs")
         check_agrees("steps", self._settings.steps, None, "counts epochs")
+        return self._epochs(count)
+
+    def _epochs(self, count: Optional[int]) -> Iterator[int]:
         for epoch in self._loop(EPOCHS, count):
             self._feeds.new_epoch()
             yield epoch

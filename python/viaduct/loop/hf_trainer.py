@@ -1,0 +1,365 @@
+"""The Trainer of Hugging Face, and those of TRL, over all sites. The Trainer's own loop runs."""
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import transformers
+
+from .adapt import mix_in
+from .hf_batches import Evaluation, Training
+from .hf_checks import check_trainer
+from .hf_collectives import Collectives
+from .hf_state import Attributes, Best, Progress, held_by, named_callbacks
+from .inventory import is_stateful
+from .settings import check_agrees
+from .world import SiteLost, world
+
+Base: Any = object      # mixins have the attributes of what they are mixed into
+if TYPE_CHECKING:
+    from typing import NoReturn
+
+ENDLESS = 2**40     # batches: the run says when a pass is over
+
+
+def adapt(trainer: Any, **export: Any) -> None:
+    if isinstance(trainer, _Trainer):
+        return
+    check_trainer(trainer)
+    world().repeats = False
+    trainer._viaduct = flow = Flow(trainer, export)
+    mix_in(_Trainer, trainer)
+    mix_in(_Arguments, trainer.args)
+    mix_in(_Accelerator, trainer.accelerator)
+    trainer.args.__class__.writes = lambda _: flow.writes
+    trainer.accelerator.flow = flow
+    trainer.callback_handler.callbacks.insert(0, flow)
+
+
+class _Arguments(Base):
+    """Mixed into TrainingArguments."""
+
+    @property
+    def world_size(self) -> int:
+        return world().size
+
+    @property
+    def process_index(self) -> int:
+        return world().rank
+
+    @property
+    def should_save(self) -> bool:
+        index = self.local_process_index if self.save_on_each_node else world().site_rank
+        return index == 0 and bool(self.writes())
+
+    @contextlib.contextmanager
+    def main_process_first(self, *args: Any, **options: Any) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if world().site_size > 1:
+                stack.enter_context(super().main_process_first(*args, **options))
+            yield
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        """training_args.bin must load without Viaduct."""
+        rebuild = copyreg._reconstructor  # type: ignore[attr-defined]
+        return rebuild, (type(self).__bases__[1], object, None), vars(self)
+
+
+class _Accelerator(Collectives):
+    """Mixed into the Trainer's Accelerator."""
+
+    flow: Flow
+
+    def prepare_data_loader(self, data_loader: Any, device_placement: Any = None,
+                            slice_fn_for_dispatch: Any = None) -> Any:
+        if getattr(data_loader, "_is_accelerate_prepared", False):
+            return data_loader
+        kind = Training if self.flow.makes_batches else Evaluation
+        return kind(world(), data_loader, self.dataloader_config, self.device)
+
+
+class Flow(transformers.TrainerCallback):
+    """The adapter's own state. It is the first callback, so the others see what it corrects."""
+
+    def __init__(self, trainer: Any, export: dict[str, Any]) -> None:
+        self.trainer, self.export = trainer, export
+        self.makes_batches = False
+        self.batches: Training
+        self.progress: Progress | None = None
+        self.best: Best
+        self.checkpoint: Any = None     # resume_from_checkpoint
+        self.epoch, self.taken, self.loss = 0, 0, 0.0
+        self.callbacks: dict[str, Any] = {}
+
+    @property
+    def writes(self) -> bool:
+        """Whether this site writes the Trainer's files. Of sites that share a folder, one does."""
+        if self.progress is None:
+            return world().in_first_site
+        return self.progress.writes
+
+    def _mark(self, site: str) -> Path:
+        return Path(self.trainer.args.output_dir, f".viaduct-site-{site}")
+
+    def choose_writer(self) -> None:
+        """Collective in the site. An exchange since the marks were made has shown them all."""
+        assert self.progress
+        steps = world().steps
+        sites = [reader.rpartition("/")[0] for reader in world().readers]
+        earlier = set(sites[:sites.index(steps.team.name)])
+        alone = not any(self._mark(site).exists() for site in earlier)
+        self.progress.writes = steps.site.broadcast(bytes([alone])) == b"\1"
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        trainer = self.trainer
+        self.progress, self.best = Progress(trainer), Best(trainer.model)
+        self.callbacks = named_callbacks(trainer)
+        named = {"optimizer": trainer.optimizer.optimizer, "schedule": trainer.lr_scheduler,
+                 "scaler": trainer.accelerator.scaler, "trainer": self.progress, "best": self.best,
+                 **{name: each if is_stateful(each) else Attributes(each)
+                    for name, each in self.callbacks.items()}}
+        mark = self._mark(os.environ.get("VIADUCT_SITE", ""))
+        if world().site_rank == 0 and not os.environ.get("VIADUCT_PHASE"):
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            mark.touch()
+        shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
+        world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
+        self.batches.attach()
+        world().run.export(**self.export)
+        state.is_world_process_zero = world().is_first
+        self._check_run(args, state)
+
+    def _check_run(self, args: Any, state: Any) -> None:
+        steps, in_phase = world().steps, os.environ.get("VIADUCT_PHASE")
+        settings, epochs = steps.settings, args.num_train_epochs if args.max_steps < 0 else None
+        check_agrees("steps", settings.steps, state.max_steps, f"trains {state.max_steps} steps")
+        check_agrees("epochs", settings.epochs, epochs,
+                     f"trains {epochs} epochs" if epochs else "counts steps")
+        if self.checkpoint and not world().run.resumed and not in_phase:
+            raise ValueError(
+                "resume_from_checkpoint is set, but this run is new. To go on with a run, use "
+                "`viaduct run SPEC --dir RUN --resume`. To start from the weights of a checkpoint, "
+                "load them with from_pretrained. To start anew, empty output_dir.")
+        if world().run.world_size != world().planned_size and not in_phase:
+            steps.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
+                         f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
+                         "fewer epochs in these steps.")
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.best.add_thawed()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        world().in_site = False
+        loader = self.batches.loader
+        try:
+            length = len(self.batches) if self.batches.is_stream else len(loader)
+        except TypeError:
+            length = state.max_steps * args.gradient_accumulation_steps
+        state.epoch = self.epoch + loader.position / max(length, loader.position)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if not self.taken and self.batches.loader.position:     # a restart with other ranks
+            control.should_training_stop = False
+
+    def epochs(self) -> Iterator[int]:
+        """Until the Trainer stops, which its steps decide."""
+        assert self.progress
+        trainer, run, progress = self.trainer, world().run, self.progress
+        for name, callback in self.callbacks.items():
+            if not is_stateful(callback):
+                run.state[f"{name}/objects"] = held_by(callback, trainer)
+        first = True
+        for self.epoch in run._epochs(None):
+            state, self.taken = trainer.state, 0
+            if first and progress.max_steps != state.max_steps:
+                progress.ended = False
+                world().steps.notice("schedule_changed", (
+                    f"The Trainer's schedule had {progress.max_steps} steps and now has "
+                    f"{state.max_steps}. Set max_steps if other ranks shall not change it."))
+            if progress.ended or state.global_step >= state.max_steps:
+                if world().steps.position.goal:
+                    world().steps.restore(arrived=True)
+                break
+            if first:
+                world().steps.expect(state.max_steps)
+            if run.resumed or not first:
+                trainer.control.should_training_stop = False
+                trainer.control = trainer.callback_handler.on_epoch_begin(
+                    trainer.args, state, trainer.control)
+            first = False
+            yield self.epoch
+            if trainer.control.should_training_stop:
+                break
+        if not progress.ended:
+            trainer.store_flos()        # a restart from the last seal makes no exchange
+            self.choose_writer()
+        progress.end()
+
+    def leave(self) -> None:
+        world().leave()
+        if world().site_rank == 0:
+            self._mark(world().run.site).unlink(missing_ok=True)
+
+
+class _Trainer(Base):
+    """Mixed into a Trainer."""
+
+    _viaduct: Flow
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+        if world().joined:
+            raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
+                               "Start another run for it.")
+        check_trainer(self)
+        # After a restart the script may find checkpoints in output_dir. The run's state is newer.
+        self._viaduct.checkpoint = resume_from_checkpoint
+        result = super().train(None, *args, **options)
+        self._viaduct.leave()
+        return result
+
+    def hyperparameter_search(self, *_args: Any, **_options: Any) -> NoReturn:
+        raise RuntimeError("a run trains one model. Start one run for each trial.")
+
+    def is_world_process_zero(self) -> bool:
+        return world().is_first
+
+    def get_train_dataloader(self) -> Any:
+        flow = self._viaduct
+        # Where a callback or the script asks, the batches are no part of the training.
+        flow.makes_batches = self.is_in_train and not world().joined
+        try:
+            batches = super().get_train_dataloader()
+            if flow.makes_batches:
+                if not isinstance(batches, Training):
+                    raise TypeError("get_train_dataloader() must return "
+                                    "self.accelerator.prepare(DataLoader(...)), so that the ranks "
+                                    "of all sites get different samples.")
+                flow.batches = batches
+        finally:
+            flow.makes_batches = False
+        return batches
+
+    def _run_epoch(self, **given: Any) -> None:
+        """All epochs: their number and length change when sites go or come."""
+        for epoch in self._viaduct.epochs():
+            super()._run_epoch(**{**given, "epoch": epoch, "steps_in_epoch": ENDLESS,
+                                  "num_update_steps_per_epoch": ENDLESS})
+        self.control.should_training_stop = True
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int,
+                          device: torch.device) -> Any:
+        flow, group = self._viaduct, self.args.gradient_accumulation_steps
+
+        def until_last() -> Iterator[Any]:
+            """To ask for a batch behind the last would end the pass before its last step."""
+            for batch in itertools.islice(epoch_iterator, group - flow.taken % group):
+                flow.taken += 1
+                world().in_site = world().local_steps       # until the step's end
+                yield batch
+                if flow.batches.end_of_dataloader:
+                    return
+
+        samples, count = super().get_batch_samples(until_last(), group, device)
+        if not samples:
+            self.control.should_epoch_stop = True
+        return samples, count
+
+    def training_step(self, *args: Any, **options: Any) -> torch.Tensor:
+        """Averages where DDP has done so: before the Trainer unscales and clips."""
+        flow, loss = self._viaduct, super().training_step(*args, **options)
+        flow.loss += loss.detach()
+        if self.accelerator.sync_gradients:
+            total, flow.loss = flow.loss, 0.0
+            world().run.average(loss=total)
+        return loss  # type: ignore[no-any-return]
+
+    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **options: Any) -> None:
+        control = self.control
+        if control.should_evaluate or control.should_save:
+            world().steps.end_round()       # with local steps, the sites' weights become one
+        if control.should_log and self.state.global_step > self._globalstep_last_logged:
+            tr_loss.copy_(torch.stack(world().gather_tensors(tr_loss)).mean())
+        super()._maybe_log_save_evaluate(tr_loss, *args, **options)
+
+    def store_flos(self) -> None:
+        progress = self._viaduct.progress
+        if progress is None or not progress.ended:
+            self.state.total_flos += sum(world().gather_values(self.current_flos))
+            self.current_flos = 0
+
+    def log(self, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+        super().log(logs, *args, **options)
+        if world().spans_sites and self.state.log_history and world().is_first:
+            world().run.log(**{
+                name: value for name, value in self.state.log_history[-1].items()
+                if isinstance(value, float) and name not in ("loss", "epoch", "learning_rate")
+                and not name.endswith(("_runtime", "_per_second", "_time"))
+                and not self._viaduct.progress.ended})
+
+    # ---- evaluation ----
+    def _evaluate(self, *args: Any, **options: Any) -> Any:
+        if world().run.resumed and world().steps.position.kind is None:
+            return {}       # eval_on_start: the saved state has its result
+        return super()._evaluate(*args, **options)
+
+    def evaluate(self, *args: Any, **options: Any) -> Any:
+        return self._whole(lambda: super(_Trainer, self).evaluate(*args, **options))
+
+    def predict(self, *args: Any, **options: Any) -> Any:
+        return self._whole(lambda: super(_Trainer, self).predict(*args, **options))
+
+    def _whole(self, work: Callable[[], Any]) -> Any:
+        """Outside the loop each site does all of it. Inside, it begins again if a site goes."""
+        flow, everyone = self._viaduct, world()
+        if flow.progress is None or flow.progress.ended or everyone.steps.position.goal:
+            with everyone.inside_site():
+                return work()
+        while True:
+            with contextlib.suppress(SiteLost), everyone.watched(), everyone.inside_site(False):
+                return work()
+
+    def evaluation_loop(self, *args: Any, **options: Any) -> Any:
+        """All ranks take the first one's metrics, since other processors may round otherwise."""
+        output = super().evaluation_loop(*args, **options)
+        if world().spans_sites:
+            mine = {name: value for name, value in output.metrics.items()
+                    if isinstance(value, float)}
+            output.metrics.update(world().gather_values(mine)[0])
+        return output
+
+    # ---- files ----
+    def _save_checkpoint(self, *args: Any, **options: Any) -> None:
+        flow, state = self._viaduct, self.state
+        flow.choose_writer()
+        before = state.best_model_checkpoint
+        super()._save_checkpoint(*args, **options)
+        # The Trainer asks whether the folder exists, which differs between sites.
+        state.best_model_checkpoint = before
+        if state.best_global_step == state.global_step:
+            state.best_model_checkpoint = self._folder(state.global_step)
+            if self.args.load_best_model_at_end:
+                flow.best.keep()
+
+    def _folder(self, step: int) -> str:
+        return os.path.join(self.args.output_dir, f"checkpoint-{step}")
+
+    def _finalize_training(self, *args: Any, **options: Any) -> Any:
+        best = self.state.best_model_checkpoint
+        if best and self.args.should_save and not self.args.load_best_model_at_end and (
+                not os.path.isdir(best)):
+            self.state.best_model_checkpoint = None     # from before this site came
+        with world().inside_site():
+            return super()._finalize_training(*args, **options)
+
+    def _load_best_model(self) -> None:
+        self._viaduct.best.load()
+        folder = self.state.best_model_checkpoint
+        lacks = self.args.should_save and not os.path.isdir(folder)
+        if world().steps.site.broadcast(bytes([lacks])) == b"\1":
+            self.save_model(folder, _internal_call=True)
