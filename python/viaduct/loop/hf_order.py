@@ -113,10 +113,9 @@ class Order:
         return known[0] if known else self._world.run.world_size
 
     def __iter__(self) -> Iterator[Any]:
-        if self._number not in self._passes:        # run.loader looks before the first pass
-            return iter(())
-        size, seed, states = self._passes[self._number]
-        if self._seedable:
+        # run.loader and the export look at the order before a pass has begun.
+        size, seed, states = self._passes.get(self._number, (self._size(), None, []))
+        if self._seedable and seed is not None:
             self._seedable.initial_seed = seed
         kept = [(each, each.get_state()) for each in self._generators()]
         for (generator, _), state in zip(kept, states):

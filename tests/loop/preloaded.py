@@ -1,0 +1,82 @@
+"""Runs scripts in forks of one process that has imported the frameworks, which takes many seconds.
+
+usage: preloaded.py serve SOCKET MODULE...
+       preloaded.py SOCKET SCRIPT ARGUMENT...      stands in for `python3 SCRIPT ...`, and ends alike
+"""
+import atexit
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import sys
+import threading
+
+
+def stand_in(path, *words):
+    link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    link.connect(path)
+    socket.send_fds(link, [json.dumps([words, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+    code = int(link.recv(16))
+    if code < 0:
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def run_script(words, folder, environment):
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = words
+    sys.path[:0] = [os.path.dirname(words[0]), *environment.get("PYTHONPATH", "").split(":")]
+    code = 0
+    try:
+        runpy.run_path(words[0], run_name="__main__")
+    except SystemExit as end:
+        code = end.code or 0
+    except BaseException:  # noqa: BLE001 (as the interpreter does)
+        sys.excepthook(*sys.exc_info())
+        code = 1
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    os._exit(code)
+
+
+def attend(link):
+    """The script and its stand-in end together."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    request, files, *_ = socket.recv_fds(link, 1 << 20, 3)
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+    child = os.fork()
+    if not child:
+        link.close()
+        run_script(*json.loads(request))
+    threading.Thread(target=lambda: (link.recv(1), os.kill(child, signal.SIGKILL)),
+                     daemon=True).start()
+    link.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+def serve(path, *modules):
+    for name in modules:
+        importlib.import_module(name)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener.bind(path)
+    listener.listen()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    print("ready", flush=True)
+    while True:
+        link, _ = listener.accept()
+        if not os.fork():
+            try:
+                attend(link)
+            finally:
+                os._exit(0)
+        link.close()
+
+
+if sys.argv[1] == "serve":
+    serve(*sys.argv[2:])
+else:
+    stand_in(*sys.argv[1:])

@@ -1,0 +1,75 @@
+"""viaduct.adapt and viaduct.Accelerator against the unchanged scripts under torchrun."""
+import hf_runs
+import own_runs
+import pytest
+from hf_runs import Job, assert_close, assert_same
+
+BEST = {"num_train_epochs": 5, "eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps",
+        "save_steps": 2, "save_total_limit": 1, "load_best_model_at_end": True,
+        "greater_is_better": True, "metric_for_best_model": "loss", "eval_on_start": True,
+        "lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0}}
+
+
+@pytest.fixture(scope="module")
+def socket(frameworks):
+    with hf_runs.preloading() as path:
+        yield path
+
+
+@pytest.fixture
+def trainer(socket, workspace):
+    return lambda kind, **options: Job(socket, workspace, "hf_trainer_job.py", kind=kind, **options)
+
+
+@pytest.fixture
+def accelerate(socket, workspace):
+    return Job(socket, workspace, "hf_accelerate_job.py")
+
+
+def test_language_model_at_sites_of_two_ranks_and_one(trainer):
+    """With padding, a short last group, clipping, an overflow, and evaluation after epochs."""
+    job = trainer("lm", overflows=True, arguments={
+        "eval_strategy": "epoch", "warmup_steps": 2, "include_num_input_tokens_seen": "all",
+        "num_train_epochs": 2.3})
+    found = job.run("whole", (2, 1))
+    assert_close(found, job.torchrun(3))
+    assert (job.report["steps"], job.notices()) == (7, ["samples_repeated"])
+    assert_same(job.run("killed", (2, 1), faults=["a/1:substep:1", "b/0:evaluation:3"]), found)
+
+
+def test_early_stopping_and_the_best_model_through_kills(trainer, workspace):
+    job = trainer("classifier", arguments=BEST)
+    found = job.run("shared")
+    assert_close(found, job.torchrun(2))
+    assert found["best"] < len(found["steps"]) < 20
+    kills = ["b/0:evaluation:2", "a/0:save:4", "b/0:step:4", "a/0:end:0"]
+    assert_same(job.run("apart", apart=True, faults=kills), found)
+    for folder in ("shared/out", "apart/out-a", "apart/out-b"):
+        assert [path.name for path in (workspace / folder).iterdir() if path.is_dir()] == [
+            f"checkpoint-{found['best']}"]
+        assert (workspace / folder / "model.safetensors").read_bytes() == (
+            workspace / folder / f"checkpoint-{found['best']}/model.safetensors").read_bytes()
+        assert b"viaduct.loop" not in (workspace / folder / "training_args.bin").read_bytes()
+
+
+def test_trl_with_packing_and_lora(trainer):
+    job = trainer("sft", arguments={"max_steps": 7})
+    assert_close(job.run("killed", faults=["b/0:step:4"]), job.torchrun(2))
+
+
+def test_a_stream(trainer):
+    job = trainer("stream", arguments={"max_steps": 7})
+    assert_close(job.run("killed", faults=["b/0:step:2"]), job.torchrun(2))
+
+
+def test_accelerate(accelerate):
+    found = accelerate.run("whole", (2, 1))
+    assert_close(found, accelerate.torchrun(3))
+    kills = ["b/0:batch:3", "a/1:evaluation:0", "a/0:batch:5", "b/0:evaluation:2"]
+    assert_same(accelerate.run("killed", (2, 1), faults=kills), found)
+
+
+@pytest.mark.parametrize(("mistake", "way_out"), [
+    ("range", "for epoch in accelerator.epochs(N)"), ("count", "accelerator.enumerate(loader)")])
+def test_accelerate_refuses_what_a_restart_would_change(accelerate, mistake, way_out):
+    assert way_out in own_runs.failed(accelerate.spec("refused", mistake=mistake))
