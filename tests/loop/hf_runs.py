@@ -70,6 +70,8 @@ def assert_close(found, wanted, path=""):
         assert found.keys() == wanted.keys(), path
         for key in wanted:
             assert_close(found[key], wanted[key], f"{path}/{key}")
+    elif wanted is None:
+        assert found is None, path
     elif isinstance(wanted, list):
         assert len(found) == len(wanted), path
         for i, (one, other) in enumerate(zip(found, wanted)):

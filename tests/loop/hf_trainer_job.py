@@ -1,7 +1,7 @@
 """usage: hf_trainer_job.py FOLDER OPTIONS. With the option "plain" it knows nothing of Viaduct."""
 import torch
 import transformers
-from hf_faults import ME, OPTIONS, fault, give_scaler, tell
+from hf_faults import FOLDER, ME, OPTIONS, fault, give_scaler, tell
 
 KIND = OPTIONS["kind"]
 torch.manual_seed(0)
@@ -56,7 +56,8 @@ def padded(rows):
 
 watcher = Watcher()
 settings = {
-    "output_dir": f"out-{ME[0]}" if OPTIONS.get("apart") else "out", "use_cpu": True, "seed": 7,
+    "output_dir": str(FOLDER / (f"out-{ME[0]}" if OPTIONS.get("apart") else "out")),
+    "use_cpu": True, "seed": 7,
     "per_device_train_batch_size": 4, "per_device_eval_batch_size": 4, "learning_rate": 0.01,
     "num_train_epochs": 2, "gradient_accumulation_steps": 2, "max_grad_norm": 0.3,
     "logging_steps": 3, "save_strategy": "no", "disable_tqdm": True, "report_to": [],
@@ -90,7 +91,7 @@ elif KIND == "sft":
 else:
     trainer = transformers.Trainer(
         llama(), transformers.TrainingArguments(**settings), data_collator=padded,
-        train_dataset=Rows(rows := [{"input_ids": row} for row in X[:40]]) if KIND == "stream"
+        train_dataset=Rows([{"input_ids": row} for row in X[:40]]) if KIND == "stream"
         else texts[:53], eval_dataset=texts[81:], callbacks=[watcher])
 if OPTIONS.get("overflows"):
     give_scaler(trainer.accelerator)

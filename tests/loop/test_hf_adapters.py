@@ -6,7 +6,7 @@ from hf_runs import Job, assert_close, assert_same
 
 BEST = {"num_train_epochs": 5, "eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps",
         "save_steps": 2, "save_total_limit": 1, "load_best_model_at_end": True,
-        "greater_is_better": True, "metric_for_best_model": "loss", "eval_on_start": True,
+        "metric_for_best_model": "loss", "eval_on_start": True,
         "lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0}}
 
 

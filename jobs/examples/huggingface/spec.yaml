@@ -2,7 +2,7 @@
 viaduct: v1
 name: huggingface
 worker: {program: train.py}
-train: {steps: 200, batch: 16, lanes: 2}
+parallel: script
 sites:
   - {name: onprem, via: local, ranks: 1}
   - {name: cloud, via: local, ranks: 1}

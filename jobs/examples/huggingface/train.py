@@ -21,10 +21,10 @@ data = [{"input_ids": window, "labels": window} for window in tokens.split(CONTE
 model = GPT2LMHeadModel(GPT2Config(vocab_size=256, n_positions=CONTEXT, n_embd=128, n_layer=4,
                                    n_head=4, bos_token_id=0, eos_token_id=0))
 arguments = TrainingArguments(
-    output_dir="out", max_steps=200, per_device_train_batch_size=16, learning_rate=1e-3,
+    output_dir="out", max_steps=200, per_device_train_batch_size=8, learning_rate=1e-3,
     warmup_steps=20, logging_steps=20, save_strategy="no", report_to=[],
     use_cpu=not torch.cuda.is_available())
-trainer = Trainer(model, arguments, train_dataset=data, callbacks=[viaduct.TrainerCallback()])
+trainer = viaduct.adapt(Trainer(model, arguments, train_dataset=data))
 trainer.train()
 
 prompt = torch.tensor([list(b"This License ")], device=model.device)

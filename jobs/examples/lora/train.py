@@ -8,16 +8,15 @@ from pathlib import Path
 
 import torch
 from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
 
 import viaduct
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"       # or the path of a folder
 LENGTH = 48                                         # tokens of a sample
-DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 tokenizer = AutoTokenizer.from_pretrained(MODEL)
-model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32).to(DEVICE)
+model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
 torch.manual_seed(1)
 model = get_peft_model(model, LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM",
                                          target_modules="all-linear"))
@@ -32,24 +31,19 @@ packages = re.findall(r"^Package: (\S+)\n(?:.+\n)*?Description: (.+)$",
 data = [tokenizer(ask(name, text) + tokenizer.eos_token, max_length=LENGTH, truncation=True,
                   padding="max_length", return_tensors="pt") for name, text in packages]
 data = [{key: value[0] for key, value in sample.items()} for sample in data]
+for sample in data:
+    sample["labels"] = sample["input_ids"].masked_fill(sample["attention_mask"] == 0, -100)
 
-optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=5e-4)
-run = viaduct.join(model, optimizer, samples=len(data), epochs=2, ignore_frozen_params=True)
-for batch in run.loader(data, batch_size=8):
-    batch = {key: value.to(DEVICE) for key, value in batch.items()}
-    labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
-    loss = model(**batch, labels=labels).loss       # a mean over tokens
-    run.weight(int((labels[:, 1:] != -100).sum()))
-    loss.backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    if run.step % 10 == 0:
-        print(f"step {run.step} of {run.steps}  loss {loss.item():.3f}", flush=True)
-run.leave()
+arguments = TrainingArguments(
+    output_dir="out", num_train_epochs=2, per_device_train_batch_size=8, learning_rate=5e-4,
+    logging_steps=10, save_strategy="no", report_to=[], use_cpu=not torch.cuda.is_available())
+trainer = viaduct.adapt(Trainer(model, arguments, train_dataset=data))
+trainer.train()
 
-if run.rank == 0:
+if trainer.is_world_process_zero():
+    model.eval()
     for package in ("libpython3-dev", "bash-doc"):
-        prompt = tokenizer(ask(package), return_tensors="pt").to(DEVICE)
+        prompt = tokenizer(ask(package), return_tensors="pt").to(model.device)
         written = model.generate(**prompt, max_new_tokens=24, do_sample=False,
                                  pad_token_id=tokenizer.eos_token_id)
         print(tokenizer.decode(written[0], skip_special_tokens=True))

@@ -122,6 +122,8 @@ class World:
         if not self.spans_sites:
             return self._gather_in_site(data)
         position = self.steps.position
+        if position.goal and not self.repeats:      # the restore will replace what follows from it
+            return [data] * self.size
         if not (self.repeats and position.is_repeated()):
             return self.exchange(data)
         if len(data) > KEPT_BYTES:
