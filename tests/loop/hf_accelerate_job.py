@@ -1,4 +1,4 @@
-"""usage: hf_accelerate_job.py FOLDER OPTIONS. With the option "plain" it knows nothing of Viaduct."""
+"""usage: hf_accelerate_job.py FOLDER OPTIONS. With the option "plain" it is without Viaduct."""
 import torch
 import torch.nn.functional as F
 from hf_faults import OPTIONS, fault, give_scaler, tell

@@ -13,11 +13,15 @@ ME = f"{os.environ.get('VIADUCT_SITE', 'a')}/{os.environ.get('RANK', '0')}"
 
 
 def fault(place, step):
-    """Of OPTIONS["faults"], each SITE/RANK:PLACE:STEP[:hold], and each once."""
+    """Of OPTIONS["faults"], each SITE/RANK:PLACE:STEP[:hold|forget], and each once."""
     for i, words in enumerate(each.split(":") for each in OPTIONS.get("faults", [])):
         token = FOLDER / f"fault-{i}"
         if words[:3] == [ME, place, str(step)] and not token.exists():
             token.touch()
+            if words[3:] == ["forget"]:     # as a node that restarts
+                job = Path(os.environ["VIADUCT_RUN"], "state/job").read_text().split()[0]
+                for path in Path("/dev/shm").glob(f"viaduct-{job}-{ME[0]}-seal*"):
+                    path.unlink()
             if words[3:] != ["hold"]:
                 os.kill(os.getpid(), signal.SIGKILL)
             while not (FOLDER / f"release-{i}").exists():

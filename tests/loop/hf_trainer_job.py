@@ -1,4 +1,4 @@
-"""usage: hf_trainer_job.py FOLDER OPTIONS. With the option "plain" it knows nothing of Viaduct."""
+"""usage: hf_trainer_job.py FOLDER OPTIONS. With the option "plain" it is without Viaduct."""
 import torch
 import transformers
 from hf_faults import FOLDER, ME, OPTIONS, fault, give_scaler, tell
@@ -79,7 +79,8 @@ elif KIND == "sft":
     import peft
     import tokenizers
     import trl
-    letters = tokenizers.Tokenizer(tokenizers.models.WordLevel({chr(i): i for i in range(20)}, "\0"))
+    vocabulary = {chr(i): i for i in range(20)}
+    letters = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "\0"))
     trainer = trl.SFTTrainer(
         llama(), trl.SFTConfig(**settings, packing=True, max_length=8, bf16=False),
         train_dataset=datasets.Dataset.from_dict(

@@ -1,7 +1,7 @@
 """Runs scripts in forks of one process that has imported the frameworks, which takes many seconds.
 
 usage: preloaded.py serve SOCKET MODULE...
-       preloaded.py SOCKET SCRIPT ARGUMENT...      stands in for `python3 SCRIPT ...`, and ends alike
+       preloaded.py SOCKET SCRIPT ARGUMENT...      stands in for `python3 SCRIPT ...`
 """
 import atexit
 import importlib

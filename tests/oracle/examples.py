@@ -17,7 +17,8 @@ SHORT = {       # what cuts the script short, and what it prints at its end (a m
     "gpt": ((), r"---\nYou may(?s:.)"),
     "resnet": ((("OneCycleLR(optimizer, max_lr=0.1", "OneCycleLR(optimizer, max_lr=0.01"),), r"accuracy on 10,000 test images: 0\.\d+"),
     "huggingface": ((("max_steps=200", f"max_steps={STEPS}"),), r"This License(?s:.)"),
-    "lora": ((), r"Debian package: bash-doc\nDescription:(?s:.)"),
+    "lora": ((("num_train_epochs=2, per_device_train_batch_size=8", "max_steps=4, per_device_train_batch_size=2"),),
+             r"Debian package: bash-doc\nDescription:(?s:.)"),
 }
 MODEL = re.search(r'^MODEL = "(.*?)"', (ROOT / "jobs/examples/lora/train.py").read_text(), re.MULTILINE).group(1)
 ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas=1")

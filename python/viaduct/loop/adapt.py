@@ -4,7 +4,7 @@ from __future__ import annotations
 import functools
 import importlib
 import os
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 # By the package and name of a base class: the module here whose adapt(trainer) changes it in place.
@@ -37,17 +37,19 @@ def adapt(trainer: T, **export: Any) -> T:
     if not in_run():
         return trainer
     change = importlib.import_module(f"{__package__}.{module}").adapt
-    if trainer is not kind:
-        change(trainer, **export)
-        return trainer
+    if isinstance(trainer, type):
+        return cast(T, _subclass(kind, change, export))
+    change(trainer, **export)
+    return trainer
 
+
+def _subclass(kind: Any, change: Any, export: dict[str, Any]) -> type:
     @functools.wraps(kind.__init__)
     def init(self: Any, *args: Any, **options: Any) -> None:
         kind.__init__(self, *args, **options)
         change(self, **export)
 
-    made: Any = type(kind.__name__, (kind,), {"__init__": init})
-    return made  # type: ignore[no-any-return]
+    return type(kind.__name__, (kind,), {"__init__": init})
 
 
 def mix_in(mixin: type, target: Any) -> None:

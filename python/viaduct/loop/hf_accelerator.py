@@ -162,6 +162,7 @@ class InRun(Collectives, Alone):
             each.optimizer.register_step_pre_hook(self._on_step)
         lead.train().attach()
         run.export(**export)
+        run._end_call = "accelerator.end_training()"
         for epoch in run.epochs(count):
             self._lead = lead
             yield epoch
@@ -183,8 +184,9 @@ class InRun(Collectives, Alone):
         self._evaluated_alone = world().left
         kind = "training" if trains else "evaluation"
         self._reading.append(kind)
+        source: Any = loader.training if trains else loader.evaluation
         try:
-            for batch in loader.training if trains else loader.evaluation:  # type: ignore[union-attr]
+            for batch in source:
                 if trains:
                     self._check_accumulation()
                 yield batch
@@ -280,8 +282,8 @@ class InRun(Collectives, Alone):
         return super().save_state(output_dir, *args, **options) if world().in_first_site else output_dir
 
     def load_state(self, *args: Any, **options: Any) -> None:
-        raise RuntimeError("a run restores its own state, and only its first site has the files of "
-                           "save_state(). Go on with `viaduct run SPEC --dir RUN --resume`.")
+        raise RuntimeError("a run restores its own state, and only its first site has the files "
+                           "of save_state(). Use `viaduct run SPEC --dir RUN --resume`.")
 
     def skip_first_batches(self, *args: Any, **options: Any) -> None:
         raise RuntimeError("a run goes on at its next batch by itself. Remove "

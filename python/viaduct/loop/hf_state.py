@@ -110,7 +110,8 @@ class Progress:
         self._history = list(saved["history"])
         state.log_history[:] = map(json.loads, self._history)
         self._attributes.load_state_dict(saved["attributes"])
-        self.max_steps, self.ended, self.writes = saved["max_steps"], saved["ended"], saved["writes"]
+        self.max_steps, self.ended = saved["max_steps"], saved["ended"]
+        self.writes = saved["writes"]
 
 
 def named_callbacks(trainer: Any) -> dict[str, Any]:

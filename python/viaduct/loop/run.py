@@ -53,6 +53,7 @@ class Run:
         self._feeds = Feeds(self._steps)
         self._link: Link | None = None
         self._left = False
+        self._end_call = "run.leave()"      # as the script knows it
         if settings:
             self._link = self._steps.connect().link
             self._reporter = Reporter(self._fail,
@@ -300,8 +301,8 @@ class Run:
         if os.getpid() != pid or not self._link:
             return
         if not self._reporter.told:
-            self._fail(f"the script ended in step {self.step + 1} without run.leave(). Call it "
-                       "after the loop, on all ranks.")
+            self._fail(f"the script ended in step {self.step + 1} without {self._end_call}. Call "
+                       "it after the loop, on all ranks.")
         self._link.leave()
 
 

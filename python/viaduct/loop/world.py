@@ -197,7 +197,7 @@ def to_json(value: Any) -> str:
     def plain(item: Any) -> Any:
         if not hasattr(item, "tolist"):
             raise TypeError(f"a {type(item).__name__} cannot go to other sites or into a seal, "
-                            "because Viaduct uses no pickle. Use numbers, strings, lists and dicts.")
+                            "because Viaduct uses no pickle. Use numbers, strings, lists, dicts.")
         return item.tolist()
 
     return json.dumps(value, default=plain)
