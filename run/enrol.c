@@ -172,7 +172,8 @@ static void take_given(struct own_places *o, const struct job_spec *given)
     add_own(o, "worker.folder", given->worker.folder);
 }
 
-static int load_own(const struct own_places *o, const char *path, struct err *err)
+static int load_own(struct joining *j, const struct own_places *o, const char *path,
+                    struct err *err)
 {
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
@@ -188,6 +189,7 @@ static int load_own(const struct own_places *o, const char *path, struct err *er
     }
     if (rc == 0)
         rc = fs_publish_file(&fs_real, path, job->resolved_yaml, strlen(job->resolved_yaml), err);
+    j->own_loop = job->spec.own_loop;
     job_fini(job);
     free(job);
     return rc;
@@ -195,7 +197,7 @@ static int load_own(const struct own_places *o, const char *path, struct err *er
 
 /* The run's spec, with where this machine has data and script: as its own spec or the command line
  * says. Nothing else may differ. */
-static int own_data(const struct joining *j, const struct job *given, struct err *err)
+static int own_data(struct joining *j, const struct job *given, struct err *err)
 {
     char path[PATH_MAX + 64];
     struct own_places *o = calloc(1, sizeof *o);
@@ -210,7 +212,7 @@ static int own_data(const struct joining *j, const struct job *given, struct err
     }
     snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
     if (rc == 0)
-        rc = load_own(o, path, err);
+        rc = load_own(j, o, path, err);
     snprintf(path, sizeof path, "%s/state/script", j->dir);
     if (rc == 0)
         unlink(path); /* the folder has it now, and may be changed there */

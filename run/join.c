@@ -83,6 +83,12 @@ static int open_slurm(struct joining *j, struct err *err)
     return slurm_run_open(&j->job->spec, site, &j->run.run, &j->slurm, err);
 }
 
+static const char *what_others_do(const struct joining *j)
+{
+    return j->own_loop ? "the other sites go on with a smaller global batch"
+                       : "the other sites take over its lanes and replicas";
+}
+
 /* Its signals come to everyone and more than once: the first makes the site leave, and what takes
  * too long Slurm kills itself. */
 static void leave_for_slurm(struct joining *j)
@@ -100,8 +106,7 @@ static void leave_for_slurm(struct joining *j)
     const char *text = slurm_run_signal(j->slurm, signo);
     if (!first)
         return;
-    fprintf(stderr, "%s: leaving the run; the other sites take over its lanes and replicas\n",
-            text);
+    fprintf(stderr, "%s: leaving the run; %s\n", text, what_others_do(j));
     if (j->agent)
         kill(j->agent, SIGUSR1);
 }
@@ -117,8 +122,8 @@ static void drain_or_kill(struct joining *j)
     j->signals = (unsigned)signals;
     enum process_wish wish = process_wish(&j->wishes, clock_now_ms());
     if (wish == WISH_FIRST)
-        fprintf(stderr, "leaving the run; the other sites take over its lanes and replicas; press "
-                        "Ctrl-C again to end at once\n");
+        fprintf(stderr, "leaving the run; %s; press Ctrl-C again to end at once\n",
+                what_others_do(j));
     if (wish != WISH_SAME)
         kill(j->agent, wish == WISH_FIRST ? SIGUSR1 : SIGQUIT);
 }

@@ -21,6 +21,7 @@ struct joining {
     bool opened, answered;
     bool made; /* the folder: it was not there before */
     char job_name[128];
+    bool own_loop; /* of the run's spec */
     struct err err;
     /* the agent */
     struct opened_run run;

@@ -39,6 +39,21 @@ class Job:
             "viaduct": "v1", "name": "own", "parallel": "script", "sites": sites, "export": None,
             "worker": {"program": str(SCRIPT), "args": [str(self.gates), STEPS]}, **top}))
 
+    @classmethod
+    def with_edge(cls, folder, home, edge, holds):
+        address = f"127.0.0.1:{harness.free_ports(1)[0]}"
+        sites = [{"name": "home", **home}, {"name": "edge", "via": "join", **edge}]
+        return cls(folder, sites, holds, coordinator={"listen": address, "address": address},
+                   sync={"between": {"wait": "forever"}})
+
+    def way_in(self):
+        return (json.loads(self.spec.read_text())["coordinator"]["address"], "--site", "edge",
+                "--token", self.dir / "state/tokens/edge.token", "--dir", self.folder / "edge")
+
+    def takes_joins(self):
+        return all((self.dir / "state" / name).exists()
+                   for name in ("tokens/edge.token", "coordinator.addr"))
+
     def start(self, *words, before=()):
         with self.output.open("a") as output:
             return subprocess.Popen([*before, harness.PROGRAM, *map(str, words)], stdout=output,
@@ -102,14 +117,10 @@ def check_only_loopback(rank):
 
 
 def test_a_joined_machine_dies_and_comes_back_for_its_seals(workspace):
-    address = f"127.0.0.1:{harness.free_ports(1)[0]}"
-    job = Job(workspace, [{"name": "home", "ranks": 2}, {"name": "edge", "via": "join"}], (3, 7),
-              coordinator={"listen": address, "address": address},
-              sync={"between": {"wait": "forever"}})
-    edge, token = workspace / "edge", job.dir / "state/tokens/edge.token"
-    join = ("join", address, "--site", "edge", "--token", token, "--dir", edge)
+    job = Job.with_edge(workspace, {"ranks": 2}, {}, (3, 7))
+    edge, join = workspace / "edge", ("join", *job.way_in())
     run = job.run()
-    job.wait_for(lambda: token.exists() and (job.dir / "state/coordinator.addr").exists())
+    job.wait_for(job.takes_joins)
     joined = job.start(*join)
     first = job.ranks_at(3, 3)
     assert places(first) == [(0, 2, 0, 2, 0, 1), (1, 2, 1, 2, 0, 1), (0, 1, 0, 1, 0, 1)]
@@ -174,6 +185,24 @@ def test_mpirun_starts_the_ranks(workspace):
     job.ends(run)
     job.check_result(2)
     assert not job.seals()
+
+
+def test_the_run_waits_for_the_next_mpi_job_of_a_site_that_joins(workspace):
+    job = Job.with_edge(workspace, {}, {"ranks": 2, "ps_shards": 0}, (3,))
+    edge, join = workspace / "edge", ("run", job.spec, "--coordinator", *job.way_in())
+    run = job.run()
+    job.wait_for(job.takes_joins)
+    job.ends(job.start(*join, before=("mpirun", "-n", "3")), code=2)
+    assert "use mpirun -n 2" in job.output.read_text()
+    world = job.start(*join, before=("mpirun", "-n", "2"))
+    os.kill(job.ranks_at(3, 3)[2]["pid"], signal.SIGKILL)
+    job.ends(world, code=75)
+    job.wait_for(lambda: not harness.processes(edge))
+    job.release(3)
+    world = job.start(*join, before=("mpirun", "-n", "2"))
+    job.ends(run)
+    job.ends(world)
+    job.check_result(3)
 
 
 @pytest.fixture

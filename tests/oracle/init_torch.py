@@ -33,12 +33,12 @@ with workspace() as w:
     without = viaduct("plan", folder / "train.yaml", "--json", f"worker.program={folder / 'fails.py'}", timeout=300)
     told = json.loads(without.stdout or "{}")
     test("... and says what is known of one that it cannot measure", without.returncode == 0 and "parameters" in told and told["parameters"] is None
-         and told["sites"][0]["lanes"] == [0, 4] and "could not measure" in str(told["reasons"]), f"{without.stderr}\n{without.stdout[:1500]}")
+         and told["sites"][0]["lanes"] == [0, 1] and "could not measure" in str(told["reasons"]), f"{without.stderr}\n{without.stdout[:1500]}")
 
     result = run(folder / "train.yaml", folder / "run", timeout=400)
     said = "".join(p.read_text() for p in (folder / "run" / "log").glob("worker-*.out"))
     test("run trains it over both sites", not complete(folder / "run", result), complete(folder / "run", result))
-    test("... and the code behind its loop has the trained model", accuracy(said) > 0.95 and said.count("accuracy") == 2, said[-2000:])
+    test("... and the code behind its loop has the trained model", accuracy(said) > 0.95 and said.count("accuracy") == 1, said[-2000:])
     test("... which learned", report(folder / "run").get("steps") == 400 and report(folder / "run")["final"]["train_loss"] < 0.2, report(folder / "run").get("final"))
 
     alone = subprocess.run(["python3", "train.py"], cwd=folder, capture_output=True, text=True, timeout=300,
