@@ -15,9 +15,9 @@ from .spare_script import COMPILER, Imports, Unfit
 # OpenMP's
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
-# How the variables begin that differ between the forks of one spare.
-OF_RANKS = ("VIADUCT_", "CUDA_VISIBLE_DEVICES", "RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR",
-            "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
+# Those of torchrun's variables that differ between the forks of one spare.
+TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
+                     "TORCHELASTIC_RESTART_COUNT"}
 
 
 class UnfitImport(Unfit):
@@ -52,6 +52,7 @@ def _variables_read() -> Iterator[set[str]]:
     kind: Any = type(os.environ)
     look_up, names_of = kind.__getitem__, kind.__iter__
     read: set[str] = set()
+    of_ranks = TORCHRUN_OF_RANKS if "TORCHELASTIC_RUN_ID" in os.environ else set()
 
     def noting(self: Any, name: Any) -> Any:
         read.add(os.fsdecode(name))
@@ -59,7 +60,8 @@ def _variables_read() -> Iterator[set[str]]:
 
     # Some modules copy all variables to find their own. They do not depend on those of a rank.
     def without_those_of_ranks(self: Any) -> Iterator[Any]:
-        return (name for name in names_of(self) if not os.fsdecode(name).startswith(OF_RANKS))
+        return (name for name in names_of(self) if os.fsdecode(name) not in of_ranks
+                and not os.fsdecode(name).startswith(("VIADUCT_", "CUDA_VISIBLE_DEVICES")))
 
     kind.__getitem__, kind.__iter__ = noting, without_those_of_ranks
     try:
