@@ -45,8 +45,8 @@ struct key {
     bool beside;             /* a relative path counts from the spec's folder */
     /* the key that may be given instead: then this one is not required, and an error */
     const char *instead;
-    /* A map, an integer or a duration: the word that may stand instead of it, as if it were not there.
-     * Such an integer is then KEY_UNSET. */
+    /* A map, an integer or a duration: the word that may stand instead of it, as if it were not
+     * there. Such an integer is then KEY_UNSET. */
     const char *word;
     const char *other_word; /* a map: a second such word, which has a meaning of its own */
     const char *fallback;   /* default as it would be written; NULL: none, or derived */
