@@ -391,8 +391,11 @@ static void tell_start(struct shell *s, uint64_t died_ms)
             return;
         shell_event(s, "started again", s->ended.who, s->history.count, "after: %s",
                     s->ended.cause);
+        /* the sites of an own loop say later whether they have kept the log's last step */
         restarts_died(s->restarts, s->ended.who,
-                      history_steps(&s->history, s->history.count) + s->ended.lost_steps,
+                      s->history.own
+                          ? core_step(s->core)
+                          : history_steps(&s->history, s->history.count) + s->ended.lost_steps,
                       s->ended.cause, s->started_ms - MIN(s->ended.ago_ms, s->started_ms));
         if (s->ended.lost_steps)
             restarts_lost(s->restarts, s->ended.lost_steps);

@@ -200,6 +200,8 @@ static const struct scrape *fill(struct shell *s)
     out->log_waits = (double)core_log_waits(s->core);
     for (unsigned i = 0; i < SCRAPE_ROLES; i++)
         out->restarts[i] = restarts_count(s->restarts, scrape_role_name[i]);
+    for (unsigned k = 0; s->history.own && k < METRIC_PARTS; k++)
+        out->part[k] = out->part_max[k] = NAN; /* nobody measures them */
     fill_progress(s, out);
     fill_sites(s, out);
     fill_checkpoint(s, out);

@@ -10,8 +10,12 @@ import threading
 import time
 from pathlib import Path
 
-from viaduct.loop import hdf5
-from viaduct.loop.link import Link, Stopped, Totals
+# With these, the import would seed and prepare torch.
+hidden = {name: os.environ.pop(name) for name in ("VIADUCT_LOOP", "VIADUCT_RUN")}
+from viaduct.loop import hdf5  # noqa: E402
+from viaduct.loop.link import Link, Stopped, Totals  # noqa: E402
+
+os.environ.update(hidden)
 
 STEPS, WORDS = int(sys.argv[1]), dict(word.partition("=")[::2] for word in sys.argv[2:])
 QUIET, EVERY, BATCH = "quiet" in WORDS, 4, 3

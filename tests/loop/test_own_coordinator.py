@@ -1,9 +1,12 @@
 """What the coordinator of an own-loop run decides and tells, with a script that needs no PyTorch."""
+import contextlib
 import json
 import os
 import signal
+import sqlite3
 import subprocess
 
+import browser
 import harness
 import own_runs
 import pytest
@@ -75,6 +78,8 @@ def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(works
     assert kinds(report) == ["greeting"]
     assert terminal.count("from the script") == 1
     assert "\x1b" not in terminal
+    with contextlib.closing(sqlite3.connect(workspace / "run/log/decisions.db")) as log:
+        assert log.execute("PRAGMA user_version").fetchone() == (3,)
 
 
 def test_steps_that_the_sites_repeat_are_cut_and_counted_as_lost(workspace):
@@ -100,6 +105,12 @@ def test_a_stop_saves_the_committed_step_and_a_completed_run_can_get_longer(work
         (step, None) for step in range(1, 15)]
     assert report["checkpoint"]["path"] == "ckpt/c/step-00000014"
     assert sorted(kinds(report)) == ["greeting", "samples_not_counted"]
+    with browser.Browser(browser.find()) as page:
+        page.open(workspace / "run/report.html")
+        text = page.value("document.getElementById('page').innerText")
+        assert page.complaints == []
+    assert all(words in text for words in ("14 steps", "did not count the samples", "square"))
+    assert not any(word in text for word in ("NaN", "null", "lane", "undefined"))
 
 
 def test_a_failing_script_saves_first(workspace):

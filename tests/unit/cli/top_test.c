@@ -110,8 +110,25 @@ static void it_tells(void **state)
     free(s);
 }
 
+static void it_tells_of_an_own_loop(void **state)
+{
+    struct top_state *s = calloc(1, sizeof *s);
+    char *text;
+    (void)state;
+    assert_non_null(s);
+    top_take_status("{\"phase\":\"running\",\"step\":6,\"steps\":null,\"sites\":[{\"name\":\"b\","
+                    "\"away\":true,\"wait_seconds\":4},{\"name\":\"c\",\"takes_part\":false}]}",
+                    s);
+    top_draw(s, &(struct top_look){.width = 100}, &text);
+    assert_true(strstr(text, "step 6\n") && strstr(text, "away, awaited for 4 s more"));
+    assert_non_null(strstr(text, "takes no part"));
+    free(text);
+    free(s);
+}
+
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(it_fits), cmocka_unit_test(it_tells)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(it_fits), cmocka_unit_test(it_tells),
+                                       cmocka_unit_test(it_tells_of_an_own_loop)};
     return cmocka_run_group_tests_name("top", tests, NULL, NULL);
 }

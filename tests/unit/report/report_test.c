@@ -300,6 +300,26 @@ static void lines_are_json(void **state)
     fclose(f);
 }
 
+static void notices_count_once_and_are_bounded(void **state)
+{
+    struct restarts *b = restarts_open(dir, false);
+    struct report r = {.name = "n", .status = "running"};
+    struct err err = ERR_INIT;
+    (void)state;
+    for (uint64_t step = 0; step < 1000; step++)
+        assert_true(notices_add(b, &(struct notice){"drift", "a", "caf\xe9", step}));
+    assert_int_equal(report_write(dir, &r, b, &err), 0);
+    restarts_close(b);
+    b = restarts_open(dir, true);
+    assert_false(notices_add(b, &(struct notice){"drift", "b", "caf\xe9", 0}));
+    assert_false(notices_add(b, &(struct notice){"drift", NULL, "caf\xe9", 999}));
+    assert_true(notices_add(b, &(struct notice){"other", "a", "caf\xe9", 0}));
+    restarts_close(b);
+    json_t *all = read_file("report.json");
+    assert_int_equal(json_array_size(json_object_get(all, "notices")), NOTICES_MAX);
+    json_decref(all);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -311,6 +331,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_report_that_nobody_ended_is_closed, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_renewed_result_is_merged_and_numbers_are_short, set_up,
                                         tear_down),
+        cmocka_unit_test_setup_teardown(notices_count_once_and_are_bounded, set_up, tear_down),
         cmocka_unit_test_setup_teardown(lines_are_json, set_up, tear_down),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -57,6 +57,22 @@ static void a_run_that_ends_has_no_rates_and_misses_nobody(void **state)
          0, "stopping  step 41/150  loss 0.5000");
 }
 
+static void an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for(void **state)
+{
+    (void)state;
+    const char *waits =
+        "{\"phase\":\"running\",\"own_loop\":true,\"step\":41,\"steps\":null,\"loss\":null,"
+        "\"checkpoint\":{\"replicas\":2,\"verified_sites\":[\"a\"]},\"sites\":["
+        "{\"name\":\"a\",\"ranks\":1,\"up\":1,\"takes_part\":true,\"awaited\":false},"
+        "{\"name\":\"b\",\"ranks\":1,\"up\":0,\"takes_part\":true,\"awaited\":true,"
+        "\"wait_seconds\":75}]}";
+    says(waits, 0,
+         "running  step 41  waiting for b (1m15s left)  checkpoint copies 1/2  a 1/1  b 0/1");
+    says(waits, 50, "running  step 41  waiting for b (1m15s left)");
+    says("{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"steps\":9,\"eta_seconds\":5}", 0,
+         "running  step 4/9  ETA 5s");
+}
+
 static char *summary_of(const char *report, char dir[static 32])
 {
     char path[64], *text;
@@ -126,6 +142,7 @@ int main(void)
         cmocka_unit_test(a_narrow_terminal_drops_the_least_important),
         cmocka_unit_test(what_is_not_known_is_not_shown),
         cmocka_unit_test(a_run_that_ends_has_no_rates_and_misses_nobody),
+        cmocka_unit_test(an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for),
         cmocka_unit_test(paths_of_the_summary_can_be_opened),
         cmocka_unit_test(a_part_of_an_epoch_is_no_pass),
         cmocka_unit_test(the_end_is_told_without_control_characters),
