@@ -198,7 +198,7 @@ struct shell {
     } sync;
     struct member member[MEMBERS_MAX];
     unsigned pulses; /* links with FEATURE_PULSE; they take no place among the members */
-    uint64_t links; /* that ever opened */
+    uint64_t links;  /* that ever opened */
     struct log_few refused, strangers;
     struct {
         struct process_id one, other;

@@ -54,7 +54,7 @@ struct summary {
 /* script_json: of a manifest, or NULL. Returns out->have. */
 bool summary_read(const char *script_json, struct summary *out);
 
-/* Restarts and notices live in a book of their own, which a later start of the same run continues. */
+/* Restarts and notices live in a book, which a later start of the same run continues. */
 struct restarts;
 struct restarts *restarts_open(const char *run_dir, bool keep_old);
 void restarts_close(struct restarts *b);

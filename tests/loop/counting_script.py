@@ -71,6 +71,7 @@ def train():
         link.value("viaduct.steps", STEPS, 0)
     while (step := committed_step() + 1) <= STEPS:
         while WORDS.get("hold") == str(step) and not Path(os.environ["GO"]).exists():
+            RUN.stat()      # a test that fails removes it, and leaves no process behind
             time.sleep(0.02)
         if "fail" in WORDS and step == 6:
             link.fail("the script gave up")

@@ -1,4 +1,4 @@
-"""What the coordinator of an own-loop run decides and tells, with a script that needs no PyTorch."""
+"""What the coordinator of an own-loop run decides and tells, with a script without PyTorch."""
 import contextlib
 import json
 import os
@@ -120,6 +120,14 @@ def test_a_failing_script_saves_first(workspace):
     assert (checkpoint["step"], checkpoint["verified_sites"]) == (5, ["a", "b"])
 
 
+def visit(workspace, port):
+    with (workspace / "visitor.txt").open("a") as terminal:
+        return subprocess.Popen(
+            [harness.PROGRAM, "join", f"127.0.0.1:{port}", "--site", "b", "--dir", workspace / "b",
+             "--token", workspace / "run/state/tokens/b.token"], stderr=terminal,
+            env=harness.environment(GO=str(workspace / "go")))
+
+
 def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspace):
     port, = harness.free_ports(1)
     spec = own_runs.write_spec(
@@ -129,14 +137,22 @@ def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspac
     process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
     assert harness.wait_for(lambda: "running  step 0  waiting for b" in
                             harness.viaduct("status", workspace / "run").stdout, every=0.2)
-    with (workspace / "visitor.txt").open("w") as terminal:
-        visitor = subprocess.Popen(
-            [harness.PROGRAM, "join", f"127.0.0.1:{port}", "--site", "b", "--dir", workspace / "b",
-             "--token", workspace / "run/state/tokens/b.token"], stderr=terminal,
-            env=harness.environment(GO=str(workspace / "go")))
+    visitor = visit(workspace, port)
     assert harness.wait_for(lambda: harness.step_of(workspace / "run") == 6), \
         harness.logs(workspace / "run")
     assert harness.wait_for(lambda: "from the script" in (workspace / "visitor.txt").read_text())
+    visitor.kill()
+    visitor.wait()
+    harness.kill_all(workspace / "b")
+    for pid in harness.script_ranks(workspace / "b", SCRIPT.name):
+        os.kill(pid, signal.SIGKILL)
+    assert harness.wait_for(lambda: "worker b/0" in     # by its lease
+                            [event["who"] for event in harness.events(workspace / "run", "dead")])
+    assert [(site["takes_part"], site["away"]) for site in status(workspace)["sites"]] == [
+        (True, False), (True, True)]
+    visitor = visit(workspace, port)
+    assert harness.wait_for(lambda: not status(workspace)["sites"][1]["away"], every=0.2)
+    assert not harness.events(workspace / "run", "lane lost")
     visitor.send_signal(signal.SIGINT)
     assert harness.wait_for(lambda: harness.events(workspace / "run", "lane lost"))
     report, terminal = go_on(workspace, process)

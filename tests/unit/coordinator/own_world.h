@@ -8,7 +8,11 @@
 #include "base/err.h"
 #include "tests/unit/coordinator/core_world.h"
 
-enum { LEASE_MS = 1000, WAIT_MS = 20000, GANG_MS = 60000, HOUR_MS = 3600000, TICK_MS = 250 };
+#define LEASE_MS 1000ULL
+#define WAIT_MS 20000ULL
+#define GANG_MS 60000ULL
+#define HOUR_MS 3600000ULL
+#define TICK_MS 250U
 
 static struct core *core;
 static uint64_t now;
