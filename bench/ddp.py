@@ -11,7 +11,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
-BATCH, RANKS, WARM = 16, 2, 8
+BATCH, RANKS, WARM = int(os.environ.get("BENCH_BATCH", 16)), 2, 8
 
 
 def train():
@@ -28,9 +28,9 @@ def train():
     if os.environ.get("VIADUCT_RUN"):
         import viaduct
 
-        run = viaduct.join(model, optimizer, samples=len(data))
+        run = viaduct.join(model, state={"optimizer": optimizer})
         replica, rank = model, run.rank
-        batches = run.loader(data, batch_size=BATCH // RANKS)
+        batches = run.loader(data, batch_size=BATCH // RANKS, shuffle=True)
     else:
         torch.distributed.init_process_group("gloo")
         rank = torch.distributed.get_rank()
@@ -38,11 +38,12 @@ def train():
         sampler = torch.utils.data.DistributedSampler(data)
         batches = torch.utils.data.DataLoader(data, BATCH // RANKS, sampler=sampler)
     times = []
-    for x, y in batches:
+    batches = iter(batches)
+    for _ in run.steps(steps + 1) if run else range(steps + 1):
         times.append(time.perf_counter())
-        if len(times) > steps and not run:  # a run ends by itself
-            break
-        work.loss_of(replica, x, y).backward()
+        work.loss_of(replica, *next(batches)).backward()
+        if run:
+            run.average()
         optimizer.step()
         optimizer.zero_grad()
     if rank == 0:
@@ -67,7 +68,7 @@ def once(kind, steps):
                 "viaduct": "v1",
                 "name": "ddp",
                 "worker": {"program": __file__},
-                "train": {"steps": steps + 1, "batch": BATCH, "lanes": RANKS},
+                "parallel": "script",
                 "sites": [{"name": "a", "via": "local", "ranks": RANKS}],
                 "checkpoint": {"every": "100000 steps"},
                 "export": None,
@@ -93,6 +94,7 @@ def compare(runs, steps):
                 "bench": "ddp",
                 "parameters": 10_867_200,
                 "ranks": RANKS,
+                "batch": BATCH,
                 "viaduct_ms": round(1e3 * ours, 1),
                 "ddp_gloo_ms": round(1e3 * theirs, 1),
                 "ratio": round(statistics.median(ratios), 3),

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Time of a training step of 10.8 million parameters with 2 ranks at one site: Viaduct against torchrun with DDP and gloo, in turn. Prints JSON.
-# bench/ddp.sh [RUNS [STEPS]]; leaves nothing behind.
+# [BENCH_BATCH=16] bench/ddp.sh [RUNS [STEPS]]; leaves nothing behind.
 set -eu
 cd "$(dirname "$0")/.."
 tests/oracle/venv.sh

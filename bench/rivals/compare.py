@@ -384,7 +384,8 @@ class Viaduct(System):
                 "program": str(HERE / "train_viaduct.py"),
                 "env": {"RIVALS_LOG": str(self.log)},
             },
-            "train": {"steps": self.steps, "batch": 16, "lanes": 2, "seed": 1},
+            "parallel": "script",
+            "sync": {"between": {"wait": "forever"}},  # both sites, from the first step on
             "sites": [
                 {"name": "a", "via": "local", "ranks": 1},
                 {"name": "b", "via": "join", "ranks": 1},
@@ -393,7 +394,7 @@ class Viaduct(System):
             "export": None,
         }
         if self.every > 1:
-            job["sync"] = {"between": {"mode": "local", "every": self.every, **self.between}}
+            job["sync"]["between"].update(mode="local", every=self.every, **self.between)
         (self.log / "job.yaml").write_text(json.dumps(job))
         path = f"{ENVIRONMENTS.parent / 'venv-oracle/bin'}:{os.environ['PATH']}"
         run = self.spawn(

@@ -5,12 +5,14 @@ import work
 
 model, data = work.setup()
 optimizer = work.optimizer(model.parameters())
-run = viaduct.join(model, optimizer, samples=len(data))
-for x, y in run.loader(data, batch_size=work.BATCH // work.SITES):
-    work.tell(run.step)
-    work.loss_of(model, x, y).backward()
+run = viaduct.join(model, state={"optimizer": optimizer})
+batches = iter(run.loader(data, batch_size=work.BATCH // work.SITES, shuffle=True))
+for step in run.steps(work.STEPS):
+    work.tell(step)
+    work.loss_of(model, *next(batches)).backward()
+    run.average()
     optimizer.step()
     optimizer.zero_grad()
 work.tell(run.step)
-run.leave()  # after local steps, this gives the model the weights of all sites
+run.leave()
 work.finish(model)

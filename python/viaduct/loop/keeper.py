@@ -1,9 +1,10 @@
 """Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint."""
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ from .recovery import Key, Label, key_of
 from .seals import Seals
 from .settings import Settings
 from .site import Site
+
+PROGRESS_S = 10
 
 
 def memory_prefix(link: Link, settings: Settings) -> str:
@@ -31,8 +34,9 @@ class Keeper:
         """Collective."""
         self._site, self._link = site, link
         self._seals = Seals(memory_prefix(link, settings), site, settings.site, frozen)
-        self.checkpoints = Checkpoints(Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site), site,
-                                       settings.site, settings.checkpoint_keep, {})
+        self._folder = Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site)
+        self.checkpoints = Checkpoints(self._folder, site, settings.site, settings.checkpoint_keep,
+                                       {})
         self._lock = threading.Lock()
         # A seal counts if all ranks have it from the same start.
         found = site.share(self._seals.labels)
@@ -101,8 +105,19 @@ class Keeper:
         with self._lock:
             slot = recovery.committed_slot(self.slots, self._link.generation, version)
             label = None if slot is None else self.slots[slot]
-            if label and label["step"] == step and step:
-                self.save(label)
-            elif self._site.rank == 0:
-                saved = any(found["step"] == step for found in self.checkpoints.labels())
-                self._link.saved(step, False, "" if saved else "the site does not have that step")
+            saving = self.save(label) if label and label["step"] == step and step else None
+        if saving:
+            self._show_progress(saving)
+        elif self._site.rank == 0:
+            saved = any(found["step"] == step for found in self.checkpoints.labels())
+            self._link.saved(step, False, "" if saved else "the site does not have that step")
+
+    def _show_progress(self, saving: Future[None]) -> None:
+        """The coordinator waits for a checkpoint as long as its files change."""
+        seen = -1
+        while wait([saving], PROGRESS_S).not_done:
+            with contextlib.suppress(OSError):      # a file was renamed meanwhile
+                size_bytes = sum(path.stat().st_size for path in self._folder.rglob("*"))
+                if size_bytes != seen:
+                    self._link.progress()
+                seen = size_bytes

@@ -114,6 +114,7 @@ class Link:
         self._handle = c.c_void_p()
         self._idle = threading.Condition()
         self._calls, self._left = 0, False
+        self.stopped = False        # a call has raised Stopped
         declared = (_Tensor * len(tensors))(*((name.encode(), elements, exact)
                                               for name, elements, exact in tensors))
         place = _Place()
@@ -143,7 +144,11 @@ class Link:
         with self._held() as is_open:
             if not is_open:
                 raise ViaductError("this process has left the run", WRONG_USE)
-            _checked(function, self._handle, *arguments)
+            try:
+                _checked(function, self._handle, *arguments)
+            except Stopped:
+                self.stopped = True
+                raise
 
     def _tell(self, function: Any, *arguments: Any) -> None:
         """Nobody listens after leave()."""

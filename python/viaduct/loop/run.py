@@ -300,7 +300,7 @@ class Run:
         """The library's threads must end before the interpreter. A forked child has none."""
         if os.getpid() != pid or not self._link:
             return
-        if not self._reporter.told:
+        if not self._reporter.told and not self._link.stopped:
             self._fail(f"the script ended in step {self.step + 1} without {self._end_call}. Call "
                        "it after the loop, on all ranks.")
         self._link.leave()

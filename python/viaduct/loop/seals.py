@@ -52,7 +52,9 @@ class Slot:
         self.address = 0
 
     def reserve(self, size_bytes: int) -> None:
-        if self.memory is not None and len(self.memory) >= size_bytes:
+        # The first seals are larger: they have gradients, and all of what the ranks share.
+        if self.memory is not None and 0 <= len(self.memory) - size_bytes <= (
+                2 * SPARE_BYTES + size_bytes // 16):
             return
         self.close()
         size_bytes += SPARE_BYTES
@@ -62,6 +64,7 @@ class Slot:
                 if os.fstat(fd).st_uid != os.geteuid():
                     raise ViaductError(f"{self.path} belongs to another user. Set VIADUCT_SHM_DIR "
                                        "to a folder of your own.")
+                os.ftruncate(fd, size_bytes)
                 os.posix_fallocate(fd, 0, size_bytes)       # else a full disk is a SIGBUS
                 self.memory = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE
                                         if hasattr(mmap, "MAP_POPULATE") else mmap.MAP_SHARED)

@@ -5,6 +5,7 @@ A reader is one data rank, such as "cloud/3". Ranks that hold one model together
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -90,7 +91,7 @@ class Team:
         totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
                                  loss_sum=sum(loss[0] for loss in losses),
                                  weight=sum(loss[1] for loss in losses),
-                                 lr=readers[0].get("lr", 0.0))
+                                 lr=readers[0].get("lr", math.nan))
         if not self.across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
             return self._heard({self.name: note}, None)
