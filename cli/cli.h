@@ -59,6 +59,7 @@ int verb_doctor(int argc, char **argv);
 int verb_ckpt(int argc, char **argv);
 int verb_bench(int argc, char **argv);
 int verb_plan(int argc, char **argv);
+int verb_rehearse(int argc, char **argv);
 int verb_run(int argc, char **argv);
 int verb_submit(int argc, char **argv);
 int verb_slurm(int argc, char **argv);

@@ -70,6 +70,21 @@ const struct verb verbs[] = {
                   "viaduct plan job.yaml 'sites=[{name: a, via: local, ranks: 2}]' --json"},
      .main = verb_plan},
 
+    {"rehearse", "SPEC", "checks on this machine that a restart does not change your training",
+     .takes = TAKES_SPEC, .overrides = true,
+     .more = "For a script with `parallel: script`. The command trains a few steps twice: "
+             "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
+             "step and value that differ. It uses the first two sites, as local ones with at most "
+             "two ranks, unless the script fails with those or you override `sites`. It exports "
+             "nothing, and the code after the script's loop does not run.",
+     .options = {{"--steps", "N", "number of steps, default 16", TAKES_NUMBER},
+                 JSON_OPTION("{verdict, steps, difference, hints, notes, way_out, ...}")},
+     .exits = "0 same|1 the runs differ|2 invalid spec, or no `parallel: script`|3 the script "
+              "fails even undisturbed",
+     .examples = {"viaduct rehearse train.yaml",
+                  "viaduct rehearse train.yaml --steps 100 'sites=[{name: a, ranks: 4}]'"},
+     .main = verb_rehearse},
+
     {"run", "SPEC",
      "trains a model, then exports it; with mpirun, the MPI ranks are the workers of one site",
      .takes = TAKES_SPEC, .overrides = true,

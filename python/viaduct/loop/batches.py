@@ -70,6 +70,8 @@ class Feeds:
 
     def delivered(self, batch: Any) -> None:
         """The script is about to get it."""
+        if self.steps.rehearsal:
+            self.steps.rehearsal.delivered(batch)
         if self.steps.weights.twins:
             self.steps.weights.twins.saw(batch)
 

@@ -62,6 +62,9 @@ class Run:
             atexit.register(self._on_exit, os.getpid())
             self._steps.find_start()
             seeds.seed_apart(self.rank)
+            if orders := os.environ.get("VIADUCT_REHEARSAL"):
+                from .rehearsal import Rehearsal
+                self._steps.rehearsal = Rehearsal(self._steps, orders)
 
     # ---- where the run stands ----
     @property
@@ -158,6 +161,10 @@ class Run:
                                "it after its last backward(), on all ranks.")
 
     def _loop(self, kind: str, count: int | None) -> Iterator[int]:
+        indices, rehearsal = self._indices(kind, count), self._steps.rehearsal
+        return rehearsal.watch(indices) if rehearsal else indices
+
+    def _indices(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
         steps, position = self._steps, self._steps.position
         steps.end_step()
@@ -208,8 +215,12 @@ class Run:
         if self._link:
             self._link.progress()
         self._feeds.check_average()
+        if steps.rehearsal:
+            steps.rehearsal.averages(None if loss is None else _number(loss))
         steps.weights.average(only, amount)
         steps.averaged = True
+        if steps.rehearsal:
+            steps.rehearsal.averaged()
 
     # ---- values ----
     def gather(self, value: Any) -> list[Any]:

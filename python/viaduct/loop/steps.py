@@ -5,7 +5,7 @@ import dataclasses
 import warnings
 import zlib
 from collections.abc import MutableMapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,6 +24,9 @@ from .state import State
 from .tally import Tally
 from .team import Heard, Team, Tensors
 from .weights import Weights
+
+if TYPE_CHECKING:
+    from .rehearsal import Rehearsal
 
 COMMITS_SAMPLES = ("average", "merge")
 
@@ -57,6 +60,7 @@ class Steps:
         self.loaders: list[Loader] = []
         self.open_batches: set[str] = set()     # own loaders in the middle of a pass
         self.keeper: Keeper | None = None
+        self.rehearsal: Rehearsal | None = None
         self.averaged = False       # since the step began
         self.due = True             # a boundary must come before the next batch
         self.begun = False          # this process has passed a boundary
@@ -236,6 +240,8 @@ class Steps:
             progress.saved_step = progress.step
         if meets:
             self._welcome()
+        if self.rehearsal:
+            self.rehearsal.boundary()
 
     def _is_sealed_here(self) -> bool:
         assert self.keeper and self.team.exchanges
@@ -292,6 +298,8 @@ class Steps:
     # ---- the end ----
     def leave(self) -> None:
         """Commits the last step. It returns when this site's checkpoint of it is published."""
+        if self.rehearsal:
+            self.rehearsal.end()
         self.end_step()
         if self.keeper is None:
             self.exchange(LEAVE, {}, b"", {}, True)

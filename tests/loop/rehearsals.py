@@ -1,0 +1,31 @@
+"""Starts `viaduct rehearse` on rehearsed_script.py."""
+import json
+
+import harness
+from loop import own_runs
+
+SCRIPT = own_runs.HERE / "rehearsed_script.py"
+
+
+def rehearse(folder, words="", *args, ranks=(1,), **top):
+    """The finished process. Its temporary folder is in FOLDER/tmp."""
+    spec = own_runs.write_spec(folder, SCRIPT, folder, *words.split(), ranks=ranks, **top)
+    (folder / "tmp").mkdir()
+    result = harness.viaduct("rehearse", spec, *args, timeout=4 * own_runs.TIMEOUT_S,
+                             env=harness.environment(TMPDIR=str(folder / "tmp")))
+    assert not (folder / "model.pt").exists(), "the code after the loop has run"
+    return result
+
+
+def verdict(folder, words, wanted, *args, **options):
+    result = rehearse(folder, words, "--json", *args, **options)
+    assert result.returncode == (wanted != "same"), result.stdout + result.stderr
+    said = json.loads(result.stdout)
+    assert said["verdict"] == wanted, said
+    assert [str(path) for path in (folder / "tmp").resolve().glob("viaduct-rehearse-*")] == (
+        [] if wanted == "same" else [said["folder"]])
+    return said
+
+
+def hints(said):
+    return [hint["name"] for hint in said["hints"]]
