@@ -3,9 +3,9 @@
 usage: build/venv-oracle/bin/python bench/own_memory.py [bare|fsdp|frozen [MILLIONS]] [KEY=VALUE...]
 Two sites train about MILLIONS parameters with AdamW: of one rank each, with fsdp of two. Prints one
 line of JSON with pairs [predicted, measured], in MB and seconds. A rank's memory is its largest
-resident size plus its largest journal. Exits with 1 if the prediction misses that by more than
-10 %, or if the rank needs more than plain PyTorch, two copies each of its part of the state and of
-the parameters, and 400 MB.
+resident size without mapped libraries, plus its largest journal. Exits with 1 if the prediction
+misses that by more than 10 %, or if the rank needs more than plain PyTorch, two copies each of its
+part of the state and of the parameters, and 400 MB.
 """
 import contextlib
 import json

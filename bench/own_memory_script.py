@@ -54,10 +54,11 @@ def main(kind: str, way: str, millions: int, steps: int) -> None:
         return sum((t.to_local() if hasattr(t, "to_local") else t).nbytes for t in tensors)
 
     moments = [t for state in optimizer.state.values() for t in state.values()]
-    peak_kb = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]
+    kb = dict(re.findall(r"(VmHWM|RssFile):\s*(\d+)", Path("/proc/self/status").read_text()))
     name = f"{kind}-{os.environ.get('VIADUCT_SITE', 'a')}-{os.environ['RANK']}.json"
     Path(name).write_text(json.dumps({
-        "peak_bytes": 1024 * int(peak_kb), "parameter_bytes": size_bytes([*model.parameters()]),
+        "peak_bytes": 1024 * (int(kb["VmHWM"]) - int(kb["RssFile"])),
+        "parameter_bytes": size_bytes([*model.parameters()]),
         "state_bytes": size_bytes([*model.parameters(), *moments]),
         "step_s": statistics.median(b - a for a, b in zip(ends, ends[1:]))}))
 

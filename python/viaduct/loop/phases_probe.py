@@ -56,8 +56,9 @@ def _median(times: list[Time]) -> Time:
 
 
 def _peak_bytes() -> int:
-    found = re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-    return 1024 * int(found[1]) if found else 0
+    """Without mapped files, such as PyTorch's libraries: processes share these."""
+    kb = dict(re.findall(r"(VmHWM|RssFile):\s*(\d+)", Path("/proc/self/status").read_text()))
+    return 1024 * (int(kb.get("VmHWM", 0)) - int(kb.get("RssFile", 0)))
 
 
 def _copy_time(size_bytes: float, device: torch.device) -> Time:
@@ -108,7 +109,7 @@ class ProbeRun(ShortRun):
 
     # ---- steps ----
     def step_begins(self) -> None:
-        if not self._start_bytes:
+        if not self._seal_bytes:
             # A script may build the whole model before it shards it. No seal exists then.
             self._start_bytes = _peak_bytes()
             with contextlib.suppress(OSError):
@@ -189,12 +190,13 @@ class ProbeRun(ShortRun):
 
     def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
         """The journal keeps the sums of two seals' steps, except the newest, which the inbox has.
-        The comparison before a checkpoint is a further exchange, so one sum is the least."""
+        The comparison before a checkpoint is a further exchange, so one sum is the least. With
+        local steps, a comparison may follow two rounds in a row."""
         sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
-        steps = 1 if self._settings.local else self._settings.seal_every
+        journal_bytes = 2 * self._settings.seal_every * sum(each) - each[-1]
         return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)),
-                "journal_bytes": 2 * steps * sum(each) - each[-1]}
+                "journal_bytes": 2 * sum(each) if self._settings.local else journal_bytes}
 
     def _times(self, exchange: Time) -> dict[str, float]:
         device = next(iter(self._steps.weights.parameters.values())).device
