@@ -125,7 +125,7 @@ void ckpt_manifest_fini(struct ckpt_manifest *m);
 
 /* ---- checkpoints of own-loop runs ---- */
 /* A resume needs every bit. So a tensor of a type that fp32 does not hold lies in the parts as its
- * bytes, one in each element, with a last dimension of this size. 0: it lies there as its values. */
+ * bytes, one in each element, with a last dimension of this size. 0: it lies there as values. */
 unsigned ckpt_own_item_bytes(enum tensor_type type);
 /* Letters, digits and "._-", no dot first, and none of the checkpoint's own names. */
 bool ckpt_file_name_is_safe(const char *name);

@@ -73,7 +73,7 @@ int placement_shared_memory(const struct job_spec *spec, unsigned site, unsigned
 /* ---- the plan as people see it ---- */
 struct run_plan;
 /* Of a rank of a script with its own loop. start: its most memory before the loop; plain: in the
- * loop, without Viaduct. The others come on top of `plain`; seals and journal are in shared memory. */
+ * loop, without Viaduct. The others add to `plain`; seals and journal are in shared memory. */
 struct plan_loop_memory {
     uint64_t start_bytes, plain_bytes, seal_bytes, box_bytes, journal_bytes, gpu_bytes;
 };
@@ -110,7 +110,7 @@ struct plan_script {
     const struct tensor_desc *tensors;
     uint32_t tensor_count;
     /* Of a script with its own loop. Then only `samples` (0: not known) and the tensors count
-     * besides. These are the layout of its exchanges, and those that stay off the link are frozen. */
+     * besides. These are the layout of its exchanges, and what stays off the link is frozen. */
     const struct plan_loop *loop;
 };
 /* Topology by hwloc, placement, memory per rank, bytes between sites per step, and the step time
