@@ -26,12 +26,13 @@ if TYPE_CHECKING:
 
     from .huggingface import TrainerCallback
     from .loop.hf_accelerator import Accelerator
+    from .loop.lightning import strategy as LightningStrategy
     from .loop.run import Run
     from .loop.shards import Shards
 
 __version__ = "0.2.0"
-__all__ = ["Accelerator", "Run", "Shards", "TrainerCallback", "ViaductError", "__version__",
-           "adapt", "join", "mesh"]
+__all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "TrainerCallback", "ViaductError",
+           "__version__", "adapt", "join", "mesh", "torchtitan"]
 
 if os.environ.get("VIADUCT_LOOP"):
     from .loop.seeds import seed_alike
@@ -126,6 +127,12 @@ def mesh() -> Any:
     return made()
 
 
+def torchtitan(config: Any) -> Any:
+    """Makes a recipe of torchtitan train in the run: `return viaduct.torchtitan(config)`."""
+    from .loop.titan import adapt
+    return adapt(config)
+
+
 def __getattr__(name: str) -> Any:
     if name == "Run":
         from .loop.run import Run
@@ -133,6 +140,9 @@ def __getattr__(name: str) -> Any:
     if name == "Accelerator":           # needs accelerate
         from .loop.hf_accelerator import Accelerator
         return Accelerator
+    if name == "LightningStrategy":
+        from .loop.lightning import strategy
+        return strategy
     if name == "Shards":
         from .loop.shards import Shards
         return Shards

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|pytest|torch|models|frameworks|tools]...    Default: pytest, torch, models.
+# usage: venv.sh [lint|pytest|torch|models|frameworks|rare_frameworks|tools]...
+# Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/pins.sh
@@ -58,6 +59,15 @@ group_frameworks() {
     install --no-warn-conflicts datasets webdataset pillow requests lightning-utilities
     install --no-deps lightning torchmetrics trl timm torchvision torchdata    # as accelerate
     imports 'datasets, webdataset, lightning, trl, timm, torchdata.stateful_dataloader'
+}
+
+# For tests/long. torchtitan asks for older versions of datasets and pyarrow, but works with ours.
+group_rare_frameworks() {
+    need frameworks
+    install --no-warn-conflicts grain renderers httpx einops tensorboard
+    install --no-deps torchtitan spmd-types attn-gym torch-remat torch-checkpointing \
+        pytorch-lightning
+    imports 'torchtitan.trainer, pytorch_lightning'
 }
 
 # Other programs that read what Viaduct writes.
