@@ -39,8 +39,8 @@ static bool holds_piece(struct rank_core *c, unsigned shard)
     return p->here == p->count;
 }
 
-/* How many blocks from `first` on, below `end`, make an answer. Counted in elements: a model has thousands of tensors of some floats, and each of
- * them is a block. One block fits always. */
+/* How many blocks from `first` on, below `end`, make an answer. Counted in elements: a model has
+ * thousands of tensors of some floats, and each of them is a block. One block fits always. */
 static uint32_t portion_of(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t end,
                            uint64_t most_elems, bool moving)
 {

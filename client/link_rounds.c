@@ -33,6 +33,7 @@ static void send_parcel(struct viaduct_link *l, uint8_t slot, unsigned shard)
                                .block_first = piece->first + *sent,
                                .block_count = l->parcel.block_count};
     failpoint(FAIL_WORKER_CONTRIBUTE);
+    membership_works(l->member);
     *sent += m.block_count;
     /* What is lost is offered again. */
     if (!membership_send_slot(l->member, slot, MSG_CONTRIBUTE, &m, l->parcel.piece,
@@ -48,7 +49,7 @@ static void send_owed(struct viaduct_link *l)
         owe_nothing(l);
     for (bool more = true; more;) {
         more = false;
-        for (uint8_t slot = 0; slot < SLOTS_LIMIT; slot++) {
+        for (uint8_t slot = 0; slot < l->is->view.slot_count; slot++) {
             uint32_t shards = l->owed[slot].shards;
             if (!shards || ps_peers_full(membership_peers(l->member), slot))
                 continue;

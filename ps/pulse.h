@@ -3,7 +3,7 @@
  * of the loop's, so nothing that the loop does can hold it up.
  *
  * It vouches only for a loop that gets on. One that sleeps in a call is silent at once, and one
- * that only uses the CPU after PULSE_SPIN_MS. So the coordinator still finds a process that hangs. */
+ * that only uses the CPU after PULSE_SPIN_MS. So a process that hangs is still found. */
 #ifndef VIADUCT_PS_PULSE_H
 #define VIADUCT_PS_PULSE_H
 

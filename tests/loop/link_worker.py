@@ -59,11 +59,16 @@ def floats(address, count):
     return np.frombuffer((ctypes.c_float * count).from_address(address), np.float32)
 
 
+def sites_in(link, own):
+    """Who took part in the round, for a rank that can tell."""
+    return [site for site in range(SITES) if "away" not in SETTINGS or link.received(own[site])]
+
+
 def check(link, round, own):
     """Returns whether a codec has rounded the sum."""
     rounded = False
     for tensor in own:
-        parts = [given(site, round, tensor) for site in range(SITES)]
+        parts = [given(site, round, tensor) for site in sites_in(link, own)]
         wanted = np.zeros(0, np.float32)
         for part in parts:
             both = min(len(part), len(wanted))
@@ -122,6 +127,11 @@ def refusals(link, version, own):
             tell(refused=str(why))
 
 
+def rest():
+    while not (OUT / "go").exists():
+        time.sleep(0.01)
+
+
 def train(link, own):
     version = link.wait(0)
     tell(begins=version, generation=link.generation, pid=os.getpid())
@@ -130,15 +140,16 @@ def train(link, own):
     empty = all(link.received(tensor) == 0 for tensor in own)      # as a generation's base is
     while True:
         if not empty:
-            tell(version=version, rounded=check(link, version - 1, own))
+            tell(version=version, rounded=check(link, version - 1, own), sites=sites_in(link, own))
         if version == SETTINGS["rounds"]:
             break
         if version == SETTINGS.get("fails_at") and (link.site, RANK) == (1, 0):
             link.fail("the script gives up")
         if version == SETTINGS.get("rests_at") and (link.site, RANK) == (1, 0):
             tell(rests=os.getpid())
-            while not (OUT / "go").exists():
-                time.sleep(0.01)
+            rest()
+        if not empty and len(sites_in(link, own)) < SITES:
+            time.sleep(0.1)
         link.value("site", link.site, version)
         link.notice("greeting", 3, "from all ranks, in each round: " + "é" * 400)
         if version > 0:
@@ -151,6 +162,8 @@ def train(link, own):
 
 def main():
     own = range(CUTS[RANK], CUTS[RANK + 1])
+    if (OUT / f"away-{os.environ['VIADUCT_SITE']}").exists():
+        rest()
     link = Link(TENSORS, own)
     keeper = threading.Thread(target=keep, args=(link,), daemon=True)
     keeper.start()

@@ -106,6 +106,24 @@ def test_without_any_server_a_new_generation_begins_empty(workspace):
     assert (second["begins"], second["generation"]) == (5, first["generation"] + 1)
 
 
+def test_a_site_that_has_lost_its_lane_waits_for_it_and_takes_part_again(workspace):
+    job = Job(workspace, ranks=(1, 1), settings={"rests_at": 2, "rounds": 10**6, "away": True},
+              sync={"between": {"wait": "1s"}})
+    process = job.start_and_rest()
+    (workspace / "away-b").touch()
+    os.kill(job.told("b-0", "rests")[0]["rests"], signal.SIGKILL)
+    assert harness.wait_for(lambda: [0] in [line["sites"] for line in job.told("a-0", "sites")])
+    (workspace / "go").touch()
+    assert harness.wait_for(lambda: job.told("b-0", "version")[-1]["version"] > 3
+                            and job.told("b-0", "sites")[-1]["sites"] == [0, 1])
+    process.send_signal(signal.SIGINT)
+    job.finish(process)
+    assert not job.told("a-0", "wrong") and not job.told("b-0", "wrong")
+    back = job.told("b-0", "begins")[1]["begins"]
+    sites = [line["sites"] for line in job.told("a-0", "version")]
+    assert sites[back - 1:back + 1] == [[0], [0, 1]]
+
+
 def test_a_stop_has_all_sites_save_the_committed_step(workspace):
     job = Job(workspace, settings={"rests_at": 5})
     process = job.start_and_rest()

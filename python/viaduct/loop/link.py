@@ -115,7 +115,7 @@ class Link:
         self._idle = threading.Condition()
         self._calls, self._left = 0, False
         self.stopped = False        # a call has raised Stopped
-        declared = (_Tensor * len(tensors))(*((name.encode(), elements, exact)
+        declared = (_Tensor * len(tensors))(*(_Tensor(name.encode(), elements, exact)
                                               for name, elements, exact in tensors))
         place = _Place()
         _checked(self._lib.viaduct_link_open, declared, len(tensors), own.start, len(own),

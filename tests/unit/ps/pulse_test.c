@@ -1,4 +1,4 @@
-/* When the pulse vouches for a loop, in virtual time. tests/e2e/test_pulse.py has real processes. */
+/* When the pulse vouches for a loop, in virtual time. See also tests/e2e/test_pulse.py. */
 #include "tests/unit/unit.h"
 
 #include "ps/pulse.h"
