@@ -10,7 +10,7 @@ LAST = 50       # steps whose losses are averaged
 
 
 def train(codec, steps, directory):
-    command = [ROOT / "viaduct", "run", ROOT / "jobs/examples/gpt/spec.yaml", "--dir", directory, "export=null", "train.epochs=null", f"train.steps={steps}",
+    command = [ROOT / "viaduct", "run", ROOT / "jobs/examples/gpt/spec.yaml", "--dir", directory, "export=null", f"worker.args=[--steps, '{steps}']",
                f"sync={{between: {{codec: {codec}}}}}"]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     losses = [json.loads(line)["loss"] for line in (directory / "metrics.jsonl").read_text().splitlines()][-LAST:]

@@ -1,4 +1,4 @@
-"""jobs/examples/{gpt,resnet,huggingface}: each trains a few steps over two sites, and its last lines run. Prints TAP."""
+"""jobs/examples/{gpt,resnet,huggingface,lora}: each trains a few steps over two sites, and its last lines run. Prints TAP."""
 import importlib.util
 import os
 import re
@@ -14,13 +14,20 @@ from harness import complete, finish, report, run, script_ranks, skip, start, st
 
 STEPS = 12
 SHORT = {       # what cuts the script short, and what it prints at its end (a model may write a line break first)
-    "gpt": ((), r"---\nYou may(?s:.)"),
-    "resnet": ((("OneCycleLR(optimizer, max_lr=0.1", "OneCycleLR(optimizer, max_lr=0.01"),), r"accuracy on 10,000 test images: 0\.\d+"),
+    "gpt": ((("default=1800", f"default={STEPS}"),), r"---\nYou may(?s:.)"),
+    "resnet": ((('data = load("train")', f'data = TensorDataset(*load("train")[:{STEPS * 128}])'),), r"accuracy on 10,000 test images: 0\.\d+"),
     "huggingface": ((("max_steps=200", f"max_steps={STEPS}"),), r"This License(?s:.)"),
     "lora": ((("num_train_epochs=2, per_device_train_batch_size=8", "max_steps=4, per_device_train_batch_size=2"),),
              r"Debian package: bash-doc\nDescription:(?s:.)"),
 }
 MODEL = re.search(r'^MODEL = "(.*?)"', (ROOT / "jobs/examples/lora/train.py").read_text(), re.MULTILINE).group(1)
+EARLIER_SPEC = f"""viaduct: v1
+name: earlier
+worker: {{program: train.py}}
+train: {{steps: {STEPS}, batch: 16, lanes: 2}}
+sites: [{{name: onprem, via: local, ranks: 1}}, {{name: cloud, via: local, ranks: 1}}]
+export: null
+"""
 ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas=1")
 
 
@@ -34,24 +41,31 @@ def try_example(name, directory):
         text = text.replace(old, new)
     (folder / "train.py").write_text(text)
     job, first = folder / "spec.yaml", folder / "run"
-    large = name == "lora"
-    length = ("train.epochs=null", f"train.steps={4 if large else STEPS}", "train.batch=4" if large else "export=null")
+    return train(name, job, first, printed, *(() if name == "lora" else ("export=null",)))
 
-    result = run(job, first, *length, timeout=400)
-    said = "".join(p.read_text(errors="replace") for p in sorted(first.glob("log/worker-onprem-0*.out")))
-    why = complete(first, result) or ("" if re.search(printed, said) else f"it printed:\n{said[-1500:]}")
+
+def train(name, job, directory, printed, *settings):
+    result = run(job, directory, *settings, timeout=400)
+    said = "".join(p.read_text(errors="replace") for p in sorted(directory.glob("log/worker-onprem-0*.out")))
+    why = complete(directory, result) or ("" if re.search(printed, said) else f"it printed:\n{said[-1500:]}")
     test(f"{name}: trains over two sites, and its last lines run", not why, why)
-    return job, length, report(first).get("weights_sha256")
+    return job, settings, report(directory).get("weights_sha256")
 
 
-def kill_a_rank(directory, job, length, wanted):
-    """At one site instead of two."""
-    running = start(job, directory, *length, *ONE_SITE, failpoint="worker-reduce:slow:300")
+def try_earlier_interface(folder):
+    folder.mkdir()
+    shutil.copy(ROOT / "tests/oracle/examples_earlier.py", folder / "train.py")
+    (folder / "spec.yaml").write_text(EARLIER_SPEC)
+    return train("the earlier interface", folder / "spec.yaml", folder / "run", f"after the loop: {STEPS} steps")
+
+
+def kill_a_rank(title, directory, job, settings, wanted, *more):
+    running = start(job, directory, *settings, *more, failpoint="worker-reduce:slow:300")
     wait_for(lambda: step_of(directory) >= 3, 120)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
     output, errors = running.communicate(timeout=240)
     why = complete(directory, subprocess.CompletedProcess(running.args, running.returncode, output, errors), wanted)
-    test("the same weights at one site, where a rank is killed", not why and report(directory).get("restarts"), why or "no restart is reported")
+    test(title, wanted and not why and report(directory).get("restarts"), why or "no restart is reported")
 
 
 def lacking(name):
@@ -94,9 +108,11 @@ def main():
                 continue
             trained = try_example(name, directory)
             if name == "gpt":
-                kill_a_rank(Path(directory) / "one", *trained)
+                kill_a_rank("gpt: the same weights where a rank is killed", Path(directory) / "killed", *trained)
             if name == "lora":
                 load_adapter(Path(directory) / name / "run/export/float")
+        kill_a_rank("the same weights at one site, where a rank is killed", Path(directory) / "one",
+                    *try_earlier_interface(Path(directory) / "earlier"), *ONE_SITE)
     finish()
 
 

@@ -2,7 +2,7 @@
 viaduct: v1
 name: gpt
 worker: {program: train.py}
-train: {epochs: 2, batch: 16, lanes: 2}
+parallel: script
 sites:
   - {name: onprem, via: local, ranks: 1}
   - {name: cloud, via: local, ranks: 1}

@@ -3,7 +3,9 @@
 viaduct run spec.yaml     trains over two sites
 python3 train.py          trains in one process
 """
+import argparse
 import math
+import os
 from pathlib import Path
 
 import torch
@@ -17,6 +19,11 @@ WIDTH, LAYERS, HEADS = 128, 4, 4
 WARMUP = 60                         # steps
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
+parser = argparse.ArgumentParser()
+parser.add_argument("--steps", type=int, default=1800)
+STEPS = parser.parse_args().steps
+if torch.cuda.is_available():
+    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
 torch.manual_seed(1)
 
 
@@ -87,20 +94,30 @@ optimizer = torch.optim.AdamW([
     {"params": [p for p in model.parameters() if p.dim() > 1], "weight_decay": 0.1},
     {"params": [p for p in model.parameters() if p.dim() < 2], "weight_decay": 0.0},
 ], lr=3e-3, betas=(0.9, 0.95))
-
-run = viaduct.join(model, optimizer, samples=len(data), epochs=2)
-batches = run.loader(data, batch_size=16)
 schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(
-    (step + 1) / WARMUP, 0.55 + 0.45 * math.cos(math.pi * min(step / run.steps, 1))))
-for x, y in batches:
+    (step + 1) / WARMUP, 0.55 + 0.45 * math.cos(math.pi * step / STEPS)))
+
+run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule})
+loader = run.loader(data, batch_size=8, shuffle=True)
+
+
+def forever():
+    while True:
+        yield from loader
+
+
+batches = forever()
+for step in run.steps(STEPS):
+    x, y = next(batches)
     loss = F.cross_entropy(model(x.to(DEVICE)).flatten(0, 1), y.to(DEVICE).flatten())
     loss.backward()
-    run.clip_grad_norm_(1.0)
+    run.average(loss=loss)
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     optimizer.zero_grad()
     schedule.step()
-    if run.step % 100 == 0:
-        print(f"step {run.step} of {run.steps}  loss {loss.item():.3f}", flush=True)
+    if (step + 1) % 100 == 0:
+        print(f"step {step + 1} of {STEPS}  loss {loss.item():.3f}", flush=True)
 run.leave()
 
 if run.rank == 0:

@@ -2,7 +2,7 @@
 viaduct: v1
 name: resnet
 worker: {program: train.py}
-train: {epochs: 1, batch: 128, lanes: 2}
+parallel: script
 sites:
   - {name: onprem, via: local, ranks: 1}
   - {name: cloud, via: local, ranks: 1}

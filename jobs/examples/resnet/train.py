@@ -4,6 +4,7 @@ viaduct run spec.yaml     trains over two sites
 python3 train.py          trains in one process
 """
 import gzip
+import os
 
 import torch
 import torch.nn as nn
@@ -13,6 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import viaduct
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+if torch.cuda.is_available():
+    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
 torch.manual_seed(1)
 
 
@@ -46,15 +49,25 @@ data = load("train")
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=5e-4,
                             nesterov=True)
 
-run = viaduct.join(model, optimizer, samples=len(data))
-batches = run.loader(data, batch_size=128)
-schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.1, total_steps=run.steps + 1)
-for x, y in batches:
-    loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
-    loss.backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    schedule.step()
+run = viaduct.join(model, state={"optimizer": optimizer})
+loader = run.loader(data, batch_size=64, shuffle=True)
+
+
+def rate(step: int) -> float:
+    """Up for a third of the epoch, then down. The epoch grows longer if a site leaves."""
+    done = (step + 1) / (len(loader) + 1)
+    return max(min(3 * done, 1.5 * (1 - done)), 0.0)
+
+
+run.state["schedule"] = schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+for _ in run.epochs(1):
+    for x, y in loader:
+        loss = F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE))
+        loss.backward()
+        run.average(loss=loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
 run.leave()
 
 if run.rank == 0:
