@@ -1,7 +1,9 @@
 """What a script's own loop may do, and which mistakes are refused with the way out."""
 import itertools
+import random
 
 import harness
+import numpy
 import own_runs
 import pytest
 import torch
@@ -9,6 +11,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import viaduct
+from viaduct.loop import seeds
+from viaduct.loop.outer import Outer
+from viaduct.loop.settings import LocalSteps
 
 DATA = TensorDataset(torch.arange(24.0).view(12, 2) / 24)
 SCRIPT = """\
@@ -118,6 +123,99 @@ def test_batches_that_the_script_holds_back_are_noticed(joined):
     with pytest.warns(UserWarning, match="itertools.cycle"):
         for _ in run.steps(4):
             backward(model, *next(batches)), run.average()
+
+
+def train(model, run, batch=None):
+    backward(model, batch and batch[0])
+    run.average()
+
+
+def test_an_iterator_cannot_outlive_its_epoch(joined):
+    model, _, run = joined
+    batches = iter(run.loader(DATA, 4))
+    with pytest.raises(RuntimeError, match="an iterator of an earlier one"):
+        for _ in run.epochs(2):
+            train(model, run, next(batches))
+
+
+def test_an_epoch_that_is_left_early_is_noticed(joined):
+    model, _, run = joined
+    loader = run.loader(DATA, 4)
+    with pytest.warns(UserWarning, match="leaves an epoch before its batches end"):
+        for _ in run.epochs(2):
+            for _, batch in zip(range(2), loader):
+                train(model, run, batch)
+
+
+def test_the_loader_that_is_asked_first_makes_the_boundaries(joined, monkeypatch):
+    model, _, run = joined
+    labelled, unlabelled, seen = run.loader(DATA, 4), run.loader(DATA, 4), []
+    boundary = run._steps.boundary
+    monkeypatch.setattr(run._steps, "boundary", lambda: (
+        seen.append((labelled.position, unlabelled.position)), boundary()))
+    for _ in run.epochs(1):
+        others = iter(unlabelled)
+        for batch in labelled:
+            next(others), train(model, run, batch)
+    assert seen == [(0, 0), (1, 1), (2, 2)]
+
+
+def test_an_own_loader_must_be_named(joined):
+    _, _, run = joined
+    with pytest.raises(RuntimeError, match="would read this loader from its start"):
+        for _ in run.epochs(1):
+            next(run.batches(torch.utils.data.DataLoader(DATA)))
+
+
+def test_a_second_phase_may_follow_a_break(joined):
+    model, _, run = joined
+    for step in run.steps():
+        train(model, run)
+        if step == 4:
+            break
+    assert run._steps.position.describe(final=True)["at"] == 5
+    loader = run.loader(DATA, 4)
+    for _ in run.epochs(1):
+        for batch in loader:
+            train(model, run, batch)
+    assert run.step == 8
+
+
+def test_an_optimizer_may_call_its_base_class():
+    class Clamped(torch.optim.SGD):
+        def step(self):
+            super().step()
+
+    model = nn.Linear(2, 1)
+    torch.optim.SGD(model.parameters())
+    optimizer, before = Clamped(model.parameters(), lr=1), model.bias.item()
+    run = viaduct.join(model, state={"optimizer": optimizer})
+    for _ in run.steps(2):
+        train(model, run), optimizer.step(), optimizer.zero_grad()
+    run.leave()
+    assert model.bias.item() == pytest.approx(before - 2)
+
+
+def test_a_layer_that_is_frozen_later_comes_to_rest():
+    weight = nn.Parameter(torch.zeros(1))
+    outer = Outer(LocalSteps(10, 0, 0.7, 0.6), {"weight": weight})
+    outer.track(["weight"])
+    outer.apply({"weight": torch.ones(1)}, last=False)
+    moved = weight.requires_grad_(False).item()
+    outer.apply(outer.changes(), last=False)
+    assert weight.item() == moved < 0
+
+
+def test_unseeded_ranks_agree_before_the_join_and_differ_after_it(monkeypatch):
+    monkeypatch.setattr(seeds, "_given", None)
+    drawn = []
+    for rank in (0, 1):
+        torch.manual_seed(2**40 + rank)
+        seeds.seed_alike(1)
+        before = torch.rand(1).item(), random.random(), numpy.random.rand()
+        seeds.seed_apart(rank)
+        drawn.append((*before, torch.rand(1).item(), random.random(), numpy.random.rand()))
+    assert [a == b for a, b in zip(*drawn)] == [True] * 3 + [False] * 3
 
 
 def test_a_count_divides_the_sum(joined):

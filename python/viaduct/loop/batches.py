@@ -4,7 +4,7 @@ from __future__ import annotations
 import contextlib
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ import torch
 from .loader import Loader
 from .position import EPOCHS, MANUAL
 from .steps import Steps
+from .watch import flat
 
 
 class Feeds:
@@ -20,6 +21,7 @@ class Feeds:
     def __init__(self, steps: Steps) -> None:
         self.steps = steps
         self._lead: object | None = None
+        self._opened: list[object] = []     # in this epoch
         self._ended = False
         self._batches = 0       # that the leads gave in this process
         self._first_step: int | None = None
@@ -27,7 +29,16 @@ class Feeds:
 
     def new_epoch(self) -> None:
         """Any source may lead it."""
-        self._lead, self._ended, self._dry = None, False, False
+        self._lead, self._ended, self._dry, self._opened = None, False, False, []
+
+    def epoch_ends(self) -> None:
+        """The script asks for the next epoch."""
+        if self._lead is not None and not self._ended and not self._told:
+            self._told = True
+            self.steps.notice("epoch_left_early", (
+                "the script leaves an epoch before its batches end. After a restart, range() and "
+                "enumerate() count from 0 again, and the epoch gets longer. Count with "
+                "loader.enumerate(), or with a value in state=."))
 
     def opened(self, source: object) -> None:
         """The script has begun a loop over a source."""
@@ -42,12 +53,19 @@ class Feeds:
                 "an epoch of run.epochs() has one loop over the run's batches, and this is its "
                 "second. Evaluate with a torch.utils.data.DataLoader and run.mean(), or write the "
                 "loop with run.steps().")
-        if kind == EPOCHS and self._lead is None:
-            self._lead = source
-            self.steps.position.begin_body()
+        if kind == EPOCHS:
+            self._opened.append(source)
 
     def settle(self, source: object) -> None:
         """Before each batch."""
+        if self._lead is None and self.steps.position.kind == EPOCHS:
+            if not any(source is opened for opened in self._opened):
+                raise RuntimeError(
+                    "this epoch takes its batches from an iterator of an earlier one, so a restart "
+                    "would not find its place. Write `for batch in loader` in each epoch, or loop "
+                    "with `for step in run.steps(N)`.")
+            self._lead = source
+            self.steps.position.begin_body()
         if source is self._lead and self.steps.position.goal:
             self.steps.restore(arrived=True)
 
@@ -105,22 +123,41 @@ class Feeds:
         self.opened(source)
         self.settle(source)
         steps.progress.counted = False
-        name = next((key for key, value in steps.named.items() if value is batches), "")
+        name = _name_of(batches, steps.named)
         iterator = _reopen(batches) if name in steps.open_batches else iter(batches)
-        steps.open_batches.add(name)
+        steps.open_batches.setdefault(name, 0)
+        try:
+            length = len(batches)       # type: ignore[arg-type]
+        except TypeError:
+            length = None
         try:
             while True:
-                self.boundary(source)
+                if steps.open_batches.get(name) != length:      # no seal at the end of a pass
+                    self.boundary(source)
                 try:
                     batch = next(iterator)
                 except StopIteration:
                     break
+                steps.open_batches[name] = steps.open_batches.get(name, 0) + 1
                 self.delivered(batch)
                 self.took(0)
                 yield batch
         finally:
-            steps.open_batches.discard(name)
+            steps.open_batches.pop(name, None)
         self.ended(source)
+        steps.due = steps.due or source is self._lead
+
+
+def _name_of(batches: Any, named: Mapping[str, Any]) -> str:
+    """Of the entry that knows the loader's position."""
+    parts = [batches, *(getattr(batches, key, batches)
+                        for key in ("sampler", "batch_sampler", "dataset"))]
+    for key, value in named.items():
+        if any(each is part for each in flat([value]) for part in parts):
+            return key
+    raise RuntimeError("run.batches: a restart would read this loader from its start. Use "
+                       "run.loader(...), or name the loader, its sampler or its data set in "
+                       "state=; that object needs state_dict().")
 
 
 def _reopen(batches: Iterable[Any]) -> Iterator[Any]:
@@ -178,7 +215,7 @@ class RunLoader(Loader):
         return self._counted(super().__iter__(), early)
 
     def _counted(self, batches: Iterator[Any], early: bool) -> Iterator[Any]:
-        if early:
+        if early and self._feeds.steps.position.kind != EPOCHS:
             self._feeds.opened(self)
         self._feeds.steps.weights.trust_samples()
         for batch in batches:

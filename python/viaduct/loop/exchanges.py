@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import ctypes
 import json
+import mmap
 from collections.abc import Mapping, Sequence
 from typing import Callable, NamedTuple, TypeVar
 
@@ -20,6 +21,7 @@ from .settings import Settings
 from .site import Site
 
 NOTE_BYTES = 32 << 20       # besides buffers; only what a note uses takes memory
+LARGE_BYTES = 64 << 20
 T = TypeVar("T")
 Chunks = Callable[[int], torch.Tensor]
 
@@ -109,10 +111,13 @@ class Exchanges:
 
     def exchange(self, note: Note, totals: Totals, fill: Callable[[], list[int]] | None = None,
                  raw: bool = False) -> Sum:
-        """Collective. Rank 0's note counts. fill() writes into outbox() and returns the chunks."""
+        """Collective, after a gather. Rank 0's note counts. fill() returns the chunks it wrote."""
         number, name = self.round, self._names[self.link.site]
         if number == self.version:
+            self.journal.drop_below(self.needed_from)       # all ranks have the seal by now
             if self.needed_from < number and number - 1 not in self.journal.rounds:
+                if fill is None:
+                    self._free_outbox()
                 self.journal.write(number - 1, self._received(self._own))
             used = {len(self._names) + i: self._chunks[i][1] for i in (fill() if fill else ())}
             if self._site.rank == 0:
@@ -126,6 +131,19 @@ class Exchanges:
         assert result is not None
         self.round += 1
         return result
+
+    def _free_outbox(self) -> None:
+        """Makes room for the journal. New pages are slow, so a small outbox stays."""
+        sizes = {i: data.nbytes for i, data in self._received(self._own).items()}
+        if sum(sizes.values()) < LARGE_BYTES:
+            return
+        for index, size_bytes in sizes.items():
+            address = self.link.outbox(index)
+            first = address + -address % mmap.PAGESIZE
+            length = (address + size_bytes - first) // mmap.PAGESIZE * mmap.PAGESIZE
+            if length > 0:
+                ctypes.CDLL(None).madvise(ctypes.c_void_p(first), ctypes.c_size_t(length),
+                                          mmap.MADV_DONTNEED)
 
     def _missed(self, number: int) -> bool:
         return number != self.version - 1 and number not in self.journal.rounds

@@ -52,11 +52,6 @@ class Keeper:
         """The seal that the next contribution names."""
         return None if self._newest is None else self.slots[self._newest]
 
-    @property
-    def kept(self) -> Label | None:
-        """The seal that the newest committed round named."""
-        return None if self._kept is None else self.slots[self._kept]
-
     def slot_of(self, key: Key | None) -> int | None:
         """None: no seal has this key."""
         return next((i for i, label in enumerate(self.slots) if label and key_of(label) == key),

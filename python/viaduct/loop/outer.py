@@ -54,7 +54,8 @@ class Outer:
             lr, momentum = lr + momentum / 3, momentum / 2
         self.track(mean)        # only other sites have trained these
         for name, change in mean.items():
-            memory = self._momentum[name].mul_(momentum).add_(change)
+            trains = self._parameters[name].requires_grad       # else it must come to rest
+            memory = self._momentum[name].mul_(momentum * trains).add_(change, alpha=float(trains))
             self.common[name].sub_(change.add_(memory, alpha=momentum), alpha=lr)
         for name, common in self.common.items():
             self._parameters[name].copy_(common)

@@ -19,7 +19,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ..errors import exit_now
-from .exchanges import NOTE_BYTES
+from .exchanges import LARGE_BYTES, NOTE_BYTES
 from .outer import Outer
 from .phases import ShortRun
 from .position import EPOCHS, STEPS
@@ -189,14 +189,13 @@ class ProbeRun(ShortRun):
         return chunks, total
 
     def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
-        """The journal keeps the sums of two seals' steps, except the newest, which the inbox has.
-        The comparison before a checkpoint is a further exchange, so one sum is the least. With
-        local steps, a comparison may follow two rounds in a row."""
+        """The journal keeps the sums since a seal, except the newest, which the inbox has. Before
+        a small exchange it takes that one too, and a large outbox makes room for it."""
         sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
-        journal_bytes = 2 * self._settings.seal_every * sum(each) - each[-1]
+        steps = 1 if self._settings.local else self._settings.seal_every
         return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)),
-                "journal_bytes": 2 * sum(each) if self._settings.local else journal_bytes}
+                "journal_bytes": steps * sum(each) - (each[-1] if each[-1] >= LARGE_BYTES else 0)}
 
     def _times(self, exchange: Time) -> dict[str, float]:
         device = next(iter(self._steps.weights.parameters.values())).device

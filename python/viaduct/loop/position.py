@@ -20,28 +20,33 @@ class Position:
         self.loop = 0                       # counts the loops that the script has entered
         self.count: int | None = None
         self.at = 0
+        self.broke = False                  # the script has left the last loop early
+        self.first_steps: list[int] = []    # of each loop
         self._in_body = False               # behind the first batch of an epoch, or in a step
         self._gathered: dict[str, list[Any]] = {"outside": [], "epoch": []}
         self._calls = {"outside": 0, "epoch": 0}
 
     def describe(self, final: bool) -> dict[str, Any]:
-        """For a label. The script has left a loop early if that is still under way at the end."""
-        return {"loop": self.loop, "at": self.at, "count": self.count, "final": final,
-                "broke": final and self.kind is not None,
+        """For a label. A framework's loop is still under way at the end if it stopped early."""
+        unfinished = final and self.kind is not None
+        return {"loop": self.loop, "at": self.at + (unfinished and self.kind == EPOCHS),
+                "count": self.count, "final": final, "broke": unfinished or self.broke,
+                "first_steps": list(self.first_steps),
                 "gathered": {scope: list(kept) for scope, kept in self._gathered.items()}}
 
-    def enter(self, kind: str, count: int | None) -> int | None:
+    def enter(self, kind: str, count: int | None, step: int = 0) -> int | None:
         """The first index of a loop; None: the goal lies behind this loop."""
-        self.kind, self.count, self.at = kind, count, 0
+        self.kind, self.count, self.at, self.broke = kind, count, 0, False
         self.loop += 1
         goal = self.goal
+        self.first_steps = list(goal["first_steps"]) if goal else [*self.first_steps, step]
         if goal and self.loop < goal["loop"]:
             self.kind = None
             return None
         if goal and goal["broke"] and count is not None and count == goal["count"]:
             self.at = count
         elif goal:
-            self.at = goal["at"] + (goal["broke"] and kind == EPOCHS)
+            self.at = goal["at"]
         return self.at
 
     def begin(self, at: int) -> None:
@@ -53,9 +58,9 @@ class Position:
         """The epoch has asked for its first batch."""
         self._in_body = True
 
-    def end(self, at: int) -> None:
-        """The loop has run to its end."""
-        self.kind, self.at, self._in_body = None, at, False
+    def end(self, at: int, broke: bool = False) -> None:
+        """at: the index with which a longer run would go on."""
+        self.kind, self.at, self.broke, self._in_body = None, at, broke, False
 
     def _scope(self) -> str | None:
         return "outside" if self.kind is None else None if self._in_body else "epoch"

@@ -118,12 +118,13 @@ class Run:
         check_agrees("steps", self._settings.steps, None, "counts epochs")
         return self._epochs(count)
 
-    def _epochs(self, count: Optional[int]) -> Iterator[int]:
+    def _epochs(self, count: int | None) -> Iterator[int]:
         for epoch in self._loop(EPOCHS, count):
             self._feeds.new_epoch()
             yield epoch
             if self._steps.position.goal:
                 raise RuntimeError(f"after a restart, epoch {epoch} did not read its batches.")
+            self._feeds.epoch_ends()
 
     def steps(self, count: int | None = None) -> Iterator[int]:
         """range(count), but a restart goes on with its step. None: until the script breaks."""
@@ -172,11 +173,18 @@ class Run:
             check_agrees("batch", self._settings.batch, steps.global_batch(),
                          f"has {steps.global_batch()} samples in a batch of all ranks"
                          if steps.loaders else "makes its own batches")
-        at = position.enter(kind, count)
+        at = position.enter(kind, count, self.step)
         if at is None:
+            steps.progress.step = position.first_steps[position.loop]
             return
         loop = position.loop
+        if loop == 2 and self._link and not position.goal:
+            steps.notice("several_loops", (
+                "the script has several loops. After a restart in a later one, the code between "
+                "them runs with the first weights. Save no model there, and name in state= what "
+                "that code takes from the trained model."))
         if position.goal:
+            steps.check_count(count)
             steps.restore(arrived=position.goal["final"] or (count is not None and at >= count))
         for index in itertools.count(at) if count is None else range(at, count):
             if position.loop != loop:
@@ -185,7 +193,12 @@ class Run:
             position.begin(index)
             if kind == STEPS and index == at and count is not None:
                 steps.expect(self.step + count - at)
-            yield index
+            try:
+                yield index
+            except GeneratorExit:
+                if position.loop == loop and not self._left:
+                    position.end(index + (kind == EPOCHS or steps.averaged), broke=True)
+                raise
         steps.end_round()
         position.end(max(at, count or 0))
 
@@ -200,7 +213,7 @@ class Run:
         """
         self._check_joined()
         steps = self._steps
-        if not steps.begun or steps.position.kind is None:
+        if not steps.begun or (steps.position.kind is None and not steps.position.broke):
             raise RuntimeError(
                 "run.average() is outside a step. Loop with `for step in run.steps(N)`, or with "
                 "`for epoch in run.epochs(N)` around `for batch in loader`, where the loader is "
@@ -282,7 +295,10 @@ class Run:
 
     def leave(self) -> None:
         """Ends the run as completed, and saves the model as it is now. Call it after the loop."""
-        if self._left or sys.exc_info()[0]:     # `finally: run.leave()` must not complete a run
+        handled = sys.exc_info()[0]
+        if self._left or handled not in (None, StopIteration):
+            # `finally: run.leave()` must not complete a run that has failed.
+            self._end_call = "a run.leave() outside of `except` and `finally`"
             return
         goal = self._steps.position.goal
         if goal and not goal["final"]:

@@ -4,19 +4,15 @@ So all ranks and all restarts build the same model and split their data alike.
 """
 from __future__ import annotations
 
+import contextlib
+import importlib
 import random
 import sys
 import zlib
-from typing import Any
 
 import torch
 
-_given: tuple[int, Any, Any] | None = None
-
-
-def _numpy_state() -> Any:
-    numpy = sys.modules.get("numpy")
-    return numpy and numpy.random.get_state()[1].tobytes()
+_given: int | None = None
 
 
 def seed_alike(seed: int) -> None:
@@ -24,23 +20,20 @@ def seed_alike(seed: int) -> None:
     global _given
     if torch.initial_seed() < 2**32:
         return
-    own = zlib.crc32(b"viaduct %d" % seed)      # a number that no script would choose
-    torch.manual_seed(own)
-    random.seed(own)
-    if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed(own)
-    _given = own, random.getstate(), _numpy_state()
+    _given = zlib.crc32(b"viaduct %d" % seed)       # a number that no script would choose
+    torch.manual_seed(_given)
+    random.seed(_given)
+    with contextlib.suppress(ImportError):
+        importlib.import_module("numpy").random.seed(_given)
 
 
 def seed_apart(rank: int) -> None:
-    """Leaves a generator alone if the script may have seeded it."""
-    if _given is None:
+    """Unless the script has seeded PyTorch. The others follow from their present state, which the
+    script may have set."""
+    if _given is None or torch.initial_seed() != _given:
         return
-    own, python_state, numpy_state = _given
-    apart = (own + 1 + rank) % 2**32
-    if torch.initial_seed() == own:
-        torch.manual_seed(apart)
-    if random.getstate() == python_state:
-        random.seed(apart)
-    if numpy_state and _numpy_state() == numpy_state:
-        sys.modules["numpy"].random.seed(apart)
+    torch.manual_seed((_given + 1 + rank) % 2**32)
+    random.seed(f"{random.random()} {rank}")
+    numpy = sys.modules.get("numpy")
+    if numpy:
+        numpy.random.seed([int(numpy.random.randint(2**31)), rank])

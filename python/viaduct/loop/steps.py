@@ -23,6 +23,7 @@ from .site import Site
 from .state import State
 from .tally import Tally
 from .team import Heard, Team, Tensors
+from .watch import draws, flat
 from .weights import Weights
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ class Steps:
                                [site.model, *modules], self.exchange)
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
         self.loaders: list[Loader] = []
-        self.open_batches: set[str] = set()     # own loaders in the middle of a pass
+        self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
         self.keeper: Keeper | None = None
         self.rehearsal: Rehearsal | None = None
         self.averaged = False       # since the step began
@@ -101,14 +102,15 @@ class Steps:
         label, members = self._start
         assert label and self.keeper
         reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
-        own, pending = self.state.restore(self.keeper.open(label), reseed, early=not arrived)
+        source = self.keeper.open(label)
+        own, pending = self.state.restore(source, reseed, early=not arrived)
         if len(own["loaders"]) != len(self.loaders):
             raise RuntimeError(f"the script had {len(own['loaders'])} loaders at step "
                                f"{label['step']}, and has {len(self.loaders)} now. Call "
                                "run.loader(...) once for each data set, before the loop.")
         for loader, state in zip(self.loaders, own["loaders"]):
             loader.load_state_dict(state)
-        self.progress, self.open_batches = Progress(**own["progress"]), set(own["batches"])
+        self.progress, self.open_batches = Progress(**own["progress"]), dict(own["batches"])
         self.tally = Tally(**own["tally"]) if own["who"] == self._who() else Tally()
         self.weights.watch.restore(own["gradients"], pending)
         if self.weights.outer and own["outer"]:
@@ -117,8 +119,29 @@ class Steps:
             self.progress.newcomers, self.progress.saved_step = False, label["step"]
             self.team.set_members(label["members"])
             self._regroup(members)
+        if arrived and not source.mine:
+            self._tell_copies()
         if arrived:
             self.position.goal = None
+
+    def _tell_copies(self) -> None:
+        names = [key for key, value in self.named.items() if any(map(draws, flat([value])))]
+        if names:
+            self.notice("state_copied", (
+                f"the ranks of site {self.settings.site} took '{names[0]}' from another rank. If "
+                "each rank must draw its own numbers or samples from it, they now draw the same. "
+                "Use the default generators and run.loader, which stay apart"))
+
+    def check_count(self, count: int | None) -> None:
+        """A count that the script computes from run.step would be lower after each restart."""
+        assert self.position.goal
+        was = self.position.goal["count"]
+        if was != count and not self._start.members:
+            raise RuntimeError(f"the loop's count was {was}, and is {count} after a restart. "
+                               "Give it the whole count: the loop skips what is done.")
+        if was != count:
+            self.notice("length_changed", f"the loop's count was {was}, and is now {count}. It "
+                        "includes what was trained before")
 
     def _who(self) -> list[Any]:
         return [self.settings.site, self.site.rank, self.site.size]
@@ -264,7 +287,7 @@ class Steps:
         outer, watch = self.weights.outer, self.weights.watch
         snapshot = self.state.capture({
             "who": self._who(), "progress": dict(vars(self.progress)),
-            "tally": dict(vars(self.tally)), "batches": sorted(self.open_batches),
+            "tally": dict(vars(self.tally)), "batches": dict(self.open_batches),
             "loaders": [loader.state_dict() for loader in self.loaders],
             "gradients": watch.kept(), "outer": outer.state_dict() if outer else None,
         }, watch.pending(), thorough)
@@ -288,12 +311,9 @@ class Steps:
 
     def _seal(self, final: bool = False, thorough: bool = False) -> None:
         assert self.keeper and self.team.exchanges
-        exchanges, before = self.team.exchanges, self.keeper.newest
         self.tally.seal()
         self.keeper.seal(self._label(final), self._capture(thorough or final))
-        exchanges.needed_from = exchanges.round
-        if before and self.keeper.kept == before:       # all ranks have it
-            exchanges.journal.drop_below(before["round"])
+        self.team.exchanges.needed_from = self.team.exchanges.round
 
     # ---- the end ----
     def leave(self) -> None:
@@ -306,6 +326,9 @@ class Steps:
             return
         assert self.team.exchanges
         if self.weights.outer and self.weights.outer.steps:
+            if self.position.broke:
+                self.notice("round_left_open", "the script left its loop inside a round of local "
+                            "steps. Until run.leave(), each site had weights of its own")
             self.weights.merge(last=True)
         self._compare(last=True)
         self.tally.seal()

@@ -2,25 +2,37 @@
 from __future__ import annotations
 
 import functools
+import random
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+from torch.utils.data import DataLoader, Sampler
 
 from .state import State
 
 TRIAL_SEALS = 3
 
 
-def _flat(values: Iterable[Any]) -> Iterator[Any]:
+def flat(values: Iterable[Any]) -> Iterator[Any]:
+    """The objects inside lists, tuples and dicts."""
     for value in values:
         if isinstance(value, (list, tuple, dict)):
-            yield from _flat(value.values() if isinstance(value, dict) else value)
+            yield from flat(value.values() if isinstance(value, dict) else value)
         else:
             yield value
+
+
+def draws(value: Any) -> bool:
+    """Whether it is a random generator, a loader or a sampler."""
+    return isinstance(value, (torch.Generator, random.Random, DataLoader, Sampler)) or type(
+        value).__module__.startswith("numpy.random")
 
 
 class Watch:
@@ -37,7 +49,9 @@ class Watch:
         self._averages = self._seals = 0
         self._stepped_at: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._unchecked: list[Optimizer] = []
-        self._hooks = [register_optimizer_step_post_hook(self._on_step)]
+        self._depth: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        self._hooks = [register_optimizer_step_pre_hook(self._before_step),
+                       register_optimizer_step_post_hook(self._on_step)]
         for name, parameter in parameters.items():
             if parameter.is_floating_point() or parameter.is_complex():
                 trained = parameter.requires_grad       # the hook stays for when it thaws
@@ -91,8 +105,14 @@ class Watch:
         if used and used[0]() is gradient and gradient._version == used[1] + 1:
             self._adds_up = True        # the only change since the step is this addition
 
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._depth[optimizer] = self._depth.get(optimizer, 0) + 1
+
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
         """After the step, because a closure may compute and average the gradients inside it."""
+        self._depth[optimizer] = max(self._depth.get(optimizer, 0) - 1, 0)
+        if self._depth[optimizer]:      # of super().step()
+            return
         stepped = [p for group in optimizer.param_groups for p in group["params"]
                    if p.grad is not None]
         names = [self._name[id(p)] for p in stepped if id(p) in self._name]
@@ -137,7 +157,7 @@ class Watch:
         known = self._state.optimizers()
         for optimizer in self._unchecked:
             kind = type(optimizer).__name__
-            tensors = [value for value in _flat(optimizer.state.values())
+            tensors = [value for value in flat(optimizer.state.values())
                        if isinstance(value, torch.Tensor) and value.dim()]
             if not any(optimizer is other for other in known) and not all(
                     map(self._state.covers, tensors)):
@@ -152,6 +172,6 @@ class Watch:
 
 def _schedule_in(named: Mapping[str, Any]) -> Any | None:
     """Any object that can be saved may be one, or contain one."""
-    return next((value for value in _flat(named.values()) if hasattr(value, "state_dict")
+    return next((value for value in flat(named.values()) if hasattr(value, "state_dict")
                  and not isinstance(value, (torch.nn.Module, Optimizer))
                  and type(value).__name__ != "GradScaler"), None)
