@@ -152,7 +152,8 @@ sim-campaign: $B/tests/sim/sim
 check-all: export VIADUCT_TEST_SEED ?= fresh
 check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
-	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py $(PACKAGING_LONG)
+	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
+	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
 	@$(MAKE) --no-print-directory sim unit
 	@tests/run.sh tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh

@@ -15,6 +15,7 @@ from .hf_batches import Evaluation, Training
 from .hf_checks import check_trainer
 from .hf_collectives import Collectives
 from .hf_flow import Flow
+from .settings import rehearsal_folder
 from .world import SiteLost, world
 
 Base: Any = object      # mixins have the attributes of what they are mixed into
@@ -88,6 +89,8 @@ class _Trainer(Base):
             raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
                                "Start another run for it.")
         check_trainer(self)
+        if folder := rehearsal_folder():
+            self.args.output_dir, self.args.push_to_hub = folder, False
         # After a restart the script may find checkpoints in output_dir. The run's state is newer.
         self._viaduct.checkpoint = resume_from_checkpoint
         result = super().train(None, *args, **options)

@@ -50,6 +50,12 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"])
 
 
+def rehearsal_folder() -> str | None:
+    """Under `viaduct rehearse`: for a framework's checkpoints, which must not replace real ones."""
+    orders = os.environ.get("VIADUCT_REHEARSAL")
+    return os.path.join(json.loads(orders)["folder"], "output") if orders else None
+
+
 def check_agrees(key: str, of_spec: int | None, of_script: int | None, script: str) -> None:
     """script: what it does, as the end of a sentence."""
     if of_spec is not None and of_spec != of_script:
