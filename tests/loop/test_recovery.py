@@ -52,6 +52,8 @@ def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     assert recovery.choose({"a": meets(s390), "b": meets()}) == (1, 390, 390)
     assert recovery.choose({"a": meets(s390), "b": meets(running=[1, 9, 9])}) == (1, 9, 9)
     assert recovery.choose({"a": meets(s390), "b": meets(label(200, 3, 2))}) == (2, 3, 200)
+    sees_a = meets(holds=[recovery.offer(s200), recovery.offer(s390, own=False)])
+    assert recovery.choose({"a": meets(s200, s390), "b": sees_a}) == (1, 200, 200)
     assert recovery.choose({"a": meets(), "b": meets()}) is None
     assert recovery.choose({"a": meets(label(0, 1)), "b": meets()}) is None
 

@@ -66,9 +66,9 @@ class Checkpoints:
                 self._tidy = True
             yield self._shelf
 
-    def labels(self) -> list[Any]:
+    def labels(self, only_own: bool = False) -> list[Any]:
         with self._shelved() as shelf:
-            return shelf.labels()
+            return [label for label in shelf.labels() if not only_own or shelf.is_own(label)]
 
     def verify(self, label: Any) -> None:
         hdf5.verify(self._shelf.find(label))

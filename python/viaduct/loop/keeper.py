@@ -104,7 +104,7 @@ class Keeper:
         if saving:
             self._show_progress(saving)
         elif self._site.rank == 0:
-            saved = any(found["step"] == step for found in self.checkpoints.labels())
+            saved = any(found["step"] == step for found in self.checkpoints.labels(True))
             self._link.saved(step, False, "" if saved else "the site does not have that step")
 
     def _show_progress(self, saving: Future[None]) -> None:

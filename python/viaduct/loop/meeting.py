@@ -51,6 +51,7 @@ class Meeting:
         self._settings, self._site = settings, site
         self._exchanges, self._keeper = exchanges, keeper
         self._stored: dict[Key, Label] = {}
+        self._foreign: set[Key] = set()     # in the folders of other sites only
         self._damaged: list[str] = []
         self._ready: Key | None = None
         self._has: dict[str, Any] | None = None      # of a checkpoint that is coming
@@ -105,13 +106,16 @@ class Meeting:
         if self._site.rank or all(note.kind != LEAVE for note in newest.notes.values()):
             return
         link = self._exchanges.link
-        last = [label["step"] for label in self._stored.values()
+        last = [label["step"] for label in self._keeper.checkpoints.labels(only_own=True)
                 if label["final"] and label["generation"] == link.generation]
         link.saved(max(last, default=0), True, "" if last else "the site has lost its last state")
 
     def _list_checkpoints(self) -> None:
         if self._site.rank == 0:
-            self._stored = {key_of(label): label for label in self._keeper.checkpoints.labels()}
+            checkpoints = self._keeper.checkpoints
+            self._stored = {key_of(label): label for label in checkpoints.labels()}
+            self._foreign = set(self._stored).difference(map(
+                key_of, [*checkpoints.labels(only_own=True), *filter(None, self._keeper.slots)]))
 
     def _held(self) -> dict[Key, Label]:
         return {**self._stored, **{key_of(label): label for label in self._keeper.slots if label}}
@@ -128,7 +132,8 @@ class Meeting:
             exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
             result = exchanges.exchange(Note({
                 "kind": MEET, "size": self._site.data_size, "running": running,
-                "holds": [recovery.offer(label) for label in self._held().values()],
+                "holds": [recovery.offer(label, key not in self._foreign)
+                          for key, label in self._held().items()],
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
                 "piece": piece, "spec": spec}, data), totals)
             _check_one_spec(result, spec)

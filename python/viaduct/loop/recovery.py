@@ -57,9 +57,9 @@ def committed_slot(slots: Sequence[Label | None], generation: int, version: int
 
 
 # ---- a meeting ----
-def offer(label: Label) -> list[Any]:
-    """How a note lists a state that its site holds."""
-    return [key_of(label), [name for name, _ in label["members"]]]
+def offer(label: Label, own: bool = True) -> list[Any]:
+    """How a note lists a state that its site can read. own: with the values of its own ranks."""
+    return [key_of(label), [name for name, _ in label["members"]], own]
 
 
 def choose(said: Said) -> Key | None:
@@ -71,9 +71,9 @@ def choose(said: Said) -> Key | None:
     running = [_key(note["running"]) for note in said.values() if note["running"]]
     if running:
         return running[0]
-    held = {site: sorted({(k[0], k[1], k[2]) for k, _ in note["holds"]}, reverse=True)
+    held = {site: sorted({(k[0], k[1], k[2]) for k, _, own in note["holds"] if own}, reverse=True)
             for site, note in said.items()}
-    members = {(k[0], k[1], k[2]): names for note in said.values() for k, names in note["holds"]}
+    members = {(k[0], k[1], k[2]): names for note in said.values() for k, names, _ in note["holds"]}
     oldest = max((keys[1] for keys in held.values() if len(keys) > 1), default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
@@ -98,7 +98,7 @@ def agenda(said: Said, piece_bytes: int) -> Agenda | None:
     chosen = choose(said)
     ready = [site for site, note in said.items() if _key(note["ready"]) == chosen]
     lacking = [note for note in said.values()
-               if all(_key(key) != chosen for key, _ in note["holds"])]
+               if all(_key(key) != chosen for key, *_ in note["holds"])]
     if len(ready) == len(said) or not ready or not lacking:
         return Agenda(chosen, len(ready) == len(said), None, 0)
     donor, sent = ready[0], said[ready[0]]["piece"]

@@ -62,6 +62,10 @@ class Shelf:
                 found.setdefault((label["generation"], label["step"], label["round"]), label)
         return [found[key] for key in sorted(found, reverse=True)]
 
+    def is_own(self, label: Any) -> bool:
+        """Whether this site has a copy, and does not only see another site's."""
+        return same(label_of(self.folder / folder_name(label)), label)
+
     def find(self, label: Any) -> Path:
         for site in self._sites():
             if same(label_of(site / folder_name(label)), label):
