@@ -14,6 +14,9 @@
  * sha256 NULL: the name without a hash, as earlier versions wrote it. */
 void part_name(uint32_t generation, uint64_t step, uint32_t index, const uint8_t *sha256,
                char out[PART_NAME_BYTES]);
+/* Names of tensors are labels, not paths: what HDF5 would take for one is written as ~XX, and so is
+ * '%', which virtual datasets read as a format. */
+void link_name(const char *name, char out[3 * TENSOR_NAME_MAX + 1]);
 int ckpt_path(const char *dir, const char *name, char out[PATH_MAX], struct err *err);
 /* Where DIR has part p. *plain: under the name without a hash. */
 int ckpt_part_path(const struct fs *fs, const char *dir, const struct ckpt_manifest *m, uint32_t p,

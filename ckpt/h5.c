@@ -20,20 +20,6 @@ static int fail(struct err *err, const char *what)
     return err_set(err, ERR_FAILED, "HDF5 cannot %s", what);
 }
 
-/* Names of tensors are labels, not paths: what HDF5 would take for one is written as ~XX, and so is
- * '%', which virtual datasets read as a format. */
-static void link_name(const char *name, char out[3 * TENSOR_NAME_MAX + 1])
-{
-    size_t n = 0;
-    bool dots = strcmp(name, ".") == 0 || strcmp(name, "..") == 0;
-    for (const unsigned char *p = (const unsigned char *)name; *p; p++)
-        n += (size_t)snprintf(
-            out + n, 4,
-            *p == '/' || *p == '%' || (dots && *p == '.') || *p == '~' || *p < 0x20 ? "~%02X"
-                                                                                    : "%c",
-            *p);
-}
-
 /* ---- files in memory ---- */
 static hid_t access_list(void)
 {
@@ -410,8 +396,8 @@ int h5_part_write(const struct ckpt_part_data *data, const struct ckpt_meta *met
     return rc;
 }
 
-static int read_block(hid_t file, const struct layout *l, const struct ckpt_meta *meta,
-                      uint32_t block, uint32_t column, float *out, struct err *err)
+int h5_part_block(int64_t file, const struct layout *l, const struct ckpt_meta *meta,
+                  uint32_t block, uint32_t column, float *out, struct err *err)
 {
     char name[3 * TENSOR_NAME_MAX + 1];
     const struct block_desc *b = &l->blocks[block];
@@ -440,6 +426,21 @@ static int read_block(hid_t file, const struct layout *l, const struct ckpt_meta
                : 0;
 }
 
+/* A part may come from another site. Links and storage outside of it would read files here. */
+static herr_t stays_inside(hid_t file, const char *name, const H5L_info_t *link, void *arg)
+{
+    (void)arg;
+    hid_t object = link->type == H5L_TYPE_HARD ? H5Oopen(file, name, H5P_DEFAULT) : -1;
+    bool inside = object >= 0;
+    if (inside && H5Iget_type(object) == H5I_DATASET) {
+        hid_t made = H5Dget_create_plist(object);
+        inside = H5Pget_layout(made) == H5D_CONTIGUOUS && H5Pget_external_count(made) == 0;
+        H5Pclose(made);
+    }
+    H5Oclose(object);
+    return inside ? 0 : -1;
+}
+
 int h5_part_open(const char *path, int64_t *file, struct err *err)
 {
     hid_t fapl = H5Pcreate(H5P_FILE_ACCESS);
@@ -452,14 +453,10 @@ int h5_part_open(const char *path, int64_t *file, struct err *err)
     H5Pclose(fapl);
     if (opened < 0)
         return err_set(err, ERR_FAILED, "HDF5 cannot open %s", path);
+    if (H5Lvisit(opened, H5_INDEX_NAME, H5_ITER_NATIVE, stays_inside, NULL) < 0)
+        return H5Fclose(opened), err_set(err, ERR_CORRUPT, "%s refers to data outside of it", path);
     *file = opened;
     return 0;
-}
-
-int h5_part_block(int64_t file, const struct layout *l, const struct ckpt_meta *meta,
-                  uint32_t block, uint32_t column, float *out, struct err *err)
-{
-    return read_block(file, l, meta, block, column, out, err);
 }
 
 void h5_part_close(int64_t file)

@@ -21,6 +21,18 @@ void part_name(uint32_t generation, uint64_t step, uint32_t index, const uint8_t
              (unsigned long long)step, index, sha256 ? "-" : "", hex);
 }
 
+void link_name(const char *name, char out[3 * TENSOR_NAME_MAX + 1])
+{
+    size_t n = 0;
+    bool dots = strcmp(name, ".") == 0 || strcmp(name, "..") == 0;
+    for (const unsigned char *p = (const unsigned char *)name; *p; p++)
+        n += (size_t)snprintf(
+            out + n, 4,
+            *p == '/' || *p == '%' || (dots && *p == '.') || *p == '~' || *p < 0x20 ? "~%02X"
+                                                                                    : "%c",
+            *p);
+}
+
 int ckpt_path(const char *dir, const char *name, char out[PATH_MAX], struct err *err)
 {
     return snprintf(out, PATH_MAX, "%s/%s", dir, name) < PATH_MAX

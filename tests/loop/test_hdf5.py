@@ -1,8 +1,11 @@
 """Checkpoint folders of own-loop runs, judged by safetensors and NumPy. No PyTorch."""
 import ctypes
+import hashlib
+import importlib
 import json
 import shutil
 import subprocess
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -143,6 +146,25 @@ def test_a_copy_is_adopted_only_when_it_is_whole(folder, tmp_path):
     shutil.copy(folder / "state-0.bin", copy)
     hdf5.adopt(copy, manifest)
     assert all((copy / p.name).read_bytes() == p.read_bytes() for p in folder.iterdir())
+
+
+@pytest.mark.parametrize("way", ["link", "storage"])
+def test_a_part_cannot_point_to_other_files(folder, tmp_path, way):
+    subprocess.run(["bash", Path(__file__).parents[1] / "oracle/venv.sh", "tools"], check=True)
+    h5py = importlib.import_module("h5py")
+    part, manifest = next(folder.glob("part-*.h5")), folder / "manifest.json"
+    before, size = hashlib.sha256(part.read_bytes()).hexdigest(), part.stat().st_size
+    with h5py.File(part, "r+") as file:
+        if way == "link":
+            file["elsewhere"] = h5py.ExternalLink(str(tmp_path / "other.h5"), "/")
+        else:
+            file.create_dataset("elsewhere", (1,), "f4", external=[(str(tmp_path / "other"), 0, 4)])
+    after = hashlib.sha256(part.read_bytes()).hexdigest()
+    manifest.write_text(manifest.read_text().replace(before[:16], after[:16]).replace(
+        before[16:], after[16:]).replace(str(size), str(part.stat().st_size)))
+    part.rename(part.with_name(part.name.replace(before[:16], after[:16])))
+    with pytest.raises(ViaductError, match="refers to data outside of it"):
+        hdf5.Reader(folder)
 
 
 def test_prune_removes_the_files_too(folder):

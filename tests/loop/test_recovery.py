@@ -45,6 +45,14 @@ def test_the_committed_seal_is_the_one_before_the_newest_round():
     assert [recovery.committed_slot(slots, 1, version) for version in (10, 12, 13)] == [None, 0, 1]
 
 
+def test_a_stop_saves_the_committed_step_also_after_a_rollback():
+    slots = [label(5, 12), label(4, 10)]
+    assert recovery.slot_to_save(slots, 1, 11, 4) == 1
+    assert recovery.slot_to_save(slots, 2, 13, 4) == 1
+    assert recovery.slot_to_save([slots[0], label(5, 15, 2)], 2, 15, 4) == 0
+    assert recovery.slot_to_save(slots, 1, 14, 6) is None
+
+
 def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     s199, s200, s389, s390 = (label(step, step) for step in (199, 200, 389, 390))
     assert recovery.choose({"a": meets(s389, s390), "b": meets(s200, s389)}) == (1, 389, 389)

@@ -43,6 +43,8 @@ class Keeper:
         self.slots: list[Label | None] = [
             label["label"] if label and all(other[slot] == label for other in found) else None
             for slot, label in enumerate(found[0])]
+        self.last_step: int | None = None       # set when the script leaves
+        self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
         threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
@@ -87,6 +89,8 @@ class Keeper:
         slot = self.slot_of(key_of(label))
         assert slot is not None
         saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
+        if label["final"] and self.last_step is not None and not self._last_saving.done():
+            self._last_saving.set_result(saving)
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._link.saved(
                 label["step"], label["final"], str(done.exception() or "")))
@@ -98,9 +102,11 @@ class Keeper:
             return
         version, step = order
         with self._lock:
-            slot = recovery.committed_slot(self.slots, self._link.generation, version)
+            slot = recovery.slot_to_save(self.slots, self._link.generation, version, step)
             label = None if slot is None else self.slots[slot]
-            saving = self.save(label) if label and label["step"] == step and step else None
+            saving = self.save(label) if label else None
+        if not saving and step == self.last_step:       # the script's thread is saving that
+            saving = self._last_saving.result()
         if saving:
             self._show_progress(saving)
         elif self._site.rank == 0:

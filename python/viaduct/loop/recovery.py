@@ -56,6 +56,18 @@ def committed_slot(slots: Sequence[Label | None], generation: int, version: int
     return max(older)[1] if older else None
 
 
+def slot_to_save(slots: Sequence[Label | None], generation: int, version: int, step: int
+                 ) -> int | None:
+    """At a stop: the seal of the committed step, which all sites have, or else a later one.
+
+    After a rollback a later one may be all that is left.
+    """
+    older = [(label["step"], -label["generation"], -label["round"], slot)
+             for slot, label in enumerate(slots) if label and label["step"] >= max(step, 1)
+             and (label["generation"], label["round"]) < (generation, version)]
+    return min(older)[-1] if older else None
+
+
 # ---- a meeting ----
 def offer(label: Label, own: bool = True) -> list[Any]:
     """How a note lists a state that its site can read. own: with the values of its own ranks."""

@@ -53,14 +53,14 @@ class Replicas:
         self._holders: dict[Any, str] = {}      # a name for the set of ranks that share it
 
     def assign(self, trained: Sequence[Item], resting: Sequence[Item],
-               known: dict[str, int], private: Collection[str]) -> None:
+               known: dict[str, int], private: Collection[str], thorough: bool = False) -> None:
         """Sets the items' duties; collective. `trained`: parameters and optimizer state.
         `resting`: parameters without gradients, `known` the hashes of some. `private`: keys."""
         if self._site.size == 1:
             return
         self._captures += 1
         places = [_place(item) for item in trained]
-        if (self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
+        if (thorough or self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
                 or self._has_parted(trained, places)):
             self._compare([item for item in trained if item.key not in private], resting, known)
         for item, place in zip(trained, places):

@@ -41,6 +41,10 @@ class Source:
     def has(self, key: str, dtype: str, shape: tuple[int, ...]) -> bool:
         return any(h.dtype == dtype and h.shape == shape for h in self._held.get(key, ()))
 
+    def elements(self, key: str) -> int:
+        """That the files really have of a tensor, whatever its shape claims."""
+        return sum(math.prod(held.box.count) for held in self._held.get(key, ()))
+
     def ranks(self) -> list[int]:
         """Those that have a tree, the one whose state this rank takes first."""
         return sorted(self.trees, key=lambda rank: (rank != self.rank, rank))

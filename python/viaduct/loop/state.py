@@ -90,7 +90,7 @@ class State:
             rows[name] = [DTYPE_NAMES[p.dtype], item.shape, p.requires_grad, grad,
                           None if start is None else [start, item.role]]
         tree = self._write_script(writer, inventory, trained)
-        self._replicas.assign(trained, resting, known, _renormed(inventory))
+        self._replicas.assign(trained, resting, known, _renormed(inventory), thorough)
         for item in resting:
             if item.key in known:
                 rows[item.key.partition("/")[2]][4][1] = item.role

@@ -332,6 +332,7 @@ class Steps:
             self.weights.merge(last=True)
         self._compare(last=True)
         self.tally.seal()
+        self.keeper.last_step = self.progress.step
         self.exchange(LEAVE, {}, b"", {}, True)
         self._seal(final=True)
         assert self.keeper.newest

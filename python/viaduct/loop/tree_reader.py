@@ -184,6 +184,8 @@ class Reader:
             data = bytearray.fromhex(node)
         else:
             key, shape = node[0], self._shape(node[0], "uint8", node[1:])
+            if self._source.elements(key) < math.prod(shape) or len(shape) != 1:
+                raise ValueError(f"it lacks a part of '{key}'")
             data = bytearray(shape[0])
             self._source.read(key, shape, whole(shape), torch.frombuffer(data, dtype=torch.uint8),
                               self._rank)
