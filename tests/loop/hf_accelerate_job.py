@@ -31,6 +31,8 @@ schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 30)
 model, optimizer, loader, test, schedule = accelerator.prepare(
     model, optimizer, DataLoader(TensorDataset(X[:53], Y[:53]), batch_size=4, shuffle=True),
     DataLoader(TensorDataset(X[81:], Y[81:]), batch_size=4), schedule)
+if MISTAKE == "schedule":
+    accelerator._schedulers.clear()     # as if it had not been prepared
 my = Notes(batches=0, losses=[], labels=[])
 accelerator.register_for_checkpointing(my)
 scale = accelerator.reduce(X[accelerator.process_index].std(), "mean")
@@ -60,7 +62,8 @@ for epoch in epochs(3):
         fault("evaluation", epoch)
         my["labels"] += accelerator.gather_for_metrics(y.tolist())
     my["losses"].append(F.cross_entropy(torch.cat(scores), torch.tensor(my["labels"])).item())
-    if epoch == OPTIONS.get("last"):
+    if epoch == OPTIONS.get("last") or MISTAKE == "end":
         break
 tell(model, **my, rate=schedule.get_last_lr(), length=length, scale=accelerator.scaler.get_scale())
-accelerator.end_training()
+if MISTAKE != "end":
+    accelerator.end_training()

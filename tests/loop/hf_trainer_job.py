@@ -90,10 +90,16 @@ elif KIND == "sft":
         peft_config=peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"),
         callbacks=[watcher])
 else:
+    rows, tests = texts[:53], texts[81:]
+    if KIND == "stream":
+        rows, tests = (Rows([{"input_ids": row} for row in part]) for part in (X[:40], X[84:]))
+    if KIND == "shards":
+        import datasets
+        rows = datasets.Dataset.from_dict({"input_ids": X[:53].tolist()}).to_iterable_dataset(4)
+        rows = rows.with_format("torch")
     trainer = transformers.Trainer(
         llama(), transformers.TrainingArguments(**settings), data_collator=padded,
-        train_dataset=Rows([{"input_ids": row} for row in X[:40]]) if KIND == "stream"
-        else texts[:53], eval_dataset=texts[81:], callbacks=[watcher])
+        train_dataset=rows, eval_dataset=tests, callbacks=[watcher])
 if OPTIONS.get("overflows"):
     give_scaler(trainer.accelerator)
     trainer.model.lm_head.weight.register_hook(lambda gradient: gradient * (

@@ -55,7 +55,8 @@ def attend(link):
         run_script(*json.loads(request))
     threading.Thread(target=lambda: (link.recv(1), os.kill(child, signal.SIGKILL)),
                      daemon=True).start()
-    link.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    end = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)       # its number stays taken
+    link.send(b"%d" % (end.si_status if end.si_code == os.CLD_EXITED else -end.si_status))
 
 
 def serve(path, *modules):

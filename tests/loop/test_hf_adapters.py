@@ -61,8 +61,14 @@ def test_trl_with_packing_and_lora(trainer):
 
 
 def test_a_stream(trainer):
-    job = trainer("stream", arguments={"max_steps": 7})
+    job = trainer("stream", arguments={"max_steps": 7, "eval_strategy": "epoch"})
     assert_close(job.run("killed", faults=["b/0:step:2"]), job.torchrun(2))
+
+
+def test_a_stream_of_shards(trainer):
+    job = trainer("shards", arguments={"max_steps": 9})
+    assert_same(job.run("killed", faults=["b/0:step:3", "a/0:step:4"]), job.run("whole"))
+    assert job.report["ledger"]["duplicated"] == 0
 
 
 def test_accelerate(accelerate):
@@ -73,7 +79,8 @@ def test_accelerate(accelerate):
 
 
 @pytest.mark.parametrize(("mistake", "way_out"), [
-    ("range", "for epoch in accelerator.epochs(N)"), ("count", "accelerator.enumerate(loader)")])
+    ("range", "for epoch in accelerator.epochs(N)"), ("count", "accelerator.enumerate(loader)"),
+    ("schedule", "register_for_checkpointing"), ("end", "without accelerator.end_training()")])
 def test_accelerate_refuses_what_a_restart_would_change(accelerate, mistake, way_out):
     assert way_out in own_runs.failed(accelerate.spec("refused", mistake=mistake))
 

@@ -17,12 +17,10 @@ try:
     import accelerate
 except ImportError as why:
     raise ImportError("viaduct.Accelerator needs Accelerate: pip install accelerate") from why
-from accelerate.scheduler import AcceleratedScheduler
 
 from .adapt import in_run
-from .hf_batches import Evaluation, Prepared, Training
 from .hf_collectives import Collectives, check_accelerator
-from .hf_order import give_generator
+from .hf_prepared import Counter, Loader, Scheduler
 from .world import world
 
 LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batch in loader`, so "
@@ -46,70 +44,18 @@ class Alone(accelerate.Accelerator):
         return enumerate(loader)
 
 
-class _Scheduler(AcceleratedScheduler):
-    """Accelerate makes one step of a schedule for each process, here for those of all sites."""
-
-    def step(self, *args: Any, **options: Any) -> None:
-        if not (self.step_with_optimizer and self.gradient_state.sync_gradients) or (
-                self.split_batches or any(each.step_was_skipped for each in self.optimizers)):
-            super().step(*args, **options)
-            return
-        schedule = self.scheduler
-        for _ in range(world().size):
-            if not hasattr(schedule, "total_steps") or schedule._step_count <= schedule.total_steps:
-                schedule.step(*args, **options)
-
-
-class _Loader(Prepared):
-    """Only the loop tells which loader trains. Its other passes are evaluations."""
-
-    def __init__(self, owner: InRun, *args: Any) -> None:
-        super().__init__(*args)
-        self._owner, self._args = owner, args
-        self.evaluation = Evaluation(*args)
-        self.training: Training | None = None
-        sampler = getattr(self.base_dataloader.batch_sampler, "sampler", None)
-        if not self._config.use_seedable_sampler and world().planned_size > 1:
-            give_generator(sampler)
-
-    def train(self) -> Training:
-        self.training = Training(*self._args)
-        return self.training
-
-    def __len__(self) -> int:
-        if self.training is None or world().left or self.is_stream:
-            return len(self.evaluation)
-        return len(self.training.loader)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._owner.batches_of(self)
-
-
-class _Counter:
-    """accelerator.step, by which accumulate() counts batches."""
-
-    def __init__(self, owner: Any) -> None:
-        self._owner = owner
-
-    def state_dict(self) -> dict[str, int]:
-        return {"step": self._owner.step}
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self._owner.step = state["step"]
-
-
 class InRun(Collectives, Alone):
     """It joins the run when the script first needs the other sites."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         check_accelerator(self)
-        self._loaders: list[_Loader] = []
-        self._lead: _Loader | None = None       # until this epoch has asked for its batches
+        self._loaders: list[Loader] = []
+        self._lead: Loader | None = None       # until this epoch has asked for its batches
         self._reading: list[str] = []           # the passes under way
         self._named: list[torch.nn.Module] = []
         self._unsynced, self._loss = 0, 0.0
-        self._numbered = self._evaluated_alone = False
+        self.looped = self._numbered = self._evaluated_alone = False
         self._awaits_step = False       # an optimizer has not used the last gradients
 
     # ---- preparing ----
@@ -123,13 +69,13 @@ class InRun(Collectives, Alone):
         if getattr(data_loader, "_is_accelerate_prepared", False):
             return data_loader
         places = self.device_placement if device_placement is None else device_placement
-        self._loaders.append(_Loader(self, world(), data_loader, self.dataloader_config,
+        self._loaders.append(Loader(self, world(), data_loader, self.dataloader_config,
                                      self.device if places else None))
         return self._loaders[-1]
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         prepared = super().prepare_scheduler(scheduler)
-        prepared.__class__ = _Scheduler
+        prepared.__class__ = Scheduler
         return prepared
 
     def _join(self) -> None:
@@ -147,17 +93,18 @@ class InRun(Collectives, Alone):
     # ---- the loop ----
     def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
         lead = loader if loader is not None else next(iter(self._loaders), None)
-        if not isinstance(lead, _Loader):
+        if not isinstance(lead, Loader):
             raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned.")
-        if any(each.training is not None for each in self._loaders):
+        if self.looped:
             raise RuntimeError("a run is one loop over accelerator.epochs(), and this is the "
                                "second. Write both as one, and choose by the epoch's number.")
         self._join()
-        run = world().run
+        self._check_schedules()
+        run, self.looped = world().run, True
         run.state.update(
             {f"optimizer{i}": each.optimizer for i, each in enumerate(self._optimizers)},
             schedules=[each.scheduler for each in self._schedulers], scaler=self.scaler,
-            registered=self._custom_objects, accumulation=_Counter(self))
+            registered=self._custom_objects, accumulation=Counter(self))
         for each in self._optimizers:
             each.optimizer.register_step_pre_hook(self._on_step)
         lead.train().attach()
@@ -168,6 +115,13 @@ class InRun(Collectives, Alone):
             yield epoch
         self._leave()
 
+    def _check_schedules(self) -> None:
+        scheduled = any("initial_lr" in each.param_groups[0] for each in self._optimizers)
+        if scheduled and not self._schedulers and not any(
+                hasattr(each, "optimizer") for each in self._custom_objects):
+            raise RuntimeError("the optimizer has a schedule that a restart would begin again. "
+                               "Give it to accelerator.register_for_checkpointing().")
+
     def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         training = getattr(loader, "training", None)
         if loader is not self._lead or training is None:
@@ -175,7 +129,7 @@ class InRun(Collectives, Alone):
         self._numbered = True
         return ((training.loader.position - 1, batch) for batch in loader)
 
-    def batches_of(self, loader: _Loader) -> Iterator[Any]:
+    def batches_of(self, loader: Loader) -> Iterator[Any]:
         trains = loader is self._lead
         if trains:
             self._lead = None
@@ -260,7 +214,7 @@ class InRun(Collectives, Alone):
         return super().pad_across_processes(*args, **options)
 
     def init_trackers(self, *args: Any, **options: Any) -> None:
-        if self.is_main_process:
+        if world().writes:
             super().init_trackers(*args, **options)
 
     def log(self, values: dict[str, Any], *args: Any, **options: Any) -> None:
@@ -269,17 +223,16 @@ class InRun(Collectives, Alone):
             world().run.log(**{name: value for name, value in values.items()
                                if isinstance(value, (int, float)) and name != "loss"})
 
-    # The first site writes, as the first machine does under torchrun.
     def save(self, *args: Any, **options: Any) -> None:
-        if world().in_first_site:
+        if world().writes:
             super().save(*args, **options)
 
     def save_model(self, *args: Any, **options: Any) -> None:
-        if world().in_first_site:
+        if world().writes:
             super().save_model(*args, **options)
 
     def save_state(self, output_dir: Any = None, *args: Any, **options: Any) -> Any:
-        return super().save_state(output_dir, *args, **options) if world().in_first_site else output_dir
+        return super().save_state(output_dir, *args, **options) if world().writes else output_dir
 
     def load_state(self, *args: Any, **options: Any) -> None:
         raise RuntimeError("a run restores its own state, and only its first site has the files "

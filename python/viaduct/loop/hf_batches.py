@@ -49,6 +49,12 @@ class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         self._is_accelerate_prepared = True
 
+    def __getattr__(self, name: str) -> Any:
+        """The sampler and the other settings."""
+        if name == "base_dataloader":
+            raise AttributeError(name)
+        return getattr(self.base_dataloader, name)
+
     @property
     def rank_batch_size(self) -> int | None:
         splits = self._config.split_batches and self.batch_size
@@ -114,6 +120,7 @@ class Training(Prepared):
         self.begin()
         try:
             for batch in batches:
+                self._world.new_batch()
                 self.end_of_dataloader = not self.loader.has_next()
                 yield self._placed(batch)
         finally:
@@ -125,8 +132,8 @@ class Evaluation(Prepared):
 
     _made: tuple[Any, Any] = None, None
 
-    def _shard(self) -> Any:
-        config, size, rank = self._config, self._world.size, self._world.rank
+    def _shard(self, size: int, rank: int) -> Any:
+        config = self._config
         if self._made[0] != (size, rank):
             self._made = (size, rank), prepare_data_loader(
                 self.base_dataloader, self._device, num_processes=size, process_index=rank,
@@ -136,10 +143,13 @@ class Evaluation(Prepared):
         return self._made[1]
 
     def __len__(self) -> int:
+        return self.length(self._world.size, self._world.rank)
+
+    def length(self, size: int, rank: int) -> int:
         if self.is_stream:
-            return self._stream_length(self._world.size)
+            return self._stream_length(size)
         with torch.random.fork_rng(devices=[]):
-            return len(self._shard())
+            return len(self._shard(size, rank))
 
     def __iter__(self) -> Iterator[Any]:
         return self._stream() if self.is_stream else self._indexed()
@@ -147,13 +157,13 @@ class Evaluation(Prepared):
     def _indexed(self) -> Iterator[Any]:
         sampler: Any = get_sampler(self.base_dataloader)
         if not hasattr(sampler, "generator"):
-            yield from self._shard()
+            yield from self._shard(self._world.size, self._world.rank)
             return
         # The shares must be parts of one order, which a restart repeats.
         step = self._world.run.step if self._world.joined else 0
         kept, sampler.generator = sampler.generator, torch.Generator().manual_seed(step)
         try:
-            yield from self._shard()
+            yield from self._shard(self._world.size, self._world.rank)
         finally:
             sampler.generator = kept
 

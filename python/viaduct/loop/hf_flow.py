@@ -37,7 +37,7 @@ class Flow(transformers.TrainerCallback):
     def writes(self) -> bool:
         """Whether this site writes the Trainer's files. Of sites that share a folder, one does."""
         if self.progress is None:
-            return world().in_first_site
+            return world().writes
         return self.progress.writes
 
     def _mark(self, site: str) -> Path:
@@ -61,18 +61,18 @@ class Flow(transformers.TrainerCallback):
                  **{name: each if is_stateful(each) else Attributes(each)
                     for name, each in self.callbacks.items()}}
         mark = self._mark(os.environ.get("VIADUCT_SITE", ""))
-        if world().site_rank == 0 and not os.environ.get("VIADUCT_PHASE"):
+        if world().site_rank == 0 and not world().in_phase:
             mark.parent.mkdir(parents=True, exist_ok=True)
             mark.touch()
         shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
         world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
         self.batches.attach()
         world().run.export(**self.export)
-        state.is_world_process_zero = world().is_first
+        state.is_world_process_zero = world().is_first and not world().in_phase
         self._check_run(args, state)
 
     def _check_run(self, args: Any, state: Any) -> None:
-        steps, in_phase = world().steps, os.environ.get("VIADUCT_PHASE")
+        steps, in_phase = world().steps, world().in_phase
         settings, epochs = steps.settings, args.num_train_epochs if args.max_steps < 0 else None
         check_agrees("steps", settings.steps, state.max_steps, f"trains {state.max_steps} steps")
         check_agrees("epochs", settings.epochs, epochs,

@@ -208,6 +208,8 @@ class _Trainer(Base):
     # ---- files ----
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
         flow, state = self._viaduct, self.state
+        if world().in_phase:        # output_dir has the files of the real run
+            return
         flow.choose_writer()
         before = state.best_model_checkpoint
         super()._save_checkpoint(*args, **options)

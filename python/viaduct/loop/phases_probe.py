@@ -222,7 +222,8 @@ class ProbeRun(ShortRun):
                 "samples": samples, "buffer_bytes": buffer_bytes,
                 "exchanged_elements": sum(sums.chunks[i][1] for i in given),
                 "epochs": self._loop_count if self._loop_kind == EPOCHS else None,
-                "steps": self._loop_count if self._loop_kind == STEPS else None,
+                "steps": self._loop_count if self._loop_kind == STEPS else (
+                    None if self._loop_count else steps.expected_steps),
                 "tensors": [{"name": name, "dims": [count], "frozen": not moves}
                             for name, count, moves in tensors],
                 "parameters": sum(count for _, count in sums.chunks)}

@@ -62,6 +62,7 @@ class Steps:
         self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
         self.keeper: Keeper | None = None
         self.rehearsal: Rehearsal | None = None
+        self.expected_steps: int | None = None
         self.averaged = False       # since the step began
         self.due = True             # a boundary must come before the next batch
         self.begun = False          # this process has passed a boundary
@@ -207,6 +208,7 @@ class Steps:
 
     def expect(self, steps: int) -> None:
         """Tells the terminal how long the run will be."""
+        self.expected_steps = steps
         if self.team.exchanges:
             self.team.exchanges.link.value("viaduct.steps", steps, self.progress.step)
 

@@ -39,6 +39,7 @@ class World:
         self._planned_rank: int = sum(said["ranks"][:index]) + self.site_rank
         self.in_site = False        # collectives stay inside the site
         self.left = False
+        self.in_phase = bool(os.environ.get("VIADUCT_PHASE"))       # for an export or a plan
         self.repeats = True         # a restart makes the gathers before its step again
         self._run: Run | None = None
         self._watched = False
@@ -75,6 +76,10 @@ class World:
         readers = self.steps.team.readers
         return self._heard[1] if self._heard[0] is readers else readers
 
+    def new_batch(self) -> None:
+        """A boundary may have taken a lost site back, and a restart there knows of no loss."""
+        self._heard = None, []
+
     @property
     def size(self) -> int:
         if self.in_site or self.left:
@@ -93,6 +98,11 @@ class World:
         if not self.joined:
             return self._planned_rank == self.site_rank
         return self.readers[0].rpartition("/")[0] == self.steps.team.name
+
+    @property
+    def writes(self) -> bool:
+        """The first site does, as the first machine does under torchrun."""
+        return self.in_first_site and not self.in_phase
 
     @property
     def is_first(self) -> bool:
