@@ -109,9 +109,9 @@ def test_stop_and_resume_with_local_steps(trainer, workspace):
     assert_same(job.result("stopped"), found)
 
 
-def test_a_site_leaves_during_an_evaluation_and_comes_back(trainer):
+def test_a_site_leaves_in_a_step_and_in_an_evaluation_and_comes_back(trainer):
     job = trainer("classifier", apart=True, arguments={**BEST, "eval_steps": 3, "save_steps": 3})
-    found = job.run("lost", faults=["b/0:evaluation:6:forget"])
+    found = job.run("lost", faults=["b/0:step:3:forget", "b/0:evaluation:6:forget"])
     assert job.notices().count("global_batch_changed") == 2
     assert {line["eval_count"] for line in found["history"] if "eval_count" in line} == {19}
     assert found["steps"] == list(range(len(found["steps"])))
