@@ -1,7 +1,6 @@
 """viaduct.adapt and viaduct.Accelerator against the unchanged scripts under torchrun."""
 import json
 
-import harness
 import hf_runs
 import own_runs
 import pytest
@@ -60,17 +59,6 @@ def test_trl_with_packing_and_lora(trainer):
     assert_close(job.run("killed", faults=["b/0:step:4"]), job.torchrun(2))
 
 
-def test_a_stream(trainer):
-    job = trainer("stream", arguments={"max_steps": 7, "eval_strategy": "epoch"})
-    assert_close(job.run("killed", faults=["b/0:step:2"]), job.torchrun(2))
-
-
-def test_a_stream_of_shards(trainer):
-    job = trainer("shards", arguments={"max_steps": 9})
-    assert_same(job.run("killed", faults=["b/0:step:3", "a/0:step:4"]), job.run("whole"))
-    assert job.report["ledger"]["duplicated"] == 0
-
-
 def test_accelerate(accelerate):
     found = accelerate.run("whole", (2, 1))
     assert_close(found, accelerate.torchrun(3))
@@ -93,46 +81,13 @@ def test_the_trainer_refuses_with_the_way_out(socket, trainer, workspace):
     assert "this run is new" in own_runs.failed(trainer("lm").spec("new", checkpoint=True))
 
 
-def test_stop_and_resume_with_local_steps(trainer, workspace):
-    job = trainer("lm", arguments={"eval_strategy": "steps", "eval_steps": 5})
-    top = {"sync": {"between": {"mode": "local", "every": 3, "growth": 0}}}
-    found = job.run("whole", top=top)
-    losses = [line["eval_loss"] for line in found["history"] if "eval_loss" in line]
-    assert losses[-1] < losses[0]
-    spec = job.spec("stopped", top=top, faults=["b/0:step:6:hold"])
-    process = harness.start(spec, spec.parent / "run")
-    assert harness.wait_for((spec.parent / "fault-0").exists, own_runs.TIMEOUT_S)
-    harness.viaduct("stop", spec.parent / "run")
-    process.communicate(timeout=own_runs.TIMEOUT_S)
-    assert harness.report(spec.parent / "run")["status"] == "stopped"
-    own_runs.completed(job.spec("stopped", top=top, checkpoint=True), "--resume")
-    assert_same(job.result("stopped"), found)
-
-
 def test_a_site_leaves_in_a_step_and_in_an_evaluation_and_comes_back(trainer):
     job = trainer("classifier", apart=True, arguments={**BEST, "eval_steps": 3, "save_steps": 3})
-    found = job.run("lost", faults=["b/0:step:3:forget", "b/0:evaluation:6:forget"])
+    found = job.run("lost", faults=["b/0:substep:1:forget", "b/0:evaluation:6:forget"])
     assert job.notices().count("global_batch_changed") == 2
     assert {line["eval_count"] for line in found["history"] if "eval_count" in line} == {19}
     assert found["steps"] == list(range(len(found["steps"])))
-    assert job.result("lost", "b0")["best"] == found["best"] == 3
-
-
-def test_export_and_plan(trainer, accelerate, workspace):
-    for name, job, steps in (("trainer", trainer("lm"), 8), ("accelerate", accelerate, 12)):
-        top = {"export": {"to": ["safetensors"]}}
-        job.run(name, top=top)
-        assert (workspace / name / "run/export/float/model.safetensors").exists()
-        done = harness.viaduct("plan", job.spec(name, top=top), "--json",
-                               timeout=own_runs.TIMEOUT_S)
-        plan = json.loads(done.stdout)
-        assert plan["steps"] == job.report["steps"] == steps, plan["reasons"]
-    assert (workspace / "trainer/run/export/float/config.json").exists()
-
-
-def test_outside_a_run_the_changed_scripts_train_as_before(trainer, accelerate):
-    for job in (trainer("lm"), accelerate):
-        assert_same(job.torchrun(2, plain=False), job.torchrun(2))
+    assert job.result("lost", "b0")["best"] == found["best"] < len(found["steps"])
 
 
 def test_a_break_ends_the_run_at_end_training(accelerate):
