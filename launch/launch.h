@@ -103,7 +103,7 @@ struct worker_command {
     const char **argv, **env;
     const char *folder;
     struct launch_variables tell; /* the caller adds which process of which run it is */
-    char *text[6];                /* which the members above point to */
+    char *text[7];                /* which the members above point to */
     /* of a script with its own loop: the end of `env`, and its texts; else NULL */
     const char **torchrun;
     char *torchrun_text;

@@ -1,4 +1,5 @@
 /* How a training script is started on this host: its interpreter, and what it is told. */
+#include <inttypes.h>
 #include <limits.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -12,7 +13,7 @@
 #include "launch/variables.h"
 
 /* texts of a command */
-enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, PYTHONPATH, THREADS };
+enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, PYTHONPATH, THREADS, HASH_SEED };
 
 static char *text_of(const char *fmt, ...) __attribute__((format(printf, 1, 2)));
 static char *text_of(const char *fmt, ...)
@@ -82,11 +83,14 @@ static void add_variable(struct worker_command *c, unsigned *count, const char *
 static void add_variables(const struct job_worker *w, struct worker_command *c)
 {
     unsigned n = 0;
-    c->env = calloc(w->env_count + 4 + TORCHRUN_VARIABLES_MAX, sizeof *c->env);
+    c->env = calloc(w->env_count + 5 + TORCHRUN_VARIABLES_MAX, sizeof *c->env);
     CHECK(c->env != NULL);
     if (w->threads && !job_worker_variable(w, "OMP_NUM_THREADS"))
         c->text[THREADS] = text_of("OMP_NUM_THREADS=%u", w->threads);
-    for (unsigned i = PYTHONPATH; i <= THREADS; i++)
+    /* The order of a set of strings must be the same at all sites, and after a restart. */
+    if (!job_worker_variable(w, "PYTHONHASHSEED"))
+        c->text[HASH_SEED] = text_of("PYTHONHASHSEED=%" PRIu32, (uint32_t)w->seed);
+    for (unsigned i = PYTHONPATH; i <= HASH_SEED; i++)
         if (c->text[i])
             add_variable(c, &n, c->text[i]);
     for (uint32_t i = 0; i < w->env_count; i++)

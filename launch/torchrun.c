@@ -61,7 +61,6 @@ static void print_default(FILE *f, const struct job_worker *w, const char *name,
 /* jobs/own_loop.c refuses the fixed ones in worker.env. */
 static void print_variables(FILE *f, const struct job_worker *w, const struct torchrun_place *p)
 {
-    char seed[16];
     print_number(f, "RANK", p->rank);
     print_number(f, "LOCAL_RANK", p->local_rank);
     print_number(f, "ROLE_RANK", p->rank);
@@ -78,9 +77,6 @@ static void print_variables(FILE *f, const struct job_worker *w, const struct to
     /* Rank 0 serves the store. */
     fprintf(f, "TORCHELASTIC_USE_AGENT_STORE=False%c", '\0');
     print_default(f, w, "TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
-    /* The order of a set of strings must be the same at all sites, and after a restart. */
-    snprintf(seed, sizeof seed, "%" PRIu32, (uint32_t)w->seed);
-    print_default(f, w, "PYTHONHASHSEED", seed);
     if (p->nodes > 1)
         return; /* the Python package finds the interface */
     print_default(f, w, "GLOO_SOCKET_IFNAME", "lo");

@@ -98,6 +98,7 @@ class Loader:
 
     def __init__(self, run: Alone, dataset: Any, batch_size: int, options: Any) -> None:
         self._run, self._samples, self._epoch = run, len(dataset), 0
+        self.dataset = dataset
         self._count = steps_of_pass(self._samples, batch_size)
         self._batches = torch.utils.data.DataLoader(dataset, batch_sampler=self._Order(self),
                                                     **options)

@@ -16,6 +16,8 @@ from typing import Callable, Optional, Type
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
+OWN_LOOP = ("The new interface, viaduct.join(model, state=...), trains such a script as written: "
+            "see docs/manual/pytorch.md.")
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
 GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
 GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")

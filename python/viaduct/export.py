@@ -531,8 +531,8 @@ def write_answer(request: dict[str, Any], answer: dict[str, Any]) -> None:
 class NoBatches:
     """The loader of a run that is over. len(): steps of a pass, for schedules."""
 
-    def __init__(self, steps: int):
-        self.steps = steps
+    def __init__(self, steps: int, dataset: Any = None):
+        self.steps, self.dataset = steps, dataset
 
     def __len__(self) -> int:
         return self.steps
@@ -572,7 +572,7 @@ class Export:
             batch_size, dataset = dataset.batch_size or 1, dataset.dataset
         if self.data is None:
             self.data, self.batch_size, self.collate = dataset, batch_size, collate_fn
-        return NoBatches(self.steps_of_pass)
+        return NoBatches(self.steps_of_pass, dataset)
 
     def epochs(self) -> Iterator[int]:
         """Yields nothing."""

@@ -98,6 +98,11 @@ def _living(kind: type) -> List[Any]:
     return [o for o in gc.get_objects() if issubclass(type(o), kind)]
 
 
+def living_parameters() -> List[Any]:
+    import torch
+    return _living(torch.nn.Parameter)
+
+
 def find_scalers() -> List[Any]:
     """The enabled GradScalers of this process: nothing in torch points from an optimizer to one."""
     import torch
@@ -203,6 +208,9 @@ class Followers:
         if any(getattr(s, "last_epoch", 1) for s in self._schedulers):
             return ""
         return ", ".join(type(s).__name__ for s in self._schedulers)
+
+    def schedules(self) -> bytes:
+        return _dump([s.state_dict() for s in self._schedulers])
 
     def begin(self) -> None:
         """A step begins with the objects as they are now."""

@@ -29,7 +29,9 @@ def find(model: torch.nn.Module, groups: List[Dict[str, Any]]) -> Named:
 
 def is_large(held: List[Held]) -> bool:
     """Whether a run that holds all of this holds frozen parameters for the most part."""
-    sizes = [(h.flags, math.prod(h.dims)) for h in held if not h.alias]
+    # A parameter that requires a gradient may belong to another optimizer.
+    sizes = [(h.flags, math.prod(h.dims)) for h in held if not h.alias
+             and not (h.flags == FROZEN and h.tensor.requires_grad)]
     return (sum(n for flags, n in sizes if flags == FROZEN)
             > WORTH_A_HINT * sum(n for flags, n in sizes if not flags))
 

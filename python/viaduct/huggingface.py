@@ -24,6 +24,7 @@ except ImportError as why:
                       "accelerate") from why
 
 ENDLESS = 2**40     # the run says when a pass is over
+DEFAULT_SEED = 42   # of TrainingArguments
 
 
 def _trainer() -> Any:
@@ -48,6 +49,22 @@ def _log_undivided_loss(trainer: Any, run: Any) -> None:
         return loss
 
     trainer.training_step = training_step
+
+
+def _check_seeds(run: Any, args: Any, trainer: Any) -> None:
+    harmless = {None, DEFAULT_SEED, run._joined.seed}
+    run._checks.seed.harmless.add(args.seed)
+    # With model_init, the seed decides the first weights.
+    if args.data_seed not in harmless or (args.seed not in harmless and not trainer.model_init):
+        run._checks.tell("ignored_seed", "seed and data_seed of the TrainingArguments have no "
+                         "effect on order and dropout. To vary a run, set train.seed in the spec.")
+
+
+def _check_stop(run: Any, state: Any, control: Any) -> None:
+    if control.should_training_stop and not run.finished and state.global_step < state.max_steps:
+        run._checks.tell("ignored_stop", "a callback, such as EarlyStoppingCallback, asked the "
+                         "Trainer to stop. The run ignores that: the spec sets its length. "
+                         "`viaduct stop` ends it.")
 
 
 class Batches:
@@ -129,6 +146,7 @@ class TrainerCallback(transformers.TrainerCallback):
         self._trainer = trainer = _trainer()
         if trainer.accelerator.gradient_accumulation_steps > 1:
             _log_undivided_loss(trainer, run)
+        _check_seeds(run, args, trainer)
         one_pass, loader = trainer._run_epoch, run.loader(train_dataloader)
 
         def all_passes(**given: Any) -> None:
@@ -143,6 +161,8 @@ class TrainerCallback(transformers.TrainerCallback):
                 trainer.control.should_training_stop = False
                 one_pass(**{**given, "epoch": epoch, "train_dataloader": self._batches,
                             "steps_in_epoch": ENDLESS, "num_update_steps_per_epoch": ENDLESS})
+                if not self._batches.more:      # else run.epochs() refuses
+                    _check_stop(run, trainer.state, trainer.control)
             trainer.control.should_training_stop = True
 
         trainer._run_epoch = all_passes
@@ -155,6 +175,7 @@ class TrainerCallback(transformers.TrainerCallback):
         if not self.run:
             return
         before = self.run.step
+        _check_stop(self.run, state, control)
         self._batches.look_ahead()
         control.should_save = False                 # the run saves
         control.should_epoch_stop = not self._batches.more

@@ -25,10 +25,12 @@ def _replace_everywhere(old: Any, new: Any) -> List[Tuple[Dict[str, Any], str]]:
 
 
 class Listener:
-    """While a run is joined. heard(loss): a scalar; clip(largest norm): the norm."""
+    """While a run is joined. heard(loss): a scalar; clip(largest norm): the norm; done(): a
+    backward pass has ended."""
 
     def __init__(self, heard: Callable[[torch.Tensor], None], trained: List[torch.Tensor],
-                 clip: Callable[[float], torch.Tensor]) -> None:
+                 clip: Callable[[float], torch.Tensor],
+                 done: Callable[[], None] = lambda: None) -> None:
         self._backward = backward = torch.Tensor.backward
 
         @functools.wraps(backward)
@@ -36,6 +38,7 @@ class Listener:
             if loss.numel() == 1:
                 heard(loss)
             backward(loss, *args, **kwargs)
+            done()
 
         self._undo: List[Tuple[Dict[str, Any], str, Any]] = []
         torch.Tensor.backward = listening       # type: ignore[method-assign]

@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import (BatchSampler, DataLoader, IterableDataset, RandomSampler,
                               default_collate)
 
+from .errors import OWN_LOOP
 from .parts import Part, seed_of
 
 PR_SET_PDEATHSIG = 1
@@ -29,7 +30,8 @@ ALL_PASSES = ("a loop over run.loader(...) goes through all epochs of the run. F
               "at a time: for epoch in run.epochs(): for batch in run.loader(...).")
 OWN_ORDER = ("sampler", "batch_sampler")
 OWN_CHOICE = ("To use a part of the samples, pass torch.utils.data.Subset(data, indices). "
-              "Instead of drawing some samples more often, weight their loss.")
+              "Instead of drawing some samples more often, weight their loss, and pass the sum "
+              f"of the weights to run.weight(). {OWN_LOOP}")
 EACH_ONCE = ("SequentialSampler", "RandomSampler", "DistributedSampler", "LengthGroupedSampler")
 
 
@@ -79,7 +81,8 @@ def check_dataset(dataset: Any, samples: int) -> None:
         raise TypeError(
             f"run.loader: {type(dataset).__name__} is a stream. {SHUFFLED} That needs a dataset "
             "with __getitem__ and __len__. Read the stream into a list, or write it to files once "
-            "and index them (Hugging Face datasets: load without streaming=True).")
+            "and index them (Hugging Face datasets: load without streaming=True). "
+            f"{OWN_LOOP}")
     if len(dataset) != samples:
         raise ValueError(f"run.loader: the dataset has {len(dataset)} samples, but viaduct.join "
                          f"got samples={samples}.")
@@ -91,6 +94,10 @@ def _batches_of(loader: DataLoader) -> Any:
     while hasattr(batches, "batch_sampler"):
         batches = batches.batch_sampler
     return batches
+
+
+def sampler_of(loader: DataLoader) -> Any:
+    return getattr(_batches_of(loader), "sampler", None)
 
 
 def _own_choice(loader: DataLoader) -> Optional[str]:

@@ -22,7 +22,7 @@ from .loader import Fetcher
 from .optimizer import KINDS, Rules, Settings, layers
 from .parts import Part, parts_of_lane, steps_of_pass
 from .snapshots import Snapshots
-from .steps import Steps, Window
+from .steps import WHOLE_LOOP, Steps, Window
 from .tensors import DELTA, ROUNDED, STATE, Held
 
 # of Adam's second moments the logarithm, from SMALLEST: a codec can round its small changes
@@ -136,7 +136,7 @@ class LocalSteps(Steps):
     def start(self) -> None:
         if self._part is not None:
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
-                               "and begun anew. Let it run to its end.")
+                               f"and begun anew. {WHOLE_LOOP}")
         super().start()
 
     def plan(self, size: int) -> Iterator[Part]:
@@ -204,7 +204,7 @@ class LocalSteps(Steps):
     def _lane(self, lane: int, fetcher: Fetcher, size: int) -> Iterator[Any]:
         if not self._sum.begin(self.rank, lane):
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
-                               "and begun anew. Let it run to its end.")
+                               f"and begun anew. {WHOLE_LOOP}")
         self._losses, self._divisor = [], 0.0
         self._begin_lane(lane != self.now.lanes[0])
         self._lane_now, done = lane, self._restore(lane)

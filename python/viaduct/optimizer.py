@@ -10,6 +10,8 @@ import inspect
 import types
 from typing import Any, Callable, Dict, List, NamedTuple, Optional
 
+from .errors import OWN_LOOP
+
 KINDS = {"SGD": 1, "Adam": 2, "AdamW": 3}      # enum viaduct_optimizer
 WAY_OUT = ("The parameter servers run torch.optim.AdamW, Adam and SGD. Any other optimizer can "
            "train with local steps: viaduct.join(..., every=50).")
@@ -67,8 +69,9 @@ def _same(groups: List[Dict[str, Any]], key: str, name: str) -> Any:
 def check_kind(optimizer: Any) -> None:
     """One optimizer, with parameter groups as torch's have them."""
     if isinstance(optimizer, (list, tuple, dict)):
-        raise ValueError("viaduct.join takes one optimizer. Put the parameters of all into one, as "
-                         "groups: torch.optim.AdamW([{'params': a}, {'params': b, 'lr': 1e-4}]).")
+        raise ValueError("viaduct.join takes one optimizer. Join those of one kind as groups: "
+                         "torch.optim.AdamW([{'params': a}, {'params': b, 'lr': 1e-4}]). "
+                         f"{OWN_LOOP}")
     if not hasattr(optimizer, "param_groups"):
         raise TypeError("viaduct.join(model, optimizer, samples=len(data)): the second argument is "
                         f"a {type(optimizer).__name__}, not a torch.optim optimizer.")

@@ -33,8 +33,8 @@ LANES, SECONDS = 5, 3.0
 class Turns:
     """What a script sees as its loader. len() is for schedules; its value does not matter here."""
 
-    def __init__(self, begin: Callable[[], Iterator[Any]], count: int) -> None:
-        self._begin, self._count = begin, count
+    def __init__(self, begin: Callable[[], Iterator[Any]], count: int, dataset: Any) -> None:
+        self._begin, self._count, self.dataset = begin, count, dataset
 
     def __len__(self) -> int:
         return self._count
@@ -78,7 +78,7 @@ class Probe(Alone):
         dataset, batch_size, options = arguments_of(dataset, batch_size, options)
         return Turns(lambda: self._measure(dataset, batch_size,
                                            options.get("collate_fn") or default_collate),
-                     self._samples)
+                     self._samples, dataset)
 
     def _measure(self, dataset: Any, size: int, collate: Any) -> Iterator[Any]:
         """The same lane again and again; its samples are fetched outside of the time."""

@@ -12,26 +12,33 @@ from typing import Any, Dict, Iterator, Optional, Tuple
 import torch
 
 from . import frozen, gpu, library, parallel
-from .errors import EXIT_AGAIN, JOB_FAILED, Reporter, ViaductError, ends_only_process, exit_now
+from .check_random import check_order
+from .checks import Checks
+from .errors import (EXIT_AGAIN, JOB_FAILED, OWN_LOOP, Reporter, ViaductError, ends_only_process,
+                     exit_now)
 from .follow import find_scalers
 from .listen import Listener
 from .loader import ALL_PASSES, Fetcher, arguments_of, check_dataset
 from .local import LocalSteps, Outer, after_step, check_size, moments_of
 from .optimizer import check_kind, rules_of, take_over, unwrap as unwrap_optimizer
 from .parts import steps_of_pass
-from .steps import Steps
+from .steps import WHOLE_LOOP, Steps
 from .sums import SCHEDULE, USED
 from .tensors import (DELTA, FROZEN, STATE, Arena, Held, floats, tensors_of, to_bytes, unwrap,
                       with_averages)
 
 STATE_BYTES = 4096
+EMPTY_EPOCH = (". This epoch had no batches on purpose: after a restart at the end of an epoch, "
+               "run.epochs() repeats it so that the code behind the inner loop runs. Let that code "
+               "accept no batches, as in `correct / max(seen, 1)`, and resume. " + OWN_LOOP)
 
 
 class Loader:
     """Turns of the script's loop. len(): steps of a pass, as schedules count them."""
 
-    def __init__(self, run: "Run", fetcher: Fetcher, size: int) -> None:
+    def __init__(self, run: "Run", fetcher: Fetcher, size: int, dataset: Any) -> None:
         self._run, self._fetcher, self._size = run, fetcher, size
+        self.dataset = dataset
 
     def __len__(self) -> int:
         return self._run.steps_of_pass
@@ -104,6 +111,7 @@ class Run:
             **gpu.join_fields(held, sums_on, self._local),
             model_json=json.dumps({"framework": "pytorch", "torch": torch.__version__}).encode())
         Run.entered = True
+        self._empty_epoch = False
         self._reporter = Reporter(self._fail,
                                   lambda why: parallel.lost_rank(why) or ends_only_process(why))
         self._reporter.install()
@@ -115,22 +123,36 @@ class Run:
                        else Steps(*arguments, gpu=sums_on))
         if ignored:
             frozen.check(ignored, prints, self._steps.weights.view(len(held) - 3))
-        if self.step:
+        if self._step:
             self._first = None
+        self._checks = Checks(self._steps, unwrap(model), ignored, self._local)
         # local steps clip their own gradients
         clipped = [] if self._outer else [p for _, p in self._steps.weights.trained]
-        self._listener = Listener(self._steps.heard, clipped, self.clip_grad_norm_)
-        self._give_back = (after_step if self._outer else take_over)(
-            given, self._steps.take_gradient)
+        self._listener = Listener(self._heard, clipped, self.clip_grad_norm_,
+                                  self._checks.gradients)
+        self._give_back = (after_step if self._outer else take_over)(given, self._take_gradient)
         self.steps_of_pass = steps_of_pass(samples, self._joined.batch)
         self._epoch: Optional[int] = None
         self._fetcher: Tuple[Any, ...] = ()
+
+    def _heard(self, loss: torch.Tensor) -> None:
+        self._steps.heard(loss)
+        self._checks.backward(loss)
+
+    def _take_gradient(self) -> None:
+        self._checks.step()
+        self._steps.take_gradient()
 
     # ---- where the run stands ----
     @property
     def step(self) -> int:
         """Steps that the run has made: the same on all ranks, and right after a restart. With
         local steps, those of the lane that this process computes."""
+        self._checks.counter.step_was_read = True
+        return self._step
+
+    @property
+    def _step(self) -> int:
         return self._steps.step_name - 1
 
     @property
@@ -168,8 +190,11 @@ class Run:
 
         dataset: map-style, or a DataLoader that has one. options: of torch's DataLoader.
         """
+        given = dataset, options
         dataset, batch_size, options = arguments_of(dataset, batch_size, options)
         check_dataset(dataset, self._joined.samples)
+        if not self.finished:
+            check_order(self._checks.tell, *given, self._joined.seed)
         if self._outer:
             check_size(batch_size, self._joined.samples, self._joined.batch, self._joined.lanes,
                        parallel.share()[1])
@@ -180,16 +205,20 @@ class Run:
                 dataset, joined.seed,
                 lambda p: library.order(joined.seed, joined.samples, p.epoch, p.first, p.count),
                 lambda: self._steps.plan(batch_size), **options))
-        return Loader(self, self._fetcher[3], batch_size)
+        return Loader(self, self._fetcher[3], batch_size, dataset)
 
     def turns(self, fetcher: Fetcher, size: int) -> Iterator[Any]:
         if self.finished and self._epoch is None and self._steps.started:
             warnings.warn("no samples are left. To evaluate, take torch.utils.data.DataLoader. And "
                           f"{ALL_PASSES}", stacklevel=2)
             return
+        if not self._steps.started:
+            self._checks.before_loop()
         for batch in self._steps.turns(fetcher, size, self._epoch):
+            self._checks.begin(size)
             yield batch
-            if self.step:
+            self._checks.end()
+            if self._step:
                 self._first = None      # servers that lose all now start this process again
 
     def epochs(self) -> Iterator[int]:
@@ -204,18 +233,22 @@ class Run:
         steps = self._steps
         if steps.now.step and steps.now.first == 0 and not steps.started:
             self._epoch = (steps.now.step - 1) // self.steps_of_pass
+            self._empty_epoch = True
             yield self._epoch
+            self._empty_epoch = False
         while not steps.now.finished:
             self._epoch = steps.now.epoch
             yield self._epoch
             if not steps.now.finished and steps.now.epoch == self._epoch:
                 raise RuntimeError("run.epochs: the loop over run.loader(...) was left before the "
-                                   f"end of the epoch, at step {self.step} of {self.steps}.")
+                                   f"end of the epoch, at step {self._step} of {self.steps}. "
+                                   f"{WHOLE_LOOP}")
         self._epoch = None
 
     def seed_turn(self) -> None:
         """Random numbers as at the beginning of this turn of the loop."""
         self._steps.seed()
+        self._checks.reseeded()
 
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
         """Clips the gradient of the whole batch in this step. Returns the norm that it had in the
@@ -264,13 +297,14 @@ class Run:
             raise RuntimeError(
                 f"run.leave() at step {self.step} of {self.steps}: the loop over run.loader(...) "
                 "was left before the end of the run. train.steps or train.epochs of the spec say "
-                "how long it trains; `viaduct stop` ends it earlier.")
+                "how long it trains; `viaduct stop` ends it earlier. " + WHOLE_LOOP)
         self._joined.leave()
         self._let_go()
 
     def _let_go(self) -> None:
         """torch, the optimizer and the interpreter are as before viaduct.join."""
         self._listener.stop()
+        self._checks.close()
         self._reporter.remove()
         self._give_back()
         atexit.unregister(self._on_exit)
@@ -278,6 +312,8 @@ class Run:
             self._fetcher[3].close()
 
     def _fail(self, text: str) -> None:
+        if self._empty_epoch and self._steps.started:
+            text = text[:250] + EMPTY_EPOCH
         self._joined.fail(f"worker {self.site}/{self.rank}: {text}", JOB_FAILED)
 
     def _on_exit(self, pid: int) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Callable, Iterator, List, NamedTuple, Optional, Tuple
 import torch
 
 from . import frozen, library, parallel
-from .errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
+from .errors import EXIT_AGAIN, GANG_OVER, OWN_LOOP, ViaductError, exit_now
 from .follow import Averages, Followers, pack, unpack
 from .gpu import Gpu, weights_and_sum
 from .loader import ALL_PASSES, Fetcher, seed_all
@@ -23,6 +23,10 @@ from .optimizer import KINDS, Rules, Settings, difference, settings_of
 from .parts import Part, parts_ahead, parts_of_lane, seed_of
 from .sums import unused
 from .tensors import FROZEN, Arena
+
+WHOLE_LOOP = ("The loop must be `for batch in run.loader(...)`, and run to its end, because a step "
+              "can take more iterations than len(loader) counts. next(batches), Lightning's loop "
+              f"and early stopping do not work here. {OWN_LOOP}")
 
 
 class Window:
@@ -121,6 +125,30 @@ class Steps:
         """The loop has begun in this process."""
         return self._followers is not None
 
+    # ---- for checks.py ----
+    @property
+    def rules(self) -> Rules:
+        return self._rules
+
+    @property
+    def scales(self) -> bool:
+        return self._scales
+
+    @property
+    def turn_samples(self) -> int:
+        """0 outside of a turn."""
+        return self._part.count if self._part else 0
+
+    @property
+    def weighted(self) -> bool:
+        return self._window.weight is not None
+
+    def schedules(self) -> bytes:
+        return self._followers.schedules()
+
+    def changed_names(self) -> List[str]:
+        return [self._held[i].name for i in self.weights.changed(True, restore=False)]
+
     # ---- between steps ----
     def _wait(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """When this launch of the ranks is over, so is the process: its successor begins with the
@@ -164,7 +192,7 @@ class Steps:
                 "all). PyTorch's optimizer leaves such parameters alone in that step; the "
                 "parameter servers would apply weight decay and momentum. Freeze them before "
                 "viaduct.join (p.requires_grad_(False)), or let them take part in every loss: "
-                "loss = loss + 0 * p.sum().")
+                f"loss = loss + 0 * p.sum(). Then decay and momentum do apply. {OWN_LOOP}")
 
     def start(self) -> None:
         """The loop begins, or begins again after the end of a pass."""
@@ -194,7 +222,7 @@ class Steps:
                 f"({len(changed)} parameters in all). In a run only optimizer.step() changes "
                 "weights, at the parameter servers. Load weights before viaduct.join; keep "
                 "them within limits by torch.nn.utils.parametrize; give averages of them to "
-                "viaduct.join(ema=...).")
+                f"viaduct.join(ema=...). {OWN_LOOP}")
 
     # ---- the loop ----
     def plan(self, size: int) -> Iterator[Part]:
@@ -251,7 +279,7 @@ class Steps:
     def _lane(self, lane: int, fetcher: Fetcher, size: int) -> Iterator[Any]:
         if not self._sum.begin(self.rank, lane):
             raise RuntimeError(f"the loop over run.loader(...) was left in step {self.step_name} "
-                               "and started again. Let the loop run to its end.")
+                               f"and started again. {WHOLE_LOOP}")
         self._losses, self._divisor = [], 0.0
         for part in parts_of_lane(self.now.step, lane, self.rank.span(self.now.step, lane), size,
                                   self._share, self._undivided):
@@ -379,7 +407,9 @@ class Steps:
         if changed:
             raise RuntimeError(
                 f"{changed} in step {self.step_name}. One step of the run can take several "
-                "iterations of the loop. Compute settings from run.step, not from a loop counter.")
+                "iterations of the loop. Compute settings from run.step, not from a loop counter. "
+                "Step a scheduler in each iteration or between epochs: ReduceLROnPlateau after an "
+                f"evaluation inside an epoch does not work. {OWN_LOOP}")
         self._settings = settings
         scale = self._scale.of(self.optimizer)
         weight = window.divisor

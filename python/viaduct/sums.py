@@ -85,8 +85,10 @@ class Weights:
             for i, tensor in self.buffers + self.integers:
                 tensor.copy_(self._start[i])
 
-    def changed(self, all_of_them: bool, frozen_only: bool = False) -> List[int]:
-        """Parameters that the script itself has changed since load(); they get their values back.
+    def changed(self, all_of_them: bool, frozen_only: bool = False,
+                restore: bool = True) -> List[int]:
+        """Parameters that the script itself has changed since load(); with `restore` they get
+        their values back.
 
         all_of_them: look also at those of which torch does not know it, because the script wrote
         to param.data. Rounding does not count: a script may move weights and move them back. But
@@ -103,8 +105,10 @@ class Weights:
                     limit = slack.get(i, 0) * torch.finfo(own.dtype).eps * kept.abs().max()
                     if (own - kept).abs().max() > limit:
                         found.append(i)
-                    own.copy_(kept)
-                self._version[i] = own._version
+                    if restore:
+                        own.copy_(kept)
+                if restore:
+                    self._version[i] = own._version
         return found
 
 

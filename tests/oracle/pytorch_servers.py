@@ -19,6 +19,7 @@ class Servers:
         self.samples, self.batch, self.lane_count, self.steps = samples, batch, lanes, steps
         self.every, self.growth, self.step = every, growth, 0
         self.record, self.values, self.failure = {}, {}, None
+        self.notices = {}
         self.version, self.skipped, self.norm = 0, False, -1.0
         self.weights, self.slots = None, {}
         self.lanes_of = lambda step: range(lanes)       # of the only rank
@@ -145,6 +146,9 @@ class Rank:
 
     def value(self, name, value):
         self.s.values[name] = value
+
+    def notice(self, kind, text):
+        self.s.notices[kind] = text
 
     def set_optimizer(self, groups, clip):
         self.groups, self.clip = groups, clip

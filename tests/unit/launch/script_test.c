@@ -33,6 +33,7 @@ static void test_the_command_of_a_worker(void **state)
     struct err e = ERR_INIT;
     char dir[] = "/tmp/viaduct-test-XXXXXX", python[80], path[80];
     assert_non_null(mkdtemp(dir));
+    unsetenv("PYTHONHASHSEED");
     snprintf(python, sizeof python, "%s/python3", dir);
     snprintf(path, sizeof path, "PATH=/nonexistent:%s:/usr/bin", dir);
     const char *const args[] = {"--depth", "4"}, *const env[] = {path, "PYTHONUNBUFFERED=0", "A=1",
@@ -54,6 +55,7 @@ static void test_the_command_of_a_worker(void **state)
     assert_null(c.argv[3]);
     assert_string_equal(variable_of(&c, "PYTHONUNBUFFERED"), "0");
     assert_string_equal(variable_of(&c, "A"), "1");
+    assert_string_equal(variable_of(&c, "PYTHONHASHSEED"), "9");
     assert_int_equal(c.tell.seed.value, 9);
     assert_string_equal(c.tell.parallel, "shard=2,tensor=1");
     worker_command_free(&c);
