@@ -1,4 +1,4 @@
-"""Each diff of docs/manual/earlier-interface.md is a script before and after: both must run. Prints TAP."""
+"""Each diff of docs/manual/earlier-interface.md and pytorch.md is a script before and after: both must run. Prints TAP."""
 import importlib.util
 import os
 import re
@@ -8,9 +8,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests/e2e"))
-from harness import complete, finish, run, skip, test, workspace   # noqa: E402
+from harness import complete, finish, report, run, skip, test, workspace   # noqa: E402
 
 PAGE = ROOT / "docs/manual/earlier-interface.md"
+OWN_PAGE = ROOT / "docs/manual/pytorch.md"
 MINE = '''
 import torch
 class Net(torch.nn.Sequential):
@@ -36,6 +37,25 @@ def python(folder, script, *options):
     env = dict(os.environ, PYTHONPATH=f"{ROOT / 'python'}", VIADUCT_LIBRARY=str(ROOT / "libviaduct.so"), OMP_NUM_THREADS="1")
     r = subprocess.run([sys.executable, *options, script], cwd=folder, env=env, capture_output=True, text=True, timeout=180)
     return "" if r.returncode == 0 else f"exit code {r.returncode}\n{r.stdout[-500:]}\n{r.stderr[-2000:]}"
+
+
+def own_loop(folder):
+    """The first diff and the first spec of the page of the own loop."""
+    page = OWN_PAGE.read_text()
+    diff, spec = (re.search(f"```{kind}\n(.*?)```", page, re.S).group(1) for kind in ("diff", "yaml"))
+    folder.mkdir()
+    (folder / "mine.py").write_text(MINE)
+    (folder / "job.yaml").write_text(spec)
+    head = "import torch\nimport torch.nn.functional as F\nfrom mine import Net, data\nmodel = Net()\n"
+    for script, drop in (("old.py", "+"), ("train.py", "-")):
+        (folder / script).write_text(head + "".join(f"{line[1:]}\n" for line in diff.splitlines() if line[:1] != drop))
+        why = python(folder, script)
+        test(f"own loop: {script} alone", not why, why)
+    result = run(folder / "job.yaml", folder / "run", "export=null", timeout=180)
+    found = report(folder / "run")
+    # 2 epochs of 64 samples, in batches of 8 at two sites
+    test("own loop: the changed script over two sites, in 8 steps and without a warning",
+         (result.returncode, found.get("status"), found.get("steps"), found.get("notices", [])) == (0, "completed", 8, []), f"{result.stderr[-2000:]}\n{found}")
 
 
 def main():
@@ -65,6 +85,9 @@ def main():
             result = run(folder / "job.yaml", folder / "run", "export=null", timeout=180)
             why = complete(folder / "run", result)
             test(f"{name}: the changed script over two sites", not why, why)
+            notices = report(folder / "run").get("notices", [])
+            test(f"{name}: it gets no warning", not notices, notices)
+        own_loop(Path(directory) / "own")
     finish()
 
 
