@@ -4,7 +4,7 @@ A check only reads. It changes no tensor, draws no random number and runs no bac
 """
 from __future__ import annotations
 
-from typing import Any, Callable, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple
 
 import torch
 
@@ -38,7 +38,7 @@ class Check:
 
     def __init__(self, tell: Tell) -> None:
         self.tell = tell
-        self.turn: Optional[Turn] = None
+        self.turn: Turn | None = None
 
     def before_loop(self) -> None:
         """The run has not yet seeded a generator."""
@@ -65,7 +65,7 @@ class Check:
         """The run is over."""
 
 
-def sample(tensor: Any) -> Optional[torch.Tensor]:
+def sample(tensor: Any) -> torch.Tensor | None:
     """A copy of a few evenly spread elements; None unless it is an ordinary tensor of floats."""
     if tensor is None or torch.nn.parameter.is_lazy(tensor):
         return None
@@ -78,6 +78,6 @@ def sample(tensor: Any) -> Optional[torch.Tensor]:
     return own.reshape(-1)[::own.numel() // SAMPLED_ELEMENTS | 1].clone()
 
 
-def comparable(*samples: Optional[torch.Tensor]) -> bool:
+def comparable(*samples: torch.Tensor | None) -> bool:
     kinds = {None if s is None else (s.shape, s.dtype, s.device) for s in samples}
     return len(kinds) == 1 and None not in kinds

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import math
-from typing import List, Optional
 
 import torch
 
@@ -24,8 +23,8 @@ class BatchDependence(Check):
                        if isinstance(module, torch.nn.modules.batchnorm._BatchNorm)]
         self._positions, self._has_positions = 0, False
         self._sums = False
-        self._divisors: List[float] = []
-        self._earlier: Optional[List[float]] = None
+        self._divisors: list[float] = []
+        self._earlier: list[float] | None = None
 
     def _tell(self, turn: Turn, kind: str, text: str) -> None:
         self.tell(kind, f"the model gets {turn.cut_to} samples at once (train.batch / "

@@ -1,8 +1,6 @@
 """Finds clipping that does not reach the gradient of the whole batch in each step."""
 from __future__ import annotations
 
-from typing import List, Optional
-
 import torch
 
 from .check import Check, Tell, Turn, comparable, sample
@@ -18,8 +16,8 @@ class SkippedClipping(Check):
         super().__init__(tell)
         self._steps = steps
         self._step = -1
-        self._clipped: Optional[bool] = None    # the step under way
-        self._before: Optional[bool] = None
+        self._clipped: bool | None = None    # the step under way
+        self._before: bool | None = None
         self._beginnings = 0
 
     def end(self, turn: Turn) -> None:
@@ -45,8 +43,8 @@ class OwnClipping(Check):
         self._steps = steps
         trained = [param for _, param in steps.weights.trained]
         self._params = trained[::-(-len(trained) // SAMPLED_TENSORS)]
-        self._computed: List[Optional[torch.Tensor]] = []
-        self._factors: List[Optional[torch.Tensor]] = []    # of the turn before
+        self._computed: list[torch.Tensor | None] = []
+        self._factors: list[torch.Tensor | None] = []    # of the turn before
         self._number = -1
 
     def gradients(self, turn: Turn) -> None:
@@ -67,8 +65,8 @@ class OwnClipping(Check):
                       "torch.nn.utils.clip_grad_norm_.")
 
 
-def _factor(before: Optional[torch.Tensor], after: Optional[torch.Tensor]
-            ) -> Optional[torch.Tensor]:
+def _factor(before: torch.Tensor | None, after: torch.Tensor | None
+            ) -> torch.Tensor | None:
     """NaN where the gradient was too small to tell."""
     if before is None or after is None or not comparable(before, after):
         return None
@@ -76,7 +74,7 @@ def _factor(before: Optional[torch.Tensor], after: Optional[torch.Tensor]
     return (after.float() / before.float()).masked_fill(small, torch.nan)
 
 
-def _differ(a: Optional[torch.Tensor], b: Optional[torch.Tensor]) -> bool:
+def _differ(a: torch.Tensor | None, b: torch.Tensor | None) -> bool:
     if a is None or b is None or not comparable(a, b):
         return False
     # A factor of 0 is a mask. bfloat16 rounds a constant one by up to 0.4 %.

@@ -5,7 +5,7 @@ Nothing is computed again. A compiled region is one opaque node.
 from __future__ import annotations
 
 import math
-from typing import Any, Dict, List, Optional, Set, Tuple
+from typing import Any
 
 import torch
 
@@ -29,11 +29,11 @@ def kind_of(node: Node) -> str:
     return type(node).__name__.split("Backward")[0]
 
 
-def inputs_of(node: Node) -> List[Node]:
+def inputs_of(node: Node) -> list[Node]:
     return [child for child, _ in node.next_functions if child is not None]
 
 
-def shape_of(node: Node, output: int = 0) -> Optional[Tuple[int, ...]]:
+def shape_of(node: Node, output: int = 0) -> tuple[int, ...] | None:
     """Of the result of the forward operation."""
     try:
         return tuple(node._input_metadata[output].shape)
@@ -41,7 +41,7 @@ def shape_of(node: Node, output: int = 0) -> Optional[Tuple[int, ...]]:
         return None
 
 
-def saved(node: Node, name: str) -> Optional[torch.Tensor]:
+def saved(node: Node, name: str) -> torch.Tensor | None:
     """None where reading it would call a hook: activation checkpointing would compute again."""
     raw = getattr(node, f"_raw_saved_{name}", None)
     if getattr(raw, "unpack_hook", "unknown") is not None:
@@ -52,10 +52,10 @@ def saved(node: Node, name: str) -> Optional[torch.Tensor]:
         return None
 
 
-def nodes_of(loss: torch.Tensor) -> List[Node]:
+def nodes_of(loss: torch.Tensor) -> list[Node]:
     """Each after its inputs."""
-    found: List[Node] = []
-    seen: Set[Node] = set()
+    found: list[Node] = []
+    seen: set[Node] = set()
     stack = [(loss.grad_fn, False)] if loss.grad_fn else []
     while stack:
         node, expanded = stack.pop()
@@ -67,7 +67,7 @@ def nodes_of(loss: torch.Tensor) -> List[Node]:
     return found
 
 
-def leaves_of(loss: torch.Tensor) -> List[torch.Tensor]:
+def leaves_of(loss: torch.Tensor) -> list[torch.Tensor]:
     """The tensors that get a gradient."""
     return [node.variable for node in nodes_of(loss) if kind_of(node) == "AccumulateGrad"]
 
@@ -77,7 +77,7 @@ class Graph:
 
     def __init__(self, loss: torch.Tensor, samples: int) -> None:
         self._samples, self._nodes = samples, nodes_of(loss)
-        self._of_data: Set[Node] = set()    # unlike what is computed from weights alone
+        self._of_data: set[Node] = set()    # unlike what is computed from weights alone
         for node in self._nodes:
             kind, inputs = kind_of(node), inputs_of(node)
             operands = node.next_functions[kind == "Addmm":][:2]    # a bias may be missing
@@ -86,12 +86,12 @@ class Graph:
                 self._of_data.add(node)
         self._terms = self._split(loss.grad_fn)
 
-    def _split(self, root: Node) -> Dict[Node, Optional[Node]]:
+    def _split(self, root: Node) -> dict[Node, Node | None]:
         """The terms of which the loss is a weighted sum, each with the nearest node that scales
         it."""
-        terms: Dict[Node, Optional[Node]] = {}
-        seen: Set[Node] = set()
-        stack: List[Tuple[Node, Optional[Node]]] = [(root, None)]
+        terms: dict[Node, Node | None] = {}
+        seen: set[Node] = set()
+        stack: list[tuple[Node, Node | None]] = [(root, None)]
         while stack:
             node, scaled_by = stack.pop()
             if node in seen or node not in self._of_data:
@@ -153,9 +153,9 @@ class Graph:
         return any(getattr(node, "_saved_reduction", None) == SUM and scaled_by is None
                    for node, scaled_by in self._terms.items())
 
-    def divisors(self) -> List[float]:
+    def divisors(self) -> list[float]:
         """Per sample: what the terms that are means divide by, such as tokens or class weights."""
-        found: List[Optional[torch.Tensor]] = []
+        found: list[torch.Tensor | None] = []
         for node, scaled_by in self._terms.items():
             reduction = getattr(node, "_saved_reduction", None)
             if kind_of(node) in CROSS_ENTROPIES and reduction == MEAN:

@@ -2,7 +2,8 @@
 from __future__ import annotations
 
 import weakref
-from typing import Any, Dict, Iterable, List, Optional, Tuple
+from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -21,7 +22,7 @@ ROUNDING = 64           # times eps; as in sums.py
 ALONE = "Each rank would train these weights alone, and no checkpoint would have them."
 
 
-def _spread(tensors: List[Any]) -> List[Any]:
+def _spread(tensors: list[Any]) -> list[Any]:
     return tensors[::-(-len(tensors) // FOLLOWED_TENSORS) or 1]
 
 
@@ -32,9 +33,9 @@ class Followed:
     def __init__(self, tensor: torch.Tensor, turn: int) -> None:
         self.tensor, self.turn = weakref.ref(tensor), turn
         self.first = sample(tensor)
-        self.last: Optional[torch.Tensor] = None
+        self.last: torch.Tensor | None = None
 
-    def carries_over(self, now: "Followed") -> bool:
+    def carries_over(self, now: Followed) -> bool:
         if self.tensor() is not now.tensor() or not comparable(self.first, self.last, now.first):
             return False
         kept = (now.first == self.last) & (self.first != self.last)
@@ -53,7 +54,7 @@ class SecondModel(Check):
                        for name, p in model.named_parameters()}
         # FSDP computes with parameters of its own.
         self._reads_graph = not parallel.fsdp_modules(model)
-        self._followed: Dict[int, Followed] = {}
+        self._followed: dict[int, Followed] = {}
         on_step = torch.compiler.disable(self._on_step)
         self._hook = register_optimizer_step_pre_hook(
             lambda optimizer, *_: None if optimizer is self._optimizer else on_step(optimizer))
@@ -106,7 +107,7 @@ class IgnoredWeights(Check):
     def __init__(self, tell: Tell, ignored: Named) -> None:
         super().__init__(tell)
         self._ignored = ignored
-        self._first: List[Optional[torch.Tensor]] = []
+        self._first: list[torch.Tensor | None] = []
         self._step = -1
 
     def gradients(self, turn: Turn) -> None:
@@ -131,7 +132,7 @@ class Copies(Check):
     def __init__(self, tell: Tell, steps: Steps, model: torch.nn.Module) -> None:
         super().__init__(tell)
         self._steps, self._model = steps, model
-        self._found: List[Tuple[Any, Optional[torch.Tensor], int]] = []     # with its changes
+        self._found: list[tuple[Any, torch.Tensor | None, int]] = []     # with its changes
         self._step, self._steps_left = -1, 0 if parallel.fsdp_modules(model) else COPY_STEPS
 
     def _find(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 import functools
 import random
 import sys
-from typing import Any, Callable, Dict, List, Optional
+from typing import Any, Callable
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
@@ -15,7 +15,7 @@ from .loader import sampler_of
 VARY_SEED = "To vary a run, set train.seed in the spec."
 
 
-def check_order(tell: Tell, given: Any, options: Dict[str, Any], seed: int) -> None:
+def check_order(tell: Tell, given: Any, options: dict[str, Any], seed: int) -> None:
     """given, options: the arguments of run.loader."""
     sampler: Any = sampler_of(given) if isinstance(given, DataLoader) else None
     shared = isinstance(sampler, DistributedSampler)
@@ -51,9 +51,9 @@ class IgnoredSeed(Check):
                   f"model is built. The run seeds order, dropout and augmentation. {VARY_SEED}")
 
 
-def _states() -> List[Any]:
+def _states() -> list[Any]:
     """Of the generators that the run seeds for each turn."""
-    found: List[Any] = [random.getstate(), bytes(torch.get_rng_state().tolist())]
+    found: list[Any] = [random.getstate(), bytes(torch.get_rng_state().tolist())]
     numpy = sys.modules.get("numpy")
     found.append(numpy and [bytes(part) if hasattr(part, "shape") else part
                             for part in numpy.random.get_state()])
@@ -70,11 +70,11 @@ class EarlyEvaluation(Check):
     def __init__(self, tell: Tell, model: torch.nn.Module) -> None:
         super().__init__(tell)
         self._model = model
-        self._train: Optional[Callable[..., Any]] = None
-        self._seeded: List[Any] = []
-        self._evaluated: List[Any] = []
+        self._train: Callable[..., Any] | None = None
+        self._seeded: list[Any] = []
+        self._evaluated: list[Any] = []
         self._evaluates = self._shifted = False
-        self._shifted_step: Optional[int] = None    # of the first turn
+        self._shifted_step: int | None = None    # of the first turn
 
     def begin(self, turn: Turn) -> None:
         self._shifted = False

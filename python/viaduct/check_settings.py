@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Dict, List, Optional, Tuple
+from typing import Any
 
 from .check import Check, Tell, Turn
 from .optimizer import rules_of
@@ -13,11 +13,11 @@ CHANGES_NEEDED = 5      # in successive steps, before a schedule counts as writt
 JUMP = 3                # times the change in the steps that follow
 USE_STEP = "Compute the value from run.step."
 
-Values = Tuple[float, ...]
+Values = tuple[float, ...]
 
 
 def values_of(optimizer: Any) -> Values:
-    found: List[float] = []
+    found: list[float] = []
     for group in optimizer.param_groups:
         for key in SCHEDULED:
             value = group.get(key)
@@ -27,13 +27,13 @@ def values_of(optimizer: Any) -> Values:
     return tuple(found)
 
 
-def is_geometric(series: List[Values]) -> bool:
+def is_geometric(series: list[Values]) -> bool:
     """As after `lr *= 0.99`, which needs no counter: the run keeps and rewinds the groups."""
     return all(math.isclose(a * c, b * b, rel_tol=1e-5)
                for i in range(len(series) - 2) for a, b, c in zip(*series[i:i + 3]))
 
 
-def begins_with_jump(series: List[Values]) -> bool:
+def begins_with_jump(series: list[Values]) -> bool:
     for values in zip(*series):
         changes = [abs(b - a) for a, b in zip(values, values[1:])]
         if min(changes[2:]) > 0 and max(changes[:2]) > JUMP * max(changes[2:]):
@@ -49,12 +49,12 @@ class Counter(Check):
         self._steps = steps
         self.step_was_read = False      # run.step, by the script
         self._stepped = False
-        self._after: Dict[int, Values] = {}     # by step of this exchange: after its first turn
+        self._after: dict[int, Values] = {}     # by step of this exchange: after its first turn
         self._exchange = -1
-        self._series: List[Values] = []         # of successive steps, each unlike the one before
+        self._series: list[Values] = []         # of successive steps, each unlike the one before
         self._last_step = -1
         self._schedules = b""
-        self._after_restart: Optional[List[Values]] = None
+        self._after_restart: list[Values] | None = None
 
     def begin(self, turn: Turn) -> None:
         self._stepped = False

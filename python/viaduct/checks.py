@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import Any, List, Optional, Set
+from typing import Any
 
 import torch
 
@@ -29,12 +29,12 @@ class Checks:
 
     def __init__(self, steps: Steps, model: torch.nn.Module, ignored: Named, local: bool) -> None:
         self._steps = steps
-        self._told: Set[str] = set()
-        self._turn: Optional[Turn] = None
+        self._told: set[str] = set()
+        self._turn: Turn | None = None
         self._turns, self._watched_until, self._last_step = 0, WATCHED_TURNS, -1
         self.counter = Counter(self.tell, steps)
         self.seed = IgnoredSeed(self.tell, steps.rank.seed)
-        self._checks: List[Check] = [
+        self._checks: list[Check] = [
             self.counter, self.seed, SecondModel(self.tell, steps, model),
             IgnoredWeights(self.tell, ignored), Copies(self.tell, steps, model),
             BatchDependence(self.tell, model, local), EarlyEvaluation(self.tell, model)]

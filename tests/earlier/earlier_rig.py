@@ -67,7 +67,7 @@ class Script:
 
     def loop(self, until):
         loader = self.loader()
-        for self.epoch in self.run.epochs():
+        for _epoch in self.run.epochs():
             for x, y in loader:
                 if self.run._step == until:
                     return
