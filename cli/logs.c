@@ -3,7 +3,6 @@
  */
 #include <dirent.h>
 #include <errno.h>
-#include <jansson.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -12,6 +11,7 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "cli/json_fields.h"
 #include "run/run.h"
 
 #define SOURCES_MAX 600
@@ -57,12 +57,6 @@ static int level_index(const char *name)
         if (strcmp(level_names[i], name) == 0)
             return i;
     return -1;
-}
-
-static const char *text_at(const json_t *o, const char *key)
-{
-    const char *s = json_string_value(json_object_get(o, key));
-    return s ? s : "";
 }
 
 /* "worker onprem/0" is itself, one of "worker", of "onprem" and of "onprem/0". */

@@ -3,9 +3,10 @@
 #ifndef VIADUCT_CLI_REHEARSE_H
 #define VIADUCT_CLI_REHEARSE_H
 
-#include <jansson.h>
 #include <stdbool.h>
 #include <stdio.h>
+
+#include "cli/json_fields.h"
 
 #define REHEARSE_SITES_MAX 2
 

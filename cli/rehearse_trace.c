@@ -9,17 +9,6 @@
 #define HINTS_MAX 8
 #define KEY_BYTES 512
 
-static const char *text_at(const json_t *o, const char *key)
-{
-    const char *text = json_string_value(json_object_get(o, key));
-    return text ? text : "";
-}
-
-static json_int_t number_at(const json_t *o, const char *key)
-{
-    return json_integer_value(json_object_get(o, key));
-}
-
 static bool is_kind(const json_t *line, const char *kind)
 {
     return strcmp(text_at(line, "kind"), kind) == 0;

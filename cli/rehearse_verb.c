@@ -15,7 +15,7 @@
 #include "cli/rehearse.h"
 #include "launch/launch.h"
 #include "report/report.h"
-#include "run/script_ends.h"
+#include "run/run.h"
 
 #define STEPS_DEFAULT 16
 #define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */

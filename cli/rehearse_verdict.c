@@ -47,26 +47,15 @@ static const struct kind {
     {"weight", "the weight ", UPDATED},
 };
 
-static const char *text_at(const json_t *o, const char *key, const char *fallback)
-{
-    const char *text = json_string_value(json_object_get(o, key));
-    return text ? text : fallback;
-}
-
-static long long number_at(const json_t *o, const char *key)
-{
-    return json_integer_value(json_object_get(o, key));
-}
-
 static bool is(const json_t *result, const char *verdict)
 {
-    return strcmp(text_at(result, "verdict", ""), verdict) == 0;
+    return strcmp(text_or(result, "verdict", ""), verdict) == 0;
 }
 
 static const struct kind *kind_of(const json_t *difference)
 {
     unsigned i = 0;
-    while (i + 1 < ARRAY_LEN(kinds) && strcmp(kinds[i].kind, text_at(difference, "kind", "")) != 0)
+    while (i + 1 < ARRAY_LEN(kinds) && strcmp(kinds[i].kind, text_or(difference, "kind", "")) != 0)
         i++;
     return &kinds[i];
 }
@@ -83,23 +72,23 @@ void verdict_advise(json_t *result)
 
 static void print_difference(const json_t *result, const json_t *d, FILE *out)
 {
-    const char *after = text_at(result, "after", NULL);
+    const char *after = text_or(result, "after", NULL);
     fprintf(out, "%s: ", after ? "differs" : "two undisturbed runs differ");
     if (!number_at(d, "step"))
         fprintf(out, "before the first step");
     else
         fprintf(out, "%s step %lld", json_is_true(json_object_get(d, "boundary")) ? "after" : "in",
                 number_at(d, "step"));
-    fprintf(out, ", %s%s, at rank %s\n", kind_of(d)->words, text_at(d, "name", ""),
-            text_at(d, "rank", ""));
-    fprintf(out, "  undisturbed: %s\n", text_at(d, "undisturbed", "none"));
+    fprintf(out, ", %s%s, at rank %s\n", kind_of(d)->words, text_or(d, "name", ""),
+            text_or(d, "rank", ""));
+    fprintf(out, "  undisturbed: %s\n", text_or(d, "undisturbed", "none"));
     if (!after)
         fprintf(out, "  once more:   ");
     else if (strcmp(after, "kill") == 0)
         fprintf(out, "  after a kill in step %lld: ", number_at(result, "kill_step"));
     else
         fprintf(out, "  after a stop and a resume at step %lld: ", number_at(result, "stop_step"));
-    fprintf(out, "%s\n", text_at(d, "found", "none"));
+    fprintf(out, "%s\n", text_or(d, "found", "none"));
 }
 
 static void print_hints(const json_t *result, FILE *out)
@@ -111,8 +100,8 @@ static void print_hints(const json_t *result, FILE *out)
         if (i == 0)
             fprintf(out, "hint: a restart does not restore these variables of the script%s:\n",
                     is(result, "same") ? ". Name those in state= that act in later steps" : "");
-        fprintf(out, "  %s is %s instead of %s\n", text_at(hint, "name", ""),
-                text_at(hint, "found", ""), text_at(hint, "undisturbed", ""));
+        fprintf(out, "  %s is %s instead of %s\n", text_or(hint, "name", ""),
+                text_or(hint, "found", ""), text_or(hint, "undisturbed", ""));
     }
 }
 
@@ -129,12 +118,12 @@ void verdict_print(const json_t *result, FILE *out)
     else if (difference)
         print_difference(result, difference, out);
     else
-        fprintf(out, "differs: the script fails after the %s: %s\n", text_at(result, "after", ""),
-                text_at(result, "error", ""));
+        fprintf(out, "differs: the script fails after the %s: %s\n", text_or(result, "after", ""),
+                text_or(result, "error", ""));
     print_hints(result, out);
     json_array_foreach(json_object_get(result, "notes"), i, note)
         fprintf(out, "note: %s\n", json_string_value(note));
     if (!is(result, "same"))
-        fprintf(out, "%s\nThe runs and their logs are in %s\n", text_at(result, "way_out", ""),
-                text_at(result, "folder", ""));
+        fprintf(out, "%s\nThe runs and their logs are in %s\n", text_or(result, "way_out", ""),
+                text_or(result, "folder", ""));
 }

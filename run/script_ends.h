@@ -2,13 +2,8 @@
 #ifndef VIADUCT_RUN_SCRIPT_ENDS_H
 #define VIADUCT_RUN_SCRIPT_ENDS_H
 
-#include <stdbool.h>
-#include <stdio.h>
+#include "run/run.h" /* script_ends_tell */
 
-/* run_over: the run itself completed or was stopped in good order; then only the code behind the
- * training loops can have failed, and true says that it did. Else the script that ended the run is
- * shown, once. */
-bool script_ends_tell(const char *run_dir, bool run_over, FILE *out);
 /* Those of an earlier start are not told of again. */
 void script_ends_forget(const char *run_dir);
 
