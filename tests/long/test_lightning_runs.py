@@ -1,5 +1,6 @@
 """LightningStrategy at sites of 2 and 1 ranks: DDP's result, and the same bits after faults."""
 import importlib
+import subprocess
 import sys
 from pathlib import Path
 
@@ -67,6 +68,23 @@ def test_a_resume_with_other_ranks_ends_its_epoch(frameworks, workspace):
     report = own_runs.completed(runs.spec_of(workspace, "stream", ranks=(1, 1)), "--resume")
     assert report["ledger"] == {"passes": 3, "missing": 0, "duplicated": 0}
     assert_same(*(result["weights"] for result in runs.results(workspace, "stream")))
+
+
+def test_the_other_package_with_callbacks_that_have_state(workspace, tmp_path, monkeypatch):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=harness.ROOT,
+                   check=True)
+    monkeypatch.setenv("TEST_LIGHTNING", "pytorch_lightning")
+    wanted = runs.oracle(tmp_path, "callbacks", ranks=2)["callbacks"]
+    _, found = runs.trained(workspace, "callbacks", ranks=(1, 1),
+                            faults=["b/0:validation:4", "a/0:averaged:6"])
+    runs.assert_near(found, wanted, ranks=2)
+
+
+def test_a_site_goes_and_returns_without_its_state(frameworks, workspace):
+    report, found = runs.trained(workspace, "plain", faults=["b/0:forward:5:forget"], ranks=(1, 1))
+    assert [notice["kind"] for notice in report["notices"]] == ["global_batch_changed"] * 2
+    assert report["ledger"] == {"passes": 3, "missing": 0, "duplicated": 0}
+    assert_same(found[0], found[1])
 
 
 def test_local_steps_keep_their_bits(frameworks, workspace):

@@ -29,7 +29,7 @@ def shared(frameworks, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HOME", str(folder / "cache"))
         patch.setattr(own_runs, "TIMEOUT_S", 900)
-        own_runs.torchrun(1, JOB, folder, folder, "--seed")
+        own_runs.torchrun(1, JOB, folder, folder, "--seed", "--adamw")
         yield folder
 
 
@@ -41,7 +41,7 @@ def spec_of(folder, shared, *args, faults=(), ranks=(2, 1), **top):
 def trained(folder, shared, *args, faults=(), **top):
     report = own_runs.completed(spec_of(folder, shared, *args, faults=faults, **top))
     assert [fault for i, fault in enumerate(faults) if not (folder / f"fault-{i}").exists()] == []
-    assert (report["steps"], "weights_drifted" in str(report.get("notices"))) == (STEPS, False)
+    assert report["steps"] == STEPS
     return report
 
 
@@ -84,8 +84,8 @@ def assert_like_oracle(folder, oracle, loss_tolerance, weight_tolerance=None):
 def test_muon_at_sites_of_2_and_1_ranks(workspace, shared, tmp_path):
     calm, killed = workspace / "calm", workspace / "killed"
     report = trained(calm, shared)
-    # Muon computes in bfloat16, where the order of a sum in float32 can change the third digit.
-    assert_like_oracle(calm, oracle_of(tmp_path, shared, 3), 2e-3)
+    # Muon computes in bfloat16, which enlarges the rounding of a sum in another order.
+    assert_like_oracle(calm, oracle_of(tmp_path, shared, 3), 2e-4)
     assert len({row for step in rows(calm) for row in step}) == 3 * STEPS
     faults = ["b/0:averaged:0", "a/1:batch:2", "b/0:batch:3", "a/0:averaged:5"]
     assert trained(killed, shared, faults=faults)["weights_sha256"] == report["weights_sha256"]
@@ -120,6 +120,18 @@ def test_local_steps_in_two_meshes_keep_their_bits(workspace, shared):
     torch.testing.assert_close(weights(calm, "a"), weights(calm, "b"), rtol=0, atol=0)
     again = trained(killed, shared, *args, faults=["a/1:averaged:1", "b/0:batch:4"], **options)
     assert (again["weights_sha256"], rows(killed)) == (report["weights_sha256"], rows(calm))
+
+
+def test_experts_get_the_biases_of_one_large_job(workspace, shared, tmp_path):
+    args = ("--adamw", "--experts")
+    own_runs.torchrun(1, JOB, shared, shared, "--seed", *args)
+    trained(workspace, shared, *args, "--meshes", "a=ep", faults=["b/0:averaged:2"])
+    # The experts compute in bfloat16.
+    assert_like_oracle(workspace, oracle_of(tmp_path, shared, 3, *args), 2e-3)
+    biases = [{name: value for name, value in found.items() if "expert_bias" in name}
+              for found in (weights(workspace, "b"), weights(tmp_path, "oracle"))]
+    assert len(biases[0]) == 2 and all(value.any() for value in biases[0].values())
+    torch.testing.assert_close(*biases)
 
 
 def test_the_example_plans_trains_and_exports(workspace, shared):

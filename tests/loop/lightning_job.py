@@ -3,10 +3,13 @@
 usage: lightning_job.py FOLDER CASE... [--epochs N] [--oracle] [--faults SITE/RANK:HOOK:STEP,...]
 Each rank writes its results into FOLDER. Only the oracle can run several cases.
 """
-import torch  # noqa: I001 (first, so that the spare process serves it)
+import torch._dynamo  # noqa: I001 (first, so that the spare process serves them)
+import torch.distributed.checkpoint
+import torch.distributed.fsdp
 import argparse
 import importlib
 import os
+import random
 import signal
 import sys
 import time
@@ -35,6 +38,10 @@ def fault(module, place):
             token.touch()
             while words[3:] == ["hold"]:
                 time.sleep(0.02)
+            if words[3:] == ["forget"]:     # as a node that restarts
+                job = Path(os.environ["VIADUCT_RUN"], "state/job").read_text().split()[0]
+                for path in Path("/dev/shm").glob(f"viaduct-{job}-{me[0]}-seal*"):
+                    path.unlink()
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -124,7 +131,7 @@ class Gan(L.LightningModule):
         judging.zero_grad()
         fault(self, "between")
         steps = index % 2 == 1 or self.trainer.is_last_batch
-        with making.toggled_model(sync_grad=steps):
+        with making.toggle_model(sync_grad=steps):
             self.manual_backward(F.softplus(-self.critic(made)).mean())
         if steps:
             making.step()
@@ -148,6 +155,17 @@ class Rows(IterableDataset):
         return ((X[i], Y[i]) for i in range(self.first, SAMPLES, self.stride))
 
 
+class Noise(L.Callback):
+    """Has no state_dict()."""
+
+    def __init__(self):
+        self.chance, self.calls = random.Random(1), 0
+
+    def on_after_backward(self, trainer, module):
+        self.calls += 1
+        module.net[0].weight.grad.mul_(1 + self.chance.random() / self.calls)
+
+
 def train(case, folder, epochs, oracle):
     L.seed_everything(5, verbose=False)
     plateau = "train_loss" if case == "scaled" else "val_loss"
@@ -167,6 +185,9 @@ def train(case, folder, epochs, oracle):
                        num_sanity_val_steps=0, max_steps=8)
     if case == "stream":
         data = DataLoader(Rows(oracle), batch_size=8)
+    if case == "callbacks":
+        options["callbacks"] += [Noise(), L.callbacks.WeightAveraging()]
+        options["max_time"] = {"hours": 1}
     if case == "gan":
         options, validation = {"max_epochs": epochs, "enable_checkpointing": False}, None
     strategy = viaduct.LightningStrategy()

@@ -9,11 +9,18 @@ import types
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import FSDPModule
 from torchtitan.tools import utils
 
 
 def _nothing(*_: Any) -> None:
     pass
+
+
+def _use_plain_sums(module: Any, _: Any) -> None:
+    """FSDP would ask for a scaled sum, which gloo lacks."""
+    if isinstance(module, FSDPModule):
+        module.set_force_sum_reduction_for_comms(True)
 
 
 if not torch.accelerator.is_available():
@@ -24,6 +31,7 @@ if not torch.accelerator.is_available():
         get_device_name=lambda _: "CPU", memory_stats=lambda _: {},
         get_device_properties=lambda _: types.SimpleNamespace(total_memory=1 << 40))
     utils.get_local_device = lambda: torch.device("cpu")
+    torch.nn.modules.module.register_module_forward_pre_hook(_use_plain_sums)
 
 from torchtitan.models.common.attention import InnerAttention  # noqa: E402 (after the device)
 

@@ -13,7 +13,7 @@ from typing import Any, Callable
 
 import torch
 
-from .inventory import MAX_DEPTH, SCALARS, is_stateful
+from .inventory import MAX_DEPTH, SCALARS, accessors_of, is_stateful
 
 OF_TRAINER = ("should_stop", "accumulate_grad_batches", "fit_loop.epoch_loop._batches_that_stepped",
               *(f"_logger_connector._{name}" for name in (
@@ -59,6 +59,8 @@ def _mark(value: Any, depth: int = 0) -> Any:
         return len(value), [_mark(item, depth + 1) for item in items] if small else id(value)
     if type(value).__module__ == "numpy" and getattr(value, "size", 1 << 16) < 1 << 16:
         return value.tobytes()
+    if not depth and not accessors_of(value) and "lightning" not in type(value).__module__:
+        return id(value), _mark(getattr(value, "__dict__", None), 2)        # a meter, say
     return id(value)
 
 
@@ -71,8 +73,7 @@ class Attributes:
         self._changed: set[str] = set()
         self._told: set[str] = set()
         #: Modules, generators and whatever has a state_dict().
-        self.helpers = {name: value for name, value in self._all().items()
-                        if is_stateful(value) or isinstance(value, torch.Generator)}
+        self.helpers = {name: value for name, value in self._all().items() if accessors_of(value)}
 
     def _all(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self._owner).items()

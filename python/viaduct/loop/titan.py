@@ -55,6 +55,16 @@ class _Average:
         self.state_dict, self.load_state_dict = ema.state_dict, ema.load_state_dict
 
 
+def _averages(config: Any, ema: Any) -> dict[str, Any]:
+    """Each tensor has a name of its own, so that another pipeline finds those of its stages."""
+    if ema is None:
+        return {}
+    if config.offload_to_cpu:       # its state_dict() gives copies
+        return {"ema": _Average(ema)}
+    return {f"ema.{key}": value for key, value in ema.state_dict().items()
+            if isinstance(value, torch.Tensor)}
+
+
 class Engine(training_engine.TrainingEngine):
     """Averages between the backward passes and the clipping."""
 
@@ -94,11 +104,11 @@ class Engine(training_engine.TrainingEngine):
         # The parts of all ranks add up to 1, unless a site has just gone.
         part = int(of_site[0].reshape(-1)[0]) / max(int(totals[0].reshape(-1)[0]), 1) / ranks
         loss = result.loss / (part or 1.0)
-        mean = None
+        weighted = None
         if self.pp_has_last_stage:
             mesh = self.parallelism_context.get_optional_mesh("loss")
-            mean = float(loss) if mesh is None else dist_sum(loss, mesh)
-        run.average(loss=mean, count=part)
+            weighted = part * (float(loss) if mesh is None else dist_sum(loss, mesh))
+        run.average(loss=weighted, count=part)
         self.shares.commit({said["reader"]: said["cursor"] for said in heard
                             if said["reader"] in steps.team.readers})
         return result._replace(loss=loss)
@@ -131,12 +141,16 @@ class Trainer(trainer.Trainer):
         run = self.run = engine.run = join(
             model, data_mesh=context.get_optional_mesh("dp", include_singleton_axes=True),
             state={"optimizers": list(optim.optimizers), "schedules": optim.lr_schedulers,
-                   "ema": None if optim.ema is None else _Average(optim.ema), "engine": engine})
+                   "engine": engine, **_averages(config.optim.ema, optim.ema)})
         engine.shares, engine.loads = self.dataloader, Loads(model, run, context)
         self.dataloader.divide(_planned_readers(run))
         run.state["data"] = self.dataloader
         if "dp_shard" in config.debug.distinct_seed_mesh_axes:
             torch.manual_seed((torch.initial_seed() + run.rank - run._steps.site.data_rank) % 2**64)
+        if len(run._settings.sites) > 1 and any(
+                type(each).__name__ == "BatchWiseLoadBalanceLoss" for each in model.modules()):
+            run._steps.notice("loss_spans_site", "BatchWiseLoadBalanceLoss counts the tokens of "
+                              "one site only, so it differs from that of one large job.")
         self._tokens, self._steps = tokens, run.steps(config.training.steps)
         self._paused, self._is_short = 0, bool(os.environ.get("VIADUCT_PHASE"))
 
