@@ -102,7 +102,8 @@ class Watch:
         self.computed = True
         used = self._used.pop(name, None)
         gradient: Any = parameter.grad
-        if used and used[0]() is gradient and gradient._version == used[1] + 1:
+        same = used is not None and used[0]() is gradient
+        if used and same and gradient._version == used[1] + 1:
             self._adds_up = True        # the only change since the step is this addition
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
