@@ -17,7 +17,7 @@ own_runs = importlib.import_module("own_runs")
 
 JOB, STEPS = HERE / "titan_job.py", 6
 # Two data ranks with two microbatches of 128 tokens each, which a pipeline needs.
-MESH_ARGS = ("--adamw", "--tokens", 512)
+MESH_ARGS = ("--adamw", "--ema", "--tokens", 512)
 
 
 @pytest.fixture(scope="module")
