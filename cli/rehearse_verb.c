@@ -220,6 +220,7 @@ static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
     char run[PATH_BYTES];
     struct leg leg = {"undisturbed", .halt = r->steps};
     bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
+    fprintf(stderr, "the script's loop runs in its usual folder, and writes its files there\n");
     fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
             all_ranks(r) == 1 ? "" : "s");
     int rc = run_leg(r, &leg, err);

@@ -76,7 +76,8 @@ const struct verb verbs[] = {
              "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
              "step and value that differ. It uses the first two sites, as local ones with at most "
              "two ranks, unless the script fails with those or you override `sites`. It exports "
-             "nothing, and the code after the script's loop does not run.",
+             "nothing, and the code after the script's loop does not run. The code inside it does, "
+             "and may overwrite files that the script saves there, such as its best model.",
      .options = {{"--steps", "N", "number of steps, default 16", TAKES_NUMBER},
                  JSON_OPTION("{verdict, steps, difference, hints, notes, way_out, ...}")},
      .exits = "0 same|1 the runs differ|2 invalid spec, or no `parallel: script`|3 the script "

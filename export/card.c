@@ -161,15 +161,19 @@ static void markdown_row(const char *name, const struct published *f, bool evalu
     page_add(p, "| %s | ", name);
     if (evaluated)
         page_add(p, "%.4f", accuracy);
-    page_add(p, " | %lld | %.3f | %.3f | `%s/%s` |\n", (long long)f->bytes, f->latency.p50,
-             f->latency.p99, name, f->file);
+    page_add(p, " | %lld | ", (long long)f->bytes);
+    if (f->latency.p50 > 0)
+        page_add(p, "%.3f | %.3f", f->latency.p50, f->latency.p99);
+    else
+        page_add(p, " | ");
+    page_add(p, " | `%s/%s` |\n", name, f->file);
 }
 
 void card_markdown(const struct stage *s, struct page *p)
 {
     const struct model_config *c = &s->model.config;
     page_add(p, "# %s\n\n", s->job.spec.name);
-    if (s->script.on)
+    if (s->script.on && s->script.signature[0])
         page_add(p,
                  "Inputs and outputs, in the format of Triton:\n"
                  "\n"
@@ -177,7 +181,7 @@ void card_markdown(const struct stage *s, struct page *p)
                  "%s```\n"
                  "\n",
                  s->script.signature);
-    else
+    else if (!s->script.on)
         page_add(p,
                  "Input `input`: float32 N x %u x %u x %u, pixels in [0, 1]; normalization is "
                  "part of the graph. Output `logits`: float32 N x %u, "
@@ -188,8 +192,11 @@ void card_markdown(const struct stage *s, struct page *p)
     markdown_row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
     if (s->integers.done)
         markdown_row("quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
-    page_add(p, "\nAccuracy over %llu samples; latency of one sample on one thread, in %s.\n",
-             (unsigned long long)s->eval.samples, engine_of(s));
+    if (s->evaluated || s->floats.latency.p50 > 0)
+        page_add(p, "\nAccuracy over %llu samples; latency of one sample on one thread, in %s.\n",
+                 (unsigned long long)s->eval.samples, engine_of(s));
+    else
+        page_add(p, "\nAccuracy and latency were not measured.\n");
     if (s->job.spec.prune.sparsity > 0 && stage_pruned(s))
         page_add(p, "Pruned: %.0f %% of the weights of convolutions and dense layers are zero.\n",
                  100 * result_sparsity(s));

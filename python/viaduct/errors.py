@@ -45,7 +45,7 @@ def describe(kind: Type[BaseException], value: Optional[BaseException],
     last = traceback.format_exception_only(kind, value)[-1].strip()
     frames = traceback.extract_tb(trace)
     own = [f for f in frames if "site-packages" not in f.filename and "dist-packages" not in
-           f.filename and os.path.dirname(f.filename) != os.path.dirname(__file__)]
+           f.filename and not f.filename.startswith(os.path.dirname(__file__) + os.sep)]
     where = (own or frames)[-1:]
     return f"{last} ({os.path.basename(where[0].filename)}:{where[0].lineno})" if where else last
 

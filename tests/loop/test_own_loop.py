@@ -66,8 +66,8 @@ def test_two_sites_compute_what_torchrun_computes(calm, oracle):
     assert report["steps"] == STEPS
     assert_each_sample_once(report)
     assert notices(report) == []
-    assert [(line["step"], line["samples"]) for line in metrics] == [
-        (step + 1, 24) for step in range(STEPS)]
+    assert [(line["step"], line["epoch"], line["samples"]) for line in metrics] == [
+        (step + 1, step // 4 + 1, 24) for step in range(STEPS)]
 
 
 def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, oracle):

@@ -83,8 +83,10 @@ class Feeds:
     def _estimate(self, source: Any) -> None:
         """The first step shows how many batches a step takes."""
         with contextlib.suppress(TypeError):        # a stream has no length
-            if epochs := self.steps.position.count:
-                self.steps.expect(-(-epochs * len(source) // self._batches))
+            position = self.steps.position
+            if position.count:
+                left = (position.count - position.at) * len(source) - source.position
+                self.steps.expect(self.steps.progress.step + -(-left // self._batches))
 
     def delivered(self, batch: Any) -> None:
         """The script is about to get it."""

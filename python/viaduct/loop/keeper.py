@@ -111,7 +111,8 @@ class Keeper:
             self._show_progress(saving)
         elif self._site.rank == 0:
             saved = any(found["step"] == step for found in self.checkpoints.labels(True))
-            self._link.saved(step, False, "" if saved else "the site does not have that step")
+            self._link.saved(step, False, "" if saved else
+                             "this site had not finished that step, so it saved nothing")
 
     def _show_progress(self, saving: Future[None]) -> None:
         """The coordinator waits for a checkpoint as long as its files change."""

@@ -136,6 +136,11 @@ class Loader:
         self._iterator = weakref.ref(iterator)
         return iterator
 
+    @property
+    def epoch(self) -> int:
+        """The present pass, from 0."""
+        return max(self._book.number, 0)
+
     def enumerate(self) -> Iterator[tuple[int, Any]]:
         """As enumerate(loader), but the numbers go on after a restart."""
         return ((self.position - 1, batch) for batch in self)

@@ -231,7 +231,7 @@ class Run:
         if steps.rehearsal:
             steps.rehearsal.averages(None if loss is None else _number(loss))
         steps.weights.average(only, amount)
-        steps.averaged = True
+        steps.note_average()
         if steps.rehearsal:
             steps.rehearsal.averaged()
 

@@ -37,6 +37,7 @@ class Progress:
     """Equal on all ranks. With it, a boundary that is repeated does only what is left."""
 
     step: int = 0
+    epoch: int = 0      # of the newest step
     compared_step: int = -1
     saved_step: int = 0
     samples: int = 0
@@ -173,8 +174,9 @@ class Steps:
     def _totals(self, last: bool = False) -> Totals:
         sealed = self.keeper.newest if self.keeper else None
         label = sealed or self._start.label or {"step": 0, "epoch": 0}
-        return Totals(self.progress.step if last else label["step"], label["epoch"], False, last,
-                      0, 0.0, 0.0, 0.0)
+        if last:
+            return Totals(self.progress.step, self.progress.epoch, last=True)
+        return Totals(label["step"], label["epoch"])
 
     def _lr(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
@@ -213,6 +215,14 @@ class Steps:
             self.team.exchanges.link.value("viaduct.steps", steps, self.progress.step)
 
     # ---- boundaries ----
+    def note_average(self) -> None:
+        """The step under way has made an exchange."""
+        self.averaged = True
+        if self.position.kind == EPOCHS:
+            self.progress.epoch = self.position.at
+        elif self.loaders:
+            self.progress.epoch = self.loaders[0].epoch
+
     def end_step(self) -> None:
         """Counts the step, if there was one."""
         if self.averaged:
@@ -303,9 +313,9 @@ class Steps:
         ledgers = [loader.ledger() or {} for loader in self.loaders if progress.counted]
         ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
             ledgers and all(ledgers)) else None
-        epoch = position.at if position.kind == EPOCHS else max((ledger or {}).get("passes", 0), 0)
         return {"generation": self.team.exchanges.link.generation,
-                "round": self.team.exchanges.round, "step": progress.step, "epoch": epoch,
+                "round": self.team.exchanges.round, "step": progress.step,
+                "epoch": progress.epoch,
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
                             "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
@@ -334,6 +344,7 @@ class Steps:
             self.weights.merge(last=True)
         self._compare(last=True)
         self.tally.seal()
+        self.expect(self.progress.step)
         self.keeper.last_step = self.progress.step
         self.exchange(LEAVE, {}, b"", {}, True)
         self._seal(final=True)
