@@ -31,6 +31,7 @@ struct rehearsal {
     const struct job_site *site[REHEARSE_SITES_MAX];
     char folder[PATH_MAX];
     json_t *calm, *noise, *result;
+    bool ran_again;
 };
 
 /* One `viaduct run`, in FOLDER/NAME/run, with its traces in FOLDER/NAME. */
@@ -114,6 +115,20 @@ static void path_of(const struct rehearsal *r, const struct leg *leg, const char
     snprintf(out, PATH_BYTES, "%s/%s/%s", r->folder, leg->name, file);
 }
 
+static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)
+{
+    (void)status;
+    (void)type;
+    (void)where;
+    remove(path);
+    return 0;
+}
+
+static void remove_folder(const char *path)
+{
+    nftw(path, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+}
+
 static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, struct err *err)
 {
     char spec[PATH_BYTES], traces[PATH_BYTES], run[PATH_BYTES], said[PATH_BYTES];
@@ -123,10 +138,15 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     path_of(r, leg, "terminal.txt", said);
     if (mkdir(traces, 0700) < 0 && errno != EEXIST)
         return err_errno(err, errno, "cannot create %s", traces);
+    /* A framework's state has the paths of its files, so all runs use one folder for those. */
+    char output[PATH_BYTES];
+    snprintf(output, sizeof output, "%s/output", r->folder);
+    if (leg->life == LIFE_FIRST)
+        remove_folder(output);
     char *sites = assignment("sites", sites_of(r)),
          *orders = assignment("VIADUCT_REHEARSAL",
-                              json_pack("{sssisisi}", "folder", traces, "life", leg->life, "kill",
-                                        leg->kill, "halt", leg->halt));
+                              json_pack("{sssssisisi}", "folder", traces, "output", output, "life",
+                                        leg->life, "kill", leg->kill, "halt", leg->halt));
     /* With rare snapshots, a restart would go back to the first step and show nothing. */
     const char *argv[] = {"run",
                           spec,
@@ -253,8 +273,15 @@ static void set_text(json_t *o, const char *key, const char *text)
 static int run_again(struct rehearsal *r, json_t **difference, struct err *err)
 {
     const struct leg leg = {"again", .halt = r->steps};
-    fprintf(stderr, "that differs; training undisturbed once more\n");
+    char output[PATH_BYTES], aside[PATH_BYTES];
+    snprintf(output, sizeof output, "%s/output", r->folder);
+    snprintf(aside, sizeof aside, "%s/disturbed/output", r->folder);
+    fprintf(stderr, "some values differ; training undisturbed once more\n");
+    bool moved = rename(output, aside) == 0; /* the resume may need these files */
     TRY(run_leg(r, &leg, err));
+    remove_folder(output);
+    if (moved && rename(aside, output) < 0)
+        return err_errno(err, errno, "cannot move %s", aside);
     json_t *again = read_leg(r, &leg);
     trace_noise(r->calm, again, r->noise);
     *difference = trace_difference(r->calm, again, LIFE_FIRST, LIFE_FIRST, r->noise);
@@ -269,10 +296,10 @@ static int judge(struct rehearsal *r, const json_t *trace, enum life life, const
     trace_noise(r->calm, trace, r->noise);
     json_t *d = trace_difference(r->calm, trace, LIFE_FIRST, LIFE_FIRST, r->noise),
            *later = trace_difference(r->calm, trace, life, life, r->noise);
-    bool doubt = !d && later && !json_object_get(r->noise, "again");
+    bool doubt = !d && later && !r->ran_again;
     json_decref(later);
     if (doubt) {
-        json_object_set_new(r->noise, "again", json_true());
+        r->ran_again = true;
         TRY(run_again(r, &d, err));
     }
     if (d) {
@@ -363,20 +390,11 @@ static int make_folder(struct rehearsal *r, const char *yaml, struct err *err)
     return fs_publish_file(&fs_real, path, yaml, strlen(yaml), err);
 }
 
-static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)
-{
-    (void)status;
-    (void)type;
-    (void)where;
-    remove(path);
-    return 0;
-}
-
 static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
 {
     bool keeps = rc == 0 ? !is_same(r) : rc != ERR_USAGE && !interrupted;
     if (!keeps && *r->folder)
-        nftw(r->folder, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+        remove_folder(r->folder);
     if (rc < 0) {
         int code = err_print("rehearse", err);
         if (keeps && *r->folder)

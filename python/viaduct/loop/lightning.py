@@ -19,6 +19,7 @@ from . import collectives, lightning_state
 from .lightning_fit import Fit, hooks_of
 from .recipe import nested
 from .run import Run
+from .settings import rehearsal_folder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 TUNE_BEFORE = "It trains and then rewinds. Find the value without this strategy, and set it."
@@ -150,6 +151,9 @@ class _Strategy:
         """Before configure_optimizers, which may ask for the number of steps."""
         module, trainer = self.lightning_module, self.lightning_module.trainer
         _check(trainer)
+        if folder := rehearsal_folder():
+            for callback in trainer.checkpoint_callbacks:
+                callback.dirpath = folder
         run = join(module, state={**lightning_state.modules_of(trainer), "script": self.named},
                    broadcast_buffers=self.broadcast_buffers)
         if trainer.ckpt_path and not run.resumed:

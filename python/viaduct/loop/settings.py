@@ -53,7 +53,7 @@ def from_environment() -> Settings:
 def rehearsal_folder() -> str | None:
     """Under `viaduct rehearse`: for a framework's checkpoints, which must not replace real ones."""
     orders = os.environ.get("VIADUCT_REHEARSAL")
-    return os.path.join(json.loads(orders)["folder"], "output") if orders else None
+    return str(json.loads(orders)["output"]) if orders else None
 
 
 def check_agrees(key: str, of_spec: int | None, of_script: int | None, script: str) -> None:
