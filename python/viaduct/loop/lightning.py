@@ -95,6 +95,11 @@ def _default_export(module: Any, pl: Any) -> dict[str, Any]:
     return {"module": children[0]} if is_shell else {}
 
 
+def _is_trial() -> bool:
+    """A plan, an export or a rehearsal must not replace the files of the real run."""
+    return bool(os.environ.get("VIADUCT_PHASE") or rehearsal_folder())
+
+
 def _is_of_site(group: Any) -> bool:
     """Lightning gives WORLD where the script names no group."""
     return group is not None and group is not torch.distributed.group.WORLD
@@ -164,6 +169,9 @@ class _Strategy:
             trainer._checkpoint_connector.resume_end()
         run.export(**(self.export or _default_export(module, self.pl)))
         self.run, self._sigterm = run, signal.getsignal(signal.SIGTERM)
+        for callback in trainer.checkpoint_callbacks if _is_trial() else ():
+            callback.save_last = None       # a link is made without the strategy
+            callback.dirpath = rehearsal_folder() or getattr(callback, "dirpath", None)
         self._hooks = hooks_of(self.pl, self)
         trainer.callbacks.insert(0, self._hooks)
         self._metrics = {name: each for name, each in module.named_modules()
@@ -295,7 +303,7 @@ class _Strategy:
     # ---- files: each site gets them, because it may not see those of another ----
     @property
     def _writes(self) -> bool:
-        return self._ddp.global_rank == 0 and not os.environ.get("VIADUCT_PHASE")
+        return self._ddp.global_rank == 0 and not _is_trial()
 
     def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
         if self._writes:

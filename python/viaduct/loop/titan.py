@@ -16,6 +16,7 @@ from torchtitan.distributed.utils import dist_sum
 
 from .. import join
 from .run import Run
+from .settings import rehearsal_folder
 from .titan_data import Shares
 from .titan_model import Loads, joined
 
@@ -191,8 +192,9 @@ def _prepare(config: Any) -> None:
     config.dataloader = _SharesConfig(inner=data, max_num_documents=data.max_num_documents,
                                       num_mtp_layers=data.num_mtp_layers)
     if os.environ.get("VIADUCT_LOOP"):      # sites may share a file system
-        config.dump_folder = os.path.join(config.dump_folder, os.environ.get("VIADUCT_PHASE")
-                                          or os.environ["VIADUCT_SITE"])
+        config.dump_folder = os.path.join(
+            rehearsal_folder() or config.dump_folder,
+            os.environ.get("VIADUCT_PHASE") or os.environ["VIADUCT_SITE"])
     if os.environ.get("VIADUCT_PHASE") == "export":     # which has one rank
         config.parallelism = dataclasses.replace(config.parallelism,
                                                  **{f"{name}_degree": 1 for name in DEGREES})
