@@ -295,7 +295,7 @@ class Run:
             if sys.exc_info()[0]:       # `finally: run.leave()`: the exception says what is wrong
                 return
             raise RuntimeError(
-                f"run.leave() at step {self.step} of {self.steps}: the loop over run.loader(...) "
+                f"run.leave() at step {self._step} of {self.steps}: the loop over run.loader(...) "
                 "was left before the end of the run. train.steps or train.epochs of the spec say "
                 "how long it trains; `viaduct stop` ends it earlier. " + WHOLE_LOOP)
         self._joined.leave()
@@ -321,7 +321,7 @@ class Run:
         if os.getpid() != pid:      # a forked child shares its parent's sockets and queue pairs
             return
         if not self._reporter.told and not self._steps.now.finished:
-            self._fail(f"the script ended at step {self.step} of {self.steps}, before its "
+            self._fail(f"the script ended at step {self._step} of {self.steps}, before its "
                        "run.leave(). train.steps or train.epochs of the spec say how long it "
                        "trains.")
         self._joined.leave()
