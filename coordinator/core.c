@@ -101,7 +101,7 @@ void core_replay(struct core *c, const struct log_entry *entry)
         c->unstarted = false;
         break;
     case LOG_COMMIT: rounds_replay(c, &entry->u.record, entry->position); break;
-    case LOG_CHECKPOINT: ckpt_remember(c, &entry->u.checkpoint); break;
+    case LOG_CHECKPOINT: ckpt_replay(c, &entry->u.checkpoint); break;
     case LOG_OWN: own_replay(c, &entry->u.own); break;
     case LOG_END:
         c->ended = true;
@@ -116,7 +116,8 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
     out->count = 0;
     c->now_ms = now_ms;
     c->started = true;
-    c->saves.decided_ms = c->silence.waits_ms = c->silence.moved_ms = now_ms;
+    c->silence.waits_ms = c->silence.moved_ms = now_ms;
+    ckpt_replayed(c);
     rounds_synced(c, c->position);
     if (c->ended && !c->config.fresh) {
         core_enter(c, c->end_why == STOP_FAILED ? CORE_FAILED : CORE_DONE);
@@ -216,8 +217,7 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
         }
     if (c->export_running)
         end_export(c, out);
-    if (!c->saves.durable || ckpt_awaits(c, site))
-        ckpt_send(c, out);
+    ckpt_agent_joined(c, out, site);
 }
 
 static void join_worker(struct core *c, struct core_out *out, const struct msg_join *m)

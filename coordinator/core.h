@@ -37,7 +37,10 @@ enum core_phase {
 
 /* ---- log entries: what survives ---- */
 enum log_kind { LOG_JOB = 1, LOG_VIEW, LOG_COMMIT, LOG_CHECKPOINT, LOG_END, LOG_OWN };
-/* decided: every part is known and agreed by all sites that wrote it */
+/* A site can be late by so many checkpoints, and its copy still counts. */
+enum { CORE_CHECKPOINTS_KEPT = 64 };
+/* Decided: every part is known and agreed by all sites that wrote it. Logged again, with a larger
+ * site_mask, for each site that has the parts later. */
 struct checkpoint_entry {
     uint32_t generation;
     uint64_t step;
@@ -89,9 +92,10 @@ enum core_action_kind {
     /* `commit` to `to` (a ps slot; with embedded shards the rank of that number) */
     CORE_SEND_COMMIT,
     CORE_SEND_SUM,
-    CORE_SEND_SAVE,     /* `save` to `to`, a copy at a site that stays */
-    CORE_SEND_MANIFEST, /* the decided checkpoint `checkpoint` to every agent */
-    CORE_SEND_LAUNCH,   /* `launch` to the agent `to` */
+    CORE_SEND_SAVE, /* `save` to `to`, a copy at a site that stays */
+    /* the decided checkpoint `checkpoint` to every agent (to.role == ROLE_NONE) or to one */
+    CORE_SEND_MANIFEST,
+    CORE_SEND_LAUNCH, /* `launch` to the agent `to` */
     /* to everyone, or (to.role != ROLE_NONE) to the processes of to.site: why */
     CORE_SEND_STOP,
     CORE_EVENT,     /* a line for events.jsonl: kind in text, who, step */

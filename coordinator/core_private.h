@@ -1,7 +1,8 @@
 /* The inside of the coordinator's core: core.c (events, beginning), core_end.c (end), core_moves.c
  * (states), core_view.c (membership), core_visit.c (sites that come and go), core_speed.c (lanes of
  * slower sites), core_silence.c (whom a round waits for), core_deaths.c (deaths without progress),
- * core_rounds.c (commits), core_record.c (what a commit says), core_ckpt.c (checkpoints). */
+ * core_rounds.c (commits), core_record.c (what a commit says), core_ckpt.c (checkpoints until
+ * they are decided), core_copies.c (their copies). */
 #ifndef VIADUCT_COORDINATOR_CORE_PRIVATE_H
 #define VIADUCT_COORDINATOR_CORE_PRIVATE_H
 
@@ -17,9 +18,10 @@ enum {
      * with three copies a new primary that lags learns a record from another copy, but not how far
      * the log is synced. */
     UNSYNCED_LIMIT = RECORDS_LIMIT - 4,
-    OPEN_LIMIT = 4,    /* checkpoints whose parts are coming in */
-    DECIDED_LIMIT = 8, /* remembered for rollbacks */
-    BASES_LIMIT = 32,  /* remembered rollbacks */
+    OPEN_LIMIT = 4, /* checkpoints whose parts are coming in */
+    DECIDED_LIMIT = CORE_CHECKPOINTS_KEPT,
+    ROLLBACK_DEPTH = 8, /* of these, a rollback looks at so many */
+    BASES_LIMIT = 32,   /* remembered rollbacks */
     /* of a gang, or rollbacks, without progress between them */
     RELAUNCH_LIMIT = 3,
     /* checkpoints that deaths interrupted, and no durable one between them */
@@ -136,13 +138,21 @@ struct line {
 };
 
 /* ---- the rest of the state, by concern ---- */
+/* core_copies.c: a decided checkpoint. entry.site_mask: the sites that have all parts by now. */
+struct decided {
+    struct checkpoint_entry entry;
+    uint64_t late[SITES_LIMIT];  /* bit per shard: parts that came after the decision */
+    uint64_t published, refused; /* bit per site */
+    uint64_t since_ms;
+    bool durable;
+    bool counted; /* it has the copies that the spec asks for, or nobody waits for them any more */
+};
 /* core_ckpt.c: parts that come in, and what was decided of them. */
 struct saves {
     struct open_checkpoint open[OPEN_LIMIT];
-    struct checkpoint_entry decided[DECIDED_LIMIT]; /* oldest first */
+    struct decided decided[DECIDED_LIMIT]; /* oldest first */
     uint8_t decided_count;
-    uint64_t published_mask, refused_mask, decided_ms; /* of the newest decided one */
-    bool durable;                                      /* likewise */
+    bool short_of_copies; /* the one that was counted last; people are told once */
     /* when the copies were last asked to save the last step of a stop; 0: not yet */
     uint64_t asked_ms;
 };
@@ -383,24 +393,35 @@ void deaths_durable(struct core *c);
 void deaths_one(struct core *c, struct core_out *out, struct process_id who, const char *why);
 
 /* core_ckpt.c */
+void ckpt_part(struct core *c, struct core_out *out, const struct msg_part *m);
+bool ckpt_parts_differ(const struct msg_part *a, const struct msg_part *b);
+/* m of `site` differs from what `other` wrote */
+void ckpt_refuse_part(struct core *c, struct core_out *out, unsigned site, unsigned other,
+                      const struct msg_part *m);
+uint64_t ckpt_expected_sites(const struct core *c);
+void ckpt_decide(struct core *c, struct core_out *out);
+/* the next round begins no phase, or what the one before ended with is durable */
+bool ckpt_phase_saved(const struct core *c);
+/* asks for the present version, as often as it is needed */
+void ckpt_save(struct core *c, struct core_out *out);
+
+/* core_copies.c */
 void ckpt_remember(struct core *c, const struct checkpoint_entry *entry);
+void ckpt_replay(struct core *c, const struct checkpoint_entry *entry);
+void ckpt_replayed(struct core *c);                               /* time begins */
 const struct checkpoint_entry *ckpt_latest(const struct core *c); /* decided; NULL: none */
 /* a generation starts from that checkpoint, which is published already */
 void ckpt_start_from(struct core *c, uint64_t step, uint32_t generation);
 void ckpt_forget_above(struct core *c, uint64_t base);                  /* rollback */
 const struct checkpoint_entry *ckpt_for_rollback(const struct core *c); /* NULL: the seed */
-void ckpt_part(struct core *c, struct core_out *out, const struct msg_part *m);
-void ckpt_decide(struct core *c, struct core_out *out);
+void ckpt_late_part(struct core *c, struct core_out *out, const struct msg_part *m);
 void ckpt_published(struct core *c, struct core_out *out, const struct msg_published *m);
 bool ckpt_durable_at(const struct core *c, uint64_t step);
-/* the next round begins no phase, or what the one before ended with is durable */
-bool ckpt_phase_saved(const struct core *c);
+/* The newest checkpoint has fewer copies than the spec asks for, and one may still come. */
+bool ckpt_copies_pending(const struct core *c);
 void ckpt_tick(struct core *c, struct core_out *out);
-/* asks for the present version, as often as it is needed */
-void ckpt_save(struct core *c, struct core_out *out);
-/* The site has all parts of the newest decided checkpoint, but has not reported on it. */
-bool ckpt_awaits(const struct core *c, unsigned site);
 void ckpt_send(struct core *c, struct core_out *out); /* the newest decided one once more */
+void ckpt_agent_joined(struct core *c, struct core_out *out, unsigned site);
 
 /* Until a gang that was launched is there, with all its ranks. */
 static inline uint64_t gang_ms(const struct core *c)

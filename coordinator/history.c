@@ -68,6 +68,9 @@ static void keep_commit(struct history *h, const struct record *r, double second
 static void keep_checkpoint(struct history *h, const struct checkpoint_entry *e, uint64_t position)
 {
     unsigned n = ARRAY_LEN(h->checkpoint);
+    /* logged again for a late site, whose manifest must name the same position */
+    if (h->checkpoint_count > 0 && e->step <= h->checkpoint[h->checkpoint_count - 1].step)
+        return;
     if (h->checkpoint_count == n) {
         memmove(h->checkpoint, h->checkpoint + 1, (n - 1) * sizeof h->checkpoint[0]);
         h->checkpoint_count--;

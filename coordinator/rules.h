@@ -57,6 +57,15 @@
 #define RULE_REBEAT RULE(REBEAT)
 #define RULE_ASIDE RULE(ASIDE) /* the others go on without a site that no data reaches */
 
+/* ---- copies of checkpoints ---- */
+#define RULE_CKLATE RULE(CKLATE)   /* a site whose parts come after the decision publishes too */
+#define RULE_CKSAME RULE(CKSAME)   /* such parts must equal the decided ones */
+#define RULE_CKHOLD RULE(CKHOLD)   /* and the log says that the site has them */
+#define RULE_CKOLDER RULE(CKOLDER) /* a manifest counts also when a newer checkpoint is decided */
+#define RULE_CKROOM RULE(CKROOM)   /* a whole checkpoint is decided before it makes room */
+#define RULE_CKLAST RULE(CKLAST)   /* the run ends only when no copy of its last one is under way */
+#define RULE_CKFEW RULE(CKFEW)     /* people are told of a checkpoint with too few copies */
+
 /* ---- own-loop runs ---- */
 #define RULE_OWNCOVER RULE(OWNCOVER) /* a cover has the lanes of the view, and no others */
 #define RULE_OWNLAST RULE(OWNLAST)   /* no round follows RECORD_LAST */

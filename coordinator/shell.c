@@ -113,7 +113,7 @@ static void send_view(struct shell *s, struct process_id to)
     free(v);
 }
 
-static void send_manifest(struct shell *s, const struct checkpoint_entry *e)
+static void send_manifest(struct shell *s, struct process_id to, const struct checkpoint_entry *e)
 {
     struct err err = ERR_INIT;
     char *text;
@@ -127,16 +127,19 @@ static void send_manifest(struct shell *s, const struct checkpoint_entry *e)
         fatal(s, &err);
         return;
     }
-    sha256_of(text, size, digest);
-    hex_of(digest, sizeof digest, s->manifest.sha256);
-    s->manifest.step = e->step;
-    s->manifest.generation = e->generation;
+    if (to.role == ROLE_NONE) { /* else it may be an older one */
+        sha256_of(text, size, digest);
+        hex_of(digest, sizeof digest, s->manifest.sha256);
+        s->manifest.step = e->step;
+        s->manifest.generation = e->generation;
+    }
     struct msg_manifest m = {
         .generation = e->generation, .step = e->step, .site_mask = e->site_mask};
     struct bytes payload = {text, size};
     for (unsigned i = 0; i < MEMBERS_MAX; i++)
         if (s->member[i].link && s->member[i].joined && s->member[i].who.role == ROLE_AGENT &&
-            s->member[i].who.index == 0)
+            s->member[i].who.index == 0 &&
+            (to.role == ROLE_NONE || to.site == s->member[i].who.site))
             send_to(s, &s->member[i], MSG_MANIFEST, &m, &payload);
     free(text);
 }
@@ -300,7 +303,8 @@ static void on_own_durable(struct shell *s, const struct checkpoint_entry *e)
 static void on_durable(struct shell *s, const struct checkpoint_entry *e)
 {
     unsigned site = 0;
-    while (site + 1 < s->job.spec.site_count && !(e->site_mask >> site & 1))
+    while (site + 1 < s->job.spec.site_count &&
+           (!(e->site_mask >> site & 1) || shell_visits(s, site)))
         site++;
     /* told soon: the next moment may be our last */
     shell_report_soon(s);
@@ -323,7 +327,7 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         id.index = s->exited.index;
     shell_who(s, id, who);
     shell_event(s, a->u.event.kind, who, a->u.event.step, "%s", a->u.event.text);
-    if (s->history.own)
+    if (s->history.own || strcmp(a->u.event.kind, "few copies") == 0)
         shell_own_event(s, a);
     if (a->u.event.died) {
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
@@ -375,7 +379,7 @@ static bool act(struct shell *s, const struct core_action *a)
         break;
     case CORE_SEND_SUM: send_to(s, shell_member(s, a->to), MSG_SUM, &a->u.sum, NULL); break;
     case CORE_SEND_SAVE: send_to(s, shell_member(s, a->to), MSG_SAVE, &a->u.save, NULL); break;
-    case CORE_SEND_MANIFEST: send_manifest(s, &a->u.checkpoint); break;
+    case CORE_SEND_MANIFEST: send_manifest(s, a->to, &a->u.checkpoint); break;
     case CORE_SEND_LAUNCH:
         send_to(s, shell_member(s, a->to), MSG_LAUNCH, &a->u.launch, NULL);
         break;

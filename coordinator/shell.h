@@ -41,7 +41,7 @@ struct history {
     struct {
         uint64_t step, position;
         uint32_t generation;
-    } checkpoint[16];
+    } checkpoint[CORE_CHECKPOINTS_KEPT];
     unsigned checkpoint_count;
     bool counts_correct; /* the trainer says how many samples were right */
     /* An own-loop run keeps no rounds here: only its committed step, which every version stands

@@ -167,8 +167,11 @@ static void on_published(struct shell *s, struct process_id from, const struct m
                     known ? ", manifest sha256 " : "", known ? s->manifest.sha256 : "");
     /* A site may be later than the decision that enough of them have it, and than the end of
      * training. */
-    if (m->ok && known && s->saved.have && s->saved.step == m->step && m->site < REPORT_SITES_MAX)
+    if (m->ok && (known || m->generation == core_view(s->core)->generation) && s->saved.have &&
+        s->saved.step == m->step && m->site < REPORT_SITES_MAX) {
         s->saved.sites |= 1ull << m->site;
+        shell_report_soon(s);
+    }
     core_on_published(s->core, loop_now_ms(s->loop), m, s->out);
 }
 

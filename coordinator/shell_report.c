@@ -280,8 +280,7 @@ static void add_checkpoint(const struct shell *s, struct text *t)
     }
     add(t, "\"checkpoint\":{\"path\":\"%s\",\"step\":%" PRIu64 ",", s->saved.path,
         shell_saved_step(s));
-    if (s->history.own)
-        add(t, "\"replicas\":%u,", s->config.checkpoint_replicas);
+    add(t, "\"replicas\":%u,", s->config.checkpoint_replicas);
     add(t, "\"verified_sites\":[");
     for (unsigned i = 0, n = 0; i < s->job.spec.site_count; i++)
         if (s->saved.sites >> i & 1)
@@ -413,7 +412,6 @@ static void fill_own(struct shell *s, struct report *r)
     r->train_loss = st->weight > 0 ? st->loss_sum / st->weight : NAN;
     r->samples_per_second = s->report->samples_here ? r->samples_per_second : NAN;
     r->wan_rounds = s->job.spec.site_count > 1 ? s->history.own_rounds : 0;
-    r->checkpoint_replicas = s->config.checkpoint_replicas;
 }
 
 static void fill(struct shell *s, const char *status)
@@ -443,6 +441,7 @@ static void fill(struct shell *s, const char *status)
     r->have_checkpoint = s->saved.have;
     r->checkpoint_step = shell_saved_step(s);
     r->checkpoint_sites = s->saved.sites;
+    r->checkpoint_replicas = s->config.checkpoint_replicas;
     snprintf(r->checkpoint_path, sizeof r->checkpoint_path, "%s", s->saved.path);
     snprintf(r->kernels, sizeof r->kernels, "%s", s->kernels);
     snprintf(r->data_sha256, sizeof r->data_sha256, "%s", s->declaration.data_sha256);

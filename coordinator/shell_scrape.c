@@ -116,6 +116,7 @@ static void fill_checkpoint(struct shell *s, struct scrape *out)
 {
     bool have = s->saved.have, began = s->config.checkpoint.have && !s->history.own;
     out->checkpoint_every = (double)s->job.spec.checkpoint_every;
+    out->checkpoint_replicas = s->config.checkpoint_replicas;
     out->checkpoint_step = have    ? (double)shell_saved_step(s)
                            : began ? (double)history_steps(&s->history, s->config.checkpoint.step)
                                    : NAN;

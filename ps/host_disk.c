@@ -247,6 +247,7 @@ struct snapshot {
     uint8_t *state; /* enum column_state: [(1 + slots) * blocks]; with the next, under h->keep */
     uint64_t live;  /* columns of blocks that are still the host's */
     float *piece;   /* the one that is being written */
+    bool overtaken;
     int rc;
     struct err err;
 };
@@ -294,6 +295,27 @@ static void column_written(void *arg, uint64_t bytes)
     atomic_fetch_add(&((struct snapshot *)arg)->host->disk_bytes, bytes);
 }
 
+/* The agent of a slow site copies newer checkpoints from another site, and deletes older folders:
+ * also one that a part is still being written into. */
+static bool is_overtaken(const struct snapshot *s)
+{
+    const struct ps_host_config *c = &s->host->config;
+    struct ckpt_found *found = calloc(FOLDERS_MAX, sizeof *found);
+    struct err none = ERR_INIT;
+    char root[600];
+    uint32_t count = 0;
+    bool newer = false;
+    snprintf(root, sizeof root, "%s/ckpt", c->run_dir);
+    if (found)
+        (void)ckpt_list(root, found, FOLDERS_MAX, &count, &none); /* those that can be found */
+    for (uint32_t i = 0; i < count; i++)
+        newer |= found[i].published && found[i].step > s->part.step &&
+                 found[i].generation == s->part.generation &&
+                 strcmp(found[i].site, c->plan->site_name[c->site]) == 0;
+    free(found);
+    return newer;
+}
+
 static void snapshot_work(void *arg)
 {
     struct snapshot *s = arg;
@@ -317,6 +339,7 @@ static void snapshot_work(void *arg)
         s->part.size_bytes = written.size_bytes;
         memcpy(s->part.sha256, written.sha256, sizeof s->part.sha256);
     }
+    s->overtaken = s->rc == ERR_NOT_FOUND && is_overtaken(s);
     free(block);
     failpoint(FAIL_PS_PART);
 }
@@ -364,7 +387,10 @@ static void snapshot_done(void *arg)
     struct snapshot *s = arg;
     struct ps_host *h = s->host;
     h->writing = false;
-    if (s->rc < 0) {
+    if (s->overtaken) {
+        log_info(h->config.log, "dropped a part of step %llu: this site has a newer checkpoint",
+                 steps_of(s));
+    } else if (s->rc < 0) {
         err_wrap(&s->err, "checkpoint of step %llu", steps_of(s));
         host_fail(h, s->rc, s->err.text);
     } else {

@@ -292,7 +292,7 @@ static json_t *checkpoint_of(const struct report *r)
             json_array_append_new(sites, json_string(r->site[i].name));
     json_t *all = json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
                             (json_int_t)r->checkpoint_step, "verified_sites", sites);
-    if (r->own)
+    if (r->checkpoint_replicas)
         json_object_set_new(all, "replicas", json_integer(r->checkpoint_replicas));
     return all;
 }

@@ -41,7 +41,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
     bool own;
     uint64_t batch;               /* own: global; 0: null */
-    unsigned checkpoint_replicas; /* own: copies that the spec asks for */
+    unsigned checkpoint_replicas; /* copies that the spec asks for */
 };
 
 /* What the script of an own-loop run had counted when it wrote a checkpoint. */
@@ -232,7 +232,7 @@ struct scrape {
     double round, local_step[REPORT_SITES_MAX], waiting[REPORT_SITES_MAX];
     double view, generation, log_waits, rollbacks, lost_steps, restarts[SCRAPE_ROLES],
         anomalies[ANOMALY_KINDS];
-    double checkpoint_step, checkpoint_time, checkpoint_every, start_time;
+    double checkpoint_step, checkpoint_time, checkpoint_every, checkpoint_replicas, start_time;
     struct metric_values own;
     struct {
         uint64_t count[SCRAPE_BUCKETS + 1];

@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: "{{ $labels.run }}: the newest checkpoint is at one site only"
           description: "A loss of that site would lose it."
+      - alert: ViaductCheckpointFewCopies
+        expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable) < on (job, instance, run, job_id) viaduct_checkpoint_replicas
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.run }}: the newest checkpoint has only {{ $value }} of the copies that checkpoint.replicas asks for"
+          description: "A site is away, or its disk is full or slow. `viaduct status RUN` names the sites that have it."
       - alert: ViaductAnomaly
         expr: increase(viaduct_anomalies_total[5m]) > 0
         labels: {severity: warning}

@@ -195,28 +195,50 @@ void agent_child_died(struct world *w, const struct proc *child)
     }
 }
 
+static bool has_part(const struct site *s, const struct msg_part *m)
+{
+    for (unsigned i = 0; i < SIM_PARTS; i++)
+        if (s->disk[i].used && s->disk[i].part.step == m->step &&
+            s->disk[i].part.generation == m->generation && s->disk[i].part.shard == m->shard)
+            return true;
+    return false;
+}
+
+/* A site without the parts copies another's folder, if it can read one. */
+static bool gets_parts(struct world *w, unsigned site, const struct checkpoint_entry *e, bool own)
+{
+    struct site *s = &w->site[site];
+    bool last = site + 1 == w->k.sites;
+    if (!own && last && (w->k.visiting || w->k.slow_disk_us))
+        return false;
+    for (unsigned sh = 0; sh < e->part_count; sh++) {
+        if (has_part(s, &e->part[sh]))
+            continue;
+        if (own)
+            violate(w, "I1: site %u is said to hold all parts of checkpoint %lu but lacks shard %u",
+                    site, e->step, sh);
+        s->disk[s->disk_next++ % SIM_PARTS] = (struct disk_part){.used = true, .part = e->part[sh]};
+    }
+    return !(last && w->k.failing_disk);
+}
+
 void agent_publish(struct world *w, struct proc *p, uint64_t step, uint32_t generation,
                    uint64_t mask)
 {
     struct site *s = &w->site[p->site];
-    struct msg_published m = {.site = p->site, .generation = generation, .step = step, .ok = true};
-    unsigned parts = 0;
+    struct msg_published m = {.site = p->site, .generation = generation, .step = step};
+    const struct checkpoint_entry *e = NULL;
     for (size_t i = 0; i < w->log.count; i++)
         if (w->log.entry[i].kind == LOG_CHECKPOINT && w->log.entry[i].u.checkpoint.step == step &&
             w->log.entry[i].u.checkpoint.generation == generation)
-            parts = w->log.entry[i].u.checkpoint.part_count;
-    if (mask >> p->site & 1)
-        for (unsigned sh = 0; sh < parts; sh++) {
-            bool found = false;
-            for (unsigned i = 0; i < SIM_PARTS; i++)
-                found = found ||
-                        (s->disk[i].used && s->disk[i].part.step == step &&
-                         s->disk[i].part.generation == generation && s->disk[i].part.shard == sh);
-            if (!found)
-                violate(
-                    w, "I1: site %u is said to hold all parts of checkpoint %lu but lacks shard %u",
-                    p->site, step, sh);
-        }
+            e = &w->log.entry[i].u.checkpoint;
+    m.ok = !e || gets_parts(w, p->site, e, mask >> p->site & 1);
+    if (!m.ok) {
+        if (p->linked_to)
+            send_to(w, p, 0, 0, p->linked_to, MSG_PUBLISHED, &m, NULL);
+        return;
+    }
+    s->published[step] = true;
     if (!s->manifest.have || s->manifest.step < step || s->manifest.generation < generation) {
         s->manifest.have = true;
         s->manifest.step = step;

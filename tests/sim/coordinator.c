@@ -155,12 +155,14 @@ static void to_agents(struct world *w, struct proc *p, const struct core_action 
         struct proc *q = w->proc[i];
         if (!linked(p, q) || q->kind != ROLE_AGENT || q->index > 0)
             continue;
+        if (a->to.role != ROLE_NONE && q->site != a->to.site)
+            continue;
         if (a->kind == CORE_SEND_MANIFEST) {
             struct msg_manifest m = {.generation = a->u.checkpoint.generation,
                                      .step = a->u.checkpoint.step,
                                      .site_mask = a->u.checkpoint.site_mask};
             send_to(w, p, 0, 0, q->pid, MSG_MANIFEST, &m, NULL);
-        } else if (q->site == a->to.site) {
+        } else {
             send_to(w, p, 0, 0, q->pid, MSG_LAUNCH, &a->u.launch, NULL);
         }
     }
@@ -214,13 +216,14 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
         trace(w, "event %s role %u site %u index %u instance %u: %s", a->u.event.kind,
               a->u.event.who.role, a->u.event.who.site, a->u.event.who.index,
               a->u.event.who.instance, a->u.event.text);
+        w->told_few |= strcmp(a->u.event.kind, "few copies") == 0;
         break;
     case CORE_COMMITTED:
         trace(w, "commit of round %lu in view %u", a->u.record.round, a->u.record.view);
         w->rounds_total++;
         truth_committed(w, &a->u.record);
         break;
-    case CORE_DURABLE: trace(w, "durable: step %lu", a->u.checkpoint.step); break;
+    case CORE_DURABLE: truth_durable(w, &a->u.checkpoint); break;
     case CORE_DISOWN:
         q = proc_find(w, a->to.role, a->to.site, a->to.role == ROLE_PS ? a->to.index : 0,
                       a->to.instance);

@@ -158,7 +158,8 @@ static void cut(struct world *w, struct proc *p, struct host *h)
     /* Its file is there after a while: c holds the place in the list, marked unwritten until
      * then. */
     m->record_round |= 1ull << 63;
-    at(w, 1000 + chance(w, 200000), EV_PART, p->pid, p->part_count++, 0, 0);
+    uint64_t slower_us = p->site + 1U == w->k.sites ? w->k.slow_disk_us : 0;
+    at(w, 1000 + chance(w, 200000) + slower_us, EV_PART, p->pid, p->part_count++, 0, 0);
 }
 
 static void snapshot(struct world *w, struct proc *p, struct host *h)

@@ -12,6 +12,7 @@ shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOP
 host="NEEDSEED"
 host_own="WORKING SITELANE SUMWHOLE"
 core="GENREC DIFFER AHEAD FINITE NEWVIEW SETTINGS"
+core_copies="CKLATE CKSAME CKHOLD CKOLDER CKROOM CKLAST CKFEW"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
 core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
@@ -37,7 +38,7 @@ for kind in sim script; do
         report "without $rule" "$noticed"
     done
 done
-for program in shard shard_copies host host_own core core_deaths core_rules core_own core_own_end rank; do
+for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -54,7 +55,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

@@ -119,6 +119,10 @@ static void choose(struct world *w)
     }
     k->deadly_parts = hash2(w->seed, 7171) % 64 == 0;
     k->own = hash2(w->seed, 8181) % 5 < 2;
+    if (k->sites > 1 && !k->script && hash2(w->seed, 2727) % 8 == 0) {
+        k->slow_disk_us = 5200000 + hash2(w->seed, 2728) % 1000000;
+        k->failing_disk = k->copies == k->sites && k->visiting && hash2(w->seed, 2729) % 2;
+    }
     if (k->script)
         script_knobs(w);
     lay_out(w);

@@ -152,6 +152,7 @@ struct site {
     bool export_ended;
     struct disk_part disk[SIM_PARTS];
     unsigned disk_next;
+    bool published[SIM_ROUNDS + 1]; /* by step */
     struct {
         bool have;
         uint64_t step;
@@ -247,6 +248,10 @@ struct knobs {
     unsigned shard_first[SIM_SHARDS], shard_blocks[SIM_SHARDS];
     /* who writes a checkpoint part dies, always: the job must give up */
     bool deadly_parts;
+    /* The disk of the last site: it takes so much longer for a part, and no other site's folder can
+     * be read there; failing: nor can it publish. */
+    uint64_t slow_disk_us;
+    bool failing_disk;
     bool own;    /* the gangs have an optimizer of their own */
     bool script; /* an own-loop run: `rounds` counts its steps */
     unsigned seal_every;
@@ -293,6 +298,7 @@ struct world {
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
     struct record told[SIM_GENERATIONS][SIM_ROUNDS + 1];
     bool was_told[SIM_GENERATIONS][SIM_ROUNDS + 1];
+    bool told_few;             /* that a checkpoint has too few copies */
     bool kept[SIM_ROUNDS + 1]; /* some site published the checkpoint of that step */
     struct {
         uint32_t generation;
@@ -450,6 +456,7 @@ double truth_loss(const struct world *w, uint64_t digest, uint64_t round, unsign
 struct totals truth_totals(const struct world *w, uint64_t digest, uint64_t round,
                            struct lane_range lanes);
 struct node *truth_child(struct world *w, struct node *parent, const struct record *record);
+void truth_durable(struct world *w, const struct checkpoint_entry *e);
 void truth_published(struct world *w, const struct host *h);
 void truth_committed(struct world *w, const struct record *record);
 void truth_check_holders(struct world *w, const struct core *core, const struct record *record);

@@ -476,6 +476,30 @@ static void check_phases(struct world *w, const struct node *last)
                 zero, total, w->k.sparsity);
 }
 
+void truth_durable(struct world *w, const struct checkpoint_entry *e)
+{
+    trace(w, "durable: step %lu", e->step);
+    for (unsigned i = 0; i < w->k.sites && !w->k.script; i++)
+        if (e->site_mask >> i & 1 && !w->site[i].published[e->step])
+            violate(w, "C1: checkpoint %lu counts at site %u, which has not published it", e->step,
+                    i);
+}
+
+/* Without faults, a slow disk costs no copy, and one that is missing is named. */
+static void check_copies(struct world *w)
+{
+    const struct knobs *k = &w->k;
+    unsigned copies = 0;
+    if (k->fault_count || k->loss || k->hole.on || k->script)
+        return;
+    for (unsigned i = 0; i < k->sites; i++)
+        copies += w->site[i].published[k->rounds];
+    if (copies < 2 && k->sites > 1 && k->copies == k->sites && !k->visiting)
+        violate(w, "C2: the last checkpoint has one copy, though all disks work");
+    if (copies < 2 && !w->told_few)
+        violate(w, "C3: the last checkpoint has one copy, and nobody was told");
+}
+
 void truth_end(struct world *w)
 {
     struct node *last = NULL;
@@ -491,6 +515,7 @@ void truth_end(struct world *w)
     }
     check_ledger(w);
     check_phases(w, last);
+    check_copies(w);
     for (uint32_t g = 0; g < SIM_GENERATIONS; g++)
         for (uint64_t v = 0; v <= w->k.rounds; v++) {
             struct node *n = w->visible[g][v], *a = last;
