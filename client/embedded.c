@@ -256,6 +256,17 @@ bool embedded_held(struct embedded *e, struct step_times *out)
 }
 
 /* ---- beginning and end ---- */
+/* Before this rank joins and offers them, so that the coordinator chooses an older version or the
+ * checkpoint. */
+static void drop_damaged_ram(const struct embedded *e)
+{
+    char name[160];
+    ram_name(e, name);
+    if (ps_ram_drop_damaged(name))
+        log_warn(e->is->log, "a copy of the weights in memory is damaged; the run continues from "
+                             "an older copy or from its last checkpoint");
+}
+
 int embedded_new(const struct embedded_config *config, struct embedded **out, struct err *err)
 {
     struct embedded *e = *out = calloc(1, sizeof *e);
@@ -263,6 +274,7 @@ int embedded_new(const struct embedded_config *config, struct embedded **out, st
         return err_set(err, ERR_NO_MEMORY, "no memory for this rank's shard");
     e->config = *config;
     e->is = membership_standing(config->member);
+    drop_damaged_ram(e);
     return config->has_gpu ? embedded_read_wish(e, err) : 0;
 }
 

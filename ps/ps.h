@@ -205,6 +205,9 @@ void ps_ram_close(struct ps_ram *r);
  * such segment or it is of another layout. */
 void ps_ram_peek(const char *name, uint64_t layout_hash, uint64_t version[2],
                  uint32_t generation[2]);
+/* Reads the whole segment. A version that does not match its checksum is there no longer. Returns
+ * how many there were. */
+unsigned ps_ram_drop_damaged(const char *name);
 void ps_ram_save(struct ps_ram *r, uint64_t version, uint32_t generation, struct ckpt_past past,
                  const float *weights, uint64_t weight_count, const float *slots,
                  uint64_t slot_count);

@@ -12,13 +12,13 @@
 #include "base/shm.h"
 #include "ps/ps.h"
 
-#define RAM_MAGIC 0x4d415244564d4154ull /* changes with struct ram_head, and with what it means */
+#define RAM_MAGIC 0x4d415244564d4155ull /* changes with struct ram_head, and with what it means */
 #define PIECE ((uint64_t)16 << 20)      /* floats that are copied or summed without a pause */
 #define RAM_DATA_AT 4096
 
 struct ram_head {
     uint64_t magic, layout_hash, floats;
-    /* version + 1; sum: xxh3 of the floats, piece by piece */
+    /* version + 1; sum: xxh3 of the other members and of the floats, piece by piece */
     struct {
         uint64_t version, sum;
         uint32_t generation, whole;
@@ -127,14 +127,42 @@ void ps_ram_peek(const char *name, uint64_t layout_hash, uint64_t version[2],
         }
 }
 
-static uint64_t sum_of(const struct ps_ram *r, unsigned place, uint64_t version)
+static uint64_t sum_of(const struct ps_ram *r, unsigned place)
 {
-    uint64_t sum = version;
+    const struct ram_head *h = r->head;
+    uint64_t sum = xxh64_of(&h->place[place].past, sizeof h->place[place].past,
+                            h->place[place].version ^ (uint64_t)h->place[place].generation << 32);
     for (uint64_t at = 0; at < r->floats; at += PIECE) {
         sum = xxh64_of(data_of(r, place) + at, MIN(r->floats - at, PIECE) * sizeof(float), sum);
         pause_for(r);
     }
     return sum;
+}
+
+unsigned ps_ram_drop_damaged(const char *name)
+{
+    struct stat st;
+    struct ps_ram r = {.head = MAP_FAILED};
+    unsigned dropped = 0;
+    int fd = shm_file(name, O_RDWR);
+    if (fd < 0)
+        return 0;
+    if (fstat(fd, &st) == 0 && (size_t)st.st_size >= sizeof *r.head) {
+        r.bytes = (size_t)st.st_size;
+        r.head = mmap(NULL, r.bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    }
+    close(fd);
+    if (r.head == MAP_FAILED)
+        return 0;
+    r.floats = r.head->floats;
+    bool fits = r.floats <= r.bytes && bytes_of(r.floats) == r.bytes;
+    for (unsigned i = 0; i < 2 && r.head->magic == RAM_MAGIC; i++)
+        if (r.head->place[i].whole && (!fits || r.head->place[i].sum != sum_of(&r, i))) {
+            r.head->place[i].whole = 0;
+            dropped++;
+        }
+    munmap(r.head, r.bytes);
+    return dropped;
 }
 
 static void copy(const struct ps_ram *r, float *to, const float *from, uint64_t count)
@@ -170,7 +198,7 @@ void ps_ram_save(struct ps_ram *r, uint64_t version, uint32_t generation, struct
     h->place[i].version = version + 1;
     h->place[i].generation = generation;
     h->place[i].past = past;
-    h->place[i].sum = sum_of(r, i, version);
+    h->place[i].sum = sum_of(r, i);
     __atomic_store_n(&h->place[i].whole, 1, __ATOMIC_SEQ_CST);
 }
 
@@ -182,7 +210,7 @@ bool ps_ram_load(const struct ps_ram *r, uint64_t version, uint32_t generation,
     for (unsigned i = 0; i < 2; i++) {
         bool fits = h->place[i].whole && h->place[i].version == version + 1 &&
                     h->place[i].generation == generation && weight_count + slot_count == r->floats;
-        if (!fits || h->place[i].sum != sum_of(r, i, version))
+        if (!fits || h->place[i].sum != sum_of(r, i))
             continue;
         copy(r, weights, data_of(r, i), weight_count);
         copy(r, slots, data_of(r, i) + weight_count, slot_count);
