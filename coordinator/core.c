@@ -66,6 +66,15 @@ struct core *core_init(void *memory, const struct core_config *config)
     return c;
 }
 
+void core_set_state_bytes(struct core *c, uint64_t bytes)
+{
+    uint64_t before_ms = gang_ms(c);
+    c->state_bytes = bytes;
+    for (unsigned i = 0; i < SITES_LIMIT; i++)
+        if (c->gang[i].patience_ms == before_ms) /* it is starting */
+            c->gang[i].patience_ms = gang_ms(c);
+}
+
 /* starts: the first view of a start. It begins from what lies on disk, and whose manifest is in
  * place: with the words of an earlier start, so nobody writes it again. */
 static void replay_view(struct core *c, const struct view *view, bool starts)

@@ -157,6 +157,9 @@ struct core_config {
     uint64_t relaunch_ms;
     /* the same for workers that take long to start, such as Python scripts; 0: relaunch_ms */
     uint64_t gang_ms;
+    bool gang_ms_is_set; /* by the user; else it grows with the model */
+    /* silence that is death at a visiting site; 0: lease_ms, and more for a large model */
+    uint64_t visitor_lease_ms;
     uint64_t wait_ms; /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
@@ -198,6 +201,9 @@ static inline bool own_record_is_firm(const struct record *r)
 struct core;
 size_t core_size(void);
 struct core *core_init(void *memory, const struct core_config *config);
+
+/* Of weights and optimizer state, as soon as it is known: some deadlines grow with it. */
+void core_set_state_bytes(struct core *c, uint64_t bytes);
 
 /* Replay every entry of the log in order, then core_start once: it makes a new view. */
 void core_replay(struct core *c, const struct log_entry *entry);

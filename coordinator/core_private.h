@@ -40,6 +40,11 @@ enum {
     COPY_ROUND_MS = 1000,
     /* between two ticks: this process was stopped or starved */
     ASLEEP_MS = 1000,
+    /* A silent visitor is waited for as long as 1 Gbit/s would take to fill its replicas again. But
+     * after a minute without a coordinator its processes end by themselves. */
+    REFILL_BYTES_PER_S = 125000000,
+    VISITOR_LEASE_MAX_MS = 60000,
+    LOAD_BYTES_PER_S = 50000000, /* a worker builds or reads its model before it joins */
 };
 
 _Static_assert((int)SKIPS_LIMIT < (int)RING_ROUNDS, "skipped rounds are counted in the ring");
@@ -192,8 +197,9 @@ struct core {
     /* ended: LOG_END is the newest entry; unstarted: a plan was logged and no view after it */
     bool started, ended, unstarted;
     uint64_t now_ms;
-    uint64_t ticked_ms; /* the last tick */
-    bool stood;         /* and it came late */
+    uint64_t state_bytes; /* 0: not known */
+    uint64_t ticked_ms;   /* the last tick */
+    bool stood;           /* and it came late */
 
     /* the log */
     uint64_t position; /* of the next entry */
@@ -426,7 +432,20 @@ void ckpt_agent_joined(struct core *c, struct core_out *out, unsigned site);
 /* Until a gang that was launched is there, with all its ranks. */
 static inline uint64_t gang_ms(const struct core *c)
 {
-    return c->config.gang_ms ? c->config.gang_ms : c->config.relaunch_ms;
+    uint64_t load_ms = c->config.gang_ms_is_set ? 0 : c->state_bytes / LOAD_BYTES_PER_S * 1000;
+    return (c->config.gang_ms ? c->config.gang_ms : c->config.relaunch_ms) + load_ms;
+}
+
+/* Silence that is death, for the processes of that site. */
+static inline uint64_t site_lease_ms(const struct core *c, unsigned site)
+{
+    uint64_t refill_ms = c->state_bytes / REFILL_BYTES_PER_S * 1000;
+    if (!visiting(c, site))
+        return c->config.lease_ms;
+    if (c->config.visitor_lease_ms)
+        return c->config.visitor_lease_ms;
+    refill_ms = refill_ms < VISITOR_LEASE_MAX_MS ? refill_ms : VISITOR_LEASE_MAX_MS;
+    return refill_ms > c->config.lease_ms ? refill_ms : c->config.lease_ms;
 }
 
 /* core_local.c */

@@ -320,6 +320,8 @@ static bool judge_gap(struct core *c, struct core_out *out, int site, const stru
     snprintf(why, sizeof why, "no data between %s and %s", one, other);
     bool awaited = c->plan.own && RULE_OWNWAIT && (site < 0 || own_has_lane(c, (unsigned)site));
     uint64_t limit_ms = awaited ? MAX(aside_ms(c), c->config.wait_ms) : aside_ms(c);
+    if (site >= 0)
+        limit_ms = MAX(limit_ms, site_lease_ms(c, (unsigned)site));
     if (site >= 0 && g->ms >= limit_ms && waited >= limit_ms)
         set_aside(c, out, (unsigned)site, g);
     else if (site < 0 && g->ms >= limit_ms && too_long(c, waited))

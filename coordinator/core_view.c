@@ -450,7 +450,7 @@ static bool has_role(const struct core *c, unsigned slot)
 static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
 {
     struct slot_state *s = &c->slot[slot];
-    if (s->joined && c->now_ms - s->heard_ms > c->config.lease_ms)
+    if (s->joined && c->now_ms - s->heard_ms > site_lease_ms(c, c->next.slot[slot].site))
         slot_died(c, out, slot, true, "no heartbeat in time");
     else if (!s->joined && own_awaits_servers(c))
         s->deadline_ms = c->now_ms + c->config.relaunch_ms;
@@ -472,7 +472,7 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
     if (!c->next.gang[site].wanted || !gang_needed(c, site))
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
-        if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > c->config.lease_ms) {
+        if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > site_lease_ms(c, site)) {
             gang_died(c, out, site, true, "no heartbeat in time");
             return;
         }
@@ -515,7 +515,7 @@ void view_slept(struct core *c, uint64_t ms)
 void view_leases(struct core *c, struct core_out *out)
 {
     for (unsigned i = 0; i < c->next.site_count; i++) {
-        if (c->now_ms - c->agent[i].heard_ms <= c->config.lease_ms)
+        if (c->now_ms - c->agent[i].heard_ms <= site_lease_ms(c, i))
             continue;
         c->agent[i].joined = false;
         if (!own_has_lane(c, i) || !RULE_OWNWAIT)

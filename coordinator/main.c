@@ -152,6 +152,10 @@ static int open_log(struct shell *s, struct err *err)
     for (unsigned i = 0; i < spec->site_count; i++)
         if (s->scripted || job_required_gpus(&spec->sites[i]))
             s->config.gang_ms = SLOW_START_MS;
+    s->config.gang_ms_is_set = spec->start_s > 0;
+    if (spec->start_s)
+        s->config.gang_ms = spec->start_s * 1000ULL;
+    s->config.visitor_lease_ms = spec->silence_s * 1000ULL;
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.lr = learning_rate;
@@ -178,6 +182,9 @@ static int open_log(struct shell *s, struct err *err)
         history_begin_at(&s->history, base);
     else
         shell_find_published(s);
+    if (!s->fresh)
+        TRY(shell_recall_base(s, err));
+    shell_size_deadlines(s);
     return 0;
 }
 

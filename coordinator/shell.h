@@ -237,6 +237,12 @@ struct shell {
     struct shell_metrics *metrics;
     struct shell_scrape *scrape;
     struct shell_report *report;
+    /* What the checkpoint of this start was trained on, for ranks that find no declaration in the
+     * log. samples 0: there is none. */
+    struct {
+        uint64_t samples, layout_hash, elems;
+        char data_sha256[SHA256_HEX], optimizer[32];
+    } base;
     /* the newest durable checkpoint; path: of one copy, below the run directory */
     struct {
         bool have;
@@ -326,12 +332,16 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
 /* Once all ranks of a site's present launch have joined, each is told where the others are; one
  * that joins again over a new link is told again. */
 void shell_tell_gang(struct shell *s, struct process_id joined);
+void shell_size_deadlines(struct shell *s); /* tells the core how large the model is, if known */
+
 /* shell_base.c: into config.checkpoint; none is no error, damaged ones alone are */
 /* its index in the spec; site_count: none of that name */
 unsigned shell_site(const struct shell *s, const char *name);
 int shell_find_base(struct shell *s, struct err *err);
 /* after a replay: the report names the newest checkpoint that is published, as it did before */
 void shell_find_published(struct shell *s);
+/* then: `base`, if the coordinator before this one died before a rank had joined */
+int shell_recall_base(struct shell *s, struct err *err);
 
 /* shell_own.c */
 void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);

@@ -200,6 +200,29 @@ static void name_damaged(struct shell *s, const char *root)
     free(all);
 }
 
+static int check_job(const struct shell *s, const struct ckpt_found *found,
+                     const struct ckpt_meta *meta, struct err *err)
+{
+    if (s->history.own || strcmp(meta->job_id, s->run.job) == 0)
+        return 0;
+    return err_set(
+        err, ERR_USAGE,
+        "ckpt/%s/step-%08llu is a checkpoint of another run (job %s; this is job %s). "
+        "Remove it, or copy it into the ckpt/%s of a new --dir and resume that run there",
+        found->site, (unsigned long long)found->step, meta->job_id, s->run.job, found->site);
+}
+
+static void keep_base(struct shell *s, const struct ckpt_manifest *m)
+{
+    if (s->history.own)
+        return;
+    s->base.samples = m->meta.samples_per_pass;
+    s->base.layout_hash = layout_hash(&m->layout);
+    s->base.elems = m->layout.elems;
+    snprintf(s->base.data_sha256, sizeof s->base.data_sha256, "%s", m->meta.data_sha256);
+    snprintf(s->base.optimizer, sizeof s->base.optimizer, "%s", m->meta.optimizer);
+}
+
 static int find(struct finding *f, struct err *err)
 {
     struct shell *s = f->s;
@@ -218,7 +241,11 @@ static int find(struct finding *f, struct err *err)
     TRY(rc);
     rc = coordinator_can_resume(&s->job.spec, &m.meta, err);
     if (rc == 0)
+        rc = check_job(s, &found, &m.meta, err);
+    if (rc == 0) {
         start_from(s, &found, &m.meta);
+        keep_base(s, &m);
+    }
     ckpt_manifest_fini(&m);
     TRY(rc);
     verify_copies(f, root, &found);
@@ -274,4 +301,17 @@ void shell_find_published(struct shell *s)
             return;
     if (v->base_from == BASE_CHECKPOINT)
         report_published(s, v->base, v->base_generation);
+}
+
+int shell_recall_base(struct shell *s, struct err *err)
+{
+    char dir[1024];
+    struct ckpt_manifest m;
+    if (s->declaration_bytes || !s->saved.have)
+        return 0;
+    snprintf(dir, sizeof dir, "%s/%s", s->run.path, s->saved.path);
+    TRY(ckpt_open(&fs_real, dir, &m, err));
+    keep_base(s, &m);
+    ckpt_manifest_fini(&m);
+    return 0;
 }

@@ -5,6 +5,47 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "optim/optim.h"
+
+/* When the log is lost, the checkpoint says what the run was. */
+static int check_against_base(const struct shell *s, const struct msg_join *m,
+                              const struct declaration *d, const char *who, struct err *err)
+{
+    struct optim_config optim = s->config.placement.plan.optim;
+    optim_declare(&optim, &d->optimizer);
+    if (strcmp(d->data_sha256, s->base.data_sha256) != 0)
+        return err_set(err, ERR_JOB,
+                       "%s has different training data (sha256 %.12s) than the checkpoint (sha256 "
+                       "%.12s); resume with the files that the run had",
+                       who, d->data_sha256, s->base.data_sha256);
+    if (m->samples_per_pass != s->base.samples)
+        return err_set(err, ERR_JOB,
+                       "%s has %llu samples, but the checkpoint was trained on %llu; resume with "
+                       "the data that the run had",
+                       who, (unsigned long long)m->samples_per_pass,
+                       (unsigned long long)s->base.samples);
+    if (m->layout_hash != s->base.layout_hash)
+        return err_set(err, ERR_JOB,
+                       "%s has a different model than the checkpoint; `viaduct ckpt show` lists "
+                       "its tensors. Resume with the program that the run had",
+                       who);
+    if (strcmp(optim_name(&optim), s->base.optimizer) != 0)
+        return err_set(err, ERR_JOB,
+                       "%s has the optimizer %s, but the checkpoint has the state of %s; resume "
+                       "with the program that the run had",
+                       who, optim_name(&optim), s->base.optimizer);
+    return 0;
+}
+
+void shell_size_deadlines(struct shell *s)
+{
+    struct optim_config optim = s->config.placement.plan.optim;
+    optim_declare(&optim, &s->declaration.optimizer);
+    uint64_t elems = s->declaration_bytes ? s->declaration.layout.elems : s->base.elems;
+    if (!s->history.own)
+        core_set_state_bytes(s->core, elems * sizeof(float) * (1 + optim_slots(&optim)));
+}
+
 /* The first declaration of a rank at a site that stays is everyone's; those of the others must
  * describe the same data. */
 static int take_declaration(struct shell *s, const struct msg_join *m, const uint8_t *payload,
@@ -25,6 +66,8 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     else if (s->declaration_bytes && declaration_difference(&s->declaration, s->declared_by, &d,
                                                             who, difference, sizeof difference))
         rc = err_set(err, ERR_JOB, "%s; use the same spec and program at every site", difference);
+    else if (!s->declaration_bytes && s->base.samples)
+        rc = check_against_base(s, m, &d, who, err);
     if (rc < 0 || s->declaration_bytes) {
         declaration_fini(&d);
         return rc;
@@ -35,6 +78,7 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     s->declaration_size = size;
     s->declaration = d;
     snprintf(s->declared_by, sizeof s->declared_by, "%s", who);
+    shell_size_deadlines(s);
     return 0;
 }
 

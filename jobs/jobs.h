@@ -168,6 +168,8 @@ struct job_spec {
     /* site whose front door the coordinator stands behind, or NULL: it listens itself */
     const char *coordinator_door;
     const char *metrics; /* coordinator.metrics, HOST:PORT, or NULL: not shown */
+    /* coordinator.silence_seconds and start_seconds; 0: by the size of the model */
+    uint32_t silence_s, start_s;
     uint32_t site_count;
     struct job_site sites[SITES_MAX];
     enum job_inside inside;

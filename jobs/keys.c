@@ -150,6 +150,13 @@ const struct key keys[] = {
     {"coordinator.metrics", KEY_ADDRESS, SPEC(metrics),
      .doc = "HOST:PORT of the Prometheus metrics, default: none; port 0: any free port; plain HTTP "
             "on loopback, else TLS with the run's certificates"},
+    {"coordinator.silence_seconds", KEY_INT, 10, 60, SPEC(silence_s),
+     .doc =
+         "how long the run waits for a joined site that is silent, before that site loses its "
+         "lanes and replicas; default 8 for each GB of weights and optimizer state, from 10 to 60"},
+    {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
+     .doc = "how long workers may take from their start until they join; default 30, or 600 for "
+            "scripts and GPUs, plus 20 for each GB of weights and optimizer state"},
     {"coordinator.log", KEY_ENUM, CHOICES("sqlite"), .later = "etcd", .fallback = "sqlite",
      .doc = "storage of the coordinator's log"},
 

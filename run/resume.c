@@ -91,6 +91,16 @@ static uint64_t planned_training(const char *dir, const struct job_spec *old)
     return steps;
 }
 
+/* metrics.jsonl may be lost with the log; then the checkpoint that a resume begins at tells. */
+static bool is_beyond(const char *dir, uint64_t step)
+{
+    struct ckpt_found base;
+    struct err none = ERR_INIT;
+    uint64_t saved = 0;
+    return last_step(dir) > step ||
+           (coordinator_base(dir, &base, &saved, &none) == 0 && saved > step);
+}
+
 /* What a run that has begun to prune may not change: how, and how long it had trained before. */
 static int check_pruning(const char *dir, const struct job_spec *old, const struct job_spec *now,
                          struct err *err)
@@ -101,7 +111,7 @@ static int check_pruning(const char *dir, const struct job_spec *old, const stru
     if (old->prune.sparsity == 0 || (same && !longer))
         return 0;
     uint64_t trains = planned_training(dir, old);
-    if (trains == 0 || last_step(dir) <= trains)
+    if (trains == 0 || !is_beyond(dir, trains))
         return 0;
     if (!same && now->prune.sparsity == 0)
         return err_set(err, ERR_USAGE,
@@ -138,6 +148,55 @@ static int check_trained(const char *dir, const struct job_spec *now, struct err
     return rc;
 }
 
+/* The export compares the pruned model with the one that training ended with. */
+static void warn_without_trained(const char *dir, const struct job_spec *spec,
+                                 const struct ckpt_meta *newest)
+{
+    char root[PATH_MAX + 64];
+    struct ckpt_found found[SITES_MAX];
+    struct err none = ERR_INIT;
+    uint32_t count = 0;
+    uint64_t trained = job_phases(spec, newest->samples_per_pass, newest->pace).at[0].end;
+    bool there = newest->step <= trained;
+    snprintf(root, sizeof root, "%s/ckpt", dir);
+    (void)ckpt_list_step(root, trained, found, SITES_MAX, &count, &none);
+    for (uint32_t i = 0; i < count; i++)
+        there = there || found[i].published;
+    if (!there)
+        fprintf(stderr,
+                "viaduct run: warning: pruning continues, but the export will fail without the "
+                "checkpoint that training ended with. Each site keeps it as step-%08llu; copy it "
+                "into %s/SITE too\n",
+                (unsigned long long)trained, root);
+}
+
+/* Without the run's records, only a checkpoint says what was trained: a spec.yaml may be anybody's
+ * replacement. */
+static int load_from_manifest(const char *dir, const struct job *job, struct job *old,
+                              char **changes, struct err *err)
+{
+    struct ckpt_manifest m;
+    TRY(rundirs_newest_manifest(dir, &m, err));
+    const char *text = m.meta.spec_yaml ? m.meta.spec_yaml : "";
+    int rc = job_load_text(old, "manifest.json", text, strlen(text), NULL, 0, false, err);
+    if (rc < 0)
+        rc = err_set(err, ERR_CORRUPT,
+                     "the spec in the newest checkpoint of %s cannot be read%s%s; resume with the "
+                     "release that wrote it",
+                     dir, old->problems.count ? ": " : "",
+                     old->problems.count ? old->problems.item[0].text : "");
+    if (rc == 0)
+        rc = job_resume_check(old, job, changes, err);
+    if (rc == 0)
+        rc = check_pruning(dir, &old->spec, &job->spec, err);
+    if (rc == 0)
+        rc = coordinator_can_resume(&job->spec, &m.meta, err);
+    if (rc == 0)
+        warn_without_trained(dir, &job->spec, &m.meta);
+    ckpt_manifest_fini(&m);
+    return rc;
+}
+
 /* A key.path=value of an earlier start is in spec.yaml, which the resume may have been given or
  * not. */
 static void tell_changes(const char *changes)
@@ -165,8 +224,9 @@ int rundirs_check_resume(const char *dir, const struct job *job, struct err *err
     char *changes = NULL;
     struct job *old = calloc(1, sizeof *old);
     CHECK(old != NULL);
-    int rc = load_earlier(dir, job, old, &changes, err);
-    if (rc == 0)
+    bool lost = !job->spec.own_loop && rundirs_lost_records(dir) && rundirs_has_checkpoint(dir);
+    int rc = (lost ? load_from_manifest : load_earlier)(dir, job, old, &changes, err);
+    if (rc == 0 && !lost)
         rc = check_pruning(dir, &old->spec, &job->spec, err);
     if (rc == 0)
         rc = check_trained(dir, &job->spec, err);

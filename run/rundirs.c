@@ -11,6 +11,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "ckpt/ckpt.h"
 #include "net/net.h"
 #include "report/report.h"
 
@@ -174,12 +175,28 @@ int rundirs_identities(const struct rundir *run, const struct job_spec *spec, st
                : 0;
 }
 
+/* The run stays the job that its checkpoints name. */
+static int restore_id(const char *dir, struct err *err)
+{
+    char path[PATH_MAX + 64], text[64];
+    struct ckpt_manifest m;
+    snprintf(path, sizeof path, "%s/state/job", dir);
+    if (access(path, F_OK) == 0)
+        return 0;
+    TRY(rundirs_newest_manifest(dir, &m, err));
+    size_t digits = strspn(m.meta.job_id, "0123456789abcdef");
+    bool is_id = digits >= 8 && !m.meta.job_id[digits];
+    snprintf(text, sizeof text, "%s\n", m.meta.job_id);
+    ckpt_manifest_fini(&m);
+    return is_id ? write_text(dir, "state/job", text, err)
+                 : err_set(err, ERR_CORRUPT, "the checkpoints in %s/ckpt name no job ID", dir);
+}
+
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct err *err)
 {
     if (o->resumed)
         TRY(rundirs_check_resume(dir, job, err));
-    else
-        TRY(new_id(dir, "state/job", err));
+    TRY(o->resumed ? restore_id(dir, err) : new_id(dir, "state/job", err));
     /* agents of an earlier start, on hosts that nobody reaches, see that they are not of this
      * one */
     TRY(new_id(dir, "state/start", err));
@@ -202,10 +219,17 @@ int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, b
     if (strlen(dir) > DIR_MAX)
         return err_set(err, ERR_USAGE, "--dir is longer than %d bytes", DIR_MAX);
     TRY(look_into(dir, &empty, &made.resumed, err));
+    if (!empty && !made.resumed && !job->spec.own_loop)
+        made.resumed = rundirs_has_checkpoint(dir);
     if (!empty && !made.resumed)
         return err_set(err, ERR_CONFLICT,
-                       "%s is not empty and contains no run%s; choose another --dir", dir,
-                       resume ? " to resume" : "");
+                       "%s is not empty and contains no run%s; choose another --dir%s", dir,
+                       resume ? " to resume" : "",
+                       resume && !job->spec.own_loop
+                           ? ", or copy a checkpoint into it as ckpt/SITE/step-NNNNNNNN"
+                           : "");
+    if (!empty && resume)
+        TRY(rundirs_check_not_joined(dir, err));
     if (!empty)
         TRY(rundirs_check_idle(dir, resume, &made.me, err));
     if (!empty && !resume)

@@ -62,4 +62,12 @@ void rundirs_give_back(struct opened_run *o);
 /* Whether the run in DIR can go on with this spec, from a checkpoint that is still there. */
 int rundirs_check_resume(const char *dir, const struct job *job, struct err *err);
 
+/* ---- adopt.c: a run of which only checkpoints are left ---- */
+struct ckpt_manifest;
+bool rundirs_has_checkpoint(const char *dir);
+bool rundirs_lost_records(const char *dir); /* its identity, its spec or its log */
+int rundirs_check_not_joined(const char *dir, struct err *err);
+/* The newest that can be read. ERR_CONFLICT: there are checkpoints of several runs. */
+int rundirs_newest_manifest(const char *dir, struct ckpt_manifest *out, struct err *err);
+
 #endif

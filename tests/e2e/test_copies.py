@@ -1,6 +1,9 @@
-"""Checkpoints are where the spec says, also at a site whose disk is slow."""
+"""Checkpoints are where the spec says, also at a joined site that is slow or silent."""
 import json
+import os
+import signal
 import subprocess
+import time
 
 import harness
 
@@ -60,3 +63,24 @@ def test_a_joined_site_with_a_slow_disk_publishes_and_prunes(workspace):
     assert min(kept) >= published(home, "edge")[1]
     verified = harness.viaduct("ckpt", "verify", edge / f"ckpt/edge/step-{min(kept):08}")
     assert verified.returncode == 0, verified.stderr
+
+
+def test_a_joined_site_may_be_silent_as_long_as_the_spec_says(workspace, monkeypatch):
+    home, edge = workspace / "run", workspace / "edge"
+    monkeypatch.setenv("VIADUCT_LEASE_MS", "4000")
+    run, address = joined_run(workspace, "coordinator.silence_seconds=60")
+    visitor = join(workspace, address)
+    assert harness.wait_for(lambda: published(home, "edge"), 120), harness.logs(home)
+    silent = [pid for role in ("agent", "ps", "worker") for pid, _ in harness.processes(edge, role)]
+    assert len(silent) == 3
+    for pid in silent:
+        os.kill(pid, signal.SIGSTOP)
+    time.sleep(6)
+    for pid in silent:
+        os.kill(pid, signal.SIGCONT)
+    step = harness.step_of(home)
+    assert harness.wait_for(lambda: harness.step_of(home) > step + 5), harness.logs(home)
+    assert not harness.events(home, "site left") + harness.events(home, "dead")
+    harness.viaduct("stop", home)
+    run.communicate(timeout=60)
+    visitor.wait(timeout=60)

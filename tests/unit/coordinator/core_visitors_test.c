@@ -104,6 +104,73 @@ static void test_with_a_codec_copies_pay_over_any_link(void **state)
     assert_int_equal(core_view(c)->shard[0].copy[1].role, COPY_COPYING);
 }
 
+/* Only the first site is heard. Returns when the visitor lost its replica. */
+static uint64_t silence_that_costs_a_replica(struct core *c)
+{
+    round_with(c, 500, 2, 2);
+    uint64_t now = 500;
+    while (core_view(c)->shard[0].copy[1].role != COPY_NONE && now < 100000) {
+        now += 500;
+        beat(c, now, ROLE_AGENT, 0, 0, 0);
+        beat(c, now, ROLE_PS, 0, 0, 1);
+        beat(c, now, ROLE_WORKER, 0, 0, 1);
+        core_on_tick(c, now, out);
+        keep_log();
+    }
+    return now;
+}
+
+static void test_a_silent_visitor_is_waited_for_as_the_model_or_the_spec_says(void **state)
+{
+    (void)state;
+    static const struct {
+        uint64_t bytes, set_ms, waits_ms;
+    } cases[] = {{1000, 0, 10000},
+                 {3000000000, 0, 24000},
+                 {96000000000, 0, 60000},
+                 {1000, 45000, 45000},
+                 {96000000000, 15000, 15000}};
+    config.lease_ms = 10000;
+    for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
+        log_count = 0;
+        config.visitor_lease_ms = cases[i].set_ms;
+        struct core *c = a_visitor_arrives();
+        core_set_state_bytes(c, cases[i].bytes);
+        assert_int_equal(silence_that_costs_a_replica(c), cases[i].waits_ms + 500);
+    }
+}
+
+/* Returns when the workers that never join lose their lanes. */
+static uint64_t start_that_costs_lanes(uint64_t state_bytes)
+{
+    log_count = 0;
+    config.lease_ms = 1000000;
+    struct core *c = start();
+    for (uint8_t i = 0; i < 2; i++) {
+        join(c, 0, ROLE_AGENT, i, 0, 0);
+        join(c, 0, ROLE_PS, i, i, 1);
+    }
+    join(c, 0, ROLE_WORKER, 0, 0, 1);
+    core_set_state_bytes(c, state_bytes);
+    uint64_t now = 0;
+    while (core_view(c)->gang[0].lanes.hi < 4 && now < 100000) {
+        core_on_tick(c, now += 500, out);
+        keep_log();
+    }
+    assert_int_equal(core_view(c)->gang[1].incarnation, 1);
+    return now;
+}
+
+static void test_workers_of_a_large_model_have_longer_to_join(void **state)
+{
+    (void)state;
+    assert_int_equal(start_that_costs_lanes(1000), 3500);
+    assert_int_equal(start_that_costs_lanes(1000000000), 23500);
+    config.gang_ms = 7000;
+    config.gang_ms_is_set = true;
+    assert_int_equal(start_that_costs_lanes(1000000000), 7500);
+}
+
 /* It has no slot there that would be vacated. */
 static void test_a_visitor_without_shards_is_launched_at_once(void **state)
 {
@@ -308,6 +375,10 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_with_a_codec_copies_pay_over_any_link, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(test_a_visitor_without_shards_is_launched_at_once, setup,
+                                        teardown),
+        cmocka_unit_test_setup_teardown(
+            test_a_silent_visitor_is_waited_for_as_the_model_or_the_spec_says, setup, teardown),
+        cmocka_unit_test_setup_teardown(test_workers_of_a_large_model_have_longer_to_join, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(test_a_visitor_that_fails_is_sent_away, setup, teardown),
         cmocka_unit_test_setup_teardown(
