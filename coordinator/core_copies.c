@@ -170,6 +170,15 @@ static void add_holder(struct core *c, struct core_out *out, struct decided *d, 
                     true);
 }
 
+/* It has copied this one or a newer one from another site's folder, and pruned its own. */
+static bool has_published_since(const struct core *c, const struct decided *d, unsigned site)
+{
+    for (; d < c->saves.decided + c->saves.decided_count; d++)
+        if (d->published >> site & 1)
+            return true;
+    return false;
+}
+
 void ckpt_late_part(struct core *c, struct core_out *out, const struct msg_part *m)
 {
     struct decided *d = find(c, m->step, m->generation);
@@ -180,7 +189,7 @@ void ckpt_late_part(struct core *c, struct core_out *out, const struct msg_part 
         ckpt_refuse_part(c, out, m->site, decided->site, m);
         return;
     }
-    if (d->entry.site_mask >> m->site & 1)
+    if (d->entry.site_mask >> m->site & 1 || has_published_since(c, d, m->site))
         return;
     if (!(d->late[m->site] >> m->shard & 1))
         silence_moved(c, false);
@@ -291,8 +300,6 @@ void ckpt_published(struct core *c, struct core_out *out, const struct msg_publi
         silence_moved(c, false);
         d->published |= 1ULL << m->site;
         d->refused &= ~(1ULL << m->site);
-        if (is_current(c, d) && !(d->entry.site_mask >> m->site & 1)) /* it copied a folder */
-            add_holder(c, out, d, m->site);
     } else {
         take_refusal(c, out, d, m);
     }

@@ -152,7 +152,7 @@ const struct key keys[] = {
             "on loopback, else TLS with the run's certificates"},
     {"coordinator.silence_seconds", KEY_INT, 10, 60, SPEC(silence_s),
      .doc =
-         "how long the run waits for a joined site that is silent, before that site loses its "
+         "silence after which a joined site loses its "
          "lanes and replicas; default 8 for each GB of weights and optimizer state, from 10 to 60"},
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long workers may take from their start until they join; default 30, or 600 for "

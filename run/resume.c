@@ -2,6 +2,7 @@
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "ckpt/ckpt.h"
@@ -176,7 +177,12 @@ static int load_from_manifest(const char *dir, const struct job *job, struct job
                               char **changes, struct err *err)
 {
     struct ckpt_manifest m;
-    TRY(rundirs_newest_manifest(dir, &m, err));
+    char path[PATH_MAX + 64];
+    int found = rundirs_newest_manifest(dir, &m, err);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    if (found == ERR_NOT_FOUND && access(path, F_OK) == 0) /* the coordinator names the damage */
+        return load_earlier(dir, job, old, changes, err);
+    TRY(found);
     const char *text = m.meta.spec_yaml ? m.meta.spec_yaml : "";
     int rc = job_load_text(old, "manifest.json", text, strlen(text), NULL, 0, false, err);
     if (rc < 0)

@@ -1,4 +1,4 @@
-"""A lost run directory, or a damaged copy in memory, changes no weight; a changed run is refused."""
+"""A lost run directory or a damaged copy in memory changes no weight; a changed run is refused."""
 import json
 import os
 import shutil
@@ -89,7 +89,8 @@ def test_the_manifest_refuses_other_data_under_the_same_name(workspace):
     assert "different training data" in result.stderr
     # Again, with a log that has no declaration, and a coordinator that knows only that log.
     process = harness.start(job, again, "--resume", "train.steps=16",
-                            f"sites={json.dumps(harness.one_site(1))}", failpoint="worker-join:stop")
+                            f"sites={json.dumps(harness.one_site(1))}",
+                            failpoint="worker-join:stop")
     [worker] = harness.wait_for(lambda: harness.paused_pids(again, "worker"))
     os.kill(harness.processes(again, "coordinator")[0][0], signal.SIGKILL)
     assert harness.wait_for(lambda: harness.events(again, "restarted"))

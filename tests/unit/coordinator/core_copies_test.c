@@ -139,12 +139,13 @@ static void test_the_next_coordinator_asks_a_late_site_again(void **state)
 }
 
 /* It has deleted older ones for it. */
-static void test_a_rollback_goes_to_the_copy_that_a_site_has_fetched(void **state)
+static void test_a_rollback_goes_to_a_late_copy(void **state)
 {
     (void)state;
     struct core *c = trained(4, 8);
     publish(c, 5, 1, 2);
     first_site_alone(c, 10, 4);
+    writes(c, LATE_MS, 1, 4);
     answers(c, LATE_MS, 1, 4, true);
     core_on_gone(c, LATE_MS, (struct process_id){.role = ROLE_AGENT}, out);
     dies(c, LATE_MS, ROLE_PS, 0, 0, 1);
@@ -246,7 +247,7 @@ int main(void)
         TEST(test_also_when_a_newer_checkpoint_is_decided),
         TEST(test_a_late_part_that_differs_is_refused),
         TEST(test_the_next_coordinator_asks_a_late_site_again),
-        TEST(test_a_rollback_goes_to_the_copy_that_a_site_has_fetched),
+        TEST(test_a_rollback_goes_to_a_late_copy),
         TEST(test_a_slow_publisher_makes_older_checkpoints_durable),
         TEST(test_a_slow_site_does_not_keep_frequent_checkpoints_undecided),
         TEST(test_a_copy_that_never_comes_is_named_once),

@@ -242,6 +242,26 @@ static void test_a_part_that_cannot_be_written_is_a_failure(void **state)
     assert_int_equal(r->part_count, 0);
 }
 
+/* The agent has copied a newer checkpoint, and deleted the folder: here a link to nowhere. */
+static void test_a_part_whose_folder_was_pruned_is_none(void **state)
+{
+    struct rig *r = *state;
+    char path[160], newer[160];
+    start_pair(r);
+    step(r, 0, FLAG);
+    wait_for(r, &r->part_count, 2);
+    publish(r, "left", &r->part[0]);
+    snprintf(path, sizeof path, "%s/ckpt/left/step-00000001", r->dir);
+    snprintf(newer, sizeof newer, "%s/ckpt/left/step-00000009", r->dir);
+    assert_int_equal(rename(path, newer), 0);
+    snprintf(path, sizeof path, "%s/ckpt/left/step-00000002", r->dir);
+    assert_int_equal(symlink("nowhere", path), 0);
+    step(r, 1, FLAG);
+    tick_and_wait_for_disk(r);
+    assert_int_equal(r->part_count, 3);
+    assert_int_equal(r->fail_count, 0);
+}
+
 /* ---- RAM segments ---- */
 static void segment_name(char out[64])
 {
@@ -447,6 +467,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_a_rollback_waits_for_the_manifest, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_saves_on_request, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_a_part_that_cannot_be_written_is_a_failure, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(test_a_part_whose_folder_was_pruned_is_none, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(test_an_embedded_shard_starts_from_ram_at_once, set_up,
                                         tear_down),
