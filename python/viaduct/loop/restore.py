@@ -32,6 +32,12 @@ def extras_of(kind: type) -> list[tuple[str, str]]:
     return found
 
 
+def _lists_optimizers(value: Any) -> bool:
+    """Such a list stays as it is: a rank of another pipeline has more or fewer of them."""
+    return isinstance(value, (list, tuple)) and bool(value) and all(
+        isinstance(item, torch.optim.Optimizer) for item in value)
+
+
 class Restore:
     def __init__(self, source: Source, inventory: Inventory, origins: Origins, frozen: Frozen,
                  early: bool) -> None:
@@ -69,7 +75,7 @@ class Restore:
         self._modules()
         # Before the optimizers, whose groups a schedule's load_state_dict() may set.
         for key, (reader, node) in self._section("named").items():
-            if key in named:
+            if key in named and not _lists_optimizers(named[key]):
                 named[key] = reader.read(node, named[key], f"state/{key}")
         for key, optimizers in self._inventory.optimizers.items():
             saved = [(reader, tree["optimizers"][key]) for reader, tree in self._ranks
