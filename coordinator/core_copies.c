@@ -164,6 +164,7 @@ void ckpt_agent_joined(struct core *c, struct core_out *out, unsigned site)
 static void add_holder(struct core *c, struct core_out *out, struct decided *d, unsigned site)
 {
     d->entry.site_mask |= 1ULL << site;
+    d->unsure |= (1ULL << site) & ~d->refused;
     d->refused &= ~(1ULL << site);
     if (RULE_CKHOLD)
         core_append(c, out, &(struct log_entry){.kind = LOG_CHECKPOINT, .u.checkpoint = d->entry},
@@ -281,6 +282,11 @@ static void take_refusal(struct core *c, struct core_out *out, struct decided *d
 {
     if (visiting(c, m->site) && !(d->entry.site_mask >> m->site & 1))
         return; /* it has no whole copy yet, and nobody counts on one */
+    if (d->unsure >> m->site & 1) { /* it may have answered before it had its parts */
+        d->unsure &= ~(1ULL << m->site);
+        send_to_site(out, d, m->site);
+        return;
+    }
     d->refused |= 1ULL << m->site;
     core_event(c, out, "checkpoint failed",
                (struct process_id){.role = ROLE_AGENT, .site = m->site}, "step %llu: %s",

@@ -146,6 +146,7 @@ struct line {
 /* core_copies.c: a decided checkpoint. entry.site_mask: the sites that have all parts by now. */
 struct decided {
     struct checkpoint_entry entry;
+    uint64_t unsure; /* sites whose parts came while their first answer may be on its way */
     uint64_t late[SITES_LIMIT];  /* bit per shard: parts that came after the decision */
     uint64_t published, refused; /* bit per site */
     uint64_t since_ms;
