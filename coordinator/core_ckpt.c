@@ -149,6 +149,8 @@ static void decide(struct core *c, struct core_out *out, struct open_checkpoint 
     memcpy(e->part, o->part, e->part_count * sizeof e->part[0]);
     core_append(c, out, &entry, RULE_CKLOG);
     ckpt_remember(c, e);
+    /* a slow site may have reported some of its parts, and does not repeat them */
+    memcpy(c->saves.decided[c->saves.decided_count - 1].late, o->have, sizeof o->have);
     for (unsigned i = 0; i < OPEN_LIMIT; i++)
         if (c->saves.open[i].step <= e->step)
             c->saves.open[i].used = false;
