@@ -1,4 +1,7 @@
 """PyTorch scripts in real runs: losses against the same script alone, one set of weights for all layouts and after any death. DEVICE: cpu or cuda. Prints TAP."""
+if __name__ != "__main__":      # torchvision looks for a package of this name beside the script
+    raise ModuleNotFoundError("No module named 'pytorch'", name="pytorch")
+
 import importlib.util
 import json
 import os
