@@ -125,7 +125,7 @@ test-gpu: test-builds
 quick-packages:
 	@bash tests/oracle/venv.sh pytest torch models
 all-packages:
-	@bash tests/oracle/venv.sh lint pytest torch models tools
+	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks
 # Builds run one after another where they write the same files: all modes share build/cuda.
 lint-and-build: lint
 	@$(MAKE) --no-print-directory all test-programs
