@@ -281,7 +281,7 @@ static void take_refusal(struct core *c, struct core_out *out, struct decided *d
                          const struct msg_published *m)
 {
     if (visiting(c, m->site) && !(d->entry.site_mask >> m->site & 1))
-        return; /* it has no whole copy yet, and nobody counts on one */
+        return;                     /* it has no whole copy yet, and nobody counts on one */
     if (d->unsure >> m->site & 1) { /* it may have answered before it had its parts */
         d->unsure &= ~(1ULL << m->site);
         send_to_site(out, d, m->site);

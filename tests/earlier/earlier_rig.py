@@ -67,7 +67,8 @@ class Script:
 
     def loop(self, until):
         loader = self.loader()
-        for _epoch in self.run.epochs():
+        for epoch in self.run.epochs():
+            self.epoch = epoch
             for x, y in loader:
                 if self.run._step == until:
                     return
