@@ -87,7 +87,7 @@ def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
             raise TypeError("viaduct.join: every= and epochs= need optimizer and samples. Set "
                             "sync.between.every in the spec, and loop with run.epochs(N).")
         return join_loop(model, **options)
-    if optimizer is None or samples is None or os.environ.get("VIADUCT_LOOP"):
+    if samples is None or os.environ.get("VIADUCT_LOOP"):
         raise TypeError('viaduct.join: call join(model, state={"optimizer": optimizer}) with '
                         "`parallel: script` in the spec, or join(model, optimizer, samples=N) "
                         "without that key.")
