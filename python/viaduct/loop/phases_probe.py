@@ -19,7 +19,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ..errors import exit_now
-from .exchanges import LARGE_BYTES, NOTE_BYTES
+from .exchanges import NOTE_BYTES
 from .outer import Outer
 from .phases import ShortRun
 from .position import EPOCHS, STEPS
@@ -189,13 +189,13 @@ class ProbeRun(ShortRun):
         return chunks, total
 
     def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
-        """The journal keeps the sums since a seal, except the newest, which the inbox has. Before
-        a small exchange it takes that one too, and a large outbox makes room for it."""
+        """The journal keeps the sums since a seal. The comparison before a checkpoint is a further
+        exchange, so the step's last sum is among them."""
         sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
         steps = 1 if self._settings.local else self._settings.seal_every
         return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)),
-                "journal_bytes": steps * sum(each) - (each[-1] if each[-1] >= LARGE_BYTES else 0)}
+                "journal_bytes": steps * sum(each)}
 
     def _times(self, exchange: Time) -> dict[str, float]:
         device = next(iter(self._steps.weights.parameters.values())).device
