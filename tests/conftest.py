@@ -42,6 +42,17 @@ def frameworks():
 
 
 @pytest.fixture(scope="session")
+def tools():
+    """tools("llama", ...) installs groups of tests/oracle/tools.sh and puts them on the PATH."""
+    def install(*groups):
+        subprocess.run(["bash", "tests/oracle/tools.sh", *groups], cwd=ROOT, check=True)
+        folder = str(ROOT / "build/tools/bin")
+        if folder not in os.environ["PATH"].split(os.pathsep):
+            os.environ["PATH"] = f"{folder}{os.pathsep}{os.environ['PATH']}"
+    return install
+
+
+@pytest.fixture(scope="session")
 def seed():
     """The seed for random input. It is fixed unless the caller asks for another."""
     return int(os.environ.get("VIADUCT_TEST_SEED", "1"))

@@ -1,0 +1,48 @@
+#!/usr/bin/env bash
+# Installs the programs of the tests that come from conda-forge, each group into a prefix of its
+# own, and links them into build/tools/bin. A program that cannot be installed is an error.
+# usage: tools.sh [llama|nginx|kubernetes]...
+set -eu
+cd "$(dirname "$0")/../.."
+mkdir -p build/tools/bin
+tools=$(realpath build/tools)
+
+choose() {
+    case "$1" in
+        llama)
+            packages=('llama.cpp=9222=cpu*')
+            programs=(llama-server llama-quantize llama-perplexity llama-bench) ;;
+        nginx) packages=(nginx=1.31.1) programs=(nginx) ;;
+        kubernetes)
+            packages=(etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-client=1.34.3)
+            programs=(etcd kube-apiserver kubectl) ;;
+        *) echo "tools.sh: no group '$1'" >&2; exit 2 ;;
+    esac
+}
+
+# Each test calls this script, so a mark records that a group is complete in these versions.
+is_complete() { [ "$(cat "$tools/$1/complete" 2>/dev/null)" = "${packages[*]} ${programs[*]}" ]; }
+
+install() {
+    command -v micromamba >/dev/null || {
+        echo "viaduct: these tests need micromamba in PATH: one file, which needs no root. With" \
+            "conda: conda install -c conda-forge micromamba" >&2
+        exit 1
+    }
+    echo "viaduct: installing into build/tools/$1: ${packages[*]}" >&2
+    rm -rf "${tools:?}/$1"
+    micromamba create -q -y --override-channels -c conda-forge -p "$tools/$1" "${packages[@]}" >&2
+    for program in "${programs[@]}"; do
+        [ -x "$tools/$1/bin/$program" ] || { echo "tools.sh: $1 lacks $program" >&2; exit 1; }
+        ln -sfn "../$1/bin/$program" "$tools/bin/$program"
+    done
+    echo "${packages[*]} ${programs[*]}" >"$tools/$1/complete"
+}
+
+for group in "$@"; do
+    choose "$group"
+    is_complete "$group" && continue
+    exec 9>"$tools/$group.lock"
+    flock 9    # tests run side by side
+    is_complete "$group" || install "$group"
+done
