@@ -145,6 +145,7 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
         if (RULE_PLANFIRST)
             core_append(c, out, &entry, true);
         rounds_forget_reached(c);
+        c->saves.due_ms = now_ms + c->config.checkpoint_ms;
         if (c->plan.own)
             own_first(c, out);
         view_first(c);

@@ -145,6 +145,7 @@ struct core_config {
      * (core_on_join fills them) */
     struct placement placement;
     uint8_t checkpoint_replicas; /* sites that must report a checkpoint before it is durable */
+    uint64_t checkpoint_ms;      /* between two checkpoints; 0: the plan has it in steps */
     /* of phase train, one of them; rounds follow with samples_per_pass */
     double epochs;
     uint64_t steps;

@@ -161,6 +161,9 @@ struct saves {
     bool short_of_copies; /* the one that was counted last; people are told once */
     /* when the copies were last asked to save the last step of a stop; 0: not yet */
     uint64_t asked_ms;
+    /* Checkpoints by time: when the next is due, and the version of the last. The log has no
+     * times, so one is due at once in a coordinator that takes over. */
+    uint64_t due_ms, cut_version;
 };
 /* core_deaths.c: deaths without progress between them. */
 struct deaths {

@@ -55,10 +55,13 @@ static void add_mask(const struct core *c, struct record *r)
         r->threshold = magnitude_threshold(bins, c->view.shard_count, share);
 }
 
-/* A round of local steps may reach beyond the step that is due. */
+/* A round of local steps may reach beyond the step that is due. A checkpoint by time that a
+ * rollback has voided is due again. */
 static bool checkpoint_is_due(const struct core *c, uint64_t round)
 {
     uint64_t every = c->plan.checkpoint_every;
+    if (c->config.checkpoint_ms)
+        return c->now_ms >= c->saves.due_ms || round < c->saves.cut_version;
     return every && plan_steps(&c->plan, round + 1) / every > plan_steps(&c->plan, round) / every;
 }
 

@@ -319,6 +319,10 @@ static void take(struct core *c, struct line *l, struct core_out *out, const str
     silence_moved(c, true);
     visitors_work(c, out, record);
     deaths_committed(c, l, record);
+    if (record->flags & RECORD_CHECKPOINT) {
+        c->saves.due_ms = c->now_ms + c->config.checkpoint_ms;
+        c->saves.cut_version = l->round;
+    }
     if (c->stopping && c->stop_step == UINT64_MAX && (record->flags & RECORD_CHECKPOINT))
         c->stop_step = l->round;
 }

@@ -115,7 +115,9 @@ static double durable_since(const struct shell *s)
 static void fill_checkpoint(struct shell *s, struct scrape *out)
 {
     bool have = s->saved.have, began = s->config.checkpoint.have && !s->history.own;
-    out->checkpoint_every = (double)s->job.spec.checkpoint_every;
+    bool by_time = s->job.spec.checkpoint_every_s > 0;
+    out->checkpoint_every = by_time ? NAN : (double)s->job.spec.checkpoint_every;
+    out->checkpoint_every_s = by_time ? (double)s->job.spec.checkpoint_every_s : NAN;
     out->checkpoint_replicas = s->config.checkpoint_replicas;
     out->checkpoint_step = have    ? (double)shell_saved_step(s)
                            : began ? (double)history_steps(&s->history, s->config.checkpoint.step)

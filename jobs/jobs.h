@@ -182,7 +182,8 @@ struct job_spec {
         double lr, momentum; /* local: outer optimizer */
         uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
     } between;
-    uint64_t checkpoint_every; /* steps; 0: only at the last step */
+    uint64_t checkpoint_every;   /* steps; 0: by time */
+    uint32_t checkpoint_every_s; /* 0: by steps */
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;
     struct {
         double sparsity, epochs;
@@ -226,6 +227,7 @@ struct job {
     struct job_spec spec;
     struct problems problems;
     bool lanes_follow_ranks; /* train.lanes is not given, and local steps have one per rank */
+    bool goes_back;          /* set by the caller: a resume with --from, which may change rates */
     char *resolved_yaml;
 };
 

@@ -331,7 +331,7 @@ const struct key keys[] = {
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
-     .doc = "interval between checkpoints; the last step always gets one"},
+     .doc = "steps or time between checkpoints; the last step always gets one"},
     {"checkpoint.keep", KEY_INT, 1, 1000, .fallback = "3", SPEC(checkpoint_keep),
      .doc = "number of checkpoints that each site keeps"},
     {"checkpoint.replicas", KEY_INT, 1, SITES_MAX, SPEC(checkpoint_replicas),

@@ -15,7 +15,7 @@ enum key_type {
     KEY_NUMBER,
     KEY_BOOL,
     KEY_ENUM,
-    KEY_STEPS,
+    KEY_STEPS, /* or a duration, which is read by hand */
     KEY_INTS,
     KEY_WORD,
     KEY_DURATION,

@@ -50,7 +50,7 @@ static void takes(char *out, size_t size, const struct key *k)
     case KEY_NUMBER: limits(out, size, "a number", k); break;
     case KEY_BOOL: snprintf(out, size, "true or false"); break;
     case KEY_ENUM: choices(out, size, k->choices ? k->choices : ""); break;
-    case KEY_STEPS: limits(out, size, "steps, like 200 or `200 steps`", k); break;
+    case KEY_STEPS: limits(out, size, "a duration like 30m, or steps like `200 steps`", k); break;
     case KEY_INTS:
         snprintf(out, size,
                  k->min < k->max ? "a list of %.0f to %.0f integers" : "a list of %.0f integers",

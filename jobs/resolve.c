@@ -356,6 +356,8 @@ void resolve_text(struct job *job)
         add(&t, "}\n");
     }
     add(&t, "checkpoint: {");
+    if (s->checkpoint_every_s)
+        add(&t, "every: %us, ", s->checkpoint_every_s);
     add_keys(&t, "checkpoint", s, ", ");
     add(&t, "}\nexport:%s", s->has_export ? "\n  " : " null\n");
     if (s->has_export) {

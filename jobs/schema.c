@@ -5,6 +5,11 @@
 #include "base/base.h"
 #include "jobs/keys.h"
 
+#define DURATION                                                                          \
+    "\"type\": \"string\", \"pattern\": "                                                 \
+    "\"^([1-9][0-9]{0,8}s|[1-9][0-9]{0,6}m|[1-9][0-9]{0,4}h|[1-9][0-9]{0,3}d|[0-9]{1,2}:" \
+    "[0-5][0-9]:[0-5][0-9]|[0-9]{1,3}-[0-9]{1,2}(:[0-5][0-9]){0,2})$\""
+
 static void print_key(FILE *out, const struct key *k, unsigned indent);
 
 static void print_children(FILE *out, const char *path, unsigned indent)
@@ -86,7 +91,7 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_STEPS:
         fprintf(out,
                 "\"anyOf\": [{\"type\": \"integer\", \"minimum\": %.0f, \"maximum\": %.0f}, "
-                "{\"type\": \"string\", \"pattern\": \"^[0-9]{1,12} *steps?$\"}]",
+                "{\"type\": \"string\", \"pattern\": \"^[0-9]{1,12} *steps?$\"}, {" DURATION "}]",
                 k->min, k->max);
         break;
     case KEY_WORD:
@@ -105,12 +110,7 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
                 "[\"string\", \"number\", \"boolean\"]}",
                 k->max);
         break;
-    case KEY_DURATION:
-        fprintf(out, "\"type\": \"string\", \"pattern\": "
-                     "\"^([1-9][0-9]{0,8}s|[1-9][0-9]{0,6}m|[1-9][0-9]{0,4}h|[1-9][0-9]{0,3}d|[0-9]"
-                     "{1,2}:[0-5][0-9]:[0-5][0-9]|"
-                     "[0-9]{1,3}-[0-9]{1,2}(:[0-5][0-9]){0,2})$\"");
-        break;
+    case KEY_DURATION: fputs(DURATION, out); break;
     case KEY_INTS:
         fprintf(out,
                 "\"type\": \"array\", \"minItems\": %.0f, \"maxItems\": %.0f, \"items\": "

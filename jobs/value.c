@@ -392,10 +392,12 @@ static void check_number(struct job *job, const struct key *k, const struct tree
                          const char *path)
 {
     double v;
+    if (k->type == KEY_STEPS && scalar_duration(t, &v))
+        return;
     if (k->type == KEY_STEPS ? scalar_steps(t, &v) : scalar_number(t, &v))
         check_range(job, k, t, path, v);
     else if (k->type == KEY_STEPS)
-        wrong_type(job, t, path, "a number of steps, like '200 steps'");
+        wrong_type(job, t, path, "a number of steps, like '200 steps', or a duration, like 30m");
     else
         wrong_number(job, k, t, path, "a number");
 }

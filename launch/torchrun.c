@@ -29,8 +29,10 @@ char *loop_settings(const struct job_spec *s)
         fprintf(f, "%s\"%s\"", i ? ", " : "{\"sites\": [", s->sites[i].name);
     for (uint32_t i = 0; i < s->site_count; i++)
         fprintf(f, "%s%u", i ? ", " : "], \"ranks\": [", s->sites[i].ranks);
-    fprintf(f, "], \"checkpoint\": {\"every\": %" PRIu64 ", \"keep\": %u, \"ram_every\": %u}",
-            s->checkpoint_every, s->checkpoint_keep, MAX(s->ram_every, 1u));
+    fprintf(f, "], \"checkpoint\": {\"every\": %" PRIu64, s->checkpoint_every);
+    if (s->checkpoint_every_s)
+        fprintf(f, ", \"every_s\": %u", s->checkpoint_every_s);
+    fprintf(f, ", \"keep\": %u, \"ram_every\": %u}", s->checkpoint_keep, MAX(s->ram_every, 1u));
     number_text(lr, s->between.lr);
     number_text(momentum, s->between.momentum);
     fprintf(f,

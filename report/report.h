@@ -233,6 +233,7 @@ struct scrape {
     double view, generation, log_waits, rollbacks, lost_steps, restarts[SCRAPE_ROLES],
         anomalies[ANOMALY_KINDS];
     double checkpoint_step, checkpoint_time, checkpoint_every, checkpoint_replicas, start_time;
+    double checkpoint_every_s;
     struct metric_values own;
     struct {
         uint64_t count[SCRAPE_BUCKETS + 1];

@@ -117,6 +117,8 @@ static const struct family {
      "When it became durable, since 1970."},
     {"viaduct_checkpoint_interval_steps", GAUGE, OF_RUN, AT(checkpoint_every),
      "Steps from one checkpoint to the next, as the spec says."},
+    {"viaduct_checkpoint_interval_seconds", GAUGE, OF_RUN, AT(checkpoint_every_s),
+     "The same, if the spec gives a duration."},
     {"viaduct_checkpoint_replicas", GAUGE, OF_RUN, AT(checkpoint_replicas),
      "Copies of each checkpoint that the spec asks for."},
     {"viaduct_checkpoint_durable", GAUGE, OF_SITE, AT(durable),

@@ -36,6 +36,13 @@ groups:
         annotations:
           summary: "{{ $labels.run }}: {{ $value }} steps since the newest durable checkpoint"
           description: "More than twice the interval of the spec: a site's disk is full, slow or gone. Without a new one, that many steps would be lost with all copies."
+      - alert: ViaductCheckpointLate
+        expr: time() - (viaduct_checkpoint_timestamp_seconds > viaduct_start_time_seconds or viaduct_start_time_seconds) > 2.5 * viaduct_checkpoint_interval_seconds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.run }}: no durable checkpoint for {{ $value }} s"
+          description: "More than twice the interval of the spec: a site's disk is full, slow or gone, or no step ends."
       - alert: ViaductCheckpointOneSite
         expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable) < 2 and on (job, instance, run, job_id) count by (job, instance, run, job_id) (viaduct_checkpoint_durable) > 1
         for: 15m

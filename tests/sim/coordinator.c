@@ -52,6 +52,7 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
     p->visiting = k->visiting ? (uint8_t)(1u << (k->sites - 1)) : 0;
     p->copies = (uint8_t)k->copies;
     c->checkpoint_replicas = 2;
+    c->checkpoint_ms = k->checkpoint_ms;
     struct ledger ledger = {k->samples, k->batch, 0};
     c->steps = pace_round(k->pace, ledger, k->rounds - k->prune_rounds).first;
     c->prune_epochs = ((double)(pace_round(k->pace, ledger, k->rounds).first - c->steps) - 0.5) /
@@ -168,6 +169,18 @@ static void to_agents(struct world *w, struct proc *p, const struct core_action 
     }
 }
 
+/* C4: by time, no record goes without a checkpoint for longer than the interval. One that the log
+ * takes from a shard is an earlier coordinator's. */
+static void check_interval(struct world *w, struct proc *p, const struct record *r)
+{
+    uint64_t now_ms = w->now_us / 1000;
+    if (r->flags & RECORD_CHECKPOINT)
+        p->coordinator.cut_ms = now_ms;
+    if (w->k.checkpoint_ms && !w->k.script && r->view > p->coordinator.view_before &&
+        now_ms - p->coordinator.cut_ms >= w->k.checkpoint_ms)
+        violate(w, "C4: round %lu has no checkpoint, although one is due", r->round);
+}
+
 static bool act(struct world *w, struct proc *p, const struct core_action *a)
 {
     struct proc *q;
@@ -221,6 +234,7 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
     case CORE_COMMITTED:
         trace(w, "commit of round %lu in view %u", a->u.record.round, a->u.record.view);
         w->rounds_total++;
+        check_interval(w, p, &a->u.record);
         truth_committed(w, &a->u.record);
         break;
     case CORE_DURABLE: truth_durable(w, &a->u.checkpoint); break;
@@ -281,6 +295,8 @@ void coordinator_start(struct world *w, bool fresh)
      * durable once opened and synced anew. */
     for (size_t i = 0; i < w->log.count; i++)
         core_replay(p->coordinator.core, &w->log.entry[i]);
+    p->coordinator.cut_ms = w->now_us / 1000;
+    p->coordinator.view_before = core_view(p->coordinator.core)->number;
     core_start(p->coordinator.core, w->now_us / 1000, w->core_out);
     run(w, p);
 }

@@ -105,6 +105,8 @@ static void choose(struct world *w)
         k->pace = (struct pace){.every = (uint32_t)(2 + hash2(w->seed, 9192) % 5),
                                 .growth = (uint32_t)(hash2(w->seed, 9193) % 3),
                                 .span_epochs = hash2(w->seed, 9194) % 2};
+    if (k->checkpoint_every == 0 && hash2(w->seed, 3030) % 2 == 0)
+        k->checkpoint_ms = 1 + hash2(w->seed, 3031) % 500;
     k->two_hosts = hash2(w->seed, 5151) % 4 == 0;
     for (unsigned i = 0; i < k->fault_count && k->two_hosts; i++)
         if (hash2(w->seed, 5160 + i) % 4 == 0)

@@ -106,6 +106,8 @@ struct coordinator {
     struct core *core;
     uint64_t owner; /* token of the log's owner when it started */
     bool done;
+    uint64_t cut_ms;      /* of its newest record with a checkpoint, or of its start */
+    uint32_t view_before; /* the last of earlier coordinators */
 };
 
 struct proc {
@@ -262,7 +264,8 @@ struct knobs {
      * ranks */
     bool two_hosts;
     uint32_t batch, samples, checkpoint_every;
-    struct pace pace; /* every 0: synchronous */
+    uint64_t checkpoint_ms; /* instead of checkpoint_every */
+    struct pace pace;       /* every 0: synchronous */
     uint64_t lease_ms, relaunch_ms, resend_ms, sync_us, delay_us, compute_us;
     unsigned loss, duplicate, late; /* per 1000 */
     uint64_t faults_end_us, limit_us;

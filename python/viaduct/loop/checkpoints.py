@@ -39,6 +39,7 @@ from .tensor_file import (
 )
 
 POLL_S = 0.005, 0.25        # at first, and at most
+REMEMBERED = 16             # saves: only one of the two seals can be asked for again
 
 
 def _state_file(rank: int) -> str:
@@ -118,6 +119,9 @@ class Checkpoints:
             done.set_running_or_notify_cancel()
             self._saves[folder_name(label)] = text, done
             self._attempts[text] = self._attempts.get(text, 0) + 1
+            for kept in (self._saves, self._attempts):
+                if len(kept) > REMEMBERED:
+                    del kept[next(iter(kept))]
             mark = hashlib.sha256(f"{self._attempts[text]}{text}".encode()).hexdigest()[:16]
             attempt = Attempt(self._shelf.folder / f"{NEW}{self._token}-{mark}", self._site.rank,
                               json.loads(text), summary, done)

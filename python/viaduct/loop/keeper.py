@@ -16,6 +16,7 @@ from .recovery import Key, Label, key_of
 from .seals import Seals
 from .settings import Settings
 from .site import Site
+from .timer import Timer
 
 PROGRESS_S = 10
 
@@ -37,6 +38,9 @@ class Keeper:
         self._folder = Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site)
         self.checkpoints = Checkpoints(self._folder, site, settings.site, settings.checkpoint_keep,
                                        {})
+        self.timer: Timer | None = None
+        if settings.checkpoint_every_s and site.rank == 0:
+            self.timer = Timer(f"{memory_prefix(link, settings)}-time", settings.checkpoint_every_s)
         self._lock = threading.Lock()
         # A seal counts if all ranks have it from the same start.
         found = site.share(self._seals.labels)
@@ -88,6 +92,8 @@ class Keeper:
         """Writes a seal as a checkpoint in the background, and tells the coordinator."""
         slot = self.slot_of(key_of(label))
         assert slot is not None
+        if self.timer:
+            self.timer.reset()
         saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
         if label["final"] and self.last_step is not None and not self._last_saving.done():
             self._last_saving.set_result(saving)

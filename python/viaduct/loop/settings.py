@@ -29,6 +29,7 @@ class Settings(NamedTuple):
     batch: int | None = None
     epochs: int | None = None
     steps: int | None = None
+    checkpoint_every_s: int = 0     # instead of checkpoint_every
 
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
@@ -47,7 +48,8 @@ def from_environment() -> Settings:
     return Settings(os.environ.get("VIADUCT_SITE", said["sites"][0]), tuple(said["sites"]),
                     int(os.environ.get("VIADUCT_SEED", 1)), checkpoint["every"] or 0,
                     checkpoint["keep"] or 0, checkpoint["ram_every"] or 1, local,
-                    train["batch"], train["epochs"], train["steps"])
+                    train["batch"], train["epochs"], train["steps"],
+                    checkpoint_every_s=checkpoint.get("every_s", 0))
 
 
 def rehearsal_folder() -> str | None:

@@ -41,6 +41,7 @@ class Progress:
     compared_step: int = -1
     saved_step: int = 0
     samples: int = 0
+    save_asked: bool = False    # by some site's timer
     newcomers: bool = False
     counted: bool = True        # every batch came from run.loader
 
@@ -119,6 +120,7 @@ class Steps:
             self.weights.outer.load_state_dict(own["outer"])
         if members:
             self.progress.newcomers, self.progress.saved_step = False, label["step"]
+            self.progress.save_asked = False
             self.team.set_members(label["members"])
             self._regroup(members)
         if arrived and not source.mine:
@@ -156,6 +158,8 @@ class Steps:
         said = {"kind": kind, "step": self.progress.step, **said}
         if commits:
             said.update(loaders=[loader.note() for loader in self.loaders], taken=self.tally.taken)
+            if self.keeper and self.keeper.timer and self.keeper.timer.is_due:
+                said["save"] = True
         if between_sites:
             said.update(self.tally.tell(), lr=self._lr())
         heard = self.team.exchange(Note(said, data), values,
@@ -165,6 +169,7 @@ class Steps:
         self.progress.newcomers |= heard.newcomers
         if commits:
             self.tally.taken = 0
+            self.progress.save_asked |= any("save" in each for each in heard.readers.values())
             self.progress.samples += sum(each["taken"] for each in heard.readers.values())
             for i, loader in enumerate(self.loaders):
                 loader.commit({who: each["loaders"][i] for who, each in heard.readers.items()})
@@ -261,7 +266,8 @@ class Steps:
             self.weights.merge(last=False)
             sealed = must_seal = False
         joint = not outer or not outer.steps
-        saves = joint and every > 0 and progress.step // every > progress.saved_step // every
+        saves = joint and (progress.save_asked or (
+            every > 0 and progress.step // every > progress.saved_step // every))
         if joint and progress.compared_step < progress.step and (saves or (
                 self.team.across and drift.is_due(progress.step, progress.compared_step))):
             self._compare()
@@ -272,7 +278,7 @@ class Steps:
         if saves:
             assert self.keeper.newest
             self.keeper.save(self.keeper.newest)
-            progress.saved_step = progress.step
+            progress.saved_step, progress.save_asked = progress.step, False
         if meets:
             self._welcome()
         if self.rehearsal:

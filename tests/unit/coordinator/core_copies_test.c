@@ -238,6 +238,42 @@ static void test_nor_when_a_stop_is_asked(void **state)
     assert_int_equal(core_phase(c), CORE_DONE);
 }
 
+static bool saves(struct core *c, uint64_t now_ms)
+{
+    commit_round(c, now_ms, core_round(c));
+    return find(CORE_COMMITTED)->u.record.flags & RECORD_CHECKPOINT;
+}
+
+static void test_a_checkpoint_by_time_follows_the_one_before(void **state)
+{
+    (void)state;
+    config.placement.plan.checkpoint_every = 0;
+    config.checkpoint_ms = 100;
+    config.steps = 9;
+    struct core *c = start();
+    everyone_joins(c, 1);
+    assert_false(saves(c, 99));
+    assert_true(saves(c, 150));
+    assert_false(saves(c, 249));
+    assert_true(saves(c, 250));
+    assert_false(saves(c, 251));
+    /* a rollback voids both */
+    dies(c, 252, ROLE_PS, 0, 0, 1);
+    dies(c, 252, ROLE_PS, 1, 1, 1);
+    assert_int_equal(core_round(c), 0);
+    assert_true(saves(c, 253));
+    assert_false(saves(c, 254));
+    /* the next coordinator does not know the time of the last one */
+    config.fresh = false;
+    c = core_init(memory, &config);
+    for (size_t i = 0; i < log_count; i++)
+        core_replay(c, &log_entries[i]);
+    core_start(c, 255, out);
+    keep_log();
+    assert_true(saves(c, 256));
+    assert_false(saves(c, 257));
+}
+
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup, teardown)
 
 int main(void)
@@ -255,6 +291,7 @@ int main(void)
         TEST(test_but_not_for_ever),
         TEST(test_nor_for_a_disk_that_has_failed),
         TEST(test_nor_when_a_stop_is_asked),
+        TEST(test_a_checkpoint_by_time_follows_the_one_before),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -110,7 +110,7 @@ static void values_of(const struct key *k, struct values *v)
         for (unsigned i = 0; k->words[i]; i++)
             add(v, "%s", k->words[i]);
         return;
-    case KEY_STEPS: add(v, "7 steps"); return;
+    case KEY_STEPS: add(v, "7 steps"), add(v, "7m"); return;
     case KEY_INTS: add(v, "[9, 17]"), add(v, "[3, 32, 40]"); return;
     case KEY_VARIABLES: add(v, "{A: \"b=c\", B: 1}"); return;
     case KEY_NUMBER: add(v, "0.25"), add(v, "0.7"); return;
