@@ -10,8 +10,10 @@
 #include "base/fsprobe.h"
 #include "run/joining.h"
 
-#define ANSWER_MS 10000  /* once the connection is open */
-#define DIALS_MAX 3      /* over a path that drops large packets: each time with smaller ones */
+#define ANSWER_MS 10000 /* once the connection is open */
+#define DIALS_MAX 3     /* over a path that drops large packets: each time with smaller ones */
+#define EARLY_MS 3000   /* a run writes its tokens a moment before its coordinator listens */
+#define REDIAL_MS 200
 #define OVERRIDES_MAX 80 /* more than a command line has */
 
 static int dial(struct joining *j, struct err *err);
@@ -55,6 +57,14 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     loop_stop(j->loop);
 }
 
+static void on_redial(void *arg)
+{
+    struct joining *j = arg;
+    j->dials = 0;
+    if (dial(j, &j->err) < 0)
+        loop_stop(j->loop);
+}
+
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct joining *j = arg;
@@ -62,6 +72,10 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         fprintf(stderr, "viaduct: %s: %s\n", j->address, link_silence(link));
         if (dial(j, &j->err) < 0)
             loop_stop(j->loop);
+        return;
+    }
+    if (!j->opened && why->code == ERR_TEMPORARY && loop_now_ms(j->loop) - j->asked_ms < EARLY_MS) {
+        timer_start(j->loop, REDIAL_MS, 0, on_redial, j);
         return;
     }
     if (!j->answered && j->err.code == 0) {
@@ -87,6 +101,7 @@ static int dial(struct joining *j, struct err *err)
 static int ask(struct joining *j, const struct identity *identity, struct err *err)
 {
     j->identity = identity;
+    j->asked_ms = loop_now_ms(j->loop);
     TRY(dial(j, err));
     loop_run(j->loop);
     if (j->answered)

@@ -18,6 +18,7 @@ struct joining {
     struct loop *loop;
     const struct identity *identity; /* of the token */
     unsigned dials;
+    uint64_t asked_ms;
     bool opened, answered;
     bool made; /* the folder: it was not there before */
     char job_name[128];
