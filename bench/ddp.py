@@ -1,7 +1,12 @@
-"""One training loop under torchrun (DDP, gloo) and under Viaduct; `ddp.py compare` runs both."""
+"""One training loop under torchrun (DDP, gloo) and under Viaduct; `ddp.py compare` runs both.
 
+A machine's speed drifts within seconds. So both jobs stay alive, and take turns of a few steps.
+"""
+
+import contextlib
 import json
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -11,11 +16,12 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
-BATCH, RANKS, WARM = int(os.environ.get("BENCH_BATCH", 16)), 2, 8
+BATCH, RANKS = int(os.environ.get("BENCH_BATCH", 16)), 2
+TURN_STEPS, WARM_TURNS, PATIENCE_S = 3, 2, 120
 
 
 def train():
-    """Rank 0 writes the seconds of each step to $BENCH_OUT."""
+    """Each rank asks $BENCH_SOCKET for a turn, and tells the seconds of the last one's steps."""
     sys.path.insert(0, str(HERE / "rivals"))
     import torch
     import work
@@ -29,37 +35,44 @@ def train():
         import viaduct
 
         run = viaduct.join(model, state={"optimizer": optimizer})
-        replica, rank = model, run.rank
+        replica = model
         batches = run.loader(data, batch_size=BATCH // RANKS, shuffle=True)
     else:
         torch.distributed.init_process_group("gloo")
-        rank = torch.distributed.get_rank()
         replica = torch.nn.parallel.DistributedDataParallel(model)
         sampler = torch.utils.data.DistributedSampler(data)
         batches = torch.utils.data.DataLoader(data, BATCH // RANKS, sampler=sampler)
     times = []
     batches = iter(batches)
-    for _ in run.steps(steps + 1) if run else range(steps + 1):
+    judge = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    judge.connect(os.environ["BENCH_SOCKET"])
+    for step in run.steps(steps + 1) if run else range(steps + 1):
         times.append(time.perf_counter())
+        if step % TURN_STEPS == 0:
+            judge.send(json.dumps([b - a for a, b in zip(times, times[1:])]).encode())
+            judge.recv(1)
+            times = [time.perf_counter()]
         work.loss_of(replica, *next(batches)).backward()
         if run:
             run.average()
         optimizer.step()
         optimizer.zero_grad()
-    if rank == 0:
-        seconds = [b - a for a, b in zip(times, times[1:])][WARM:]
-        Path(os.environ["BENCH_OUT"]).write_text(json.dumps(seconds))
     if run:
         run.leave()
     else:
         torch.distributed.destroy_process_group()
 
 
-def once(kind, steps):
-    """Median seconds of a step."""
-    with tempfile.TemporaryDirectory(prefix="bench-ddp-") as folder:
-        out = Path(folder, "out")
-        env = dict(os.environ, BENCH_OUT=str(out), BENCH_STEPS=str(steps), OMP_NUM_THREADS="1")
+@contextlib.contextmanager
+def started(kind, steps):
+    """The sockets of the job's ranks, which wait for their first turn."""
+    with contextlib.ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-ddp-"))
+        door = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        door.bind(f"{folder}/turns")
+        door.listen()
+        env = dict(os.environ, BENCH_SOCKET=f"{folder}/turns", BENCH_STEPS=str(steps))
+        env["OMP_NUM_THREADS"] = "1"
         if kind == "ddp":
             command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
             command += ["--nproc_per_node", str(RANKS), __file__]
@@ -75,17 +88,36 @@ def once(kind, steps):
             }
             Path(folder, "job.yaml").write_text(json.dumps(job))
             command = [ROOT / "viaduct", "run", f"{folder}/job.yaml", "--dir", f"{folder}/run"]
-        done = subprocess.run(command, env=env, capture_output=True, text=True)
-        if done.returncode or not out.exists():
-            sys.exit(f"{kind} failed:\n{done.stdout[-2000:]}\n{done.stderr[-2000:]}")
-        return statistics.median(json.loads(out.read_text()))
+        log = stack.enter_context(open(f"{folder}/log", "w"))
+        process = stack.enter_context(subprocess.Popen(command, env=env, stdout=log, stderr=log))
+        try:
+            ranks = [stack.enter_context(door.accept()[0]) for _ in range(RANKS)]
+            for rank in ranks:
+                rank.recv(4096)
+            yield ranks
+            for rank in ranks:
+                rank.send(b"!")
+            process.wait(PATIENCE_S)
+        finally:
+            if process.poll() != 0:
+                process.terminate()
+                print(f"{kind}:", Path(log.name).read_text()[-2000:], file=sys.stderr)
+
+
+def turn(ranks):
+    """Mean seconds of a step. The first of a turn finds the caches full of the other job."""
+    for rank in ranks:
+        rank.send(b"!")
+    return statistics.mean(s for rank in ranks for s in json.loads(rank.recv(4096))[1:])
 
 
 def compare(runs, steps):
-    pairs = []
+    socket.setdefaulttimeout(PATIENCE_S)
+    turns, pairs = WARM_TURNS + -(-steps // TURN_STEPS), []
+    steps = turns * TURN_STEPS
     for _ in range(runs):
-        pairs.append((once("viaduct", steps), once("ddp", steps)))
-        print(json.dumps({"viaduct_s": pairs[-1][0], "ddp_s": pairs[-1][1]}), file=sys.stderr)
+        with started("viaduct", steps) as ours, started("ddp", steps) as theirs:
+            pairs += [(turn(ours), turn(theirs)) for _ in range(turns)][WARM_TURNS:]
     ours, theirs = (statistics.median(column) for column in zip(*pairs))
     ratios = sorted(a / b for a, b in pairs)
     print(
@@ -98,7 +130,8 @@ def compare(runs, steps):
                 "viaduct_ms": round(1e3 * ours, 1),
                 "ddp_gloo_ms": round(1e3 * theirs, 1),
                 "ratio": round(statistics.median(ratios), 3),
-                "ratio_min_max": [round(ratios[0], 3), round(ratios[-1], 3)],
+                "pairs": len(ratios),
+                "ratio_quartiles": [round(q, 3) for q in statistics.quantiles(ratios)[::2]],
             }
         )
     )
