@@ -63,6 +63,9 @@ VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, ui
 VIADUCT_API void viaduct_link_progress(struct viaduct_link *l);
 VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char *text);
 
+/* For a seal, which is seldom read: the copy leaves the caches to the script. */
+VIADUCT_API void viaduct_link_copy(void *to, const void *from, uint64_t bytes);
+
 /* Calls that wait in other threads return. When they have, viaduct_link_free may follow. */
 VIADUCT_API void viaduct_link_leave(struct viaduct_link *l);
 VIADUCT_API void viaduct_link_free(struct viaduct_link *l);

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from ..versions import check_torch
-from . import settings
+from . import allocator, settings
 from .run import Run
 
 _joined = False
@@ -36,4 +36,5 @@ def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
         from .. import export
         export.check_packages()
     _joined = True
+    allocator.keep_freed_memory()
     return Run(model, state, settings=settings.from_environment(), **options)

@@ -6,6 +6,7 @@ takes its own tensors, and never talks to the other ranks of its site. Calls rel
 from __future__ import annotations
 
 import ctypes as c
+import functools
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -70,11 +71,13 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
+    "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
     "leave": (None, [_LINK]),
     "free": (None, [_LINK]),
 }
 
 
+@functools.cache
 def _load() -> Any:
     loaded = library.load()
     if not hasattr(loaded, "viaduct_link_open"):
@@ -84,6 +87,11 @@ def _load() -> Any:
         function = getattr(loaded, "viaduct_link_" + name)
         function.restype, function.argtypes = result, arguments
     return loaded
+
+
+def copy_uncached(to: int, source: int, size_bytes: int) -> None:
+    """Between addresses, for data that nobody reads soon."""
+    _load().viaduct_link_copy(to, source, size_bytes)
 
 
 def _checked(function: Any, *arguments: Any) -> None:

@@ -18,6 +18,7 @@ import torch
 
 from ..errors import ViaductError
 from .frozen import Frozen
+from .link import copy_uncached
 from .source import Source
 from .tensor_file import FORMAT, MAX_HEADER_BYTES, Snapshot, TensorFile, too_long
 
@@ -79,7 +80,7 @@ class Slot:
 
     def put(self, tensor: torch.Tensor, offset: int) -> None:
         if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
-            ctypes.memmove(self.address + offset, tensor.data_ptr(), tensor.nbytes)
+            copy_uncached(self.address + offset, tensor.data_ptr(), tensor.nbytes)
         else:
             room = (ctypes.c_char * tensor.nbytes).from_address(self.address + offset)
             torch.frombuffer(room, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
