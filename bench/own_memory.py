@@ -3,13 +3,14 @@
 usage: build/venv-oracle/bin/python bench/own_memory.py [bare|fsdp|frozen [MILLIONS]] [KEY=VALUE...]
 Two sites train about MILLIONS parameters with AdamW: of one rank each, with fsdp of two. Prints one
 line of JSON with pairs [predicted, measured], in MB and seconds. A rank's memory is its largest
-resident size without mapped libraries, plus its largest journal. Exits with 1 if the prediction
-misses that by more than 10 %, or if the rank needs more than plain PyTorch, two copies each of its
-part of the state and of the parameters, and 400 MB.
+resident size without mapped libraries, with its journal of that moment. Exits with 1 if the
+prediction misses that by more than 10 %, or if the rank needs more than plain PyTorch, two copies
+each of its part of the state and of the parameters, and 400 MB.
 """
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -27,7 +28,7 @@ STEPS, TIMEOUT_S, ALLOWANCE_BYTES = 12, 1800, 400e6
 
 
 def look(run: Path) -> Counter[str]:
-    """Bytes at this moment: of a server (it has all shards), site a's files, and a/0's journal."""
+    """Bytes at this moment: of a server (it has all shards), site a's files, and rank a/0."""
     now: Counter[str] = Counter()
     now["server"] = max((private(pid) for pid, _ in harness.processes(run, "ps")), default=0)
     with contextlib.suppress(OSError, IndexError):
@@ -36,6 +37,9 @@ def look(run: Path) -> Counter[str]:
             size_bytes = 512 * path.stat().st_blocks
             now["shared"] += size_bytes
             now["journal"] += size_bytes if "-journal0-" in path.name else 0
+        status = Path("/proc", (run.parent / "viaduct-a-0.pid").read_text(), "status").read_text()
+        resident_kb = re.findall(r"Rss(?:Anon|Shmem):\s*(\d+)", status)
+        now["rank"] = now["journal"] + 1024 * sum(map(int, resident_kb))
     return now
 
 
@@ -70,7 +74,7 @@ def measure(folder: Path, way: str, millions: str, overrides: list[str]) -> dict
     most, site = watched(spec, folder / "run", overrides), plan["sites"][0]
     plain, own = (json.loads((folder / f"{kind}-a-0.json").read_text())
                   for kind in ("plain", "viaduct"))
-    rank_bytes = own["peak_bytes"] + most["journal"]
+    rank_bytes = max(own["peak_bytes"], most["rank"])
     bound_bytes = 2 * own["state_bytes"] + 2 * own["parameter_bytes"] + ALLOWANCE_BYTES
     sizes = {"rank": (site["memory_per_rank_bytes"], rank_bytes),
              "plain": (site["rank_memory_bytes"]["plain"], plain["peak_bytes"]),

@@ -20,6 +20,8 @@ WIDTH = 1024
 def main(kind: str, way: str, millions: int, steps: int) -> None:
     if kind == "viaduct":
         import viaduct
+    who = f"{kind}-{os.environ.get('VIADUCT_SITE', 'a')}-{os.environ['RANK']}"
+    Path(f"{who}.pid").write_text(str(os.getpid()))
     torch.manual_seed(0)
     layers = [nn.Linear(WIDTH, WIDTH) for _ in range(millions)]
     model = nn.Sequential(*layers)
@@ -55,8 +57,7 @@ def main(kind: str, way: str, millions: int, steps: int) -> None:
 
     moments = [t for state in optimizer.state.values() for t in state.values()]
     kb = dict(re.findall(r"(VmHWM|RssFile):\s*(\d+)", Path("/proc/self/status").read_text()))
-    name = f"{kind}-{os.environ.get('VIADUCT_SITE', 'a')}-{os.environ['RANK']}.json"
-    Path(name).write_text(json.dumps({
+    Path(f"{who}.json").write_text(json.dumps({
         "peak_bytes": 1024 * (int(kb["VmHWM"]) - int(kb["RssFile"])),
         "parameter_bytes": size_bytes([*model.parameters()]),
         "state_bytes": size_bytes([*model.parameters(), *moments]),

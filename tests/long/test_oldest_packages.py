@@ -28,6 +28,11 @@ def test_results_are_those_of_pytorch_alone(program, venv, oracle):
     assert "not ok" not in printed
 
 
+def test_an_own_loop_equals_torchrun_and_survives_kills(program, venv):
+    printed = call(venv / "bin/python", "-m", "pytest", "-q", "tests/loop/test_own_loop.py").stdout
+    assert " passed" in printed
+
+
 def test_a_snapshot_of_a_split_model_loads(venv):
     call(venv / "bin/python", "-c", """if True:
         import torch

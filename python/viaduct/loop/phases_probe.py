@@ -19,7 +19,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ..errors import exit_now
-from .exchanges import NOTE_BYTES
+from .exchanges import LARGE_BYTES, NOTE_BYTES
 from .outer import Outer
 from .phases import ShortRun
 from .position import EPOCHS, STEPS
@@ -190,11 +190,12 @@ class ProbeRun(ShortRun):
 
     def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
         """The journal keeps the sums since a seal. The comparison before a checkpoint is a further
-        exchange, so the step's last sum is among them."""
+        exchange, so the step's last sum is among them. A large one takes the outbox's place."""
         sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
         steps = 1 if self._settings.local else self._settings.seal_every
-        return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)),
+        freed = sum(last for last in each[-1:] if last >= LARGE_BYTES)
+        return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)) - freed,
                 "journal_bytes": steps * sum(each)}
 
     def _times(self, exchange: Time) -> dict[str, float]:
