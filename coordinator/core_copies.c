@@ -164,7 +164,7 @@ void ckpt_agent_joined(struct core *c, struct core_out *out, unsigned site)
 static void add_holder(struct core *c, struct core_out *out, struct decided *d, unsigned site)
 {
     d->entry.site_mask |= 1ULL << site;
-    d->unsure |= (1ULL << site) & ~d->refused;
+    d->unsure |= (1ULL << site) & ~(d->refused | d->published);
     d->refused &= ~(1ULL << site);
     if (RULE_CKHOLD)
         core_append(c, out, &(struct log_entry){.kind = LOG_CHECKPOINT, .u.checkpoint = d->entry},
@@ -306,6 +306,8 @@ void ckpt_published(struct core *c, struct core_out *out, const struct msg_publi
         silence_moved(c, false);
         d->published |= 1ULL << m->site;
         d->refused &= ~(1ULL << m->site);
+        if (is_current(c, d) && !(d->entry.site_mask >> m->site & 1)) /* it copied a folder */
+            add_holder(c, out, d, m->site);
     } else {
         take_refusal(c, out, d, m);
     }

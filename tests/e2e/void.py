@@ -1,6 +1,7 @@
 """A checkpoint that the run took back: it was decided while only one site held it, that site fell silent, and the run rolled back below it. Its folder is still
 there when the run is resumed; the log says that it is void, and the resume begins below it (docs/design/checkpoints.md)."""
 import os
+import shutil
 import signal
 from pathlib import Path
 
@@ -28,6 +29,9 @@ with workspace() as w:
     p = start(job, run_dir, failpoint=FAILPOINTS, VIADUCT_LEASE_MS="2000", VIADUCT_RELAUNCH_MS="4000")
     slow = wait_for(lambda: [s for s in SITES for pid in pids(run_dir, "ps", s) if pid in paused_pids(run_dir, "ps")])
     silent = next(s for s in SITES if s not in (slow or []))
+    blocked = run_dir / "ckpt" / slow[0] / "step-00000040"     # else that site copies the other's folder, and the run goes back to this copy
+    shutil.rmtree(blocked, ignore_errors=True)
+    blocked.touch()
     decided = wait_for(lambda: [e for e in events(run_dir, "checkpoint") if e["step"] == 40])
     os.kill(p.pid, signal.SIGSTOP)                    # nobody starts that site's agent again
     for pid in pids(run_dir, "agent", silent):
@@ -42,6 +46,8 @@ with workspace() as w:
     test("all copies lost, and the only site that held step 40 silent: the run goes back to step 20", bool(slow and decided and back) and "to step 20," in back[0]["text"],
          f"{slow} {decided} {back} {logs(run_dir)}")
     test("step 40 of before still lies at that site", silent in there, there)
+    blocked.unlink()
+    failed_before = events(run_dir, "checkpoint failed")
     result = run(job, run_dir, "--resume")
     void = [e for e in events(run_dir, "void") if e["step"] == 40 and "returned to step 20" in e["text"]]
     resumed = [e["step"] for e in events(run_dir, "resumed")]
@@ -49,6 +55,6 @@ with workspace() as w:
     wrong = complete(run_dir, result, reference(job))
     test("and completes: the same weights", not wrong, wrong)
     final = [e for e in events(run_dir, "checkpoint") if e["step"] == 40]
-    test("step 40 of the new history took its place at both sites", len(final) == 2 and "2 of 2" in final[-1]["text"] and not events(run_dir, "checkpoint failed"),
+    test("step 40 of the new history took its place at both sites", len(final) == 2 and "2 of 2" in final[-1]["text"] and events(run_dir, "checkpoint failed") == failed_before,
          f"{final} {events(run_dir, 'checkpoint failed')}")
 finish()

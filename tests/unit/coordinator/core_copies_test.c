@@ -154,6 +154,22 @@ static void test_a_rollback_goes_to_a_late_copy(void **state)
     assert_int_equal(core_view(c)->base, 4);
 }
 
+static void test_and_to_a_folder_that_a_site_has_copied(void **state)
+{
+    (void)state;
+    struct core *c = trained(4, 8);
+    publish(c, 5, 1, 2);
+    writes(c, 10, 0, 4);
+    time_passes(c, 10, LATE_MS);
+    answers(c, LATE_MS, 0, 4, true);
+    answers(c, LATE_MS, 1, 4, true); /* and has pruned step 2 */
+    assert_int_equal(find(CORE_APPEND_SYNC)->u.entry.u.checkpoint.site_mask, 3);
+    core_on_gone(c, LATE_MS, (struct process_id){.role = ROLE_AGENT}, out);
+    dies(c, LATE_MS, ROLE_PS, 0, 0, 1);
+    dies(c, LATE_MS, ROLE_PS, 1, 1, 1);
+    assert_int_equal(core_view(c)->base, 4);
+}
+
 static void test_a_slow_publisher_makes_older_checkpoints_durable(void **state)
 {
     (void)state;
@@ -284,6 +300,7 @@ int main(void)
         TEST(test_a_late_part_that_differs_is_refused),
         TEST(test_the_next_coordinator_asks_a_late_site_again),
         TEST(test_a_rollback_goes_to_a_late_copy),
+        TEST(test_and_to_a_folder_that_a_site_has_copied),
         TEST(test_a_slow_publisher_makes_older_checkpoints_durable),
         TEST(test_a_slow_site_does_not_keep_frequent_checkpoints_undecided),
         TEST(test_a_copy_that_never_comes_is_named_once),
