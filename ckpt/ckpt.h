@@ -163,6 +163,17 @@ int ckpt_read_blocks(const struct fs *fs, const char *dir, const struct ckpt_man
                      uint32_t block_count, const uint32_t *block, float *const *weights,
                      float *const *slots, struct err *err);
 
+/* A run that began with `--from` has a copy of that checkpoint in RUN/from, and RUN/from.json says
+ * so. Its servers load the copy as the checkpoint of step 0 and generation 0. */
+#define CKPT_FROM_DIR "from"
+#define CKPT_FROM_RECORD "from.json"
+/* Whether a model can take those weights. ERR_USAGE names a tensor that differs. */
+int ckpt_weights_fit(const struct layout *from, const struct layout *to, struct err *err);
+/* Fills blocks [first, first + count) of the layout `to` with the weights of the same names. */
+int ckpt_read_weights(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
+                      const struct layout *to, uint32_t first, uint32_t count,
+                      float *const *weights, struct err *err);
+
 /* Block by block, in any order: memory does not grow with the model. Of a checkpoint that
  * ckpt_verify has passed; the manifest must outlive the reader. All parts are open from the
  * beginning, so a run may remove the checkpoint meanwhile. */

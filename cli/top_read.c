@@ -96,7 +96,7 @@ static void take_report(const struct rundir *run, struct top_state *out)
     size_t i;
     copy_text(r, "name", out->name, sizeof out->name);
     copy_text(r, "status", out->status, sizeof out->status);
-    out->restarts = (unsigned)json_array_size(json_object_get(r, "restarts"));
+    out->restarts = (unsigned)report_restart_count(r);
     if (!out->phase[0]) {
         double planned = number(r, "planned_steps");
         out->step = number(r, "steps");

@@ -97,6 +97,10 @@ const struct verb verbs[] = {
            "run directory, default runs/NAME; must be empty, unless you add --resume", TAKES_RUN},
           {"--resume", .help = "resumes from the newest valid checkpoint; you may change sites, "
                                "ranks, threads, checkpoint, export and the number of steps"},
+          {"--from", "CHECKPOINT",
+           "starts a new run from the weights of this checkpoint; with --resume, goes back to this "
+           "checkpoint or step, sets later ones aside, and lets you change the learning rate",
+           TAKES_CKPT},
           {"--site", "NAME",
            "with mpirun: the site that the MPI ranks work for, default the first; with "
            "--coordinator: a site with `via: join`",

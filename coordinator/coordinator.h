@@ -15,6 +15,10 @@ int coordinator_main(int argc, char **argv);
  * resume does itself: its parts are there, and the log has not taken it back. ERR_NOT_FOUND: none;
  * ERR_CORRUPT: damaged ones only. steps: that made it. */
 int coordinator_base(const char *run_dir, struct ckpt_found *out, uint64_t *steps, struct err *err);
+/* What the log of a run that is over says: whether the run went back below that checkpoint; its
+ * newest generation, or 0. */
+bool coordinator_annuls(const char *run_dir, const struct ckpt_found *found);
+uint32_t coordinator_generation(const char *run_dir);
 /* job_resume_trained of that checkpoint */
 int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *m, struct err *err);
 

@@ -112,6 +112,7 @@ void core_replay(struct core *c, const struct log_entry *entry)
     case LOG_COMMIT: rounds_replay(c, &entry->u.record, entry->position); break;
     case LOG_CHECKPOINT: ckpt_replay(c, &entry->u.checkpoint); break;
     case LOG_OWN: own_replay(c, &entry->u.own); break;
+    case LOG_DIGEST: break; /* digest_core reads its blob */
     case LOG_END:
         c->ended = true;
         c->end_why = entry->u.end.why;

@@ -36,7 +36,8 @@ enum core_phase {
     MOVE(CORE_FINISHING, CORE_FAILED)
 
 /* ---- log entries: what survives ---- */
-enum log_kind { LOG_JOB = 1, LOG_VIEW, LOG_COMMIT, LOG_CHECKPOINT, LOG_END, LOG_OWN };
+/* LOG_DIGEST: only ever the first; its blob stands for the entries before it (digest.h) */
+enum log_kind { LOG_JOB = 1, LOG_VIEW, LOG_COMMIT, LOG_CHECKPOINT, LOG_END, LOG_OWN, LOG_DIGEST };
 /* A site can be late by so many checkpoints, and its copy still counts. */
 enum { CORE_CHECKPOINTS_KEPT = 64 };
 /* Decided: every part is known and agreed by all sites that wrote it. Logged again, with a larger

@@ -1,5 +1,4 @@
 /* What the log says, as manifests, metrics and the ledger need it. */
-#include <errno.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
@@ -9,59 +8,147 @@
 
 void history_free(struct history *h)
 {
-    free(h->round);
-    *h = (struct history){0};
+    free(h->ring);
+    memset(h, 0, sizeof *h);
 }
 
-static void make_room(struct history *h, uint64_t rounds)
+/* Where a round begins, counted through all passes. */
+static uint64_t position_of(const struct history *h, const struct msg_plan *plan, uint64_t round)
 {
-    if (rounds <= h->room)
+    struct ledger ledger = plan_ledger(plan);
+    ledger.uneven_epochs = MAX(ledger.uneven_epochs, h->uneven_epochs);
+    struct ledger_span s = pace_round(plan->pace, ledger, round).samples;
+    return s.pass * plan->samples_per_pass + s.first;
+}
+
+/* NULL: not known. */
+static const struct mark *mark_of(const struct history *h, uint64_t version)
+{
+    const struct past *p = history_round(h, version - 1);
+    if (version == h->now.version)
+        return &h->now;
+    for (unsigned i = h->mark_count; !p && i-- > 0;)
+        if (h->mark[i].version == version)
+            return &h->mark[i];
+    return p ? &p->mark : NULL;
+}
+
+static void keep_mark(struct history *h, const struct mark *m)
+{
+    if (!m || (h->mark_count > 0 && h->mark[h->mark_count - 1].version >= m->version))
         return;
-    uint64_t room = MAX(h->room * 2, rounds + 1024);
-    struct past *more = realloc(h->round, room * sizeof *more);
-    CHECK(more != NULL);
-    h->round = more;
-    h->room = room;
+    struct mark kept = *m;
+    if (h->mark_count == HISTORY_MARKS)
+        memmove(h->mark, h->mark + 1, --h->mark_count * sizeof h->mark[0]);
+    h->mark[h->mark_count++] = kept;
 }
 
 void history_begin_at(struct history *h, uint64_t base)
 {
-    make_room(h, base);
-    if (base > h->count)
-        memset(h->round + h->count, 0, (base - h->count) * sizeof *h->round);
+    const struct mark *known = mark_of(h, base);
+    h->now = known ? *known : (struct mark){.version = base};
+    if (base < h->first || base > h->count)
+        h->first = base;
     h->count = base;
+    h->samples.known = false;
     /* a rollback voids them */
+    if (base <= h->samples.first_fault)
+        h->samples = (struct sample_count){0};
+    while (h->mark_count > 0 && h->mark[h->mark_count - 1].version > base)
+        h->mark_count--;
     while (h->checkpoint_count > 0 && h->checkpoint[h->checkpoint_count - 1].step > base)
         h->checkpoint_count--;
+}
+
+/* An older generation with the same or a higher base voids nothing that this one does not. */
+static void keep_generation(struct history *h, const struct view *v)
+{
+    while (h->began_count > 0 && h->began[h->began_count - 1].base >= v->base)
+        h->began_count--;
+    if (h->began_count == HISTORY_GENERATIONS)
+        memmove(h->began, h->began + 1, --h->began_count * sizeof h->began[0]);
+    h->began[h->began_count].number = v->generation;
+    h->began[h->began_count++].base = v->base;
+}
+
+bool history_annuls(const struct history *h, uint32_t generation, uint64_t step, uint64_t *base)
+{
+    for (unsigned i = 0; i < h->began_count; i++)
+        if (core_annuls(h->began[i].number, h->began[i].base, generation, step)) {
+            *base = h->began[i].base;
+            return true;
+        }
+    return false;
+}
+
+/* The base of a generation speaks for all samples before it. */
+static void count_samples(struct history *h, const struct record *r)
+{
+    struct sample_count *n = &h->samples;
+    uint64_t first = r->pass * h->plan.samples_per_pass + r->first, end = first + r->count;
+    if (!n->known)
+        n->from = n->end = position_of(h, &h->plan, r->round);
+    n->known = true;
+    if (first != n->end && !n->missing && !n->duplicated)
+        n->first_fault = r->round;
+    if (first > n->end) {
+        n->missing += first - n->end;
+        n->from = first;
+    } else {
+        n->duplicated += MIN(end, n->end) - first;
+    }
+    n->end = MAX(n->end, end);
+}
+
+static void advance_mark(struct history *h, const struct record *r, const struct past *p)
+{
+    struct mark *m = &h->now;
+    m->version = r->round + 1;
+    m->view = r->view;
+    m->past = (struct ckpt_past){0};
+    if (r->totals.settings)
+        m->past = (struct ckpt_past){.skipped = r->skipped,
+                                     .norm = isfinite(r->norm) ? r->norm : -1,
+                                     .last_skipped = !!(r->flags & RECORD_SKIPPED)};
+    if (h->plan.phases.count && r->round >= h->plan.phases.at[0].end)
+        return;
+    if (r->pass != m->pass)
+        m->loss_sum = m->weight = 0;
+    m->pass = r->pass;
+    m->loss_sum += p->loss_sum;
+    m->weight += p->weight;
 }
 
 static void keep_commit(struct history *h, const struct record *r, double seconds)
 {
     if (r->round != h->count)
         return;
-    make_room(h, h->count + 1);
+    if (!h->ring)
+        h->ring = calloc(HISTORY_ROUNDS, sizeof *h->ring);
+    CHECK(h->ring != NULL);
     if (!pace_is_local(h->pace) && ledger_epoch_steps(h->ledger))
         h->uneven_epochs =
             MAX(h->uneven_epochs, ledger_uneven_epochs(h->ledger, r->round, r->first));
+    count_samples(h, r);
     bool loss = isfinite(r->totals.loss_sum);
-    h->round[h->count++] = (struct past){.first = r->first,
-                                         .samples = r->totals.samples,
-                                         .pass = r->pass,
-                                         .count = r->count,
-                                         .view = r->view,
-                                         .lr = r->lr,
-                                         .correct = r->totals.correct,
-                                         .checkpoint = r->flags & RECORD_CHECKPOINT,
-                                         .part = {-1, -1, -1, -1, -1},
-                                         .part_max = {-1, -1, -1, -1, -1},
-                                         .loss_sum = loss ? r->totals.loss_sum : 0,
-                                         .weight = loss ? record_weight(r) : 0,
-                                         .seconds = seconds};
-    if (r->totals.settings)
-        h->round[h->count - 1].past =
-            (struct ckpt_past){.skipped = r->skipped,
-                               .norm = isfinite(r->norm) ? r->norm : -1,
-                               .last_skipped = !!(r->flags & RECORD_SKIPPED)};
+    struct past *p = &h->ring[h->count++ % HISTORY_ROUNDS];
+    h->first += h->count - h->first > HISTORY_ROUNDS;
+    *p = (struct past){.first = r->first,
+                       .samples = r->totals.samples,
+                       .pass = r->pass,
+                       .count = r->count,
+                       .lr = r->lr,
+                       .correct = r->totals.correct,
+                       .checkpoint = r->flags & RECORD_CHECKPOINT,
+                       .part = {-1, -1, -1, -1, -1},
+                       .part_max = {-1, -1, -1, -1, -1},
+                       .loss_sum = loss ? r->totals.loss_sum : 0,
+                       .weight = loss ? record_weight(r) : 0,
+                       .seconds = seconds};
+    advance_mark(h, r, p);
+    p->mark = h->now;
+    if (p->checkpoint)
+        keep_mark(h, &h->now);
     h->counts_correct = h->counts_correct || r->totals.correct > 0;
 }
 
@@ -71,6 +158,7 @@ static void keep_checkpoint(struct history *h, const struct checkpoint_entry *e,
     /* logged again for a late site, whose manifest must name the same position */
     if (h->checkpoint_count > 0 && e->step <= h->checkpoint[h->checkpoint_count - 1].step)
         return;
+    keep_mark(h, mark_of(h, e->step)); /* that of a stop has no record that asks for it */
     if (h->checkpoint_count == n) {
         memmove(h->checkpoint, h->checkpoint + 1, (n - 1) * sizeof h->checkpoint[0]);
         h->checkpoint_count--;
@@ -89,10 +177,12 @@ uint64_t history_steps(const struct history *h, uint64_t version)
 
 void history_entry(struct history *h, const struct log_entry *e, double seconds)
 {
+    h->own = h->own || (e->kind == LOG_JOB && e->u.job.own);
     if (h->own) {
         h->own_rounds += e->kind == LOG_COMMIT;
         h->generation = e->kind == LOG_VIEW ? e->u.view.generation : h->generation;
     } else if (e->kind == LOG_JOB && e->u.job.layout_hash) {
+        h->plan = e->u.job;
         h->pace = e->u.job.pace;
         h->ledger = plan_ledger(&e->u.job);
     } else if (e->kind == LOG_COMMIT) {
@@ -100,71 +190,30 @@ void history_entry(struct history *h, const struct log_entry *e, double seconds)
     } else if (e->kind == LOG_CHECKPOINT) {
         keep_checkpoint(h, &e->u.checkpoint, e->position);
     } else if (e->kind == LOG_VIEW) {
-        if (e->u.view.generation != h->generation)
+        if (e->u.view.generation != h->generation) {
             history_begin_at(h, e->u.view.base);
+            keep_generation(h, &e->u.view);
+        }
         h->generation = e->u.view.generation;
     }
-}
-
-/* A round below a checkpoint of another log: that checkpoint's manifest says that every sample up
- * to it was trained. */
-static struct past by_manifest(const struct history *h, const struct msg_plan *plan, uint64_t round)
-{
-    struct ledger ledger = plan_ledger(plan);
-    ledger.uneven_epochs = MAX(ledger.uneven_epochs, h->uneven_epochs);
-    struct ledger_span s = pace_round(plan->pace, ledger, round).samples;
-    return (struct past){.first = s.first, .count = s.count, .pass = s.pass};
-}
-
-static struct past round_at(const struct history *h, const struct msg_plan *plan, uint64_t round)
-{
-    return h->round[round].samples ? h->round[round] : by_manifest(h, plan, round);
-}
-
-/* One pass, or its beginning: rounds [from, to), in which `due` samples from 0 on should have been
- * trained once each. A round may span passes; then its part in this one counts. */
-static void count_pass(const struct history *h, const struct msg_plan *plan, uint32_t pass,
-                       uint64_t from, uint64_t to, uint64_t due, struct report *out)
-{
-    uint64_t samples_per_pass = plan->samples_per_pass, begin = pass * samples_per_pass;
-    uint8_t *seen = calloc(samples_per_pass, 1);
-    CHECK(seen != NULL);
-    for (uint64_t r = from; r < to; r++) {
-        struct past round = round_at(h, plan, r);
-        uint64_t first = round.pass * samples_per_pass + round.first, end = first + round.count;
-        if (plan->pace.span_epochs) {
-            first = MAX(first, begin);
-            end = MIN(end, begin + samples_per_pass);
-        }
-        for (uint64_t i = first; i < end; i++) {
-            bool belongs = i >= begin && i - begin < samples_per_pass;
-            out->duplicated += !belongs || seen[i - begin];
-            if (belongs)
-                seen[i - begin] = 1;
-        }
-    }
-    for (uint64_t i = 0; i < due; i++)
-        out->missing += !seen[i];
-    free(seen);
 }
 
 /* What the committed records say was trained, against what the steps should have held: every sample
  * of a pass once. */
 void history_ledger(const struct history *h, const struct msg_plan *plan, struct report *out)
 {
+    const struct sample_count *n = &h->samples;
     if (!plan->samples_per_pass || !plan->batch)
         return;
+    uint64_t each = ledger_epoch_steps(plan_ledger(plan)), due = position_of(h, plan, h->count);
     out->have_ledger = true;
-    out->passes = out->missing = out->duplicated = 0;
-    struct ledger ledger = plan_ledger(plan);
-    struct round_steps next = plan_round(plan, h->count);
-    for (uint64_t step = 0, each = ledger_epoch_steps(ledger); step < next.first; step += each) {
-        bool whole = step + each <= next.first;
-        uint64_t from = pace_rounds(plan->pace, ledger, step + 1) - 1,
-                 to = whole ? pace_rounds(plan->pace, ledger, step + each) : h->count;
-        count_pass(h, plan, (uint32_t)out->passes++, from, to,
-                   whole ? plan->samples_per_pass : next.samples.first, out);
-    }
+    out->passes = (plan_round(plan, h->count).first + each - 1) / each;
+    out->missing = n->missing;
+    out->duplicated = n->duplicated;
+    if (n->known && n->end < due)
+        out->missing += due - n->end;
+    else if (n->known && n->from > due) /* the last gap reaches beyond what is due */
+        out->missing -= MIN(n->from - due, n->missing);
 }
 
 uint32_t history_epoch(const struct history *h, const struct past *p)
@@ -173,23 +222,18 @@ uint32_t history_epoch(const struct history *h, const struct past *p)
     return p->pass + (uint32_t)more + 1;
 }
 
-double history_last_pass_loss(const struct history *h, const struct msg_plan *plan)
+double history_last_pass_loss(const struct history *h)
 {
-    double sum = 0, weight = 0;
-    uint64_t end = plan->phases.count ? MIN(h->count, plan->phases.at[0].end) : h->count;
-    for (uint64_t r = end; r-- > 0 && h->round[r].pass == h->round[end - 1].pass;) {
-        sum += h->round[r].loss_sum;
-        weight += h->round[r].weight;
-    }
-    return weight > 0 ? sum / weight : NAN;
+    return h->now.weight > 0 ? h->now.loss_sum / h->now.weight : NAN;
 }
 
 uint64_t history_samples(const struct history *h, const struct msg_plan *plan)
 {
-    uint64_t samples = 0;
-    for (uint64_t r = 0; r < h->count && plan->batch && plan->samples_per_pass; r++)
-        samples += round_at(h, plan, r).count;
-    return samples;
+    const struct sample_count *n = &h->samples;
+    if (!plan->batch || !plan->samples_per_pass)
+        return 0;
+    uint64_t end = n->known ? n->end : position_of(h, plan, h->count);
+    return end + n->duplicated - MIN(n->missing, end);
 }
 
 /* ---- manifests ---- */
@@ -221,9 +265,10 @@ static void fill_meta(const struct manifest_source *from, const struct checkpoin
                             .slot_count = optim_slots(&optim),
                             .model_json = from->declaration->model,
                             .spec_yaml = from->spec_yaml};
-    if (e->step > 0 && e->step <= h->count) {
-        m->view = h->round[e->step - 1].view;
-        m->past = h->round[e->step - 1].past;
+    const struct mark *mark = mark_of(h, e->step);
+    if (mark) {
+        m->view = mark->view;
+        m->past = mark->past;
     }
     for (unsigned i = 0; i < h->checkpoint_count; i++)
         if (h->checkpoint[i].step == e->step)
@@ -266,9 +311,9 @@ _Static_assert((int)TIME_PARTS == (int)METRIC_PARTS && (int)TIME_CHECKPOINT == M
 
 void history_times(struct history *h, const struct step_times *t)
 {
-    if (t->round >= h->count || !h->round[t->round].samples)
+    struct past *p = history_round(h, t->round);
+    if (!p)
         return;
-    struct past *p = &h->round[t->round];
     for (unsigned k = 0; k < TIME_CHECKPOINT; k++) {
         if (!(t->seconds[k] >= 0) || isinf(t->seconds[k]))
             continue;
@@ -291,7 +336,7 @@ static double part_or_nan(float seconds)
 
 bool history_metric(const struct history *h, uint64_t round, struct metric *out)
 {
-    const struct past *p = round < h->count ? &h->round[round] : NULL;
+    const struct past *p = history_round(h, round);
     if (!p || !p->samples)
         return false;
     *out = (struct metric){
@@ -316,69 +361,4 @@ bool history_metric(const struct history *h, uint64_t round, struct metric *out)
             fmax(out->part_max[TIME_BETWEEN] - (double)p->part[TIME_CHECKPOINT], 0);
     }
     return true;
-}
-
-/* ---- metrics.jsonl: what the log says, cut at a rollback ---- */
-static float told(double seconds)
-{
-    return isfinite(seconds) ? (float)seconds : -1;
-}
-
-double history_read_seconds(struct history *h, const char *path)
-{
-    char line[METRIC_LINE_BYTES];
-    double newest = 0;
-    struct metric m;
-    FILE *f = fopen(path, "re");
-    while (f && fgets(line, sizeof line, f)) {
-        if (!metric_read(line, &m) || !isfinite(m.seconds))
-            continue;
-        newest = MAX(newest, m.seconds);
-        uint64_t version = m.round ? m.round : m.step;
-        if (version > h->count)
-            continue;
-        struct past *p = &h->round[version - 1];
-        p->seconds = m.seconds;
-        p->told = isfinite(m.part[TIME_COMPUTE]);
-        for (unsigned k = 0; k < TIME_PARTS; k++) {
-            p->part[k] = told(m.part[k]);
-            p->part_max[k] = told(m.part_max[k]);
-        }
-        if (p->part[TIME_CHECKPOINT] > 0 && p->told) {
-            p->part[TIME_BETWEEN] += p->part[TIME_CHECKPOINT];
-            p->part_max[TIME_BETWEEN] += p->part[TIME_CHECKPOINT];
-        }
-    }
-    if (f)
-        fclose(f);
-    for (uint64_t r = 1; r < h->count; r++) /* committed, and died before its line was written */
-        h->round[r].seconds = MAX(h->round[r].seconds, h->round[r - 1].seconds);
-    return newest;
-}
-
-int history_write_metrics(const struct history *h, const char *path, FILE **out, struct err *err)
-{
-    char *text = NULL;
-    size_t size = 0;
-    FILE *f = open_memstream(&text, &size);
-    CHECK(f != NULL);
-    struct metric m;
-    struct metric_values values;
-    FILE *before = fopen(path, "re");
-    for (uint64_t r = 0; r < h->count; r++)
-        if (history_metric(h, r, &m)) {
-            metrics_values_of(before, m.step, &values);
-            report_metric(f, &m, &values);
-        }
-    if (before)
-        fclose(before);
-    fclose(f);
-    if (*out)
-        fclose(*out);
-    *out = NULL;
-    int rc = fs_publish_file(&fs_real, path, text, size, err);
-    free(text);
-    TRY(rc);
-    *out = fopen(path, "ae");
-    return *out ? 0 : err_errno(err, errno, "cannot write %s", path);
 }

@@ -31,6 +31,12 @@ struct decision_log_ops {
                   int (*visit)(void *arg, const struct log_entry *entry, const void *blob,
                                size_t blob_size, struct err *err),
                   void *arg, struct err *err);
+    /* Replaces the entries up to `position`, and with it, by one LOG_DIGEST there: all or nothing.
+     * ERR_CONFLICT as with append. */
+    int (*fold)(struct decision_log *l, uint64_t position, const void *digest, size_t size,
+                struct err *err);
+    /* ERR_CONFLICT when a newer leader has taken over. */
+    int (*check_lead)(struct decision_log *l, struct err *err);
 };
 extern const struct decision_log_ops decision_log_sqlite;
 

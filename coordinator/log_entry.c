@@ -1,9 +1,10 @@
 #include <string.h>
 
+#include "coordinator/digest.h"
 #include "coordinator/log.h"
 
 /* A checkpoint's fields in the order of the struct; parts by their message codec. */
-static void code_checkpoint(struct codec *c, struct checkpoint_entry *k)
+void log_code_checkpoint(struct codec *c, struct checkpoint_entry *k)
 {
     struct msg_manifest head = {k->generation, k->step, k->site_mask};
     code_manifest(c, &head);
@@ -25,7 +26,7 @@ static void code_checkpoint(struct codec *c, struct checkpoint_entry *k)
         code_part(c, &k->part[i]);
 }
 
-static void code_own(struct codec *c, struct own_entry *e)
+void log_code_own(struct codec *c, struct own_entry *e)
 {
     if (c->w) {
         put_u8(c->w, e->what);
@@ -57,8 +58,9 @@ static void code_entry(struct codec *c, struct log_entry *e)
     case LOG_JOB: code_plan(c, &e->u.job); return;
     case LOG_VIEW: code_view(c, &e->u.view); return;
     case LOG_COMMIT: code_record(c, &e->u.record); return;
-    case LOG_CHECKPOINT: code_checkpoint(c, &e->u.checkpoint); return;
-    case LOG_OWN: code_own(c, &e->u.own); return;
+    case LOG_CHECKPOINT: log_code_checkpoint(c, &e->u.checkpoint); return;
+    case LOG_OWN: log_code_own(c, &e->u.own); return;
+    case LOG_DIGEST: return;
     case LOG_END:
         if (c->w) {
             put_u8(c->w, e->u.end.why);

@@ -28,6 +28,8 @@
 
 #define SCHEMA_VERSION 2 /* 2: phases in the plan, thresholds in records */
 #define OWN_VERSION 3    /* of logs of own-loop runs only, which have entries of their own */
+#define FOLDED_VERSION 4 /* of logs that begin with a digest */
+#define FREE_PAGES_MAX 4096
 #define BUSY_MS 5000
 #define LOG_BYTES_MAX ((size_t)16 << 30)
 
@@ -39,6 +41,7 @@ struct decision_log {
     char name[24]; /* alone: in PATH-leader while this one leads; "" before */
     /* next: position after the last entry that this process knows */
     uint64_t leader, next;
+    bool folded;
     pthread_mutex_t syncing;
     int sync_errno; /* of the first sync that failed */
     char path[PATH_MAX];
@@ -79,11 +82,11 @@ static int set_up(struct decision_log *l, struct err *err)
     }
     TRY(run(l, "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;", "open", err));
     TRY(number(l, "PRAGMA user_version", &version, err));
-    if (version > OWN_VERSION)
+    if (version > FOLDED_VERSION)
         return err_set(err, ERR_CONFLICT,
                        "the decision log %s has version %llu, but this program writes version %d; "
                        "install a newer version",
-                       l->path, (unsigned long long)version, OWN_VERSION);
+                       l->path, (unsigned long long)version, FOLDED_VERSION);
     if (version > 0 && version < SCHEMA_VERSION)
         return err_set(err, ERR_CORRUPT,
                        "the decision log %s has version %llu, but this program reads version %d; "
@@ -165,6 +168,13 @@ static void leader_path(const struct decision_log *l, char out[PATH_MAX])
     snprintf(out, PATH_MAX, "%.*s-leader", PATH_MAX - 8, l->path);
 }
 
+static int superseded(const struct decision_log *l, struct err *err)
+{
+    return err_set(err, ERR_CONFLICT,
+                   "a newer coordinator controls this run; this one (number %llu) stops",
+                   (unsigned long long)l->leader);
+}
+
 static int check_alone(const struct decision_log *l, struct err *err)
 {
     char path[PATH_MAX];
@@ -174,10 +184,7 @@ static int check_alone(const struct decision_log *l, struct err *err)
     TRY(fs_read_file(&fs_real, path, sizeof l->name, &bytes, &size, err));
     bool same = strcmp(bytes, l->name) == 0;
     free(bytes);
-    return same ? 0
-                : err_set(err, ERR_CONFLICT,
-                          "a newer coordinator controls this run; this one (number %llu) stops",
-                          (unsigned long long)l->leader);
+    return same ? 0 : superseded(l, err);
 }
 
 /* What the leader before this one appends from here on, it tells nobody: so the copy has all that
@@ -222,6 +229,9 @@ static int log_take_over(struct decision_log *l, uint64_t *leader, struct err *e
         TRY(lead_alone(l, err));
     TRY(run(l, "BEGIN IMMEDIATE; UPDATE leader SET number = number + 1; COMMIT;", "lead", err));
     TRY(sync_wal(l, err));
+    uint64_t version = 0;
+    TRY(number(l, "PRAGMA user_version", &version, err));
+    l->folded = version == FOLDED_VERSION;
     TRY(number(l, "SELECT number FROM leader", &l->leader, err));
     TRY(number(l, "SELECT coalesce(max(position) + 1, 0) FROM entry", &l->next, err));
     *leader = l->leader;
@@ -235,37 +245,75 @@ static int64_t sum_of(uint64_t position, int kind, const void *body, size_t body
     return (int64_t)xxh64_of(blob_size ? blob : "", blob_size, xxh64_of(body, body_size, seed));
 }
 
-static int log_append(struct decision_log *l, const struct log_entry *entry, const void *blob,
-                      size_t blob_size, bool sync, uint64_t *position, struct err *err)
+static int insert(struct decision_log *l, uint64_t position, const struct log_entry *entry,
+                  const void *blob, size_t blob_size, struct err *err)
 {
     struct writer w = writer_over(l->body, sizeof l->body);
     CHECK(log_entry_encode(entry, &w));
-    if (entry->kind == LOG_JOB && entry->u.job.own)
-        TRY(run(l, "PRAGMA user_version=3;", "append to", err));
     sqlite3_reset(l->insert);
-    sqlite3_bind_int64(l->insert, 1, (int64_t)l->next);
+    sqlite3_bind_int64(l->insert, 1, (int64_t)position);
     sqlite3_bind_int64(l->insert, 2, (int64_t)l->leader);
     sqlite3_bind_int(l->insert, 3, (int)entry->kind);
     sqlite3_bind_blob64(l->insert, 4, l->body, w.pos, SQLITE_STATIC);
     sqlite3_bind_blob64(l->insert, 5, blob, blob_size, SQLITE_STATIC);
     sqlite3_bind_int64(l->insert, 6,
-                       sum_of(l->next, (int)entry->kind, l->body, w.pos, blob, blob_size));
+                       sum_of(position, (int)entry->kind, l->body, w.pos, blob, blob_size));
     int rc = sqlite3_step(l->insert);
     bool wrote = rc == SQLITE_DONE && sqlite3_changes(l->db) == 1;
     int failed = rc != SQLITE_DONE ? fail(l, "append to", err) : 0;
     sqlite3_reset(l->insert);
     if (failed < 0)
         return failed;
-    if (!wrote)
-        return err_set(err, ERR_CONFLICT,
-                       "a newer coordinator controls this run; this one (number %llu) stops",
-                       (unsigned long long)l->leader);
+    return wrote ? 0 : superseded(l, err);
+}
+
+static int log_append(struct decision_log *l, const struct log_entry *entry, const void *blob,
+                      size_t blob_size, bool sync, uint64_t *position, struct err *err)
+{
+    if (entry->kind == LOG_JOB && entry->u.job.own && !l->folded)
+        TRY(run(l, "PRAGMA user_version=3;", "append to", err));
+    TRY(insert(l, l->next, entry, blob, blob_size, err));
     if (sync)
         TRY(sync_wal(l, err));
     if (l->alone)
         TRY(check_alone(l, err));
     *position = l->next++;
     return 0;
+}
+
+static int log_check_lead(struct decision_log *l, struct err *err)
+{
+    uint64_t leader = 0;
+    if (l->alone)
+        return check_alone(l, err);
+    TRY(number(l, "SELECT number FROM leader", &leader, err));
+    return leader == l->leader ? 0 : superseded(l, err);
+}
+
+static int log_fold(struct decision_log *l, uint64_t position, const void *digest, size_t size,
+                    struct err *err)
+{
+    static const struct log_entry entry = {.kind = LOG_DIGEST};
+    char sql[160];
+    uint64_t free_pages = 0;
+    snprintf(sql, sizeof sql,
+             "BEGIN IMMEDIATE; DELETE FROM entry WHERE position <= %llu; PRAGMA user_version=%d;",
+             (unsigned long long)position, FOLDED_VERSION);
+    int rc = log_check_lead(l, err);
+    if (rc == 0)
+        rc = run(l, sql, "shorten", err);
+    if (rc == 0)
+        rc = insert(l, position, &entry, digest, size, err);
+    if (rc == 0)
+        rc = run(l, "COMMIT;", "shorten", err);
+    if (rc < 0) {
+        sqlite3_exec(l->db, "ROLLBACK;", NULL, NULL, NULL);
+        return rc;
+    }
+    l->folded = true;
+    /* The long log of an earlier release: lead_alone would copy its empty pages at each start. */
+    TRY(number(l, "PRAGMA freelist_count", &free_pages, err));
+    return free_pages > FREE_PAGES_MAX ? run(l, "VACUUM;", "shorten", err) : 0;
 }
 
 static int read_entry(struct decision_log *l, sqlite3_stmt *s, uint64_t want, struct log_entry *e,
@@ -306,6 +354,8 @@ static int log_replay(struct decision_log *l,
     int rc = 0, step;
     uint64_t want = 0;
     while (rc == 0 && (step = sqlite3_step(s)) == SQLITE_ROW) {
+        if (want == 0 && sqlite3_column_int(s, 1) == LOG_DIGEST)
+            want = (uint64_t)sqlite3_column_int64(s, 0);
         rc = read_entry(l, s, want++, e, err);
         if (rc == 0)
             rc = visit(arg, e, sqlite3_column_blob(s, 3), (size_t)sqlite3_column_bytes(s, 3), err);
@@ -318,4 +368,5 @@ static int log_replay(struct decision_log *l,
 }
 
 const struct decision_log_ops decision_log_sqlite = {
-    log_open_sqlite, log_close_sqlite, log_take_over, log_append, sync_wal, log_replay};
+    log_open_sqlite, log_close_sqlite, log_take_over, log_append,
+    sync_wal,        log_replay,       log_fold,      log_check_lead};

@@ -73,10 +73,23 @@ static void forget_declaration(struct shell *s)
     s->declaration_bytes = NULL;
 }
 
+static int take_digest(struct shell *s, const struct log_entry *e, struct bytes blob,
+                       struct err *err)
+{
+    struct bytes declaration;
+    s->folded = e->position;
+    TRY(digest_read(blob, &s->history, s->core, &declaration, err));
+    if (declaration.size == 0 || (s->history.own && s->fresh))
+        return 0;
+    return take_blob(s, declaration.data, declaration.size, err);
+}
+
 static int visit(void *arg, const struct log_entry *e, const void *blob, size_t blob_size,
                  struct err *err)
 {
     struct shell *s = arg;
+    if (e->kind == LOG_DIGEST)
+        return take_digest(s, e, (struct bytes){blob, blob_size}, err);
     if (e->kind == LOG_JOB && blob_size > 0)
         TRY(take_blob(s, blob, blob_size, err));
     if (s->history.own && e->kind == LOG_JOB && (blob_size == 0 || s->fresh))
@@ -417,11 +430,10 @@ static void tell_start(struct shell *s, uint64_t died_ms)
 
 static int open_metrics(struct shell *s, struct err *err)
 {
-    char path[700];
-    snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);
-    double newest = history_read_seconds(&s->history, path);
-    s->seconds_before = MAX(newest, restarts_wall_before(s->restarts));
-    return shell_metrics_rewrite(s, err);
+    struct metric newest;
+    double seconds = metrics_newest(s->run.path, &newest) ? newest.seconds : 0;
+    s->seconds_before = fmax(seconds, restarts_wall_before(s->restarts));
+    return shell_metrics_cut(s, err);
 }
 
 static int begin(struct shell *s, struct err *err)
@@ -431,6 +443,7 @@ static int begin(struct shell *s, struct err *err)
     if (s->history.own)
         shell_own_checkpoint(s);
     TRY(has_begun(s, err));
+    shell_fold(s); /* the long log of an earlier release */
     char who[200];
     if (rundir_stop_asked(s->run.path, who)) /* the coordinator before this one died over it */
         shell_stop_asked(s, who);

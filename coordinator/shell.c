@@ -171,7 +171,7 @@ static void rolled_back(struct shell *s, uint64_t lost)
         return;
     if (lost)
         restarts_lost(s->restarts, lost);
-    if (shell_metrics_rewrite(s, &err) < 0)
+    if (shell_metrics_cut(s, &err) < 0)
         log_warn(&s->log, "%s", err.text);
 }
 
@@ -443,6 +443,7 @@ void shell_tick(void *arg)
     core_on_tick(s->core, loop_now_ms(s->loop), s->out);
     shell_run(s);
     shell_metrics_write(s, false);
+    shell_fold(s);
     shell_sample(s);
     if (core_phase(s->core) != CORE_RECOVERING)
         restarts_back(s->restarts, "coordinator", loop_now_ms(s->loop));

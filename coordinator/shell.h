@@ -17,9 +17,22 @@
 #include "report/report.h"
 
 /* ---- history: the committed rounds of the present generation's line ---- */
+/* Only the newest rounds are in memory: as many as the log has after its digest. */
+enum { FOLD_ENTRIES = 1024, HISTORY_ROUNDS = 2 * FOLD_ENTRIES };
+enum { HISTORY_MARKS = 1024 }; /* more than checkpoint.keep can be */
+enum { HISTORY_GENERATIONS = 1024 };
+/* What the manifest of a version needs, and a rollback to it. */
+struct mark {
+    uint64_t version;
+    uint32_t view;
+    struct ckpt_past past; /* of a trainer's own optimizer */
+    /* the newest pass of phase train, so far */
+    uint32_t pass;
+    double loss_sum, weight;
+};
 struct past {
     uint64_t first, samples, correct;
-    uint32_t pass, count, view;
+    uint32_t pass, count;
     float lr;
     bool checkpoint;                              /* this round's version is written aside */
     uint16_t told;                                /* ranks that told their times */
@@ -27,28 +40,53 @@ struct past {
     /* weight: what the loss is a mean over, samples if the trainer gives none; 0: the step was
      * skipped, and its loss is not finite */
     double loss_sum, weight, seconds;
-    struct ckpt_past past; /* of a trainer's own optimizer */
+    struct mark mark; /* of the version that it makes */
+};
+/* Each record must begin where the one before it ended. Positions count through all passes. */
+struct sample_count {
+    bool known;         /* a record was counted since the generation began */
+    uint64_t from, end; /* of the newest samples without a gap */
+    uint64_t missing, duplicated;
+    uint64_t first_fault; /* round */
 };
 struct history {
-    /* samples 0: a round that the log does not tell of (it began at a checkpoint of another log) */
-    struct past *round;
-    uint64_t count, room;
-    uint32_t generation; /* of the newest view; 0: none yet */
-    struct pace pace;    /* of the newest plan that knows the data, */
+    struct past *ring; /* rounds [first, count); history_round finds them */
+    uint64_t first, count;
+    uint32_t generation;  /* of the newest view; 0: none yet */
+    struct msg_plan plan; /* the newest that knows the data; layout_hash 0: none */
+    struct pace pace;     /* of that plan, or of the checkpoint of this start */
     struct ledger ledger;
     uint32_t uneven_epochs; /* as the records show them, also those of earlier starts */
+    struct sample_count samples;
+    struct mark now, mark[HISTORY_MARKS]; /* of `count`; of checkpoints, oldest first */
+    unsigned mark_count;
     /* decided checkpoints of this line with their log positions, newest last */
     struct {
         uint64_t step, position;
         uint32_t generation;
     } checkpoint[CORE_CHECKPOINTS_KEPT];
     unsigned checkpoint_count;
+    /* generations that void what older ones made above their base; the bases rise */
+    struct {
+        uint32_t number;
+        uint64_t base;
+    } began[HISTORY_GENERATIONS];
+    unsigned began_count;
     bool counts_correct; /* the trainer says how many samples were right */
     /* An own-loop run keeps no rounds here: only its committed step, which every version stands
      * for, and the number of its exchanges. */
     bool own;
     uint64_t own_step, own_rounds;
 };
+/* NULL: not committed, too old, or of another log. */
+static inline struct past *history_round(const struct history *h, uint64_t round)
+{
+    return round >= h->first && round < h->count ? &h->ring[round % HISTORY_ROUNDS] : NULL;
+}
+/* Whether the run went back below that checkpoint later; *base: to which version. */
+bool history_annuls(const struct history *h, uint32_t generation, uint64_t step, uint64_t *base);
+/* digest_history.c: its part of a digest. It is read into a history that has seen no entry. */
+void digest_history(struct codec *c, struct history *h);
 /* Of the last step of a round, from 1. */
 uint32_t history_epoch(const struct history *h, const struct past *p);
 void history_free(struct history *h);
@@ -61,7 +99,7 @@ void history_begin_at(struct history *h, uint64_t base);
 uint64_t history_steps(const struct history *h, uint64_t version);
 void history_ledger(const struct history *h, const struct msg_plan *plan, struct report *out);
 /* of phase train, sample mean; NAN: none */
-double history_last_pass_loss(const struct history *h, const struct msg_plan *plan);
+double history_last_pass_loss(const struct history *h);
 uint64_t history_samples(const struct history *h, const struct msg_plan *plan);
 /* One process's times of a round; those of a round that is not in here are left out. */
 void history_times(struct history *h, const struct step_times *t);
@@ -76,12 +114,6 @@ struct manifest_source {
 };
 int history_manifest(const struct manifest_source *from, const struct checkpoint_entry *e,
                      char **text, size_t *size, struct err *err);
-/* Takes what only an earlier metrics.jsonl knows, seconds and times of each step; returns the
- * largest seconds. */
-double history_read_seconds(struct history *h, const char *path);
-/* Replaces metrics.jsonl by what the history says, with the trainer's own values, which only the
- * file has; *out is then open for the lines that follow. */
-int history_write_metrics(const struct history *h, const char *path, FILE **out, struct err *err);
 
 /* ---- values.c: what trainers measured themselves ---- */
 struct value_kept {
@@ -114,8 +146,7 @@ struct steps {     /* zeroed: none yet */
     struct due_line due[STEPS_DUE];
     unsigned first, count;
     struct metric newest, written; /* step 0: none */
-    uint64_t samples;              /* of the written lines */
-    double loss_sum, weight;       /* of those of the newest epoch */
+    struct metric_sums sums;       /* of the written lines */
 };
 /* By how many steps the record moves. Forwards: a line is due, and of more than STEPS_DUE the
  * oldest is dropped. Backwards: the file must be cut. */
@@ -124,9 +155,8 @@ const struct due_line *steps_due(const struct steps *st); /* the oldest; NULL: n
 void steps_next(struct steps *st);
 void steps_written(struct steps *st, const struct metric *m);
 uint64_t steps_samples(const struct steps *st);
-/* Removes the lines above the step and a torn one, and visits those that stay. */
-typedef void steps_visit(void *arg, const struct metric *m, const struct metric_values *values);
-int steps_cut(struct steps *st, const char *path, steps_visit *visit, void *arg, struct err *err);
+/* Removes the lines above the step and a torn one. newest: the values of the last that stays. */
+int steps_cut(struct steps *st, const char *run_dir, struct metric_values *newest, struct err *err);
 
 /* ---- busy.c: how long sites compute ---- */
 #define BUSY_MS 10000
@@ -189,6 +219,7 @@ struct shell {
     /* entries that no sync covers, neither a finished one nor the one under way */
     unsigned unsynced;
     uint64_t log_end; /* position after the newest entry */
+    uint64_t folded;  /* position of the digest, or where the last attempt would have put it */
     struct work_thread *syncer;
     struct {
         bool running;
@@ -282,11 +313,20 @@ void shell_tick(void *shell);
 void shell_sync(void *shell);
 struct member *shell_member(struct shell *s, struct process_id who);
 bool shell_same(struct process_id a, struct process_id b);
+/* shell_fold.c: the log stays short, so a start takes the same time after any number of steps */
+void shell_fold(struct shell *s); /* if it is time */
+/* Reads the blob of a LOG_DIGEST. core may be NULL; *declaration points into the blob. */
+int digest_read(struct bytes blob, struct history *h, struct core *core, struct bytes *declaration,
+                struct err *err);
+/* What the log says, into a zeroed history. */
+int history_replay(struct decision_log *db, struct history *h, struct err *err);
 /* shell_metrics.c: metrics.jsonl, TensorBoard, anomalies; a round's line waits a moment for the
  * times that ranks tell of it */
 struct shell_metrics *shell_metrics_new(void);
 void shell_metrics_free(struct shell_metrics *m);
-int shell_metrics_rewrite(struct shell *s, struct err *err); /* at a start and at a rollback */
+/* At a start and at a rollback: void steps leave the files, and those that only the log has come. */
+int shell_metrics_cut(struct shell *s, struct err *err);
+void shell_metrics_sync(struct shell *s); /* the lines so far are on disk */
 void shell_metrics_committed(struct shell *s, uint64_t round);
 /* own loop: a record from the log; a new one, which returns by how many steps it moves */
 void shell_metrics_replayed(struct shell *s, const struct record *r);

@@ -8,18 +8,11 @@
 
 #define COPIES_LOOKED_AT 4096
 
-struct generation {
-    uint32_t number;
-    uint64_t base;
-};
 struct finding {
     struct shell *s; /* NULL: nobody is told what is passed over */
     unsigned damaged;
     char first[600];
-    /* every generation of the log: each voids what older ones made above its base */
-    struct generation *later;
-    size_t count, room;
-    bool own; /* an own-loop run: the base of a generation is no step, and takes none back */
+    struct history logged; /* of an own-loop run it voids nothing */
 };
 
 static void on_damaged(void *arg, const char *text)
@@ -33,37 +26,32 @@ static void on_damaged(void *arg, const char *text)
     shell_event(f->s, "damaged", "coordinator", 0, "%s", text);
 }
 
-static int note_generation(void *arg, const struct log_entry *e, const void *blob, size_t blob_size,
-                           struct err *err)
-{
-    struct finding *f = arg;
-    (void)blob, (void)blob_size, (void)err;
-    f->own = f->own || (e->kind == LOG_JOB && e->u.job.own);
-    if (e->kind != LOG_VIEW || (f->count && f->later[f->count - 1].number == e->u.view.generation))
-        return 0;
-    if (f->count == f->room) {
-        f->room = f->room ? 2 * f->room : 16;
-        f->later = realloc(f->later, f->room * sizeof *f->later);
-        CHECK(f->later != NULL);
-    }
-    f->later[f->count++] = (struct generation){e->u.view.generation, e->u.view.base};
-    return 0;
-}
-
 /* Left where nobody answered when the run went back below it. */
 static bool is_void(void *arg, const struct ckpt_found *found)
 {
     struct finding *f = arg;
-    for (size_t i = 0; i < f->count; i++)
-        if (core_annuls(f->later[i].number, f->later[i].base, found->generation, found->step)) {
-            if (f->s)
-                shell_event(
-                    f->s, "void", "coordinator", found->step,
+    uint64_t base;
+    if (!history_annuls(&f->logged, found->generation, found->step, &base))
+        return false;
+    if (f->s)
+        shell_event(f->s, "void", "coordinator", found->step,
                     "skipping the checkpoint at %s, because the run returned to step %llu later",
-                    found->site, (unsigned long long)f->later[i].base);
-            return true;
-        }
-    return false;
+                    found->site, (unsigned long long)base);
+    return true;
+}
+
+/* A log that is damaged says nothing: a resume puts it aside. */
+static void read_log(const char *run_dir, struct history *h)
+{
+    char path[700];
+    struct decision_log *db;
+    struct err ignored = ERR_INIT;
+    snprintf(path, sizeof path, "%s/log/decisions.db", run_dir);
+    if (access(path, F_OK) < 0 || decision_log_sqlite.open(path, &db, &ignored) < 0)
+        return;
+    if (history_replay(db, h, &ignored) < 0)
+        h->began_count = 0;
+    decision_log_sqlite.close(db);
 }
 
 unsigned shell_site(const struct shell *s, const char *name)
@@ -159,25 +147,37 @@ int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *
 int coordinator_base(const char *run_dir, struct ckpt_found *out, uint64_t *steps, struct err *err)
 {
     char path[700];
-    struct decision_log *db;
     struct ckpt_manifest m;
     struct finding f = {0};
-    snprintf(path, sizeof path, "%s/log/decisions.db", run_dir);
-    if (access(path, F_OK) == 0 && decision_log_sqlite.open(path, &db, err) == 0) {
-        if (decision_log_sqlite.replay(db, note_generation, &f, err) < 0)
-            f.count = 0; /* a resume puts a damaged log aside */
-        decision_log_sqlite.close(db);
-    }
+    read_log(run_dir, &f.logged);
     snprintf(path, sizeof path, "%s/ckpt", run_dir);
-    int rc =
-        ckpt_newest_present(&fs_real, path, out, &m, f.own ? NULL : is_void, on_damaged, &f, err);
+    int rc = ckpt_newest_present(&fs_real, path, out, &m, f.logged.own ? NULL : is_void, on_damaged,
+                                 &f, err);
     if (rc == 0) {
         *steps = m.meta.trained_steps;
         ckpt_manifest_fini(&m);
     } else if (rc == ERR_NOT_FOUND && f.damaged)
         rc = only_damaged(&f, ERR_CORRUPT, err);
-    free(f.later);
+    history_free(&f.logged);
     return rc;
+}
+
+bool coordinator_annuls(const char *run_dir, const struct ckpt_found *found)
+{
+    struct finding f = {0};
+    read_log(run_dir, &f.logged);
+    bool annuls = is_void(&f, found);
+    history_free(&f.logged);
+    return annuls;
+}
+
+uint32_t coordinator_generation(const char *run_dir)
+{
+    struct history logged = {0};
+    read_log(run_dir, &logged);
+    uint32_t generation = logged.generation;
+    history_free(&logged);
+    return generation;
 }
 
 /* The report goes on naming the newest: without it the next resume would take the run for one that
@@ -223,6 +223,24 @@ static void keep_base(struct shell *s, const struct ckpt_manifest *m)
     snprintf(s->base.optimizer, sizeof s->base.optimizer, "%s", m->meta.optimizer);
 }
 
+/* Those of `viaduct run --from` stand in for a checkpoint of step 0. A script with its own loop
+ * loads them itself. */
+static int find_first_weights(struct shell *s, struct err *err)
+{
+    char path[700];
+    struct ckpt_manifest m;
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_RECORD, s->run.path);
+    if (s->history.own || access(path, F_OK) < 0)
+        return 0;
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, s->run.path);
+    if (ckpt_open(&fs_real, path, &m, err) < 0)
+        return err_wrap(err, "this run needs the weights of --from until its first checkpoint");
+    s->base.elems = m.layout.elems;
+    ckpt_manifest_fini(&m);
+    s->config.checkpoint.have = true;
+    return 0;
+}
+
 static int find(struct finding *f, struct err *err)
 {
     struct shell *s = f->s;
@@ -237,7 +255,7 @@ static int find(struct finding *f, struct err *err)
         return only_damaged(f, ERR_NOT_FOUND, err);
     }
     if (rc == ERR_NOT_FOUND)
-        return 0;
+        return find_first_weights(s, err);
     TRY(rc);
     rc = coordinator_can_resume(&s->job.spec, &m.meta, err);
     if (rc == 0)
@@ -256,10 +274,10 @@ static int find(struct finding *f, struct err *err)
 int shell_find_base(struct shell *s, struct err *err)
 {
     struct finding f = {.s = s};
-    int rc = decision_log_sqlite.replay(s->db, note_generation, &f, err);
+    int rc = history_replay(s->db, &f.logged, err);
     if (rc == 0)
         rc = find(&f, err);
-    free(f.later);
+    history_free(&f.logged);
     return rc;
 }
 

@@ -7,20 +7,22 @@
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
+#include <unistd.h>
 
 /* after the next commit: every rank that gave to it had told the one before */
 #define WAIT_MS 300
 #define WAIT_MAX_MS 5000
+#define LEAD_MS 1000                  /* between two looks whether this coordinator still leads */
 #define PLANNED_STEPS "viaduct.steps" /* a value of an own loop that is no metric */
 
 struct shell_metrics {
     FILE *file;       /* metrics.jsonl */
     uint64_t written; /* rounds that have their line */
+    uint64_t led_ms;
     struct {
         uint64_t round, at_ms;
     } due[64];
-    struct tb *tb;       /* NULL: could not be opened; the run goes on without */
-    double wall_at_zero; /* seconds since 1970 of the run's second 0 */
+    struct tb *tb; /* NULL: could not be opened; the run goes on without */
     struct anomaly anomaly;
     struct value_book values;
     bool has_values; /* the trainer has ever given one */
@@ -57,6 +59,22 @@ static unsigned ranks_of(const struct view *v)
     return ranks;
 }
 
+/* A coordinator that was stopped, and replaced meanwhile, must not append to its successor's
+ * files. */
+static bool may_write(struct shell *s)
+{
+    struct err err = ERR_INIT;
+    uint64_t now = clock_now_ms();
+    if (!s->metrics->file || s->superseded)
+        return false;
+    if (now - s->metrics->led_ms < LEAD_MS)
+        return true;
+    if (decision_log_sqlite.check_lead(s->db, &err) == ERR_CONFLICT)
+        return false;
+    s->metrics->led_ms = now;
+    return true;
+}
+
 static uint64_t committed_ms(const struct shell *s, uint64_t round)
 {
     unsigned at = round % ARRAY_LEN(s->metrics->due);
@@ -65,7 +83,7 @@ static uint64_t committed_ms(const struct shell *s, uint64_t round)
 
 static bool whole(const struct shell *s, uint64_t round)
 {
-    const struct past *p = &s->history.round[round];
+    const struct past *p = history_round(&s->history, round);
     return p->told >= ranks_of(core_view(s->core)) &&
            (!p->checkpoint || p->part[TIME_CHECKPOINT] >= 0);
 }
@@ -90,15 +108,15 @@ static bool may_come(const struct shell *s, uint64_t round, uint64_t now)
 /* of a round; NAN: the one before it is not known */
 static double round_seconds(const struct history *h, uint64_t round)
 {
-    return round > 0 && h->round[round - 1].samples
-               ? h->round[round].seconds - h->round[round - 1].seconds
-               : NAN;
+    const struct past *before = history_round(h, round - 1);
+    return before ? history_round(h, round)->seconds - before->seconds : NAN;
 }
 
 /* A step in which the membership changed took its time for a reason that has events of its own. */
 static double usual_step_seconds(const struct history *h, uint64_t round)
 {
-    bool same_view = round > 0 && h->round[round].view == h->round[round - 1].view;
+    const struct past *before = history_round(h, round - 1);
+    bool same_view = before && history_round(h, round)->mark.view == before->mark.view;
     double steps = (double)(history_steps(h, round + 1) - history_steps(h, round));
     return same_view ? round_seconds(h, round) / steps : NAN;
 }
@@ -117,13 +135,11 @@ static void look_for_anomalies(struct shell *s, const struct metric *m, double s
         }
 }
 
-static void to_tensorboard(struct shell *s, uint64_t round, const struct metric *m,
+static void to_tensorboard(struct shell *s, const struct metric *m,
                            const struct metric_values *values)
 {
-    double seconds = round_seconds(&s->history, round);
     if (s->metrics->tb)
-        tb_step(s->metrics->tb, m, values, s->metrics->wall_at_zero + m->seconds,
-                seconds > 0 ? (double)m->samples / seconds : NAN);
+        tb_line(s->metrics->tb, m, values);
 }
 
 static void flush_tensorboard(struct shell *s)
@@ -136,23 +152,6 @@ static void flush_tensorboard(struct shell *s)
 }
 
 /* ---- own loop ---- */
-static void own_to_tensorboard(void *shell, const struct metric *m,
-                               const struct metric_values *values)
-{
-    struct shell_metrics *to = ((struct shell *)shell)->metrics;
-    double seconds = to->steps.written.step ? m->seconds - to->steps.written.seconds : 0;
-    to->newest_values = *values;
-    if (to->tb)
-        tb_step(to->tb, m, values, to->wall_at_zero + m->seconds,
-                seconds > 0 && m->samples ? (double)m->samples / seconds : NAN);
-}
-
-static void keep_values(void *shell, const struct metric *m, const struct metric_values *values)
-{
-    (void)m;
-    ((struct shell *)shell)->metrics->newest_values = *values;
-}
-
 /* At the end: values that came after the last line, such as those of a last evaluation. */
 static void amend_own(struct shell *s)
 {
@@ -161,14 +160,12 @@ static void amend_own(struct shell *s)
     struct metric m = st->written;
     struct metric_values late, values = to->newest_values;
     struct err err = ERR_INIT;
-    char path[700];
     values_close_all(&to->values, to->last ? m.step : m.step - 1, &late);
     if (late.count == 0)
         return;
-    snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);
     st->step = m.step - 1;
     st->known = true;
-    if (steps_cut(st, path, keep_values, s, &err) < 0) {
+    if (steps_cut(st, s->run.path, &to->newest_values, &err) < 0) {
         log_warn(&s->log, "%s", err.text);
         return;
     }
@@ -179,7 +176,8 @@ static void amend_own(struct shell *s)
     st->step = m.step;
     st->newest = m;
     m.loss = m.lr = NAN; /* TensorBoard has them */
-    own_to_tensorboard(s, &m, &late);
+    to->newest_values = values;
+    to_tensorboard(s, &m, &late);
     flush_tensorboard(s);
 }
 
@@ -191,7 +189,7 @@ static void write_own(struct shell *s, bool all)
     struct steps *st = &to->steps;
     struct metric_values values;
     uint64_t now = s->loop ? loop_now_ms(s->loop) : 0, before = st->written.step;
-    if (!to->file || s->superseded)
+    if (!may_write(s))
         return;
     for (const struct due_line *due; (due = steps_due(st));) {
         if (!all && st->count < STEPS_DUE && now - due->at_ms < WAIT_MS)
@@ -201,7 +199,8 @@ static void write_own(struct shell *s, bool all)
         values_close_all(&to->values, m.step - 1, &values);
         report_metric(to->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
-        own_to_tensorboard(s, &m, &values);
+        to->newest_values = values;
+        to_tensorboard(s, &m, &values);
         look_for_anomalies(s, &m, NAN);
         steps_written(st, &m);
         steps_next(st);
@@ -230,7 +229,7 @@ int64_t shell_metrics_step(struct shell *s, const struct record *r)
     if (moved > 0)
         shell_scrape_steps(s, (uint64_t)moved, r->totals.samples,
                            (seconds - before) / (double)moved);
-    if (moved < 0 && shell_metrics_rewrite(s, &err) < 0)
+    if (moved < 0 && shell_metrics_cut(s, &err) < 0)
         log_warn(&s->log, "%s", err.text);
     write_own(s, false);
     return moved;
@@ -272,9 +271,10 @@ void shell_metrics_write(struct shell *s, bool all)
     struct metric m;
     struct metric_values values;
     uint64_t now = s->loop ? loop_now_ms(s->loop) : 0, before = s->metrics->written;
-    for (uint64_t r = before; r < s->history.count && s->metrics->file && !s->superseded; r++) {
-        bool waits =
-            s->history.round[r].samples && ((!whole(s, r) && may_come(s, r, now)) || is_last(s, r));
+    if (!may_write(s))
+        return;
+    for (uint64_t r = MAX(before, s->history.first); r < s->history.count; r++) {
+        bool waits = (!whole(s, r) && may_come(s, r, now)) || is_last(s, r);
         if (waits && !all)
             break;
         s->metrics->written = r + 1;
@@ -283,74 +283,77 @@ void shell_metrics_write(struct shell *s, bool all)
             continue;
         report_metric(s->metrics->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
-        to_tensorboard(s, r, &m, &values);
+        to_tensorboard(s, &m, &values);
         look_for_anomalies(s, &m, usual_step_seconds(&s->history, r));
     }
     if (s->metrics->written != before)
         flush_tensorboard(s);
 }
 
-static void open_tensorboard(struct shell *s, uint64_t first_step)
+static void open_tensorboard(struct shell *s, uint64_t step)
 {
-    char dir[700];
     struct err err = ERR_INIT;
     struct timespec t;
     clock_gettime(CLOCK_REALTIME, &t);
-    s->metrics->wall_at_zero = (double)t.tv_sec + (double)t.tv_nsec / 1e9 - s->seconds_before -
-                               (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
+    double wall_at_zero = (double)t.tv_sec + (double)t.tv_nsec / 1e9 - s->seconds_before -
+                          (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
     tb_close(s->metrics->tb);
     s->metrics->tb = NULL;
-    snprintf(dir, sizeof dir, "%s/tb", s->run.path);
-    if (tb_open(dir, first_step, &s->metrics->tb, &err) < 0)
+    if (tb_follow(s->run.path, step, wall_at_zero, &s->metrics->tb, &err) < 0)
         log_warn(&s->log, "cannot write TensorBoard events: %s", err.text);
-}
-
-static void rewrite_tensorboard(struct shell *s, const char *path)
-{
-    struct metric m;
-    struct metric_values values;
-    uint64_t first = 0;
-    while (first < s->history.count && !s->history.round[first].samples)
-        first++;
-    open_tensorboard(s, history_steps(&s->history, first) + 1);
-    FILE *lines = fopen(path, "re");
-    for (uint64_t r = first; r < s->history.count; r++)
-        if (history_metric(&s->history, r, &m)) {
-            metrics_values_of(lines, m.step, &values);
-            to_tensorboard(s, r, &m, &values);
-        }
-    if (lines)
-        fclose(lines);
     flush_tensorboard(s);
 }
 
-static int cut_own(struct shell *s, const char *path, struct err *err)
+static int cut_own(struct shell *s, struct metric *last, struct err *err)
 {
     struct shell_metrics *to = s->metrics;
+    values_forget_above(&to->values, to->steps.step);
     if (!to->file && s->fresh)
         to->steps.base = s->config.checkpoint.step;
-    open_tensorboard(s, 1);
-    TRY(steps_cut(&to->steps, path, own_to_tensorboard, s, err));
-    flush_tensorboard(s);
-    if (!to->file)
-        to->file = fopen(path, "ae");
-    return to->file ? 0 : err_errno(err, errno, "cannot write %s", path);
+    TRY(steps_cut(&to->steps, s->run.path, &to->newest_values, err));
+    *last = to->steps.written;
+    return 0;
 }
 
-int shell_metrics_rewrite(struct shell *s, struct err *err)
+static int cut_rounds(struct shell *s, struct metric *last, struct err *err)
+{
+    struct shell_metrics *to = s->metrics;
+    const struct history *h = &s->history;
+    TRY(metrics_cut(s->run.path, history_steps(h, h->count), last, NULL, err));
+    to->written = MIN(last->round ? last->round : last->step, h->count);
+    if (h->count)
+        values_forget_above(&to->values, h->count - 1);
+    else
+        values_forget(&to->values);
+    /* the log has no times */
+    for (uint64_t r = MAX(to->written, h->first + 1) - 1; r < h->count; r++)
+        history_round(h, r)->seconds = fmax(history_round(h, r)->seconds, last->seconds);
+    return 0;
+}
+
+int shell_metrics_cut(struct shell *s, struct err *err)
 {
     char path[700];
+    struct metric last;
+    struct shell_metrics *to = s->metrics;
+    anomaly_forget(&to->anomaly);
+    TRY((s->history.own ? cut_own : cut_rounds)(s, &last, err));
+    open_tensorboard(s, last.step);
     snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);
-    anomaly_forget(&s->metrics->anomaly);
-    if (s->history.own) {
-        values_forget_above(&s->metrics->values, s->metrics->steps.step);
-        return cut_own(s, path, err);
-    }
-    TRY(history_write_metrics(&s->history, path, &s->metrics->file, err));
-    s->metrics->written = s->history.count;
-    values_forget(&s->metrics->values);
-    rewrite_tensorboard(s, path);
+    if (to->file)
+        fclose(to->file);
+    to->file = fopen(path, "ae");
+    if (!to->file)
+        return err_errno(err, errno, "cannot write %s", path);
+    if (!s->history.own)
+        shell_metrics_write(s, true);
     return 0;
+}
+
+void shell_metrics_sync(struct shell *s)
+{
+    if (s->metrics->file && fdatasync(fileno(s->metrics->file)) < 0)
+        log_warn(&s->log, "cannot sync metrics.jsonl: %s", strerror(errno));
 }
 
 void shell_metrics_committed(struct shell *s, uint64_t round)
@@ -358,6 +361,8 @@ void shell_metrics_committed(struct shell *s, uint64_t round)
     unsigned at = round % ARRAY_LEN(s->metrics->due);
     s->metrics->due[at].round = round;
     s->metrics->due[at].at_ms = loop_now_ms(s->loop);
+    if (round > s->metrics->written + FOLD_ENTRIES / 2) /* before they leave the history */
+        shell_metrics_write(s, false);
 }
 
 /* False: a shard told how long a checkpoint took. */

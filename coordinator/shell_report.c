@@ -10,11 +10,11 @@
 #define WINDOW_MS 5000
 #define TOPOLOGY_MS 10000
 
-/* What a process has sent to other sites. first: what it had sent when it was first heard; rates
- * count from there. */
+/* What the processes of one place have sent to other sites. who: the newest, and `before` is of
+ * the others. first: what they had sent when they were first heard; rates count from there. */
 struct wan {
     struct process_id who;
-    uint64_t bytes, first;
+    uint64_t bytes, first, before;
 };
 struct shell_report {
     struct report values;
@@ -125,17 +125,22 @@ bool shell_has_committed(const struct shell *s)
 void shell_wan_heard(struct shell *s, struct process_id who, uint64_t sent_bytes)
 {
     struct shell_report *r = s->report;
-    for (unsigned i = 0; i < r->wan_count; i++)
-        if (shell_same(r->wan[i].who, who)) {
-            r->wan[i].bytes = MAX(r->wan[i].bytes, sent_bytes);
-            return;
-        }
+    for (unsigned i = 0; i < r->wan_count; i++) {
+        struct wan *w = &r->wan[i];
+        if (w->who.role != who.role || w->who.site != who.site || w->who.index != who.index)
+            continue;
+        if (who.instance > w->who.instance)
+            *w = (struct wan){who, w->bytes, w->first + sent_bytes, w->bytes};
+        if (who.instance == w->who.instance)
+            w->bytes = MAX(w->bytes, w->before + sent_bytes);
+        return;
+    }
     if (r->wan_count == r->wan_room) {
         r->wan_room = r->wan_room ? r->wan_room * 2 : 64;
         r->wan = realloc(r->wan, r->wan_room * sizeof *r->wan);
         CHECK(r->wan != NULL);
     }
-    r->wan[r->wan_count++] = (struct wan){who, sent_bytes, sent_bytes};
+    r->wan[r->wan_count++] = (struct wan){who, sent_bytes, sent_bytes, 0};
 }
 
 static uint64_t wan_bytes(const struct shell *s, bool since_heard)
@@ -324,7 +329,7 @@ static void add_progress(const struct shell *s, struct text *t, double rate)
     uint64_t round = core_round(s->core), step = plan_steps(p, round),
              steps = plan_steps(p, p->rounds);
     struct ledger ledger = plan_ledger(p);
-    const struct past *last = s->history.count ? &s->history.round[s->history.count - 1] : NULL;
+    const struct past *last = history_round(&s->history, s->history.count - 1);
     bool known = last && last->samples;
     char lr[NUMBER_TEXT_BYTES];
     if (pace_is_local(p->pace))
@@ -374,22 +379,12 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
 }
 
 /* ---- the report ---- */
-static int into_history(void *arg, const struct log_entry *e, const void *blob, size_t blob_size,
-                        struct err *err)
-{
-    (void)blob;
-    (void)blob_size;
-    (void)err;
-    history_entry(arg, e, 0);
-    return 0;
-}
-
 /* From the log itself, not from what this process remembers of it. */
 static void fill_ledger(struct shell *s)
 {
     struct history h = {0};
     struct err err = ERR_INIT;
-    if (decision_log_sqlite.replay(s->db, into_history, &h, &err) < 0)
+    if (history_replay(s->db, &h, &err) < 0)
         log_error(&s->log, "cannot read the ledger: %s", err.text);
     else
         history_ledger(&h, core_plan(s->core), &s->report->values);
@@ -409,7 +404,7 @@ static void fill_own(struct shell *s, struct report *r)
     r->passes = saved->passes;
     r->missing = saved->missing;
     r->duplicated = saved->duplicated;
-    r->train_loss = st->weight > 0 ? st->loss_sum / st->weight : NAN;
+    r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
     r->samples_per_second = s->report->samples_here ? r->samples_per_second : NAN;
     r->wan_rounds = s->job.spec.site_count > 1 ? s->history.own_rounds : 0;
 }
@@ -432,7 +427,7 @@ static void fill(struct shell *s, const char *status)
     r->wall_seconds = s->seconds_before + (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
     r->samples_per_second =
         span >= REPORT_RATE_MS ? (double)s->report->samples_here * 1e3 / (double)span : NAN;
-    r->train_loss = history_last_pass_loss(&s->history, p);
+    r->train_loss = history_last_pass_loss(&s->history);
     /* Processes that live on count from their own start; those of an earlier start are gone with
      * their numbers. */
     r->have_wan = counted_before || wan_known(s);

@@ -53,9 +53,11 @@ void shell_scrape_committed(struct shell *s, const struct record *r)
     double steps = (double)(history_steps(h, r->round + 1) - history_steps(h, r->round));
     s->scrape->values.steps += steps;
     s->scrape->values.samples += (double)r->totals.samples;
-    if (r->round > 0 && r->round < h->count && h->round[r->round - 1].samples)
-        scrape_time(&s->scrape->values, TIMING_STEP,
-                    (h->round[r->round].seconds - h->round[r->round - 1].seconds) / steps);
+    if (r->round > 0 && r->round < h->count && history_round(h, r->round - 1))
+        scrape_time(
+            &s->scrape->values, TIMING_STEP,
+            (history_round(h, r->round)->seconds - history_round(h, r->round - 1)->seconds) /
+                steps);
 }
 
 void shell_scrape_steps(struct shell *s, uint64_t steps, uint64_t samples, double seconds)

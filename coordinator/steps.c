@@ -1,9 +1,6 @@
 /* The lines of metrics.jsonl in an own-loop run: one for each record that raises the step. Only the
  * newest are in memory; the file has the others. */
-#include <errno.h>
 #include <math.h>
-#include <string.h>
-#include <unistd.h>
 
 #include "coordinator/shell.h"
 
@@ -60,43 +57,14 @@ void steps_next(struct steps *st)
 
 void steps_written(struct steps *st, const struct metric *m)
 {
-    double weight = m->samples ? (double)m->samples : 1;
-    if (m->epoch != st->written.epoch)
-        st->loss_sum = st->weight = 0;
-    if (isfinite(m->loss)) {
-        st->loss_sum += m->loss * weight;
-        st->weight += weight;
-    }
-    st->samples += m->samples;
+    metric_sums_add(&st->sums, m);
     st->written = *m;
 }
 
-int steps_cut(struct steps *st, const char *path, steps_visit *visit, void *arg, struct err *err)
+int steps_cut(struct steps *st, const char *run_dir, struct metric_values *newest, struct err *err)
 {
-    char line[METRIC_LINE_BYTES];
-    struct metric m;
-    struct metric_values values;
-    off_t end = 0;
-    st->written = (struct metric){0};
-    st->samples = 0;
-    FILE *f = fopen(path, "re");
-    if (!f && errno != ENOENT)
-        return err_errno(err, errno, "cannot read %s", path);
-    while (f && fgets(line, sizeof line, f) && strchr(line, '\n')) {
-        bool sound = metric_read(line, &m);
-        if (sound && st->known && m.step > st->step)
-            break;
-        end = ftello(f);
-        if (!sound)
-            continue;
-        metric_read_values(line, &values);
-        visit(arg, &m, &values);
-        steps_written(st, &m);
-    }
-    if (f)
-        fclose(f);
-    if (f && truncate(path, end) < 0)
-        return err_errno(err, errno, "cannot cut %s", path);
+    TRY(metrics_cut(run_dir, st->known ? st->step : UINT64_MAX, &st->written, newest, err));
+    st->sums = metrics_sums(run_dir);
     while (st->count > 0 && steps_due(st)->metric.step <= st->written.step)
         steps_next(st);
     st->step = MAX(st->step, st->written.step);
@@ -106,7 +74,7 @@ int steps_cut(struct steps *st, const char *path, steps_visit *visit, void *arg,
 
 uint64_t steps_samples(const struct steps *st)
 {
-    uint64_t samples = st->samples;
+    uint64_t samples = st->sums.samples;
     for (unsigned i = 0; i < st->count; i++)
         samples += st->due[(st->first + i) % STEPS_DUE].metric.samples;
     return samples;

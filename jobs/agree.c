@@ -115,6 +115,17 @@ static bool must_stay(const char *path)
     return is_of_one(path, kept) && !is_of_one(path, free_to_change);
 }
 
+/* They leave the optimizer's state as it is. Without a change of them, a run that goes back would
+ * repeat its steps bit for bit. */
+static bool is_rate(const char *path)
+{
+    static const char *const rates[] = {
+        "train.optimizer.lr",       "train.optimizer.clip",   "train.optimizer.weight_decay",
+        "train.optimizer.schedule", "train.optimizer.warmup", "train.optimizer.final",
+        "train.optimizer.factor",   "train.optimizer.every",  NULL};
+    return is_of_one(path, rates);
+}
+
 /* The resolved text has `sync` only where it says something. */
 static void pace_text(const struct job_spec *spec, char out[80])
 {
@@ -132,12 +143,13 @@ struct resume {
     FILE *kept, *changed;
     unsigned kept_count, changed_count;
     const char *follows_ranks; /* a key that changes with the number of ranks, or "" */
+    bool goes_back;
 };
 
 static void on_resume(void *arg, const char *path, const char *was, const char *is)
 {
     struct resume *r = arg;
-    if (must_stay(path) && strcmp(path, r->follows_ranks) != 0)
+    if (must_stay(path) && !(r->goes_back && is_rate(path)) && strcmp(path, r->follows_ranks) != 0)
         fprintf(r->kept, "%s%s was %.100s and is %.100s now", r->kept_count++ ? ", " : "", path,
                 was, is);
     else
@@ -158,6 +170,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
                        was->spec.own_loop ? "with" : "without");
     struct resume r = {.kept = open_memstream(&kept, &size),
                        .changed = open_memstream(changes, &changed_size),
+                       .goes_back = now->goes_back,
                        .follows_ranks = now->spec.own_loop        ? "train.batch"
                                         : now->lanes_follow_ranks ? "train.lanes"
                                                                   : ""};

@@ -40,6 +40,11 @@ static ssize_t read_and_tell(void *host, int fd, void *p, size_t n, off_t at)
     return got;
 }
 
+static bool is_of_another_run(const struct load *l)
+{
+    return l->version == 0 && l->base_generation == 0;
+}
+
 static int read_from(struct load *l, const char *dir, struct err *err)
 {
     struct ps_host *h = l->host;
@@ -58,12 +63,14 @@ static int read_from(struct load *l, const char *dir, struct err *err)
         for (unsigned k = 0; k < h->slot_count; k++)
             s[(size_t)k * n + i] = l->slots + k * h->floats + h->start[i];
     }
-    if (rc == 0 && (m.meta.generation != l->base_generation ||
-                    layout_hash(&m.layout) != layout_hash(h->layout)))
+    if (rc == 0 && is_of_another_run(l))
+        rc = ckpt_read_weights(&fs, dir, &m, h->layout, h->block_first, n, w, err);
+    else if (rc == 0 && (m.meta.generation != l->base_generation ||
+                         layout_hash(&m.layout) != layout_hash(h->layout)))
         rc = err_set(err, ERR_NOT_FOUND, "%s belongs to another generation or model", dir);
     else if (rc == 0 && n > 0)
         rc = ckpt_read_blocks(&fs, dir, &m, n, block, w, h->slot_count ? s : NULL, err);
-    l->past = m.meta.past;
+    l->past = is_of_another_run(l) ? (struct ckpt_past){.norm = -1} : m.meta.past;
     free(block);
     free(w);
     free(s);
@@ -75,6 +82,10 @@ static int read_from(struct load *l, const char *dir, struct err *err)
 static void load_work(void *arg)
 {
     struct load *l = arg;
+    if (is_of_another_run(l)) {
+        l->rc = read_from(l, l->root, &l->err);
+        return;
+    }
     struct ckpt_found *found = calloc(FOLDERS_MAX, sizeof *found);
     const char *own = l->host->config.plan->site_name[l->host->config.site];
     uint32_t count = 0;
@@ -191,7 +202,8 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
         .version = version,
         .generation = shard_generation(h->core),
         .base_generation = h->view.base_generation};
-    snprintf(l->root, sizeof l->root, "%s/ckpt", h->config.run_dir);
+    snprintf(l->root, sizeof l->root, "%s/%s", h->config.run_dir,
+             is_of_another_run(l) ? CKPT_FROM_DIR : "ckpt");
     l->weights = pages_alloc(bytes_of(h->floats + 16), &err);
     l->slots = pages_alloc(bytes_of(h->floats * h->slot_count + 16), &err);
     if (!l->weights || !l->slots) {

@@ -143,20 +143,17 @@ void metric_read_values(const char *line, struct metric_values *out)
     }
 }
 
-void metrics_values_of(FILE *f, uint64_t step, struct metric_values *out)
+void metric_sums_add(struct metric_sums *sums, const struct metric *m)
 {
-    char line[METRIC_LINE_BYTES];
-    struct metric m;
-    out->count = 0;
-    for (long at = f ? ftell(f) : -1; at >= 0 && fgets(line, sizeof line, f); at = ftell(f)) {
-        if (!metric_read(line, &m) || m.step < step)
-            continue;
-        if (m.step == step)
-            metric_read_values(line, out);
-        else
-            fseek(f, at, SEEK_SET); /* that step has no line: the next call reads this one again */
-        return;
+    double weight = m->samples ? (double)m->samples : 1;
+    if (m->epoch != sums->epoch)
+        sums->loss_sum = sums->weight = 0;
+    if (isfinite(m->loss)) {
+        sums->loss_sum += m->loss * weight;
+        sums->weight += weight;
     }
+    sums->epoch = m->epoch;
+    sums->samples += m->samples;
 }
 
 void metric_values_renew(struct metric_values *of, const struct metric_values *newer)

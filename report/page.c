@@ -10,13 +10,13 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "report/curves.h"
 
-#define POINTS 800 /* of a curve: more steps share one */
 #define EVENTS_SHOWN 300
+#define EVENTS_CACHE "page-events"
 #define RESTARTS_SHOWN 100
 #define TEXT_SHOWN 300
 #define LIST_BYTES 90000 /* of either list as it stands in the page */
-#define EPOCHS_SHOWN 40
 
 static const char template_text[] =
 #include "report/page.html.inc"
@@ -29,134 +29,10 @@ static const char script_text[] =
 #include "report/page.js.inc"
     ;
 
-/* ---- curves: each point stands for an equal number of lines, with the range of what it hides
- * ---- */
-struct curve_mean {
-    double sum;
-    uint64_t count;
-};
-struct point {
-    uint64_t step, epoch, samples;
-    double seconds_from, seconds; /* of the line before the first, of the last */
-    struct curve_mean loss, lr, accuracy, part[METRIC_PARTS], part_max[METRIC_PARTS];
-    double loss_min, loss_max, accuracy_min, accuracy_max;
-    struct curve_mean value[METRIC_VALUES_MAX]; /* the trainer's own, as curves.name has them */
-};
-
-static void mean_add(struct curve_mean *m, double v)
-{
-    if (isfinite(v)) {
-        m->sum += v;
-        m->count++;
-    }
-}
-
+/* ---- curves ---- */
 static double mean_of(const struct curve_mean *m)
 {
     return m->count ? m->sum / (double)m->count : NAN;
-}
-
-static void point_add(struct point *p, const struct metric *m, double seconds_before)
-{
-    if (!p->step) {
-        p->seconds_from = seconds_before;
-        p->loss_min = p->loss_max = p->accuracy_min = p->accuracy_max = NAN;
-    }
-    p->step = m->step;
-    p->epoch = m->epoch;
-    p->samples += m->samples;
-    p->seconds = m->seconds;
-    mean_add(&p->loss, m->loss);
-    mean_add(&p->lr, m->lr);
-    mean_add(&p->accuracy, m->accuracy);
-    p->loss_min = fmin(p->loss_min, m->loss);
-    p->loss_max = fmax(p->loss_max, m->loss);
-    p->accuracy_min = fmin(p->accuracy_min, m->accuracy);
-    p->accuracy_max = fmax(p->accuracy_max, m->accuracy);
-    for (unsigned k = 0; k < METRIC_PARTS; k++) {
-        mean_add(&p->part[k], m->part[k]);
-        mean_add(&p->part_max[k], m->part_max[k]);
-    }
-}
-
-static FILE *open_metrics(const char *run_dir)
-{
-    char path[700];
-    snprintf(path, sizeof path, "%s/metrics.jsonl", run_dir);
-    return fopen(path, "re");
-}
-
-static uint64_t count_lines(const char *run_dir)
-{
-    char line[METRIC_LINE_BYTES];
-    struct metric m;
-    uint64_t lines = 0;
-    FILE *f = open_metrics(run_dir);
-    while (f && fgets(line, sizeof line, f))
-        lines += metric_read(line, &m);
-    if (f)
-        fclose(f);
-    return lines;
-}
-
-struct curves {
-    uint64_t lines, epoch_step[EPOCHS_SHOWN], epochs;
-    unsigned count, names;
-    char name[METRIC_VALUES_MAX][METRIC_NAME_BYTES];
-    struct point point[POINTS];
-};
-
-static void add_own(struct curves *c, struct point *p, const char *line)
-{
-    struct metric_values own;
-    metric_read_values(line, &own);
-    for (unsigned i = 0; i < own.count; i++) {
-        unsigned k = 0;
-        while (k < c->names && strcmp(c->name[k], own.at[i].name) != 0)
-            k++;
-        if (k == METRIC_VALUES_MAX)
-            continue;
-        if (k == c->names)
-            memcpy(c->name[c->names++], own.at[i].name, METRIC_NAME_BYTES);
-        mean_add(&p->value[k], own.at[i].value);
-    }
-}
-
-/* With local steps a line has the times of a round. When the file begins later, nobody knows how
- * many steps its first round had. */
-static void times_of_a_step(struct metric *m, uint64_t steps_before)
-{
-    double steps = steps_before || m->round == 1 ? (double)(m->step - steps_before) : (double)NAN;
-    for (unsigned k = 0; m->round && k < METRIC_PARTS; k++) {
-        m->part[k] /= steps;
-        m->part_max[k] /= steps;
-    }
-}
-
-static void read_curves(const char *run_dir, struct curves *c)
-{
-    char line[METRIC_LINE_BYTES];
-    struct metric m;
-    uint64_t i = 0, epoch = 0, steps = 0;
-    double before = NAN; /* the first step has the start of the processes in it */
-    c->lines = count_lines(run_dir);
-    c->count = (unsigned)MIN(c->lines, (uint64_t)POINTS);
-    FILE *f = c->lines ? open_metrics(run_dir) : NULL;
-    while (f && i < c->lines && fgets(line, sizeof line, f)) {
-        if (!metric_read(line, &m))
-            continue;
-        if (m.epoch != epoch && c->epochs++ < EPOCHS_SHOWN)
-            c->epoch_step[c->epochs - 1] = m.step;
-        epoch = m.epoch;
-        struct point *p = &c->point[i++ * c->count / c->lines];
-        times_of_a_step(&m, steps);
-        steps = m.step;
-        point_add(p, &m, before);
-        add_own(c, p, line);
-        before = m.seconds;
-    }
-    if (f)
-        fclose(f);
 }
 
 static double point_rate(const struct point *p)
@@ -189,7 +65,7 @@ static void put_number(FILE *out, double v, int digits)
 static void put_own(FILE *out, const struct curves *c)
 {
     fputs(",\"values\":{", out);
-    for (unsigned k = 0; k < c->names; k++) {
+    for (unsigned k = 0; k < curves_so_far(c).names; k++) {
         fprintf(out, "%s\"%s\":[", k ? "," : "", c->name[k]);
         for (unsigned i = 0; i < c->count; i++) {
             fputs(i ? "," : "", out);
@@ -208,8 +84,9 @@ static void put_series(FILE *out, const struct curves *c)
         "loss_max",    "lr",       "accuracy",      "accuracy_min", "accuracy_max", "compute",
         "inside",      "between",  "data",          "checkpoint",   "compute_max",  "inside_max",
         "between_max", "data_max", "checkpoint_max"};
-    fprintf(out, "{\"lines\":%llu,\"epoch_step\":[", (unsigned long long)c->lines);
-    for (uint64_t i = 0; i < c->epochs && c->epochs <= EPOCHS_SHOWN; i++)
+    struct so_far all = curves_so_far(c);
+    fprintf(out, "{\"lines\":%llu,\"epoch_step\":[", (unsigned long long)all.lines);
+    for (uint64_t i = 0; i < all.epochs && all.epochs <= EPOCHS_SHOWN; i++)
         fprintf(out, "%s%llu", i ? "," : "", (unsigned long long)c->epoch_step[i]);
     fputc(']', out);
     for (unsigned k = 0; k < ARRAY_LEN(names); k++) {
@@ -271,29 +148,71 @@ static size_t bytes_in_page(const json_t *value)
     return n;
 }
 
-static json_t *read_events(const char *run_dir, uint64_t *all)
+/* Those that state/page-events has, and where events.jsonl goes on after them. */
+static json_t *events_so_far(const char *run_dir, FILE *f, long *end, uint64_t *all)
+{
+    size_t size = 0;
+    json_int_t at = 0, sum = 0, count = 0;
+    json_t *kept = NULL;
+    char *text = cache_read(run_dir, EVENTS_CACHE, &size);
+    json_t *cache = text ? json_loadb(text, size, 0, NULL) : NULL;
+    bool fits = json_unpack(cache, "[IIIo]", &at, &sum, &count, &kept) == 0 &&
+                json_is_array(kept) && cache_fits(f, (long)at, (uint64_t)sum);
+    kept = fits ? json_incref(kept) : json_array();
+    *end = fits ? (long)at : 0;
+    *all = fits ? (uint64_t)count : 0;
+    json_decref(cache);
+    free(text);
+    return kept;
+}
+
+static void keep_events(const char *run_dir, FILE *f, long end, uint64_t all, json_t *kept)
+{
+    json_t *cache =
+        json_pack("[IIIO]", (json_int_t)end, (json_int_t)cache_sum(f, end), (json_int_t)all, kept);
+    char *text = json_dumps(cache, JSON_COMPACT);
+    if (text)
+        cache_write(run_dir, EVENTS_CACHE, text, strlen(text));
+    free(text);
+    json_decref(cache);
+}
+
+static json_t *read_events(const char *run_dir, bool keep, uint64_t *all)
 {
     char path[700], line[8000];
-    json_t *kept = json_array();
+    long end = 0;
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
     FILE *f = fopen(path, "re");
-    while (f && fgets(line, sizeof line, f)) {
+    if (!f)
+        return json_array();
+    json_t *kept = events_so_far(run_dir, f, &end, all);
+    long begin = end;
+    for (bool placed = fseek(f, end, SEEK_SET) == 0; placed && fgets(line, sizeof line, f);) {
         json_t *e = json_loads(line, 0, NULL);
         if (!json_is_object(e)) { /* the cut last line of a process that was killed */
             json_decref(e);
             continue;
         }
+        end = ftell(f);
         shorten(e, "text");
         (*all)++;
         json_array_append_new(kept, e);
         if (json_array_size(kept) > EVENTS_SHOWN)
             make_room(kept);
     }
-    if (f)
-        fclose(f);
-    while (bytes_in_page(kept) > LIST_BYTES)
+    if (keep && end > begin)
+        keep_events(run_dir, f, end, *all, kept);
+    fclose(f);
+    while (!keep && bytes_in_page(kept) > LIST_BYTES)
         make_room(kept);
     return kept;
+}
+
+void page_keep_up(const char *run_dir)
+{
+    uint64_t events = 0;
+    json_decref(read_events(run_dir, true, &events));
+    free(curves_read(run_dir, true));
 }
 
 /* ---- the page ---- */
@@ -316,7 +235,7 @@ static void put_json(FILE *out, const char *key, json_t *value)
 static void cut_restarts(json_t *report)
 {
     json_t *list = json_object_get(report, "restarts"), *e;
-    size_t all = json_array_size(list), i;
+    size_t all = report_restart_count(report), i;
     json_object_set_new(report, "restart_count", json_integer((json_int_t)all));
     while (json_array_size(list) > RESTARTS_SHOWN)
         json_array_remove(list, 0);
@@ -329,9 +248,8 @@ static void put_data(FILE *out, const char *run_dir, json_t *report)
 {
     char stamp[32];
     uint64_t events = 0;
-    struct curves *c = calloc(1, sizeof *c);
-    CHECK(c != NULL);
-    json_t *plan = load(run_dir, "plan.json"), *kept = read_events(run_dir, &events);
+    struct curves *c = curves_read(run_dir, false);
+    json_t *plan = load(run_dir, "plan.json"), *kept = read_events(run_dir, false, &events);
     time_text(stamp);
     fprintf(out, "{\"made\":\"%s\",\"event_count\":%llu,", stamp, (unsigned long long)events);
     cut_restarts(report);
@@ -343,7 +261,6 @@ static void put_data(FILE *out, const char *run_dir, json_t *report)
     put_json(out, "plan_step_seconds",
              json_incref(json_object_get(plan, "step_seconds_predicted")));
     json_decref(plan);
-    read_curves(run_dir, c);
     fputs("\"series\":", out);
     put_series(out, c);
     fputc('}', out);

@@ -46,6 +46,7 @@ static json_t *text_or_null(const char *s)
 
 struct restarts {
     json_t *list, *notices;
+    json_t *omitted; /* by role: restarts that have left the list */
     bool added;
     uint64_t planned_before;
     double wall_before;
@@ -75,6 +76,8 @@ struct restarts *restarts_open(const char *run_dir, bool keep_old)
     b->list = json_is_array(list) ? json_incref(list) : json_array();
     list = json_object_get(old, "notices");
     b->notices = json_is_array(list) ? json_incref(list) : json_array();
+    list = json_object_get(old, "restarts_omitted");
+    b->omitted = json_is_object(list) ? json_incref(list) : json_object();
     b->planned_before = count_at(old, "planned_steps");
     b->wall_before = json_number_value(json_object_get(old, "wall_seconds"));
     const json_t *wan = json_object_get(json_object_get(old, "wan"), "bytes_sent");
@@ -90,6 +93,7 @@ void restarts_close(struct restarts *b)
         return;
     json_decref(b->list);
     json_decref(b->notices);
+    json_decref(b->omitted);
     free(b);
 }
 
@@ -118,7 +122,7 @@ double restarts_count(const struct restarts *b, const char *role)
 {
     size_t length = strlen(role), i;
     json_t *e;
-    double n = 0;
+    double n = (double)count_at(b->omitted, role);
     json_array_foreach(b->list, i, e)
     {
         const char *who = json_string_value(json_object_get(e, "who"));
@@ -127,12 +131,37 @@ double restarts_count(const struct restarts *b, const char *role)
     return n;
 }
 
+/* The first and the newest ones stay. */
+static void omit_one(struct restarts *b)
+{
+    char role[32];
+    const json_t *e = json_array_get(b->list, RESTARTS_LISTED_MAX / 10);
+    const char *who = json_string_value(json_object_get(e, "who"));
+    snprintf(role, sizeof role, "%.*s", who ? (int)strcspn(who, " ") : 0, who ? who : "");
+    json_object_set_new(b->omitted, role, json_integer((json_int_t)count_at(b->omitted, role) + 1));
+    for (unsigned i = b->open_count; i-- > 0;)
+        if (b->open[i].entry == e)
+            b->open[i] = b->open[--b->open_count];
+    json_array_remove(b->list, RESTARTS_LISTED_MAX / 10);
+}
+
+uint64_t report_restart_count(const void *report_json)
+{
+    const char *role;
+    json_t *omitted = json_object_get(report_json, "restarts_omitted"), *n;
+    uint64_t count = json_array_size(json_object_get(report_json, "restarts"));
+    json_object_foreach(omitted, role, n) count += count_at(omitted, role);
+    return count;
+}
+
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms)
 {
     json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
                           (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
     b->added = true;
+    while (json_array_size(b->list) >= RESTARTS_LISTED_MAX)
+        omit_one(b);
     if (json_array_append_new(b->list, e) < 0 || b->open_count == OPEN_MAX)
         return;
     b->open[b->open_count].entry = e;
@@ -369,6 +398,8 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "ledger", ledger_of(r));
     json_object_set(all, "restarts", b->list);
+    if (json_object_size(b->omitted))
+        json_object_set(all, "restarts_omitted", b->omitted);
     json_object_set(all, "notices", b->notices);
     json_object_set_new(all, "wan", wan_of(r));
     json_object_set_new(all, "checkpoint", checkpoint_of(r));
@@ -388,10 +419,21 @@ static void add_stopped_by(const char *run_dir, json_t *all)
         json_object_set_new(all, "stopped_by", stopped ? text_of(who) : json_null());
 }
 
+/* Of a run that began with another one's weights. */
+static void add_from(const char *run_dir, json_t *all)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/from.json", run_dir);
+    json_t *from = json_load_file(path, 0, NULL);
+    if (from)
+        json_object_set_new(json_object_get(all, "lineage"), "from", from);
+}
+
 /* Takes `all`. */
 static int write_whole(const char *run_dir, json_t *all, struct err *err)
 {
     add_stopped_by(run_dir, all);
+    add_from(run_dir, all);
     char path[700], *dump = all ? json_dumps(all, JSON_INDENT(2) | JSON_REAL_PRECISION(17)) : NULL,
                     *text = NULL;
     size_t size = 0;

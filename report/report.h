@@ -55,6 +55,7 @@ struct summary {
 bool summary_read(const char *script_json, struct summary *out);
 
 /* Restarts and notices live in a book, which a later start of the same run continues. */
+#define RESTARTS_LISTED_MAX 1000 /* in its list; others are only counted */
 struct restarts;
 struct restarts *restarts_open(const char *run_dir, bool keep_old);
 void restarts_close(struct restarts *b);
@@ -70,6 +71,8 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
 void restarts_back(struct restarts *b, const char *who, uint64_t now_ms);
 /* a rollback: belongs to the newest entry */
 void restarts_lost(struct restarts *b, uint64_t steps);
+
+uint64_t report_restart_count(const void *report_json); /* a json_t; with omitted ones */
 
 /* the run ends while the newest entry is open: its lost steps */
 void restarts_unmended(struct restarts *b, uint64_t steps);
@@ -132,6 +135,9 @@ uint64_t topology_sent_before(const char *run_dir, const char *site);
 /* RUN/report.html from the files of the run: one file that needs nothing else. Works on a run that
  * still goes or died. ERR_NOT_FOUND: no report.json. */
 int page_write(const char *run_dir, struct err *err);
+/* Keeps in RUN/state what page_write and metrics_sums need of the lines so far. They read only the
+ * lines that follow. */
+void page_keep_up(const char *run_dir);
 
 /* Lines, flushed one by one. */
 void report_event(FILE *f, const char *kind, const char *who, uint64_t step, const char *text);
@@ -189,15 +195,34 @@ bool metric_read(const char *line, struct metric *m); /* false: no whole line of
 void metric_read_values(const char *line, struct metric_values *out);
 /* each name's newer value, in the place that it has */
 void metric_values_renew(struct metric_values *of, const struct metric_values *newer);
-/* Those of one step out of a metrics.jsonl that is read from its beginning on, one step after the
- * other. NULL: no file, so none. */
-void metrics_values_of(FILE *f, uint64_t step, struct metric_values *out);
+
+/* ---- RUN/metrics.jsonl as a whole. None of these takes longer for a longer file. ---- */
+bool metrics_newest(const char *run_dir, struct metric *out); /* false: it has no line */
+/* Where the last whole line of that step or an earlier one ends. Without one: 0, and last->step is
+ * 0. -1: it cannot be read. values may be NULL. */
+long metrics_find(FILE *f, uint64_t step, struct metric *last, struct metric_values *values);
+/* Removes all that follows this line, durably. */
+int metrics_cut(const char *run_dir, uint64_t step, struct metric *last,
+                struct metric_values *values, struct err *err);
+struct metric_sums {
+    uint64_t samples;
+    uint64_t epoch;          /* the newest, */
+    double loss_sum, weight; /* and its losses, each by its samples */
+};
+void metric_sums_add(struct metric_sums *sums, const struct metric *m);
+struct metric_sums metrics_sums(const char *run_dir);
 
 /* ---- TensorBoard: RUN/tb ---- */
 struct tb;
-/* A new events file in `dir`, whose first step will be first_step; then the older ones of ours
- * go. */
-int tb_open(const char *dir, uint64_t first_step, struct tb **out, struct err *err);
+/* Removes the steps after `step` from our files in `dir`, and opens one for those that follow.
+ * *newest: the last step that stays; 0: none. */
+int tb_open(const char *dir, uint64_t step, uint64_t *newest, struct tb **out, struct err *err);
+/* The same for RUN/tb, which also gets the lines of metrics.jsonl that it lacks. step: of the last
+ * line; wall_at_zero: seconds since 1970 of the run's second 0. */
+int tb_follow(const char *run_dir, uint64_t step, double wall_at_zero, struct tb **out,
+              struct err *err);
+void tb_line(struct tb *t, const struct metric *m,
+             const struct metric_values *values); /* the next */
 void tb_close(struct tb *t);
 /* wall: seconds since 1970; values: NULL or none, else as "values/NAME" */
 void tb_step(struct tb *t, const struct metric *m, const struct metric_values *values, double wall,

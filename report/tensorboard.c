@@ -3,14 +3,16 @@
  * used: Event{1 wall_time, 2 step, 3 file_version, 5 summary, 7 session_log}, Summary{1 value},
  * Value{1 tag, 2 simple_value}, SessionLog{1 status}.
  *
- * A rollback makes steps void that were written. So each start and each rollback begins a new file,
- * written from the log, and empties the older ones: the folder never holds a step twice. The START
- * mark makes a TensorBoard that watches drop the steps that it had read. The older names stay:
- * TensorBoard's Python reader stops for ever when the file that it reads is gone. */
+ * A rollback makes steps void that were written. They are cut from the end of the files, so the
+ * folder never holds a step twice. A TensorBoard that watches cannot go back in a file. So a new
+ * file follows each cut, and its START mark makes TensorBoard drop the steps that it had read.
+ * Empty files stay for a while: the Python reader stops for ever when its file is gone. */
 #include "report/report.h"
 
 #include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
@@ -21,11 +23,14 @@
 #include "base/base.h"
 
 #define SESSION_START 1
-/* of earlier files: how many starts a TensorBoard may miss between two looks */
+/* of empty files: how many starts a TensorBoard may miss between two looks */
 #define NAMES_KEPT 20
+#define RECORD_BYTES_MAX 16384L
+#define WINDOW_BYTES (4 * RECORD_BYTES_MAX)
 
 struct tb {
     FILE *file;
+    double wall_at_zero, seconds; /* seconds: of the line before; NAN: none */
 };
 
 static void put_record(FILE *f, const struct pb *event)
@@ -90,32 +95,82 @@ static void free_list(struct dirent **list, int n)
     free(list);
 }
 
-/* An empty file takes the name: a coordinator that was replaced may still write into the old
- * one. */
-static int make_empty(const char *path, struct err *err)
+/* The size of the record at p, if it is whole and has the values of a step; else 0. */
+static long step_record(const uint8_t *p, long room, uint64_t *step)
 {
-    char empty[1100];
-    struct stat st;
-    if (stat(path, &st) == 0 && st.st_size == 0)
+    struct reader r = reader_over(p, (size_t)room);
+    uint64_t size = get_u64(&r);
+    uint32_t head_sum = get_u32(&r);
+    if (r.bad || size == 0 || size > RECORD_BYTES_MAX || head_sum != crc32c_masked(p, 8))
         return 0;
-    char *name = strrchr(path, '/');
-    /* TensorBoard reads names with "tfevents" only */
-    snprintf(empty, sizeof empty, "%.*s/.empty", (int)(name - path), path);
-    FILE *f = fopen(empty, "we");
-    if (!f)
-        return err_errno(err, errno, "cannot write %s", empty);
-    fclose(f);
-    return rename(empty, path) < 0 ? err_errno(err, errno, "cannot replace %s", path) : 0;
+    const uint8_t *data = get_bytes(&r, size);
+    uint32_t sum = get_u32(&r);
+    if (r.bad || sum != crc32c_masked(data, size))
+        return 0;
+    struct pb_reader event = pb_over(data, size);
+    bool has_values = false;
+    *step = 0;
+    for (struct pb_field f; pb_next(&event, &f);) {
+        *step = f.number == 2 ? f.value : *step;
+        has_values = has_values || f.number == 5;
+    }
+    return has_values ? (long)r.pos : 0;
 }
 
-static int retire(const char *dir, struct dirent **list, int n, struct err *err)
+/* Where the last record of that step or an earlier one ends; 0: none; -1: errno. Records have no
+ * length at their end, so their checksums find them from behind. */
+static long find_step(int fd, long end, uint64_t step, uint64_t *newest)
+{
+    uint8_t window[WINDOW_BYTES];
+    while (end > 0) {
+        long start = MAX(end - WINDOW_BYTES, 0L), size = end - start;
+        if (pread(fd, window, (size_t)size, start) != size)
+            return -1;
+        for (long i = size; i-- > 0;) {
+            uint64_t found;
+            long bytes = step_record(window + i, size - i, &found);
+            if (bytes && found <= step) {
+                *newest = found;
+                return start + i + bytes;
+            }
+        }
+        end = start ? start + RECORD_BYTES_MAX : 0;
+    }
+    return 0;
+}
+
+/* *intact: it has steps, and nothing was cut. */
+static int cut_file(const char *path, uint64_t step, uint64_t *newest, bool *intact,
+                    struct err *err)
+{
+    int fd = open(path, O_RDWR | O_CLOEXEC);
+    if (fd < 0)
+        return err_errno(err, errno, "cannot write %s", path);
+    long size = lseek(fd, 0, SEEK_END), end = size < 0 ? -1 : find_step(fd, size, step, newest);
+    bool done = end >= 0 && (end == size || (ftruncate(fd, end) == 0 && fdatasync(fd) == 0));
+    int why = errno;
+    close(fd);
+    *intact = end > 0 && end == size;
+    return done ? 0 : err_errno(err, why, "cannot cut %s", path);
+}
+
+/* From the last file on, until one has a step that stays. *goes_on: the last file can take more. */
+static int cut_files(const char *dir, struct dirent **list, int n, uint64_t step, uint64_t *newest,
+                     bool *goes_on, struct err *err)
 {
     char path[1000];
-    for (int i = 0; i < n; i++) {
+    struct stat st;
+    *newest = 0;
+    *goes_on = false;
+    for (int i = n - 1; i >= 0 && !*newest; i--) {
+        bool intact = false;
         snprintf(path, sizeof path, "%s/%s", dir, list[i]->d_name);
-        if (i >= n - NAMES_KEPT)
-            TRY(make_empty(path, err));
-        else if (unlink(path) < 0 && errno != ENOENT)
+        TRY(cut_file(path, step, newest, &intact, err));
+        *goes_on = intact && i == n - 1;
+    }
+    for (int i = n - NAMES_KEPT - 1; i >= MAX(n - 2 * NAMES_KEPT, 0); i--) {
+        snprintf(path, sizeof path, "%s/%s", dir, list[i]->d_name);
+        if (stat(path, &st) == 0 && st.st_size == 0 && unlink(path) < 0)
             return err_errno(err, errno, "cannot remove %s", path);
     }
     return 0;
@@ -137,38 +192,70 @@ static void name_file(const char *last, char out[80])
     }
 }
 
-static int open_file(const char *dir, struct dirent **list, int n, uint64_t first_step,
+static int open_file(const char *dir, const char *last, bool goes_on, uint64_t first_step,
                      struct tb **out, struct err *err)
 {
-    char path[900], name[80];
-    name_file(n ? list[n - 1]->d_name : NULL, name);
-    snprintf(path, sizeof path, "%s/%s", dir, name);
-    FILE *f = fopen(path, "wxe");
+    char path[1000], name[80];
+    name_file(last, name);
+    snprintf(path, sizeof path, "%s/%s", dir, goes_on ? last : name);
+    FILE *f = fopen(path, goes_on ? "ae" : "wxe");
     if (!f)
         return err_errno(err, errno, "cannot write %s", path);
     struct tb *t = calloc(1, sizeof *t);
     CHECK(t != NULL);
     t->file = f;
-    begin_file(t, first_step);
-    int rc = retire(dir, list, n, err);
-    if (rc < 0) {
-        tb_close(t);
-        return rc;
-    }
+    if (!goes_on)
+        begin_file(t, first_step);
     *out = t;
     return 0;
 }
 
-int tb_open(const char *dir, uint64_t first_step, struct tb **out, struct err *err)
+int tb_open(const char *dir, uint64_t step, uint64_t *newest, struct tb **out, struct err *err)
 {
     struct dirent **list;
+    bool goes_on;
     TRY(fs_mkdirs(&fs_real, dir, err));
     int n = list_files(dir, &list, err);
     if (n < 0)
         return n;
-    int rc = open_file(dir, list, n, first_step, out, err);
+    int rc = cut_files(dir, list, n, step, newest, &goes_on, err);
+    if (rc == 0)
+        rc = open_file(dir, n ? list[n - 1]->d_name : NULL, goes_on, *newest + 1, out, err);
     free_list(list, n);
     return rc;
+}
+
+int tb_follow(const char *run_dir, uint64_t step, double wall_at_zero, struct tb **out,
+              struct err *err)
+{
+    char path[PATH_MAX + 64], line[METRIC_LINE_BYTES];
+    uint64_t newest;
+    struct metric m = {0};
+    struct metric_values values;
+    snprintf(path, sizeof path, "%s/tb", run_dir);
+    TRY(tb_open(path, step, &newest, out, err));
+    snprintf(path, sizeof path, "%s/metrics.jsonl", run_dir);
+    FILE *f = fopen(path, "re");
+    long from = f ? metrics_find(f, newest, &m, NULL) : -1;
+    (*out)->wall_at_zero = wall_at_zero;
+    (*out)->seconds = m.step ? m.seconds : NAN;
+    for (bool placed = from >= 0 && fseek(f, from, SEEK_SET) == 0;
+         placed && fgets(line, sizeof line, f);) {
+        metric_read_values(line, &values);
+        if (metric_read(line, &m))
+            tb_line(*out, &m, &values);
+    }
+    if (f)
+        fclose(f);
+    return 0;
+}
+
+void tb_line(struct tb *t, const struct metric *m, const struct metric_values *values)
+{
+    double seconds = m->seconds - t->seconds;
+    t->seconds = m->seconds;
+    tb_step(t, m, values, t->wall_at_zero + m->seconds,
+            seconds > 0 && m->samples ? (double)m->samples / seconds : NAN);
 }
 
 void tb_close(struct tb *t)

@@ -390,11 +390,13 @@ int join_check_run(const struct run_request *q, struct err *err)
         return err_set(err, ERR_USAGE,
                        "to join a run on another machine, give all of --site NAME --coordinator "
                        "HOST:PORT --token FILE");
-    if (q->resume || q->worker)
+    if (q->resume || q->worker || q->from)
         return err_set(
             err, ERR_USAGE,
             "%s only works for a run on this machine; to rejoin, repeat the first command",
-            q->resume ? "--resume" : "--worker");
+            q->resume ? "--resume"
+            : q->from ? "--from"
+                      : "--worker");
     return 0;
 }
 

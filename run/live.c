@@ -502,7 +502,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_number(out, "eval accuracy", number(final, "eval_accuracy"), "%.4f");
     print_ledger(out, r, ledger);
     print_number(out, "MB between sites", number(wan, "bytes_sent") / 1e6, "%.1f");
-    print_number(out, "restarts", (double)json_array_size(json_object_get(r, "restarts")), "%.0f");
+    print_number(out, "restarts", (double)report_restart_count(r), "%.0f");
     if (json_array_size(json_object_get(r, "notices")))
         fprintf(out, "  %-18s %zu, see report.json\n", "notices",
                 json_array_size(json_object_get(r, "notices")));

@@ -8,6 +8,7 @@
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
+#include "run/origin.h"
 #include "run/rundirs.h"
 
 #define CHECKPOINTS_LOOKED_AT 4096
@@ -54,15 +55,8 @@ static int check_checkpoints(const char *dir, struct err *err)
 
 static uint64_t last_step(const char *dir)
 {
-    char path[PATH_MAX + 64], line[512];
-    unsigned long long step = 0;
-    snprintf(path, sizeof path, "%s/metrics.jsonl", dir);
-    FILE *f = fopen(path, "re");
-    while (f && fgets(line, sizeof line, f))
-        sscanf(line, "{\"step\":%llu", &step);
-    if (f)
-        fclose(f);
-    return step;
+    struct metric m;
+    return metrics_newest(dir, &m) ? m.step : 0;
 }
 
 /* Steps that the run had planned for phase train; 0: no checkpoint tells how many samples a pass
@@ -104,7 +98,7 @@ static bool is_beyond(const char *dir, uint64_t step)
 
 /* What a run that has begun to prune may not change: how, and how long it had trained before. */
 static int check_pruning(const char *dir, const struct job_spec *old, const struct job_spec *now,
-                         struct err *err)
+                         const struct ckpt_meta *from, struct err *err)
 {
     bool same =
              old->prune.sparsity == now->prune.sparsity && old->prune.epochs == now->prune.epochs,
@@ -112,7 +106,7 @@ static int check_pruning(const char *dir, const struct job_spec *old, const stru
     if (old->prune.sparsity == 0 || (same && !longer))
         return 0;
     uint64_t trains = planned_training(dir, old);
-    if (trains == 0 || !is_beyond(dir, trains))
+    if (trains == 0 || !(from ? from->trained_steps > trains : is_beyond(dir, trains)))
         return 0;
     if (!same && now->prune.sparsity == 0)
         return err_set(err, ERR_USAGE,
@@ -174,7 +168,7 @@ static void warn_without_trained(const char *dir, const struct job_spec *spec,
 /* Without the run's records, only a checkpoint says what was trained: a spec.yaml may be anybody's
  * replacement. */
 static int load_from_manifest(const char *dir, const struct job *job, struct job *old,
-                              char **changes, struct err *err)
+                              const struct ckpt_meta *from, char **changes, struct err *err)
 {
     struct ckpt_manifest m;
     char path[PATH_MAX + 64];
@@ -194,10 +188,10 @@ static int load_from_manifest(const char *dir, const struct job *job, struct job
     if (rc == 0)
         rc = job_resume_check(old, job, changes, err);
     if (rc == 0)
-        rc = check_pruning(dir, &old->spec, &job->spec, err);
+        rc = check_pruning(dir, &old->spec, &job->spec, from, err);
     if (rc == 0)
-        rc = coordinator_can_resume(&job->spec, &m.meta, err);
-    if (rc == 0)
+        rc = coordinator_can_resume(&job->spec, from ? from : &m.meta, err);
+    if (rc == 0 && !job->spec.own_loop)
         warn_without_trained(dir, &job->spec, &m.meta);
     ckpt_manifest_fini(&m);
     return rc;
@@ -225,17 +219,20 @@ static void follow_eval_data(const char *dir, const struct job_spec *old,
         rundir_forget_eval_data(dir);
 }
 
-int rundirs_check_resume(const char *dir, const struct job *job, struct err *err)
+int rundirs_check_resume(const char *dir, const struct job *job, const struct ckpt_meta *from,
+                         struct err *err)
 {
     char *changes = NULL;
     struct job *old = calloc(1, sizeof *old);
     CHECK(old != NULL);
-    bool lost = !job->spec.own_loop && rundirs_lost_records(dir) && rundirs_has_checkpoint(dir);
-    int rc = (lost ? load_from_manifest : load_earlier)(dir, job, old, &changes, err);
+    bool lost = rundirs_lost_records(dir) && rundirs_has_checkpoint(dir);
+    int rc = lost ? load_from_manifest(dir, job, old, from, &changes, err)
+                  : load_earlier(dir, job, old, &changes, err);
     if (rc == 0 && !lost)
-        rc = check_pruning(dir, &old->spec, &job->spec, err);
+        rc = check_pruning(dir, &old->spec, &job->spec, from, err);
     if (rc == 0)
-        rc = check_trained(dir, &job->spec, err);
+        rc = from ? coordinator_can_resume(&job->spec, from, err)
+                  : check_trained(dir, &job->spec, err);
     if (rc == 0)
         rc = check_checkpoints(dir, err);
     if (rc == 0) {
@@ -273,7 +270,7 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     char status[32];
     *completed = false;
     rundirs_status(dir, status, sizeof status);
-    if (strcmp(status, "completed") != 0)
+    if (strcmp(status, "completed") != 0 || origin_outdates_report(dir))
         return 0;
     char *changes = NULL;
     struct job *old = calloc(1, sizeof *old);

@@ -29,6 +29,7 @@ struct run_request {
     unsigned override_count;
     const char *dir, *site, *worker;
     bool resume;
+    const char *from; /* a checkpoint */
     /* the run has another supervisor, and this machine joins it as `site` */
     const char *coordinator, *token;
     /* between our own processes: the site whose workers mpirun started, and how many these are */

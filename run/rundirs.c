@@ -14,6 +14,7 @@
 #include "ckpt/ckpt.h"
 #include "net/net.h"
 #include "report/report.h"
+#include "run/origin.h"
 
 #define DIR_MAX 480
 
@@ -192,10 +193,24 @@ static int restore_id(const char *dir, struct err *err)
                  : err_set(err, ERR_CORRUPT, "the checkpoints in %s/ckpt name no job ID", dir);
 }
 
-static int fill(struct opened_run *o, const char *dir, const struct job *job, struct err *err)
+/* With `--from`, nothing is moved before the resume is known to be allowed. */
+static int check_resume(const char *dir, const struct job *job, struct origin *from,
+                        struct err *err)
+{
+    if (!from->given || from->dir[0]) /* the run has only the checkpoint that was just copied */
+        return rundirs_check_resume(dir, job, NULL, err);
+    TRY(origin_find_in_run(from, dir, err));
+    TRY(rundirs_check_resume(dir, job, &from->manifest.meta, err));
+    return origin_go_back(from, dir, err);
+}
+
+static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
+                struct err *err)
 {
     if (o->resumed)
-        TRY(rundirs_check_resume(dir, job, err));
+        TRY(check_resume(dir, job, from, err));
+    else if (from->given)
+        TRY(origin_give_weights(from, dir, err));
     TRY(o->resumed ? restore_id(dir, err) : new_id(dir, "state/job", err));
     /* agents of an earlier start, on hosts that nobody reaches, see that they are not of this
      * one */
@@ -210,36 +225,47 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     return 0;
 }
 
-int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
-                 struct err *err)
+/* Whether the command fits to what is in DIR. *resumed: that is a run, or its checkpoints. */
+static int check_contents(const char *dir, bool resume, bool has_origin, const struct holder *me,
+                          bool *resumed, struct err *err)
 {
-    char real[PATH_MAX];
     bool empty;
-    struct opened_run made = {.supervisor_fd = -1, .lock_fd = -1, .me = holder_self()};
     if (strlen(dir) > DIR_MAX)
         return err_set(err, ERR_USAGE, "--dir is longer than %d bytes", DIR_MAX);
-    TRY(look_into(dir, &empty, &made.resumed, err));
-    if (!empty && !made.resumed && !job->spec.own_loop)
-        made.resumed = rundirs_has_checkpoint(dir);
-    if (!empty && !made.resumed)
+    TRY(look_into(dir, &empty, resumed, err));
+    if (!empty && !*resumed)
+        *resumed = rundirs_has_checkpoint(dir);
+    if (!empty && !*resumed)
         return err_set(err, ERR_CONFLICT,
                        "%s is not empty and contains no run%s; choose another --dir%s", dir,
                        resume ? " to resume" : "",
-                       resume && !job->spec.own_loop
-                           ? ", or copy a checkpoint into it as ckpt/SITE/step-NNNNNNNN"
-                           : "");
+                       resume ? ", or copy a checkpoint into it as ckpt/SITE/step-NNNNNNNN" : "");
     if (!empty && resume)
         TRY(rundirs_check_not_joined(dir, err));
     if (!empty)
-        TRY(rundirs_check_idle(dir, resume, &made.me, err));
+        TRY(rundirs_check_idle(dir, resume, me, err));
     if (!empty && !resume)
         return err_set(
             err, ERR_CONFLICT,
             "%s already contains a run; continue it with --resume, or choose another --dir", dir);
-    if (empty && resume)
+    if (empty && resume && !has_origin)
         return err_set(err, ERR_NOT_FOUND,
                        "%s contains no run to resume; start the run without --resume", dir);
+    return 0;
+}
+
+static int open_run(struct opened_run *o, const char *dir, const struct job *job, bool resume,
+                    struct origin *from, struct err *err)
+{
+    char real[PATH_MAX];
+    struct opened_run made = {.supervisor_fd = -1, .lock_fd = -1, .me = holder_self()};
+    TRY(check_contents(dir, resume, from->given != NULL, &made.me, &made.resumed, err));
+    if (from->given && !made.resumed)
+        TRY(origin_open(from, &job->spec, err));
     TRY(probe_folder(dir, err));
+    if (resume && !made.resumed)
+        TRY(origin_give_checkpoint(from, &job->spec, dir, err));
+    made.resumed = resume;
     TRY(make_folders(dir, err));
     if (!realpath(dir, real))
         return err_errno(err, errno, "cannot resolve %s", dir);
@@ -250,7 +276,7 @@ int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, b
     if (rc == 0)
         rc = rundirs_settle(&made, real, err);
     if (rc == 0)
-        rc = fill(&made, real, job, err);
+        rc = fill(&made, real, job, from, err);
     if (rc == 0) {
         *o = made;
         return 0;
@@ -259,6 +285,21 @@ int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, b
         lease_give_back(real);
     rundirs_give_back(&made);
     return rc;
+}
+
+int rundirs_open_from(struct opened_run *o, const char *dir, const struct job *job, bool resume,
+                      const char *from, struct err *err)
+{
+    struct origin origin = {.given = from};
+    int rc = open_run(o, dir, job, resume, &origin, err);
+    origin_close(&origin);
+    return rc;
+}
+
+int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
+                 struct err *err)
+{
+    return rundirs_open_from(o, dir, job, resume, NULL, err);
 }
 
 void rundirs_close(struct opened_run *o)

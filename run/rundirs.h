@@ -23,6 +23,9 @@ struct opened_run {
  * processes of an earlier start or ends them; a run that trains is ERR_CONFLICT at once. */
 int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
                  struct err *err);
+/* The same with `--from`, unless that is NULL (origin.h). */
+int rundirs_open_from(struct opened_run *o, const char *dir, const struct job *job, bool resume,
+                      const char *from, struct err *err);
 /* Whether another start has the run: then nothing of it is this one's, but its own children. */
 bool rundirs_is_lost(const struct opened_run *o);
 /* Ends every other process of the run, removes its sockets and shared memory, gives the locks
@@ -59,8 +62,11 @@ int rundirs_take(struct opened_run *o, const char *dir, bool resume, struct err 
 /* Two starts of one moment, and no lock between them: the one whose record stays has the run. */
 int rundirs_settle(const struct opened_run *o, const char *dir, struct err *err);
 void rundirs_give_back(struct opened_run *o);
-/* Whether the run in DIR can go on with this spec, from a checkpoint that is still there. */
-int rundirs_check_resume(const char *dir, const struct job *job, struct err *err);
+/* Whether the run in DIR can go on with this spec, from a checkpoint that is still there.
+ * from: the one that it goes back to; NULL: the newest. */
+struct ckpt_meta;
+int rundirs_check_resume(const char *dir, const struct job *job, const struct ckpt_meta *from,
+                         struct err *err);
 
 /* ---- adopt.c: a run of which only checkpoints are left ---- */
 struct ckpt_manifest;

@@ -224,15 +224,16 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(check_sites(&s->job.spec, q, err));
     TRY(slurm_run_check(&s->job.spec, err));
     TRY(run_use_worker(&s->job.spec, q->worker, err));
-    if (resume)
+    if (resume && !q->from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
     TRY(check_gpus(&s->job.spec, err));
-    TRY(rundirs_open(&s->dir, dir, &s->job, resume, err));
+    s->job.goes_back = resume && q->from;
+    TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, q->from, err));
     s->opened = true;
     /* the lock may have been waited for while another `run` completed it */
-    if (resume)
+    if (resume && !q->from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);

@@ -1,5 +1,5 @@
 # Ships the JSON lines of a run as ECS documents: VIADUCT_RUN=/path/of/RUN filebeat -e -c filebeat.yml (8.x).
-# One index a kind and no date in its name: metrics.jsonl is written anew at a start and at a rollback, and a step's newer line must take the older one's place.
+# One index a kind and no date in its name: metrics.jsonl is cut at a rollback, and a step's newer line must take the older one's place.
 filebeat.inputs:
   - type: filestream
     id: viaduct-log

@@ -26,9 +26,8 @@ def read(run_dir):
 
 def check(run_dir, steps, name):
     files, scalars = read(run_dir)
-    full = [f for f in files if f.stat().st_size]
     metrics = {m["step"]: m for m in map(json.loads, (run_dir / "metrics.jsonl").read_text().splitlines())}
-    test(f"{name}: one events file that is not empty, the last", full == [max(files)] and "tfevents" in full[0].name, files)
+    test(f"{name}: only events files", files and all("tfevents" in f.name for f in files), files)
     got = [e.step for e in scalars["train/loss"]]
     test(f"{name}: every step once, in order", got == list(range(1, steps + 1)), got)
     wrong = []

@@ -240,6 +240,7 @@ void agent_publish(struct world *w, struct proc *p, uint64_t step, uint32_t gene
     }
     s->published[step] = true;
     if (!s->manifest.have || s->manifest.step < step || s->manifest.generation < generation) {
+        s->before = s->manifest;
         s->manifest.have = true;
         s->manifest.step = step;
         s->manifest.generation = generation;

@@ -7,6 +7,7 @@
 
 #include "base/err.h"
 #include "base/magnitude.h"
+#include "coordinator/digest.h"
 
 static float rate(const void *arg, const struct phases *phases, uint64_t round)
 {
@@ -23,6 +24,20 @@ static bool annulled(const struct world *w, uint32_t generation, uint64_t step)
                         step))
             return true;
     return false;
+}
+
+/* To the checkpoint before the first site's newest. Parts of later ones stay on the disks. */
+void coordinator_go_back(struct world *w)
+{
+    const struct site *first = &w->site[0];
+    if (!first->before.have || annulled(w, first->before.generation, first->before.step))
+        return;
+    trace(w, "going back to the checkpoint of step %lu", first->before.step);
+    for (unsigned i = w->k.sites; i-- > 0;) {
+        w->site[i].manifest = first->before;
+        w->site[i].manifest.have = i == 0;
+        w->site[i].before.have = false;
+    }
 }
 
 static void configure(struct world *w, struct core_config *c, bool fresh)
@@ -80,6 +95,8 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
             c->checkpoint.view = s->manifest.view;
         }
     }
+    /* `--from`: the first weights are a checkpoint of step 0 and generation 0 */
+    c->checkpoint.have = c->checkpoint.have || hash2(w->seed, 3050) % 11 == 0;
     if (k->script)
         script_configure(w, c);
 }
@@ -277,6 +294,28 @@ static void run(struct world *w, struct proc *p)
     }
 }
 
+/* Makes a core that has the first `count` entries from a digest, as shell_fold.c writes it. */
+static struct core *core_from_digest(struct world *w, void *memory,
+                                     const struct core_config *config, size_t count)
+{
+    static uint8_t bytes[1 << 20];
+    struct core_config folding = *config;
+    struct writer out = writer_over(bytes, sizeof bytes);
+    if (count == 0)
+        return core_init(memory, config);
+    folding.fresh = false;
+    struct core *c = core_init(memory, &folding);
+    for (size_t i = 0; i < count; i++)
+        core_replay(c, &w->log.entry[i]);
+    digest_core(&(struct codec){.w = &out}, c);
+    struct reader in = reader_over(bytes, out.pos);
+    c = core_init(memory, config);
+    digest_core(&(struct codec){.r = &in}, c);
+    if (out.bad || !reader_done(&in))
+        violate(w, "D1: the digest of %zu entries cannot be read", count);
+    return c;
+}
+
 void coordinator_start(struct world *w, bool fresh)
 {
     int place = w->core_user[0] == 0 ? 0 : 1;
@@ -289,11 +328,14 @@ void coordinator_start(struct world *w, bool fresh)
     w->coordinator_pid = p->pid;
     w->core_user[place] = p->pid;
     configure(w, &config, fresh);
-    p->coordinator.core = core_init(w->core_memory[place], &config);
+    /* in half of the starts, the digest has all entries */
+    size_t folded = w->k.digests ? hash2(w->seed, (uint64_t)p->pid) % (2 * w->log.count + 1) : 0;
+    folded = folded < w->log.count ? folded : w->log.count;
+    p->coordinator.core = core_from_digest(w, w->core_memory[place], &config, folded);
     p->coordinator.owner = ++w->log.owner;
     /* The log is opened: what the old one had not synced may be lost only with the host; it is
      * durable once opened and synced anew. */
-    for (size_t i = 0; i < w->log.count; i++)
+    for (size_t i = folded; i < w->log.count; i++)
         core_replay(p->coordinator.core, &w->log.entry[i]);
     p->coordinator.cut_ms = w->now_us / 1000;
     p->coordinator.view_before = core_view(p->coordinator.core)->number;

@@ -13,12 +13,25 @@ struct sums {
     uint64_t seeds, events, rounds, faults, gave_up;
 };
 
+/* D1, in some of the seeds: a digest says all that its entries say. */
+static void compare_with_whole_log(uint64_t seed, bool script, struct sim_result *r)
+{
+    struct sim_result whole;
+    if (r->violated || seed % 7)
+        return;
+    sim_run(seed, script, false, false, &whole);
+    r->violated = whole.events != r->events || whole.rounds != r->rounds ||
+                  whole.end_us != r->end_us || whole.violated;
+    snprintf(r->text, sizeof r->text, "D1: the run goes another way without digests");
+}
+
 static bool campaign(uint64_t from, uint64_t count, bool script, bool verbose, struct sums *sums,
                      const char *comment)
 {
     for (uint64_t s = from; s < from + count; s++) {
         struct sim_result r;
-        sim_run(s, script, verbose, &r);
+        sim_run(s, script, true, verbose, &r);
+        compare_with_whole_log(s, script, &r);
         sums->seeds++;
         sums->events += r.events;
         sums->rounds += r.rounds;

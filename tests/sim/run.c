@@ -208,6 +208,8 @@ void world_restart(struct world *w)
     }
     if (w->k.script)
         script_restart(w);
+    else if (hash2(w->seed, 3040) % 2 == 0)
+        coordinator_go_back(w);
     for (unsigned i = 0; i < w->k.sites && !w->k.script; i++)
         w->k.ranks[i] = (unsigned)between(w, 1, SIM_RANKS);
     if (w->k.embedded) {
@@ -524,7 +526,7 @@ static void world_free(struct world *w)
     free(w);
 }
 
-void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result)
+void sim_run(uint64_t seed, bool script, bool digests, bool verbose, struct sim_result *result)
 {
     struct world *w = calloc(1, sizeof *w);
     CHECK(w);
@@ -532,6 +534,7 @@ void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
     w->k.script = script;
+    w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);
     w->rank_out = malloc(sizeof *w->rank_out);
@@ -563,6 +566,7 @@ void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result
     *result = (struct sim_result){.events = w->events,
                                   .rounds = w->rounds_total,
                                   .faults = w->faults_done,
+                                  .end_us = w->now_us,
                                   .violated = w->violation[0] != 0,
                                   .gave_up = w->gave_up};
     if (result->violated) {

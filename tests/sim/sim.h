@@ -159,7 +159,7 @@ struct site {
         bool have;
         uint64_t step;
         uint32_t generation, view;
-    } manifest;
+    } manifest, before; /* the newest, and the one that it followed */
     struct {
         bool have;
         uint64_t version;
@@ -264,6 +264,7 @@ struct knobs {
      * ranks */
     bool two_hosts;
     uint32_t batch, samples, checkpoint_every;
+    bool digests;
     uint64_t checkpoint_ms; /* instead of checkpoint_every */
     struct pace pace;       /* every 0: synchronous */
     uint64_t lease_ms, relaunch_ms, resend_ms, sync_us, delay_us, compute_us;
@@ -468,13 +469,16 @@ void truth_checkpoint(struct world *w, const struct checkpoint_entry *e);
 struct node *truth_base(struct world *w, uint32_t generation);
 void truth_end(struct world *w);
 
+void coordinator_go_back(struct world *w); /* `--resume --from`, while nothing runs */
+
 /* run.c */
 struct sim_result {
-    uint64_t events, rounds, faults;
+    uint64_t events, rounds, faults, end_us;
     bool violated, gave_up;
     char text[400];
 };
-void sim_run(uint64_t seed, bool script, bool verbose, struct sim_result *result);
+/* digests: coordinators read a part of the log as a digest */
+void sim_run(uint64_t seed, bool script, bool digests, bool verbose, struct sim_result *result);
 void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */

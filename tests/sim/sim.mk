@@ -2,7 +2,8 @@
 # sources, and unit tests of the cores, in a build whose rules tests/sim/rules.sh can take out one at a time (base/rule.h).
 
 SIM_SRC := $(wildcard tests/sim/*.c) $(wildcard ps/shard*.c) $(wildcard client/core*.c) \
-    client/offers.c client/snapshot_core.c $(wildcard coordinator/core*.c)
+    client/offers.c client/snapshot_core.c $(wildcard coordinator/core*.c) \
+    coordinator/digest_core.c coordinator/log_entry.c
 SIM_LIBS := $B/lib/plan.a $B/lib/net.a $B/lib/base.a
 
 $B/tests/sim/sim: $(SIM_SRC:%.c=$B/%.o) $(SIM_LIBS)

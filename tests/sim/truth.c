@@ -319,8 +319,9 @@ void truth_view(struct world *w, const struct view *v)
 {
     if (w->k.script || v->generation >= SIM_GENERATIONS || w->base[v->generation].generation)
         return;
-    struct node *n =
-        v->base_from == BASE_SEED ? w->root : visible_at(w, v->base_generation, v->base);
+    struct node *n = v->base_from == BASE_SEED || v->base_generation == 0
+                         ? w->root
+                         : visible_at(w, v->base_generation, v->base);
     w->base[v->generation].generation = v->generation;
     w->base[v->generation].base = v->base;
     w->base[v->generation].node = n;

@@ -81,18 +81,20 @@ def write(folder: Path, source: Source, files: Sequence[str], meta: Any) -> None
     hdf5.write(folder, listed, read, files, meta)
 
 
+def elements(reader: hdf5.Reader, entry: hdf5.Entry, first: int, count: int) -> torch.Tensor:
+    """Of a row-major tensor."""
+    values = torch.empty(count, dtype=_moved(entry), device="cpu")
+    reader.read(entry.name, first, count, values.data_ptr())
+    return values
+
+
 def attach(folder: Path, source: Source) -> None:
     """Lets the source read parameters from HDF5."""
     reader = hdf5.Reader(folder)
     stored = {entry.name: entry for entry in reader.entries}
 
-    def elements(entry: hdf5.Entry, first: int, count: int) -> torch.Tensor:
-        values = torch.empty(count, dtype=_moved(entry), device="cpu")
-        reader.read(entry.name, first, count, values.data_ptr())
-        return values
-
     for listed, key in zip(*entries(_rows(source))):
         entry = stored[listed.name]
         if not listed.is_buffer and listed.alias is None:
             source.add(key, Held(-1, DTYPE_NAMES[_dtype(entry)], tuple(entry.shape),
-                                 whole(entry.shape), functools.partial(elements, entry)))
+                                 whole(entry.shape), functools.partial(elements, reader, entry)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from . import recovery
+from . import origin, recovery
 from .exchanges import Exchanges, Sum
 from .keeper import Keeper, memory_prefix
 from .link import Totals
@@ -128,6 +128,7 @@ class Meeting:
     def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
         piece, data, spec = None, b"", self._settings.shared()
+        back = origin.went_back(exchanges.link.generation)
         while True:
             exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
             result = exchanges.exchange(Note({
@@ -135,7 +136,7 @@ class Meeting:
                 "holds": [recovery.offer(label, key not in self._foreign)
                           for key, label in self._held().items()],
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
-                "piece": piece, "spec": spec}, data), totals)
+                "back": back, "piece": piece, "spec": spec}, data), totals)
             _check_one_spec(result, spec)
             self._keeper.committed()
             exchanges.journal.drop_below(exchanges.round)

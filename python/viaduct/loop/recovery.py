@@ -74,6 +74,16 @@ def offer(label: Label, own: bool = True) -> list[Any]:
     return [key_of(label), [name for name, _ in label["members"]], own]
 
 
+def _without_void(said: Said) -> Said:
+    """A joined site may still hold states that the run has gone back from (`--resume --from`)."""
+    back = next((note["back"] for note in said.values() if note.get("back")), None)
+    if not back:
+        return said
+    return {site: {**note, "holds": [held for held in note["holds"]
+                                     if held[0][0] > back[0] or list(held[0]) <= back[1:]]}
+            for site, note in said.items()}
+
+
 def choose(said: Said) -> Key | None:
     """The state that all sites go on from; None: the script's first.
 
@@ -83,6 +93,7 @@ def choose(said: Said) -> Key | None:
     running = [_key(note["running"]) for note in said.values() if note["running"]]
     if running:
         return running[0]
+    said = _without_void(said)
     held = {site: sorted({(k[0], k[1], k[2]) for k, _, own in note["holds"] if own}, reverse=True)
             for site, note in said.items()}
     members = {(k[0], k[1], k[2]): names for note in said.values() for k, names, _ in note["holds"]}

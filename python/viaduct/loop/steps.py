@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import drift
+from . import drift, origin
 from .exchanges import Exchanges, waiting
 from .keeper import Keeper
 from .link import Totals
@@ -52,6 +52,7 @@ class Steps:
     def __init__(self, settings: Settings, site: Site, named: MutableMapping[str, Any],
                  share_buffers: bool) -> None:
         self.settings, self.site, self.named = settings, site, named
+        self._has_origin = bool(settings.site) and origin.load_weights(site)
         self.state = State(site, site.model, named)
         modules = [value for value in named.values() if isinstance(value, torch.nn.Module)]
         self.team = Team(settings, site, self.state.parameters(), modules)
@@ -90,6 +91,10 @@ class Steps:
             if label["step"]:
                 self.weights.trust_samples()
         self.team.set_members(members or (label or {})["members"])
+        others = [name for name in self.state.parameters() if name.startswith("state/")]
+        if self._has_origin and others and not label:
+            self.notice("from_model_only", "--from has loaded the model of viaduct.join. Weights "
+                        f"in state=, such as '{others[0]}', begin as the script made them")
 
     def _meeting(self) -> Meeting:
         assert self.team.exchanges and self.keeper

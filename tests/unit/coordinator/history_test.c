@@ -3,7 +3,6 @@
 #include "tests/unit/unit.h"
 
 #include <math.h>
-#include <unistd.h>
 
 #include "coordinator/shell.h"
 #include "optim/optim.h"
@@ -45,6 +44,12 @@ static void put(struct history *h, struct log_entry e)
     history_entry(h, &e, 1.5 * (double)h->count);
 }
 
+static void put_plan(struct history *h, struct msg_plan job)
+{
+    job.layout_hash = 1;
+    put(h, (struct log_entry){.kind = LOG_JOB, .u.job = job});
+}
+
 static void ledger_is(const struct history *h, uint64_t passes, uint64_t missing,
                       uint64_t duplicated)
 {
@@ -60,12 +65,13 @@ static void sound_history(void **state)
 {
     struct history h = {0};
     (void)state;
+    put_plan(&h, plan);
     put(&h, view_of(1, 0));
     for (uint64_t r = 0; r < 5; r++)
         put(&h, commit_of(r));
     ledger_is(&h, 2, 0, 0);
     assert_int_equal(history_samples(&h, &plan), 16);
-    assert_true(history_last_pass_loss(&h, &plan) == 4.5); /* 3 samples of 4, 3 of 5 */
+    assert_true(history_last_pass_loss(&h) == 4.5); /* 3 samples of 4, 3 of 5 */
     /* another view of the same generation cuts nothing */
     put(&h, view_of(1, 0));
     assert_int_equal(h.count, 5);
@@ -78,7 +84,7 @@ static void sound_history(void **state)
         put(&h, commit_of(r));
     ledger_is(&h, 2, 0, 0);
     history_free(&h);
-    assert_true(isnan(history_last_pass_loss(&h, &plan)));
+    assert_true(isnan(history_last_pass_loss(&h)));
 }
 
 /* What training came to is told of phase train; what came after counts as samples and steps, and
@@ -89,14 +95,15 @@ static void a_phase_after_training(void **state)
     struct msg_plan two = plan;
     (void)state;
     two.phases = (struct phases){2, {{PHASE_TRAIN, 4}, {PHASE_PRUNE, 8}}, 0.5};
+    put_plan(&h, two);
     put(&h, view_of(1, 0));
     for (uint64_t r = 0; r < 3; r++)
         put(&h, commit_of(r));
-    assert_true(history_last_pass_loss(&h, &two) == (3 * 1 + 3 * 2 + 4 * 3) / 10.0);
+    assert_true(history_last_pass_loss(&h) == (3 * 1 + 3 * 2 + 4 * 3) / 10.0);
     for (uint64_t r = 3; r < 8; r++)
         put(&h, commit_of(r));
     /* the one round of pass 2 that was of phase train */
-    assert_true(history_last_pass_loss(&h, &two) == 4);
+    assert_true(history_last_pass_loss(&h) == 4);
     assert_int_equal(history_samples(&h, &two), 26);
     ledger_is(&h, 3, 0, 0);
     history_free(&h);
@@ -106,6 +113,7 @@ static void unsound_history(void **state)
 {
     struct history h = {0};
     (void)state;
+    put_plan(&h, plan);
     put(&h, view_of(1, 0));
     put(&h, commit_of(0));
     struct log_entry twice = commit_of(1);
@@ -119,6 +127,7 @@ static void unsound_history(void **state)
     ledger_is(&h, 2, 5, 5);
     history_free(&h);
     /* a log that begins at a checkpoint of another one: its manifest speaks for what came before */
+    put_plan(&h, plan);
     history_begin_at(&h, 2);
     put(&h, commit_of(2));
     ledger_is(&h, 1, 0, 0);
@@ -185,22 +194,12 @@ static void manifests_repeat(void **state)
 }
 
 /* ---- metrics.jsonl ---- */
-static unsigned lines_of(const char *path)
-{
-    unsigned lines = 0;
-    FILE *f = fopen(path, "r");
-    assert_non_null(f);
-    for (int c; (c = fgetc(f)) != EOF;)
-        lines += c == '\n';
-    fclose(f);
-    return lines;
-}
-
 static void times_of_ranks_become_one_line(void **state)
 {
     struct history h = {0};
     struct metric m;
     (void)state;
+    put_plan(&h, plan);
     put(&h, view_of(1, 0));
     struct log_entry plain = commit_of(0), saved = commit_of(1);
     saved.u.record.flags = RECORD_CHECKPOINT;
@@ -232,58 +231,74 @@ static void times_of_ranks_become_one_line(void **state)
     history_free(&h);
 }
 
-static void metrics_follow_the_log(void **state)
+/* ---- long runs ---- */
+static void through_a_digest(struct history *h)
 {
-    char path[] = "/tmp/viaduct-metrics-XXXXXX";
-    struct err e = ERR_INIT;
-    struct history h = {0}, again = {0};
-    FILE *out = NULL;
+    static uint8_t bytes[1 << 18];
+    struct writer w = writer_over(bytes, sizeof bytes);
+    digest_history(&(struct codec){.w = &w}, h);
+    history_free(h);
+    struct reader r = reader_over(bytes, w.pos);
+    digest_history(&(struct codec){.r = &r}, h);
+    assert_true(!w.bad && reader_done(&r));
+}
+
+static void old_rounds_leave_but_checkpoints_and_faults_stay(void **state)
+{
+    struct history h = {0};
+    uint64_t base = 0, rounds = 3ULL * HISTORY_ROUNDS;
     (void)state;
-    close(mkstemp(path));
+    put_plan(&h, plan);
     put(&h, view_of(1, 0));
-    for (uint64_t r = 0; r < 5; r++)
-        put(&h, commit_of(r));
-    assert_ok(history_write_metrics(&h, path, &out, &e));
-    assert_int_equal(lines_of(path), 5);
-    history_times(&h, &(struct step_times){1, {0.5f, 0.25f, 0.75f, 0, 0.25f}});
-    put(&h, view_of(2, 3));
-    assert_ok(history_write_metrics(&h, path, &out, &e));
-    assert_int_equal(lines_of(path), 3);
-    struct metric m = {.step = 4,
-                       .epoch = 2,
-                       .loss = 1,
-                       .lr = 1,
-                       .samples = 4,
-                       .seconds = 99,
-                       .accuracy = NAN,
-                       .part = {0.5, NAN, NAN, NAN, NAN}};
-    report_metric(out, &m, NULL);
-    assert_int_equal(lines_of(path), 4);
-    struct log_entry first = view_of(1, 0);
-    history_entry(&again, &first, 0);
-    /* a restart: the log knows no seconds, the file does */
-    for (uint64_t r = 0; r < 3; r++) {
-        struct log_entry c = commit_of(r);
-        history_entry(&again, &c, 0);
+    for (uint64_t r = 0; r < rounds; r++) {
+        struct log_entry e = commit_of(r);
+        e.u.record.flags = r == 1 || r == 4 ? RECORD_CHECKPOINT : 0;
+        e.u.record.first -= r == 4;
+        put(&h, e);
+        if (r == 100)
+            through_a_digest(&h);
     }
-    assert_true(history_read_seconds(&again, path) == 99);
-    assert_true(again.round[1].told && again.round[1].part[TIME_COMPUTE] == 0.5f &&
-                again.round[1].part[TIME_BETWEEN] == 0.75f);
-    for (uint64_t r = 0; r < 3; r++)
-        assert_true(again.round[r].seconds == h.round[r].seconds);
-    fclose(out);
+    assert_null(history_round(&h, rounds - HISTORY_ROUNDS - 1));
+    assert_true(history_round(&h, rounds - HISTORY_ROUNDS)->mark.version ==
+                rounds - HISTORY_ROUNDS + 1);
+    through_a_digest(&h);
+    ledger_is(&h, HISTORY_ROUNDS, 1, 1);
+    assert_int_equal(history_samples(&h, &plan), 10 * HISTORY_ROUNDS);
+    put(&h, view_of(2, 5));
+    assert_true(history_last_pass_loss(&h) == 4.5);
+    put(&h, view_of(3, 2)); /* below the fault */
+    put(&h, commit_of(2));
+    put(&h, view_of(4, 3));
+    through_a_digest(&h);
+    ledger_is(&h, 1, 0, 0);
+    assert_true(history_last_pass_loss(&h) == (3 * 1 + 3 * 2 + 4 * 3) / 10.0);
+    assert_true(history_annuls(&h, 1, 5, &base) && base == 2);
+    assert_false(history_annuls(&h, 1, 2, &base) || history_annuls(&h, 3, 3, &base));
     history_free(&h);
-    history_free(&again);
-    unlink(path);
+}
+
+static void ten_thousand_resumes_void_what_the_last_ones_do(void **state)
+{
+    struct history h = {0};
+    uint64_t base = 0;
+    (void)state;
+    for (uint32_t generation = 1; generation <= 10000; generation++)
+        put(&h, view_of(generation, 10ULL * generation));
+    through_a_digest(&h);
+    assert_true(history_annuls(&h, 9999, 100001, &base) && base == 100000);
+    assert_false(history_annuls(&h, 9999, 100000, &base));
+    history_free(&h);
 }
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(sound_history),
-                                       cmocka_unit_test(a_phase_after_training),
-                                       cmocka_unit_test(unsound_history),
-                                       cmocka_unit_test(manifests_repeat),
-                                       cmocka_unit_test(times_of_ranks_become_one_line),
-                                       cmocka_unit_test(metrics_follow_the_log)};
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(sound_history),
+        cmocka_unit_test(a_phase_after_training),
+        cmocka_unit_test(unsound_history),
+        cmocka_unit_test(manifests_repeat),
+        cmocka_unit_test(times_of_ranks_become_one_line),
+        cmocka_unit_test(old_rounds_leave_but_checkpoints_and_faults_stay),
+        cmocka_unit_test(ten_thousand_resumes_void_what_the_last_ones_do)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -297,10 +297,40 @@ static void test_latency_is_printed(void **state)
     }
 }
 
+static void test_a_digest_takes_the_place_of_old_entries(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    struct decision_log *l, *newer;
+    uint64_t leader, at;
+    assert_ok(ops->open(path, &l, &e));
+    assert_ok(ops->take_over(l, &leader, &e));
+    for (uint64_t i = 0; i < 50; i++) {
+        struct log_entry c = commit_of(i);
+        assert_ok(ops->append(l, &c, NULL, 0, false, &at, &e));
+    }
+    assert_ok(ops->fold(l, 10, "first", 5, &e));
+    assert_ok(ops->fold(l, 30, "hello", 5, &e));
+    assert_ok(ops->check_lead(l, &e));
+    assert_ok(ops->open(path, &newer, &e));
+    assert_ok(ops->take_over(newer, &leader, &e));
+    assert_int_equal(ops->check_lead(l, &e), ERR_CONFLICT);
+    assert_int_equal(ops->fold(l, 40, "stale", 5, &e), ERR_CONFLICT);
+    struct log_entry c = commit_of(50);
+    assert_ok(ops->append(newer, &c, NULL, 0, true, &at, &e));
+    struct seen seen = {.count = 30, .in_order = true};
+    assert_ok(ops->replay(newer, see, &seen, &e));
+    assert_true(seen.in_order && seen.count == 51 && seen.blobs == 1);
+    ops->close(l);
+    ops->close(newer);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(test_append_and_replay, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(test_a_digest_takes_the_place_of_old_entries, set_up,
+                                        tear_down),
         cmocka_unit_test(test_a_job_of_an_earlier_build),
         cmocka_unit_test_setup_teardown(test_older_leader_may_not_append, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_kill_at_any_moment, set_up, tear_down),

@@ -17,30 +17,27 @@ static int64_t commit(uint64_t step, uint8_t flags)
     return steps_record(&st, &r, 0, 0);
 }
 
-static void count_line(void *lines, const struct metric *m, const struct metric_values *values)
-{
-    (void)m, (void)values;
-    ++*(unsigned *)lines;
-}
-
 /* Cuts a file with the lines of steps 1 to 5 and a torn one; returns how many stay. */
 static unsigned cut_five(void)
 {
-    char path[] = "/tmp/viaduct-steps-XXXXXX", line[METRIC_LINE_BYTES];
+    char dir[] = "/tmp/viaduct-steps-XXXXXX", path[64], line[METRIC_LINE_BYTES];
     struct err err = ERR_INIT;
-    unsigned visited = 0, lines = 0;
-    FILE *f = fdopen(mkstemp(path), "w");
+    struct metric_values values;
+    unsigned lines = 0;
+    snprintf(path, sizeof path, "%s/metrics.jsonl", mkdtemp(dir));
+    FILE *f = fopen(path, "w");
     for (uint64_t step = 1; step <= 5; step++)
         report_metric(f, &(struct metric){.step = step, .epoch = 1, .samples = 2}, NULL);
     fputs("{\"step\":6,\"epoch\":1,\"samples\":2}", f);
     fclose(f);
-    assert_int_equal(steps_cut(&st, path, count_line, &visited, &err), 0);
+    assert_int_equal(steps_cut(&st, dir, &values, &err), 0);
     f = fopen(path, "r");
     while (fgets(line, sizeof line, f))
         lines++;
     fclose(f);
     unlink(path);
-    assert_int_equal(visited, lines);
+    assert_int_equal(rmdir(dir), 0);
+    assert_int_equal(st.written.step, lines);
     return lines;
 }
 

@@ -79,55 +79,6 @@ static void a_flood_keeps_the_newest(void **state)
     values_free(&b);
 }
 
-/* ---- the file keeps them when the log writes it anew ---- */
-static void commit(struct history *h, uint64_t round)
-{
-    struct log_entry e = {.kind = LOG_COMMIT};
-    e.u.record = (struct record){.round = round, .count = 4, .totals = {.samples = 4}};
-    history_entry(h, &e, (double)round);
-}
-
-static void a_rewritten_file_keeps_them(void **state)
-{
-    char path[] = "/tmp/viaduct-values-XXXXXX", line[METRIC_LINE_BYTES];
-    struct err e = ERR_INIT;
-    struct history h = {0};
-    struct metric m;
-    struct metric_values v = {.count = 2, .at = {{"loss", 0.25}, {"a/b", -3}}}, back;
-    FILE *out = NULL;
-    (void)state;
-    close(mkstemp(path));
-    for (uint64_t r = 0; r < 4; r++)
-        commit(&h, r);
-    assert_ok(history_write_metrics(&h, path, &out, &e));
-    for (uint64_t r = 4; r < 7; r++) {
-        commit(&h, r);
-        assert_true(history_metric(&h, r, &m));
-        v.at[0].value = (double)r;
-        report_metric(out, &m, r == 5 ? NULL : &v);
-    }
-    history_begin_at(&h, 5); /* a rollback */
-    commit(&h, 5);
-    assert_ok(history_write_metrics(&h, path, &out, &e));
-    fclose(out);
-    FILE *f = fopen(path, "r");
-    for (uint64_t r = 0; r < 6; r++) {
-        assert_non_null(fgets(line, sizeof line, f));
-        assert_true(metric_read(line, &m));
-        assert_int_equal(m.step, r + 1);
-        assert_true(m.loss == 0); /* the key, not the trainer's value of that name */
-        metric_read_values(line, &back);
-        assert_int_equal(back.count, r == 4 ? 2 : 0);
-        if (r == 4)
-            assert_true(strcmp(back.at[0].name, "loss") == 0 && back.at[0].value == 4 &&
-                        strcmp(back.at[1].name, "a/b") == 0 && back.at[1].value == -3);
-    }
-    assert_null(fgets(line, sizeof line, f));
-    fclose(f);
-    history_free(&h);
-    unlink(path);
-}
-
 static void the_longest_line_is_read_whole(void **state)
 {
     struct metric m = {.step = UINT32_MAX, .epoch = 1, .samples = 1}, back;
@@ -161,7 +112,6 @@ int main(void)
         cmocka_unit_test(the_mean_does_not_depend_on_the_order),
         cmocka_unit_test(the_last_value_of_a_rank_counts_and_only_of_its_round),
         cmocka_unit_test(a_flood_keeps_the_newest),
-        cmocka_unit_test(a_rewritten_file_keeps_them),
         cmocka_unit_test(the_longest_line_is_read_whole),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

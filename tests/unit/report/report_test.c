@@ -320,6 +320,28 @@ static void notices_count_once_and_are_bounded(void **state)
     json_decref(all);
 }
 
+static void restarts_beyond_the_list_are_counted(void **state)
+{
+    struct err e = ERR_INIT;
+    struct report r = bare("running");
+    (void)state;
+    for (uint64_t start = 0; start < 3; start++) {
+        struct restarts *b = restarts_open(dir, true);
+        for (uint64_t i = 0; i < 900; i++)
+            restarts_died(b, i % 3 ? "worker a/0" : "ps a/0", 900 * start + i, "killed", 0);
+        restarts_back(b, "worker a/0", 1);
+        assert_true(restarts_count(b, "ps") == 300.0 * (double)(start + 1));
+        assert_ok(report_write(dir, &r, b, &e));
+        restarts_close(b);
+    }
+    json_t *j = read_file("report.json"), *list = at(j, "restarts", NULL);
+    assert_int_equal(json_array_size(list), RESTARTS_LISTED_MAX);
+    assert_int_equal(report_restart_count(j), 2700);
+    assert_int_equal(json_integer_value(at(json_array_get(list, 0), "at_step", NULL)), 0);
+    assert_int_equal(json_integer_value(at(json_array_get(list, 999), "at_step", NULL)), 2699);
+    json_decref(j);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -332,6 +354,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_renewed_result_is_merged_and_numbers_are_short, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(notices_count_once_and_are_bounded, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(restarts_beyond_the_list_are_counted, set_up, tear_down),
         cmocka_unit_test_setup_teardown(lines_are_json, set_up, tear_down),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -1,25 +1,23 @@
-/* Events files: every record is framed and summed as TFRecord asks; a new start leaves one file
- * with events, the last one. */
+/* Events files: every record is framed and summed as TFRecord asks; together they hold each step
+ * once. */
 #include "tests/unit/unit.h"
 
 #include <dirent.h>
 #include <math.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include "report/report.h"
 
 /* The last one, and how many there are: a TensorBoard that watches reads them in the order of their
- * names. All others must be empty. */
+ * names. */
 static unsigned last_file(const char *dir, char path[400])
 {
     struct dirent **list;
-    struct stat st;
     unsigned files = 0;
     int n = scandir(dir, &list, NULL, alphasort);
     for (int i = 0; i < n; i++) {
         if (list[i]->d_name[0] != '.') {
-            assert_true(!files++ || (stat(path, &st) == 0 && st.st_size == 0));
+            files++;
             snprintf(path, 400, "%s/%.255s", dir, list[i]->d_name);
         }
         free(list[i]);
@@ -104,32 +102,54 @@ static void checksums_are_the_standard_ones(void **state)
     assert_int_equal(crc32c_of("", 0), 0);
 }
 
-static void one_file_holds_each_step_once(void **state)
+/* Opens the folder for what follows `step`, and writes up to `last`. Returns the newest before. */
+static uint64_t write_steps(const char *dir, uint64_t step, uint64_t last)
 {
-    char dir[] = "/tmp/viaduct-tb-XXXXXX", path[400];
     struct err e = ERR_INIT;
     struct tb *t;
-    (void)state;
-    assert_non_null(mkdtemp(dir));
+    uint64_t newest;
     struct metric m = {
         .epoch = 1, .samples = 4, .lr = 0.1, .accuracy = NAN, .part = {0.1, NAN, NAN, NAN, NAN}};
-    for (unsigned start = 0; start < 3; start++) {
-        assert_ok(tb_open(dir, 1, &t, &e));
-        for (m.step = 1; m.step <= 5 - start; m.step++) {
-            m.loss = start == 1 && m.step == 4 ? NAN : 0.5 * (double)m.step;
-            tb_step(t, &m, NULL, 1e9 + (double)m.step, 100);
-        }
-        assert_true(tb_flush(t));
-        tb_close(t);
-        assert_int_equal(last_file(dir, path), start + 1);
-        struct read got = read_all(path);
-        assert_true(got.steps == 5 - start && got.starts == 1 && got.records == 7 - start &&
-                    got.last_step == 5 - start);
-        /* what is not finite is left out */
-        assert_true(got.loss == (start == 1 ? 1.5f : 0.5f * (float)(5 - start)));
+    assert_ok(tb_open(dir, step, &newest, &t, &e));
+    for (m.step = newest + 1; m.step <= last; m.step++) {
+        m.loss = m.step == 4 ? NAN : 0.5 * (double)m.step;
+        tb_step(t, &m, NULL, 1e9 + (double)m.step, 100);
     }
+    assert_true(tb_flush(t));
+    tb_close(t);
+    return newest;
+}
+
+static void the_files_hold_each_step_once(void **state)
+{
+    char dir[] = "/tmp/viaduct-tb-XXXXXX", first[400], second[400], path[400];
+    struct err e = ERR_INIT;
+    struct tb *t;
+    uint64_t newest;
+    (void)state;
+    assert_non_null(mkdtemp(dir));
+    assert_int_equal(write_steps(dir, 0, 5), 0);
+    assert_int_equal(write_steps(dir, 9, 3000), 5); /* nothing is cut: the file goes on */
+    assert_int_equal(last_file(dir, first), 1);
+    struct read got = read_all(first);
+    assert_true(got.steps == 3000 && got.starts == 1 && got.records == 3002 && got.loss == 1500);
+    assert_int_equal(write_steps(dir, 4, 10), 4);
+    assert_int_equal(last_file(dir, second), 2);
+    got = read_all(first);
+    assert_true(got.steps == 4 && got.loss == 1.5f); /* what is not finite is left out */
+    got = read_all(second);
+    assert_true(got.steps == 6 && got.starts == 1 && got.last_step == 10);
+    FILE *torn = fopen(second, "a");
+    fputs("half a record", torn);
+    fclose(torn);
+    assert_int_equal(write_steps(dir, 10, 11), 10);
+    assert_int_equal(read_all(second).steps, 6);
+    assert_int_equal(write_steps(dir, 2, 3), 2); /* through several files */
+    assert_int_equal(last_file(dir, path), 4);
+    assert_true(read_all(first).steps == 2 && read_all(second).records == 0 &&
+                read_all(path).steps == 1);
     remove_files(dir);
-    assert_int_equal(tb_open("/proc/none/tb", 1, &t, &e) < 0, 1);
+    assert_int_equal(tb_open("/proc/none/tb", 0, &newest, &t, &e) < 0, 1);
 }
 
 /* A TensorBoard that reads a file finds it again after some starts; the clock may have gone back;
@@ -138,7 +158,6 @@ static void names_go_forward_and_stay_for_a_while(void **state)
 {
     char dir[] = "/tmp/viaduct-tb-XXXXXX", path[400], first[400], other[100];
     struct err e = ERR_INIT;
-    struct tb *t;
     (void)state;
     assert_non_null(mkdtemp(dir));
     snprintf(first, sizeof first, "%s/events.out.tfevents.9000000000.123456.viaduct", dir);
@@ -146,8 +165,7 @@ static void names_go_forward_and_stay_for_a_while(void **state)
     assert_ok(fs_write_file(&fs_real, first, "x", 1, &e));
     assert_ok(fs_write_file(&fs_real, other, "", 0, &e));
     for (unsigned start = 1; start <= 30; start++) {
-        assert_ok(tb_open(dir, 1, &t, &e));
-        tb_close(t);
+        write_steps(dir, 0, 0);
         assert_int_equal(last_file(dir, path), 2 + (start < 20 ? start : 20));
         assert_true(strcmp(path, first) > 0 && read_all(path).starts == 1);
         assert_int_equal(access(first, F_OK) == 0, start <= 20);
@@ -159,7 +177,7 @@ static void names_go_forward_and_stay_for_a_while(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(checksums_are_the_standard_ones),
-                                       cmocka_unit_test(one_file_holds_each_step_once),
+                                       cmocka_unit_test(the_files_hold_each_step_once),
                                        cmocka_unit_test(names_go_forward_and_stay_for_a_while)};
     return cmocka_run_group_tests_name("tensorboard", tests, NULL, NULL);
 }

@@ -1,0 +1,160 @@
+/* `--from` with an empty run directory. The checkpoint is copied, because its own run may prune it. */
+#include "run/origin.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "coordinator/coordinator.h"
+
+#define RECORD_BYTES_MAX ((size_t)16 << 20)
+
+void origin_close(struct origin *o)
+{
+    if (o->dir[0])
+        ckpt_manifest_fini(&o->manifest);
+    o->dir[0] = '\0';
+}
+
+bool origin_is_step(const struct origin *o, uint64_t *steps)
+{
+    size_t digits = strspn(o->given, "0123456789");
+    *steps = strtoull(o->given, NULL, 10);
+    return digits > 0 && digits < 19 && !o->given[digits];
+}
+
+int origin_take(struct origin *o, const char *dir, struct err *err)
+{
+    char real[PATH_MAX];
+    if (!realpath(dir, real))
+        return err_errno(err, errno, "--from %s", dir);
+    TRY(ckpt_open(&fs_real, real, &o->manifest, err));
+    int rc = ckpt_verify(&fs_real, real, &o->manifest, err);
+    if (rc < 0)
+        ckpt_manifest_fini(&o->manifest);
+    else
+        snprintf(o->dir, sizeof o->dir, "%s", real);
+    return rc;
+}
+
+static bool has(const char *dir, const char *name)
+{
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/%s", dir, name);
+    return access(path, F_OK) == 0;
+}
+
+static int find(struct origin *o, struct err *err)
+{
+    struct ckpt_found newest;
+    uint64_t steps;
+    if (has(o->given, "manifest.json"))
+        return origin_take(o, o->given, err);
+    if (has(o->given, "ckpt")) {
+        TRY(coordinator_base(o->given, &newest, &steps, err));
+        return origin_take(o, newest.dir, err);
+    }
+    if (origin_is_step(o, &steps))
+        return err_set(err, ERR_USAGE,
+                       "--from %s: a step names a checkpoint only with --resume and the --dir of "
+                       "its run. Otherwise give its folder, which `viaduct ckpt ls RUN` shows",
+                       o->given);
+    return err_set(err, ERR_NOT_FOUND,
+                   "--from %s is neither a checkpoint nor a run directory; `viaduct ckpt ls RUN` "
+                   "shows the folders of a run's checkpoints",
+                   o->given);
+}
+
+/* Sites of an own loop take the weights of the first that is there. */
+static int check_order_of_sites(const struct job_spec *spec, struct err *err)
+{
+    for (unsigned i = 1; spec->own_loop && i < spec->site_count; i++)
+        if (spec->sites[i - 1].via == VIA_JOIN && spec->sites[i].via != VIA_JOIN)
+            return err_set(err, ERR_USAGE,
+                           "--from: site '%s' joins, so it lacks the checkpoint; list it after "
+                           "site '%s'",
+                           spec->sites[i - 1].name, spec->sites[i].name);
+    return 0;
+}
+
+int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
+{
+    TRY(check_order_of_sites(spec, err));
+    TRY(find(o, err));
+    if (spec->own_loop == (o->manifest.meta.script_json != NULL))
+        return 0;
+    return err_set(err, ERR_USAGE,
+                   "--from: the checkpoint was made %s `parallel: script`, and this spec is %s it. "
+                   "A script can load the file that `viaduct ckpt convert` makes of the checkpoint",
+                   spec->own_loop ? "without" : "with", spec->own_loop ? "with" : "without");
+}
+
+int origin_give_weights(const struct origin *o, const char *run_dir, struct err *err)
+{
+    char path[PATH_MAX + 64], dir[2 * PATH_MAX], job[128], text[2 * PATH_MAX + 256];
+    unsigned long long steps = o->manifest.meta.trained_steps;
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, run_dir);
+    TRY(ckpt_copy(&fs_real, o->dir, path, err));
+    json_quote(dir, sizeof dir, o->dir);
+    json_quote(job, sizeof job, o->manifest.meta.job_id);
+    snprintf(text, sizeof text, "{\"checkpoint\": %s, \"job_id\": %s, \"step\": %llu}\n", dir, job,
+             steps);
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_RECORD, run_dir);
+    TRY(fs_publish_file(&fs_real, path, text, strlen(text), err));
+    fprintf(stderr,
+            "viaduct run: a new run from the weights of %s (step %llu); its steps, optimizer and "
+            "schedule begin anew\n",
+            o->dir, steps);
+    return 0;
+}
+
+/* What the run knows of a script's data (state/same-*), if the checkpoint still lies in it. */
+static int give_records(const struct origin *o, const char *run_dir, struct err *err)
+{
+    char state[PATH_MAX + 64], path[2 * PATH_MAX];
+    const char *ckpt = NULL;
+    int rc = 0;
+    for (const char *p = o->dir; (p = strstr(p, "/ckpt/")); p++)
+        ckpt = p;
+    snprintf(state, sizeof state, "%.*s", ckpt ? (int)(ckpt - o->dir) : 0, o->dir);
+    struct rundir run;
+    struct err ignored = ERR_INIT;
+    if (!ckpt || rundir_look(&run, state, &ignored) < 0 ||
+        strcmp(run.job, o->manifest.meta.job_id) != 0)
+        return 0;
+    snprintf(state, sizeof state, "%s/state", run.path);
+    DIR *d = opendir(state);
+    for (struct dirent *e; d && rc == 0 && (e = readdir(d));) {
+        void *bytes;
+        size_t size;
+        snprintf(path, sizeof path, "%s/%s", state, e->d_name);
+        if (strncmp(e->d_name, "same-", 5) != 0 ||
+            fs_read_file(&fs_real, path, RECORD_BYTES_MAX, &bytes, &size, &ignored) < 0)
+            continue;
+        snprintf(path, sizeof path, "%s/state", run_dir);
+        rc = fs_mkdirs(&fs_real, path, err);
+        snprintf(path, sizeof path, "%s/state/%s", run_dir, e->d_name);
+        rc = rc < 0 ? rc : fs_publish_secret(&fs_real, path, bytes, size, err);
+        free(bytes);
+    }
+    if (d)
+        closedir(d);
+    return rc;
+}
+
+int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, const char *run_dir,
+                           struct err *err)
+{
+    char path[PATH_MAX + 128];
+    unsigned site = o->manifest.meta.site_index;
+    if (site >= spec->site_count || spec->sites[site].via == VIA_JOIN)
+        for (site = 0; site + 1 < spec->site_count && spec->sites[site].via == VIA_JOIN;)
+            site++;
+    snprintf(path, sizeof path, "%s/ckpt/%s/step-%08llu", run_dir, spec->sites[site].name,
+             (unsigned long long)o->manifest.meta.step);
+    TRY(ckpt_copy(&fs_real, o->dir, path, err));
+    return give_records(o, run_dir, err);
+}

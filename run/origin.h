@@ -1,0 +1,37 @@
+/* `viaduct run --from`: the checkpoint that a start begins at. */
+#ifndef VIADUCT_RUN_ORIGIN_H
+#define VIADUCT_RUN_ORIGIN_H
+
+#include <limits.h>
+
+#include "ckpt/ckpt.h"
+#include "jobs/jobs.h"
+
+struct origin {
+    const char *given; /* a folder, a run directory, or a number of steps */
+    char dir[PATH_MAX];
+    struct ckpt_manifest manifest; /* once dir is set */
+};
+void origin_close(struct origin *o);
+
+/* ---- origin.c: into an empty directory ---- */
+/* Finds and verifies it, and sees whether this kind of job can begin there. */
+int origin_open(struct origin *o, const struct job_spec *spec, struct err *err);
+/* For a new run from its weights. */
+int origin_give_weights(const struct origin *o, const char *run_dir, struct err *err);
+/* For its own run, which goes on in another directory. */
+int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, const char *run_dir,
+                           struct err *err);
+/* Sets dir and manifest, if it verifies. */
+int origin_take(struct origin *o, const char *dir, struct err *err);
+bool origin_is_step(const struct origin *o, uint64_t *steps);
+
+/* ---- origin_back.c: a run goes back to one of its checkpoints ---- */
+/* A copy in the run that verifies. */
+int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err);
+/* Sets all later checkpoints aside, so that it is the newest. */
+int origin_go_back(const struct origin *o, const char *run_dir, struct err *err);
+/* The run went back, and its report is still that of the time before. */
+bool origin_outdates_report(const char *run_dir);
+
+#endif

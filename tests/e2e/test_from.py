@@ -1,0 +1,124 @@
+"""`viaduct run --from`, and checkpoints by time, in runs with lanes."""
+import json
+import shutil
+from pathlib import Path
+
+import harness
+import pytest
+
+TRAIN = {"steps": 12, "batch": 32, "lanes": 2, "seed": 7,
+         "optimizer": {"name": "adamw", "lr": 0.01}}
+LOCAL = {"between": {"mode": "local", "every": 2, "growth": 0}}
+
+
+def job_of(folder, **top):
+    return harness.tiny_spec(folder, **{
+        "images": 256, "evaluate": 64, "train": TRAIN, "export": None,
+        "checkpoint": {"every": 4, "keep": 9}, **top})
+
+
+def completed(job, run, *args, **more):
+    assert not harness.complete(run, harness.run(job, run, *args, **more))
+    return harness.report(run)
+
+
+def lines(run):
+    return [(line["step"], line["loss"], line["lr"])
+            for line in harness.json_lines(run / "metrics.jsonl")]
+
+
+def steps_in(folder):
+    return sorted(int(path.parent.name[5:]) for path in folder.glob("step-*/manifest.json"))
+
+
+def weights(checkpoint, out):
+    assert harness.viaduct("ckpt", "convert", checkpoint, out).returncode == 0
+    data = out.read_bytes()
+    size = int.from_bytes(data[:8], "little")
+    header = json.loads(data[8:8 + size])
+    return {name: data[8 + size:][slice(*entry["data_offsets"])] for name, entry in header.items()
+            if name.endswith(("weight", "bias"))}
+
+
+@pytest.fixture(scope="module")
+def first():
+    with harness.workspace() as folder:
+        completed(job_of(folder), Path(folder, "run"))
+        yield Path(folder, "run")
+
+
+@pytest.fixture
+def run(workspace, first):
+    return shutil.copytree(first, workspace / "run")
+
+
+def test_a_run_goes_back_with_another_rate_and_loses_nothing(workspace, run, first):
+    job, slower = job_of(workspace), "train.optimizer.lr=0.001"
+    report = completed(job, run, "--resume", "--from", run / "ckpt/cloud/step-00000004", slower)
+    assert report["weights_sha256"] != harness.report(first)["weights_sha256"]
+    assert lines(run)[:4] == lines(first)[:4]
+    assert [(step, rate) for step, _, rate in lines(run)[4:]] == [(n, 0.001) for n in range(5, 13)]
+    assert lines(run / "set-aside-1") == lines(first)[4:]
+    for site in ("onprem", "cloud"):
+        assert steps_in(run / "ckpt" / site / "set-aside-1") == [8, 12]
+
+    aside = run / "ckpt/onprem/set-aside-1/step-00000008"
+    refused = harness.run(job, run, "--resume", "--from", aside)
+    assert (refused.returncode, "empty --dir" in refused.stderr) == (2, True), refused.stderr
+    report = completed(job, workspace / "again", "--resume", "--from", aside)
+    assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
+
+
+def test_a_refusal_moves_nothing(workspace, run):
+    next((run / "ckpt/onprem/step-00000008").glob("part-*")).write_bytes(b"damaged")
+    next((run / "ckpt/cloud/step-00000008").glob("part-*")).write_bytes(b"damaged")
+    for code, text, *args in [
+            (4, "it has: 12, 8, 4", "--resume", "--from", "5"),
+            (4, "no checkpoint", "--resume", "--from", "nowhere"),
+            (3, "step-00000008", "--resume", "--from", "8"),
+            (2, "train.batch was", "--resume", "--from", "4", "train.batch=8"),
+            (2, "train.optimizer.name was", "--resume", "--from", "4", "train.optimizer.name=sgd"),
+            (2, "3", "--resume", "--from", "4", "train.steps=3"),
+            (2, "train.optimizer.lr was", "--resume", "train.optimizer.lr=1"),
+            (6, "--resume", "--from", "4")]:
+        result = harness.run(job_of(workspace), run, *args)
+        assert (result.returncode, text in result.stderr) == (code, True), (args, result.stderr)
+    assert steps_in(run / "ckpt/onprem") == [4, 8, 12]
+    assert not list(run.rglob("set-aside*"))
+
+
+@pytest.mark.parametrize("top", [{"sites": harness.one_site(2)}, {"sync": LOCAL}])
+def test_a_new_run_begins_with_the_weights(workspace, run, top):
+    """Its rate is too small to change a weight, and its seed would give other ones."""
+    train = {**TRAIN, "steps": 2, "seed": 8, "optimizer": {"name": "adamw", "lr": 1e-30}}
+    checkpoint = run / "ckpt/onprem/step-00000008"
+    report = completed(job_of(workspace, train=train, **top), workspace / "new",
+                       "--from", checkpoint)
+    wanted = weights(checkpoint, workspace / "a.safetensors")
+    assert wanted
+    assert weights(workspace / "new", workspace / "b.safetensors") == wanted
+    assert (report["steps"], report["lineage"]["from"]["step"]) == (2, 8)
+
+
+def test_a_death_before_the_first_checkpoint_keeps_those_weights(workspace, run):
+    job = job_of(workspace, sites=harness.one_site(1), checkpoint={"every": 100, "ram_every": 100})
+    calm = completed(job, workspace / "calm", "--from", run)
+    report = completed(job, workspace / "new", "--from", run, failpoint="worker-lanes:kill:7")
+    assert report["restarts"]
+    assert report["weights_sha256"] == calm["weights_sha256"]
+    assert lines(workspace / "new")[0][1] < lines(run)[0][1]
+
+
+def test_another_model_is_refused_by_its_tensor(workspace, run):
+    result = harness.run(job_of(workspace), workspace / "new", "--from", run, "model.hidden=[3]")
+    assert result.returncode == 2
+    assert "in the checkpoint and [" in " ".join(result.stderr.split())
+
+
+def test_checkpoints_by_time(workspace, first):
+    job, run = job_of(workspace, checkpoint={"every": "1s", "keep": 99}), workspace / "run"
+    report = completed(job, run, failpoint=harness.paced(lane_ms=250))
+    assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
+    steps = steps_in(run / "ckpt/onprem")
+    assert 2 < len(steps) <= report["wall_seconds"] + 1
+    assert steps_in(run / "ckpt/cloud") == steps
