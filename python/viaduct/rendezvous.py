@@ -6,6 +6,7 @@ the site has one node. init_process_group() finds the running server by its port
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import socket
 import time
@@ -36,8 +37,13 @@ def _serve(host: str, port: int) -> dist.Store | None:
         return None
     port = listener.getsockname()[1]
     os.environ["MASTER_PORT"] = str(port)  # a process that is alone is told port 0
-    return dist.TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False,
-                         multi_tenant=True, master_listen_fd=listener.detach())
+    store = functools.partial(dist.TCPStore, LOOPBACK, port, is_master=True, wait_for_workers=False,
+                              multi_tenant=True, master_listen_fd=listener.detach())
+    try:
+        return store()
+    except NotImplementedError:  # in PyTorch 2.4, only the earlier server takes an open socket
+        os.environ["USE_LIBUV"] = "0"
+        return store(use_libuv=False)
 
 
 def _wait_for_store(host: str, port: int) -> None:
