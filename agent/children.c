@@ -492,9 +492,11 @@ int children_launch_world(struct children *c, struct process_id who, unsigned ra
     snprintf(count, sizeof count, "%u", ranks);
     snprintf(instance, sizeof instance, "%u", who.instance);
     output_path_of(c, who, path, sizeof path);
-    const char *const argv[] = {"-n",    count,           "--oversubscribe", "--bind-to", "none",
-                                own,     "worker",        "--run",           c->run_dir,  "--site",
-                                c->site, "--incarnation", instance,          NULL};
+    /* a default hostfile, or a job of PBS or LSF, would send ranks to other hosts */
+    const char *const argv[] = {"-n",        count,    "--host", "localhost",     "--oversubscribe",
+                                "--bind-to", "none",   own,      "worker",        "--run",
+                                c->run_dir,  "--site", c->site,  "--incarnation", instance,
+                                NULL};
     bool root = geteuid() == 0; /* who starts a run as root has decided that */
     const char *const env[] = {root ? "OMPI_ALLOW_RUN_AS_ROOT=1" : NULL,
                                "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1", NULL};

@@ -63,7 +63,7 @@ int group_listen(struct group *g, struct err *err)
     const struct launch_variables told = launch_variables_read();
     const char *host = told.host_address ? told.host_address : "127.0.0.1";
     char address[ADDRESS_LIMIT];
-    if (!told.host_index.set)
+    if (!told.host_index.set || strcmp(g->transport, "mpi") == 0) /* MPI has its own links */
         return 0;
     if (!host_join("tls:", host, "0", address, sizeof address))
         return err_set(err, ERR_USAGE, "VIADUCT_HOST_ADDRESS is too long: %.80s", host);

@@ -18,6 +18,8 @@
  * nodes */
 #define OTHER_JOBS (SBATCH | MPIRUN)
 #define OTHER_WORLDS (ASKS | SBATCH | SRUN | MPIRUN | APART)
+/* a person sets these too, so they are kept from others only if a launcher started this process */
+#define IF_LAUNCHED (OTHER_WORLDS | 1u << 31)
 
 /* The first rule that matches decides. A name that ends in * is a prefix. A variable without a rule
  * goes to every program. */
@@ -75,9 +77,9 @@ static const struct rule {
     /* what a launcher told this process of its world; what a person set (OMPI_MCA_btl,
      * PRTE_MCA_rmaps_..., ...) is meant */
     {"OMPI_COMM_WORLD_*", OTHER_WORLDS},
-    {"OMPI_MCA_orte_*", OTHER_WORLDS},
+    {"OMPI_MCA_orte_*", IF_LAUNCHED},
     {"OMPI_MCA_ess*", OTHER_WORLDS},
-    {"OMPI_MCA_pmix", OTHER_WORLDS},
+    {"OMPI_MCA_pmix", IF_LAUNCHED},
     {"OMPI_MCA_mpi_oversubscribe", OTHER_WORLDS},
     {"OMPI_MCA_shmem_RUNTIME*", OTHER_WORLDS},
     {"OMPI_MCA_initial_wdir", OTHER_WORLDS},
@@ -88,9 +90,11 @@ static const struct rule {
     {"OMPI_FILE_LOCATION", OTHER_WORLDS},
     {"OMPI_COMMAND", OTHER_WORLDS},
     {"OMPI_ARGV", OTHER_WORLDS},
-    {"PMIX_*", OTHER_WORLDS},
+    {"PMIX_MCA_*", 0},
+    {"PMIX_INSTALL_PREFIX", 0},
+    {"PMIX_*", IF_LAUNCHED},
     {"PRTE_LAUNCHED", OTHER_WORLDS},
-    {"PRTE_MCA_prte_*", OTHER_WORLDS},
+    {"PRTE_MCA_prte_*", IF_LAUNCHED},
     {"PRTE_MCA_ess*", OTHER_WORLDS},
     {"PMI_*", OTHER_WORLDS},
     {"PMI2_*", OTHER_WORLDS},
@@ -99,13 +103,20 @@ static const struct rule {
     {"MV2_COMM_WORLD_*", OTHER_WORLDS},
 };
 
-static bool goes_to(const char *variable, enum program_kind kind)
+static bool was_launched(void)
+{
+    return getenv("OMPI_COMM_WORLD_RANK") || getenv("PMIX_RANK") || getenv("PMIX_NAMESPACE") ||
+           getenv("PMI_RANK") || getenv("PRTE_LAUNCHED");
+}
+
+static bool goes_to(const char *variable, enum program_kind kind, bool launched)
 {
     size_t length = strcspn(variable, "=");
     for (unsigned i = 0; i < ARRAY_LEN(rules); i++) {
         size_t n = strcspn(rules[i].name, "*");
         if (strncmp(variable, rules[i].name, n) == 0 && (rules[i].name[n] == '*' || length == n))
-            return !(rules[i].kept_from & 1u << kind);
+            return !(rules[i].kept_from & 1u << kind) ||
+                   (rules[i].kept_from == IF_LAUNCHED && !launched);
     }
     return true;
 }
@@ -134,18 +145,20 @@ char **environment_for(enum program_kind kind, const char *const *more)
         for (const char *const *m = lists[i]; m && *m; m++)
             if (!is_in(*m, (const char *const *)out))
                 out[n++] = (char *)(uintptr_t)*m;
+    bool launched = was_launched();
     for (char **v = environ; *v; v++)
-        if (goes_to(*v, kind) && !is_in(*v, more))
+        if (goes_to(*v, kind, launched) && !is_in(*v, more))
             out[n++] = *v;
     return out;
 }
 
 void environment_leave_world(void)
 {
+    bool launched = was_launched();
     for (char **v = environ; *v;) {
         char name[256];
         snprintf(name, sizeof name, "%.*s", (int)strcspn(*v, "="), *v);
-        if (goes_to(*v, PROGRAM_APART) || unsetenv(name) < 0)
+        if (goes_to(*v, PROGRAM_APART, launched) || unsetenv(name) < 0)
             v++;
     }
 }

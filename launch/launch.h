@@ -54,6 +54,7 @@ struct launch_variables {
     struct launch_number visiting;   /* 1: the run lives elsewhere */
     const char *mpi_world, *mpi_world_process; /* name; "PID START_TICKS" of its rank 0 */
     struct launch_number mpi_world_ranks, terminal_fd;
+    struct launch_number mpi_world_spread; /* 1: that MPI job has several hosts */
     /* a script that is started for something else than training: "probe" or "export" */
     const char *phase, *probe, *export_request, *parallel;
     const char *local_steps; /* sync.between: "every=50,lr=0.9,momentum=0.3" */
@@ -232,9 +233,9 @@ void mpirun_name(const char *said, char *out, size_t size);
 /* ---- commands that answer with text ---- */
 /* Full path of a command in PATH; false: it is not there. */
 bool command_find(const char *name, char *out, size_t size);
-/* Runs a command to its end, its output in `out`, or its last words when it fails;
- * killed after timeout_ms. ERR_FAILED with its last words when it ends with another code than 0,
- * ERR_NOT_FOUND when there is no such command. */
+/* Runs a command to its end. `out` gets its output, or its errors when it fails. ERR_FAILED with
+ * its last words: it ended with another code than 0. ERR_TEMPORARY: it was killed, after timeout_ms
+ * or by a signal. ERR_NOT_FOUND: there is no such command. */
 int command_run(const char *const *argv, enum program_kind kind, uint64_t timeout_ms, char *out,
                 size_t size, struct err *err);
 

@@ -9,7 +9,7 @@
 #include "base/base.h"
 #include "launch/launch.h"
 
-#define MPIRUN_MS 10000
+#define MPIRUN_MS 60000 /* its libraries may come from a slow network file system */
 #define ANCESTORS 8
 
 /* ---- the world ---- */

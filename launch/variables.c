@@ -34,6 +34,7 @@ const struct launch_variable launch_variable_table[] = {
     TEXT(mpi_world, "VIADUCT_WORLD"),
     TEXT(mpi_world_process, "VIADUCT_WORLD_PROCESS"),
     NUMBER(mpi_world_ranks, "VIADUCT_WORLD_RANKS"),
+    NUMBER(mpi_world_spread, "VIADUCT_WORLD_SPREAD"),
     NUMBER(terminal_fd, "VIADUCT_TERMINAL_FD"),
     TEXT(phase, "VIADUCT_PHASE"),
     TEXT(probe, "VIADUCT_PROBE"),

@@ -149,9 +149,10 @@ static void fill_join(void *arg, struct msg_join *join, struct bytes *payload)
     struct ps *p = arg;
     (void)payload;
     snprintf(join->address_unix, sizeof join->address_unix, "%s", listener_address(p->listen_unix));
+    /* Only the own site uses the first address, and other sites cannot reach a visiting one. */
     if (p->listen_tls)
-        snprintf(join->address_tls, sizeof join->address_tls, "%s",
-                 listener_address(p->listen_tls));
+        snprintf(launch_variables_read().visiting.set ? join->address_unix : join->address_tls,
+                 ADDRESS_LIMIT, "%s", listener_address(p->listen_tls));
 }
 
 static void on_linked(void *arg)
@@ -423,7 +424,7 @@ static int listen_outside(struct ps *p, uint8_t site_index, struct err *err)
     const struct launch_variables told = launch_variables_read();
     const char *host = told.host_address ? told.host_address : "127.0.0.1";
     struct err none = ERR_INIT;
-    if (told.visiting.set)
+    if (told.visiting.set && !told.mpi_world_spread.set) /* else for its other hosts */
         return 0;
     int rc = rundir_door(&p->run, p->site, address, &none);
     if (rc == ERR_NOT_FOUND) {

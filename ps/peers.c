@@ -231,7 +231,7 @@ void ps_peers_view(struct ps_peers *p, const struct msg_view *m)
         struct peer *q = &p->peer[s];
         const struct view_slot *slot = &m->view.slot[s];
         bool near = slot->site == p->config.hello->who.site && m->address_unix[s][0] &&
-                    !p->config.other_host;
+                    (!p->config.other_host || strncmp(m->address_unix[s], "tls:", 4) == 0);
         char behind_door[ADDRESS_LIMIT];
         const char *address = near ? m->address_unix[s] : m->address_tls[s];
         if (slot->site == p->config.hello->who.site && p->config.other_host)

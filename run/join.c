@@ -15,6 +15,7 @@
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/joining.h"
+#include "run/mpi_hosts.h"
 #include "run/mpi_world.h"
 #include "run/script_ends.h"
 #include "slurm/slurm.h"
@@ -322,7 +323,7 @@ static int check_site(const struct join_request *q, struct err *err)
 static int settle_in(struct joining *j, struct err *err)
 {
     const struct join_request *q = j->q;
-    char before[60];
+    char before[60], address[MPI_HOST_BYTES];
     TRY(check_site(q, err));
     TRY(slurm_run_enter(q->verb, err));
     TRY(joining_make_folders(j, err));
@@ -336,6 +337,9 @@ static int settle_in(struct joining *j, struct err *err)
     mpirun_words(q->ranks, before, sizeof before);
     TRY(rundirs_keep_command(j->dir, q->ranks ? before : "", q->argc, q->argv, err));
     TRY(rundir_open(&j->run.run, j->dir, err));
+    TRY(mpi_hosts_call(j->dir, q->ranks ? j->site : NULL, q->ranks, address, err));
+    if (address[0])
+        TRY(launch_variables_keep(&(struct launch_variables){.host_address = address}, err));
     return open_slurm(j, err);
 }
 

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "run/mpi_hosts.h"
 #include "run/rundirs.h"
 #include "launch/launch.h"
 
@@ -18,7 +19,7 @@
 #define VERDICT_MS 15000
 /* the run is over: workers get this long to leave MPI together */
 #define FINISH_MS 10000
-/* mpirun kills the ranks this long after its SIGTERM */
+/* mpirun kills the ranks this long after its SIGTERM; Open MPI 5 after 250 ms */
 #define TERM_MS 1000
 
 struct life {
@@ -50,6 +51,8 @@ bool mpi_rank_is_over(const struct mpi_rank *r, int *code)
     char path[700], world[160] = "";
     int told;
     path_of(r, "gang-end", path);
+    if (r->spread)
+        mpi_hosts_refresh(r->dir);
     FILE *f = fopen(path, "re");
     bool over = f && fscanf(f, "%159s %d", world, &told) == 2 && strcmp(world, r->world) == 0;
     if (f)
@@ -120,7 +123,10 @@ static int launch_worker(struct life *l, struct err *err)
                                 "--rank", rank,    "--incarnation", incarnation, NULL};
     /* Out of mpirun's process group: what it signals is for us to judge. */
     struct launch what = {
-        .tell = {.transport = "mpi", .visiting = LAUNCH_NUMBER(r->visiting ? 1 : -1)},
+        .tell = {.transport = "mpi",
+                 .visiting = LAUNCH_NUMBER(r->visiting ? 1 : -1),
+                 .host_index = LAUNCH_NUMBER(r->spread ? (int64_t)r->place.host_index : -1),
+                 .host_address = r->spread ? r->place.address : NULL},
         .argv = argv,
         .keep_fd = -1,
         .own_session = true,
@@ -188,7 +194,10 @@ static bool terminated(struct life *l, int *code)
         /* it saves the run, or leaves it, and then prints how to resume */
         kill(r->supervisor, SIGINT);
     if (first && !r->visiting)
-        print_line(r, "after a signal or the death of a rank, and the run saves its last step");
+        print_line(r, r->saves ? "after a signal or the death of a rank, and the run saves its "
+                                 "last step"
+                               : "after a signal or the death of a rank, too quickly for its hosts "
+                                 "to save (kill -USR1 of mpirun lets them)");
     return !l->leaving;
 }
 

@@ -8,6 +8,8 @@
 #include <stdint.h>
 #include <sys/types.h>
 
+#include "run/mpi_addresses.h"
+
 struct mpi_rank {
     const char *dir, *site;
     const char *world; /* name of this MPI job */
@@ -17,6 +19,9 @@ struct mpi_rank {
     uint64_t grace_ms; /* of a script, for the code behind its training loop */
     /* the run lives elsewhere: this world leaves it in good order when mpirun is told to end */
     bool visiting;
+    bool spread; /* over several hosts */
+    struct mpi_place place;
+    bool saves; /* the last step outlives the ranks */
 };
 
 /* From here on this process takes signals when it likes, and is told to end when mpirun is gone,

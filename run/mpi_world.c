@@ -15,12 +15,14 @@
 
 #include "base/base.h"
 #include "run/join.h"
+#include "run/mpi_hosts.h"
 #include "run/mpi_rank.h"
 #include "run/rundirs.h"
 #include "run/supervisor.h"
 
 /* a resume may wait for the processes of the start before it */
 #define GANG_WAIT_MS 90000
+#define FIRST_WORD_MS 5000 /* rank 0 has this long to tell a problem that all ranks have */
 
 struct world {
     struct mpi_environment mpi;
@@ -32,6 +34,16 @@ struct world {
     char dir[600];
     pid_t supervisor; /* rank 0 only */
 };
+
+static bool is_spread(const struct world *w)
+{
+    return w->mpi.local_ranks < w->mpi.ranks;
+}
+
+static bool is_first_of_another_host(const struct world *w)
+{
+    return w->mpi.rank > 0 && w->mpi.local_rank == 0;
+}
 
 /* The world's size counts instead of the spec's `ranks`. */
 static int set_up_visit(struct world *w, struct err *err)
@@ -76,7 +88,7 @@ static int set_up(struct world *w, struct err *err)
                        w->site);
     snprintf(w->dir, sizeof w->dir, "%s%s", w->run->dir ? "" : "runs/",
              w->run->dir ? w->run->dir : spec->name);
-    return 0;
+    return is_spread(w) ? mpi_hosts_check(spec, err) : 0;
 }
 
 /* The spec's sites with this world's size as ranks of one: whole, because a spec need not name
@@ -151,6 +163,7 @@ static int start_supervisor(struct world *w, struct err *err)
     struct launch what = {
         .tell = {.mpi_world = w->name,
                  .mpi_world_process = world_process,
+                 .mpi_world_spread = LAUNCH_NUMBER(is_spread(w) ? 1 : -1),
                  .terminal_fd = LAUNCH_NUMBER(terminal > STDERR_FILENO ? terminal : -1)},
         .argv = args,
         .keep_fd = terminal,
@@ -207,13 +220,18 @@ static bool invited(const struct world *w, unsigned *incarnation)
 /* *code: of a run that ended before the gang could begin, else -1. */
 static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, struct err *err)
 {
+    const struct mpi_roll roll = {w->dir, w->site, w->name};
     struct process_end end;
+    bool answered = !r->spread;
     int signo = -1;
     *code = -1;
     for (uint64_t until = clock_now_ms() + GANG_WAIT_MS; clock_now_ms() < until && signo != SIGTERM;
          signo = mpi_rank_wait(20)) {
-        if (invited(w, &r->incarnation) || mpi_rank_is_over(r, code))
+        if (mpi_rank_is_over(r, code))
             return 0;
+        TRY(mpi_hosts_answer(&roll, r->rank, &answered, err));
+        if (invited(w, &r->incarnation))
+            return r->spread ? mpi_hosts_place(&roll, r->rank, &r->place, err) : 0;
         if (w->supervisor > 0 && process_look(w->supervisor, &end) != PROCESS_RUNS) {
             *code = process_exit_code(end); /* it said why */
             mpi_rank_say_over(r, *code);
@@ -231,14 +249,22 @@ static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, s
 }
 
 /* No agent runs on the other hosts of a world. A site that joins may come back for its seals. */
-static void remove_seals(const struct world *w, int code)
+static void clean_host(const struct world *w, int code)
 {
     struct rundir run;
     struct err none = ERR_INIT;
-    bool first_of_another_host = w->mpi.rank > 0 && w->mpi.local_rank == 0;
-    if (w->job.spec.own_loop && first_of_another_host && (code == 0 || !w->run->coordinator) &&
-        rundir_look(&run, w->dir, &none) == 0)
-        shm_remove_run(run.job);
+    if (!is_first_of_another_host(w) || (code != 0 && w->run->coordinator) ||
+        rundir_look(&run, w->dir, &none) < 0)
+        return;
+    shm_remove_run(run.job);
+    rmdir(run.sockets);
+}
+
+/* Whether parameter servers have the weights. Else only the ranks and their hosts do. */
+static bool has_servers(const struct world *w)
+{
+    const struct job_spec *spec = &w->job.spec;
+    return !spec->own_loop && (spec->site_count > 1 || spec->sites[0].ps_shards > 0);
 }
 
 static int take_part(struct world *w, int *code, struct err *err)
@@ -253,12 +279,17 @@ static int take_part(struct world *w, int *code, struct err *err)
                          .rank = w->mpi.rank,
                          .threads = w->job.spec.sites[w->site_index].threads,
                          .grace_ms = own ? 1000ull * script.grace_s : 0,
-                         .visiting = w->run->coordinator != NULL};
+                         .visiting = w->run->coordinator != NULL,
+                         .spread = is_spread(w),
+                         .saves = !is_spread(w) || has_servers(w)};
     if (w->run->resume)
         TRY(rundirs_completed(w->dir, &w->job, &completed, err));
     *code = 0;
     if (completed && w->mpi.rank != 0)
         return 0;
+    /* a site that joins may come back for what its hosts still hold */
+    if (is_first_of_another_host(w) && !r.visiting)
+        shm_sweep();
     if (w->mpi.rank == 0) {
         mpi_rank_clear(&r);
         TRY(start_supervisor(w, err));
@@ -267,8 +298,24 @@ static int take_part(struct world *w, int *code, struct err *err)
     r.supervisor = w->supervisor;
     if (*code < 0)
         *code = mpi_rank_run(&r);
-    remove_seals(w, *code);
+    clean_host(w, *code);
     return 0;
+}
+
+/* What all ranks find, rank 0 tells, and mpirun then ends the others. But another host has other
+ * files and variables. */
+static void tell_own_problem(const struct world *w, struct err *err)
+{
+    char host[65] = "";
+    for (uint64_t until_ms = clock_now_ms() + FIRST_WORD_MS; clock_now_ms() < until_ms;)
+        if (mpi_rank_wait(100) == SIGTERM)
+            return;
+    gethostname(host, sizeof host - 1);
+    err_wrap(err,
+             "rank %u on host %s (all hosts need the same files, and `mpirun -x NAME` passes a "
+             "variable to them)",
+             w->mpi.rank, host);
+    err_print("run", err);
 }
 
 int mpi_world_run(struct mpi_environment mpi, const struct run_request *run)
@@ -287,6 +334,8 @@ int mpi_world_run(struct mpi_environment mpi, const struct run_request *run)
         rc = job_load(&w->job, run->spec, run->overrides, run->override_count, false, &err);
     if (rc == 0 && (rc = take_part(w, &code, &err)) < 0 && (mpi.rank == 0 || rc == ERR_TEMPORARY))
         err_print("run", &err);
+    else if (rc < 0 && mpi.rank > 0)
+        tell_own_problem(w, &err);
     job_fini(&w->job);
     free(w);
     return rc < 0 ? err_exit_code(rc) : code;

@@ -15,6 +15,7 @@
 #include "coordinator/coordinator.h"
 #include "launch/launch.h"
 #include "report/report.h"
+#include "run/mpi_hosts.h"
 
 /* of one process; a run that needs more has another problem */
 #define RESTARTS_MAX 50
@@ -321,9 +322,10 @@ static void add_minder(struct supervisor *s, const char *role, const char *site,
         m->argv[n++] = "--site";
         m->argv[n++] = site;
     }
-    if (s->slurm && !site && slurm_run_address(s->slurm)) {
+    const char *host = s->slurm ? slurm_run_address(s->slurm) : NULL;
+    if (!site && (host || s->mpi_address[0])) {
         m->argv[n++] = "--host";
-        m->argv[n++] = slurm_run_address(s->slurm);
+        m->argv[n++] = host ? host : s->mpi_address;
     }
     m->once = n;
     if (flag)
@@ -369,9 +371,22 @@ static int expect_visitors(const struct supervisor *s, struct err *err)
     return 0;
 }
 
+/* Parameter servers of all sites listen where the other hosts of an MPI job reach them. */
+static int expect_mpi_hosts(struct supervisor *s, const char *site, struct err *err)
+{
+    const struct job_spec *spec = &s->job.spec;
+    for (unsigned i = 0; site && i < spec->site_count; i++)
+        if (strcmp(spec->sites[i].name, site) == 0)
+            TRY(mpi_hosts_call(s->dir.run.path, site, spec->sites[i].ranks, s->mpi_address, err));
+    if (!s->mpi_address[0] || launch_variables_read().host_address)
+        return 0;
+    return launch_variables_keep(&(struct launch_variables){.host_address = s->mpi_address}, err);
+}
+
 int supervisor_start(struct supervisor *s, const char *external_site, struct err *err)
 {
     TRY(expect_visitors(s, err));
+    TRY(expect_mpi_hosts(s, external_site, err));
     TRY(loop_new(&s->loop, err));
     if (pipe2(s->parent_pipe, O_CLOEXEC) < 0)
         return err_errno(err, errno, "cannot create a pipe");

@@ -41,6 +41,7 @@ struct supervisor {
     unsigned minder_count;
     struct live *live;
     struct slurm_run *slurm;    /* NULL: no site is `via: slurm` */
+    char mpi_address[128];      /* where other hosts of an MPI job reach this one, or empty */
     unsigned ticks, unanswered; /* unanswered: ticks since the coordinator last answered */
     uint64_t heard_ms;          /* when that was */
     struct oom_watch oom;
