@@ -1,9 +1,11 @@
 /* Verbs of Slurm: slurm render, submit. */
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -11,8 +13,7 @@
 #include "run/run.h"
 #include "slurm/slurm.h"
 
-#define SBATCH_MS 60000
-#define SQUEUE_MS 20000
+#define PATIENCE_MS 300000 /* to find out whether Slurm has a job whose number was lost */
 
 /* The program that the script will start on the nodes: --program, or our own path. */
 static int choose_program(const struct args *a, const char *run_dir, char out[PATH_MAX],
@@ -136,6 +137,17 @@ static int need_slurm_site(const struct job_spec *spec, struct err *err)
                : 0;
 }
 
+static void warn_of_inherited(const struct job_spec *spec)
+{
+    char options[600];
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (slurm_inherited(spec, i, options, sizeof options))
+            fprintf(stderr,
+                    "viaduct: warning: Slurm gives site '%s' these settings of an earlier site: "
+                    "%s. To change them, set them at this site too\n",
+                    spec->sites[i].name, options);
+}
+
 static int render(const struct job *job, const char *spec_path, const struct args *a,
                   struct err *err)
 {
@@ -155,6 +167,7 @@ static int render(const struct job *job, const char *spec_path, const struct arg
                                 .run_dir = dir,
                                 .overrides = a->override,
                                 .override_count = a->override_count};
+    warn_of_inherited(&job->spec);
     return slurm_render(&job->spec, &what, stdout, err);
 }
 
@@ -177,10 +190,10 @@ int verb_slurm(int argc, char **argv)
 }
 
 /* ---- submit ---- */
-/* taken: Slurm has the job, or may have it */
 struct submitted {
-    char dir[PATH_MAX], script[PATH_MAX + 32], id[64], cluster[64];
-    bool completed, taken;
+    char dir[PATH_MAX], script[PATH_MAX + 32];
+    struct slurm_submission job;
+    bool completed;
 };
 
 static int write_script(const struct job *job, const struct args *a, const struct submitted *s,
@@ -205,33 +218,51 @@ static int write_script(const struct job *job, const struct args *a, const struc
     return rc;
 }
 
-/* Two jobs on one run directory would only refuse each other, hours later. */
-static int check_not_queued(const char *dir, struct err *err)
+/* Held until this process ends. Where the file system has no such locks, the queue decides. */
+static int lock_submission(const char *folder, struct err *err)
 {
-    char path[PATH_MAX + 32], answer[4000];
+    int fd = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    if (fd < 0 || flock(fd, LOCK_EX | LOCK_NB) == 0 || errno != EWOULDBLOCK)
+        return 0;
+    close(fd);
+    return err_set(err, ERR_CONFLICT,
+                   "another `viaduct submit` of this run still waits for Slurm (%s is locked); "
+                   "nothing was submitted",
+                   folder);
+}
+
+/* Two jobs on one run directory would only refuse each other, hours later. */
+static int check_not_queued(struct submitted *s, struct err *err)
+{
+    char path[PATH_MAX + 32];
     void *bytes = NULL;
     size_t size = 0;
-    struct err none = ERR_INIT;
+    struct err why = ERR_INIT;
     struct holder owner;
-    char id[24] = "";
-    snprintf(path, sizeof path, "%s/slurm/id", dir);
-    if (lease_owner(dir, &owner) && owner.job) {
-        snprintf(id, sizeof id, "%llu", (unsigned long long)owner.job);
-    } else if (fs_read_file(&fs_real, path, 64, &bytes, &size, &none) == 0) {
-        snprintf(id, sizeof id, "%.*s", (int)MIN(strspn(bytes, "0123456789"), (size_t)20),
-                 (const char *)bytes);
-        free(bytes);
-    }
-    const char *const argv[] = {"squeue", "-h", "-j", id, "-o", "%A|%T", NULL};
-    enum slurm_state state, before;
-    if (!id[0] || slurm_command(argv, SQUEUE_MS, answer, sizeof answer, &none) < 0 ||
-        slurm_states_in(answer, strtoull(id, NULL, 10), &state, &before) == 0 ||
-        slurm_state_is_end(state)) /* Slurm knows it no more */
+    struct slurm_search search = {.run_dir = s->dir};
+    struct slurm_found found;
+    snprintf(path, sizeof path, "%s/slurm/id", s->dir);
+    search.known[0] = lease_owner(s->dir, &owner) ? owner.job : 0;
+    if (fs_read_file(&fs_real, path, 64, &bytes, &size, &why) == 0)
+        search.known[1] = strtoull(bytes, NULL, 10);
+    free(bytes);
+    int rc = slurm_jobs_of(&search, 0, &found, &why);
+    if (rc == ERR_TEMPORARY)
+        return err_set(err, rc,
+                       "%s; %s may have a job already, so nothing was submitted. Repeat the "
+                       "command when Slurm answers",
+                       why.text, s->dir);
+    if (rc < 0)
+        fprintf(stderr, "viaduct submit: warning: cannot check whether %s has a job already: %s\n",
+                s->dir, why.text);
+    s->job.after = found.newest;
+    if (!found.active)
         return 0;
-    return err_set(
-        err, ERR_CONFLICT,
-        "%s belongs to Slurm job %s, which is %s; wait until it ends, or cancel it with scancel %s",
-        dir, id, slurm_state_name(state), id);
+    unsigned long long id = found.active;
+    return err_set(err, ERR_CONFLICT,
+                   "%s belongs to Slurm job %llu, which is %s; wait until it ends, or cancel it "
+                   "with scancel %llu",
+                   s->dir, id, slurm_state_name(found.state), id);
 }
 
 /* Where the spec says something itself, a user's default for all jobs (SBATCH_PARTITION, ...) does
@@ -264,25 +295,16 @@ static void prefer_spec(const struct job_spec *spec)
 
 static int sbatch(struct submitted *s, struct err *err)
 {
-    char answer[4000], output[PATH_MAX + 64], path[PATH_MAX + 32];
-    TRY(slurm_output_option(s->dir, output, sizeof output, err));
-    const char *const argv[] = {"sbatch", "--parsable", output, s->script, NULL};
-    int rc = slurm_command(argv, SBATCH_MS, answer, sizeof answer, err);
-    s->taken = rc == 0 || rc == ERR_TEMPORARY; /* without an answer in time nobody knows */
-    if (rc < 0) {
-        struct err why = *err;
-        return err_set(err, why.code, "%s; %s (`viaduct doctor` checks whether Slurm works here)",
-                       why.text,
-                       s->taken ? "the job may have been submitted; check with `squeue --me`"
+    struct err why = ERR_INIT;
+    s->job.run_dir = s->dir;
+    s->job.script = s->script;
+    s->job.until_ms = clock_now_ms() + PATIENCE_MS;
+    if (slurm_submit(&s->job, &why) == 0)
+        return 0;
+    return err_set(err, why.code, "%s; %s (`viaduct doctor` checks whether Slurm works here)",
+                   why.text,
+                   s->job.taken ? "the job may have been submitted; check with `squeue --me`"
                                 : "nothing was submitted");
-    }
-    if (!slurm_submitted(answer, s->id, sizeof s->id, s->cluster, sizeof s->cluster))
-        return err_set(err, ERR_FAILED,
-                       "sbatch accepted the job, but printed no job number ('%.100s'); find the "
-                       "job with `squeue --me`",
-                       answer);
-    snprintf(path, sizeof path, "%s/slurm/id", s->dir);
-    return fs_publish_file(&fs_real, path, s->id, strlen(s->id), err);
 }
 
 /* How much of a path is there. */
@@ -303,7 +325,7 @@ static size_t there_of(const char *path)
 static void take_back(const struct submitted *s, char *folder, size_t there)
 {
     char spec[PATH_MAX + 32];
-    if (s->taken || strlen(folder) <= there)
+    if (s->job.taken || strlen(folder) <= there)
         return;
     snprintf(spec, sizeof spec, "%s/slurm/job.yaml", s->dir);
     unlink(spec);
@@ -321,13 +343,17 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
     TRY(rundirs_completed(s->dir, job, &s->completed, err));
     if (s->completed)
         return 0;
-    TRY(check_not_queued(s->dir, err));
     snprintf(path, sizeof path, "%s/slurm", s->dir);
     snprintf(s->script, sizeof s->script, "%s/slurm/job.sh", s->dir);
     size_t there = there_of(path);
+    bool used = there >= strlen(s->dir); /* else no job can belong to it */
     int rc = fs_mkdirs_shared(s->dir, err);
     if (rc == 0)
         rc = fs_mkdirs(&fs_real, path, err);
+    if (rc == 0)
+        TRY(lock_submission(path, err));
+    if (rc == 0 && used)
+        rc = check_not_queued(s, err);
     if (rc == 0)
         rc = write_script(job, a, s, err);
     prefer_spec(&job->spec);
@@ -355,18 +381,19 @@ static void print_submitted(const struct job_spec *spec, const struct submitted 
 {
     char dir[2 * PATH_MAX], cluster[200];
     json_quote(dir, sizeof dir, s->dir);
-    json_quote(cluster, sizeof cluster, s->cluster);
+    json_quote(cluster, sizeof cluster, s->job.cluster);
     if (!json) {
         if (s->completed)
             printf("%s is completed already\n", s->dir);
         else
-            printf("Slurm job %s%s%s, run directory %s\n", s->id,
-                   s->cluster[0] ? " on cluster " : "", s->cluster, s->dir);
+            printf("Slurm job %s%s%s, run directory %s\n", s->job.id,
+                   s->job.cluster[0] ? " on cluster " : "", s->job.cluster, s->dir);
         return;
     }
     printf("{\"completed\":%s,\"dir\":%s,\"jobs\":[", s->completed ? "true" : "false", dir);
     if (!s->completed) {
-        printf("{\"id\":%s,\"cluster\":%s,\"sites\":[", s->id, s->cluster[0] ? cluster : "null");
+        printf("{\"id\":%s,\"cluster\":%s,\"sites\":[", s->job.id,
+               s->job.cluster[0] ? cluster : "null");
         for (unsigned i = 0, n = 0; i < spec->site_count; i++)
             if (spec->sites[i].via == VIA_SLURM)
                 printf("%s\"%s\"", n++ ? "," : "", spec->sites[i].name);
@@ -394,6 +421,7 @@ int verb_submit(int argc, char **argv)
         print_submitted(&job.spec, s, args_value(&a, "--json") != NULL);
         fflush(stdout);
         cli_warn_of_unrequested_gpus("submit", &job.spec);
+        warn_of_inherited(&job.spec);
         say_relay(&job.spec, s);
     }
     free(s);

@@ -43,14 +43,48 @@ static void read_options(struct job_slurm *s, const struct tree *map)
         snprintf(path, sizeof path, "sites[].slurm.%.100s",
                  map->key[i]->text ? map->key[i]->text : "");
         const struct key *k = key_find(path);
-        if (!k || k->refused || k->type == KEY_MAP || k->type == KEY_DURATION ||
-            tree_is_null(value) || s->option_count == SLURM_OPTIONS_MAX)
+        if (!k || k->refused || k->type == KEY_MAP || k->type == KEY_LIST ||
+            k->type == KEY_DURATION || tree_is_null(value) || s->option_count == SLURM_OPTIONS_MAX)
             continue;
         bool is_flag = k->type == KEY_BOOL && scalar_bool(value, &flag);
         if ((is_flag && !flag) || (!is_flag && !scalar_word(value)))
             continue;
         s->option[s->option_count].name = key_last(k);
         s->option[s->option_count++].value = is_flag ? NULL : value->text;
+    }
+}
+
+/* srun also takes the beginning of an option's name. */
+static bool is_ours(const char *option)
+{
+    static const char *const ours[] = {"--nodes",         "--ntasks",   "--relative",
+                                       "--het-group",     "--job-name", "--cpus-per-task",
+                                       "--gpus-per-task", "--mpi",      "--kill-on-bad-exit",
+                                       "--overlap",       "--input",    "--export",
+                                       "--nodelist",      "--jobid",    "--pty"};
+    for (unsigned i = 0; i < ARRAY_LEN(ours); i++)
+        if (strncmp(option, ours[i], strcspn(option, "=")) == 0)
+            return true;
+    return false;
+}
+
+static void read_srun(struct job *job, const struct tree *list, uint32_t index)
+{
+    struct job_slurm *s = &job->spec.sites[index].slurm;
+    for (uint32_t i = 0; list && list->kind == TREE_LIST && i < list->count; i++) {
+        const struct tree *t = list->item[i];
+        const char *path = job_text(job, "sites[%u].slurm.srun[%u]", index, i);
+        if (t->kind != TREE_SCALAR || s->srun_count == SRUN_OPTIONS_MAX)
+            continue;
+        if (job->spec.sites[index].via == VIA_JOIN)
+            problem_at(job, t, path, NULL, "a site that joins starts no steps; remove it");
+        else if (strncmp(t->text, "--", 2) != 0)
+            problem_at(job, t, path, NULL, "write each option as one word: --NAME or --NAME=VALUE");
+        else if (is_ours(t->text))
+            problem_at(job, t, path, NULL,
+                       "viaduct places and connects the steps itself; remove this option");
+        else
+            s->srun[s->srun_count++] = t->text;
     }
 }
 
@@ -105,6 +139,7 @@ static void read_site(struct job *job, const struct tree *site, uint32_t index,
     s->partition = word(given(site, "partition"));
     s->account = word(given(site, "account"));
     read_options(s, map);
+    read_srun(job, given(map, "srun"), index);
     read_retries(s, given(map, "retries"));
     s->drain_s = seconds(given(map, "drain"));
     if (!s->drain_s)

@@ -99,6 +99,7 @@ enum job_retry {
     RETRIES
 };
 #define SLURM_OPTIONS_MAX 40
+#define SRUN_OPTIONS_MAX 16
 /* of a site that is `via: slurm`; of one that is `via: join`, for a job of another cluster that
  * joins */
 struct job_slurm {
@@ -111,6 +112,8 @@ struct job_slurm {
     struct {
         const char *name, *value;
     } option[SLURM_OPTIONS_MAX];
+    uint32_t srun_count; /* further options of the steps that start agents */
+    const char *srun[SRUN_OPTIONS_MAX];
 };
 
 struct job_site {

@@ -232,7 +232,11 @@ static void add_slurm(struct text *t, const struct job_slurm *s, bool first)
         add(t, "%s%s: %s%s%s", first || i ? ", " : "", s->option[i].name, quote, v ? v : "true",
             quote);
     }
-    add(t, "}");
+    for (uint32_t i = 0; i < s->srun_count; i++) {
+        add(t, "%s%s", first || i || s->option_count ? ", " : "", i ? "" : "srun: [");
+        add_quoted(t, s->srun[i]);
+    }
+    add(t, "%s}", s->srun_count ? "]" : "");
 }
 
 const char *job_calibration_name(enum job_calibration c)

@@ -85,7 +85,7 @@ static const char *last_line(char *text)
 int command_run(const char *const *argv, enum program_kind kind, uint64_t timeout_ms, char *out,
                 size_t size, struct err *err)
 {
-    char program[PATH_MAX], words[2048] = "";
+    char program[PATH_MAX], words[8192] = "";
     int fd[2], why[2];
     if (!command_find(argv[0], program, sizeof program))
         return err_set(err, ERR_NOT_FOUND, "there is no `%s` on the PATH of this host", argv[0]);
@@ -121,7 +121,9 @@ int command_run(const char *const *argv, enum program_kind kind, uint64_t timeou
                        (unsigned long long)(timeout_ms / 1000));
     if (end.code == 0)
         return 0;
-    snprintf(out, size, "%s", last_line(words));
+    if (end.signo)
+        return err_set(err, ERR_TEMPORARY, "`%s` was killed by signal %d", argv[0], end.signo);
+    snprintf(out, size, "%s", words);
     return err_set(err, ERR_FAILED, "`%s` failed: %.400s", argv[0],
                    words[0] ? last_line(words) : "no output");
 }

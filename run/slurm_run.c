@@ -11,11 +11,12 @@
 
 #include "base/base.h"
 
-#define COMMAND_MS 10000
 #define BOOK_BYTES_MAX (1 << 20)
-/* a slurmctld that is down may be back before the time limit */
-#define TRIES 12
-#define TRY_AGAIN_S 5
+/* How long Slurm is asked. At the start, only a controller that answers can start the steps. */
+#define START_MS 300000
+#define END_S 3600         /* at the end: until the job's time is over, and at most so long */
+#define MEANWHILE_MS 10000 /* while the run trains, its supervisor has other things to do */
+#define ASK_AGAIN_MS 60000
 #define REQUEUED_S 10 /* Slurm's signal to what it requeues comes within this */
 
 struct slurm_run {
@@ -27,7 +28,9 @@ struct slurm_run {
     char path[600], run_dir[512], job[24], program[PATH_MAX], srun[PATH_MAX];
     char who[100], cause[160], ago[24], address[128], go_on[640];
     const char *ended[5];
-    int64_t planned_end_s;
+    int64_t started_s, planned_end_s;
+    bool end_told;     /* by Slurm; else the spec's time limit counts */
+    uint64_t until_ms; /* of all questions at the end */
     bool warned, terminated;
 };
 
@@ -37,16 +40,17 @@ static int64_t now_s(void)
 }
 
 /* ---- asking Slurm: what it does not say is not known, and no reason to stop ---- */
-static void ask_job(const char *verb, const char *id, struct slurm_job *out)
+static void ask_job(const char *verb, const char *id, uint64_t until_ms, struct slurm_job *out)
 {
-    char text[16384];
+    char *text;
     struct err err = ERR_INIT;
     const char *argv[] = {"scontrol", "-o", "show", "job", id, NULL};
     *out = (struct slurm_job){0};
-    if (slurm_command(argv, COMMAND_MS, text, sizeof text, &err) == 0)
+    if (slurm_ask(argv, until_ms, slurm_job_is_whole, &text, &err) == 0)
         slurm_job_parse(text, out);
     else
         fprintf(stderr, "viaduct %s: %s\n", verb, err.text);
+    free(text);
 }
 
 /* Corrects what this job inherited from the one that it was submitted from. Without an answer of
@@ -56,7 +60,7 @@ static int settle_environment(const char *verb, uint64_t number, struct slurm_jo
 {
     char id[24], restarts[16];
     snprintf(id, sizeof id, "%llu", (unsigned long long)number);
-    ask_job(verb, id, job);
+    ask_job(verb, id, clock_now_ms() + START_MS, job);
     if (!job->known)
         return 0;
     snprintf(restarts, sizeof restarts, "%u", job->restarts);
@@ -116,30 +120,90 @@ int slurm_run_check(const struct job_spec *spec, struct err *err)
     return 0;
 }
 
+/* Without an answer, the node's name must do: it is Slurm's default for NodeAddr. */
 static void ask_address(struct slurm_run *r)
 {
-    char text[16384];
+    char *text;
     struct err err = ERR_INIT;
     const char *argv[] = {"scontrol", "-o", "show", "node", r->env.node, NULL};
-    if (slurm_command(argv, COMMAND_MS, text, sizeof text, &err) < 0)
+    if (slurm_ask(argv, clock_now_ms() + START_MS, NULL, &text, &err) < 0)
         fprintf(stderr, "viaduct %s: %s\n", r->verb, err.text);
     else
         slurm_node_address(text, r->address, sizeof r->address);
+    free(text);
+    if (!r->address[0])
+        snprintf(r->address, sizeof r->address, "%s", r->env.node);
 }
 
-/* The state that accounting has of the last start but this one (-D: each start of a job is a line);
+/* The state that accounting has of the book's last start (-D: each start of a job is a line);
  * unknown without accounting. */
-static enum slurm_state ask_accounting(uint64_t job, bool same_job)
+static enum slurm_state ask_accounting(const struct slurm_book *book)
 {
-    char text[65536], id[24];
+    char *text, id[24];
     struct err err = ERR_INIT;
-    snprintf(id, sizeof id, "%llu", (unsigned long long)job);
+    snprintf(id, sizeof id, "%llu", (unsigned long long)book->job);
     const char *argv[] = {"sacct", "-n", "-P", "-D", "-X", "-j", id, "-o", "JobIDRaw,State", NULL};
-    enum slurm_state state, before;
-    if (slurm_command(argv, COMMAND_MS, text, sizeof text, &err) < 0)
+    if (slurm_ask(argv, 0, NULL, &text, &err) < 0)
         return SLURM_UNKNOWN;
-    slurm_states_in(text, job, &state, &before);
-    return same_job ? before : state;
+    enum slurm_state state = slurm_accounted(text, book->job, book->restart);
+    free(text);
+    return state;
+}
+
+static bool ask_any_down(const char *nodes)
+{
+    char *text;
+    struct err err = ERR_INIT;
+    const char *argv[] = {"sinfo", "--all", "-h", "-N", "-n", nodes, "-o", "state=%T", NULL};
+    if (!nodes || slurm_ask(argv, 0, NULL, &text, &err) < 0)
+        return false;
+    bool down = slurm_node_is_down(text);
+    free(text);
+    return down;
+}
+
+static bool has_lost_a_node(const struct slurm_run *r)
+{
+    char name[48];
+    for (unsigned i = 0; r->env.heterogeneous && i < slurm_site_count(r->spec); i++) {
+        snprintf(name, sizeof name, "SLURM_JOB_NODELIST_HET_GROUP_%u", i);
+        if (ask_any_down(getenv(name)))
+            return true;
+    }
+    return !r->env.heterogeneous && ask_any_down(getenv("SLURM_JOB_NODELIST"));
+}
+
+static void take_end(struct slurm_run *r, const struct slurm_job *job)
+{
+    if (!job->known)
+        return;
+    r->end_told = true;
+    r->started_s = job->start_s;
+    r->planned_end_s = job->end_s;
+}
+
+static void ask_end(struct slurm_run *r, int site)
+{
+    struct slurm_job job;
+    r->started_s = now_s();
+    for (unsigned i = 0; i < r->spec->site_count; i++) {
+        const struct job_site *s = &r->spec->sites[i];
+        int64_t end_s = r->started_s + s->slurm.time_s;
+        bool of_this_job =
+            (int)i == site || (s->via == VIA_SLURM && r->spec->sites[site].via == VIA_SLURM);
+        if (of_this_job && s->slurm.time_s && (!r->planned_end_s || end_s < r->planned_end_s))
+            r->planned_end_s = end_s;
+    }
+    ask_job(r->verb, r->job, 0, &job);
+    take_end(r, &job);
+    int64_t drain_s =
+        r->planned_end_s - slurm_drain_at_s(r->started_s, r->planned_end_s, r->settings->drain_s);
+    if (r->planned_end_s && drain_s != r->settings->drain_s)
+        fprintf(stderr,
+                "viaduct %s: the job's shortest time limit is %lld s, so the run saves %lld s "
+                "before it, not %u s (slurm.drain)\n",
+                r->verb, (long long)(r->planned_end_s - r->started_s), (long long)drain_s,
+                r->settings->drain_s);
 }
 
 /* ---- the book ---- */
@@ -191,14 +255,20 @@ static int read_book(struct slurm_run *r, struct err *err)
                   : 0;
 }
 
-/* A start that left no word: its node died, or something killed it. Slurm has started the job again
- * by itself, unless a person did. */
+/* A start whose end is open: Slurm has requeued it, its node died, or something killed it. Slurm
+ * has started the job again by itself, unless a person did. Only a known cause has a limit. */
 static int settle_silent_end(struct slurm_run *r, enum slurm_cause *cause, struct err *err)
 {
     bool same_job = r->book.job == r->env.job;
-    enum slurm_state state = ask_accounting(r->book.job, same_job);
-    *cause = !same_job && state == SLURM_UNKNOWN ? CAUSE_NONE : slurm_why_silent(state);
-    bool may = !same_job || slurm_may_retry(&r->book, *cause, r->settings->retries);
+    *cause = r->book.requeued;
+    if (*cause == CAUSE_REQUEUED)
+        *cause = slurm_why_silent(ask_accounting(&r->book));
+    if (*cause == CAUSE_REQUEUED && !same_job)
+        *cause = CAUSE_NONE;
+    if (*cause == CAUSE_REQUEUED && ask_any_down(r->book.node))
+        *cause = CAUSE_NODE_FAILURE;
+    bool may = !same_job || *cause >= (enum slurm_cause)RETRIES ||
+               slurm_may_retry(&r->book, *cause, r->settings->retries);
     TRY(append_end(r, "end", *cause, r->book.last_s, err));
     if (may)
         return 0;
@@ -274,6 +344,7 @@ int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *r
         free(r);
         return rc;
     }
+    ask_end(r, site);
     /* others dial this node */
     if (!joins && (slurm_node_count(spec) > 1 || spec->coordinator_door))
         ask_address(r);
@@ -314,16 +385,27 @@ const char *slurm_run_signal(struct slurm_run *r, int signo)
     return "Slurm preempts the job";
 }
 
-uint64_t slurm_run_drain_in_ms(struct slurm_run *r)
+static uint64_t left_ms(const struct slurm_run *r)
 {
-    struct slurm_job job;
-    ask_job(r->verb, r->job, &job);
-    if (job.end_s)
-        r->planned_end_s = job.end_s;
     if (!r->planned_end_s)
         return UINT64_MAX;
-    int64_t left = r->planned_end_s - (int64_t)r->settings->drain_s - now_s();
-    return left > 0 ? (uint64_t)left * 1000 : 0;
+    int64_t at_s = slurm_drain_at_s(r->started_s, r->planned_end_s, r->settings->drain_s);
+    return (uint64_t)MAX(at_s - now_s(), (int64_t)0) * 1000;
+}
+
+uint64_t slurm_run_drain_in_ms(struct slurm_run *r)
+{
+    char text[65536];
+    struct slurm_job job;
+    struct err err = ERR_INIT;
+    const char *argv[] = {"scontrol", "-o", "show", "job", r->job, NULL};
+    if ((!r->end_told || left_ms(r) == 0) &&
+        slurm_command(argv, MEANWHILE_MS, text, sizeof text, &err) == 0 &&
+        slurm_job_is_whole(text)) {
+        slurm_job_parse(text, &job);
+        take_end(r, &job);
+    }
+    return r->end_told ? left_ms(r) : MIN(left_ms(r), (uint64_t)ASK_AGAIN_MS);
 }
 
 bool slurm_run_signalled(const struct slurm_run *r)
@@ -338,100 +420,158 @@ static bool is_final(int code)
     return code == 2 || code == 4 || code == 5 || code == 6;
 }
 
-static enum slurm_cause why(const struct slurm_run *r, const char *status, int code)
+/* a signal handler has no other way to say it */
+static volatile sig_atomic_t terminated_late;
+static void on_late_signal(int signo)
 {
-    struct slurm_job job;
-    if (strcmp(status, "completed") == 0)
-        return CAUSE_NONE;
-    if (r->warned)
-        return CAUSE_TIME_LIMIT;
-    if (!r->terminated && code != 0)
-        return is_final(code) ? CAUSE_NONE : CAUSE_JOB_FAILURE;
-    /* of a preemption only the steps are told, and the agents asked to stop; else a person did */
-    ask_job(r->verb, r->job, &job);
-    enum slurm_cause cause = slurm_why_term(&job, r->warned, r->planned_end_s, now_s());
-    /* Slurm has queued the job again by itself, so nobody cancelled it: a node of it is lost */
-    bool requeued = job.known && job.restarts > r->env.restart;
-    return cause == CAUSE_CANCELLED && requeued ? CAUSE_NODE_FAILURE : cause;
+    if (signo == SIGTERM)
+        terminated_late = 1;
+}
+
+/* While Slurm is slow to answer, its signals still come, and must not end this process before the
+ * next start is arranged. */
+static void begin_end(struct slurm_run *r)
+{
+    struct sigaction act = {.sa_handler = on_late_signal, .sa_flags = SA_RESTART};
+    terminated_late = 0;
+    sigaction(SIGTERM, &act, NULL);
+    sigaction(SIGUSR1, &act, NULL);
+    /* a controller that is down ends no job either */
+    int64_t left_s = r->planned_end_s ? r->planned_end_s - now_s() : END_S;
+    r->until_ms =
+        clock_now_ms() + START_MS + 1000 * (uint64_t)MIN(MAX(left_s, (int64_t)0), (int64_t)END_S);
+}
+
+static enum slurm_cause why(const struct slurm_run *r, struct slurm_ending *end,
+                            const struct slurm_job *job)
+{
+    end->terminated = r->terminated || terminated_late;
+    end->now_s = now_s();
+    return slurm_why(end, job);
 }
 
 /* Where jobs may not be requeued, the same script is submitted again, to begin when this job is
  * over. */
-static int resubmit(const struct slurm_run *r, char *id, size_t size, struct err *err)
+static int resubmit(const struct slurm_run *r, struct err *err)
 {
-    char script[600], after[60], output[1200], folder[600], answer[4000], cluster[64];
+    char script[600], after[60], folder[600], *answer;
     snprintf(script, sizeof script, "%s/state/slurm-script", r->run_dir);
     snprintf(folder, sizeof folder, "%s/slurm", r->run_dir);
-    TRY(fs_mkdirs(&fs_real, folder, err));
-    TRY(slurm_output_option(r->run_dir, output, sizeof output, err));
     snprintf(after, sizeof after, "--dependency=afterany:%s", r->job);
+    TRY(fs_mkdirs(&fs_real, folder, err));
     const char *const fetch[] = {"scontrol", "write", "batch_script", r->job, script, NULL};
-    const char *const submit[] = {"sbatch", "--parsable", after, output, script, NULL};
     unlink(script);
-    int rc = slurm_command(fetch, COMMAND_MS, answer, sizeof answer, err);
-    if (rc == 0)
-        rc = slurm_command(submit, COMMAND_MS, answer, sizeof answer, err);
-    if (rc < 0)
-        return slurm_is_down(rc, answer) ? ERR_TEMPORARY : rc;
-    if (!slurm_submitted(answer, id, size, cluster, sizeof cluster)) /* it went through */
-        snprintf(id, size, "of unknown number (`squeue --me` shows it)");
+    TRY(slurm_ask(fetch, r->until_ms, NULL, &answer, err));
+    free(answer);
+    struct slurm_submission next = {.run_dir = r->run_dir,
+                                    .script = script,
+                                    .dependency = after,
+                                    .after = r->env.job,
+                                    .until_ms = r->until_ms,
+                                    .waits = true};
+    struct err why = ERR_INIT;
+    if (slurm_submit(&next, &why) == 0)
+        fprintf(stderr, "viaduct %s: submitted as Slurm job %s\n", r->verb, next.id);
+    else if (next.taken)
+        fprintf(stderr, "viaduct %s: %s; check with `squeue --me` that the next job is there\n",
+                r->verb, why.text);
+    else
+        return *err = why, why.code;
+    return append(r, "resubmitted\n", err);
+}
+
+/* After a lost answer the job may be requeued already, or a person may have cancelled it. Only a
+ * refusal leads to a new job. */
+static int requeue_or_resubmit(struct slurm_run *r, struct slurm_ending *end, struct err *err)
+{
+    const char *const argv[] = {"scontrol", "requeue", r->job, NULL};
+    struct slurm_job job;
+    char *answer;
+    int rc;
+    terminated_late = 0;
+    while ((rc = slurm_ask(argv, 0, NULL, &answer, err)) < 0) {
+        if (rc == ERR_TEMPORARY)
+            sleep(SLURM_PAUSE_S);
+        ask_job(r->verb, r->job, r->until_ms, &job);
+        if (slurm_was_requeued(&job, r->env.restart))
+            return 0;
+        if (terminated_late && why(r, end, &job) == CAUSE_CANCELLED) {
+            TRY(append_end(r, "end", CAUSE_CANCELLED, now_s(), err));
+            return err_set(err, ERR_TEMPORARY, "it was cancelled meanwhile");
+        }
+        if (clock_now_ms() >= r->until_ms)
+            return rc;
+        fprintf(stderr, "viaduct %s: %s; %s\n", r->verb, err->text,
+                rc == ERR_TEMPORARY ? "trying again" : "submitting it again");
+        if (rc != ERR_TEMPORARY)
+            return resubmit(r, err);
+    }
+    free(answer);
+    /* an end of our own before Slurm's signal would be another end of the job */
+    for (unsigned i = 0; i < REQUEUED_S && !terminated_late; i++)
+        sleep(1);
     return 0;
 }
 
-static bool starts_again_already(const struct slurm_run *r)
-{
-    struct slurm_job job;
-    ask_job(r->verb, r->job, &job);
-    return job.known && (job.state == SLURM_PENDING || job.restarts > r->env.restart);
-}
-
-/* 0: requeued; 1: another job was submitted. */
-static int requeue_or_resubmit(const struct slurm_run *r, struct err *err)
-{
-    char answer[400];
-    const char *const argv[] = {"scontrol", "requeue", r->job, NULL};
-    if (slurm_command(argv, COMMAND_MS, answer, sizeof answer, err) == 0) {
-        /* an end of our own meanwhile would be another end of the job */
-        sleep(REQUEUED_S);
-        return 0;
-    }
-    if (starts_again_already(r)) /* Slurm was quicker */
-        return 0;
-    fprintf(stderr, "viaduct %s: %s; submitting it again\n", r->verb, err->text);
-    TRY(resubmit(r, answer, sizeof answer, err));
-    fprintf(stderr, "viaduct %s: submitted as Slurm job %s\n", r->verb, answer);
-    return 1;
-}
-
-static int start_again(struct slurm_run *r, enum slurm_cause cause, struct err *err)
+static int start_again(struct slurm_run *r, struct slurm_ending *end, enum slurm_cause cause,
+                       struct err *err)
 {
     fprintf(stderr, "viaduct %s: %s: Slurm job %s restarts (%u of %u)\n", r->verb,
             slurm_cause_text(cause), r->job, r->book.used[cause] + 1, r->settings->retries[cause]);
-    /* first: Slurm ends this process as soon as it is asked */
+    /* first: Slurm ends this process soon after it is asked */
     TRY(append_end(r, "end", cause, now_s(), err));
-    int rc = requeue_or_resubmit(r, err);
-    for (unsigned i = 1; i < TRIES && rc == ERR_TEMPORARY; i++) {
-        sleep(TRY_AGAIN_S);
-        rc = requeue_or_resubmit(r, err);
-    }
-    return rc == 1 ? append(r, "resubmitted\n", err) : rc;
+    return requeue_or_resubmit(r, end, err);
+}
+
+/* The next start books the end: accounting may know more by then, and the limits count there. */
+static int leave_to_next_start(const struct slurm_run *r, enum slurm_cause cause, struct err *err)
+{
+    if (cause == CAUSE_REQUEUED && has_lost_a_node(r))
+        cause = CAUSE_NODE_FAILURE;
+    fprintf(stderr, "viaduct %s: %s: Slurm has requeued job %s\n", r->verb, slurm_cause_text(cause),
+            r->job);
+    return append_end(r, "requeued", cause, now_s(), err);
+}
+
+static int give_up(const struct slurm_run *r, enum slurm_cause cause, struct err *err)
+{
+    TRY(append_end(r, "end", cause, now_s(), err));
+    if (cause == CAUSE_UNKNOWN)
+        return err_set(err, ERR_TEMPORARY, "Slurm does not say whether it was preempted");
+    if (cause < (enum slurm_cause)RETRIES)
+        fprintf(stderr,
+                "viaduct %s: the job is not restarted, because slurm.retries.%s is %u. Resume "
+                "with: %s\n",
+                r->verb, slurm_cause_word(cause), r->settings->retries[cause], r->go_on);
+    return 0;
 }
 
 int slurm_run_end(struct slurm_run *r, const char *status, int code)
 {
     struct err err = ERR_INIT;
-    enum slurm_cause cause = why(r, status, code);
-    bool again = slurm_may_retry(&r->book, cause, r->settings->retries);
-    int rc = again ? start_again(r, cause, &err) : append_end(r, "end", cause, now_s(), &err);
+    struct slurm_job job = {0};
+    struct slurm_ending end = {.completed = strcmp(status, "completed") == 0,
+                               .failed = code != 0,
+                               .final = is_final(code),
+                               .warned = r->warned,
+                               .terminated = r->terminated,
+                               .restart = r->env.restart,
+                               .planned_end_s = r->planned_end_s};
+    begin_end(r);
+    if (slurm_needs_asking(&end))
+        ask_job(r->verb, r->job, r->until_ms, &job);
+    enum slurm_cause cause = why(r, &end, &job);
+    r->terminated = end.terminated;
+    bool requeued = slurm_was_requeued(&job, r->env.restart),
+         again = slurm_may_retry(&r->book, cause, r->settings->retries);
+    int rc = requeued ? leave_to_next_start(r, cause, &err)
+             : again  ? start_again(r, &end, cause, &err)
+                      : give_up(r, cause, &err);
     if (rc < 0) {
-        fprintf(stderr, "viaduct %s: the job is not restarted: %s. Resume with: %s\n", r->verb,
-                err.text, r->go_on);
+        fprintf(stderr, "viaduct %s: %s: %s. Resume with: %s\n", r->verb,
+                requeued ? "the end is not recorded" : "the job is not restarted", err.text,
+                r->go_on);
         return code ? code : err_exit_code(rc);
     }
-    if (!again && cause < (enum slurm_cause)RETRIES)
-        fprintf(stderr,
-                "viaduct %s: the job is not restarted, because slurm.retries.%s is %u. Resume "
-                "with: %s\n",
-                r->verb, slurm_cause_word(cause), r->settings->retries[cause], r->go_on);
-    return again && cause != CAUSE_JOB_FAILURE ? 0 : code;
+    return (requeued || again) && cause != CAUSE_JOB_FAILURE ? 0 : code;
 }

@@ -32,7 +32,7 @@ const char *slurm_run_srun(const struct slurm_run *r);
  * each case: Slurm itself kills what takes too long. */
 const char *slurm_run_signal(struct slurm_run *r, int signo);
 /* Milliseconds until the run must be saved by our own clock, in case that no signal comes; 0: now;
- * UINT64_MAX: the end is not known. Asks Slurm each time: a time limit may be moved. */
+ * UINT64_MAX: the end is not known. Asks Slurm when the time has come: a limit may be moved. */
 uint64_t slurm_run_drain_in_ms(struct slurm_run *r);
 bool slurm_run_signalled(const struct slurm_run *r);
 /* After everything is written and closed: why it ended, and the next start. status: report.json's;

@@ -82,22 +82,6 @@ bool slurm_submitted(const char *text, char *id, size_t id_size, char *cluster, 
     return found;
 }
 
-unsigned slurm_states_in(const char *text, uint64_t job, enum slurm_state *last,
-                         enum slurm_state *before)
-{
-    char mark[32];
-    unsigned lines = 0;
-    size_t n = (size_t)snprintf(mark, sizeof mark, "%llu|", (unsigned long long)job);
-    *last = *before = SLURM_UNKNOWN;
-    for (; *text; text += strcspn(text, "\n"), text += *text == '\n')
-        if (strncmp(text, mark, n) == 0) {
-            *before = *last;
-            *last = slurm_state_of(text + n);
-            lines++;
-        }
-    return lines;
-}
-
 bool slurm_state_is_end(enum slurm_state state)
 {
     static const enum slurm_state ends[] = {
@@ -139,23 +123,73 @@ static int64_t time_of(const char *text)
     return end && !*end ? (int64_t)mktime(&t) : 0;
 }
 
-void slurm_job_parse(const char *text, struct slurm_job *out)
+static void read_record(const char *text, struct slurm_job *out)
 {
     char value[128];
     *out = (struct slurm_job){0};
-    text = record_of(text, "JobId");
     out->heterogeneous = value_of(text, "HetJobId", value, sizeof value);
     out->known = value_of(text, "JobState", value, sizeof value);
     if (out->known)
         out->state = slurm_state_of(value);
     if (value_of(text, "Restarts", value, sizeof value))
         out->restarts = (uint32_t)strtoul(value, NULL, 10);
+    if (value_of(text, "StartTime", value, sizeof value))
+        out->start_s = time_of(value);
     if (value_of(text, "EndTime", value, sizeof value))
         out->end_s = time_of(value);
     if (value_of(text, "PreemptTime", value, sizeof value))
         out->preempt_s = time_of(value);
     out->time_limit_reason =
         value_of(text, "Reason", value, sizeof value) && strcmp(value, "TimeLimit") == 0;
+}
+
+/* Each component has its own time limit, and is preempted by itself. */
+static void add_component(struct slurm_job *job, const struct slurm_job *part)
+{
+    bool lost = part->state == SLURM_TIMEOUT || part->state == SLURM_PREEMPTED ||
+                part->state == SLURM_NODE_FAIL || part->state == SLURM_BOOT_FAIL;
+    if (!slurm_state_is_end(job->state) && lost)
+        job->state = part->state;
+    if (part->end_s && (!job->end_s || part->end_s < job->end_s))
+        job->end_s = part->end_s;
+    job->restarts = MAX(job->restarts, part->restarts);
+    job->preempt_s = MAX(job->preempt_s, part->preempt_s);
+    job->time_limit_reason = job->time_limit_reason || part->time_limit_reason;
+}
+
+static const char *next_job(const char *record)
+{
+    return record_of(record + strcspn(record, "\n"), "JobId");
+}
+
+void slurm_job_parse(const char *text, struct slurm_job *out)
+{
+    struct slurm_job part;
+    text = record_of(text, "JobId");
+    read_record(text, out);
+    while (*(text = next_job(text))) {
+        read_record(text, &part);
+        if (out->heterogeneous && part.heterogeneous)
+            add_component(out, &part);
+    }
+}
+
+bool slurm_job_is_whole(const char *text)
+{
+    struct slurm_job part = {0};
+    for (text = record_of(text, "JobId"); *text; text = next_job(text)) {
+        read_record(text, &part);
+        if (!part.known || !strchr(text, '\n'))
+            return false;
+    }
+    return part.known;
+}
+
+int64_t slurm_drain_at_s(int64_t start_s, int64_t end_s, uint32_t drain_s)
+{
+    enum { LEAST_TRAINING_S = 60 };
+    bool too_short = start_s && end_s - start_s < (int64_t)drain_s + LEAST_TRAINING_S;
+    return end_s - (too_short ? MIN((end_s - start_s) / 2, (int64_t)drain_s) : (int64_t)drain_s);
 }
 
 void slurm_node_address(const char *text, char *out, size_t size)
@@ -166,10 +200,16 @@ void slurm_node_address(const char *text, char *out, size_t size)
 
 /* ---- causes ---- */
 static const char *const cause_names[CAUSES] = {"time_limit",  "preemption", "node_failure",
-                                                "job_failure", "cancelled",  "none"};
-static const char *const cause_texts[CAUSES] = {"time limit",   "preemption",
-                                                "node failure", "job failure",
-                                                "cancelled",    "an end without a message"};
+                                                "job_failure", "cancelled",  "none",
+                                                "requeued",    "unknown"};
+static const char *const cause_texts[CAUSES] = {"time limit",
+                                                "preemption",
+                                                "node failure",
+                                                "job failure",
+                                                "cancelled",
+                                                "an end without a message",
+                                                "preemption or other requeue",
+                                                "an end that Slurm did not explain"};
 
 _Static_assert((int)CAUSE_TIME_LIMIT == (int)RETRY_TIME_LIMIT &&
                    (int)CAUSE_PREEMPTION == (int)RETRY_PREEMPTION &&
@@ -208,6 +248,35 @@ enum slurm_cause slurm_why_term(const struct slurm_job *job, bool warned, int64_
     return CAUSE_CANCELLED; /* a person: scancel says it by this signal alone */
 }
 
+bool slurm_was_requeued(const struct slurm_job *job, uint32_t restart)
+{
+    return job->known && (job->state == SLURM_PENDING || job->restarts > restart);
+}
+
+/* Of a preemption only the steps are told. They ask to stop, or fail: so Slurm is asked about a
+ * failure too. */
+bool slurm_needs_asking(const struct slurm_ending *end)
+{
+    return !end->completed && (end->terminated || (!end->warned && !end->final));
+}
+
+enum slurm_cause slurm_why(const struct slurm_ending *end, const struct slurm_job *job)
+{
+    if (!slurm_needs_asking(end))
+        return !end->completed && end->warned ? CAUSE_TIME_LIMIT : CAUSE_NONE;
+    /* a person may cancel while the run saves for its time limit */
+    bool requeued = slurm_was_requeued(job, end->restart),
+         warned = end->warned && (!job->known || requeued);
+    enum slurm_cause cause = slurm_why_term(job, warned, end->planned_end_s, end->now_s);
+    if (cause != CAUSE_CANCELLED)
+        return cause;
+    if (requeued)
+        return CAUSE_REQUEUED;
+    if (end->failed && !end->terminated && !slurm_state_is_end(job->state))
+        return CAUSE_JOB_FAILURE;
+    return job->known ? CAUSE_CANCELLED : CAUSE_UNKNOWN;
+}
+
 enum slurm_cause slurm_why_silent(enum slurm_state accounted)
 {
     switch (accounted) {
@@ -218,8 +287,9 @@ enum slurm_cause slurm_why_silent(enum slurm_state accounted)
     case SLURM_FAILED:
     case SLURM_OUT_OF_MEMORY:
     case SLURM_COMPLETED: return CAUSE_JOB_FAILURE;
-    /* whatever ends a batch script so that it cannot say a word */
-    default: return CAUSE_NODE_FAILURE;
+    case SLURM_NODE_FAIL:
+    case SLURM_BOOT_FAIL: return CAUSE_NODE_FAILURE;
+    default: return CAUSE_REQUEUED;
     }
 }
 
@@ -238,6 +308,8 @@ static bool read_start(const char *line, struct slurm_book *b)
     b->starts++;
     b->job = job;
     b->restart = restart;
+    snprintf(b->node, sizeof b->node, "%s", node);
+    b->requeued = CAUSE_REQUEUED;
     b->open = true;
     b->last_s = at;
     return true;
@@ -249,16 +321,21 @@ static bool read_end(const char *line, struct slurm_book *b)
     long long at;
     if (strcmp(line, "resubmitted") == 0 && b->starts > 0 && !b->open)
         return b->resubmitted = true;
-    if (sscanf(line, "end %31s %lld", name, &at) != 2)
+    bool requeued = sscanf(line, "requeued %31s %lld", name, &at) == 2;
+    if (!requeued && sscanf(line, "end %31s %lld", name, &at) != 2)
         return false;
     unsigned c = 0;
     while (c < CAUSES && strcmp(cause_names[c], name) != 0)
         c++;
     if (c == CAUSES)
         return false;
+    b->last_s = at;
+    if (requeued) {
+        b->requeued = (enum slurm_cause)c;
+        return true;
+    }
     b->open = false;
     b->last = (enum slurm_cause)c;
-    b->last_s = at;
     if (c < RETRIES)
         b->used[c]++;
     return true;

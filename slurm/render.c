@@ -31,11 +31,46 @@ int slurm_first_site(const struct job_spec *spec)
     return -1;
 }
 
+/* "": a flag; NULL: the site does not have it. */
+static const char *option_of(const struct job_slurm *s, const char *name)
+{
+    for (uint32_t i = 0; i < s->option_count; i++)
+        if (strcmp(s->option[i].name, name) == 0)
+            return s->option[i].value ? s->option[i].value : "";
+    return NULL;
+}
+
+static const char *setting_of(const struct job_slurm *s, const char *name, char seconds[16])
+{
+    snprintf(seconds, 16, "%us", s->time_s);
+    if (strcmp(name, "time") == 0)
+        return s->time_s ? seconds : NULL;
+    return strcmp(name, "account") == 0 ? s->account : option_of(s, name);
+}
+
+bool slurm_inherited(const struct job_spec *spec, unsigned site, char *out, size_t size)
+{
+    static const char *const names[] = {"time", "account", "mem", "qos", "reservation", "exclude"};
+    char seconds[16];
+    size_t n = 0;
+    out[0] = '\0';
+    for (unsigned k = 0; k < ARRAY_LEN(names) && spec->sites[site].via == VIA_SLURM; k++) {
+        const char *value = NULL;
+        unsigned from = site + 1;
+        while (!value && from-- > 0)
+            if (spec->sites[from].via == VIA_SLURM)
+                value = setting_of(&spec->sites[from].slurm, names[k], seconds);
+        if (value && from != site && n < size)
+            n += (size_t)snprintf(out + n, size - n, "%s%s=%s", n ? ", " : "", names[k], value);
+    }
+    return n > 0;
+}
+
 static uint32_t cores_a_node(const struct job_site *site)
 {
-    for (uint32_t i = 0; i < site->slurm.option_count; i++)
-        if (strcmp(site->slurm.option[i].name, "cpus-per-task") == 0)
-            return (uint32_t)strtoul(site->slurm.option[i].value, NULL, 10);
+    const char *given = option_of(&site->slurm, "cpus-per-task");
+    if (given)
+        return (uint32_t)strtoul(given, NULL, 10);
     /* A GPU idles if the trainer shares its core with the threads for NCCL and for the links. */
     return job_node_ranks(site) * site->threads + 2 * job_required_gpus(site);
 }
@@ -294,9 +329,14 @@ void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bo
     out->argv[n++] = out->text[t++];
     snprintf(out->text[t], sizeof out->text[t], "--relative=%u", node);
     out->argv[n++] = out->text[t++];
-    /* srun takes it from the job in some versions only */
+    /* srun takes it from the job in some versions only. It confines the step to these cores. */
     snprintf(out->text[t], sizeof out->text[t], "--cpus-per-task=%u", cores_a_node(s));
-    out->argv[n++] = out->text[t++];
+    bool whole = option_of(&s->slurm, "exclusive") && !option_of(&s->slurm, "cpus-per-task");
+    out->argv[n++] = whole ? "--whole" : out->text[t++];
+    if (whole)
+        out->argv[n++] = "--cpu-bind=none";
+    for (uint32_t i = 0; i < s->slurm.srun_count; i++)
+        out->argv[n++] = s->slurm.srun[i];
     if (job_required_gpus(s)) {
         snprintf(out->text[t], sizeof out->text[t], "--gpus-per-task=%u", s->gpus);
         out->argv[n++] = out->text[t++];

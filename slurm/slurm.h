@@ -3,6 +3,7 @@
 #ifndef VIADUCT_SLURM_SLURM_H
 #define VIADUCT_SLURM_SLURM_H
 
+#include <limits.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -37,6 +38,9 @@ int slurm_render_join(const struct job_spec *spec, unsigned site, const struct s
 int slurm_output_option(const char *run_dir, char *out, size_t size, struct err *err);
 unsigned slurm_site_count(const struct job_spec *spec);
 unsigned slurm_node_count(const struct job_spec *spec); /* of all Slurm sites */
+/* The options that Slurm passes on to this site from earlier ones: "mem=700M, time=1800s". False:
+ * there are none. */
+bool slurm_inherited(const struct job_spec *spec, unsigned site, char *out, size_t size);
 /* Index of the first Slurm site, whose node runs the batch script; -1: none. */
 int slurm_first_site(const struct job_spec *spec);
 
@@ -44,7 +48,7 @@ int slurm_first_site(const struct job_spec *spec);
  * step and to the caller's texts. A step for each: what ends on one node is started again there,
  * and the other agents do not notice. */
 struct slurm_step {
-    const char *argv[32];
+    const char *argv[32 + SRUN_OPTIONS_MAX];
     char text[10][96];
 };
 void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bool heterogeneous,
@@ -53,13 +57,18 @@ void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bo
 /* ---- Slurm: commands (command.c) ---- */
 /* Full path of a command in PATH. */
 int slurm_find(const char *name, char *out, size_t size, struct err *err);
-/* Runs a command to its end, its output in `out`, or its last words when it fails; killed after
+/* Runs a command to its end, its output in `out`, or its errors when it fails; killed after
  * timeout_ms. ERR_FAILED with its last words when it ends with another code than 0, ERR_NOT_FOUND
  * when there is no such command. */
 int slurm_command(const char *const *argv, uint64_t timeout_ms, char *out, size_t size,
                   struct err *err);
-/* Did it fail because Slurm's controller does not answer? rc, said: of slurm_command */
-bool slurm_is_down(int rc, const char *said);
+/* A command ends by itself after MessageTimeout, for which Slurm advises at most 100 s. */
+#define SLURM_COMMAND_MS 150000
+#define SLURM_PAUSE_S 2 /* between two attempts */
+/* For a command that may be repeated. It is, while the answer is lost or not `whole` (may be NULL),
+ * until clock_now_ms() passes until_ms: then ERR_TEMPORARY. The caller frees *out. */
+int slurm_ask(const char *const *argv, uint64_t until_ms, bool (*whole)(const char *text),
+              char **out, struct err *err);
 
 /* ---- Slurm: the job that this process lives in (allocation.c, pure but for getenv) ---- */
 /* inside: of a batch job */
@@ -106,22 +115,69 @@ bool slurm_state_is_end(enum slurm_state state);
 /* The number of the job that sbatch submitted, and the cluster, if it names one. */
 bool slurm_submitted(const char *text, char *id, size_t id_size, char *cluster,
                      size_t cluster_size);
-/* Lines "JOB|STATE" (squeue -o "%A|%T"; sacct -P -o JobIDRaw,State): how many there are of that
- * job, the last state and the one before it. */
-unsigned slurm_states_in(const char *text, uint64_t job, enum slurm_state *last,
-                         enum slurm_state *before);
 
-/* one line of `scontrol -o show job`; times in seconds since 1970 as Slurm's clock shows them, 0:
- * unknown */
+/* `scontrol -o show job`, with all components of a heterogeneous job: the earliest end, and what
+ * ended any of them. Times in seconds since 1970 as Slurm's clock shows them, 0: unknown */
 struct slurm_job {
     enum slurm_state state;
     uint32_t restarts;
-    int64_t end_s, preempt_s;
+    int64_t start_s, end_s, preempt_s;
     bool time_limit_reason, known, heterogeneous;
 };
 void slurm_job_parse(const char *text, struct slurm_job *out);
+/* False: the text has no job, or breaks off in a record. */
+bool slurm_job_is_whole(const char *text);
+/* When to save: drain_s before the end, but a job that is too short for that trains for half of its
+ * time. */
+int64_t slurm_drain_at_s(int64_t start_s, int64_t end_s, uint32_t drain_s);
 /* NodeAddr in a line of `scontrol -o show node`; empty: there is none. */
 void slurm_node_address(const char *text, char *out, size_t size);
+
+/* ---- Slurm: lost answers and lists (answers.c, pure) ---- */
+enum slurm_outcome {
+    SLURM_DONE,
+    SLURM_REFUSED,
+    SLURM_NOT_SENT, /* the controller is down */
+    SLURM_LOST      /* it may have done what was asked */
+};
+/* rc, said: of slurm_command */
+enum slurm_outcome slurm_outcome_of(int rc, const char *said);
+struct slurm_queued {
+    uint64_t job;
+    enum slurm_state state;
+    char script[PATH_MAX];
+};
+/* Takes the next line "JOB|STATE" or "JOB|STATE|SCRIPT" from *text. False: there is none. */
+bool slurm_queue_next(const char **text, struct slurm_queued *out);
+/* How the start number `restart` of a job ended, by the lines of `sacct -D`. */
+enum slurm_state slurm_accounted(const char *text, uint64_t job, uint32_t restart);
+/* Of any line of `sinfo -o state=%T`. */
+bool slurm_node_is_down(const char *text);
+
+/* ---- Slurm: one job for a run (submit.c) ---- */
+/* The user's jobs with a number above `after` that have a script in run_dir, or are `known`. */
+struct slurm_search {
+    const char *run_dir;
+    uint64_t after, known[2];
+};
+struct slurm_found {
+    uint64_t newest, active; /* active: the first that is not over; 0: none */
+    enum slurm_state state;  /* of the active one */
+};
+int slurm_jobs_of(const struct slurm_search *search, uint64_t until_ms, struct slurm_found *out,
+                  struct err *err);
+struct slurm_submission {
+    const char *run_dir, *script;
+    const char *dependency; /* an option of sbatch, or NULL */
+    uint64_t after;         /* the newest job that the run has had */
+    uint64_t until_ms;      /* how long lost answers are followed up */
+    bool waits;             /* also for a controller that is down */
+    /* results. taken: Slurm has the job, or may have it */
+    char id[24], cluster[64];
+    bool taken;
+};
+/* Also writes RUN/slurm/id. */
+int slurm_submit(struct slurm_submission *s, struct err *err);
 
 /* ---- Slurm: why it ended, and whether it starts again ---- */
 /* The first RETRIES are those of enum job_retry. */
@@ -132,6 +188,8 @@ enum slurm_cause {
     CAUSE_JOB_FAILURE,
     CAUSE_CANCELLED,
     CAUSE_NONE,
+    CAUSE_REQUEUED, /* by Slurm itself, which does not say why */
+    CAUSE_UNKNOWN,  /* Slurm did not answer */
     CAUSES
 };
 const char *slurm_cause_text(enum slurm_cause cause); /* "time limit", ... */
@@ -141,18 +199,35 @@ const char *slurm_cause_word(enum slurm_cause cause);
  * was known when the job started; 0: not. */
 enum slurm_cause slurm_why_term(const struct slurm_job *job, bool warned, int64_t planned_end_s,
                                 int64_t now_s);
-/* What ended a start that left no word: the state that sacct tells of it, if there is one. */
+/* What a start knows of its own end. */
+struct slurm_ending {
+    bool completed, failed;
+    bool final;              /* a failure that another start would meet too */
+    bool warned, terminated; /* USR1 and SIGTERM came */
+    uint32_t restart;
+    int64_t planned_end_s, now_s;
+};
+bool slurm_needs_asking(const struct slurm_ending *end);
+/* job: not known, if Slurm was not asked or gave no answer. */
+enum slurm_cause slurm_why(const struct slurm_ending *end, const struct slurm_job *job);
+/* Whether Slurm has queued the job again since its start number `restart`. */
+bool slurm_was_requeued(const struct slurm_job *job, uint32_t restart);
+/* What ended a start that left no word, by the state that sacct tells of it; else
+ * CAUSE_REQUEUED. */
 enum slurm_cause slurm_why_silent(enum slurm_state accounted);
 
 /* The starts and ends of a run under Slurm, one line each in RUN/state/slurm: "start JOB RESTART
  * NODE TIME" and "end CAUSE TIME", the latter followed by "resubmitted" when the job could not be
- * requeued and another one was submitted. A last line without its end is none. */
+ * requeued and another one was submitted. "requeued CAUSE TIME" leaves the end to the next
+ * start: Slurm has requeued the job by itself. A last line without its end is none. */
 #define SLURM_STARTS_MAX 4096
 struct slurm_book {
     /* used: starts again in this series, by cause; a start by hand begins a new series */
     uint32_t starts, used[RETRIES];
     uint64_t job; /* of the last start */
     uint32_t restart;
+    char node[64];
+    enum slurm_cause requeued; /* what the last start knew of that; else CAUSE_REQUEUED */
     /* the last start has no end; ... or ended by submitting the next job */
     bool open, resubmitted;
     enum slurm_cause last; /* the last end */

@@ -40,7 +40,7 @@ $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
-FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c export/registry_card.c
+FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c run/mpi_addresses.c export/registry_card.c
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
 FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined
 FUZZ_SECONDS ?= 5
@@ -153,6 +153,7 @@ check-all: export VIADUCT_TEST_SEED ?= fresh
 check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
+	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py \
 	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
 	@$(MAKE) --no-print-directory sim unit

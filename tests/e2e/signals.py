@@ -215,6 +215,7 @@ def lost_status(w):
     fake = tools / "sbatch"
     fake.write_text("#!/bin/sh\necho 'sbatch: error: invalid partition' >&2\nexit 1\n")
     fake.chmod(0o755)
+    (tools / "squeue").symlink_to("/bin/true")
     job, run_dir = folder(w, "submit", sites=[{"name": "a", "via": "slurm", "ranks": 1, "partition": "x", "time": "30m"}])
     result = subprocess.run(hostile(PROGRAM, "submit", job, "--dir", run_dir), cwd=ROOT, env=environment(PATH=f"{tools}:{os.environ['PATH']}"), capture_output=True, text=True, timeout=30)
     test("a parent that ignores SIGCHLD: a command of Slurm that fails is seen to fail", result.returncode != 0 and "invalid partition" in result.stderr, result.stderr)

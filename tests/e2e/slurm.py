@@ -296,7 +296,7 @@ def render(cluster, work):
         r = cluster.command("sbatch", "--test-only", folder / "example.sh")
         test("so does the example of two Slurm sites", r.returncode == 0, r.stderr)
     for bad, says in (({"comment": "x\n#SBATCH --uid=0"}, "string of letters"), ({"qos": "a' b"}, "string of letters"), ({"output": "/etc/x"}, "not allowed here: the output"),
-                      ({"qoss": "x"}, "did you mean 'qos'?"), ({"signal": "KILL"}, "set slurm.drain"), ({"drain": "29m30s"}, "a duration"), ({"drain": "1790s"}, "a limit of at least")):
+                      ({"srun": ["--nodes=2"]}, "remove this option"), ({"srun": ["-v"]}, "as one word"), ({"qoss": "x"}, "did you mean 'qos'?"), ({"signal": "KILL"}, "set slurm.drain"), ({"drain": "29m30s"}, "a duration"), ({"drain": "1790s"}, "a limit of at least")):
         job = spec(folder, sites=[site("onprem", "sitea", slurm=bad)])
         r = viaduct("slurm", "render", job, env=env)
         test(f"refused: slurm: {json.dumps(bad)}", r.returncode == 2 and not r.stdout and says in r.stderr, r.stderr)

@@ -36,7 +36,7 @@ PreemptMode=REQUEUE
 ReturnToService=2
 JobRequeue=1
 KillWait=15
-MessageTimeout=30
+MessageTimeout={message_timeout_s}
 SlurmdTimeout=10
 SlurmdParameters=config_overrides
 TmpFS={dir}/nodetmp
@@ -65,7 +65,7 @@ class Cluster:
     gpus: per node; Slurm allocates device files that stand in for them."""
 
     def __init__(self, directory, nodes, partitions, places=None, name="viaduct", login=None,
-                 gpus=0):
+                 gpus=0, message_timeout_s=30):
         self.dir = Path(directory)
         self.places = places or {}
         self.conf = self.dir / "slurm.conf"
@@ -79,6 +79,7 @@ class Cluster:
         gres = f" Gres=gpu:{gpus}" if gpus else ""
         self.conf.write_text(CONF.format(
             dir=self.dir, host=socket.gethostname(), port=ports[0], name=name, address=self._address(login or nodes[0]),
+            message_timeout_s=message_timeout_s,
             more="CommunicationParameters=EnableIPv6" if ":" in self._address(login or nodes[0]) else "",
             nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs={4 + 2 * gpus} RealMemory=2000{gres} State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
             partitions="\n".join(f"PartitionName={p} Nodes={','.join(on)} MaxTime=600 State=UP {more}" for p, (on, more) in partitions.items())))

@@ -1,8 +1,9 @@
-/* What Slurm's commands print, and the book of a run's starts: any bytes. */
+/* What Slurm's commands print, the book of a run's starts, an MPI rank's host: any bytes. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "run/mpi_addresses.h"
 #include "slurm/slurm.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -21,6 +22,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     slurm_node_address(text, address, sizeof address);
     CHECK(strlen(address) < sizeof address);
     CHECK(slurm_state_of(text) < SLURM_STATES);
+    CHECK(!slurm_job_is_whole(text) || job.known);
+    CHECK(slurm_accounted(text, 7, 0) < SLURM_STATES);
+    CHECK(slurm_outcome_of(ERR_FAILED, text) != SLURM_DONE);
+    (void)slurm_node_is_down(text);
+    struct mpi_host hosts[2];
+    struct mpi_place places[2];
+    if (mpi_host_parse(text, &hosts[0]) && mpi_host_parse("1 a - 10.0.0.1/8 ::2/0\n", &hosts[1]))
+        CHECK(mpi_places(hosts, 2, places) <= 2);
     if (slurm_book_parse(text, &book, &err) == 0)
         CHECK(book.last < CAUSES && book.starts <= SLURM_STARTS_MAX + 1);
     else

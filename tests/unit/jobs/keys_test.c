@@ -103,7 +103,7 @@ static void values_of(const struct key *k, struct values *v)
     case KEY_ADDRESS: add(v, "'10.1.2.3:7007'"); return;
     case KEY_PATH: add(v, "\"/else where/$$it\\\"s\""); return;
     case KEY_WORD: add(v, "a word"), add(v, "77"); return;
-    case KEY_TEXT: add(v, "\"$$1 'x'\""); return;
+    case KEY_TEXT: add(v, "\"$$1 'x'\""), add(v, "\"--image=a#b,$$c\""); return;
     case KEY_DURATION: add(v, "3h"), add(v, "7m"); return;
     case KEY_BOOL: add(v, "true"), add(v, "false"); return;
     case KEY_ENUM:
@@ -126,7 +126,11 @@ static void values_of(const struct key *k, struct values *v)
 static void override_of(const struct key *k, const char *value, char out[400])
 {
     const char *list = strstr(k->path, "[]");
-    if (list && list[2])
+    const char *inner = list ? strstr(list + 2, "[]") : NULL;
+    if (inner && !inner[2])
+        snprintf(out, 400, "%.*s.0%.*s=[%s]", (int)(list - k->path), k->path,
+                 (int)(inner - list - 2), list + 2, value);
+    else if (list && list[2])
         snprintf(out, 400, "%.*s.0%s=%s", (int)(list - k->path), k->path, list + 2, value);
     else if (list)
         snprintf(out, 400, "%.*s=[%s]", (int)(list - k->path), k->path, value);

@@ -49,7 +49,7 @@ static void test_commands(void **state)
     assert_ok(command_run(good, PROGRAM_ASKS, 10000, out, sizeof out, &e));
     assert_string_equal(out, "much mo");
     assert_int_equal(command_run(bad, PROGRAM_ASKS, 10000, out, sizeof out, &e), ERR_FAILED);
-    assert_string_equal(out, "two");
+    assert_string_equal(out, "one\ntwo");
     assert_non_null(strstr(e.text, "two"));
     assert_null(strstr(e.text, "one"));
     uint64_t begin = clock_now_ms();
@@ -100,6 +100,8 @@ static void test_environment_of_other_programs(void **state)
         {"OMPI_MCA_btl", "ASRMP"},
         {"OMPI_MCA_orte_app_num", ""},
         {"PMIX_RANK", ""},
+        {"PMIX_MCA_gds", "ASRMP"},
+        {"PMIX_INSTALL_PREFIX", "ASRMP"},
         {"PMI_SIZE", ""},
         {"PRTE_MCA_rmaps_default_mapping_policy", "ASRMP"},
     };

@@ -68,7 +68,7 @@ static void half_a_line_is_written_over(void **state)
         slurm_run_free(r);
         snprintf(path, sizeof path, "%s/state/slurm", run.path);
         assert_ok(fs_read_file(&fs_real, path, 4096, &text, &size, &e));
-        assert_non_null(strstr(text, "start 7 0 n1 100\nend node_failure 100\nstart 7 1 n1 "));
+        assert_non_null(strstr(text, "start 7 0 n1 100\nend requeued 100\nstart 7 1 n1 "));
         assert_int_equal(((char *)text)[size - 1], '\n');
         free(text);
     }

@@ -232,7 +232,7 @@ static void test_states_are_total(void **state)
     assert_int_equal(slurm_state_of("CANCELLED+"), SLURM_CANCELLED);
     assert_int_equal(slurm_state_of("REQUEUE_FED"), SLURM_UNKNOWN);
     assert_int_equal(slurm_state_of(""), SLURM_UNKNOWN);
-    assert_int_equal(slurm_why_silent(SLURM_UNKNOWN), CAUSE_NODE_FAILURE);
+    assert_int_equal(slurm_why_silent(SLURM_UNKNOWN), CAUSE_REQUEUED);
     assert_int_equal(slurm_why_silent(SLURM_PREEMPTED), CAUSE_PREEMPTION);
 }
 
@@ -300,12 +300,6 @@ static void test_answers_between_other_lines(void **state)
     }
     for (unsigned i = 0; i < ARRAY_LEN(bad); i++)
         assert_false(slurm_submitted(bad[i], id, sizeof id, cluster, sizeof cluster));
-    enum slurm_state last, before;
-    assert_int_equal(slurm_states_in("Welcome\n7|PREEMPTED\n8|FAILED\n77|FAILED\n7|RUNNING\nBye", 7,
-                                     &last, &before),
-                     2);
-    assert_true(last == SLURM_RUNNING && before == SLURM_PREEMPTED);
-    assert_int_equal(slurm_states_in("Welcome 7\n7 nodes\n", 7, &last, &before), 0);
     struct slurm_job j;
     slurm_job_parse("Maintenance: EndTime=2031-01-01T00:00:00 JobState=FAILED\nJobId=8 HetJobId=8 "
                     "JobState=RUNNING Restarts=1 EndTime=Unknown\nRestarts=9",
@@ -395,8 +389,6 @@ static void test_a_command_that_is_not_there(void **state)
     struct err e = ERR_INIT;
     char out[8];
     const char *const none[] = {"no-such-command-of-slurm", NULL};
-    assert_true(slurm_is_down(ERR_FAILED, "Unable to contact slurm controller (connect failure)"));
-    assert_false(slurm_is_down(ERR_FAILED, "Invalid job id specified"));
     assert_int_equal(slurm_command(none, 300, out, sizeof out, &e), ERR_NOT_FOUND);
     assert_non_null(strstr(e.text, "slurm-client"));
 }
