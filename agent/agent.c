@@ -50,7 +50,7 @@ void agent_ask_to_end(struct agent *a)
  * loop. */
 void agent_end_if_done(struct agent *a)
 {
-    if (!a->stopping || a->leaving || children_count(&a->children) > 0 ||
+    if (!a->stopping || a->leaving || children_count(&a->children) > 0 || a->endings.sweep ||
         (a->publisher && publisher_waiting(a->publisher) > 0))
         return;
     a->leaving = true;
@@ -72,16 +72,6 @@ static void kill_children(void *arg)
     struct agent *a = arg;
     for (unsigned i = 0; i < CHILDREN_MAX; i++)
         if (a->children.child[i].used)
-            children_kill(&a->children.child[i]);
-}
-
-/* Who is not done with the run by now is in the way of its end. A script behind its training loop
- * has its own work to do. */
-static void kill_unfinished(void *arg)
-{
-    struct agent *a = arg;
-    for (unsigned i = 0; i < CHILDREN_MAX; i++)
-        if (a->children.child[i].used && !children_has_finished(&a->children.child[i]))
             children_kill(&a->children.child[i]);
 }
 
@@ -117,7 +107,7 @@ void agent_begin_stop(struct agent *a, int code)
     a->stopping = true;
     a->exit_code = code;
     if (a->grace) {
-        timer_start(a->loop, a->patience_ms, 0, kill_unfinished, a);
+        timer_start(a->loop, a->patience_ms, 0, endings_interrupt, a);
         timer_start(a->loop, 1000ull * a->script.grace_s, 0, end_grace, a);
     } else {
         timer_start(a->loop, STOP_MS, 0, kill_children, a);
@@ -282,11 +272,12 @@ static void stop_asked(struct agent *a, enum stop_why why)
     a->told_to_stop = true;
     a->sent_away = agent_is_visiting() && why == STOP_FAILED;
     waits = waits || a->goes_without_world;
-    a->grace = a->script.program && !a->orphan && why != STOP_DRAINED;
-    a->children.run_failed = why == STOP_FAILED;
-    a->patience_ms = why == STOP_FAILED ? FAILED_MS
-                                        : MAX(why == STOP_REQUESTED ? STOPPED_MS : STOP_MS,
-                                              script_step_patience_ms(a->run.path));
+    a->grace = a->script.program && !a->orphan;
+    a->children.run_failed = why == STOP_FAILED || why == STOP_DRAINED;
+    a->step_patience_ms = script_step_patience_ms(a->run.path);
+    a->patience_ms = why == STOP_FAILED
+                         ? FAILED_MS
+                         : MAX(why == STOP_REQUESTED ? STOPPED_MS : STOP_MS, a->step_patience_ms);
     if (why == STOP_REQUESTED && !a->grace)
         timer_start(a->loop, STOPPED_MS, 0, kill_children, a);
     agent_begin_stop(a, a->sent_away ? err_exit_code(ERR_JOB)
@@ -401,7 +392,7 @@ static void keep_seals(const struct agent *a)
 void agent_beat(void *arg)
 {
     struct agent *a = arg;
-    struct msg_heartbeat m = {.who = a->hello.who};
+    struct msg_heartbeat m = {.who = a->hello.who, .progress = endings_scripts_work(a)};
     agent_tell(a, MSG_HEARTBEAT, &m);
     oom_look(&a->children.oom, loop_now_ms(a->loop));
     shm_hold_on(&a->shm, a->run.job, a->run.sockets);

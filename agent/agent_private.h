@@ -15,6 +15,14 @@
 #include "launch/launch.h"
 #include "net/net.h"
 
+struct endings {
+    struct timer *sweep; /* processes that the gang `swept` started have been told to end */
+    uint32_t swept;
+    uint64_t sweep_until_ms;
+    uint32_t failed, failures; /* the newest gang that failed; how many did in a row */
+    uint64_t launch_ms;        /* of the newest gang, or the earliest time for the next */
+};
+
 struct agent {
     struct loop *loop;
     struct log log;
@@ -55,6 +63,8 @@ struct agent {
     bool told_to_stop;            /* by the coordinator: no rank of this site comes back */
     bool grace;           /* the run has ended, and scripts may do what stands behind their loop */
     uint64_t patience_ms; /* ... and the others may take so long to notice the end */
+    uint64_t step_patience_ms; /* ... or a signal, in the middle of an operation */
+    struct endings endings;
     struct door *door;
     /* HOST:PORT of the front door, over what the spec says; NULL: as the spec says */
     const char *door_wanted;
@@ -79,6 +89,13 @@ void agent_parent_line(void *arg, const char *line);
 bool agent_is_visiting(void);
 void agent_place_rank(struct agent *a, unsigned rank);
 int agent_own_host(const struct agent *a);
+
+/* ---- endings.c ---- */
+/* The run is over: ends who has not noticed it. A script behind its loop has its own work to do. */
+void endings_interrupt(void *arg);
+void endings_rank_ended(struct agent *a, const struct msg_exited *m, bool killed);
+uint64_t endings_pause_ms(struct agent *a); /* until the next gang may be launched; 0: it is now */
+bool endings_scripts_work(struct agent *a); /* computed or printed since the last call */
 
 /* ---- between agent.c and follow.c ---- */
 void agent_follow_view(struct agent *a);

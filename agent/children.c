@@ -14,7 +14,8 @@
 #include "launch/launch.h"
 
 #define WORDS_BYTES 8192
-#define WORLD_MS 5000 /* mpirun ends its ranks within 2 s */
+#define WORLD_MS 5000     /* mpirun ends its ranks within 2 s */
+#define CLEAN_UP_MS 10000 /* before a restart; the run waits meanwhile */
 
 static const char *role_word(uint8_t role)
 {
@@ -174,6 +175,11 @@ bool children_has_finished(const struct child *k)
                                (c->run_failed ? RUNDIR_STOPPED : RUNDIR_TRAINS);
 }
 
+bool children_cleans_up(const struct child *k)
+{
+    return is_script(k) && script_cleans_up(k->owner->run_dir, k->owner->site, k->who);
+}
+
 static void time_output(struct child *k)
 {
     char path[700], times[720], now[32];
@@ -201,7 +207,8 @@ void children_time_output(struct children *c)
 /* For `viaduct run`, which tells it when everything is over. */
 static void keep_end(const struct child *k, const char *output, int code, int signo)
 {
-    bool finished = children_has_finished(k), fell = code != 0 || signo != 0 || !finished;
+    bool finished = children_has_finished(k), cleans = children_cleans_up(k);
+    bool fell = cleans ? code != 0 : !k->killed && (code != 0 || signo != 0 || !finished);
     struct script_end e = {.rank = k->who.index,
                            .code = code,
                            .signo = signo,
@@ -212,8 +219,7 @@ static void keep_end(const struct child *k, const char *output, int code, int si
                            .to = script_output_size(output)};
     struct err err = ERR_INIT;
     snprintf(e.site, sizeof e.site, "%s", k->owner->site);
-    if (is_script(k) && (k->late || (!k->killed && fell)) &&
-        script_end_add(k->owner->run_dir, &e, &err) < 0)
+    if (is_script(k) && (k->late || fell) && script_end_add(k->owner->run_dir, &e, &err) < 0)
         log_warn(k->owner->log, "%s", err.text);
 }
 
@@ -531,6 +537,16 @@ void children_kill(struct child *child)
         kill(child->pid, SIGKILL);
     if (gently)
         child->patience = timer_start(child->owner->loop, WORLD_MS, 0, kill_hard, child);
+}
+
+void children_dismiss(struct child *child)
+{
+    if (is_world(child) || !child->watch || !children_cleans_up(child)) {
+        children_kill(child);
+        return;
+    }
+    child->killed = true;
+    child->patience = timer_start(child->owner->loop, CLEAN_UP_MS, 0, kill_hard, child);
 }
 
 unsigned children_count(const struct children *c)

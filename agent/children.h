@@ -18,6 +18,7 @@ struct child {
     bool late;         /* ... because its script ran on for too long */
     /* where its output begins in the file; how much of the file has a time */
     uint64_t output_from, output_timed;
+    uint64_t output_seen, cpu_ms; /* at the agent's last heartbeat */
     struct process_id who;
     pid_t pid;
     uint64_t start_ticks;
@@ -73,10 +74,14 @@ int children_launch_world(struct children *c, struct process_id who, unsigned ra
                           struct err *err);
 /* By SIGKILL; mpirun gets SIGTERM first, to remove what it made. */
 void children_kill(struct child *child);
+/* Likewise, but a script that cleans up gets some seconds. */
+void children_dismiss(struct child *child);
 /* For `viaduct logs`: notes when the scripts printed what they have printed since the last call. */
 void children_time_output(struct children *c);
 /* Whether this is a rank whose script is behind its training loop. */
 bool children_has_finished(const struct child *child);
+/* Whether this is a rank whose script ends early, and only cleans up (python/viaduct/ending.py). */
+bool children_cleans_up(const struct child *child);
 unsigned children_count(const struct children *c);
 struct child *children_find(struct children *c, enum role role, uint16_t index, uint32_t instance);
 

@@ -29,7 +29,7 @@ static void kill_gang(struct agent *a, uint32_t incarnation)
     for (unsigned i = 0; i < CHILDREN_MAX; i++) {
         struct child *k = &a->children.child[i];
         if (k->used && k->who.role == ROLE_WORKER && k->who.instance == incarnation && !k->killed)
-            children_kill(k);
+            children_dismiss(k);
     }
 }
 
@@ -47,6 +47,8 @@ void agent_child_ended(void *arg, const struct msg_exited *m, bool killed)
         kill_gang(a, m->who.instance);
     if (!killed)
         agent_tell(a, MSG_EXITED, m);
+    if (rank)
+        endings_rank_ended(a, m, killed);
     agent_follow_view(a); /* a newer instance may have waited for this end */
     agent_end_if_done(a);
 }
@@ -87,9 +89,17 @@ static bool knows_store(struct agent *a, uint32_t incarnation)
     return false;
 }
 
+static bool pauses(struct agent *a)
+{
+    uint64_t pause_ms = endings_pause_ms(a);
+    if (pause_ms && !a->looks_again)
+        a->looks_again = timer_start(a->loop, pause_ms, 0, look_again, a);
+    return pause_ms > 0;
+}
+
 static int launch_gang(struct agent *a, const struct view_gang *gang, struct err *err)
 {
-    if (!spare_prepare(a->children.spare, (unsigned)(a->end_rank - a->first_rank)) ||
+    if (!spare_prepare(a->children.spare, (unsigned)(a->end_rank - a->first_rank)) || pauses(a) ||
         !knows_store(a, gang->incarnation))
         return 0;
     TRY(children_mark(&a->children, ROLE_WORKER, 0, gang->incarnation, err));

@@ -43,7 +43,9 @@ static const char *error_line(char *text)
     bool frames = false;
     for (char *line; (line = strsep(&text, "\n"));) {
         line[strcspn(line, "\r")] = '\0';
-        if (strncmp(line, "Traceback (most recent call last)", 33) == 0) {
+        /* a DataLoader puts the traceback of its process into the message */
+        const char *head = strncmp(line, "Original ", 9) == 0 ? line + 9 : line;
+        if (strncmp(head, "Traceback (most recent call last)", 33) == 0) {
             frames = true;
         } else if (frames && *line && *line != ' ') {
             found = line;
@@ -102,6 +104,16 @@ bool script_end_read(FILE *f, struct script_end *out)
         if (strcmp(when, when_words[i]) == 0)
             out->when = (enum script_when)i;
     return true;
+}
+
+bool script_cleans_up(const char *run_dir, const char *site, struct process_id who)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/state/finished-cleans-%s-%u", run_dir, site, who.index);
+    char *text = read_tail(path, 0, 16);
+    bool cleans = *text && strtoul(text, NULL, 10) == who.instance;
+    free(text);
+    return cleans;
 }
 
 /* ---- steps ---- */

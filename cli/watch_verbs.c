@@ -120,6 +120,8 @@ int verb_status(int argc, char **argv)
     if (rc == 0) {
         live_line(json, 0, line, sizeof line);
         printf("%s\n", args_value(&a, "--json") ? json : line);
+        if (!args_value(&a, "--json"))
+            live_causes(json, stdout);
         if (!args_value(&a, "--json") && live_metrics(json, line, sizeof line))
             printf("metrics at %s\n", line);
         free(json);

@@ -106,7 +106,9 @@ void viaduct_fail(struct viaduct *v, int code, const char *text)
     if (!v)
         return;
     membership_lock(v->member);
-    membership_fail(v->member, code, v->version, text, FAIL_FLUSH_MS);
+    /* The shard in this process saves the committed step first. */
+    membership_fail(v->member, code, v->version, text,
+                    v->is->plan.embedded ? FAIL_PATIENCE_MS : FAIL_FLUSH_MS);
     membership_unlock(v->member);
 }
 

@@ -178,7 +178,11 @@ static void log_fallback(struct group *g, const struct err *why)
 /* The last rank to come may first have to reserve memory for several copies of the weights. */
 static uint64_t open_timeout_ms(const struct group *g)
 {
-    enum { LEAST_MS = 30000, MS_PER_GB = 30000 };
+    enum { LEAST_MS = 30000, MS_PER_GB = 30000, SCRIPT_MS = 14 * 86400000 };
+    /* One rank of a script may prepare data for hours, which coordinator.start_seconds limits.
+     * Over several hosts, all ranks have joined by now. */
+    if (!g->port && !g->was_open && launch_variables_read().ranks.set)
+        return SCRIPT_MS;
     return LEAST_MS + g->config.layout->elems * sizeof(float) * MS_PER_GB / 1000000000;
 }
 

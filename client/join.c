@@ -123,6 +123,12 @@ void viaduct_leave(struct viaduct *v)
 {
     if (!v)
         return;
+    if (v->member && v->in_step) {
+        membership_lock(v->member);
+        if (v->is->stopping) /* the other ranks wait for this one's gradients */
+            group_abort(v->group);
+        membership_unlock(v->member);
+    }
     membership_leave(v->member, v->step.finished);
     embedded_finish_writing(v->embedded);
     membership_unlink(v->member);

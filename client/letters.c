@@ -7,6 +7,7 @@
 #include <time.h>
 
 #include "client/membership_private.h"
+#include "launch/launch.h"
 
 /* More of them wait only when there is no link to the coordinator. Then the oldest give way. */
 #define VALUES_WAITING_MAX 4096
@@ -104,23 +105,38 @@ void letter_text(char out[TEXT_LIMIT], const char *text)
     out[at] = '\0';
 }
 
-void membership_tell_failure(struct membership *m, int code, uint64_t step, const char *text)
+static void tell_failure(struct membership *m, enum role of, int code, uint64_t step,
+                         const char *text)
 {
     struct err err = ERR_INIT;
     struct msg_failed failed = {.who = m->is.who, .code = code, .step = step};
+    failed.who.role = (uint8_t)of;
     letter_text(failed.text, text);
     log_error(&m->log, "%s", text);
     if (membership_letter(m, MSG_FAILED, &failed, &err) < 0)
         log_warn(&m->log, "%s", err.text);
 }
 
+void membership_tell_failure(struct membership *m, int code, uint64_t step, const char *text)
+{
+    tell_failure(m, m->is.plan.embedded ? ROLE_PS : ROLE_WORKER, code, step, text);
+}
+
+/* A new start ends an MPI job, and nobody may be there to begin another one. */
+static int code_to_report(int code)
+{
+    const char *transport = launch_variables_read().transport;
+    bool asks_for_start = code == ERR_TEMPORARY || code == ERR_ABORTED;
+    return code >= 0 || (asks_for_start && transport && strcmp(transport, "mpi") == 0) ? ERR_JOB
+                                                                                       : code;
+}
+
 void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
                      uint64_t patience_ms)
 {
     struct timespec until;
-    membership_tell_failure(
-        m, code < 0 ? code : ERR_JOB, step,
-        text ? text : "the training program reported a failure without a reason");
+    tell_failure(m, ROLE_WORKER, code_to_report(code), step,
+                 text ? text : "the training program reported a failure without a reason");
     clock_gettime(CLOCK_MONOTONIC, &until);
     uint64_t ns = (uint64_t)until.tv_nsec + patience_ms * 1000000;
     until.tv_sec += (time_t)(ns / 1000000000);

@@ -8,9 +8,6 @@
 #include "client/link_private.h"
 #include "launch/launch.h"
 
-/* For STOP after a failure. The coordinator first waits for checkpoints, for a bounded time. */
-#define FAIL_PATIENCE_MS 900000
-
 static int result(int rc, const struct err *err, struct viaduct_error *error)
 {
     return rc < 0 ? client_error(error, err) : rc;

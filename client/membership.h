@@ -88,6 +88,8 @@ void membership_end(struct membership *m, const struct err *why); /* the first r
 void membership_stop(struct membership *m);                       /* another rank heard of it */
 /* membership_tell_failure; then waits for the coordinator's STOP, `patience_ms` at most. */
 #define FAIL_FLUSH_MS 1500 /* enough for the last words */
+/* For STOP after a failure. The coordinator first waits for checkpoints, for a bounded time. */
+#define FAIL_PATIENCE_MS 900000
 void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
                      uint64_t patience_ms);
 /* A value that the trainer measured. counted: the name is one of the trainer's own. */

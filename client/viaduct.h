@@ -353,7 +353,10 @@ struct viaduct_totals {
 VIADUCT_API int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
                                    struct viaduct_error *error);
 /* The job cannot go on: tells the coordinator, which ends it with this text. code: -3, or -12 when
- * the loss is not finite, so that a resume would end the same way. */
+ * the loss is not finite, so that a resume would end the same way. With -3 the run first saves its
+ * last committed step, and this call may wait for that. -7: the cause may pass, as a read error
+ * may. The site's ranks then start again, and the job fails only if they report it again without a
+ * step between. Afterwards, leave and exit. */
 VIADUCT_API void viaduct_fail(struct viaduct *v, int code, const char *text);
 
 #ifdef __cplusplus

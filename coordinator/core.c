@@ -339,6 +339,8 @@ void core_on_heartbeat(struct core *c, uint64_t now_ms, const struct msg_heartbe
     begin(c, now_ms, out);
     if (slot_is(c, &m->who) || rank_is(c, &m->who))
         silence_heard(c, m);
+    if (m->who.role == ROLE_AGENT && m->who.site < SITES_LIMIT && m->progress)
+        c->gang[m->who.site].active_ms = now_ms;
     if (slot_is(c, &m->who) && c->slot[m->who.index].joined)
         c->slot[m->who.index].heard_ms = now_ms;
     else if (rank_is(c, &m->who)) {
@@ -458,7 +460,7 @@ void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
                     struct core_out *out)
 {
     begin(c, now_ms, out);
-    end_refused(c, out, m->who.site, m->code == ERR_DIVERGED ? ERR_DIVERGED : ERR_JOB, m->text);
+    errors_reported(c, out, m);
     settle(c, out);
 }
 

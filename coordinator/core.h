@@ -162,6 +162,8 @@ struct core_config {
     bool gang_ms_is_set; /* by the user; else it grows with the model */
     /* silence that is death at a visiting site; 0: lease_ms, and more for a large model */
     uint64_t visitor_lease_ms;
+    /* for the workers of a site to contribute; or WAIT_FOREVER_MS; 0: see core_hangs.c */
+    uint64_t step_ms;
     uint64_t wait_ms; /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
@@ -301,5 +303,8 @@ struct site_wait {
     uint64_t left_ms;
 };
 struct site_wait core_site_wait(const struct core *c, unsigned site);
+/* For how long the open step has waited, if an event "waiting" holds for that site; else 0. */
+uint64_t core_waiting_ms(const struct core *c, unsigned site);
+bool core_is_waiting(const struct core *c); /* the newest event "waiting" still holds */
 
 #endif

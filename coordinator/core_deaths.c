@@ -13,11 +13,18 @@
 
 #include "base/base.h"
 
+/* The steps of other sites say nothing of a visitor whose workers have no part in them. */
+static void forget_gang(struct core *c, unsigned site)
+{
+    if (!visiting(c, site) || c->gang[site].works)
+        c->gang[site].relaunches = 0;
+}
+
 static void forget(struct core *c)
 {
     c->deaths.rollbacks = 0;
     for (unsigned i = 0; i < SITES_LIMIT; i++)
-        c->gang[i].relaunches = 0;
+        forget_gang(c, i);
     for (unsigned i = 0; i < SLOTS_LIMIT; i++)
         c->slot[i].relaunches = 0;
 }
@@ -26,7 +33,7 @@ static void forget_workers(struct core *c, const struct line *l, uint64_t round)
 {
     for (unsigned i = 0; i < SITES_LIMIT; i++)
         if (round >= l->died_at[i])
-            c->gang[i].relaunches = 0;
+            forget_gang(c, i);
 }
 
 /* Scripts that start again and again commit the rounds of their meetings each time. */
@@ -81,6 +88,8 @@ void deaths_one(struct core *c, struct core_out *out, struct process_id who, con
     static const char *const names[] = {
         [ROLE_WORKER] = "a worker", [ROLE_PS] = "a parameter server"};
     snprintf(c->deaths.last, sizeof c->deaths.last, "%s", why);
+    if (who.role == ROLE_WORKER && c->gang[who.site].relaunches == 0)
+        c->deaths.erred &= (uint8_t) ~(1U << who.site);
     for (struct line *l = c->line; l < c->line + LINES && who.role == ROLE_WORKER; l++)
         l->died_at[who.site] = c->plan.own ? c->own.step : l->round;
     if (!c->deaths.ckpt_due || visiting(c, who.site) || !RULE_CKDEATH)
@@ -91,4 +100,30 @@ void deaths_one(struct core *c, struct core_out *out, struct process_id who, con
                      "%u checkpoints in a row were not saved, because processes died without "
                      "progress between them (last: %s of site %s: %s)",
                      c->deaths.ckpts, names[who.role], c->plan.site_name[who.site], why);
+}
+
+void deaths_too_many(struct core *c, struct core_out *out, unsigned site, const char *why)
+{
+    char text[TEXT_LIMIT];
+    snprintf(text, sizeof text,
+             "the workers of site %s died %u times without progress between them (last: %.440s)",
+             c->plan.site_name[site], c->gang[site].relaunches, why);
+    if (visiting(c, site)) /* it fails nobody's job but its own */
+        send_away(c, out, site, STOP_FAILED, text);
+    else
+        errors_of_workers(c, out, text);
+}
+
+/* A gang that ran before this coordinator began has died. One that starts may stand in a queue, or
+ * be slow, so that does not count. */
+void deaths_not_joined(struct core *c, struct core_out *out, unsigned site, uint64_t age_ms)
+{
+    bool ran = c->gang[site].patience_ms < gang_ms(c);
+    if (!ran && c->agent[site].joined)
+        core_event(c, out, "slow start",
+                   (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
+                   "the workers of site %s did not join within %llu s, and start again; if they "
+                   "need longer, raise coordinator.start_seconds",
+                   c->plan.site_name[site], (unsigned long long)age_ms / 1000);
+    gang_died(c, out, site, ran, "did not join in time");
 }

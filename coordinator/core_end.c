@@ -7,7 +7,7 @@
 #include "base/base.h"
 #include "base/err.h"
 
-void end_run(struct core *c, struct core_out *out, enum stop_why why, const char *text)
+static void end_now(struct core *c, struct core_out *out, enum stop_why why, const char *text)
 {
     struct log_entry entry = {.kind = LOG_END};
     uint32_t open = why == STOP_REQUESTED ? local_open_steps(c) : 0;
@@ -28,9 +28,22 @@ void end_run(struct core *c, struct core_out *out, enum stop_why why, const char
 
 void end_failed(struct core *c, struct core_out *out, int code, const char *text)
 {
+    if (c->failing && !ckpt_durable_at(c, core_round(c)))
+        core_event(c, out, "not saved", (struct process_id){.role = ROLE_COORDINATOR},
+                   "step %llu was not saved (%s); a resume begins at the checkpoint before it",
+                   step_of(c, core_round(c)), text);
+    text = c->failing ? c->cause : text; /* the first cause counts */
     c->failure = code;
-    end_run(c, out, STOP_FAILED, text);
+    end_now(c, out, STOP_FAILED, text);
     snprintf(core_act(out, CORE_FAIL)->u.text, TEXT_LIMIT, "%s", text);
+}
+
+void end_run(struct core *c, struct core_out *out, enum stop_why why, const char *text)
+{
+    if (c->failing)
+        end_failed(c, out, c->failure, "its state was lost, or no part of it arrived in time");
+    else
+        end_now(c, out, why, text);
 }
 
 static void give_up(struct core *c, struct core_out *out, int code, const char *text)
@@ -206,7 +219,7 @@ void end_progress(struct core *c, struct core_out *out)
     if (c->plan.rounds > 0 && core_round(c) >= c->plan.rounds &&
         (c->phase == CORE_RUNNING || c->phase == CORE_STOPPING))
         core_enter(c, CORE_FINISHING);
-    if (silence_ends_stop(c)) {
+    if (silence_ends_stop(c) || errors_waited(c)) {
         end_run(c, out, STOP_REQUESTED,
                 "stopped on request; the last step was not saved, because no more parts of its "
                 "checkpoint arrived");

@@ -71,6 +71,8 @@ struct gang_state {
     uint64_t heard_ms[LANES_MAX];
     uint64_t since_ms;    /* of this incarnation */
     uint64_t patience_ms; /* to join */
+    uint64_t owes_ms;     /* own loop: since then the open round waits for it, without progress */
+    uint64_t active_ms;   /* when an agent last saw its scripts compute or print */
     uint32_t relaunches;
     uint64_t finished; /* ranks that pulled the last version or left */
     /* ranks whose links to all primaries are open; since when all are */
@@ -168,6 +170,9 @@ struct saves {
 /* core_deaths.c: deaths without progress between them. */
 struct deaths {
     uint32_t rollbacks;
+    /* core_errors.c, a bit per site: a reported error was tried again since the last progress; one
+     * of an unknown kind was, ever */
+    uint8_t erred, doubted;
     /* a checkpoint was begun, and is neither durable nor interrupted by a death */
     bool ckpt_due;
     /* checkpoints that deaths interrupted since the last durable one */
@@ -185,6 +190,7 @@ struct silence {
     /* when data last moved between sites; waits_ms, or later by the time in which data moved */
     uint64_t data_ms, idle_ms;
     uint8_t named;     /* bit per site: an event has named it for this round */
+    uint8_t awaited;   /* ... and the reason held at the last tick */
     bool between;      /* no step is under way: a checkpoint comes first, or workers are missing */
     bool gap;          /* data did not pass between some processes in this round */
     uint64_t moved_ms; /* the last commit, piece of a checkpoint part or published checkpoint */
@@ -235,6 +241,8 @@ struct core {
 
     /* the end */
     bool stopping;
+    bool failing; /* with lanes: it stops to save, and then fails with `cause` */
+    char cause[TEXT_LIMIT];
     uint64_t stop_step; /* the last step; UINT64_MAX: not known yet */
     uint32_t export_attempt;
     bool export_running, export_done;
@@ -396,10 +404,24 @@ void record_say_tensor(const struct core *c, uint32_t block, char out[TEXT_LIMIT
 bool record_is_sound(struct core *c, const struct line *l, struct core_out *out,
                      const struct record *record);
 
+/* core_errors.c */
+void errors_reported(struct core *c, struct core_out *out, const struct msg_failed *m);
+/* The workers of a permanent site cannot go on: the run saves, then fails. */
+void errors_of_workers(struct core *c, struct core_out *out, const char *text);
+bool errors_waited(const struct core *c); /* in vain for that checkpoint */
+
+/* core_hangs.c */
+/* Without progress of anything but workers: parameter servers, links, disks. */
+uint64_t hangs_stall_ms(const struct core *c);
+/* The site has owed its contribution for quiet_ms. True: that is too long, and it starts again. */
+bool hangs_restart(struct core *c, struct core_out *out, unsigned site, uint64_t quiet_ms);
+
 /* core_deaths.c */
 void deaths_committed(struct core *c, struct line *l, const struct record *record);
 void deaths_saved(struct core *c, struct process_id who, uint64_t round, uint32_t steps);
 void deaths_durable(struct core *c);
+void deaths_too_many(struct core *c, struct core_out *out, unsigned site, const char *why);
+void deaths_not_joined(struct core *c, struct core_out *out, unsigned site, uint64_t age_ms);
 void deaths_one(struct core *c, struct core_out *out, struct process_id who, const char *why);
 
 /* core_ckpt.c */

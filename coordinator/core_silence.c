@@ -6,8 +6,7 @@
  *     1.5 leases     event "waiting" names the site
  *     4 leases       a site that exchanges no data with the others is set aside: they take its
  *                    lanes and copies until its workers reach every shard again
- *     STEP_LEASES    and ten times the longest step so far: workers that gave nothing all that
- *                    time are started again
+ *     much longer    workers that gave nothing all that time are started again (core_hangs.c)
  *
  * Likewise a checkpoint that the run waits for, and workers that do not join. Only machines that
  * are not there yet are waited for without an end: they may stand in a queue.
@@ -20,7 +19,7 @@
 
 #include "base/base.h"
 
-enum { STEP_LEASES = 180, NAME_LEASES = 6, EXPORT_LEASES = 60, BACK_DOUBLINGS = 6 };
+enum { NAME_LEASES = 6, EXPORT_LEASES = 60, BACK_DOUBLINGS = 6 };
 #define MOVES_BYTES 32768 /* fewer are handshakes and questions */
 
 static uint64_t name_ms(const struct core *c)
@@ -54,6 +53,8 @@ static void heard_data(struct core *c, const struct msg_heartbeat *m)
     c->silence.idle_ms =
         MAX(c->silence.idle_ms, c->silence.waits_ms) + MIN(moved, c->config.lease_ms);
     c->silence.data_ms = c->now_ms;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        c->gang[i].owes_ms = MIN(c->gang[i].owes_ms + MIN(moved, c->config.lease_ms), c->now_ms);
 }
 
 /* Nor is a first step that computes for hours, lane after lane, or a part of a checkpoint that a
@@ -66,7 +67,7 @@ static void heard_progress(struct core *c, const struct msg_heartbeat *m)
     if (m->progress <= *progress)
         return;
     *progress = m->progress;
-    c->silence.idle_ms = c->now_ms;
+    c->silence.idle_ms = c->gang[m->who.site].owes_ms = c->now_ms;
     if (shard || c->plan.embedded || own_awaits(c, m->who.site))
         c->silence.moved_ms = c->now_ms;
 }
@@ -83,7 +84,7 @@ void silence_moved(struct core *c, bool commit)
         c->silence.longest_ms = MAX(c->silence.longest_ms, c->now_ms - c->silence.waits_ms);
     if (commit) {
         c->silence.waits_ms = c->now_ms;
-        c->silence.named = 0;
+        c->silence.named = c->silence.awaited = 0;
         c->silence.gap = false;
     }
     c->silence.moved_ms = c->now_ms;
@@ -244,12 +245,18 @@ static void name_site(struct core *c, struct core_out *out, unsigned site, const
                    step_of(c, core_round(c)) + 1, c->plan.site_name[site],
                    (unsigned long long)(c->now_ms - c->silence.waits_ms) / 1000, why);
     c->silence.named |= (uint8_t)(1u << site);
+    c->silence.awaited |= (uint8_t)(1u << site);
 }
 
 static bool too_long(const struct core *c, uint64_t waited)
 {
     uint64_t idle = c->now_ms - MAX(c->silence.idle_ms, c->silence.waits_ms);
-    return MIN(waited, idle) >= MAX(STEP_LEASES * c->config.lease_ms, 10 * c->silence.longest_ms);
+    return MIN(waited, idle) >= MAX(hangs_stall_ms(c), 10 * c->silence.longest_ms);
+}
+
+static bool owes(const struct core *c, unsigned site)
+{
+    return gives_lanes(c, site) && lanes_missing(c, site);
 }
 
 /* An own loop may evaluate or receive a checkpoint for hours, and own_wait judges those that are
@@ -257,10 +264,14 @@ static bool too_long(const struct core *c, uint64_t waited)
 static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t waited)
 {
     bool any = false;
-    for (unsigned i = 0; i < c->next.site_count; i++) {
+    for (unsigned i = 0; i < c->next.site_count && !core_over(c); i++) {
+        uint64_t quiet_ms = MIN(waited, c->now_ms - c->gang[i].owes_ms);
         any = any || (own_has_lane(c, i) && (!own_is_there(c, i) || lanes_missing(c, i)));
-        if (gives_lanes(c, i) && silence_lags(c, i) && waited >= 3 * c->silence.longest_ms)
+        if (!owes(c, i))
+            continue;
+        if ((silence_lags(c, i) ? waited : quiet_ms) >= MAX(name_ms(c), 3 * c->silence.longest_ms))
             name_site(c, out, i, "its workers have not contributed yet");
+        hangs_restart(c, out, i, quiet_ms);
     }
     if (any)
         c->silence.idle_ms = c->now_ms;
@@ -271,18 +282,19 @@ static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)
 {
     if (c->plan.own && RULE_OWNSLOW && waits_for_scripts(c, out, waited))
         return;
-    bool late = too_long(c, waited), any = false;
+    uint64_t quiet_ms = MIN(waited, c->now_ms - MAX(c->silence.idle_ms, c->silence.waits_ms));
+    bool late = too_long(c, waited), any = false, hung = false;
     if (pace_is_local(c->plan.pace)) /* workers that make their steps are not late */
-        waited = MIN(waited, c->now_ms - MAX(c->silence.idle_ms, c->silence.waits_ms));
+        waited = quiet_ms;
     for (unsigned i = 0; i < c->next.site_count && !core_over(c); i++) {
-        if (!gives_lanes(c, i) || !lanes_missing(c, i))
+        if (!owes(c, i))
             continue;
         any = true;
         if (waited >= MAX(name_ms(c), 3 * c->silence.longest_ms))
             name_site(c, out, i, "its workers have not contributed yet");
-        if (late)
-            gang_died(c, out, i, true, "its workers contributed nothing to a step for too long");
+        hung = hangs_restart(c, out, i, quiet_ms) || hung;
     }
+    late = any ? hung : late;
     for (unsigned s = 0; s < c->view.shard_count && !any; s++) {
         uint8_t slot = primary_slot(c, s);
         if (slot == UINT8_MAX || rounds_open_report(c, s))
@@ -355,7 +367,7 @@ static void judge_checkpoint(struct core *c, struct core_out *out)
 {
     uint64_t waited = c->now_ms - c->silence.moved_ms;
     const struct process_id coordinator = {.role = ROLE_COORDINATOR};
-    if (waited >= STEP_LEASES * c->config.lease_ms)
+    if (waited >= hangs_stall_ms(c))
         core_give_up(c, out,
                      "the checkpoint of step %llu was not written within %llu s; check the disks "
                      "and `viaduct logs`, then resume",
@@ -386,8 +398,12 @@ void silence_tick(struct core *c, struct core_out *out)
 {
     bool open = c->plan.rounds > 0 && core_round(c) < c->plan.rounds, works = false;
     bool saves = c->plan.rounds > 0 && (!open || !ckpt_phase_saved(c));
-    for (unsigned i = 0; i < c->next.site_count; i++)
+    c->silence.awaited = 0;
+    for (unsigned i = 0; i < c->next.site_count; i++) {
         works = works || gives_lanes(c, i);
+        if (!c->plan.own || !owes(c, i) || !own_is_there(c, i))
+            c->gang[i].owes_ms = c->now_ms;
+    }
     shards_back(c);
     bool closed = own_closed(c); /* the last sum may still have to reach the sites */
     if ((closed && !own_needs_servers(c)) ||
@@ -408,6 +424,8 @@ void silence_tick(struct core *c, struct core_out *out)
         return;
     struct gaps g = find_gaps(c);
     c->silence.gap = c->silence.gap || g.ms > 0;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        c->gang[i].owes_ms = g.with[i] ? c->now_ms : c->gang[i].owes_ms;
     int site = whom_to_set_aside(c, &g, true);
     if (site < 0 && MIN(waited, g.ms) >= 2 * aside_ms(c))
         site = whom_to_set_aside(c, &g, false);
@@ -423,6 +441,16 @@ void silence_tick(struct core *c, struct core_out *out)
  * comes for so long, the run ends with the checkpoint that it has. */
 bool silence_ends_stop(const struct core *c)
 {
-    return c->stopping && c->now_ms - c->silence.moved_ms >=
-                              MAX(STEP_LEASES * c->config.lease_ms, 3 * c->silence.longest_ms);
+    return c->stopping &&
+           c->now_ms - c->silence.moved_ms >= MAX(hangs_stall_ms(c), 3 * c->silence.longest_ms);
+}
+
+uint64_t core_waiting_ms(const struct core *c, unsigned site)
+{
+    return c->silence.awaited >> site & 1 ? c->now_ms - c->silence.waits_ms : 0;
+}
+
+bool core_is_waiting(const struct core *c)
+{
+    return c->silence.named != 0;
 }

@@ -394,13 +394,8 @@ void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts,
             copy_enter(&c->next.shard[s], 0, COPY_NONE);
         c->wants_ram_base = true;
     }
-    if (relaunches > RELAUNCH_LIMIT && visiting(c, site))
-        /* a visitor whose processes keep dying fails nobody's job but its own */
-        send_away(c, out, site, STOP_FAILED, why);
-    else if (relaunches > RELAUNCH_LIMIT)
-        core_give_up(
-            c, out, "the workers of site %s died %u times without progress between them (last: %s)",
-            c->plan.site_name[site], relaunches, why);
+    if (relaunches > RELAUNCH_LIMIT && counts)
+        deaths_too_many(c, out, site, why);
 }
 
 void slot_joined(struct core *c, struct core_out *out, unsigned slot)
@@ -482,10 +477,11 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
         return;
     }
     /* A script may prepare its data for hours before it joins, and own_wait moves its lane. */
-    if (c->plan.own && g->patience_ms >= gang_ms(c) && RULE_OWNSLOW)
+    if (c->plan.own && g->patience_ms >= gang_ms(c) && RULE_OWNSLOW &&
+        !(c->config.gang_ms_is_set && c->agent[site].joined))
         return;
     if (age > g->patience_ms + gang_ms(c) || (g->patience_ms < gang_ms(c) && age > g->patience_ms))
-        gang_died(c, out, site, g->patience_ms < gang_ms(c), "did not join in time");
+        deaths_not_joined(c, out, site, age);
     else if (age > g->patience_ms && gang_place(c, site) == GANG_PLACED &&
              another_gang_works(c, site)) {
         gang_enter(c, site, GANG_PARKED);
@@ -501,6 +497,7 @@ void view_slept(struct core *c, uint64_t ms)
     for (unsigned i = 0; i < SITES_LIMIT; i++) {
         c->agent[i].heard_ms = MIN(c->agent[i].heard_ms + ms, c->now_ms);
         c->gang[i].since_ms = MIN(c->gang[i].since_ms + ms, c->now_ms);
+        c->gang[i].owes_ms = MIN(c->gang[i].owes_ms + ms, c->now_ms);
         for (unsigned r = 0; r < LANES_MAX; r++)
             c->gang[i].heard_ms[r] = MIN(c->gang[i].heard_ms[r] + ms, c->now_ms);
     }

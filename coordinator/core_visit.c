@@ -124,11 +124,12 @@ void site_gone(struct core *c, struct core_out *out, unsigned site, const char *
 void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_why how,
                const char *why)
 {
+    const struct process_id agent = {.role = ROLE_AGENT, .site = (uint8_t)site};
+    if (how != STOP_DRAINED && !c->agent[site].sent_away) /* first, so that it hears the cause */
+        core_event(c, out, "site failed", agent, "%s", why);
     struct core_action *stop = core_act(out, CORE_SEND_STOP);
-    stop->to = (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site};
+    stop->to = agent;
     stop->u.stop.why = (uint8_t)how;
     c->agent[site].sent_away = true;
-    if (how != STOP_DRAINED && own_has_lane(c, site))
-        core_event(c, out, "site failed", stop->to, "%s", why);
     (how == STOP_DRAINED ? site_left : site_gone)(c, out, site, why);
 }

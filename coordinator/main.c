@@ -169,6 +169,8 @@ static int open_log(struct shell *s, struct err *err)
     s->config.gang_ms_is_set = spec->start_s > 0;
     if (spec->start_s)
         s->config.gang_ms = spec->start_s * 1000ULL;
+    s->config.step_ms =
+        spec->step_timeout_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->step_timeout_s * 1000ULL;
     s->config.visitor_lease_ms = spec->silence_s * 1000ULL;
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;

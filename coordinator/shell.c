@@ -327,8 +327,8 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         id.index = s->exited.index;
     shell_who(s, id, who);
     shell_event(s, a->u.event.kind, who, a->u.event.step, "%s", a->u.event.text);
-    if (s->history.own || strcmp(a->u.event.kind, "few copies") == 0)
-        shell_own_event(s, a);
+    shell_own_event(s, a);
+    shell_tell_cause(s, a, who);
     if (a->u.event.died) {
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
                       a->u.event.text, loop_now_ms(s->loop));

@@ -283,6 +283,7 @@ struct shell {
     } saved;
     char kernels[64]; /* instruction sets that ranks have computed with, as in struct report */
     struct restarts *restarts;
+    char last_wait[TEXT_LIMIT], last_death[TEXT_LIMIT]; /* the newest events, for `status` */
     char error[TEXT_LIMIT];
     int error_code; /* enum err_code of it */
     /* last sent */
@@ -385,6 +386,8 @@ int shell_recall_base(struct shell *s, struct err *err);
 
 /* shell_own.c */
 void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);
+/* For `status`, and for the terminal of a visitor whose process died. */
+void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who);
 void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */
 void shell_own_checkpoint(struct shell *s);                         /* `saved`, from the core */
 uint64_t shell_saved_step(const struct shell *s);

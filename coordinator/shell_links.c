@@ -39,10 +39,9 @@ void shell_fail_job(struct shell *s, struct process_id who, int code, int exit_c
 {
     struct msg_failed m = {.who = who, .code = code};
     snprintf(m.text, sizeof m.text, "%.*s", (int)sizeof m.text - 1, text);
-    int before = core_failure(s->core); /* an own-loop run fails when its sites have saved */
+    int before = core_failure(s->core); /* a run may save before it fails */
     core_on_failed(s->core, loop_now_ms(s->loop), &m, s->out);
-    if (core_phase(s->core) == CORE_FAILED ? !s->history.own || !before
-                                           : core_failure(s->core) != before)
+    if (!before && core_failure(s->core))
         s->failed_code = exit_code;
 }
 
@@ -181,7 +180,11 @@ static void on_failed(struct shell *s, const struct member *me, const struct msg
         log_info(&s->log, "ignoring a failure of a replaced process: %s", m->text);
         return;
     }
-    shell_fail_job(s, me->who, m->code, err_exit_code(m->code), m->text);
+    struct process_id who = s->exited = me->who;
+    if (who.role == ROLE_WORKER && m->who.role == ROLE_PS) /* the shard that it embeds */
+        who.role = ROLE_PS;
+    bool tried = who.role == ROLE_WORKER && (m->code == ERR_TEMPORARY || m->code == ERR_ABORTED);
+    shell_fail_job(s, who, m->code, err_exit_code(tried ? ERR_JOB : m->code), m->text);
 }
 
 static const char *on_saved(struct shell *s, const struct member *me, const struct msg_saved *m)

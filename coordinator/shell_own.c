@@ -6,13 +6,13 @@
 
 /* ---- notices ---- */
 /* `viaduct run` finds notices in events.jsonl; a visitor has no such file of the run. */
-static void tell_visitors(struct shell *s, const struct msg_notice *m)
+static void tell_visitors(struct shell *s, unsigned sites, const struct msg_notice *m)
 {
     for (unsigned i = 0; i < MEMBERS_MAX; i++) {
         const struct member *to = &s->member[i];
         struct err err = ERR_INIT;
         bool wants = to->link && to->joined && to->who.role == ROLE_AGENT && to->who.index == 0 &&
-                     shell_visits(s, to->who.site) &&
+                     shell_visits(s, to->who.site) && sites >> to->who.site & 1 &&
                      link_peer(to->link)->features & FEATURE_NOTICES;
         if (wants && link_send(to->link, MSG_NOTICE, 0, m, NULL, 0, &err) < 0)
             log_warn(&s->log, "%s", err.text);
@@ -30,8 +30,21 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     shell_who(s, from, who);
     report_notice(s->events, who, &notice);
     log_info(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
-    tell_visitors(s, m);
+    tell_visitors(s, UINT8_MAX, m);
     shell_report(s, "running"); /* the next coordinator knows it from there */
+}
+
+void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who)
+{
+    struct msg_notice m = {.kind = "dead", .step = core_step(s->core)};
+    if (strcmp(a->u.event.kind, "waiting") == 0)
+        snprintf(s->last_wait, sizeof s->last_wait, "%s", a->u.event.text);
+    if (!a->u.event.died)
+        return;
+    snprintf(m.text, sizeof m.text, "%.100s died after step %llu: %.450s", who,
+             (unsigned long long)m.step, a->u.event.text);
+    snprintf(s->last_death, sizeof s->last_death, "%s", m.text);
+    tell_visitors(s, 1U << a->u.event.who.site, &m);
 }
 
 void shell_own_event(struct shell *s, const struct core_action *a)

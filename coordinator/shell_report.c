@@ -96,8 +96,8 @@ void shell_event_at(struct shell *s, const char *kind, const char *who, uint64_t
 {
     report_event(s->events, kind, who, step, text);
     bool own = strcmp(who, "coordinator") == 0; /* whose log it is anyway */
-    log_info(&s->log, "%s%s%s (step %llu): %s", kind, own ? "" : ": ", own ? "" : who,
-             (unsigned long long)step, text);
+    log_at(&s->log, event_is_warning(kind) ? LOG_WARN : LOG_INFO, "%s%s%s (step %llu): %s", kind,
+           own ? "" : ": ", own ? "" : who, (unsigned long long)step, text);
 }
 
 /* ---- rates ---- */
@@ -267,6 +267,8 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
         struct site_progress p = core_site_progress(s->core, site);
         add(t, ",\"activity\":\"%s\",\"local_step\":%u", words[p.activity], p.steps);
     }
+    if (core_waiting_ms(s->core, site))
+        add(t, ",\"waited_seconds\":%" PRIu64, core_waiting_ms(s->core, site) / 1000);
     if (s->history.own) {
         struct site_wait w = core_site_wait(s->core, site);
         add(t, ",");
@@ -275,6 +277,14 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
             w.away ? "true" : "false", w.awaited ? "true" : "false");
     }
     add(t, "}");
+}
+
+static void add_cause(struct text *t, const char *key, const char *text)
+{
+    char quoted[2 * TEXT_LIMIT];
+    json_quote(quoted, sizeof quoted, text);
+    if (*text)
+        add(t, "\"%s\":%s,", key, quoted);
 }
 
 static void add_checkpoint(const struct shell *s, struct text *t)
@@ -369,6 +379,8 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
     (s->history.own ? add_own_progress : add_progress)(s, &t, rate);
     add_number(&t, "wan_bytes_per_second", wan);
     add_checkpoint(s, &t);
+    add_cause(&t, "waiting", core_is_waiting(s->core) ? s->last_wait : "");
+    add_cause(&t, "last_death", s->last_death);
     char url[256];
     add(&t, shell_scrape_url(s, url) ? "\"metrics\":\"%s\"," : "\"metrics\":null,", url);
     add(&t, "\"sites\":[");

@@ -23,6 +23,7 @@ void read_slurm(struct job *job, const struct tree *list);
  * is no problem at all. */
 void check_whole(struct job *job, const struct tree *root, bool check_files);
 /* own_loop.c: `parallel: script`, after sites and train are read. */
+void read_deadlines(struct job *job, const struct tree *root);
 void read_own_loop(struct job *job, const struct tree *root);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);

@@ -173,6 +173,7 @@ struct job_spec {
     const char *metrics; /* coordinator.metrics, HOST:PORT, or NULL: not shown */
     /* coordinator.silence_seconds and start_seconds; 0: by the size of the model */
     uint32_t silence_s, start_s;
+    uint32_t step_timeout_s; /* or WAIT_FOREVER; 0: by the model and the steps so far */
     uint32_t site_count;
     struct job_site sites[SITES_MAX];
     enum job_inside inside;

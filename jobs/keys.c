@@ -157,6 +157,10 @@ const struct key keys[] = {
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long workers may take from their start until they join; default 30, or 600 for "
             "scripts and GPUs, plus 20 for each GB of weights and optimizer state"},
+    {"coordinator.step_timeout", KEY_DURATION, .word = "forever",
+     .doc = "time limit for one step with its evaluation, 15s or more; the site's workers then "
+            "restart. Default: 30m in which a script neither computes nor prints, more for large "
+            "models and long steps"},
     {"coordinator.log", KEY_ENUM, CHOICES("sqlite"), .later = "etcd", .fallback = "sqlite",
      .doc = "storage of the coordinator's log"},
 

@@ -83,8 +83,9 @@ static void expand_variables(struct job *job, struct tree *t, const char *path)
             if (!value && !fallback) {
                 problem_at(
                     job, t, path, NULL,
-                    "the environment variable %s is not set; set it, or write ${%s:-default}", name,
-                    name);
+                    "the environment variable %s is not set; set it, or write ${%s:-default}; to "
+                    "pass it on as text, as for Hydra, write $${%s}",
+                    name, name, name);
                 return;
             }
             if (value && !is_utf8(value)) {

@@ -344,6 +344,10 @@ void resolve_text(struct job *job)
         add_keys(&t, "train", s, "\n  ");
     add(&t, "\ncoordinator: {");
     add_keys(&t, "coordinator", s, ", ");
+    if (s->step_timeout_s == WAIT_FOREVER)
+        add(&t, ", step_timeout: forever");
+    else if (s->step_timeout_s)
+        add(&t, ", step_timeout: %us", s->step_timeout_s);
     add(&t, "}\nsites:\n");
     for (uint32_t i = 0, slurm = 0; i < s->site_count; i++)
         add_site(&t, &s->sites[i], s->sites[i].via == VIA_SLURM && slurm++ == 0);

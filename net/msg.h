@@ -295,7 +295,8 @@ struct msg_heartbeat {
     struct process_id who;
     uint64_t version, wan_sent_bytes;
     /* Rises while the process gets on with something that may take hours: bytes of checkpoint parts
-     * that it wrote, calls of a trainer in its step. */
+     * that it wrote, calls of a trainer in its step. Of an agent: 1 if its scripts have computed
+     * or printed since its last heartbeat. */
     uint64_t progress;
 };
 struct msg_leave {

@@ -89,7 +89,10 @@ bool notices_add(struct restarts *b, const struct notice *n);
 void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
 /* Where the events of that directory end now. */
 long notices_end(const char *run_dir);
-/* Calls `show` with a line for the terminal for each notice from *offset on, which it advances. */
+/* Whether an event of that kind says why the run stands still or repeats work. */
+bool event_is_warning(const char *kind);
+/* Calls `show` with a line for the terminal for each notice and each such event from *offset on,
+ * which it advances. */
 void notices_follow(const char *run_dir, long *offset, void (*show)(void *arg, const char *line),
                     void *arg);
 

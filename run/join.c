@@ -17,6 +17,7 @@
 #include "run/joining.h"
 #include "run/mpi_hosts.h"
 #include "run/mpi_world.h"
+#include "run/orphans.h"
 #include "run/script_ends.h"
 #include "slurm/slurm.h"
 
@@ -370,6 +371,7 @@ int join_site(const struct join_request *q)
         return err_print(q->verb, &err);
     int rc = supervise(&j, &err);
     rundirs_end_all(&j.run);
+    orphans_end();
     if (!rundirs_is_lost(&j.run))
         lease_give_back(j.dir);
     if (rc < 0)

@@ -102,8 +102,8 @@ static void round_text(const json_t *status, char *out, size_t size)
         snprintf(out, size, "%s", exchanging ? "  exchanging" : "");
 }
 
-/* In an own-loop run: the sites that it waits for, and for how long at most. */
-static void wait_text(const json_t *status, char *out, size_t size)
+/* The sites that the run waits for: for how long at most, or for how long so far. */
+static bool wait_text(const json_t *status, char *out, size_t size)
 {
     char left[32];
     json_t *site;
@@ -116,14 +116,18 @@ static void wait_text(const json_t *status, char *out, size_t size)
     }
     json_array_foreach(json_object_get(status, "sites"), i, site)
     {
-        if (!json_is_true(json_object_get(site, "awaited")) || n + 110 > size || (runs && !trains))
+        bool late = !isnan(number(site, "waited_seconds")),
+             ends = !isnan(number(site, "wait_seconds")),
+             awaited = json_is_true(json_object_get(site, "awaited")) && (!runs || trains);
+        if (!(late || awaited) || n + 110 > size)
             continue;
-        eta_text(number(site, "wait_seconds"), left, sizeof left);
+        eta_text(number(site, ends ? "wait_seconds" : "waited_seconds"), left, sizeof left);
         n += (size_t)snprintf(out + n, size - n, "%s%.60s", n ? ", " : "  waiting for ",
                               string(site, "name"));
-        if (!isnan(number(site, "wait_seconds")))
-            n += (size_t)snprintf(out + n, size - n, " (%s left)", left);
+        if (ends || late)
+            n += (size_t)snprintf(out + n, size - n, " (%s %s)", left, ends ? "left" : "so far");
     }
+    return n > 0;
 }
 
 void live_line(const char *json, unsigned width, char *out, size_t size)
@@ -155,7 +159,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
              running ? string(s, "training_phase") : "");
     eta_text(number(s, "eta_seconds"), eta, sizeof eta);
     round_text(s, local, sizeof local);
-    wait_text(s, local, sizeof local);
+    bool waits = wait_text(s, local, sizeof local);
     bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
         size_t n = (size_t)snprintf(out, size, "%s", s && !isnan(step) ? phase : "starting");
@@ -167,7 +171,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         ADD(steps > 0, "  step %.0f/%.0f", step, steps);
         ADD(own && !(steps > 0), "  step %.0f", step);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
-        ADD(own || (rows[i].loss && running), "%s", local);
+        ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
         ADD(rows[i].eta && running && (own ? *eta != '-' : rate > 0), "  ETA %s", eta);
@@ -181,6 +185,17 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         if (i + 1 == ARRAY_LEN(rows) && width < size)
             out[width] = '\0';
     }
+    json_decref(s);
+}
+
+void live_causes(const char *json, FILE *out)
+{
+    static const char *const keys[] = {"waiting", "last_death"};
+    char text[TEXT_LIMIT];
+    json_t *s = json_loads(json, 0, NULL);
+    for (unsigned i = 0; i < ARRAY_LEN(keys); i++)
+        if (snprintf(text, sizeof text, "%s", string(s, keys[i])) > 0)
+            fprintf(out, "%s\n", text_plain(text));
     json_decref(s);
 }
 

@@ -211,7 +211,9 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
         TRY(check_resume(dir, job, from, err));
     else if (from->given)
         TRY(origin_give_weights(from, dir, err));
-    TRY(o->resumed ? restore_id(dir, err) : new_id(dir, "state/job", err));
+    bool empty, has_id = false; /* of a start that never trained; its certificates name the ID */
+    TRY(look_into(dir, &empty, &has_id, err));
+    TRY(o->resumed || has_id ? restore_id(dir, err) : new_id(dir, "state/job", err));
     /* agents of an earlier start, on hosts that nobody reaches, see that they are not of this
      * one */
     TRY(new_id(dir, "state/start", err));
@@ -225,6 +227,23 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     return 0;
 }
 
+/* A start that was ended before its first step has left nothing that a new run could destroy. But
+ * one with `--from` has left weights, which the new run would begin with. */
+static bool never_trained(const char *dir)
+{
+    char path[PATH_MAX + 64], status[32];
+    struct stat st;
+    struct err ignored = ERR_INIT;
+    rundirs_end_status(dir, status, sizeof status);
+    snprintf(path, sizeof path, "%s/state/tls", dir);
+    bool ours = access(path, F_OK) == 0 && rundirs_check_not_joined(dir, &ignored) == 0;
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, dir);
+    bool has_weights = access(path, F_OK) == 0 || rundirs_has_checkpoint(dir);
+    snprintf(path, sizeof path, "%s/metrics.jsonl", dir);
+    return ours && !has_weights && (stat(path, &st) < 0 || st.st_size == 0) &&
+           (strcmp(status, "stopped") == 0 || strcmp(status, "interrupted") == 0);
+}
+
 /* Whether the command fits to what is in DIR. *resumed: that is a run, or its checkpoints. */
 static int check_contents(const char *dir, bool resume, bool has_origin, const struct holder *me,
                           bool *resumed, struct err *err)
@@ -233,6 +252,10 @@ static int check_contents(const char *dir, bool resume, bool has_origin, const s
     if (strlen(dir) > DIR_MAX)
         return err_set(err, ERR_USAGE, "--dir is longer than %d bytes", DIR_MAX);
     TRY(look_into(dir, &empty, resumed, err));
+    if (!empty && !resume && never_trained(dir)) {
+        *resumed = false;
+        return rundirs_check_idle(dir, resume, me, err);
+    }
     if (!empty && !*resumed)
         *resumed = rundirs_has_checkpoint(dir);
     if (!empty && !*resumed)

@@ -13,6 +13,7 @@
 #include "launch/launch.h"
 #include "run/join.h"
 #include "run/mpi_world.h"
+#include "run/orphans.h"
 #include "run/supervisor.h"
 
 /* The gang of a site that is `via: mpirun` is launched by its agent with mpirun, unless mpirun
@@ -294,6 +295,8 @@ int run_start(const struct run_request *q)
         code = err_exit_code(rc);
     if (s->opened)
         rundirs_close(&s->dir);
+    if (s->script.program && s->loop)
+        orphans_end();
     live_close(s->live);
     if (s->loop)
         loop_free(s->loop);

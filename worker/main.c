@@ -254,7 +254,7 @@ static int train(struct rank *r, struct err *err)
             rc = ERR_TEMPORARY;
         if (rc < 0) {
             if (rc != ERR_ABORTED && rc != ERR_TEMPORARY)
-                viaduct_fail(r->v, rc, err->text);
+                viaduct_fail(r->v, rc == ERR_IO ? ERR_TEMPORARY : rc, err->text);
             return rc;
         }
     }

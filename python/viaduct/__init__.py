@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
+from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .loop.adapt import adapt
 from .spare_guard import release as _release_guard
@@ -34,6 +35,8 @@ __version__ = "0.2.0"
 __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "TrainerCallback", "ViaductError",
            "__version__", "adapt", "join", "mesh", "torchtitan"]
 
+if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
+    _listen_for_end()
 if os.environ.get("VIADUCT_LOOP"):
     from .loop.seeds import seed_alike
 

@@ -1,11 +1,14 @@
-"""Errors in the words of a script's author, and how a failing script ends the job at once.
+"""Errors in the words of a script's author, and how a failing script ends the job.
 
-A rank that dies is started again, because machines fail. A script that raises would raise again: it
-tells the coordinator its exception instead, and the whole job ends with that text.
+A rank that dies is started again, because machines fail. A script that raises tells the coordinator
+its exception. It may get another try; otherwise the whole job ends with that text.
 """
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
+import re
 import signal
 import sys
 import threading
@@ -13,14 +16,22 @@ import traceback
 from types import TracebackType
 from typing import Callable, Optional, Type
 
+from . import ending
+from .ending import exit_now as exit_now
+
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3
+MAY_PASS, UNKNOWN_CAUSE = -7, -11       # coordinator/core_errors.c
+TEXT_MAX = 400      # characters; the rank's name and the script's line must fit into a message too
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
 OWN_LOOP = ("The new interface, viaduct.join(model, state=...), trains such a script as written: "
             "see docs/manual/pytorch.md.")
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
 GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
 GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")
+TAIL_BYTES = 2000
+PRINTED_ERROR = re.compile(r"^(?:[\w.]*(?:Error|Exception)): .*", re.MULTILINE)
+LOADER_DIED = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 
 
 class ViaductError(RuntimeError):
@@ -32,41 +43,82 @@ class ViaductError(RuntimeError):
 
 
 def ends_only_process(why: Optional[BaseException]) -> bool:
-    """Whether the GPU failed or the gang is over, so that a new process can continue the job."""
+    """Whether a new process can continue the job: the gang is over, a loader process was killed,
+    or the GPU failed."""
     if isinstance(why, ViaductError) and why.code == GANG_OVER:
         return True
+    return _gpu_failed(why) or (isinstance(why, RuntimeError) and bool(LOADER_DIED.match(str(why))))
+
+
+def _gpu_failed(why: Optional[BaseException]) -> bool:
     return (isinstance(why, RuntimeError) and any(text in str(why) for text in GPU_FAULTS)
             and not any(text in str(why) for text in GPU_MISTAKES))
+
+
+def _is_ours(filename: str) -> bool:
+    return filename.startswith(os.path.dirname(__file__) + os.sep)
+
+
+def failure_code(value: Optional[BaseException], trace: Optional[TracebackType]) -> int:
+    """What the coordinator is told, which decides whether the ranks get another try."""
+    if isinstance(value, (OSError, MemoryError)):
+        return MAY_PASS
+    frames = traceback.extract_tb(trace)
+    refusal = isinstance(value, ViaductError) or (frames and _is_ours(frames[-1].filename))
+    on_gpu = isinstance(value, RuntimeError) and any(text in str(value) for text in GPU_MISTAKES)
+    return JOB_FAILED if refusal or on_gpu else UNKNOWN_CAUSE
 
 
 def describe(kind: Type[BaseException], value: Optional[BaseException],
              trace: Optional[TracebackType]) -> str:
     """One line: the exception, and the innermost line of the script that it came from."""
-    last = traceback.format_exception_only(kind, value)[-1].strip()
-    frames = traceback.extract_tb(trace)
-    own = [f for f in frames if "site-packages" not in f.filename and "dist-packages" not in
-           f.filename and not f.filename.startswith(os.path.dirname(__file__) + os.sep)]
-    where = (own or frames)[-1:]
-    return f"{last} ({os.path.basename(where[0].filename)}:{where[0].lineno})" if where else last
+    lines = traceback.format_exception_only(kind, value)
+    # A syntax error begins with its place, and notes follow the message.
+    text = "".join(itertools.dropwhile(lambda line: line.startswith(" "), lines))
+    places = [(f.filename, str(f.lineno)) for f in traceback.extract_tb(trace)]
+    # A DataLoader puts the traceback of its process into the message.
+    _, wrapped, inner = text.replace("\\n", "\n").rpartition("Traceback (most recent call last):")
+    if wrapped:
+        places += re.findall(r'File "(.*)", line (\d+)', inner)
+        text = re.split(r"\n(?=\S)", inner, maxsplit=1)[-1]
+    text = " ".join(text.split())
+    own = [place for place in places if "site-packages" not in place[0]
+           and "dist-packages" not in place[0] and not _is_ours(place[0])]
+    if len(text) > TEXT_MAX and not (places and _is_ours(places[-1][0])):
+        text = f"{text[:TEXT_MAX * 2 // 3]} ... {text[-TEXT_MAX // 3:]}"
+    where = (own or places)[-1:]
+    return f"{text} ({os.path.basename(where[0][0])}:{where[0][1]})" if where else text
 
 
-def exit_now(code: int) -> None:
-    """Ends this process without the script's own clean-up, as a kill would."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code)
+def _output_size() -> int:
+    with contextlib.suppress(OSError):
+        return os.fstat(2).st_size      # a pipe has none
+    return 0
+
+
+def _printed_error(begin: int) -> str:
+    """The exception of a traceback at the end of this process's output file, or else nothing."""
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        if _output_size() > begin:
+            with open("/proc/self/fd/2", "rb") as file:
+                file.seek(max(begin, _output_size() - TAIL_BYTES))
+                return "".join(PRINTED_ERROR.findall(file.read().decode(errors="replace"))[-1:])
+    return ""
 
 
 class Reporter:
     """Hears of exceptions that nobody catches, in any thread, while a run is joined."""
 
-    def __init__(self, fail: Callable[[str], None],
+    def __init__(self, fail: Callable[[str, int], None],
                  passes: Callable[[Optional[BaseException]], bool]) -> None:
         """passes(exception): it is no mistake of the script, and a new start of the ranks may well
         go on."""
         self._fail, self._passes = fail, passes
         self._hook, self._thread_hook = sys.excepthook, threading.excepthook
         self._interrupt = signal.SIG_DFL
+        self._output_from = _output_size()
         self.told = False
 
     def install(self) -> None:
@@ -86,18 +138,36 @@ class Reporter:
                 and self._interrupt is signal.default_int_handler):
             signal.signal(signal.SIGINT, self._interrupt)
 
+    def ended_early(self, text: str) -> None:
+        """At exit. Another excepthook, or a wrapper such as Hydra's, may have taken an error."""
+        if self.told or ending.has_begun():
+            return
+        ending.begin(1)
+        uncaught = getattr(sys, "last_value", None)
+        printed = _printed_error(self._output_from)[:TEXT_MAX // 2]
+        if uncaught is not None:
+            self._tell(type(uncaught), uncaught, uncaught.__traceback__)
+        elif printed:
+            self._fail(f"{printed}; then {text}", UNKNOWN_CAUSE)
+        else:
+            self._fail(text, JOB_FAILED)
+
     def _tell(self, kind: Type[BaseException], value: Optional[BaseException],
               trace: Optional[TracebackType]) -> None:
         if not self.told:
             self.told = True
-            self._fail(describe(kind, value, trace))
+            self._fail(describe(kind, value, trace), failure_code(value, trace))
 
     def _exit_if_passing(self, kind: Type[BaseException], value: Optional[BaseException],
                          trace: Optional[TracebackType]) -> None:
         if self._passes(value):
             cause = describe(kind, value, trace).replace("\n", " ")     # the agent reports one line
             print(f"viaduct: starts again: {cause}", file=sys.stderr)
-            exit_now(EXIT_AGAIN)
+            if (_gpu_failed(value) or isinstance(value, ViaductError)
+                    or threading.current_thread() is not threading.main_thread()):
+                exit_now(EXIT_AGAIN)
+            self.told = True
+            ending.exit_soon(EXIT_AGAIN)
 
     def _on_exception(self, kind: Type[BaseException], value: BaseException,
                       trace: Optional[TracebackType]) -> None:
@@ -108,6 +178,7 @@ class Reporter:
             print(f"viaduct: {value}", file=sys.stderr, flush=True)
         else:
             self._hook(kind, value, trace)
+        ending.begin(1)
         self._tell(kind, value, trace)
 
     def _on_thread(self, args: threading.ExceptHookArgs) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Iterator, List, Optional, Tuple
 
 import torch
 
-MEET_S = 300.0      # ranks of a group wait for each other so long; importing torch may take minutes
+MEET_S = 14 * 86400.0   # for the other ranks of a group; coordinator.start_seconds ends it sooner
 ELEMENTS = 1 << 26  # that cross to other hosts at once
 SIOCGIFCONF, IFREQ_BYTES = 0x8912, 40
 

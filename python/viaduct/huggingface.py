@@ -25,6 +25,7 @@ except ImportError as why:
 
 ENDLESS = 2**40     # the run says when a pass is over
 DEFAULT_SEED = 42   # of TrainingArguments
+NO_STOP = "The run ignores such requests: the spec sets its length, and `viaduct stop` ends it."
 
 
 def _trainer() -> Any:
@@ -63,8 +64,23 @@ def _check_seeds(run: Any, args: Any, trainer: Any) -> None:
 def _check_stop(run: Any, state: Any, control: Any) -> None:
     if control.should_training_stop and not run.finished and state.global_step < state.max_steps:
         run._checks.tell("ignored_stop", "a callback, such as EarlyStoppingCallback, asked the "
-                         "Trainer to stop. The run ignores that: the spec sets its length. "
-                         "`viaduct stop` ends it.")
+                         f"Trainer to stop. {NO_STOP}")
+
+
+def _ignore_stops(trainer: Any, run: Any) -> None:
+    """Callbacks ask for a stop after a step or its evaluation. The Trainer would leave the loop."""
+    if any(isinstance(each, transformers.EarlyStoppingCallback)
+           for each in trainer.callback_handler.callbacks):
+        run._checks.tell("ignored_stop", f"EarlyStoppingCallback has no effect. {NO_STOP}")
+    after_step = trainer._maybe_log_save_evaluate
+
+    def go_on(*args: Any, **kwargs: Any) -> None:
+        after_step(*args, **kwargs)
+        _check_stop(run, trainer.state, trainer.control)
+        if not run.finished:
+            trainer.control.should_training_stop = False
+
+    trainer._maybe_log_save_evaluate = go_on
 
 
 class Batches:
@@ -147,6 +163,7 @@ class TrainerCallback(transformers.TrainerCallback):
         if trainer.accelerator.gradient_accumulation_steps > 1:
             _log_undivided_loss(trainer, run)
         _check_seeds(run, args, trainer)
+        _ignore_stops(trainer, run)
         one_pass, loader = trainer._run_epoch, run.loader(train_dataloader)
 
         def all_passes(**given: Any) -> None:
@@ -161,8 +178,6 @@ class TrainerCallback(transformers.TrainerCallback):
                 trainer.control.should_training_stop = False
                 one_pass(**{**given, "epoch": epoch, "train_dataloader": self._batches,
                             "steps_in_epoch": ENDLESS, "num_update_steps_per_epoch": ENDLESS})
-                if not self._batches.more:      # else run.epochs() refuses
-                    _check_stop(run, trainer.state, trainer.control)
             trainer.control.should_training_stop = True
 
         trainer._run_epoch = all_passes
@@ -208,6 +223,6 @@ class TrainerCallback(transformers.TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.run:
-            del self._trainer._run_epoch
+            del self._trainer._run_epoch, self._trainer._maybe_log_save_evaluate
             vars(self._trainer).pop("training_step", None)
             self.run.leave(**self._export)

@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import (BatchSampler, DataLoader, IterableDataset, RandomSampler,
                               default_collate)
 
+from . import library
 from .errors import OWN_LOOP
 from .parts import Part, seed_of
 
@@ -58,15 +59,18 @@ class Batches:
 
 
 class WorkerStart:
-    """First thing in a loader process: it shall end with the rank, and not outlive a kill."""
+    """First thing in a loader process: it ends with the rank, and not by signals to the run."""
 
     def __init__(self, then: Optional[Callable[[int], None]]) -> None:
         # The signal comes at the end of the thread that started the process.
         self.tied = threading.current_thread() is threading.main_thread()
         self.then = then
+        self.rank_pid = os.getpid()
 
     def __call__(self, worker: int) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if os.environ.get("VIADUCT_INCARNATION"):
+            library.load().viaduct_helper_of(self.rank_pid)
         if self.tied and sys.platform == "linux":
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         parent = multiprocessing.parent_process()

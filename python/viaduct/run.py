@@ -311,19 +311,19 @@ class Run:
         if self._fetcher:
             self._fetcher[3].close()
 
-    def _fail(self, text: str) -> None:
+    def _fail(self, text: str, code: int = JOB_FAILED) -> None:
         if self._empty_epoch and self._steps.started:
-            text = text[:250] + EMPTY_EPOCH
-        self._joined.fail(f"worker {self.site}/{self.rank}: {text}", JOB_FAILED)
+            text, code = text[:250] + EMPTY_EPOCH, JOB_FAILED
+        self._joined.fail(f"worker {self.site}/{self.rank}: {text}", code)
 
     def _on_exit(self, pid: int) -> None:
         """The interpreter ends: the library's threads must end before it."""
         if os.getpid() != pid:      # a forked child shares its parent's sockets and queue pairs
             return
-        if not self._reporter.told and not self._steps.now.finished:
-            self._fail(f"the script ended at step {self._step} of {self.steps}, before its "
-                       "run.leave(). train.steps or train.epochs of the spec say how long it "
-                       "trains.")
+        if not self._steps.now.finished:
+            self._reporter.ended_early(
+                f"the script ended at step {self._step} of {self.steps}, before its run.leave(). "
+                "train.steps or train.epochs of the spec say how long it trains.")
         self._joined.leave()
 
     def _fill(self, address: int) -> None:

@@ -166,7 +166,7 @@ class Rank:
         self._take_place()
         os.write(2, done.output)
         # The import of the package depends on the variables of the rank.
-        del sys.modules["viaduct"], sys.modules["viaduct.errors"]
+        del sys.modules["viaduct"], sys.modules["viaduct.errors"], sys.modules["viaduct.ending"]
         atexit.register(gc.unfreeze)  # so that the last collection closes the script's files
         spare_guard.watch(done.read_early, done.written_early, self._on_change)
         if done.compiler_is_early:

@@ -14,7 +14,7 @@ from typing import Any, Callable, Iterator, List, NamedTuple, Optional, Tuple
 
 import torch
 
-from . import frozen, library, parallel
+from . import ending, frozen, library, parallel
 from .errors import EXIT_AGAIN, GANG_OVER, OWN_LOOP, ViaductError, exit_now
 from .follow import Averages, Followers, pack, unpack
 from .gpu import Gpu, weights_and_sum
@@ -165,7 +165,7 @@ class Steps:
         self.now = now = self._wait(self.rank.next)
         if now.finished and now.step < now.steps:       # stopped; what was trained is saved
             self.rank.leave()
-            exit_now(0)
+            raise ending.stopped()
         self.weights.load(now.weights)
         data = unpack(bytes(self.weights.view(self._schedule).round().to(torch.uint8).tolist()))
         if data and self._followers:

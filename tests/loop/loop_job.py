@@ -38,7 +38,8 @@ def fault(place):
             continue
         token.touch()
         what = words[3] if len(words) > 3 else "kill"
-        if what == "raise":
+        if what == "raise":         # at each start, until the test makes the token
+            token.unlink()
             raise OSError("the disk is on fire")
         if what == "drift":
             model[0].weight.data[0, 0] += 0.5

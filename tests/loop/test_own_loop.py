@@ -131,6 +131,7 @@ def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(worksp
     spec = spec_of(workspace, "--epochs", 2, faults=faults)
     assert "OSError: the disk is on fire" in own_runs.failed(spec)
     assert harness.report(workspace / "run")["checkpoint"]["step"] == 5
+    (workspace / "fault-0").touch()
     assert own_runs.completed(spec, "--resume")["steps"] == 8
     assert own_runs.completed(spec_of(workspace, faults=faults), "--resume")["steps"] == STEPS
     assert_same(workspace, calm[1])

@@ -12,6 +12,7 @@ from typing import Callable, NamedTuple, TypeVar
 
 import torch
 
+from .. import ending
 from ..errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
 from . import notes
 from .journal import Journal
@@ -42,8 +43,7 @@ def waiting(call: Callable[[], T]) -> T:
     try:
         return call()
     except Stopped:
-        # Its clean-up runs, but not the code after its loop: that expects a trained model.
-        raise SystemExit(0) from None
+        raise ending.stopped() from None
     except ViaductError as why:
         if why.code == GANG_OVER:
             exit_now(EXIT_AGAIN)

@@ -319,17 +319,17 @@ class Run:
         if self._left:
             raise RuntimeError("the run is over: run.leave() was called. Move it behind this line.")
 
-    def _fail(self, text: str) -> None:
+    def _fail(self, text: str, code: int = JOB_FAILED) -> None:
         assert self._link
-        self._link.fail(f"worker {self.site}/{self._steps.site.rank}: {text}", JOB_FAILED)
+        self._link.fail(f"worker {self.site}/{self._steps.site.rank}: {text}", code)
 
     def _on_exit(self, pid: int) -> None:
         """The library's threads must end before the interpreter. A forked child has none."""
         if os.getpid() != pid or not self._link:
             return
-        if not self._reporter.told and not self._link.stopped:
-            self._fail(f"the script ended in step {self.step + 1} without {self._end_call}. Call "
-                       "it after the loop, on all ranks.")
+        if not self._link.stopped:
+            self._reporter.ended_early(f"the script ended in step {self.step + 1} without "
+                                       f"{self._end_call}. Call it after the loop, on all ranks.")
         self._link.leave()
 
 

@@ -44,6 +44,8 @@ def _start() -> None:
     """torch.distributed, from torchrun's variables. NCCL connects at its first use."""
     if torch.cuda.is_available() and dist.is_nccl_available():
         dist.init_process_group("cpu:gloo,cuda:nccl")
+    elif os.environ.get("VIADUCT_RUN"):     # coordinator.step_timeout ends a wait that is in vain
+        dist.init_process_group("gloo", timeout=WAIT)
     else:
         dist.init_process_group("gloo")
 

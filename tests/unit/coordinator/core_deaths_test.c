@@ -110,6 +110,7 @@ static void test_workers_may_die_while_steps_are_done_again(void **state)
         if (core_phase(c) == CORE_RUNNING)
             join(c, 6, ROLE_WORKER, 1, 0, core_view(c)->gang[1].incarnation);
     }
+    publish(c, 7, 2, 8); /* the committed steps are saved first */
     assert_int_equal(core_phase(c), CORE_FAILED);
 }
 

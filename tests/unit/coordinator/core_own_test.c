@@ -234,7 +234,9 @@ static void test_a_site_may_take_hours_to_start_or_to_contribute(void **state)
     rank_joins(1);
     assert_true(rank_of(1).instance == 1 && has_lane(1) && !strstr(events, "[lane lost]"));
     shards_hold(1, false, (struct totals){0}, 0);
-    pass(HOUR_MS);
+    for (uint64_t until = now + HOUR_MS; now < until; pass(10 * LEASE_MS)) /* it evaluates */
+        core_on_heartbeat(core, now, &(struct msg_heartbeat){{ROLE_AGENT, 1, 0, 0}, .progress = 1},
+                          out);
     assert_true(core_site_wait(core, 1).awaited && !core_site_wait(core, 1).away);
     shards_hold(3, false, (struct totals){0}, 0);
     pass(LEASE_MS);

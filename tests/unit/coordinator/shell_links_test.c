@@ -424,7 +424,7 @@ static void strangers_are_told_sparingly(void **state)
     FILE *f = fopen(path, "re");
     assert_non_null(f);
     while (fgets(line, sizeof line, f))
-        lines += strstr(line, "\"warn\"") != NULL;
+        lines += strstr(line, "\"warn\"") && !strstr(line, "dead: ps"); /* the agent has none */
     fclose(f);
     assert_int_equal(lines, 1);
 }

@@ -137,6 +137,7 @@ static void a_resume_keeps_the_job_and_forgets_its_processes(void **state)
     write_file(r, "state/gang-one", "4 world\n");
     write_file(r, "state/coordinator.addr", "unix:/nowhere\n");
     write_file(r, "state/failpoint-worker-join-kill-1", "1\n");
+    write_file(r, "metrics.jsonl", "{}\n"); /* it has trained */
     rundirs_close(&first);
     assert_int_equal(rundirs_open(&second, r->run, &r->job, false, &e), ERR_CONFLICT);
     load(&other, "train.batch=64");

@@ -1,0 +1,44 @@
+#include "run/orphans.h"
+
+#include <dirent.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "launch/launch.h"
+
+enum { ROUNDS_MAX = 50, ROUND_NS = 10000000 }; /* one in a call that hangs never ends */
+
+/* Children in our own session are from before an exec, such as the `tee` of a shell script. */
+static bool is_orphan(pid_t pid)
+{
+    char name[32];
+    return pid > 0 && process_parent(pid, name) == getpid() && getsid(pid) != getsid(0);
+}
+
+static unsigned kill_orphans(void)
+{
+    struct process_end end;
+    unsigned count = 0;
+    DIR *all = opendir("/proc");
+    if (!all)
+        return 0;
+    for (const struct dirent *e; (e = readdir(all));) {
+        pid_t pid = (pid_t)strtol(e->d_name, NULL, 10);
+        if (!is_orphan(pid))
+            continue;
+        count += kill(pid, SIGKILL) == 0;
+        process_look(pid, &end);
+    }
+    closedir(all);
+    return count;
+}
+
+/* The children of each become ours when it ends. */
+void orphans_end(void)
+{
+    for (unsigned i = 0; i < ROUNDS_MAX && kill_orphans() > 0; i++)
+        nanosleep(&(struct timespec){0, ROUND_NS}, NULL);
+}
