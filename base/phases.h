@@ -23,6 +23,8 @@ struct phases {
     struct phase at[PHASES_MAX];
     /* of phase prune: share of the prunable weights that are zero after its ramp */
     double sparsity;
+    /* by the rules of base/prune.h; false only for a phase that an earlier version began */
+    bool limited;
 };
 
 const char *phase_name(uint8_t kind);

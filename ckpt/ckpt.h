@@ -57,6 +57,7 @@ struct ckpt_meta {
     uint64_t seed, samples_per_pass;
     struct ckpt_past past; /* of a trainer's own optimizer; else zeros */
     char phase[32];        /* "train" */
+    bool limited_pruning;  /* of phase prune: see struct phases */
     char optimizer[32];
     uint32_t slot_count;
     char slot_name[CKPT_SLOTS_MAX][32];

@@ -69,6 +69,8 @@ static void add_meta(struct text *t, const struct ckpt_meta *m)
 {
     add(t, "\"data_sha256\":\"%s\",\"generation\":%u,\"job\":", m->data_sha256, m->generation);
     add_quoted(t, m->job_id);
+    if (m->limited_pruning)
+        add(t, ",\"limited_pruning\":true");
     if (pace_is_local(m->pace))
         add_pace(t, m);
     add(t, ",\"log_position\":%" PRIu64 ",\"model\":", m->log_position);
@@ -255,6 +257,7 @@ static void read_meta(struct source *s, struct arena *a, const json_t *o, struct
     const json_t *slots = json_object_get(o, "slots");
     string(s, o, "job", m->job_id, sizeof m->job_id);
     string(s, o, "phase", m->phase, sizeof m->phase);
+    m->limited_pruning = json_is_true(json_object_get(o, "limited_pruning"));
     string(s, o, "optimizer", m->optimizer, sizeof m->optimizer);
     string(s, o, "spec_sha256", m->spec_sha256, sizeof m->spec_sha256);
     string(s, o, "data_sha256", m->data_sha256, sizeof m->data_sha256);

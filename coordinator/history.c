@@ -275,6 +275,8 @@ static void fill_meta(const struct manifest_source *from, const struct checkpoin
             m->log_position = h->checkpoint[i].position;
     snprintf(m->job_id, sizeof m->job_id, "%s", from->job_id);
     snprintf(m->phase, sizeof m->phase, "%s", phase_of(plan, e->step));
+    m->limited_pruning =
+        plan->phases.limited && e->step > 0 && phases_masked(&plan->phases, e->step - 1);
     snprintf(m->optimizer, sizeof m->optimizer, "%s", optim_name(&optim));
     for (unsigned k = 0; k < m->slot_count; k++)
         snprintf(m->slot_name[k], sizeof m->slot_name[k], "%s", optim_slot_name(&optim, k));

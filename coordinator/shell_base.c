@@ -102,6 +102,8 @@ static void start_from(struct shell *s, const struct ckpt_found *found,
     s->config.checkpoint.pass = meta->pass;
     s->config.checkpoint.first = meta->position;
     s->config.checkpoint.pace = meta->pace;
+    if (strcmp(meta->phase, phase_name(PHASE_PRUNE)) == 0) /* it ends by the rules it began with */
+        s->config.placement.plan.phases.limited = meta->limited_pruning;
     s->history.own_step = meta->step;
     s->history.pace = meta->pace; /* to say its step, before the log is read */
     s->history.ledger = job_ledger(&s->job.spec, meta->samples_per_pass);

@@ -1,5 +1,6 @@
 /* Processes that join: what a rank declares, where each is found, and that the ranks of a gang find
  * each other. */
+#include "base/prune.h"
 #include "coordinator/shell.h"
 
 #include <stdlib.h>
@@ -68,6 +69,8 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
         rc = err_set(err, ERR_JOB, "%s; use the same spec and program at every site", difference);
     else if (!s->declaration_bytes && s->base.samples)
         rc = check_against_base(s, m, &d, who, err);
+    if (rc == 0 && !s->declaration_bytes && s->config.placement.plan.phases.limited)
+        rc = prune_check(&d.layout, err);
     if (rc < 0 || s->declaration_bytes) {
         declaration_fini(&d);
         return rc;

@@ -22,6 +22,8 @@ static int open_found(struct stage *s, const struct ckpt_found *f, uint64_t step
 {
     struct ckpt_manifest m;
     TRY(ckpt_open(&fs_real, f->dir, &m, err));
+    if (out == &s->model)
+        s->limited_pruning = m.meta.limited_pruning;
     int rc = (m.meta.generation == generation || generation == 0) && m.meta.step == step
                  ? load(s, f->dir, &m, out, err)
                  : err_set(err, ERR_NOT_FOUND, "%s has generation %u", f->dir, m.meta.generation);

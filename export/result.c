@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/prune.h"
 #include "export/stage.h"
 
 #define RESULT_MAX (1u << 20)
@@ -38,6 +39,11 @@ static void add_gate(const struct stage *s, struct page *p)
     page_add(p, "]}");
 }
 
+bool result_is_pruned(const struct stage *s, const struct layout *l, uint32_t tensor)
+{
+    return s->limited_pruning ? prune_cuts(l, tensor) : tensor_prunable(&l->tensors[tensor]);
+}
+
 double result_sparsity(const struct stage *s)
 {
     const struct exported_model *m = &s->model;
@@ -46,9 +52,10 @@ double result_sparsity(const struct stage *s)
         return s->script.last.sparsity;
     for (uint32_t k = 0; k < m->layout.tensor_count; k++) {
         const struct tensor_desc *t = &m->layout.tensors[k];
-        for (uint64_t i = 0; tensor_prunable(t) && i < t->elems; i++)
+        bool pruned = result_is_pruned(s, &m->layout, k);
+        for (uint64_t i = 0; pruned && i < t->elems; i++)
             zero += m->weights[t->offset + i] == 0;
-        total += tensor_prunable(t) ? t->elems : 0;
+        total += pruned ? t->elems : 0;
     }
     return total ? (double)zero / (double)total : NAN;
 }

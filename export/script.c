@@ -31,42 +31,45 @@ static int hash_tensor(struct ckpt_reader *r, const struct tensor_desc *d,
     for (uint32_t b = d->first_block; b < d->first_block + d->block_count; b++) {
         TRY(ckpt_reader_block(r, b, block, err));
         sha256_add(sum, block, blocks[b].elems * sizeof *block);
-        for (uint32_t i = 0; tensor_prunable(d) && i < blocks[b].elems; i++)
+        for (uint32_t i = 0; zeros && i < blocks[b].elems; i++)
             *zeros += block[i] == 0;
     }
     return 0;
 }
 
 /* weights_sha256 of a model that may not fit into memory; *zeros: of what pruning prunes */
-static int hash_kind(struct ckpt_reader *r, const struct layout *l, enum tensor_kind kind,
-                     char out[SHA256_HEX], uint64_t *zeros, struct err *err)
+static int hash_kind(const struct stage *s, struct ckpt_reader *r, const struct layout *l,
+                     enum tensor_kind kind, char out[SHA256_HEX], uint64_t *zeros, struct err *err)
 {
     uint8_t digest[SHA256_BYTES];
     float *block = malloc(BLOCK_ELEMS * sizeof *block);
     CHECK(block != NULL);
     struct sha256 *sum = sha256_new();
     int rc = 0;
-    for (uint32_t t = 0; t < l->tensor_count && rc == 0; t++)
-        if (l->by_name[t]->kind == kind && !l->by_name[t]->alias)
-            rc = hash_tensor(r, l->by_name[t], l->blocks, block, sum, zeros, err);
+    for (uint32_t t = 0; t < l->tensor_count && rc == 0; t++) {
+        const struct tensor_desc *d = l->by_name[t];
+        bool pruned = result_is_pruned(s, l, (uint32_t)(d - l->tensors));
+        if (d->kind == kind && !d->alias)
+            rc = hash_tensor(r, d, l->blocks, block, sum, pruned ? zeros : NULL, err);
+    }
     sha256_end(sum, digest);
     hex_of(digest, sizeof digest, out);
     free(block);
     return rc;
 }
 
-static int hash(const char *dir, const struct ckpt_manifest *m, struct script_tensors *out,
-                struct err *err)
+static int hash(const struct stage *s, const char *dir, const struct ckpt_manifest *m,
+                struct script_tensors *out, struct err *err)
 {
     struct ckpt_reader *r;
     uint64_t zeros = 0, prunable = 0;
     TRY(ckpt_reader_open(dir, m, &r, err));
-    int rc = hash_kind(r, &m->layout, TENSOR_PARAMETER, out->weights_sha256, &zeros, err);
+    int rc = hash_kind(s, r, &m->layout, TENSOR_PARAMETER, out->weights_sha256, &zeros, err);
     if (rc == 0)
-        rc = hash_kind(r, &m->layout, TENSOR_STATE, out->state_sha256, &zeros, err);
+        rc = hash_kind(s, r, &m->layout, TENSOR_STATE, out->state_sha256, &zeros, err);
     ckpt_reader_close(r);
     for (uint32_t t = 0; t < m->layout.tensor_count; t++)
-        prunable += tensor_prunable(&m->layout.tensors[t]) ? m->layout.tensors[t].elems : 0;
+        prunable += result_is_pruned(s, &m->layout, t) ? m->layout.tensors[t].elems : 0;
     out->sparsity = prunable ? (double)zeros / (double)prunable : 0;
     out->there = rc == 0;
     return rc;
@@ -92,7 +95,7 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
     if (last)
         snprintf(s->script.checkpoint, sizeof s->script.checkpoint, "%s", dir);
     s->script.python = m->meta.model_json && script_framework(m->meta.model_json);
-    return hash(dir, m, last ? &s->script.last : &s->script.trained, err);
+    return hash(s, dir, m, last ? &s->script.last : &s->script.trained, err);
 }
 
 /* ---- the script ---- */

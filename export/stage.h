@@ -55,6 +55,7 @@ struct stage {
     /* what phase train ended with, when a phase followed; else `model` is */
     struct exported_model trained;
     struct script_model script; /* then neither of those two is there */
+    bool limited_pruning;       /* as the last checkpoint has it */
     uint64_t samples_per_pass;
     struct pace pace;
     uint64_t trained_steps; /* that made the exported version, which is `step` */
@@ -114,6 +115,8 @@ int result_publish(const struct stage *s, struct err *err);
 /* A failed gate fails again: whether result.json says that of this very stage. */
 bool result_is_of_failed_gate(const struct stage *s);
 void result_export(const struct stage *s, struct page *p);
+/* Whether the share of zeros counts this tensor. */
+bool result_is_pruned(const struct stage *s, const struct layout *l, uint32_t tensor);
 /* Share of the prunable weights that are zero. */
 double result_sparsity(const struct stage *s);
 

@@ -163,9 +163,17 @@ static void code_pace(struct codec *c, struct pace *p, bool has_cuts)
         refuse(c);
 }
 
+#define PRUNING_LIMITED 128 /* in the byte of the count, so that earlier logs read as they did */
 static void phases(struct codec *c, struct phases *p)
 {
-    count8(c, &p->count, PHASES_MAX);
+    uint8_t all = (uint8_t)(p->count | (p->limited ? PRUNING_LIMITED : 0));
+    u8(c, &all);
+    p->limited = all & PRUNING_LIMITED;
+    p->count = all % PRUNING_LIMITED;
+    if (p->count > PHASES_MAX) {
+        refuse(c);
+        p->count = 0;
+    }
     for (unsigned i = 0; i < p->count; i++) {
         choice(c, &p->at[i].kind, PHASE_KINDS - 1);
         u64(c, &p->at[i].end);

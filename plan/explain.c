@@ -94,7 +94,7 @@ static void explain_bytes(struct run_plan *p)
 static void explain_pruning(struct run_plan *p, const struct job_spec *spec)
 {
     struct phases phases = {
-        2, {{PHASE_TRAIN, p->train_steps}, {PHASE_PRUNE, p->steps}}, p->sparsity};
+        2, {{PHASE_TRAIN, p->train_steps}, {PHASE_PRUNE, p->steps}}, p->sparsity, true};
     uint64_t points = 0, last = p->train_steps;
     for (uint64_t r = p->train_steps; r < p->steps; r++)
         if (phases_ramp(&phases, r) > 0) {
@@ -104,8 +104,8 @@ static void explain_pruning(struct run_plan *p, const struct job_spec *spec)
     if (p->prune_steps)
         reason(
             p,
-            "pruning: sets the smallest weights of the whole model to zero, in %" PRIu64
-            " cubic steps up to step %" PRIu64
+            "pruning: sets the smallest weights to zero, except in embeddings and the head, in "
+            "%" PRIu64 " cubic steps up to step %" PRIu64
             "; then fine-tunes the remaining weights while the learning rate falls from %g to %g",
             points, last + 1, job_prune_lr(&spec->optimizer, 0, p->prune_steps),
             job_prune_lr(&spec->optimizer, p->prune_steps - 1, p->prune_steps));

@@ -147,4 +147,5 @@ void placement_of(const struct job_spec *spec, struct placement *p)
     else
         place_lanes(spec, p);
     p->plan.phases.sparsity = spec->prune.sparsity;
+    p->plan.phases.limited = spec->prune.sparsity > 0;
 }

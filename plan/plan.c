@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/prune.h"
 #include "data/data.h"
 #include "engine/engine.h"
 #include "optim/optim.h"
@@ -357,7 +358,7 @@ static void take_model(struct run_plan *p, const struct layout *l)
         p->model_bytes += l->tensors[t].elems * sizeof(float);
         if (l->tensors[t].kind == TENSOR_PARAMETER)
             p->parameters += l->tensors[t].elems;
-        if (tensor_prunable(&l->tensors[t]))
+        if (prune_cuts(l, t))
             p->prunable += l->tensors[t].elems;
     }
 }

@@ -119,7 +119,10 @@ static void send_prepared(struct ps_host *h, const struct shard_action *a)
         if (h->block_count > 0)
             pieces[count++] = (struct bytes){h->norms, h->block_count * sizeof(double)};
         if (phases_ramp(&h->config.plan->phases, m.version) > 0) {
-            h->numbers->count_magnitudes(h);
+            if (h->config.plan->phases.limited)
+                host_count_within_limits(h);
+            else
+                h->numbers->count_magnitudes(h);
             m.bin_count = MAGNITUDE_BINS;
             pieces[count++] = (struct bytes){h->bins, sizeof h->bins};
         }

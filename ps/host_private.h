@@ -205,6 +205,10 @@ void host_retry_load(struct ps_host *h); /* every tick: looks for a missing mani
 void host_drop_load(struct ps_host *h);
 /* Before the floats of a block are changed: a snapshot may still need them. */
 void host_keep(struct ps_host *h, uint32_t block);
+
+/* ---- host_prune.c ---- */
+void host_count_within_limits(struct ps_host *h); /* into h->bins */
+void host_cut_within_limits(struct ps_host *h, float threshold);
 void host_applied(struct ps_host *h, uint64_t round);
 /* of the version just made, when its record says so */
 void host_snapshot(struct ps_host *h);

@@ -115,11 +115,13 @@ struct kernel_step host_step(const struct ps_host *h, const struct tensor_desc *
         .step = r->round + 1 - r->skipped,
         .lr = settings ? settings[t->group].lr : r->lr,
         .clip = r->clip,
-        .threshold = r->threshold};
+        .threshold = h->config.plan->phases.limited ? 0 : r->threshold}; /* see host_apply */
 }
 
 void host_apply(struct ps_host *h, const struct shard_action *a)
 {
+    if (h->config.plan->phases.limited && a->u.record.threshold > 0)
+        host_cut_within_limits(h, a->u.record.threshold);
     h->numbers->apply(h, a);
     h->measure.have = false;
     host_applied(h, a->u.record.round);

@@ -55,7 +55,7 @@ static void open_side(unsigned side, uint64_t rows, struct declared_optimizer op
         r->floats += t.layout->tensors[i].elems;
     r->d.optimizer = optimizer;
     r->plan.embedded = true;
-    r->plan.phases = (struct phases){2, {{PHASE_TRAIN, 3}, {PHASE_PRUNE, 9}}, 0.5};
+    r->plan.phases = (struct phases){2, {{PHASE_TRAIN, 3}, {PHASE_PRUNE, 9}}, 0.5, false};
     r->view.shard[0].copy_count = 1;
     snprintf(t.ram_name[side], sizeof t.ram_name[side], "/viaduct-test-%d-%u", getpid(), side);
     assert_ok(ps_ram_open(t.ram_name[side], 1, ps_state_floats(&r->plan, &r->d, 0), NULL, NULL,

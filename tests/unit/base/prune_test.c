@@ -8,7 +8,7 @@
 
 static struct phases of(uint64_t train, uint64_t prune)
 {
-    return (struct phases){2, {{PHASE_TRAIN, train}, {PHASE_PRUNE, train + prune}}, 0.8};
+    return (struct phases){2, {{PHASE_TRAIN, train}, {PHASE_PRUNE, train + prune}}, 0.8, false};
 }
 
 static void test_every_round_has_its_phase(void **state)

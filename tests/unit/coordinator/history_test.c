@@ -94,7 +94,7 @@ static void a_phase_after_training(void **state)
     struct history h = {0};
     struct msg_plan two = plan;
     (void)state;
-    two.phases = (struct phases){2, {{PHASE_TRAIN, 4}, {PHASE_PRUNE, 8}}, 0.5};
+    two.phases = (struct phases){2, {{PHASE_TRAIN, 4}, {PHASE_PRUNE, 8}}, 0.5, false};
     put_plan(&h, two);
     put(&h, view_of(1, 0));
     for (uint64_t r = 0; r < 3; r++)
@@ -167,7 +167,7 @@ static void manifests_repeat(void **state)
         struct history h = {0};
         struct msg_plan two = plan;
         struct manifest_source from = {&h, &two, &d, "viaduct: v1\n", "job"};
-        two.phases = (struct phases){2, {{PHASE_TRAIN, 3}, {PHASE_PRUNE, 8}}, 0.5};
+        two.phases = (struct phases){2, {{PHASE_TRAIN, 3}, {PHASE_PRUNE, 8}}, 0.5, false};
         put(&h, view_of(1, 0));
         for (uint64_t r = 0; r < 4; r++)
             put(&h, commit_of(r));

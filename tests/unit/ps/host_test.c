@@ -113,7 +113,7 @@ static void test_pruning(void **state)
           *second = malloc(r->floats * sizeof *second);
     bool *gone = calloc(r->floats, sizeof *gone);
     /* the ramp: rounds 1 and 2 */
-    r->plan.phases = (struct phases){2, {{PHASE_TRAIN, 1}, {PHASE_PRUNE, 6}}, 0.5};
+    r->plan.phases = (struct phases){2, {{PHASE_TRAIN, 1}, {PHASE_PRUNE, 6}}, 0.5, false};
     start_pair(r);
     give(r, 0);
     assert_int_equal(r->prepared.bin_count, 0);
