@@ -16,6 +16,7 @@
 #include "base/base.h"
 #include "base/fsprobe.h"
 #include "cli/cli.h"
+#include "cli/export_needs.h"
 #include "collectives/collectives.h"
 #include "device/device.h"
 #include "launch/launch.h"
@@ -349,6 +350,36 @@ static enum state probe_cluster(struct look *l)
     return OK;
 }
 
+/* ---- the export of scripts ---- */
+static enum state probe_format(struct look *l, const char *format)
+{
+    char lacks[2048];
+    struct err err = ERR_INIT;
+    const struct job_worker any = {.program = "train.py"};
+    if (export_needs(&any, format, lacks, sizeof lacks, &err) < 0)
+        return FOUND(l, "no python3 with the package viaduct on the PATH"), MISSING;
+    if (!lacks[0])
+        return FOUND(l, "found"), OK;
+    lacks[strcspn(lacks, "\n")] = '\0';
+    char *advice = strstr(lacks, ". ");
+    return FOUND(l, "%.*s", (int)MIN(advice ? advice - lacks : 230, 230), lacks), MISSING;
+}
+
+static enum state probe_onnx(struct look *l)
+{
+    return probe_format(l, "onnx");
+}
+
+static enum state probe_gguf(struct look *l)
+{
+    return probe_format(l, "gguf");
+}
+
+static enum state probe_compressor(struct look *l)
+{
+    return probe_format(l, "compressed-tensors");
+}
+
 /* ---- the table ---- */
 static const struct check {
     const char *name;
@@ -397,6 +428,14 @@ static const struct check {
      "install libnccl2 from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
     {"RDMA verbs", probe_rdma, false, "RDMA between the hosts of a site, which otherwise use TCP",
      "apt-get install libibverbs1 ibverbs-providers, and set memlock to unlimited in limits.conf"},
+    {"ONNX export", probe_onnx, false, "exporting a script's model as onnx",
+     "pip install onnx onnxscript onnxruntime"},
+    {"GGUF export", probe_gguf, false, "export.to: [gguf]",
+     "pip install transformers sentencepiece; conda install -c conda-forge llama.cpp; for the "
+     "converter, set VIADUCT_LLAMA_CPP to a clone of llama.cpp"},
+    {"vLLM export", probe_compressor, false, "export.to: [compressed-tensors]",
+     "pip install llmcompressor, best in its own environment; set VIADUCT_LLMCOMPRESSOR_PYTHON to "
+     "that Python"},
     {"namespaces", probe_netns, false,
      "tests that simulate several hosts (hosts.sh, door.sh, join.sh)",
      "run them as root, in a container with --privileged"},

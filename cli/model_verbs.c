@@ -124,7 +124,7 @@ int verb_eval(int argc, char **argv)
 }
 
 /* ---- export ---- */
-#define FILES_MAX 8
+#define FILES_MAX 12
 
 static int print_files(const char *model, const char *dir, bool json, struct err *err)
 {
@@ -134,6 +134,10 @@ static int print_files(const char *model, const char *dir, bool json, struct err
                                                 "float/model.safetensors",
                                                 "quantized/model.onnx",
                                                 "quantized/model.safetensors",
+                                                "trained",
+                                                "huggingface",
+                                                "gguf/model.gguf",
+                                                "compressed-tensors",
                                                 "triton",
                                                 "card/model-card.html"};
     char quoted[2 * PATH_MAX], path[PATH_MAX];

@@ -5,6 +5,7 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "cli/export_needs.h"
 #include "launch/launch.h"
 #include "net/net.h"
 
@@ -58,6 +59,7 @@ int verb_validate(int argc, char **argv)
         err_print("validate", &err);
     if (rc == 0) {
         warn_of_missing_gpus(&job->spec);
+        export_needs_warn(&job->spec);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
     }
     if (rc == 0 && !args_value(&a, "--json"))

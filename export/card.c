@@ -155,6 +155,14 @@ const char *engine_of(const struct stage *s)
     return s->script.on ? "ONNX Runtime" : "Viaduct's own engine";
 }
 
+const char *gate_unit(const struct stage *s)
+{
+    const char *metric = s->verdicts.at[0].metric;
+    return strcmp(metric, "accuracy") == 0 ? metric
+           : strcmp(metric, "custom") == 0 ? "the script's metric"
+                                           : "gain as a share of the loss";
+}
+
 static void markdown_row(const char *name, const struct published *f, bool evaluated,
                          double accuracy, struct page *p)
 {
@@ -189,7 +197,8 @@ void card_markdown(const struct stage *s, struct page *p)
                  c->channels, c->height, c->width, c->classes, c->classes - 1);
     page_add(p, "| model | accuracy | bytes | p50 ms | p99 ms | file |\n| --- | --- | --- | --- | "
                 "--- | --- |\n");
-    markdown_row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
+    if (s->floats.done)
+        markdown_row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
     if (s->integers.done)
         markdown_row("quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
     if (s->evaluated || s->floats.latency.p50 > 0)
@@ -198,17 +207,19 @@ void card_markdown(const struct stage *s, struct page *p)
     else
         page_add(p, "\nAccuracy and latency were not measured.\n");
     if (s->job.spec.prune.sparsity > 0 && stage_pruned(s))
-        page_add(p, "Pruned: %.0f %% of the weights of convolutions and dense layers are zero.\n",
-                 100 * result_sparsity(s));
+        page_add(p, "Pruned: %.0f %% of the weights of convolutions and dense layers are zero%s.\n",
+                 100 * result_sparsity(s),
+                 s->limited_pruning ? ", not counting embeddings and the head" : "");
+    verdicts_markdown(&s->verdicts, p);
     if (s->quantized) {
         const struct gate *g = &stage_rung(s)->gate;
         page_add(p,
-                 "\n## Quantization\n\nint8: %s. Gate %s: accuracy %+.4f, lower 95 %% "
+                 "\n## Quantization\n\nMethod: %s. Gate %s: %s %+.4f, lower 95 %% "
                  "bound %+.4f, allowed %+.4f.\n\n"
                  "| way | accuracy | to float | lower 95 %% | passed |\n| --- | --- | --- | --- | "
                  "--- |\n",
-                 stage_rung(s)->name, g->passed ? "passed" : "failed", 0 - g->drop, g->low95,
-                 0 - g->max_drop);
+                 stage_rung(s)->name, g->passed ? "passed" : "failed", gate_unit(s), 0 - g->drop,
+                 g->low95, 0 - g->max_drop);
         for (unsigned i = 0; i < s->ladder.count; i++) {
             const struct rung *r = &s->ladder.rung[i];
             page_add(p, "| %s | %.4f | %+.4f | %+.4f | %s |\n", r->name, r->eval.accuracy,

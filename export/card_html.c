@@ -130,12 +130,12 @@ static void ladder(const struct stage *s, struct page *p)
     const struct gate *g = &stage_rung(s)->gate;
     page_add(p,
              "<h2>Gate: %s</h2><p>Paired bootstrap over %llu samples: the quantized model must "
-             "hold accuracy to within %.4g of the float model, with 95 %% "
+             "hold %s to within %.4g of the float model, with 95 %% "
              "confidence.</p>"
              "<table><tr><th>way to quantize</th><th>accuracy</th><th>to float</th><th>lower 95 %% "
              "bound</th><th>passed</th></tr>",
              g->passed ? "passed" : "failed", (unsigned long long)stage_rung(s)->eval.samples,
-             g->max_drop);
+             gate_unit(s), g->max_drop);
     for (unsigned i = 0; i < s->ladder.count; i++) {
         const struct rung *r = &s->ladder.rung[i];
         page_add(p, "<tr><td>");
@@ -181,10 +181,12 @@ void card_html(const struct stage *s, const struct confusion *floats,
     page_escape(p, s->job.spec.name);
     page_add(p, "</h1><table><tr><th>model</th><th>accuracy</th><th>bytes</th><th>p50 "
                 "ms</th><th>p99 ms</th></tr>");
-    row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
+    if (s->floats.done)
+        row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
     if (s->integers.done)
         row("quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
     page_add(p, "</table>");
+    verdicts_html(&s->verdicts, p);
     if (s->quantized)
         ladder(s, p);
     page_add(p, "<h2>Plots</h2><div class=\"plots\">");

@@ -2,6 +2,7 @@
  * spec asks for, the others, more images, then layers back to float, the most sensitive one first.
  * Sensitivity: squared error of the logits on calibration images with that layer alone
  * quantized. */
+#include <fnmatch.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -13,7 +14,6 @@
 
 #define MORE_IMAGES 4u     /* times */
 #define JUDGED_IMAGES 256u /* for sensitivity */
-#define ALL_LAYERS (~0ull)
 
 struct climb {
     const struct ladder_input *in;
@@ -22,7 +22,7 @@ struct climb {
     struct calibration *few, *many;
     struct value_range range[GRAPH_EDGES_MAX];
     uint8_t *predicted;
-    uint64_t best_layers;
+    uint64_t wanted, best_layers; /* wanted: by export.quantize.layers and skip */
     enum job_calibration best_how;
     bool best_many;
 };
@@ -75,6 +75,9 @@ static int rung(struct climb *c, enum job_calibration how, bool many, uint64_t l
     TRY(exported_model_predict(&candidate, in->eval, 0, c->predicted, &r->eval, err));
     r->gate = gate_decide(in->eval->labels, in->with_float, c->predicted, in->eval->count,
                           in->spec->seed, in->spec->quantize.max_drop);
+    r->total = gate_decide(in->eval->labels, in->with_trained, c->predicted, in->eval->count,
+                           in->spec->seed, job_max_total_drop(in->spec));
+    r->gate.passed = r->gate.passed && r->total.passed;
     log_info(in->log,
              "quantized by %s: accuracy %.4f, difference to float %+.4f, lower 95 %% bound %+.4f, "
              "allowed %+.4f: %s",
@@ -162,7 +165,7 @@ static int layers_to_float(struct climb *c, bool *passed, struct err *err)
     enum job_calibration how = c->best_how;
     bool many = c->best_many;
     TRY(sensitivity(c, error, err));
-    quantized_model_plan(c->m, ALL_LAYERS);
+    quantized_model_plan(c->m, c->wanted);
     /* until one is left */
     for (uint64_t layers = layers_on(c->m); layers & (layers - 1) && !*passed;) {
         uint32_t worst = (uint32_t)__builtin_ctzll(layers);
@@ -178,20 +181,57 @@ static int layers_to_float(struct climb *c, bool *passed, struct err *err)
 }
 
 /* ---- ---- */
+/* *layers gets those that a pattern names; a pattern stands for whole parts of a dotted name. */
+static int layers_named(const struct quantized_model *m, const char *const *patterns,
+                        uint32_t count, uint64_t *layers, struct err *err)
+{
+    char name[TENSOR_NAME_MAX + 4], pattern[TENSOR_NAME_MAX + 8];
+    *layers = 0;
+    for (uint32_t p = 0; p < count; p++) {
+        uint64_t found = 0;
+        snprintf(pattern, sizeof pattern, "*.%s.*", patterns[p]);
+        for (uint32_t i = 0; i < m->layer_count; i++) {
+            snprintf(name, sizeof name, ".%s.", quantized_layer_name(m, i));
+            found |= (uint64_t)(fnmatch(pattern, name, 0) == 0) << i;
+        }
+        if (!found)
+            return err_set(
+                err, ERR_USAGE,
+                "export.quantize: no layer has the name '%.100s'; the layers are %s to %s",
+                patterns[p], quantized_layer_name(m, 0),
+                quantized_layer_name(m, m->layer_count - 1));
+        *layers |= found;
+    }
+    return 0;
+}
+
+static int choose_layers(struct climb *c, struct err *err)
+{
+    const struct job_quantize *q = &c->in->spec->quantize;
+    uint64_t only, skipped, all = ~0ull >> (64 - c->m->layer_count);
+    TRY(layers_named(c->m, q->layers, q->layer_count, &only, err));
+    TRY(layers_named(c->m, q->skip, q->skip_count, &skipped, err));
+    c->wanted = (q->layer_count ? only : all) & ~skipped;
+    return c->wanted ? 0
+                     : err_set(err, ERR_USAGE,
+                               "export.quantize.skip leaves no layer; remove export.quantize");
+}
+
 static int rungs(struct climb *c, struct err *err)
 {
     const struct job_quantize *q = &c->in->spec->quantize;
     bool passed = false;
+    TRY(choose_layers(c, err));
     TRY(calibration_measure(c->m, c->in->train, c->in->spec->seed, q->images, &c->few, err));
-    TRY(rung(c, q->calibration, false, ALL_LAYERS, &passed, err));
+    TRY(rung(c, q->calibration, false, c->wanted, &passed, err));
     for (int how = CALIBRATION_MSE; how <= CALIBRATION_MINMAX && !passed; how++)
         if (how != (int)q->calibration)
-            TRY(rung(c, (enum job_calibration)how, false, ALL_LAYERS, &passed, err));
+            TRY(rung(c, (enum job_calibration)how, false, c->wanted, &passed, err));
     if (!passed) {
         quantized_model_plan(c->m, 0);
         TRY(calibration_measure(c->m, c->in->train, c->in->spec->seed,
                                 (uint64_t)q->images * MORE_IMAGES, &c->many, err));
-        TRY(rung(c, c->best_how, true, ALL_LAYERS, &passed, err));
+        TRY(rung(c, c->best_how, true, c->wanted, &passed, err));
     }
     if (!passed)
         TRY(layers_to_float(c, &passed, err));

@@ -81,7 +81,8 @@ struct gate gate_decide(const uint8_t *labels, const uint8_t *with_float,
 struct rung {
     char name[256];
     struct evaluation eval;
-    struct gate gate;
+    struct gate gate;  /* against the float model; it has passed only if `total` has, too */
+    struct gate total; /* against the model as trained */
     uint64_t layers;
 };
 struct ladder {
@@ -98,6 +99,7 @@ struct ladder_input {
     const uint8_t *with_float; /* what the float model takes the evaluation set for */
     const struct job_spec *spec;
     struct log *log;
+    const uint8_t *with_trained; /* the same before pruning */
 };
 int ladder_climb(const struct ladder_input *in, struct ladder *out, struct err *err);
 void ladder_close(struct ladder *l);

@@ -1,5 +1,4 @@
-/* JSON read back: a model card (card/model-card.json) as a registry keeps it, and what a script
- * answers to the stage. */
+/* JSON read back: a model card (card/model-card.json) as a registry keeps it. */
 #include <jansson.h>
 #include <math.h>
 #include <stdio.h>
@@ -98,79 +97,4 @@ int registry_card_decode(const void *bytes, size_t size, struct registry_version
     int rc = read_card(card, out, err);
     json_decref(card);
     return rc;
-}
-
-/* ---- a script's answer (python/viaduct/export.py) ---- */
-bool script_framework(const char *model_json)
-{
-    json_t *o = json_loads(model_json, 0, NULL);
-    bool named = json_is_string(json_object_get(o, "framework"));
-    json_decref(o);
-    return named;
-}
-
-static void read_scores(const json_t *o, struct evaluation *out)
-{
-    out->loss = real(o, "loss");
-    /* a metric of the script's own stands in its place */
-    out->accuracy = isnan(real(o, "accuracy")) ? real(o, "score") : real(o, "accuracy");
-    out->samples = (uint64_t)json_integer_value(json_object_get(o, "samples"));
-}
-
-static void read_latency(const json_t *o, struct latency *out)
-{
-    const json_t *ms = json_object_get(o, "latency_ms");
-    if (json_is_object(ms))
-        *out = (struct latency){real(ms, "p50"), real(ms, "p99")};
-}
-
-/* Ways to quantize in the order in which they were tried: the last one passed, or none. */
-static void read_gate(const json_t *rungs, struct ladder *l)
-{
-    l->count = (unsigned)MIN(json_array_size(rungs), (size_t)RUNGS_MAX);
-    for (unsigned i = 0; i < l->count; i++) {
-        const json_t *o = json_array_get(rungs, i);
-        struct rung *r = &l->rung[i];
-        text(o, "name", r->name, sizeof r->name);
-        read_scores(o, &r->eval);
-        r->gate = (struct gate){json_is_true(json_object_get(o, "passed")), real(o, "drop"),
-                                real(o, "low95"), real(o, "max_drop")};
-        if (r->gate.passed || r->gate.low95 > l->rung[l->chosen].gate.low95)
-            l->chosen = i;
-    }
-}
-
-int script_answer_decode(const void *bytes, size_t size, struct stage *s, struct err *err)
-{
-    char error[520]; /* with the words before it, it fits the text of an event */
-    json_error_t why;
-    json_t *o = json_loadb(bytes, size, JSON_REJECT_DUPLICATES, &why);
-    if (!json_is_object(o)) {
-        json_decref(o);
-        return err_set(err, ERR_CORRUPT, "the answer of the script is not valid JSON: %s",
-                       why.text);
-    }
-    if (json_is_string(json_object_get(o, "error"))) {
-        text_shorten(error, sizeof error, json_string_value(json_object_get(o, "error")));
-        json_decref(o);
-        return err_set(err, ERR_JOB, "%s", error);
-    }
-    const json_t *eval = json_object_get(o, "eval"), *trained = json_object_get(o, "trained"),
-                 *gate = json_object_get(o, "gate");
-    s->evaluated = json_is_object(eval);
-    read_scores(eval, &s->eval);
-    s->trained_eval = s->eval;
-    if (json_is_object(trained))
-        read_scores(trained, &s->trained_eval);
-    read_latency(json_object_get(o, "float"), &s->floats.latency);
-    read_latency(json_object_get(o, "quantized"), &s->integers.latency);
-    s->quantized = json_is_array(gate) && json_array_size(gate) > 0;
-    read_gate(gate, &s->ladder);
-    s->script.pretrained = json_is_true(json_object_get(o, "pretrained"));
-    s->script.difference = real(json_object_get(o, "float"), "difference");
-    text(o, "signature", s->script.signature, sizeof s->script.signature);
-    if (json_is_object(json_object_get(o, "tensors")))
-        s->script.tensors = json_dumps(json_object_get(o, "tensors"), JSON_COMPACT);
-    json_decref(o);
-    return 0;
 }

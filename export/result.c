@@ -24,17 +24,31 @@ static void add_files(const char *name, const struct published *f, bool evaluate
     page_add(p, ",\"path\":\"export/%s/%s\",\"sha256\":\"%s\"", name, f->file, f->sha256);
 }
 
+static void add_bounds(const struct gate *g, struct page *p)
+{
+    page_add(p, "\"drop\":");
+    page_number(p, true, g->drop);
+    page_add(p, ",\"low95\":");
+    page_number(p, true, g->low95);
+    page_add(p, ",\"passed\":%s", g->passed ? "true" : "false");
+}
+
 static void add_gate(const struct stage *s, struct page *p)
 {
     const struct gate *g = &stage_rung(s)->gate;
-    page_add(p, "{\"drop\":%.17g,\"low95\":%.17g,\"max_drop\":%.17g,\"passed\":%s,\"rungs\":[",
-             g->drop, g->low95, g->max_drop, g->passed ? "true" : "false");
+    page_add(p, "{");
+    add_bounds(g, p);
+    page_add(p, ",\"max_drop\":%.17g,\"metric\":\"%s\",\"rungs\":[", g->max_drop,
+             s->verdicts.at[0].metric);
     for (unsigned i = 0; i < s->ladder.count; i++) {
         const struct rung *r = &s->ladder.rung[i];
-        page_add(p, "%s{\"accuracy\":%.17g,\"drop\":%.17g,\"low95\":%.17g,\"name\":", i ? "," : "",
-                 r->eval.accuracy, r->gate.drop, r->gate.low95);
+        page_add(p, "%s{\"accuracy\":", i ? "," : "");
+        page_number(p, true, r->eval.accuracy);
+        page_add(p, ",\"name\":");
         page_quote(p, r->name);
-        page_add(p, ",\"passed\":%s}", r->gate.passed ? "true" : "false");
+        page_add(p, ",");
+        add_bounds(&r->gate, p);
+        page_add(p, "}");
     }
     page_add(p, "]}");
 }
@@ -60,14 +74,21 @@ double result_sparsity(const struct stage *s)
     return total ? (double)zero / (double)total : NAN;
 }
 
-/* {float, quantized, gate}, as the report has it. */
+/* The report's `export`. */
 void result_export(const struct stage *s, struct page *p)
 {
-    page_add(p, "{\"float\":");
-    add_files("float", &s->floats, s->evaluated, s->eval.accuracy, p);
-    page_add(p, ",\"sparsity\":");
-    page_number(p, stage_pruned(s), result_sparsity(s));
-    page_add(p, "},\"gate\":");
+    page_add(p, "{");
+    verdicts_json(&s->verdicts, p);
+    page_add(p, ",\"trained\":%s,\"float\":", stage_pruned(s) ? "\"export/trained\"" : "null");
+    if (s->floats.done) {
+        add_files("float", &s->floats, s->evaluated, s->eval.accuracy, p);
+        page_add(p, ",\"sparsity\":");
+        page_number(p, stage_pruned(s), result_sparsity(s));
+        page_add(p, "},");
+    } else {
+        page_add(p, "null,");
+    }
+    page_add(p, "\"gate\":");
     if (s->quantized)
         add_gate(s, p);
     else
@@ -106,7 +127,7 @@ int result_publish(const struct stage *s, struct err *err)
     page_add(&p, ",\"eval_loss\":");
     page_number(&p, s->evaluated, s->trained_eval.loss);
     page_add(&p, ",\"export\":");
-    if (s->floats.done)
+    if (s->verdicts.count)
         result_export(s, &p);
     else
         page_add(&p, "null");

@@ -99,9 +99,50 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
 }
 
 /* ---- the script ---- */
-static bool needs_onnx(const struct job_spec *spec)
+/* What only the script can write. */
+static bool needs_script(const struct job_spec *spec)
 {
-    return spec->export_to & (EXPORT_ONNX | EXPORT_TRITON) || spec->quantize.on;
+    return spec->export_to != EXPORT_SAFETENSORS || spec->quantize.on;
+}
+
+/* The uncompressed model is always kept, in one format at least. */
+static bool needs_safetensors(const struct job_spec *spec)
+{
+    return spec->export_to & EXPORT_SAFETENSORS || !job_exports_onnx(spec);
+}
+
+static void add_words(struct page *p, const char *key, const char *const *words, uint32_t count)
+{
+    const char *comma = "";
+    page_add(p, "\"%s\":[", key);
+    for (uint32_t i = 0; i < count; i++)
+        if (words[i]) {
+            page_add(p, "%s", comma);
+            page_quote(p, words[i]);
+            comma = ",";
+        }
+    page_add(p, "],");
+}
+
+static void add_wishes(const struct job_spec *spec, struct page *p)
+{
+    static const char *const schemes[] = {"static", "dynamic", "weight-only", "auto"};
+    const struct job_quantize *q = &spec->quantize;
+    const char *formats[] = {
+        job_exports_onnx(spec) ? "onnx" : NULL,
+        spec->export_to & EXPORT_HUGGINGFACE ? "huggingface" : NULL,
+        spec->export_to & EXPORT_GGUF ? "gguf" : NULL,
+        spec->export_to & EXPORT_COMPRESSED_TENSORS ? "compressed-tensors" : NULL};
+    add_words(p, "formats", formats, ARRAY_LEN(formats));
+    page_add(p, "\"safetensors\":%s,\"max_total_drop\":%.17g,\"quantize\":%s",
+             needs_safetensors(spec) ? "true" : "false", job_max_total_drop(spec),
+             q->on ? "{" : "null");
+    if (!q->on)
+        return;
+    add_words(p, "layers", q->layers, q->layer_count);
+    add_words(p, "skip", q->skip, q->skip_count);
+    page_add(p, "\"scheme\":\"%s\",\"bits\":%u,\"calibration\":\"%s\",\"images\":%u}",
+             schemes[q->scheme], q->bits, job_calibration_name(q->calibration), q->images);
 }
 
 static int ask(const struct stage *s, const char *request, const char *answer, struct err *err)
@@ -127,14 +168,7 @@ static int ask(const struct stage *s, const char *request, const char *answer, s
         page_quote(&p, realpath(s->script.checkpoint, path) ? path : s->script.checkpoint);
         page_add(&p, ",");
     }
-    page_add(&p,
-             "\"onnx\":%s,\"safetensors\":%s,\"quantize\":", needs_onnx(spec) ? "true" : "false",
-             spec->export_to & EXPORT_SAFETENSORS ? "true" : "false");
-    if (spec->quantize.on)
-        page_add(&p, "{\"calibration\":\"%s\",\"images\":%u}",
-                 job_calibration_name(spec->quantize.calibration), spec->quantize.images);
-    else
-        page_add(&p, "null");
+    add_wishes(spec, &p);
     page_add(&p, ",\"max_drop\":%.17g,\"seed\":%llu,\"step\":%llu,\"batch\":%u}\n",
              spec->quantize.max_drop, (unsigned long long)spec->seed,
              (unsigned long long)s->trained_steps, spec->batch);
@@ -215,7 +249,6 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
 }
 
 /* ---- its files ---- */
-/* The script wrote them without syncing them. */
 static int sync_file(const char *path, struct err *err)
 {
     int fd = fs_real.open(fs_real.state, path, O_RDONLY, 0);
@@ -253,7 +286,7 @@ int script_files(struct stage *s, const char *name, struct published *out, struc
     TRY(path_in(s->attempt_dir, name, dir, err));
     TRY(fs_mkdirs_shared(dir, err));
     TRY(path_in(dir, "model.safetensors", file, err));
-    if (s->job.spec.export_to & EXPORT_SAFETENSORS && out == &s->floats && !s->script.pretrained) {
+    if (needs_safetensors(&s->job.spec) && out == &s->floats && !s->script.pretrained) {
         TRY(path_in(s->attempt_dir, LAST, from, err));
         if (rename(from, file) < 0)
             return err_errno(err, errno, "cannot rename %s", from);
@@ -265,6 +298,25 @@ int script_files(struct stage *s, const char *name, struct published *out, struc
     TRY(file_sha256(file, out->sha256, &out->bytes, err));
     out->done = true;
     return 0;
+}
+
+int script_sync(const struct stage *s, const char *name, struct err *err)
+{
+    char dir[PATH_MAX];
+    TRY(path_in(s->attempt_dir, name, dir, err));
+    return sync_files(dir, err);
+}
+
+int script_keep_trained(struct stage *s, struct err *err)
+{
+    char dir[PATH_MAX], from[PATH_MAX], file[PATH_MAX];
+    TRY(path_in(s->attempt_dir, "trained", dir, err));
+    TRY(path_in(s->attempt_dir, TRAINED, from, err));
+    TRY(path_in(dir, "model.safetensors", file, err));
+    TRY(fs_mkdirs_shared(dir, err));
+    if (!s->script.trained_pretrained && rename(from, file) < 0)
+        return err_errno(err, errno, "cannot rename %s", from);
+    return sync_files(dir, err);
 }
 
 int script_copy_onnx(const struct stage *s, const char *name, const char *dir, struct err *err)
@@ -298,12 +350,14 @@ int script_run(struct stage *s, struct err *err)
     int rc = run(s, request, &end, err);
     if (rc == 0)
         rc = read_answer(s, answer, &end, err);
-    if (rc == 0 || needs_onnx(&s->job.spec))
+    if (rc == 0 || needs_script(&s->job.spec))
         return rc;
     /* the tensors are there already: a run is not lost because its script cannot run twice */
     log_warn(&s->log, "wrote model.safetensors, but could not evaluate it%s: %s",
              s->job.spec.own_loop ? " or export the other modules" : "", err->text);
     *err = (struct err)ERR_INIT;
+    TRY(path_in(s->attempt_dir, "trained", request, err));
+    TRY(folder_remove(request, err));
     TRY(path_in(s->attempt_dir, "float", request, err));
     return folder_remove(request, err);
 }

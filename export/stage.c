@@ -97,8 +97,10 @@ static int evaluate(struct stage *s, struct err *err)
             "diverged; nothing is published; train again with a smaller optimizer.lr",
             (unsigned long long)s->trained_steps);
     s->trained_eval = s->eval;
-    if (s->trained.weights &&
-        exported_model_predict(&s->trained, &s->eval_data, 0, NULL, &s->trained_eval, err) < 0)
+    if (s->trained.weights && !(s->with_trained = malloc(s->eval_data.count)))
+        return err_set(err, ERR_NO_MEMORY, "no memory for the answers of the trained model");
+    if (s->trained.weights && exported_model_predict(&s->trained, &s->eval_data, 0, s->with_trained,
+                                                     &s->trained_eval, err) < 0)
         return err_wrap(err, "evaluating the last step of phase train");
     s->evaluated = true;
     return 0;
@@ -118,8 +120,8 @@ static int quantize(struct stage *s, struct err *err)
     if (dataset_open_idx(&train, files->images, files->labels, c->channels, c->height, c->width,
                          c->classes, err) < 0)
         return err_wrap(err, "calibrating");
-    struct ladder_input in = {&s->model,     &train,       &s->eval_data,
-                              s->with_float, &s->job.spec, &s->log};
+    struct ladder_input in = {&s->model,    &train,  &s->eval_data,        s->with_float,
+                              &s->job.spec, &s->log, stage_with_trained(s)};
     int rc = train.count ? ladder_climb(&in, &s->ladder, err)
                          : err_set(err, ERR_USAGE, "%s contains no samples", files->images);
     memcpy(s->train_sha256, train.sha256, sizeof s->train_sha256);
@@ -127,6 +129,14 @@ static int quantize(struct stage *s, struct err *err)
     if (rc < 0)
         return err_wrap(err, "quantizing");
     s->quantized = true;
+    judge_quantized(s);
+    return 0;
+}
+
+static int judge(struct stage *s, struct err *err)
+{
+    (void)err;
+    judge_float(s);
     return 0;
 }
 
@@ -139,14 +149,17 @@ static bool has_export(const struct stage *s)
 {
     return has_files(s) && (s->model.graph || s->script.python);
 }
-static bool has_onnx(const struct stage *s)
+static bool has_float(const struct stage *s)
 {
-    return has_export(s) &&
-           (s->model.graph || s->job.spec.export_to & (EXPORT_ONNX | EXPORT_TRITON));
+    return verdicts_published(&s->verdicts, "float") != NULL;
+}
+static bool has_trained(const struct stage *s)
+{
+    return has_files(s) && stage_pruned(s);
 }
 static bool has_triton(const struct stage *s)
 {
-    return has_export(s) && s->job.spec.export_to & EXPORT_TRITON;
+    return has_export(s) && s->job.spec.export_to & EXPORT_TRITON && s->verdicts.at[0].passed;
 }
 
 static int write_model(struct stage *s, const struct exported_model *m, const char *name,
@@ -175,6 +188,36 @@ static int write_quantized(struct stage *s, struct err *err)
 {
     return write_model(s, &s->ladder.best, "quantized", &s->integers, err);
 }
+static int write_trained(struct stage *s, struct err *err)
+{
+    char dir[PATH_MAX];
+    if (s->script.on)
+        return script_keep_trained(s, err);
+    TRY(path_in(s->attempt_dir, "trained", dir, err));
+    return exported_model_write(&s->trained, dir, s->job.spec.export_to | EXPORT_SAFETENSORS, err);
+}
+
+/* Hashes the main file of each model that is published. */
+static int seal(struct stage *s, struct err *err)
+{
+    char dir[PATH_MAX], file[PATH_MAX];
+    for (struct verdict *v = s->verdicts.at; v < s->verdicts.at + s->verdicts.count; v++) {
+        const struct published *known = strcmp(v->folder, "float") == 0       ? &s->floats
+                                        : strcmp(v->folder, "quantized") == 0 ? &s->integers
+                                                                              : NULL;
+        int64_t bytes;
+        if (v->published && known) {
+            memcpy(v->sha256, known->sha256, SHA256_HEX);
+            v->bytes = MAX(v->bytes, known->bytes);
+        } else if (v->published) {
+            TRY(script_sync(s, v->folder, err));
+            TRY(path_in(s->attempt_dir, v->folder, dir, err));
+            TRY(path_in(dir, v->file, file, err));
+            TRY(file_sha256(file, v->sha256, &bytes, err));
+        }
+    }
+    return s->script.on && s->verdicts.evaluation_samples ? script_sync(s, "evaluation", err) : 0;
+}
 static int write_triton(struct stage *s, struct err *err)
 {
     return triton_write(s, err);
@@ -189,11 +232,17 @@ static int publish(struct stage *s, struct err *err)
     const struct {
         const char *name;
         bool made;
-    } folder[] = {{"float", s->floats.done},
-                  {"quantized", s->integers.done},
-                  {"triton", has_triton(s) && s->floats.done},
-                  {"serving", has_triton(s) && s->floats.done},
-                  {"card", s->floats.done && has_export(s)}};
+    } folder[] = {
+        {"trained", has_trained(s)},
+        {"float", s->floats.done},
+        {"quantized", s->integers.done},
+        {"huggingface", verdicts_published(&s->verdicts, "huggingface") != NULL},
+        {"gguf", verdicts_published(&s->verdicts, "gguf") != NULL},
+        {"compressed-tensors", verdicts_published(&s->verdicts, "compressed-tensors") != NULL},
+        {"evaluation", s->verdicts.evaluation_samples > 0},
+        {"triton", has_triton(s) && s->floats.done},
+        {"serving", has_triton(s) && s->floats.done},
+        {"card", has_export(s)}};
     for (unsigned i = 0; i < ARRAY_LEN(folder); i++)
         TRY(folder[i].made ? attempt_publish(s->export_dir, s->attempt_dir, folder[i].name, err)
                            : attempt_withdraw(s->export_dir, folder[i].name, err));
@@ -228,27 +277,12 @@ static int publish_result(struct stage *s, struct err *err)
 
 static int finish(struct stage *s, struct err *err)
 {
+    char kept[PATH_MAX];
     TRY(attempt_sweep(s->export_dir, err)); /* the files that were replaced */
-    if (!s->quantized || stage_passed(s)) {
-        log_info(&s->log, "step %llu evaluated and published",
-                 (unsigned long long)s->trained_steps);
-        return 0;
-    }
-    const struct rung *r = stage_rung(s);
-    if (s->script.on)
-        return err_set(
-            err, ERR_JOB,
-            "the gate failed: the best of %u quantized models (%s) loses %.4f against the float "
-            "model, with a lower 95 %% bound of %+.4f, and export.gate.max_drop is %g. The float "
-            "model is in %s/float. Allow a larger drop, train longer, or remove export.quantize",
-            s->ladder.count, r->name, r->gate.drop, r->gate.low95, r->gate.max_drop, s->export_dir);
-    return err_set(
-        err, ERR_JOB,
-        "the gate failed: the best of %u quantized models (%s) has accuracy %.4f, a drop of %.4f "
-        "with a lower 95 %% bound of %+.4f, and export.gate.max_drop is %g. The float model is in "
-        "%s/float. Allow a larger drop, train longer, or remove export.quantize",
-        s->ladder.count, r->name, r->eval.accuracy, r->gate.drop, r->gate.low95, r->gate.max_drop,
-        s->export_dir);
+    TRY(path_in(s->export_dir, stage_pruned(s) ? "trained" : "float", kept, err));
+    TRY(verdicts_check(&s->verdicts, kept, err));
+    log_info(&s->log, "step %llu evaluated and published", (unsigned long long)s->trained_steps);
+    return 0;
 }
 
 /* ---- the table ---- */
@@ -260,13 +294,18 @@ static bool has_eval(const struct stage *s)
 {
     return s->job.spec.has_eval && s->model.graph;
 }
+static bool has_samples(const struct stage *s)
+{
+    return has_files(s) && has_eval(s);
+}
 static bool has_registry(const struct stage *s)
 {
-    return has_onnx(s) && s->job.spec.registry && (!s->job.spec.quantize.on || stage_passed(s));
+    const struct verdict *served = verdicts_served(&s->verdicts);
+    return s->job.spec.registry && served && strcmp(served->format, "onnx") == 0;
 }
 static bool has_quantize(const struct stage *s)
 {
-    return has_export(s) && s->model.graph && s->job.spec.quantize.on;
+    return has_export(s) && s->model.graph && s->job.spec.quantize.on && s->verdicts.at[0].passed;
 }
 static bool has_script(const struct stage *s)
 {
@@ -282,9 +321,13 @@ static const struct step {
     {"checkpoint", always, open_model},
     {"script", has_script, script_run},
     {"evaluate", has_eval, evaluate},
+    {"gate", has_files, judge},
     {"quantize", has_quantize, quantize},
-    {"float files", has_files, write_float},
+    {"trained files", has_trained, write_trained},
+    {"float files", has_float, write_float},
     {"quantized files", stage_passed, write_quantized},
+    {"evaluation", has_samples, judge_store_evaluation},
+    {"hashes", has_files, seal},
     {"triton", has_triton, write_triton},
     {"card", has_export, write_card},
     {"publish", always, publish},
@@ -322,5 +365,6 @@ void stage_close(struct stage *s)
     dataset_close(&s->eval_data);
     free(s->script.tensors);
     free(s->with_float);
+    free(s->with_trained);
     job_fini(&s->job);
 }

@@ -6,6 +6,7 @@
 
 #include "export/page.h"
 #include "export/parts.h"
+#include "export/verdict.h"
 
 /* file: "model.onnx" */
 struct published {
@@ -30,6 +31,7 @@ struct script_model {
     char checkpoint[PATH_MAX]; /* the folder of `last` */
     /* from its answer */
     bool pretrained;                        /* it wrote model.safetensors, as transformers does */
+    bool trained_pretrained;                /* likewise in the folder `trained` */
     char signature[REGISTRY_SIGNATURE_MAX]; /* as in struct served */
     char *tensors;     /* JSON: {"inputs":[...],"outputs":[...]}; malloc, or NULL */
     double difference; /* largest one of ONNX Runtime to PyTorch, see the card */
@@ -62,11 +64,13 @@ struct stage {
     struct dataset eval_data;
     bool evaluated;
     struct evaluation eval, trained_eval;
-    uint8_t *with_float; /* what the float model takes eval_data for */
-    bool quantized;      /* ladder is filled; published when its gate passed */
+    uint8_t *with_float;   /* what the float model takes eval_data for */
+    uint8_t *with_trained; /* the same before pruning; NULL without pruning */
+    bool quantized;        /* ladder is filled; published when its gate passed */
     struct ladder ladder;
     uint8_t train_sha256[SHA256_BYTES];
     struct published floats, integers;
+    struct verdicts verdicts;
     int64_t registered; /* the version that it became; 0: none */
 };
 
@@ -80,19 +84,33 @@ static inline bool stage_pruned(const struct stage *s)
     return s->trained.weights || s->script.trained.there;
 }
 
+static inline const uint8_t *stage_with_trained(const struct stage *s)
+{
+    return s->with_trained ? s->with_trained : s->with_float;
+}
+
+/* ---- judge.c ---- */
+void judge_float(struct stage *s); /* unless a script has */
+void judge_quantized(struct stage *s);
+int judge_store_evaluation(struct stage *s, struct err *err);
+
 /* ---- a model of a user's program: script.c ---- */
 bool script_trained(const struct ckpt_manifest *m);
 /* Verifies a checkpoint, hashes it and puts its tensors into the attempt's folder. last: of the
  * last step; else of what phase train ended with. */
 int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m, bool last,
                 struct err *err);
-/* Starts the script, which writes the folders `float` and `quantized`, and reads its answer. */
+/* Starts the script, which writes a folder for each format, and reads its answer. */
 int script_run(struct stage *s, struct err *err);
 /* Completes a folder that the script has written, and tells of its main file. */
 int script_files(struct stage *s, const char *name, struct published *out, struct err *err);
+/* Completes the folder `trained`. */
+int script_keep_trained(struct stage *s, struct err *err);
+/* The script wrote its files without syncing them. */
+int script_sync(const struct stage *s, const char *name, struct err *err);
 /* The ONNX file of a folder under another name. */
 int script_copy_onnx(const struct stage *s, const char *name, const char *dir, struct err *err);
-/* registry_card.c. Whether a manifest's description of the model names a framework. */
+/* answer.c. Whether a manifest's description of the model names a framework. */
 bool script_framework(const char *model_json);
 int script_answer_decode(const void *text, size_t size, struct stage *s, struct err *err);
 
@@ -131,6 +149,7 @@ struct confusion {
     uint64_t *count;
 };                                            /* [label][prediction] */
 const char *engine_of(const struct stage *s); /* what measured the latencies */
+const char *gate_unit(const struct stage *s); /* what a drop is of */
 void card_json(const struct stage *s, struct page *p);
 void card_markdown(const struct stage *s, struct page *p);
 void card_html(const struct stage *s, const struct confusion *floats,

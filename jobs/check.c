@@ -42,6 +42,15 @@ static uint32_t ints_of(const struct tree *t, uint32_t *out, uint32_t max)
     return n;
 }
 
+static uint32_t texts_of(const struct tree *t, const char **out, uint32_t max)
+{
+    uint32_t n = 0;
+    for (uint32_t i = 0; t && t->kind == TREE_LIST && i < t->count && n < max; i++)
+        if (t->item[i]->kind == TREE_SCALAR)
+            out[n++] = t->item[i]->text;
+    return n;
+}
+
 /* The word's place among the choices; of one that is not known, the default's. */
 static uint32_t choice_of(const struct key *k, const struct tree *t)
 {
@@ -77,9 +86,9 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
     void *to = (char *)into + k->at;
     bool truth;
     double fallback = k->word ? KEY_UNSET : k->fallback ? strtod(k->fallback, NULL) : 0;
-    double v = k->type == KEY_ENUM   ? choice_of(k, t)
-               : k->type == KEY_LIST ? choices_of(k, t)
-                                     : bounded(t, k->path, fallback);
+    double v = k->type == KEY_ENUM                            ? choice_of(k, t)
+               : k->type == KEY_LIST && k->field == FIELD_U32 ? choices_of(k, t)
+                                                              : bounded(t, k->path, fallback);
     if (k->type == KEY_MAP)
         v = t != NULL;
     else if (k->type == KEY_BOOL)
@@ -94,6 +103,9 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
     case FIELD_TEXT: *(const char **)to = text_of(k, t); break;
     case FIELD_INTS:
         *(uint32_t *)((char *)into + k->count_at) = ints_of(t, to, (uint32_t)k->max);
+        break;
+    case FIELD_TEXTS:
+        *(uint32_t *)((char *)into + k->count_at) = texts_of(t, to, (uint32_t)k->max);
         break;
     case FIELD_NONE:
     case FIELD_SHOWN: break;
@@ -460,9 +472,11 @@ static void read_export(struct job *job, const struct tree *root)
             (!s->worker.program || quantize || tree_at(root, "export.registry") ? EXPORT_ONNX : 0);
     if (!s->registry_model)
         s->registry_model = s->name;
-    if (s->registry && !(s->export_to & (EXPORT_ONNX | EXPORT_TRITON)))
+    check_formats(job, root);
+    if (s->registry && s->export_to == EXPORT_SAFETENSORS)
         problem_at(job, tree_at(root, "export.registry"), "export.registry", NULL,
-                   "the registry (%s) stores ONNX files, but export.to (%s) does not contain onnx",
+                   "the registry (%s) stores files for servers, but export.to (%s) has only "
+                   "safetensors; add onnx",
                    line_of(job, tree_at(root, "export.registry")), line_of(job, to));
     if (!tree_at(root, "export.prune"))
         s->prune.sparsity = s->prune.epochs = 0;

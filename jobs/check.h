@@ -36,5 +36,6 @@ void read_worker(struct job *job, const struct tree *worker);
 void check_worker_file(struct job *job, const struct tree *worker);
 /* job->resolved_yaml from the filled spec. */
 void resolve_text(struct job *job);
+void check_formats(struct job *job, const struct tree *root); /* export.c */
 
 #endif

@@ -37,7 +37,15 @@ enum job_calibration {
     CALIBRATION_ENTROPY,
     CALIBRATION_MINMAX
 };
-enum job_export { EXPORT_ONNX = 1, EXPORT_SAFETENSORS = 2, EXPORT_TRITON = 4 }; /* bit set */
+enum job_scheme { SCHEME_STATIC, SCHEME_DYNAMIC, SCHEME_WEIGHT_ONLY, SCHEME_AUTO };
+enum job_export { /* bit set */
+                  EXPORT_ONNX = 1,
+                  EXPORT_SAFETENSORS = 2,
+                  EXPORT_TRITON = 4,
+                  EXPORT_HUGGINGFACE = 8,
+                  EXPORT_GGUF = 16,
+                  EXPORT_COMPRESSED_TENSORS = 32
+};
 
 struct job_dataset {
     const char *images, *labels;
@@ -73,7 +81,7 @@ struct job_worker {
     uint32_t every; /* sync.between: local steps; 0: none */
     bool span_epochs;
     double outer_lr, outer_momentum;
-    /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,quantize", so that a missing
+    /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,gguf", so that a missing
      * package is told before training; NULL: nothing */
     const char *exports;
     const struct job_spec *own_loop; /* the spec, if it has `parallel: script`; by job_worker_of */
@@ -143,11 +151,18 @@ static inline uint32_t job_required_gpus(const struct job_site *site)
     return site->gpus == GPUS_AUTO ? 0 : site->gpus;
 }
 
+#define LAYER_PATTERNS_MAX 32
+#define TOTAL_DROP_UNSET (-2.0)
 struct job_quantize {
     bool on;
     enum job_calibration calibration;
-    uint32_t images; /* of data.train */
-    double max_drop; /* export.gate */
+    uint32_t images;       /* of data.train */
+    double max_drop;       /* export.gate */
+    double max_total_drop; /* as written; job_max_total_drop has the default */
+    enum job_scheme scheme;
+    uint32_t bits; /* 0: not given */
+    uint32_t layer_count, skip_count;
+    const char *layers[LAYER_PATTERNS_MAX], *skip[LAYER_PATTERNS_MAX];
 };
 
 struct job_spec {
@@ -311,6 +326,8 @@ int job_resume_trained(const struct job_spec *spec, const struct job_trained *t,
 bool job_worker_of(const struct job_spec *spec, struct job_worker *out);
 /* `exports` at a site: only the first one that does not join from elsewhere exports. */
 const char *job_worker_exports(const struct job_spec *spec, uint32_t site);
+bool job_exports_onnx(const struct job_spec *spec); /* of a script */
+double job_max_total_drop(const struct job_spec *spec);
 
 /* Whether the program or an argument is a .py file or a Python interpreter, or the program is a
  * script (#!) that mentions one. */

@@ -17,6 +17,9 @@ _Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
 #define SPEC_INTS(list, count)                                                           \
     .at = offsetof(struct job_spec, list), .count_at = offsetof(struct job_spec, count), \
     .field = FIELD_INTS
+#define SPEC_TEXTS(list, count)                                                          \
+    .at = offsetof(struct job_spec, list), .count_at = offsetof(struct job_spec, count), \
+    .field = FIELD_TEXTS
 
 /* The words of an enum, once: joined for messages, and one by one. The enums of jobs.h have the
  * same order. */
@@ -24,12 +27,14 @@ _Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
 #define JOIN2(a, b) a "|" b
 #define JOIN3(a, b, c) a "|" b "|" c
 #define JOIN4(a, b, c, d) a "|" b "|" c "|" d
-#define PICK(a, b, c, d, join, ...) join
-#define CHOICES(...)                                                         \
-    .choices = PICK(__VA_ARGS__, JOIN4, JOIN3, JOIN2, JOIN1, )(__VA_ARGS__), \
-    .words = (const char *const[])                                           \
-    {                                                                        \
-        __VA_ARGS__, NULL                                                    \
+#define JOIN5(a, b, c, d, e) a "|" JOIN4(b, c, d, e)
+#define JOIN6(a, b, c, d, e, f) a "|" JOIN5(b, c, d, e, f)
+#define PICK(a, b, c, d, e, f, name, ...) name
+#define CHOICES(...)                                                                       \
+    .choices = PICK(__VA_ARGS__, JOIN6, JOIN5, JOIN4, JOIN3, JOIN2, JOIN1, )(__VA_ARGS__), \
+    .words = (const char *const[])                                                         \
+    {                                                                                      \
+        __VA_ARGS__, NULL                                                                  \
     }
 
 const struct key keys[] = {
@@ -353,26 +358,43 @@ const struct key keys[] = {
      .doc = "magnitude pruning with fine-tuning after training; default: none"},
     {"export.prune.sparsity", KEY_NUMBER, 0, 0.99, .exclusive_min = true, .fallback = "0.8",
      SPEC(prune.sparsity),
-     .doc = "fraction of the weights of convolutions and dense layers to set to zero"},
+     .doc = "fraction of the weights of convolutions and dense layers to set to zero; embeddings, "
+            "the head and frozen tensors stay"},
     {"export.prune.epochs", KEY_NUMBER, 0, 1e6, .exclusive_min = true, .fallback = "1",
      SPEC(prune.epochs), .doc = "number of epochs for pruning and fine-tuning"},
     {"export.quantize", KEY_MAP, SPEC(quantize.on),
-     .doc = "quantization to 8-bit integers; needs data.eval to check the accuracy"},
-    {"export.quantize.scheme", KEY_ENUM, CHOICES("static"), .later = "dynamic|weight-only",
-     .fallback = "static", .field = FIELD_SHOWN,
-     .doc = "static: measures value ranges on training images"},
+     .doc = "quantization to integers; a built-in model needs data.eval to check the accuracy"},
+    {"export.quantize.scheme", KEY_ENUM, CHOICES("static", "dynamic", "weight-only", "auto"),
+     .fallback = "static", SPEC(quantize.scheme),
+     .doc = "static measures value ranges on training samples, dynamic while the model runs; "
+            "weight-only is the default with 4 bits or without ONNX; auto publishes the smallest "
+            "model that passes the gate"},
+    {"export.quantize.bits", KEY_INT, 4, 8, SPEC(quantize.bits),
+     .doc = "4 or 8 bits per weight, default 8; auto tries both"},
+    {"export.quantize.layers", KEY_LIST, 1, LAYER_PATTERNS_MAX,
+     SPEC_TEXTS(quantize.layers, quantize.layer_count),
+     .doc = "quantize only these layers, default: all"},
+    {"export.quantize.layers[]", KEY_TEXT, .doc = "name of a layer; * stands for any text"},
+    {"export.quantize.skip", KEY_LIST, 1, LAYER_PATTERNS_MAX,
+     SPEC_TEXTS(quantize.skip, quantize.skip_count), .doc = "layers that stay in float"},
+    {"export.quantize.skip[]", KEY_TEXT, .doc = "name of a layer; * stands for any text"},
     {"export.quantize.images", KEY_INT, 16, 100000, .fallback = "1024", SPEC(quantize.images),
      .doc = "number of training images to measure the ranges on; train.seed selects them"},
     {"export.quantize.calibration", KEY_ENUM, CHOICES("mse", "percentile", "entropy", "minmax"),
      .fallback = "mse", SPEC(quantize.calibration), .doc = "method that selects the range"},
-    {"export.gate", KEY_MAP, .doc = "accuracy check before a quantized model is published"},
+    {"export.gate", KEY_MAP, .doc = "quality check before a compressed model is published"},
     {"export.gate.max_drop", KEY_NUMBER, -1, 1, .fallback = "0.005", SPEC(quantize.max_drop),
      .doc = "largest accepted loss of accuracy against the float model, with 95 % confidence"},
-    {"export.to", KEY_LIST, 1, 3, SPEC(export_to),
+    {"export.gate.max_total_drop", KEY_NUMBER, -1, 1, SPEC(quantize.max_total_drop),
+     .doc = "the same against the model as trained, before pruning and merging; default 0.02, or "
+            "without pruning max_drop if that is larger"},
+    {"export.to", KEY_LIST, 1, 6, SPEC(export_to),
      .doc = "formats, default [onnx, safetensors]; with `worker`: [safetensors], or both if "
             "quantize or registry is set"},
-    {"export.to[]", KEY_ENUM, CHOICES("onnx", "safetensors", "triton"),
-     .doc = "format; triton: a model repository for Triton with the best published model"},
+    {"export.to[]", KEY_ENUM,
+     CHOICES("onnx", "safetensors", "triton", "huggingface", "gguf", "compressed-tensors"),
+     .doc = "format; triton: a model repository for Triton with the best published model; the last "
+            "three are for scripts with a model of transformers"},
     {"export.registry", KEY_PATH, SPEC(registry),
      .doc = "folder of the model registry, at the first site; the exported model becomes a new "
             "version there; default: none"},

@@ -33,6 +33,7 @@ enum key_field {
     FIELD_BOOL, /* of an enum: the first choice; of a map: that it is there */
     FIELD_TEXT,
     FIELD_INTS,
+    FIELD_TEXTS,
     FIELD_SHOWN /* has one choice and no member: stands in the resolved text alone */
 };
 
@@ -55,7 +56,7 @@ struct key {
     /* belongs to this choice of the first enum beside it, like momentum to sgd */
     const char *of;
     enum key_field field;
-    uint16_t at, count_at; /* offsets of the member, of the number of FIELD_INTS */
+    uint16_t at, count_at; /* offsets of the member, of the number of FIELD_INTS or _TEXTS */
     const char *refused;   /* the whole key, for ever: why */
     /* choices of the contract that are not in this version; "*": the whole key */
     const char *later;

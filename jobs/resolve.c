@@ -116,6 +116,7 @@ static bool has_value(const struct key *k, const void *from)
     case FIELD_NONE: return k->type == KEY_MAP;
     case FIELD_SHOWN: return true;
     case FIELD_TEXT: return *(const char *const *)member(k, from) != NULL;
+    case FIELD_TEXTS:
     case FIELD_INTS: return *(const uint32_t *)((const char *)from + k->count_at) > 0;
     case FIELD_U32:
     case FIELD_U64:
@@ -164,6 +165,12 @@ static void add_value(struct text *t, const struct key *k, const void *from)
             add_quoted(t, s);
     } else if (k->field == FIELD_INTS) {
         add_ints(t, member(k, from), *(const uint32_t *)((const char *)from + k->count_at));
+    } else if (k->field == FIELD_TEXTS) {
+        for (uint32_t i = 0; i < *(const uint32_t *)((const char *)from + k->count_at); i++) {
+            add(t, "%s", i ? ", " : "[");
+            add_quoted(t, ((const char *const *)member(k, from))[i]);
+        }
+        add(t, "]");
     } else if (k->type == KEY_LIST) {
         add_choices(t, k, *(const uint32_t *)member(k, from));
     } else if (k->type == KEY_ENUM) {

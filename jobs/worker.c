@@ -183,12 +183,19 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out)
 
 const char *job_worker_exports(const struct job_spec *spec, uint32_t site)
 {
-    static const char *const needs[] = {NULL, "onnx", "quantize", "onnx,quantize"};
+    static const char *const needs[] = {NULL,
+                                        "onnx",
+                                        "gguf",
+                                        "onnx,gguf",
+                                        "compressed-tensors",
+                                        "onnx,compressed-tensors",
+                                        "gguf,compressed-tensors",
+                                        "onnx,gguf,compressed-tensors"};
     uint32_t first = 0;
     while (first < spec->site_count && spec->sites[first].via == VIA_JOIN)
         first++;
     if (site != first || !spec->has_export)
         return NULL;
-    return needs[(spec->export_to & (EXPORT_ONNX | EXPORT_TRITON) ? 1 : 0) |
-                 (spec->quantize.on ? 2 : 0)];
+    return needs[(job_exports_onnx(spec) ? 1 : 0) | (spec->export_to & EXPORT_GGUF ? 2 : 0) |
+                 (spec->export_to & EXPORT_COMPRESSED_TENSORS ? 4 : 0)];
 }

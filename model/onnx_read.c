@@ -79,8 +79,8 @@ static int check_fields(const struct onnx_file *f, unsigned lists, struct err *e
 {
     if (f->configs == 0)
         return err_set(err, ERR_USAGE,
-                       "viaduct did not export this model: its metadata has no %s; this version "
-                       "only reads its own exports",
+                       "this is no built-in model: its metadata has no %s. If a script trained it, "
+                       "`viaduct export RUN` evaluates it",
                        ONNX_CONFIG_KEY);
     if (f->configs > 1 || f->graphs != 1)
         return err_set(err, ERR_CORRUPT,

@@ -295,8 +295,15 @@ function results() {
     h('p', { class: 'soft', style: 'margin-top:8px;font-size:12.5px' },
       [is(l.batch) ? `Latency at batch ${l.batch} on ${plural(l.threads || 1, 'thread')}.` : '',
       e.float && e.float.sparsity > 0.005 ? `${percent(e.float.sparsity, 0)} of the weights of convolutions and dense layers are pruned.` : '',
-      e.gate && is(e.gate.drop) ? `Quantized against float: accuracy ${points(-e.gate.drop)} points${is(e.gate.low95) ? `, lower 95 % bound ${points(e.gate.low95)}`
+      e.gate && is(e.gate.drop) && (e.gate.metric || 'accuracy') === 'accuracy' ? `Quantized against float: accuracy ${points(-e.gate.drop)} points${is(e.gate.low95) ? `, lower 95 % bound ${points(e.gate.low95)}`
         : ''}${is(e.gate.max_drop) ? `, allowed ${points(-e.gate.max_drop)}` : ''}.` : ''].filter(Boolean).join(' '))));
+  }
+  const judged = [...(e.models || []), ...(e.rejected || [])];
+  if (judged.some(m => m.folder !== 'float' || m.method !== 'float')) {
+    const outcome = m => !m.passed ? 'failed' : !e.models.includes(m) ? 'passed, but larger' : e.served && e.served.folder === m.folder ? 'to serve' : 'published';
+    out.push(h('div', { class: 'card' }, h('h3', {}, 'Against the model as trained'),
+      table(['Format', 'Method', right('Size'), wide('Quality'), 'Result'],
+        judged.map(m => [m.format, m.method, m.bytes ? bytes(m.bytes) : '–', m.text, outcome(m)]), 'Models that the gate judged')));
   }
   const facts = [], fact = (name, ...value) => facts.push(h('dt', {}, name), h('dd', {}, ...value));
   const l = R.ledger;

@@ -470,6 +470,33 @@ static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)
     fputc('\n', out);
 }
 
+/* A line for each compressed model. The report of an earlier version has only `gate`. */
+static void print_gate(FILE *out, const char *run_dir, const json_t *export)
+{
+    static const char *const lists[] = {"rejected", "models"};
+    const json_t *gate = json_object_get(export, "gate"), *m;
+    size_t i;
+    print_file(out, "before pruning", run_dir, string(export, "trained"));
+    for (unsigned k = 0; k < ARRAY_LEN(lists); k++)
+        json_array_foreach(json_object_get(export, lists[k]), i, m)
+        {
+            bool passed = json_is_true(json_object_get(m, "passed"));
+            if (passed && strcmp(string(m, "folder"), "float") == 0 &&
+                strcmp(string(m, "method"), "float") == 0)
+                continue;
+            const char *word = !*string(m, "metric") ? "" : passed ? "passed: " : "failed: ";
+            fprintf(out, "  %-18s %s%s (%s, %.1f MB): %s\n", "gate", word, string(m, "format"),
+                    string(m, "method"), number(m, "bytes") / 1e6, string(m, "text"));
+        }
+    if (*string(json_object_get(export, "served"), "folder"))
+        fprintf(out, "  %-18s %s/export/%s\n", "to serve", run_dir,
+                string(json_object_get(export, "served"), "folder"));
+    if (json_is_object(gate) && !json_object_get(export, "models"))
+        fprintf(out, "  %-18s %s: accuracy %+.4f, lower 95 %% bound %+.4f, allowed %+.4f\n", "gate",
+                json_is_true(json_object_get(gate, "passed")) ? "passed" : "failed",
+                0 - number(gate, "drop"), number(gate, "low95"), 0 - number(gate, "max_drop"));
+}
+
 /* Last words of other programs may hold anything, and a terminal obeys some of it. */
 static void make_plain(json_t *v)
 {
@@ -497,8 +524,7 @@ void live_summary(const char *run_dir, FILE *out)
                  *ckpt = json_object_get(r, "checkpoint");
     const json_t *wan = json_object_get(r, "wan"), *export = json_object_get(r, "export"),
                  *floats = json_object_get(export, "float");
-    const json_t *quantized = json_object_get(export, "quantized"),
-                 *gate = json_object_get(export, "gate");
+    const json_t *quantized = json_object_get(export, "quantized");
     const json_t *registered = json_object_get(export, "registered");
     const char *status = string(r, "status");
     fprintf(out, "%s: %s\n", string(r, "name"),
@@ -524,10 +550,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_checkpoint(out, run_dir, ckpt);
     print_file(out, "exported", run_dir, string(floats, "path"));
     print_number(out, "float accuracy", number(floats, "accuracy"), "%.4f");
-    if (json_is_object(gate))
-        fprintf(out, "  %-18s %s: accuracy %+.4f, lower 95 %% bound %+.4f, allowed %+.4f\n", "gate",
-                json_is_true(json_object_get(gate, "passed")) ? "passed" : "failed",
-                0 - number(gate, "drop"), number(gate, "low95"), 0 - number(gate, "max_drop"));
+    print_gate(out, run_dir, export);
     print_file(out, "quantized", run_dir, string(quantized, "path"));
     print_number(out, "quantized accuracy", number(quantized, "accuracy"), "%.4f");
     if (*string(registered, "model"))

@@ -75,7 +75,7 @@ tsan-programs: $(TSAN_UNITS) $(PROGRAM)
 # ---- the two tiers ----
 # Each script and pytest file in a folder of tests/ is a test, unless it is named here.
 NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
-    tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh
+    tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh tests/oracle/compress_tools.sh
 FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
     $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
 TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \

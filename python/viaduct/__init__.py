@@ -111,8 +111,8 @@ def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
     from .versions import check_torch
     check_torch(torch.__version__, on_gpu=torch.cuda.is_initialized())
     if os.environ.get("VIADUCT_EXPORT"):
-        from . import export
-        export.check_packages()
+        from .compress.needs import check_packages
+        check_packages()
     from .run import Run
     if Run.entered:
         raise RuntimeError("viaduct.join was called before in this script. Call it once: one run "

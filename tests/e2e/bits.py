@@ -59,7 +59,7 @@ def look_closely(directory):
 def pruning(w):
     """The phase after training: thresholds out of everybody's weights, the same zeros everywhere."""
     layouts = [LAYOUTS[i] for i in (0, 2, 4, 6, 7)]
-    export = {"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 1}}
+    export = {"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 1}, "gate": {"max_total_drop": 1}}
     weights = wanted = None
     for name, sites in layouts:
         folder = Path(w) / ("pruned-" + name.replace(" ", "-"))

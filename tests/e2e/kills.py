@@ -42,7 +42,7 @@ def while_pruning(w):
         folder = Path(w) / name.replace(" ", "-")
         folder.mkdir()
         job = tiny_spec(folder, sites=two_sites(2, 1) if name == "two sites" else one_site(2), train=train, checkpoint={"every": "1000 steps"},
-                   export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.75, "epochs": 1}})
+                   export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.75, "epochs": 1}, "gate": {"max_total_drop": 1}})
         wanted, weights = reference(job), None
         for point in [None, *points]:
             directory = folder / (point or "undisturbed").replace(":", "-")

@@ -104,7 +104,7 @@ def other_optimizers(w):
         wrong = complete(directory, run(job, directory))
         losses.append(report(directory).get("final", {}).get("eval_loss", 0))
     test("SGD with momentum: within 20 % of synchronous training", not wrong and losses[1] / losses[0] < 1.2, wrong or losses)
-    job, directory = make_tiny(w, "pruned", export={"prune": {"sparsity": 0.5, "epochs": 2}, "to": ["onnx"]})
+    job, directory = make_tiny(w, "pruned", export={"prune": {"sparsity": 0.5, "epochs": 2}, "gate": {"max_total_drop": 1}, "to": ["onnx"]})
     wrong = pruned(directory, run(job, directory), None, None, 0.5)
     test("pruned: half of the weights are zero, and stay so", not wrong, wrong)
 

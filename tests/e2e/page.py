@@ -156,7 +156,7 @@ def a_real_run(b, w):
 
 def one_that_prunes(b, w):
     directory = w / "pruned"
-    result = run(tiny_spec(w, export={"to": ["onnx"], "prune": {"sparsity": 0.5, "epochs": 1}}), directory)
+    result = run(tiny_spec(w, export={"to": ["onnx"], "prune": {"sparsity": 0.5, "epochs": 1}, "gate": {"max_total_drop": 1}}), directory)
     if not test("a run that prunes has a page", result.returncode == 0, result.stderr[-1500:] + logs(directory)):
         return
     holds(b, directory / "report.html", "a run that prunes")

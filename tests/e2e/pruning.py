@@ -13,7 +13,7 @@ TRAIN = {"steps": 40, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name":
 def folder(w, name, prune, sites):
     f = Path(w) / name
     f.mkdir()
-    export = {"to": ["onnx", "safetensors"], **({"prune": prune} if prune else {})}
+    export = {"to": ["onnx", "safetensors"], "gate": {"max_total_drop": 1}, **({"prune": prune} if prune else {})}
     return tiny_spec(f, train=TRAIN, sites=sites, export=export), f / "run"
 
 

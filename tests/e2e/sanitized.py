@@ -15,7 +15,7 @@ BUILDS = [("tsan", "TSAN_OPTIONS", two_sites(2, 1, 2), None), ("tsan", "TSAN_OPT
 with workspace() as w:
     # The wide layer makes messages of several TLS records.
     job = tiny_spec(w, model=dict(TINY_CNN, hidden=[512]),
-                    export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}})
+                    export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}, "gate": {"max_total_drop": 1}})
     wanted = reference(job)
     for i, (mode, variable, sites, failpoint) in enumerate(BUILDS):
         program = ROOT / "build" / mode / "viaduct"

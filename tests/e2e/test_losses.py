@@ -10,7 +10,8 @@ import pytest
 
 TRAIN = {"steps": 12, "batch": 64, "lanes": 4, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01}}
-EXPORT = {"to": ["safetensors"], "prune": {"sparsity": 0.5, "epochs": 1}}       # steps 13 to 20
+EXPORT = {"to": ["safetensors"], "prune": {"sparsity": 0.5, "epochs": 1},       # steps 13 to 20
+          "gate": {"max_total_drop": 1}}
 SMALL = {"images": 512, "evaluate": 128, "train": TRAIN}
 
 

@@ -16,7 +16,7 @@ ON_FAKES = not os.environ.get("VIADUCT_REAL_GPU")
 TOLERANCE = 1e-3 if ON_FAKES else 2e-2
 # More lanes than streams. The steps of an epoch have 11 or 12 samples, so some lanes are empty.
 UNEVEN = ["train.batch=12", "train.lanes=12", "train.optimizer.clip=0.5"]
-EXPORT = "export={prune: {sparsity: 0.5, epochs: 1}, gate: {max_drop: 1}, to: [safetensors]}"
+EXPORT = "export={prune: {sparsity: 0.5, epochs: 1}, gate: {max_total_drop: 1}, to: [safetensors]}"
 LOCAL = ["sync.between={mode: local, every: 4, growth: 0}", "checkpoint.ram_every=1",
          "train.optimizer={name: adamw, lr: 0.01, eps: 0.001, clip: 0.5}", "train.lanes=2", EXPORT,
          sites({"threads": 2, "ps_shards": 1})]

@@ -183,7 +183,7 @@ def whole_run(w):
     job = w / "job.yaml"
     worker = {"program": str(SCRIPTS / "classifier.py"), "args": ["killed", str(w / "killed")]}
     spec = {"viaduct": "v1", "name": "pruned", "worker": worker, "train": {"steps": 48, "batch": 32, "lanes": 2},
-            "sites": [{"name": "one", "via": "local", "ranks": 1}], "export": {"prune": {"sparsity": 0.5, "epochs": 1}, "to": ["onnx", "safetensors"]}}
+            "sites": [{"name": "one", "via": "local", "ranks": 1}], "export": {"prune": {"sparsity": 0.5, "epochs": 1}, "to": ["onnx", "safetensors"], "gate": {"max_total_drop": 0.2}}}
     job.write_text(json.dumps(spec))
     p = viaduct("run", job, "--dir", w / "pruned")
     if not test("a script trains, is pruned and exported in one run", p.returncode == 0, f"{p.stderr[-3000:]}"):
@@ -193,7 +193,12 @@ def whole_run(w):
     told = events(w / "pruned", "exported")
     test("... and the event has none of the script's output", [e["text"] for e in told] == ["ended with code 0"], told)
     report = json.loads((w / "pruned/report.json").read_text())
-    matrices = [t for t in load_file(w / "pruned/export/float/model.safetensors").values() if t.dim() > 1]
+    weights = load_file(w / "pruned/export/float/model.safetensors")
+    kept = load_file(w / "pruned/export/trained/model.safetensors")
+    test("its head is spared, and the model before pruning is kept",
+         weights["head.weight"].all() and kept["conv2.weight"].all()
+         and report["export"]["served"]["trained_score"] == report["final"]["eval_accuracy"], report["export"])
+    matrices = [weights["conv1.weight"], weights["conv2.weight"]]
     zeros = sum(int((t == 0).sum()) for t in matrices) / sum(t.numel() for t in matrices)
     test("half of its weights are zero, and both models were measured", abs(zeros - 0.5) < 0.01 and abs(report["export"]["float"]["sparsity"] - zeros) < 1e-9
          and report["final"]["eval_accuracy"] > 0.9 and report["export"]["float"]["accuracy"] > 0.8, f"{zeros} {report['final']} {report['export']}")
@@ -208,7 +213,7 @@ def whole_run(w):
 
 
 def errors(w):
-    code = ("import torch; from viaduct import export\n"
+    code = ("import torch; from viaduct.compress import onnx_file as export\n"
             "class Net(torch.nn.Module):\n"
             "    def forward(self, x): return torch.special.airy_ai(x)\n"
             "x = (torch.ones(2, 3),); net = export.Outputs(Net(), x); net(*x)\n"

@@ -33,8 +33,8 @@ def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
         raise RuntimeError("viaduct.join was called before in this script. Call it once, and name "
                            'further models there, as in state={"critic": critic}.')
     if os.environ.get("VIADUCT_EXPORT"):
-        from .. import export
-        export.check_packages()
+        from ..compress.needs import check_packages
+        check_packages()
     _joined = True
     allocator.keep_freed_memory()
     return Run(model, state, settings=settings.from_environment(), **options)

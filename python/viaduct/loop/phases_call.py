@@ -6,7 +6,8 @@ from typing import Any
 
 import torch
 
-from ..export import TARGETS, ExportError, Inputs, forward_names, target_of, to_cpu
+from ..compress.batches import TARGETS, Inputs, forward_names, target_of, to_cpu
+from ..compress.needs import ExportError
 
 SAY_HOW = "Say how, before the loop: run.export(inputs=lambda batch: (batch[0].flatten(1),))"
 ONLY_FOR_THE_LOSS = (*TARGETS, "shift_labels", "num_items_in_batch")

@@ -16,6 +16,8 @@ from typing import Any
 import torch
 
 from .. import export as files
+from ..compress.batches import is_indexed
+from ..compress.pipeline import JUDGED
 from ..errors import describe, exit_now
 from ..export import ExportError
 from . import hdf5
@@ -78,7 +80,7 @@ class ExportRun(ShortRun):
             self.source = Loader(_OneReader(), data, *args, **options)
             self.batch_size = loader.batch_size or 1
             self.collate = loader.collate_fn if loader.batch_size else None
-            if loader.batch_size and files.is_indexed(loader.dataset):
+            if loader.batch_size and is_indexed(loader.dataset):
                 self.data = loader.dataset
         return loader
 
@@ -94,7 +96,7 @@ class ExportRun(ShortRun):
 
     @property
     def runs_model(self) -> bool:
-        return self.request["onnx"] or self.options.get("eval") is not None
+        return bool(self.request["formats"]) or self.options.get("eval") is not None
 
     def step_begins(self) -> None:
         if not self.runs_model or (self.options.get("inputs") and self.source is not None):
@@ -118,10 +120,12 @@ class ExportRun(ShortRun):
             with torch.autocast("cpu", enabled=False):
                 answer = self._write()
         except ExportError as why:
-            answer = {"error": str(why).replace("run.leave(", "run.export(")}
+            answer = {"error": str(why)}
         except Exception as why:        # a bug of ours or in the script's functions
             traceback.print_exc()
             answer = {"error": f"{type(why).__name__}: {why}"}
+        for key in answer.keys() & {"error", "failure"}:
+            answer[key] = answer[key].replace("run.leave(", "run.export(")
         files.write_answer(self.request, answer)
         exit_now(1 if "error" in answer else 0)
 
@@ -255,7 +259,8 @@ class _Work(files.Work):
                               "them by neither run.loader(...) nor run.batches(...)")
         if not self._batches:
             wants = self.request["quantize"]
-            left = max(files.JUDGED, wants["images"]) if wants else 1
+            judged = wants or "gguf" in self.request["formats"]
+            left = max(JUDGED, wants["images"] if wants else 0) if judged else 1
             for batch in self.run.source:
                 self._batches.append(files.to_cpu(batch))
                 left -= len(files.values_of(self.inputs(self._batches[-1]))[0])
@@ -266,5 +271,4 @@ class _Work(files.Work):
     def run_without_samples(self) -> dict[str, Any]:
         if self.model is not self.trained:
             self.load(self.request["checkpoint"])
-        return {"float": {}, "eval": None, "trained": None, "gate": None,
-                "pretrained": self.save_pretrained()}
+        return {"pretrained": self.save_pretrained()}

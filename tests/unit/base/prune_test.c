@@ -14,7 +14,7 @@ static struct phases of(uint64_t train, uint64_t prune)
 static void test_every_round_has_its_phase(void **state)
 {
     (void)state;
-    struct phases p = of(10, 6), none = {0}, one = {1, {{PHASE_TRAIN, 4}}, 0};
+    struct phases p = of(10, 6), none = {0}, one = {1, {{PHASE_TRAIN, 4}}, 0, false};
     uint64_t first;
     assert_int_equal(phases_find(&p, 0, &first)->kind, PHASE_TRAIN);
     assert_int_equal(phases_find(&p, 9, &first)->kind, PHASE_TRAIN);

@@ -102,7 +102,8 @@ static void test_without_export_or_eval_or_model(void **state)
     with_eval(p.run, "");
     assert_int_equal(attempt(&p, "2", "4", NULL, 0), 0);
     char *text = text_of(&p, "export/result.json");
-    assert_non_null(strstr(text, "{\"eval_accuracy\":null,\"eval_loss\":null,\"export\":{\"float\":"
+    assert_non_null(strstr(text, "{\"eval_accuracy\":null,\"eval_loss\":null,\"export\":{"));
+    assert_non_null(strstr(text, "\"float\":"
                                  "{\"accuracy\":null,\"bytes\":"));
     /* its tensors; nobody knows its graph */
     assert_non_null(

@@ -235,7 +235,7 @@ static void test_ladder_of_a_deep_layer(void **state)
     assert_ok(dataset_open_idx(&data, images, labels, 1, 182, 182, 5, &e));
     make(&m, &deep, 5);
     log_open(&log, "/dev/null", "test", "");
-    struct ladder_input in = {&m, &data, &data, with_float, &spec, &log};
+    struct ladder_input in = {&m, &data, &data, with_float, &spec, &log, with_float};
     assert_ok(ladder_climb(&in, &l, &e));
     /* four ways, more images, one of two layers back to float */
     assert_int_equal(l.count, 6);

@@ -136,7 +136,7 @@ static void test_golden_version_7(void **state)
                                    .address_tls = {"tls:127.0.0.1:1"}};
     static struct msg_plan plan = {
         .rounds = 30,
-        .phases = {2, {{PHASE_TRAIN, 20}, {PHASE_PRUNE, 30}}, 0.75, true},
+        .phases = {2, {{PHASE_TRAIN, 20}, {PHASE_PRUNE, 30}}, 0.75, false},
         .samples_per_pass = 600,
         .batch = 60,
         .lanes = 8,

@@ -189,8 +189,8 @@ static void test_phases_are_named(void **state)
     assert_int_equal(number(json_array_get(phases, 0), "last_step"), 7);
     assert_string_equal(json_string_value(json_object_get(second, "name")), "prune");
     assert_int_equal(number(second, "first_step"), 8);
-    assert_int_equal(number(second, "last_step"), 27); /* two passes of 1,000 samples */
-    assert_int_equal(number(second, "weights"), 144 * 600 + 600 * 4);
+    assert_int_equal(number(second, "last_step"), 27);      /* two passes of 1,000 samples */
+    assert_int_equal(number(second, "weights"), 144 * 600); /* without the head */
     assert_int_equal(number(root, "steps"), 27);
     assert_non_null(strstr(text, "prune and fine-tune, steps 8-27"));
     free(text);

@@ -1,0 +1,197 @@
+#include "export/verdict.h"
+
+#include <math.h>
+#include <stdio.h>
+#include <string.h>
+
+const struct verdict *verdicts_published(const struct verdicts *all, const char *folder)
+{
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->published && strcmp(v->folder, folder) == 0)
+            return v;
+    return NULL;
+}
+
+const struct verdict *verdicts_failed(const struct verdicts *all)
+{
+    const struct verdict *best = NULL;
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
+        const struct verdict *chosen = verdicts_published(all, v->folder);
+        if (v->passed || (chosen && chosen->passed))
+            continue;
+        if (!best || (strcmp(best->folder, v->folder) == 0 &&
+                      (v->total.low95 > best->total.low95 || isnan(best->total.low95))))
+            best = v;
+    }
+    return best;
+}
+
+const struct verdict *verdicts_served(const struct verdicts *all)
+{
+    const struct verdict *best = NULL;
+    if (all->failure[0] || verdicts_failed(all))
+        return NULL;
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->published && strcmp(v->format, "safetensors") != 0 &&
+            (!best || v->quantized > best->quantized ||
+             (v->quantized == best->quantized && v->bytes < best->bytes)))
+            best = v;
+    return best;
+}
+
+/* ---- for people ---- */
+static bool is_by_max_drop(const struct verdict *v)
+{
+    return v->quantized && v->total.passed && !v->own.passed;
+}
+
+void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
+{
+    const struct gate *g = is_by_max_drop(v) ? &v->own : &v->total;
+    const char *name = strcmp(v->metric, "custom") == 0 ? "the script's metric" : v->metric,
+               *against = is_by_max_drop(v) ? "against the float model, " : "";
+    if (!v->metric[0]) {
+        snprintf(out, VERDICT_TEXT_BYTES, "not judged, because it was not evaluated");
+        return;
+    }
+    size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g, as trained %.4g; %s", name,
+                                v->score, v->trained_score, against);
+    if (strcmp(v->metric, "perplexity") == 0 || strcmp(v->metric, "loss") == 0)
+        snprintf(out + n, VERDICT_TEXT_BYTES - n,
+                 "loss %+.2f %%, upper 95 %% bound %+.2f %%, allowed %+.2f %%", 100 * g->drop,
+                 0 - 100 * g->low95, 100 * g->max_drop);
+    else
+        snprintf(out + n, VERDICT_TEXT_BYTES - n,
+                 "change %+.4f, lower 95 %% bound %+.4f, allowed %+.4f", 0 - g->drop, g->low95,
+                 0 - g->max_drop);
+}
+
+int verdicts_check(const struct verdicts *all, const char *kept, struct err *err)
+{
+    char text[VERDICT_TEXT_BYTES];
+    const struct verdict *v = verdicts_failed(all);
+    if (!v)
+        return all->failure[0] ? err_set(err, ERR_JOB, "%s. The uncompressed model is in %s",
+                                         all->failure, kept)
+                               : 0;
+    verdict_text(v, text);
+    return err_set(
+        err, ERR_JOB,
+        "the gate failed: %s, %s (%.80s), has %s by export.gate.%s. The uncompressed model "
+        "is in %s. Allow a larger drop with `viaduct export RUN KEY=VALUE`, evaluate on "
+        "more samples, or %s",
+        v->quantized ? "the best of the quantized models" : "the float model", v->format, v->method,
+        text, is_by_max_drop(v) ? "max_drop" : "max_total_drop", kept,
+        v->quantized                       ? "change or remove export.quantize"
+        : strcmp(v->method, "pruned") == 0 ? "prune less or for more epochs"
+                                           : "choose another format");
+}
+
+static const char *outcome(const struct verdict *v)
+{
+    return !v->passed ? "failed" : v->published ? "published" : "passed, but larger";
+}
+
+void verdicts_markdown(const struct verdicts *all, struct page *p)
+{
+    char text[VERDICT_TEXT_BYTES];
+    page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | quality | result "
+                "|\n| --- | --- | --- | --- | --- |\n");
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
+        verdict_text(v, text);
+        page_add(p, "| %s | %s | %lld | %s | %s |\n", v->format, v->method, (long long)v->bytes,
+                 text, outcome(v));
+    }
+    if (all->base_model[0])
+        page_add(p, "\nBase model: `%s`.\n", all->base_model);
+}
+
+void verdicts_html(const struct verdicts *all, struct page *p)
+{
+    char text[VERDICT_TEXT_BYTES];
+    page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
+                "<th>bytes</th><th>quality</th><th>result</th></tr>");
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
+        verdict_text(v, text);
+        page_add(p, "<tr><td>%s</td><td>", v->format);
+        page_escape(p, v->method);
+        page_add(p, "</td><td>%lld</td><td>", (long long)v->bytes);
+        page_escape(p, text);
+        page_add(p, "</td><td>%s</td></tr>", outcome(v));
+    }
+    page_add(p, "</table>");
+}
+
+/* ---- JSON ---- */
+static void add_text(struct page *p, const char *key, const char *text)
+{
+    page_add(p, ",\"%s\":", key);
+    if (text[0])
+        page_quote(p, text);
+    else
+        page_add(p, "null");
+}
+
+static void add_number(struct page *p, const char *key, bool have, double value)
+{
+    page_add(p, ",\"%s\":", key);
+    page_number(p, have, value);
+}
+
+static void add_verdict(const struct verdicts *all, const struct verdict *v, struct page *p)
+{
+    char text[VERDICT_TEXT_BYTES];
+    bool judged = v->metric[0];
+    verdict_text(v, text);
+    page_add(p, "{\"bytes\":%lld,\"passed\":%s,\"quantized\":%s", (long long)v->bytes,
+             v->passed ? "true" : "false", v->quantized ? "true" : "false");
+    add_text(p, "folder", v->folder);
+    add_text(p, "format", v->format);
+    add_text(p, "file", v->file);
+    add_text(p, "sha256", v->sha256);
+    add_text(p, "method", v->method);
+    add_text(p, "base_model", all->base_model);
+    add_text(p, "metric", v->metric);
+    add_number(p, "score", judged, v->score);
+    add_number(p, "trained_score", judged, v->trained_score);
+    add_number(p, "total_drop", judged, v->total.drop);
+    add_number(p, "total_low95", judged, v->total.low95);
+    add_number(p, "max_total_drop", judged, v->total.max_drop);
+    add_number(p, "drop", judged && v->quantized, v->own.drop);
+    add_number(p, "low95", judged && v->quantized, v->own.low95);
+    add_number(p, "max_drop", judged && v->quantized, v->own.max_drop);
+    add_text(p, "text", text);
+    page_add(p, "}");
+}
+
+static void add_list(const struct verdicts *all, const char *key, bool published, struct page *p)
+{
+    const char *comma = "";
+    page_add(p, ",\"%s\":[", key);
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->published == published) {
+            page_add(p, "%s", comma);
+            add_verdict(all, v, p);
+            comma = ",";
+        }
+    page_add(p, "]");
+}
+
+void verdicts_json(const struct verdicts *all, struct page *p)
+{
+    const struct verdict *served = verdicts_served(all);
+    if (all->evaluation_samples)
+        page_add(p,
+                 "\"evaluation\":{\"path\":\"export/evaluation\",\"samples\":%llu,\"sha256\":"
+                 "\"%s\"}",
+                 (unsigned long long)all->evaluation_samples, all->evaluation_sha256);
+    else
+        page_add(p, "\"evaluation\":null");
+    add_list(all, "models", true, p);
+    add_list(all, "rejected", false, p);
+    page_add(p, ",\"served\":");
+    if (served)
+        add_verdict(all, served, p);
+    else
+        page_add(p, "null");
+}

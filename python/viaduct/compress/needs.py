@@ -1,0 +1,125 @@
+"""The packages and programs that each format needs, and where they are."""
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import math
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from .. import versions
+from ..errors import ViaductError
+
+CONVERTER = "convert_hf_to_gguf.py"
+LLAMA_PROGRAMS = ("llama-quantize", "llama-perplexity", "llama-tokenize")
+PACKAGES = {"onnx": ("onnx", "onnxscript", "onnxruntime"), "quantize": ("onnx", "onnxruntime"),
+            "gguf": ("transformers", "sentencepiece"), "compressed-tensors": ("transformers",)}
+WITHOUT = "Or train without: export.to=[safetensors] export.quantize=null"
+
+
+class ExportError(ViaductError):
+    """Something that the user can change; the text says what."""
+
+
+def without_nan(value: Any) -> Any:
+    """JSON has neither NaN nor infinity."""
+    if isinstance(value, dict):
+        return {key: without_nan(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [without_nan(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def _find_llama(name: str) -> str | None:
+    top = os.environ.get("VIADUCT_LLAMA_CPP")
+    folders = [top, f"{top}/bin", f"{top}/build/bin"] if top else []
+    path = os.pathsep.join([*folders, os.environ.get("PATH", "")])
+    # Programs of one build belong together, and the PATH may have links to only some of them.
+    first = shutil.which(LLAMA_PROGRAMS[0], path=path)
+    path = f"{Path(first).resolve().parent}{os.pathsep}{path}" if first else path
+    return shutil.which(name, os.F_OK if name == CONVERTER else os.X_OK, path)
+
+
+def _how_to_get(names: list[str]) -> str:
+    ways = []
+    if set(names) - {CONVERTER}:
+        ways.append("Install the programs, such as by: conda install -c conda-forge llama.cpp")
+    if CONVERTER in names:
+        ways.append("For the converter, clone llama.cpp and set VIADUCT_LLAMA_CPP to that folder")
+    return f"GGUF needs {', '.join(names)} of llama.cpp, not found on the PATH. {'. '.join(ways)}"
+
+
+def llama(name: str) -> str:
+    """The path of one of llama.cpp's programs."""
+    path = _find_llama(name)
+    if path is None:
+        raise ExportError(_how_to_get([name]))
+    return path
+
+
+def compressor_python() -> str:
+    """llm-compressor pins torch and transformers, so it may have an environment of its own."""
+    return os.environ.get("VIADUCT_LLMCOMPRESSOR_PYTHON") or sys.executable
+
+
+def compressor_command(request: str) -> list[str]:
+    """Loads this package by its path: its parent folder may hold another version of torch."""
+    start = ("import importlib.util as u, runpy, sys;"
+             "s = u.spec_from_file_location('viaduct', sys.argv.pop(1));"
+             "sys.modules['viaduct'] = m = u.module_from_spec(s); s.loader.exec_module(m);"
+             "runpy.run_module('viaduct.compress', run_name='__main__')")
+    package = Path(__file__).resolve().parents[1] / "__init__.py"
+    return [compressor_python(), "-c", start, str(package), "llm-compressor", request]
+
+
+def _has_compressor() -> bool:
+    probe = "import importlib.util as u, sys; sys.exit(u.find_spec('llmcompressor') is None)"
+    try:
+        return subprocess.run([compressor_python(), "-c", probe], check=False).returncode == 0
+    except OSError:
+        return False
+
+
+def _torch_version() -> str | None:
+    if "torch" in sys.modules:
+        return str(sys.modules["torch"].__version__)
+    try:
+        return importlib.metadata.version("torch")
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+def missing(formats: Iterable[str]) -> list[str]:
+    """A sentence for each thing that these formats lack here, with the way to get it."""
+    words, lacks, torch = list(formats), [], _torch_version()
+    if "onnx" in words and torch and versions.older(torch, versions.TORCH_FOR_ONNX):
+        lacks.append(f"the export to ONNX needs torch {versions.TORCH_FOR_ONNX} or newer; this is "
+                     f"{torch}. {versions.upgrade('torch', versions.TORCH_FOR_ONNX)}")
+    needed = dict.fromkeys(name for word in words for name in PACKAGES.get(word, ()))
+    packages = [name for name in needed if importlib.util.find_spec(name) is None]
+    if packages:
+        lacks.append(f"the export needs {' and '.join(packages)}, which this Python lacks. "
+                     f"Install: {sys.executable} -m pip install {' '.join(packages)}")
+    programs = [name for name in (*LLAMA_PROGRAMS, CONVERTER) if not _find_llama(name)]
+    if "gguf" in words and programs:
+        lacks.append(_how_to_get(programs))
+    if "compressed-tensors" in words and not _has_compressor():
+        lacks.append(f"compressed-tensors needs llmcompressor, which {compressor_python()} lacks. "
+                     "Install it with pip into an environment of its own, and set "
+                     "VIADUCT_LLMCOMPRESSOR_PYTHON to that Python")
+    return lacks
+
+
+def check_packages(wanted: str | None = None) -> None:
+    """Raises ExportError when something that the export needs after training is missing or old.
+
+    wanted: formats of the spec's `export` section, as in VIADUCT_EXPORT: "onnx,gguf".
+    """
+    lacks = missing((os.environ.get("VIADUCT_EXPORT", "") if wanted is None else wanted).split(","))
+    if lacks:
+        raise ExportError(f"after training, {'. '.join(lacks)}. {WITHOUT}")

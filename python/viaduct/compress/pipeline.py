@@ -1,0 +1,268 @@
+"""The steps of one export: reference scores, the float files, then each compressed format."""
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from . import evaluation, llama_cpp, pretrained
+from .batches import FirstBatches, Model, Tensors, forward_names, to_cpu, values_of
+from .layers import Layers
+from .llm_compressor import Compressor
+from .needs import ExportError, check_packages
+from .onnx_file import Session, difference, latency_ms, signature, write_onnx
+from .onnx_quantize import Quantizer
+from .progress import say
+from .questions import Questions
+from .scores import Scores, evaluate
+from .search import Gate, References
+from .tensor_file import save_file
+
+if TYPE_CHECKING:
+    from ..export import Work
+
+JUDGED = 2048                   # training samples for the gate when there is no evaluation data
+CALIBRATION_BYTES = 64 << 20    # of the modules' outputs for one batch of calibration
+MERGE_BOUND = 1e-3              # of the merged model's output, as a share of the largest value
+
+
+class Pipeline:
+    """`answer` is what export/answer.c reads."""
+
+    def __init__(self, work: Work) -> None:
+        self.work, self.request, self.top = work, work.request, Path(work.request["dir"])
+        self.wants = self.request["quantize"] or {}
+        self.layers = Layers(tuple(self.wants.get("layers", ())), tuple(self.wants.get("skip", ())))
+        self.gate = Gate(self.request["max_drop"], self.request["max_total_drop"],
+                         self.request["seed"])
+        self.answer: dict[str, Any] = {"float": {}, "models": self.gate.records,
+                                       "base_model": pretrained.base_model(work.model)}
+        self.questions: Questions | None = None
+        self.references: References | None = None
+
+    def run(self) -> dict[str, Any]:
+        work, formats = self.work, self.request["formats"]
+        check_packages(",".join(formats))       # `viaduct export` may use another Python
+        self.example = work.wrap(work.example())
+        self.inner = pretrained.find(work.model)
+        self.dtype = getattr(self.inner, "dtype", torch.float32)
+        self._keep_weights()
+        work.model.float()           # ONNX Runtime computes bf16 on few machines
+        self._score_references()
+        if self._write_float():
+            steps = {"onnx": self._quantize_onnx, "huggingface": self._huggingface,
+                     "gguf": self._gguf, "compressed-tensors": self._compressed_tensors}
+            for format_ in formats:
+                try:
+                    steps[format_]()
+                except ExportError as why:      # the other folders are still worth publishing
+                    say(str(why))
+                    self.answer.setdefault("failure", " ".join(str(why).split()))
+        return self.answer
+
+    # ---- the model as trained ----
+    def _keep_weights(self) -> None:
+        """In their own types, and with adapters apart."""
+        if self.request["trained"]:
+            self.work.load(self.request["trained"])
+            self.answer["trained_pretrained"] = self.work.save_pretrained("trained")
+        self.work.load(self.request["checkpoint"])
+        if self.request["safetensors"]:
+            self.answer["pretrained"] = self.work.save_pretrained()
+
+    def _both(self, score: Callable[[str], Scores]) -> References:
+        """Scores the model before and after pruning."""
+        if not self.request["trained"]:
+            return References(*[score("the trained model")] * 2)
+        self.work.load(self.request["trained"])
+        trained = score("the trained model")
+        self.work.load(self.request["checkpoint"])
+        return References(trained, score("the pruned model"))
+
+    def _measure(self, model: Model, what: str) -> Scores:
+        assert self.questions
+        return evaluate(model, self.questions, self.questions.metric, what)
+
+    def _score_references(self) -> None:
+        work, seed = self.work, self.request["seed"]
+        needed = work.eval or self.wants or "gguf" in self.request["formats"]
+        if not needed and not self.request["trained"]:
+            return
+        if not work.eval:
+            say(f"the script gave no eval=, so the gate uses up to {JUDGED} training samples")
+        try:
+            self.questions = Questions(
+                work.eval or FirstBatches(work.training_data(seed + 1), JUDGED), work.inputs,
+                work.call, work.metric,
+                type(self.inner or work.model).__name__.endswith(("LMHeadModel", "ForCausalLM"))
+                and (self.inner is None or hasattr(work.model, "save_pretrained")), seed)
+            self.references = self._both(functools.partial(self._measure, work.call))
+        except ExportError as why:
+            if needed:
+                raise
+            say(f"the pruned model is not judged: {why}")
+            work.load(self.request["checkpoint"])
+            self.questions = None
+            return
+        trained, floats = self.references
+        if not math.isfinite(trained.value + (trained.loss or 0)):
+            raise ExportError("the trained model returns NaN or infinity for the evaluation data; "
+                              "train again with a smaller learning rate")
+        self.stored = evaluation.store(self.questions, work.outputs.input_names, work.tokenizer,
+                                       self.top / "evaluation")
+        if work.eval:       # training samples are not published
+            self.answer.update(trained=trained.summary(), eval=floats.summary(),
+                               evaluation=self.stored)
+
+    def _merge(self) -> None:
+        before = self.work.call(*self.example)
+        if pretrained.merge_adapters(self.work.model):
+            gap = difference(self.work.call(*self.example), before)
+            if gap > MERGE_BOUND:
+                raise ExportError(f"merging the adapters changes the model's output by {gap:.1e} "
+                                  "of its largest value. Export without: export.to=[safetensors]")
+
+    def _write_float(self) -> bool:
+        """Returns whether the model is good enough to compress it further."""
+        folder, onnx = Path(self.work.folder("float")), "onnx" in self.request["formats"]
+        scores = self.references.floats if self.references else None
+        if self.request["formats"]:
+            self._merge()
+        if onnx:
+            say("onnx, float: writing")
+            path = str(folder / "model.onnx")
+            self.answer["float"] = {"difference": write_onnx(self.work.outputs, self.example, path),
+                                    "latency_ms": latency_ms(path, self.example)}
+            session = Session(path)
+            tensors = self.answer["tensors"] = session.describe()
+            self.answer["signature"] = signature(**tensors)
+            scores = self._measure(session, "the ONNX file") if self.questions else None
+        pruned = bool(self.request["trained"])
+        record = self.gate.judge(folder, "onnx" if onnx else "safetensors",
+                                 "pruned" if pruned else "float", scores, self.references)
+        record["published"] = record["passed"] or not pruned
+        return bool(record["passed"])
+
+    # ---- calibration ----
+    def _samples(self) -> Iterator[Tensors]:
+        """Training samples, in batches whose values fit into CALIBRATION_BYTES."""
+        left = self.wants["images"]
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(self.request["seed"])
+            for batch in self.work.training_data(self.request["seed"]):
+                inputs = tuple(t[:left] for t in values_of(self.work.inputs(to_cpu(batch))))
+                size = sum(t[0].numel() for t in inputs) * self._bytes_per_input
+                yield from zip(*(t.split(max(1, int(CALIBRATION_BYTES / size))) for t in inputs))
+                left -= len(inputs[0])
+                if left <= 0:
+                    return
+
+    @functools.cached_property
+    def _bytes_per_input(self) -> float:
+        """What the modules put out for each element of the inputs."""
+        sizes = [1]
+        hooks = [each.register_forward_hook(lambda _, __, out: sizes.append(
+            4 * out.numel() if isinstance(out, torch.Tensor) else 0))
+            for each in self.work.model.modules() if not isinstance(each, torch.jit.ScriptModule)]
+        try:
+            self.work.call(*self.example)
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return sum(sizes) / sum(t.numel() for t in self.example)
+
+    # ---- formats ----
+    def _quantize_onnx(self) -> None:
+        if not self.wants:
+            return
+        folder = self.top / "quantized"
+        quantizer = Quantizer(self.top / "float/model.onnx", self._samples, self.layers)
+        ways = quantizer.ways(self.wants["scheme"], self.wants["bits"], self.wants["calibration"])
+        self.gate.search(folder, "onnx", ways, lambda trial: self._with_references(
+            self._measure(Session(str(trial / "model.onnx")), "the quantized file")))
+        if folder.exists():
+            self.answer["quantized"] = {"latency_ms": latency_ms(str(folder / "model.onnx"),
+                                                                 self.example)}
+
+    def _with_references(self, scores: Scores) -> tuple[Scores, References]:
+        assert self.references
+        return scores, self.references
+
+    @functools.cached_property
+    def _merged(self) -> Path:
+        """The source of the other formats. The stage publishes it only if the spec names it."""
+        if self.inner is None:
+            raise ExportError("huggingface, gguf and compressed-tensors need a model of "
+                              f"transformers, and this is a {type(self.work.model).__name__}. "
+                              "Export it as onnx")
+        if getattr(getattr(self.work.model, "active_peft_config", None), "is_prompt_learning", 0):
+            raise ExportError("a learned prompt cannot be merged into the weights. Export "
+                              "without: export.to=[safetensors]")
+        say("huggingface: writing")
+        folder = Path(self.work.folder("huggingface"))
+        pretrained.save(self.inner, self.work.tokenizer, self.dtype, folder)
+        return folder
+
+    def _huggingface(self) -> None:
+        folder, scores = self._merged, None
+        model = pretrained.as_function(pretrained.load(folder), self.work.outputs.input_names)
+        if self.questions:
+            scores = self._measure(model, "the merged folder")
+        record = self.gate.judge(folder, "huggingface", "float", scores, self.references)
+        record["published"] = record["passed"]
+
+    def _check_whole(self) -> None:
+        """Formats that are scored outside the script see only the model of transformers."""
+        if self.inner is not self.work.model:
+            inner = pretrained.as_function(self.inner, self.work.outputs.input_names)
+            with torch.no_grad():
+                if difference(inner(*self.example), self.work.call(*self.example)) > MERGE_BOUND:
+                    raise ExportError("the script's model computes more than the model of "
+                                      "transformers in it. Export it as onnx")
+
+    def _gguf(self) -> None:
+        source, path = self._merged, self.top / "converted/model.gguf"
+        self._check_whole()
+        text = evaluation.load(self.top / "evaluation").text
+        if text is None:
+            raise ExportError("gguf needs a language model and its tokenizer: "
+                              "run.leave(tokenizer=tokenizer)")
+        llama_cpp.convert(source, path)
+        windows, names = llama_cpp.Windows(path, text), forward_names(self.inner)[:1]
+        references = self._both(functools.partial(
+            windows.score_model, pretrained.as_function(self.inner, names), names))
+        modules = [name for name, each in self.inner.named_modules() if hasattr(each, "weight")]
+        ways = llama_cpp.ways(path, self.wants.get("scheme"), self.wants.get("bits", 0), modules,
+                              self.layers)
+        self.gate.search(self.top / "gguf", "gguf", ways,
+                         lambda trial: (windows.score_file(trial / "model.gguf"), references))
+        path.unlink(missing_ok=True)
+
+    def _compressed_tensors(self) -> None:
+        source, stored = self._merged, evaluation.load(self.top / "evaluation")
+        self._check_whole()
+        if stored.metric.name == "custom":
+            raise ExportError("compressed-tensors is scored in llm-compressor's Python, which "
+                              "cannot call the script's metric=. Remove that, or export as onnx")
+        compressor = Compressor(source, self.top / "evaluation", self._stored_samples, self.inner,
+                                self.layers)
+        assert self.references
+        references = self.references
+        if self.stored["samples"] < len(references.trained.values):
+            references = self._both(functools.partial(evaluate, self.work.call, stored.questions,
+                                                      stored.metric))
+        self.gate.search(self.top / "compressed-tensors", "compressed-tensors",
+                         compressor.ways(self.wants["scheme"], self.wants["bits"]),
+                         lambda _: (compressor.scores, references))
+
+    def _stored_samples(self) -> Path:
+        path, names = self.top / "calibration.safetensors", self.work.outputs.input_names
+        known = forward_names(self.inner)
+        names = names if set(names) <= set(known) else known
+        save_file({f"{i}.{name}": tensor for i, inputs in enumerate(self._samples())
+                   for name, tensor in zip(names, inputs)}, path)
+        return path

@@ -1,0 +1,72 @@
+"""Lines that show that long work goes on, and other programs that do such work."""
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import IO, TypeVar
+
+from .needs import ExportError
+
+EVERY_S = 10
+PR_SET_PDEATHSIG = 1
+# The tools get local folders, so they have no reason to reach a network.
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1",
+           "AWS_EC2_METADATA_DISABLED": "true"}
+T = TypeVar("T")
+
+
+def say(text: str) -> None:
+    print(f"viaduct export: {text}", file=sys.stderr, flush=True)
+
+
+def counted(batches: Iterable[T], what: str, total: int | None = None) -> Iterator[T]:
+    began = said = time.monotonic()
+    for done, batch in enumerate(batches):
+        now = time.monotonic()
+        if now - said >= EVERY_S:
+            left = f" of {total}, {(now - began) / max(done, 1) * (total - done):.0f} s left" \
+                if total else ""
+            say(f"{what}: {done} batches{left}")
+            said = now
+        yield batch
+
+
+def _last_lines(file: IO[bytes], count: int) -> list[str]:
+    """By position, because the program shares the file's offset."""
+    size = os.fstat(file.fileno()).st_size
+    text = os.pread(file.fileno(), 8192, max(0, size - 8192)).decode(errors="replace")
+    return [line.strip() for line in text.splitlines() if line.strip()][-count:]
+
+
+def run_tool(what: str, command: Sequence[str], answers_errors: bool = False) -> str:
+    """Returns its standard output. answers_errors: that output explains a failure, if it exists."""
+    prctl = ctypes.CDLL(None).prctl
+    environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
+                   if name not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
+    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as log:
+        # A killed export starts over, and must not leave a program that writes gigabytes.
+        tool = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=log,
+                                env=environment,
+                                preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL))
+        began = time.monotonic()
+        while tool.poll() is None:
+            try:
+                tool.wait(EVERY_S)
+            except subprocess.TimeoutExpired:
+                last = "".join(_last_lines(out, 1) or _last_lines(log, 1))
+                say(f"{what}: {time.monotonic() - began:.0f} s: {last[-80:]}")
+        out.seek(0)
+        text = out.read().decode(errors="replace")
+        if tool.returncode == 0 or (answers_errors and tool.returncode == 1 and text):
+            return text
+        lines = _last_lines(log, 15)
+    print("\n".join(lines), file=sys.stderr)
+    cause = next((line for line in reversed(lines) if "error" in line.lower()), "".join(lines[-1:]))
+    end = f"signal {-tool.returncode}" if tool.returncode < 0 else f"exit code {tool.returncode}"
+    raise ExportError(f"{what} ended with {end}: {cause[:200]}")

@@ -1,0 +1,98 @@
+"""Tries ways to write one format, and keeps the smallest result that passes the gate."""
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .needs import ExportError
+from .progress import say
+from .scores import Scores, decide
+
+MAIN_FILES = {"onnx": "model.onnx", "gguf": "model.gguf", "safetensors": "model.safetensors"}
+
+
+class Way(NamedTuple):
+    """bits: about how many a weight takes. write: fills an empty folder."""
+
+    method: str
+    bits: float
+    write: Callable[[Path], None]
+
+
+class References(NamedTuple):
+    """Scores of the model before any compression, and of the one that is quantized."""
+
+    trained: Scores
+    floats: Scores
+
+
+def size_bytes(folder: Path, format_: str) -> int:
+    """What a server loads."""
+    pattern = f"{MAIN_FILES[format_]}*" if format_ in MAIN_FILES else "*.safetensors"
+    return sum(path.stat().st_size for path in folder.glob(pattern))
+
+
+@dataclass
+class Gate:
+    """Keeps a record of each model that it saw; export/answer.c reads them."""
+
+    max_drop: float
+    max_total_drop: float
+    seed: int
+    records: list[dict[str, Any]] = field(default_factory=list)
+
+    def judge(self, folder: Path, format_: str, method: str, scores: Scores | None,
+              references: References | None, quantized: bool = False) -> dict[str, Any]:
+        """Without scores the model passes unjudged, and its record shows that."""
+        record = {"folder": folder.name, "format": format_, "method": method, "passed": True,
+                  "file": MAIN_FILES.get(format_, "config.json"), "quantized": quantized,
+                  "bytes": size_bytes(folder, format_), "published": False}
+        self.records.append(record)
+        if scores is None or references is None:
+            return record
+        total = decide(references.trained, scores, self.max_total_drop, self.seed)
+        own = decide(references.floats, scores, self.max_drop, self.seed) if quantized else None
+        record.update(scores.summary(), metric=scores.metric, total=total, gate=own,
+                      trained_value=references.trained.value,
+                      passed=total["passed"] and (own is None or own["passed"]))
+        say(f"{format_}, {method}: {scores.metric} {scores.value:.4f}, as trained "
+            f"{references.trained.value:.4f}: {'passed' if record['passed'] else 'failed'}")
+        return record
+
+    def search(self, folder: Path, format_: str, ways: Iterable[Way],
+               measure: Callable[[Path], tuple[Scores, References]]) -> None:
+        """ways: the cheap and likely ones first. `folder` exists afterwards only if one passed."""
+        best: dict[str, Any] | None = None
+        best_bits, judged, error = float("inf"), False, "it has no layer that they can quantize"
+        trial = folder.with_name("trial") / folder.name
+        for way in ways:
+            if way.bits >= best_bits:
+                continue
+            say(f"{format_}, {way.method}: writing")
+            shutil.rmtree(trial, ignore_errors=True)
+            trial.mkdir(parents=True)
+            try:
+                way.write(trial)
+                if best and size_bytes(trial, format_) >= best["bytes"]:
+                    continue
+                scores, references = measure(trial)
+            except OSError:         # a full disk is no reason to prefer another way
+                raise
+            except Exception as why:        # a mask of -inf has no range, say; the next way may do
+                error = str(why) if isinstance(why, ExportError) else f"{type(why).__name__}: {why}"
+                say(f"{format_}, {way.method}: {error}")
+                continue
+            judged = True
+            record = self.judge(trial, format_, way.method, scores, references, way.bits < 16)
+            if record["passed"]:
+                shutil.rmtree(folder, ignore_errors=True)
+                trial.rename(folder)
+                best, best_bits = record, way.bits
+        shutil.rmtree(trial.parent, ignore_errors=True)
+        if best:
+            best["published"] = True
+        elif not judged:
+            raise ExportError(f"no way to write this model as {format_} works: {error}")

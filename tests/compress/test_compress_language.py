@@ -1,0 +1,165 @@
+"""Formats of language models, written and judged by the real llama.cpp and llm-compressor."""
+import copy
+import json
+import math
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import export_rig
+import harness
+import pytest
+import tiny_llama
+import torch
+import transformers
+from export_rig import answer_of, fit, published
+from safetensors.torch import load_file
+
+from viaduct import compress
+from viaduct.compress import evaluation, llama_cpp, pretrained
+from viaduct.compress.layers import Layers
+from viaduct.compress.needs import ExportError
+
+
+@pytest.fixture(scope="module")
+def base(tools, tmp_path_factory):
+    """A folder with a model that has begun to learn the sentences."""
+    tools("llama")
+    export_rig.install("converter", "llmcompressor")
+    words, folder = tiny_llama.tokenizer(), tmp_path_factory.mktemp("base")
+    model = tiny_llama.new_model(words)
+    tokens = torch.stack([sample["input_ids"] for sample in tiny_llama.samples(words)])
+    fit(model, lambda: model(tokens[::4], labels=tokens[::4]).loss, 12, lr=0.02)
+    model.save_pretrained(folder)
+    words.save_pretrained(folder)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def run(base, program):
+    """The folder of a run that trained adapters, and its terminal's text."""
+    with harness.workspace() as top:
+        spec = Path(top) / "job.yaml"
+        spec.write_text(json.dumps({
+            "viaduct": "v1", "name": "chat", "parallel": "script",
+            "worker": {"program": tiny_llama.__file__, "args": [str(base)]},
+            "sites": [{"name": "a", "via": "local", "ranks": 1, "threads": 1}],
+            "export": {"to": ["huggingface", "gguf"], "quantize": {"scheme": "auto"},
+                       "gate": {"max_drop": 0.1}}}))
+        done = harness.run(spec, Path(top) / "run", timeout=300)
+        assert done.returncode == 0, done.stderr + harness.logs(Path(top) / "run")
+        yield Path(top) / "run", done.stdout + done.stderr
+
+
+def test_the_smallest_gguf_that_passes_is_to_be_served(run, base):
+    folder, said = run
+    told = harness.report(folder)["export"]
+    served, (larger,) = told["served"], told["rejected"]
+    assert [m["folder"] for m in told["models"]] == ["float", "huggingface", "gguf"]
+    assert (served["method"], larger["method"], larger["passed"]) == ("Q4_K_M", "Q8_0", True)
+    assert served["bytes"] == (folder / "export/gguf/model.gguf").stat().st_size < larger["bytes"]
+    assert (served["metric"], served["base_model"]) == ("perplexity", str(base))
+    # llama.cpp and PyTorch have scored the same tokens.
+    assert larger["score"] == pytest.approx(larger["trained_score"], rel=0.02)
+    assert "perplexity" in said and "export/gguf" in said
+    assert "perplexity" in (folder / "export/card/model-card.md").read_text()
+    assert {path.name for path in (folder / "export").iterdir()} == {
+        "float", "huggingface", "gguf", "evaluation", "card", "result.json"}
+
+
+def test_the_merged_folder_computes_what_the_adapters_do(run, base):
+    import peft
+    export, load = run[0] / "export", transformers.AutoModelForCausalLM.from_pretrained
+    tokens = torch.arange(100, 110)[None]
+    merged, before = load(export / "huggingface")(tokens).logits, load(base)(tokens).logits
+    adapted = peft.PeftModel.from_pretrained(load(base), export / "float")(tokens).logits
+    torch.testing.assert_close(merged, adapted, rtol=1e-3, atol=1e-3)
+    assert (merged - before).abs().max() > 0.1
+    assert load_file(export / "huggingface/model.safetensors").keys() == \
+        load_file(base / "model.safetensors").keys()
+
+
+def test_folders_of_two_formats_are_compared_on_stored_inputs(run, base):
+    export = run[0] / "export"
+    served = harness.report(run[0])["export"]["served"]
+    told = compress.compare(base, export / "gguf", export / "evaluation", 0.02)
+    assert told["champion"] == pytest.approx(served["score"], rel=1e-3)
+    assert told["candidate"] > told["champion"] and not told["passed"]
+    loss = harness.report(run[0])["final"]["eval_loss"]
+    assert compress.score(export / "huggingface", export / "evaluation").value == pytest.approx(
+        math.exp(loss), rel=1e-3)
+
+
+def test_another_tokenizer_is_noticed(run, tmp_path):
+    export = run[0] / "export"
+    wrong = shutil.copytree(export / "huggingface", tmp_path / "wrong")
+    words = transformers.AutoTokenizer.from_pretrained(wrong)
+    words.add_tokens(["cat sees"])
+    words.save_pretrained(wrong)
+    with pytest.raises(ExportError, match="tokenizer"):
+        compress.score(wrong, export / "evaluation")
+    text = evaluation.load(export / "evaluation").text
+    text.tokens = [token + 1 for token in text.tokens]
+    with pytest.raises(ExportError, match="tokenizer"):
+        llama_cpp.Windows(export / "gguf/model.gguf", text)
+
+
+def test_the_command_for_the_registry_answers_in_one_line(run, tmp_path):
+    done = subprocess.run([sys.executable, "-m", "viaduct.compress", "compare", tmp_path, tmp_path,
+                           run[0] / "export/evaluation"], cwd=harness.ROOT / "python",
+                          capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and "has no model.onnx" in json.loads(done.stdout)["error"]
+
+
+def test_gguf_leaves_named_layers_in_float(base, tmp_path):
+    source, modules = tmp_path / "f16.gguf", dict(pretrained.load(base).named_modules())
+    llama_cpp.convert(base, source)
+    (way,) = llama_cpp.ways(source, "weight-only", 8, list(modules),
+                            Layers(skip=("mlp", "lm_head")))
+    way.write(tmp_path)
+    kinds = {tensor.name: tensor.tensor_type.name
+             for tensor in sys.modules["gguf"].GGUFReader(tmp_path / "model.gguf").tensors}
+    assert {name for name, kind in kinds.items() if kind == "F16"} == {
+        "token_embd.weight", *(f"blk.0.ffn_{part}.weight" for part in ("up", "down", "gate"))}
+    assert kinds["blk.0.attn_q.weight"] == "Q8_0"
+
+
+def test_a_format_that_cannot_be_written_leaves_the_others(base, tmp_path):
+    data = tiny_llama.samples(transformers.AutoTokenizer.from_pretrained(base))
+    answer = answer_of(tmp_path, pretrained.load(base).bfloat16(), data, ["huggingface", "gguf"])
+    assert "tokenizer" in answer["failure"] and list(published(answer)) == ["float", "huggingface"]
+    assert {t.dtype for t in load_file(tmp_path / "huggingface/model.safetensors").values()} == {
+        torch.bfloat16}
+
+
+def test_a_trained_head_beside_adapters_is_merged(base):
+    import peft
+    torch.manual_seed(1)
+    model = peft.get_peft_model(copy.deepcopy(pretrained.load(base)), peft.LoraConfig(
+        target_modules=["q_proj"], modules_to_save=["down_proj"], init_lora_weights=False)).eval()
+    with torch.no_grad():
+        for name, parameter in model.named_parameters():
+            parameter.mul_(2 if "modules_to_save" in name else 1)
+    tokens = torch.arange(100, 110)[None]
+    before = model(tokens).logits
+    assert pretrained.merge_adapters(model)
+    inner = pretrained.find(model)
+    assert inner.state_dict().keys() == pretrained.load(base).state_dict().keys()
+    torch.testing.assert_close(inner(tokens).logits, before, rtol=1e-3, atol=1e-3)
+
+
+def test_compressed_tensors_has_packed_weights_and_the_tokenizer(base, tmp_path):
+    words = transformers.AutoTokenizer.from_pretrained(base)
+    answer = answer_of(tmp_path, pretrained.load(base), tiny_llama.samples(words),
+                       ["compressed-tensors"],
+                       {"scheme": "weight-only", "bits": 4, "skip": ["q_proj"]}, tokenizer=words)
+    assert "failure" not in answer, answer["failure"]
+    record, folder = published(answer)["compressed-tensors"], tmp_path / "compressed-tensors"
+    assert record["method"] == "W4A16" and record["value"] != record["trained_value"]
+    config = json.loads((folder / "config.json").read_text())["quantization_config"]
+    assert (config["quant_method"], config["format"]) == ("compressed-tensors", "pack-quantized")
+    names = load_file(folder / "model.safetensors").keys()
+    assert {"model.layers.0.mlp.up_proj.weight_packed",
+            "model.layers.0.self_attn.q_proj.weight"} <= names
+    assert (folder / "tokenizer.json").exists()

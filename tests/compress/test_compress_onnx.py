@@ -1,0 +1,217 @@
+"""The gate and the ONNX files of a script's model."""
+import copy
+import json
+import math
+import os
+import random
+import shutil
+
+import onnx
+import pytest
+import torch
+from export_rig import answer_of, fit, published
+from torch import nn
+
+from viaduct import compress
+from viaduct.compress import evaluation, onnx_file, onnx_quantize, pipeline
+from viaduct.compress.batches import Data, Outputs, default_inputs
+from viaduct.compress.layers import Layers
+from viaduct.compress.needs import ExportError, missing
+from viaduct.compress.questions import Questions
+from viaduct.compress.scores import Scores, decide, evaluate
+
+WORDS, WIDTH = 256, 64
+
+
+class Encoder(nn.Module):
+    """Tells by its first token which quarter of the vocabulary a text is from."""
+
+    def __init__(self):
+        super().__init__()
+        self.words = nn.Embedding(WORDS, WIDTH)
+        self.blocks = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
+        self.head = nn.Linear(WIDTH, 4)
+
+    def forward(self, tokens):
+        x = self.words(tokens)
+        for block in self.blocks:
+            x = x + block(x).relu()
+        return self.head(x[:, 0])
+
+
+@pytest.fixture(scope="module")
+def encoder():
+    torch.manual_seed(1)
+    model, tokens = Encoder(), torch.randint(WORDS, (400, 6))
+    labels = tokens[:, 0] % 4
+    fit(model, lambda: nn.functional.cross_entropy(model(tokens), labels), 80, lr=0.02)
+    return model, torch.utils.data.TensorDataset(tokens, labels)
+
+
+@pytest.fixture(scope="module")
+def exported(encoder, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("auto")
+    return folder, answer_of(folder, *encoder, ["onnx"], {"scheme": "auto"})
+
+
+def quantizer_of(folder, data, **layers):
+    batches = data.tensors[0][:32].split(8)
+    return onnx_quantize.Quantizer(folder / "float/model.onnx", lambda: ((b,) for b in batches),
+                                   Layers(**layers))
+
+
+def float_matrices(path):
+    return {t.name for t in onnx.load(path).graph.initializer
+            if t.data_type == onnx.TensorProto.FLOAT and math.prod(t.dims) >= WIDTH * WIDTH}
+
+
+def test_auto_publishes_the_smallest_that_passes(exported):
+    folder, answer = exported
+    tried = [m for m in answer["models"] if m["quantized"]]
+    assert [m["method"] for m in tried] == ["dynamic, with embeddings",
+                                            "weight-only int4, with embeddings"]
+    best = published(answer)["quantized"]
+    assert best["bytes"] == min(m["bytes"] for m in tried)
+    assert best["bytes"] == (folder / "quantized/model.onnx").stat().st_size
+    assert best["bytes"] < published(answer)["float"]["bytes"] / 3
+    again = compress.score(folder / "quantized", folder / "evaluation")
+    assert (again.metric, again.value) == ("accuracy", best["value"])
+    assert best["value"] > 0.95
+
+
+def test_the_float_file_suits_old_servers_and_sends_no_events(exported):
+    model = onnx.load(exported[0] / "float/model.onnx")
+    assert model.ir_version == 8
+    assert {(o.domain, o.version) for o in model.opset_import} == {("", 18)}
+    assert os.environ["ORT_DISABLE_TELEMETRY"] == "1"
+
+
+@pytest.mark.parametrize(("scheme", "bits"), [("static", 8), ("dynamic", 8), ("weight-only", 8),
+                                              ("weight-only", 4)])
+def test_each_scheme_leaves_named_layers_in_float(exported, encoder, tmp_path, scheme, bits):
+    folder, counts = exported[0], []
+    for layers in ({}, {"skip": ("blocks.1",)}, {"only": ("blocks.0",)}):
+        way = next(quantizer_of(folder, encoder[1], **layers).ways(scheme, bits, "percentile"))
+        way.write(tmp_path)
+        counts.append(len(float_matrices(tmp_path / "model.onnx")))
+        assert compress.score(tmp_path, folder / "evaluation").value > 0.9
+    embedding = int(scheme == "weight-only" and bits == 8)
+    assert counts == [embedding, embedding + 1, 2]
+
+
+def test_a_misspelled_layer_is_refused(exported, encoder):
+    with pytest.raises(ExportError, match=r"no layer has the name 'block'.*blocks\.1"):
+        quantizer_of(exported[0], encoder[1], skip=("block",))
+
+
+def test_weights_in_a_second_file_and_calibration_in_pieces(encoder, tmp_path, monkeypatch):
+    from onnxruntime.quantization.calibrate import HistogramCollector
+    monkeypatch.setattr(onnx_file, "ONE_FILE_BYTES", 0)
+    monkeypatch.setattr(pipeline, "CALIBRATION_BYTES", 1)
+    held, collect = [], HistogramCollector.collect
+    monkeypatch.setattr(HistogramCollector, "collect", lambda self, values: (
+        held.append(max(sum(len(a) for a in each) for each in values.values())),
+        collect(self, values)))
+    answer = answer_of(tmp_path, *encoder, ["onnx"],
+                       {"scheme": "static", "calibration": "percentile"})
+    assert len(held) == 16 and max(held) <= 6       # one sample of six tokens at a time
+    files = list((tmp_path / "quantized").iterdir())
+    assert {f.name for f in files} == {"model.onnx", "model.onnx.data"}
+    assert published(answer)["quantized"]["bytes"] == sum(f.stat().st_size for f in files)
+    for scheme in ("dynamic", "weight-only"):
+        (tmp_path / scheme).mkdir()
+        next(quantizer_of(tmp_path, encoder[1]).ways(scheme, 8, "minmax")).write(tmp_path / scheme)
+        assert (tmp_path / scheme / "model.onnx.data").exists()
+        assert compress.score(tmp_path / scheme, tmp_path / "evaluation").value > 0.9
+
+
+def test_a_model_that_pruning_ruined_fails_before_it_is_quantized(exported, encoder, tmp_path):
+    model, data = copy.deepcopy(encoder[0]), encoder[1]
+    with torch.no_grad():
+        model.head.weight.zero_()
+    answer = answer_of(tmp_path, model, data, ["onnx"], {}, trained=encoder[0].state_dict())
+    (record,) = answer["models"]
+    assert not record["published"] and record["value"] < 0.5 < 0.95 < record["trained_value"]
+    assert not (tmp_path / "quantized").exists()
+    good, stored = exported[0] / "quantized", exported[0] / "evaluation"
+    assert not compress.compare(tmp_path / "float", good, stored, 0.02)["passed"]
+    assert compress.compare(good, tmp_path / "float", stored, 0.02)["passed"]
+
+
+def test_a_damaged_evaluation_gives_a_clear_error(exported, tmp_path, seed):
+    folder, draw = shutil.copytree(exported[0] / "evaluation", tmp_path / "e"), random.Random(seed)
+    refused = 0
+    for path in [folder / "evaluation.json", folder / "samples.safetensors"] * 100:
+        whole = path.read_bytes()
+        at = draw.randrange(len(whole))
+        path.write_bytes(whole[:at] + draw.choice([b"", b"9", b"[", b"\xff"]) + whole[at + 1:])
+        try:
+            assert evaluation.load(folder).questions
+        except ExportError:
+            refused += 1
+        path.write_bytes(whole)
+    assert refused > 100
+    assert json.loads((folder / "evaluation.json").read_text())["samples"] == 400
+
+
+# ---- metrics ----
+class Wrapped(nn.Module):
+    """Scores the token after each token highest; `mixed` lets each position see the later ones."""
+
+    def __init__(self, mixed=0.0):
+        super().__init__()
+        self.mixed = mixed
+
+    def forward(self, input_ids, attention_mask=None):
+        out = 9.0 * nn.functional.one_hot((input_ids + 1) % 16, 16)
+        return out + self.mixed * out.mean(1, keepdim=True)
+
+
+def scores_of(model, samples):
+    data = Data(samples, 2)
+    call = Outputs(model, default_inputs(model, next(iter(data))))
+    questions = Questions(data, lambda batch: default_inputs(model, batch), call, None, False, 1)
+    return questions.metric, evaluate(call, questions, questions.metric, "test")
+
+
+ROWS = list(torch.arange(8) + torch.arange(4)[:, None])
+MASK = torch.tensor([1] * 6 + [0] * 2)
+
+
+@pytest.mark.parametrize(("samples", "shifted"), [
+    ([{"input_ids": row, "labels": row} for row in ROWS], True),
+    ([{"input_ids": row * MASK, "attention_mask": MASK} for row in ROWS], True),
+    ([(row, row + 1) for row in ROWS], False)], ids=["labels", "no labels", "shifted already"])
+def test_a_language_model_is_known_by_what_it_computes(samples, shifted):
+    metric, scores = scores_of(Wrapped(), samples)
+    assert (metric.name, metric.shifted) == ("perplexity", shifted)
+    assert scores.value == pytest.approx(1 + 15 * math.exp(-9))
+
+
+def test_a_model_that_sees_later_tokens_is_not_shifted():
+    metric, _ = scores_of(Wrapped(mixed=1), [{"input_ids": row, "labels": row} for row in ROWS])
+    assert (metric.name, metric.shifted) == ("loss", False)
+
+
+def test_the_gate_pairs_the_samples_of_a_loader_that_shuffles(encoder):
+    model, data = encoder
+    call = Outputs(model, (data.tensors[0],))
+    questions = Questions(Data(torch.utils.data.DataLoader(data, 50, shuffle=True)),
+                          lambda batch: batch[:1], call, None, False, 1)
+    assert torch.equal(*(torch.cat([q.inputs[0] for q in questions]) for _ in range(2)))
+
+
+def test_nan_never_passes():
+    good, bad = (Scores("loss", torch.tensor([-1.0, v]).double(), 1.0) for v in (-1, math.nan))
+    assert decide(good, good, 0, 1)["passed"]
+    assert not decide(good, bad, 1, 1)["passed"]
+
+
+def test_missing_tools_are_named(monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("VIADUCT_LLAMA_CPP", raising=False)
+    monkeypatch.setenv("VIADUCT_LLMCOMPRESSOR_PYTHON", str(tmp_path / "python"))
+    assert missing(["onnx", "huggingface"]) == []
+    text = " ".join(missing(["gguf", "compressed-tensors"]))
+    for word in ("llama-quantize", "convert_hf_to_gguf.py", "llmcompressor"):
+        assert word in text
