@@ -13,10 +13,11 @@ import torch
 
 from .boxes import is_distributed
 from .inventory import is_stateful
-from .world import to_json
+from .world import to_json, world
 
 COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
             "best_global_step", "best_model_checkpoint")
+LOGS_KEPT = 2000    # of log_history: each seal copies them, so steps would get slower and slower
 NOT_STATE = ("train_dataset", "eval_dataset", "is_in_train", "_signature_columns",
              "model_preparation_time", "_viaduct")
 # These show or upload values, and hold nothing that the training depends on.
@@ -84,6 +85,8 @@ class Progress:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._attributes = trainer, Attributes(trainer)
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
+        self._first = 0     # where they begin in log_history
+        self._lost = 0      # by restarts
         self._ended: dict[str, Any] | None = None
         self.max_steps: int = trainer.state.max_steps       # when the state was saved
         self.ended = False
@@ -97,17 +100,30 @@ class Progress:
         if self._ended:
             return self._ended
         state = self._trainer.state
-        del self._history[max(min(len(self._history), len(state.log_history)) - 1, 0):]
-        self._history += map(to_json, state.log_history[len(self._history):])
+        self._follow_logs(state.log_history)
         return {"counters": json.loads(to_json({name: getattr(state, name) for name in COUNTERS})),
                 "history": list(self._history), "attributes": self._attributes.state_dict(),
+                "lost_logs": self._lost + self._first,
                 "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
+
+    def _follow_logs(self, logs: list[Any]) -> None:
+        """The last known entry is taken again, because a callback may have added to it."""
+        first = max(len(logs) - LOGS_KEPT, 0)
+        known = max(min(self._first + len(self._history), len(logs)) - 1, first)
+        moved = first - self._first
+        kept = self._history[moved:known - self._first] if moved >= 0 else []
+        self._history, self._first = [*kept, *map(to_json, logs[first + len(kept):])], first
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state = self._trainer.state
         for name in COUNTERS:
             setattr(state, name, saved["counters"][name])
-        self._history = list(saved["history"])
+        self._history, self._first = list(saved["history"]), 0
+        self._lost = saved.get("lost_logs", 0)
+        if self._lost:
+            world().steps.notice("log_history_cut", (
+                f"after a restart, trainer.state.log_history has its newest {LOGS_KEPT} entries "
+                "only. metrics.jsonl of the run has all steps"))
         state.log_history[:] = map(json.loads, self._history)
         self._attributes.load_state_dict(saved["attributes"])
         self.max_steps, self.ended = saved["max_steps"], saved["ended"]
