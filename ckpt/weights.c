@@ -69,8 +69,9 @@ int ckpt_read_weights(const struct fs *fs, const char *dir, const struct ckpt_ma
     TRY(ckpt_weights_fit(from, to, err));
     uint32_t *block = calloc(count + 1, sizeof *block), n = 0;
     float **place = calloc(from->block_count + 1, sizeof(float *)); /* by block of `from` */
-    int rc = block && place ? 0 : err_set(err, ERR_NO_MEMORY, "no memory to read %s", dir);
-    for (uint32_t i = 0; i < count && rc == 0; i++) {
+    bool room = block && place;
+    int rc = room ? 0 : err_set(err, ERR_NO_MEMORY, "no memory to read %s", dir);
+    for (uint32_t i = 0; i < count && room; i++) {
         const struct block_desc *b = &to->blocks[first + i];
         const struct tensor_desc *t = &to->tensors[b->tensor];
         if (begins_anew(t))
@@ -78,7 +79,7 @@ int ckpt_read_weights(const struct fs *fs, const char *dir, const struct ckpt_ma
         else
             place[from->tensors[layout_find(from, t->name)].first_block + b->index] = weights[i];
     }
-    for (uint32_t b = 0; b < from->block_count && rc == 0; b++)
+    for (uint32_t b = 0; b < from->block_count && room; b++)
         if (place[b]) {
             block[n] = b;
             place[n++] = place[b];

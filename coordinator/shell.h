@@ -314,6 +314,7 @@ void shell_tick(void *shell);
 void shell_sync(void *shell);
 struct member *shell_member(struct shell *s, struct process_id who);
 bool shell_same(struct process_id a, struct process_id b);
+int shell_replay(struct shell *s, struct err *err); /* shell_replay.c */
 /* shell_fold.c: the log stays short, so a start takes the same time after any number of steps */
 void shell_fold(struct shell *s); /* if it is time */
 /* Reads the blob of a LOG_DIGEST. core may be NULL; *declaration points into the blob. */
@@ -325,7 +326,7 @@ int history_replay(struct decision_log *db, struct history *h, struct err *err);
  * times that ranks tell of it */
 struct shell_metrics *shell_metrics_new(void);
 void shell_metrics_free(struct shell_metrics *m);
-/* At a start and at a rollback: void steps leave the files, and those that only the log has come. */
+/* At a start and at a rollback: cuts void steps, and adds those that only the log has. */
 int shell_metrics_cut(struct shell *s, struct err *err);
 void shell_metrics_sync(struct shell *s); /* the lines so far are on disk */
 void shell_metrics_committed(struct shell *s, uint64_t round);

@@ -124,17 +124,6 @@ static void read_keys(const struct tree *map, const char *path, void *into)
     }
 }
 
-static void read_checkpoint(const struct tree *root, struct job_spec *s)
-{
-    const struct tree *every = tree_at(root, "checkpoint.every");
-    double seconds;
-    read_keys(tree_at(root, "checkpoint"), "checkpoint", s);
-    if (every && scalar_duration(every, &seconds)) {
-        s->checkpoint_every = 0;
-        s->checkpoint_every_s = (uint32_t)seconds;
-    }
-}
-
 /* Keys that belong to another choice than the one that was taken. */
 static void check_choice(struct job *job, const struct tree *root, const char *path,
                          const char *what)
@@ -521,7 +510,8 @@ static void read_rest(struct job *job, const struct tree *root)
     read_keys(tree_at(root, "data"), "data", s);
     read_keys(tree_at(root, "coordinator"), "coordinator", s);
     read_keys(tree_at(root, "sync"), "sync", s);
-    read_checkpoint(root, s);
+    read_keys(tree_at(root, "checkpoint"), "checkpoint", s);
+    read_checkpoint_time(root, s);
     if (!tree_at(root, "coordinator.listen") && slurm_nodes(s) > 1)
         s->listen = "0.0.0.0:0";
     if (!s->address && s->coordinator_door)

@@ -38,4 +38,7 @@ void check_worker_file(struct job *job, const struct tree *worker);
 void resolve_text(struct job *job);
 void check_formats(struct job *job, const struct tree *root); /* export.c */
 
+/* checkpoint.c */
+void read_checkpoint_time(const struct tree *root, struct job_spec *s);
+
 #endif

@@ -1,4 +1,4 @@
-/* `--from` with an empty run directory. The checkpoint is copied, because its own run may prune it. */
+/* `--from` with an empty run directory. The checkpoint is copied: its own run may prune it. */
 #include "run/origin.h"
 
 #include <dirent.h>

@@ -3,6 +3,7 @@ import contextlib
 import os
 import shutil
 import signal
+import sqlite3
 import subprocess
 from pathlib import Path
 
@@ -67,6 +68,21 @@ def test_completed_run_stays_and_exports_again(stored):
     assert now["final"] == was["final"]
     assert now["export"]["float"]["accuracy"] == was["export"]["float"]["accuracy"]
     TODAY.call("models", "verify", cwd=folder)
+
+
+def test_a_long_log_gets_a_digest(original, workspace):
+    old, _ = original
+    train = {"steps": 2200, "batch": 2, "lanes": 1, "optimizer": {"name": "sgd", "lr": 0.01}}
+    folder = write_job(workspace / "job", export=None, train=train, sites=harness.one_site(1),
+                       checkpoint={"every": "1000 steps", "keep": 9})
+    was, metrics = old.train(folder), (folder / "run/metrics.jsonl").read_text()
+    assert TODAY.train(folder, "--resume", "train.steps=2210")["samples"] == 4420
+    assert (folder / "run/metrics.jsonl").read_text().startswith(metrics)
+    with contextlib.closing(sqlite3.connect(folder / "run/log/decisions.db")) as log:
+        assert log.execute("PRAGMA user_version").fetchone() == (4,)
+    now = TODAY.train(folder, "--resume", "--from", "2000")
+    assert (now["weights_sha256"], now["ledger"]) == (was["weights_sha256"], was["ledger"])
+    assert now["final"] == pytest.approx(was["final"])
 
 
 def tensors(run):

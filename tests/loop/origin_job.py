@@ -3,6 +3,7 @@ import sys
 import time
 
 import torch
+
 import viaduct
 
 steps, seed, rate, pause_s = int(sys.argv[1]), int(sys.argv[2]), *map(float, sys.argv[3:5])

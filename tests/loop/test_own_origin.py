@@ -5,6 +5,7 @@ from pathlib import Path
 import harness
 import own_runs
 import pytest
+
 from viaduct.loop import recovery
 
 
