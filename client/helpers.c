@@ -17,7 +17,7 @@ static void on_signal(int signo, siginfo_t *info, void *context)
 }
 
 /* Slurm, systemd and terminals signal all processes of a run, and the rank needs this one until the
- * run has saved. So only the rank's own SIGTERM ends it. Python's handlers do not see the sender. */
+ * run has saved. So only the rank's SIGTERM ends it. Python's handlers do not see the sender. */
 void viaduct_helper_of(int rank_pid)
 {
     static const int asking[] = {SIGINT, SIGTERM, SIGHUP};
