@@ -366,9 +366,9 @@ const struct key keys[] = {
      .doc = "quantization to integers; a built-in model needs data.eval to check the accuracy"},
     {"export.quantize.scheme", KEY_ENUM, CHOICES("static", "dynamic", "weight-only", "auto"),
      .fallback = "static", SPEC(quantize.scheme),
-     .doc = "static measures value ranges on training samples, dynamic while the model runs; "
-            "weight-only is the default with 4 bits or without ONNX; auto publishes the smallest "
-            "model that passes the gate"},
+     .doc = "static measures value ranges on training samples, dynamic while the model runs. With "
+            "4 bits or without ONNX, the default is weight-only. The scheme auto publishes the "
+            "smallest model that passes the gate"},
     {"export.quantize.bits", KEY_INT, 4, 8, SPEC(quantize.bits),
      .doc = "4 or 8 bits per weight, default 8; auto tries both"},
     {"export.quantize.layers", KEY_LIST, 1, LAYER_PATTERNS_MAX,
