@@ -17,7 +17,7 @@
 
 #define CHUNK (256u << 10)
 #define RECORD 16384u
-#define RECORD_ROOM (RECORD + 512u) /* one encrypted record */
+#define RECORD_ROOM (RECORD + 512u) /* one encrypted record, and a key update before it */
 
 struct cipher {
     size_t start, end;
@@ -29,8 +29,9 @@ struct tls {
     BIO_METHOD *method;
     struct wire *wire;
     struct cipher in, out;
-    struct err over; /* of the wire, once it has ended */
-    bool padded;     /* the next record is as long as a full segment */
+    struct err over;                   /* of the wire, once it has ended */
+    bool padded;                       /* the next record is as long as a full segment */
+    uint32_t records, records_per_key; /* written with the present key */
 };
 
 /* ---- the two buffers as OpenSSL sees them ---- */
@@ -93,6 +94,8 @@ int tls_new(const struct identity *identity, bool accepted, const char *server_n
     if (!t)
         return err_set(err, ERR_NO_MEMORY, "no memory for a TLS session");
     t->wire = wire;
+    t->records_per_key =
+        identity->records_per_key ? identity->records_per_key : TLS_RECORDS_PER_KEY;
     t->in.data = malloc(CHUNK);
     t->out.data = malloc(CHUNK);
     t->ssl = SSL_new(identity->ctx);
@@ -230,12 +233,19 @@ ssize_t tls_write(struct tls *t, const void *p, size_t n, struct err *err)
             break;
         size_t left = n - done;
         ERR_clear_error();
+        /* Each end updates only its own key, so that reading never has to write. */
+        if (t->records >= t->records_per_key) {
+            if (SSL_key_update(t->ssl, SSL_KEY_UPDATE_NOT_REQUESTED) != 1)
+                return err_set(err, ERR_CORRUPT, "TLS failed: cannot update the key");
+            t->records = 0;
+        }
         int put = SSL_write(t->ssl, from + done, (int)(left < RECORD ? left : RECORD));
         if (put <= 0) {
             rc = ssl_failed(t, put, err);
             return rc < 0 ? rc : (ssize_t)done;
         }
         done += (size_t)put;
+        t->records++;
         if (t->padded)
             SSL_set_block_padding(t->ssl, 0);
         t->padded = false;

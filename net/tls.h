@@ -8,10 +8,14 @@
 #include "net/net.h"
 #include "net/wire.h"
 
+/* RFC 8446, section 5.5, allows 2^24.5 records per AES-GCM key. OpenSSL does not count them. */
+#define TLS_RECORDS_PER_KEY (1u << 23)
+
 struct ssl_ctx_st;
 /* immutable once loaded; sessions of both sides come from it */
 struct identity {
     struct ssl_ctx_st *ctx;
+    uint32_t records_per_key; /* 0: TLS_RECORDS_PER_KEY */
 };
 
 const char *role_word(unsigned role); /* as in certificates: "worker" */
