@@ -14,8 +14,9 @@
 #include "launch/launch.h"
 
 #define WORDS_BYTES 8192
-#define WORLD_MS 5000     /* mpirun ends its ranks within 2 s */
-#define CLEAN_UP_MS 10000 /* before a restart; the run waits meanwhile */
+#define CLEAN_UP_MS 10000                     /* before a restart; the run waits meanwhile */
+#define LATE_OUTPUT_BYTES ((uint64_t)1 << 20) /* of the helpers of a script that has ended */
+#define WORLD_MS 5000                         /* mpirun ends its ranks within 2 s */
 
 static const char *role_word(uint8_t role)
 {
@@ -185,9 +186,12 @@ static void time_output(struct child *k)
     char path[700], times[720], now[32];
     output_path_of(k->owner, k->who, path, sizeof path);
     uint64_t size = script_output_size(path);
-    if (!is_script(k) || size <= k->output_timed)
+    if (size <= k->output_timed)
         return;
+    secrets_mask_file(&k->owner->masks, path, k->output_timed);
     k->output_timed = size;
+    if (!is_script(k))
+        return;
     snprintf(times, sizeof times, "%.*s.times", (int)(strlen(path) - strlen(".out")), path);
     time_text(now);
     FILE *f = fopen(times, "ae");
@@ -242,6 +246,7 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     struct msg_exited m = {.who = k->who, .code = code, .signal = signo};
     char path[700];
     output_path_of(c, k->who, path, sizeof path);
+    time_output(k); /* before anything quotes it */
     /* mpirun tells of its ranks with a code of its own */
     bool killed = k->killed,
          by_kernel = !killed && (signo == SIGKILL || (is_world(k) && code != 0));
@@ -258,7 +263,6 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     /* Of a successful export, only the stage's warning counts. Its script prints there too. */
     if (k->who.role == ROLE_EXPORT && code == 0 && signo <= 0 && strncmp(m.text, "warn: ", 6) != 0)
         m.text[0] = '\0';
-    time_output(k);
     keep_end(k, path, code, signo);
     timer_stop(k->patience);
     log_at(c->log, killed || code == 0 ? LOG_INFO : LOG_WARN,
@@ -354,6 +358,10 @@ int children_init(struct children *c, struct err *err)
     size_t size = 0;
     struct err none = ERR_INIT;
     oom_look(&c->oom, loop_now_ms(c->loop));
+    if (c->run_dir)
+        TRY(secrets_read(&c->masks, c->run_dir, err));
+    c->private_output = secrets_longest_mask(&c->masks) > 0;
+    secrets_note_environment(&c->masks);
     if (fs_read_file(&fs_real, c->record_path, 1 << 20, &bytes, &size, &none) < 0)
         return none.code == ERR_NOT_FOUND ? 0 : (*err = none, none.code);
     char *rest = bytes;
@@ -367,11 +375,23 @@ int children_init(struct children *c, struct err *err)
 }
 
 /* ---- launching ---- */
+static void prepare_output(const struct children *c, const char *path, uint64_t size)
+{
+    secrets_mask_file(&c->masks, path, size - MIN(size, LATE_OUTPUT_BYTES));
+    int fd = c->private_output ? open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
+    if (fd < 0)
+        return;
+    (void)fchmod(fd, 0600);
+    close(fd);
+}
+
 static int launch(struct children *c, struct child *k, struct process_id who,
                   const struct launch *what, const char *visible_gpus, struct err *err)
 {
     pid_t pid;
     uint64_t from = script_output_size(what->output_path);
+    if (who.role != ROLE_PS)
+        prepare_output(c, what->output_path, from);
     if (who.role != ROLE_WORKER || !spare_launch(c->spare, what, visible_gpus, &pid))
         TRY(launch_local(what, &pid, err));
     *k = (struct child){.used = true,

@@ -11,7 +11,7 @@
 struct front {
     struct loop *loop;
     struct log *log;
-    char address[160], passing[108];
+    char address[ADDRESS_LIMIT], passing[108];
     struct front_door *door;
     struct timer *retry;
 };
@@ -56,7 +56,7 @@ static int open_first(struct front *f, const struct rundir *run, const char *sit
                       struct front_place place, struct err *err)
 {
     const char *host_port = place.host_port;
-    char shown[160];
+    char shown[ADDRESS_LIMIT];
     if (snprintf(f->address, sizeof f->address, "tls:%s", host_port) >= (int)sizeof f->address)
         return err_set(err, ERR_USAGE, "the gateway address %s is too long", host_port);
     if (!place.shown && host_is_everywhere(host_port))
@@ -66,7 +66,7 @@ static int open_first(struct front *f, const struct rundir *run, const char *sit
                        site, host_port);
     if (try_open(f, err) < 0)
         return err_wrap(err, "gateway of site '%s'", site);
-    snprintf(shown, sizeof shown, place.shown ? "tls:%.150s" : "%.155s",
+    snprintf(shown, sizeof shown, place.shown ? "tls:%.300s" : "%.300s",
              place.shown ? place.shown : front_door_address(f->door));
     log_info(f->log, "the gateway listens on %s%s%s", front_door_address(f->door),
              place.shown ? ", public address " : "", place.shown ? shown : "");

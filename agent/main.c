@@ -330,6 +330,7 @@ int agent_main(int argc, char **argv)
     shm_let_go(&a->shm);
     shm_sweep(); /* the last of the run on this host leaves nothing */
     identity_free(a->identity);
+    secrets_free(&a->children.masks);
     job_fini(&a->job);
     log_close(&a->log);
     int code = a->exit_code;

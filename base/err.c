@@ -18,6 +18,16 @@ int err_set(struct err *e, int code, const char *fmt, ...)
     return code;
 }
 
+const char *errno_text(int errno_value)
+{
+    if (errno_value == EFBIG)
+        return "File too large; raise the limit on file size (`ulimit -f`), or use a file system "
+               "that takes larger files";
+    if (errno_value == EMFILE)
+        return "Too many open files; raise the hard limit (`ulimit -Hn`)";
+    return strerror(errno_value);
+}
+
 int err_errno(struct err *e, int errno_value, const char *fmt, ...)
 {
     int code = errno_value == ENOENT                           ? ERR_NOT_FOUND
@@ -31,7 +41,7 @@ int err_errno(struct err *e, int errno_value, const char *fmt, ...)
     va_end(ap);
     e->code = code;
     size_t used = strlen(e->text);
-    snprintf(e->text + used, sizeof e->text - used, ": %s", strerror(errno_value));
+    snprintf(e->text + used, sizeof e->text - used, ": %s", errno_text(errno_value));
     return code;
 }
 

@@ -63,4 +63,7 @@ const char *err_code_name(int code);
     } while (0)
 void check_failed(const char *file, int line, const char *cond) __attribute__((noreturn));
 
+/* As strerror. Where a limit of the process is the usual cause, it names that limit. */
+const char *errno_text(int errno_value);
+
 #endif

@@ -5,6 +5,9 @@
 #include <stdbool.h>
 #include <stddef.h>
 
+#define HOST_BYTES 256    /* a DNS name has at most 253 characters, and may end with a dot */
+#define ADDRESS_BYTES 368 /* "tls:HOST:PORT/NAME" */
+
 /* 0.0.0.0, :: or *, with or without brackets and port: every address of this host, IPv4 and
  * IPv6. */
 bool host_is_everywhere(const char *host);

@@ -118,6 +118,27 @@ static void raise_limits(void)
     pthread_attr_destroy(&threads);
 }
 
+uint64_t process_file_limit_bytes(void)
+{
+    for (unsigned i = 0; i < LIMITS; i++)
+        if (limits[i].resource == RLIMIT_FSIZE && limits[i].known &&
+            limits[i].before.rlim_cur != RLIM_INFINITY)
+            return limits[i].before.rlim_cur;
+    return UINT64_MAX;
+}
+
+bool process_has_screen(int fd)
+{
+    const char *kind = getenv("TERM");
+    return isatty(fd) && !(kind && (strcmp(kind, "dumb") == 0 || strcmp(kind, "unknown") == 0));
+}
+
+bool process_has_colours(int fd)
+{
+    const char *none = getenv("NO_COLOR");
+    return process_has_screen(fd) && !(none && *none);
+}
+
 void process_begin(bool own_files)
 {
     open_missing();

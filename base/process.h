@@ -26,6 +26,12 @@ void process_before_exec(bool ours);
 /* Descriptors from this one on are not for the program that this process starts. */
 void process_close_at_exec(unsigned first);
 
+/* Bytes that a file of a script may have (`ulimit -f`); UINT64_MAX: no limit. */
+uint64_t process_file_limit_bytes(void);
+/* Whether it is a terminal that obeys escape codes, and whether the user wants colours on it. */
+bool process_has_screen(int fd);
+bool process_has_colours(int fd);
+
 /* Whether the parent wants a signal ignored: SIGHUP under nohup. */
 bool process_ignores(int signo);
 

@@ -112,8 +112,8 @@ int rundir_coordinator(const struct rundir *r, const char *scheme, char *out, st
     char *rest = bytes;
     for (char *line; rc < 0 && (line = strsep(&rest, "\n"));)
         if (strncmp(line, scheme, strlen(scheme)) == 0 && line[strlen(scheme)] == ':' &&
-            strlen(line) < 160) {
-            snprintf(out, 160, "%s", line);
+            strlen(line) < ADDRESS_BYTES) {
+            snprintf(out, ADDRESS_BYTES, "%s", line);
             rc = 0;
         }
     free(bytes);
@@ -147,9 +147,11 @@ static int door_line(const struct rundir *r, const char *site, unsigned wanted, 
     if (wanted == 1 && next && next[1])
         at = next + 1;
     size_t line = strcspn(at, "\n");
-    int rc = line > 0 && line < 160 ? 0 : err_set(err, ERR_CORRUPT, "%s contains no address", file);
+    int rc = line > 0 && line < ADDRESS_BYTES
+                 ? 0
+                 : err_set(err, ERR_CORRUPT, "%s contains no address", file);
     if (rc == 0)
-        snprintf(out, 160, "%.*s", (int)line, at);
+        snprintf(out, ADDRESS_BYTES, "%.*s", (int)line, at);
     free(bytes);
     return rc;
 }
@@ -178,10 +180,10 @@ int rundir_door_inside(const struct rundir *r, const char *site, char *out, stru
     TRY(fs_read_file(&fs_real, file, 4096, &bytes, &size, err));
     const char *at = bytes, *port = strrchr(out, ':');
     size_t length = strcspn(at, "/\n"), tail = strlen(port);
-    bool same = strncmp(at, "tls:", 4) == 0 && length > tail && length < 160 &&
+    bool same = strncmp(at, "tls:", 4) == 0 && length > tail && length < ADDRESS_BYTES &&
                 strncmp(at + length - tail, port, tail) == 0;
     if (same)
-        snprintf(out, 160, "%.*s", (int)length, at);
+        snprintf(out, ADDRESS_BYTES, "%.*s", (int)length, at);
     free(bytes);
     return same ? 0 : rundir_door(r, site, out, err);
 }
@@ -189,7 +191,7 @@ int rundir_door_inside(const struct rundir *r, const char *site, char *out, stru
 int rundir_set_door(const struct rundir *r, const char *site, const char *address,
                     const char *stands, struct err *err)
 {
-    char file[700], text[400];
+    char file[700], text[2 * ADDRESS_BYTES + 1];
     snprintf(file, sizeof file, "%s/state/door-%s", r->path, site);
     int n = snprintf(text, sizeof text, strcmp(address, stands) == 0 ? "%s\n" : "%s\n%s\n", address,
                      stands);

@@ -29,14 +29,14 @@ int rundir_begin(const struct rundir *r, const char *name, const char *who, stru
  * code. */
 int rundir_denied(const char *path, struct err *err);
 /* RUN/state/coordinator.addr: one address a line, "tls:HOST:PORT" and "unix:/path"; changes when
- * the coordinator restarts. ERR_TEMPORARY while there is none yet. out >= 160 bytes. */
+ * the coordinator restarts. ERR_TEMPORARY while there is none yet. out: ADDRESS_BYTES. */
 int rundir_coordinator(const struct rundir *r, const char *scheme, char *out, struct err *err);
 /* RUN/state/start: names this start of the run (each resume is another); out >= 40 bytes. -1: not
  * written yet, or unreadable. */
 int rundir_start_token(const struct rundir *r, char *out);
 /* RUN/state/door-SITE: "tls:HOST:PORT", where others find the front door of a site's host for as
  * long as the run goes on; when that is another address than where it stands, the latter in a
- * second line. ERR_NOT_FOUND: it has none, or none yet. out >= 160 bytes. */
+ * second line. ERR_NOT_FOUND: it has none, or none yet. out: ADDRESS_BYTES. */
 int rundir_door(const struct rundir *r, const char *site, char *out, struct err *err);
 int rundir_door_stands(const struct rundir *r, const char *site, char *out, struct err *err);
 /* The door of a site whose other hosts dial it: not by the address that it has for other sites,

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/secrets.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
 #include "run/run.h"
@@ -45,7 +46,8 @@ struct reading {
     unsigned count, level; /* level: most that is shown, by index */
     const char *who;
     bool json, follow, colour;
-    bool over; /* nobody writes any more */
+    struct secrets masks; /* the agent may not have masked the newest lines yet */
+    bool over;            /* nobody writes any more */
     unsigned long long unreadable;
 };
 
@@ -145,6 +147,8 @@ static void next_line(struct reading *r, struct source *s)
             return;
         }
         s->line[n - (s->line[n - 1] == '\n')] = '\0';
+        if (s->printed)
+            secrets_mask_text(&r->masks, s->line);
         json_t *e = s->printed ? printed_entry(s) : json_loads(s->line, 0, NULL);
         if (!e && s->printed)
             continue;
@@ -316,7 +320,8 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
     r->level = (unsigned)index;
     r->json = args_value(a, "--json") != NULL;
     r->follow = args_value(a, "--follow") != NULL;
-    r->colour = isatty(STDOUT_FILENO) && !getenv("NO_COLOR");
+    r->colour = process_has_colours(STDOUT_FILENO);
+    (void)secrets_read(&r->masks, run->path, NULL);
     snprintf(r->dir, sizeof r->dir, "%s/log", run->path);
     return 0;
 }
@@ -337,6 +342,7 @@ int verb_logs(int argc, char **argv)
     if (rc == 0 && r->unreadable)
         fprintf(stderr, "viaduct logs: skipped %llu truncated or damaged lines\n", r->unreadable);
     close_all(r);
+    secrets_free(&r->masks);
     free(r);
     return rc < 0 ? err_print("logs", &err) : 0;
 }

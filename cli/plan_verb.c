@@ -6,20 +6,30 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "cli/scratch.h"
 #include "cli/script_probe.h"
 #include "plan/plan.h"
 #include "run/run.h"
 
 /* A script that cannot be measured here, where torch may be missing, still has its place. */
-static int plan_of_script(const struct job_spec *spec, struct run_plan **out, struct err *err)
+static int plan_of_script(struct job *job, bool in_place, struct run_plan **out, struct err *err)
 {
-    struct script_probe probe;
+    const struct job_spec *spec = &job->spec;
+    const struct job_worker written = spec->worker;
+    struct script_probe probe = {0};
+    struct scratch scratch = {0};
     struct err why = ERR_INIT;
     if (!job_worker_is_python(&spec->worker))
         return run_plan_make_script(spec, NULL, NULL, out, err);
     fprintf(stderr, "starting %s %s to measure it\n", spec->worker.program,
             spec->own_loop ? "for a few steps" : "once");
-    bool measured = script_probe(spec, &probe, &why) == 0;
+    /* Only an own loop makes whole steps here, with all that the script saves in them. */
+    bool measured = (in_place || !spec->own_loop || scratch_open(&scratch, job, &why) == 0) &&
+                    script_probe(spec, &probe, &why) == 0;
+    scratch_close(&scratch);
+    job->spec.worker = written;
+    secrets_note_environment(&job->secrets);
+    secrets_mask_text(&job->secrets, why.text);
     int rc = run_plan_make_script(spec, measured ? &probe.told : NULL, why.text, out, err);
     script_probe_free(&probe);
     return rc;
@@ -40,14 +50,16 @@ static int gpu_memory(const struct args *a, uint64_t *bytes, struct err *err)
     return 0;
 }
 
-static int plan(const struct job_spec *spec, const struct args *a, struct err *err)
+static int plan(struct job *job, const struct args *a, struct err *err)
 {
+    const struct job_spec *spec = &job->spec;
     const char *worker = args_value(a, "--worker"), *link = args_value(a, "--link");
     struct run_plan *p;
     uint64_t gpu_bytes = 0;
     TRY(gpu_memory(a, &gpu_bytes, err));
     TRY(run_use_worker(spec, worker, err));
-    TRY(spec->worker.program ? plan_of_script(spec, &p, err) : run_plan_make(spec, &p, err));
+    TRY(spec->worker.program ? plan_of_script(job, args_value(a, "--in-place") != NULL, &p, err)
+                             : run_plan_make(spec, &p, err));
     int rc = link ? run_plan_link(p, link, err) : 0;
     if (rc == 0 && gpu_bytes)
         rc = run_plan_gpu_memory(p, gpu_bytes, err);
@@ -67,14 +79,14 @@ int verb_plan(int argc, char **argv)
     if (rc == 0)
         rc = args_one_spec(&a,
                            "plan SPEC [--worker PROGRAM] [--link RATE,DELAY] [--gpu-memory GB] "
-                           "[--json] [key.path=value ...]",
+                           "[--in-place] [--json] [key.path=value ...]",
                            &err);
     if (rc < 0)
         return err_print("plan", &err);
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     rc = cli_load_spec("plan", job, a.positional[0], &a, true);
-    if (rc == 0 && (rc = plan(&job->spec, &a, &err)) < 0)
+    if (rc == 0 && (rc = plan(job, &a, &err)) < 0)
         err_print("plan", &err);
     job_fini(job);
     free(job);

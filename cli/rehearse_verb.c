@@ -13,6 +13,7 @@
 #include "base/base.h"
 #include "cli/cli.h"
 #include "cli/rehearse.h"
+#include "cli/scratch.h"
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/run.h"
@@ -26,6 +27,7 @@
 
 struct rehearsal {
     const struct job_spec *spec;
+    const struct secrets *secrets;
     unsigned steps;
     struct rehearsal_sites sites;
     const struct job_site *site[REHEARSE_SITES_MAX];
@@ -240,7 +242,6 @@ static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
     char run[PATH_BYTES];
     struct leg leg = {"undisturbed", .halt = r->steps};
     bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
-    fprintf(stderr, "the script's loop runs in its usual folder, and writes its files there\n");
     fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
             all_ranks(r) == 1 ? "" : "s");
     int rc = run_leg(r, &leg, err);
@@ -378,7 +379,7 @@ static int rehearse(struct rehearsal *r, bool sites_given, struct err *err)
 }
 
 /* ---- the folder ---- */
-static int make_folder(struct rehearsal *r, const char *yaml, struct err *err)
+static int make_folder(struct rehearsal *r, const struct job *job, struct err *err)
 {
     char path[PATH_BYTES];
     const char *above = getenv("TMPDIR");
@@ -386,8 +387,7 @@ static int make_folder(struct rehearsal *r, const char *yaml, struct err *err)
     snprintf(path, sizeof path, "%s/viaduct-rehearse-XXXXXX", above);
     if (!mkdtemp(path) || !realpath(path, r->folder))
         return err_errno(err, errno, "cannot create a folder in %s; set TMPDIR", above);
-    snprintf(path, sizeof path, "%s/spec.yaml", r->folder);
-    return fs_publish_file(&fs_real, path, yaml, strlen(yaml), err);
+    return job_store(job, r->folder, "spec.yaml", err);
 }
 
 static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
@@ -404,16 +404,23 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
     if (keeps)
         set_text(r->result, "folder", r->folder);
     verdict_advise(r->result);
+    char *text = NULL;
+    size_t size = 0;
+    FILE *out = open_memstream(&text, &size);
+    CHECK(out != NULL);
     if (json) {
-        json_dumpf(r->result, stdout, JSON_COMPACT | JSON_SORT_KEYS);
-        putchar('\n');
+        json_dumpf(r->result, out, JSON_COMPACT | JSON_SORT_KEYS);
+        fputc('\n', out);
     } else {
-        verdict_print(r->result, stdout);
+        verdict_print(r->result, out);
     }
+    CHECK(fclose(out) == 0);
+    fputs(secrets_mask_text(r->secrets, text), stdout); /* it shows the script's variables */
+    free(text);
     return !is_same(r);
 }
 
-static int rehearse_job(const struct job *job, const struct args *a, unsigned steps)
+static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
 {
     struct err err = ERR_INIT;
     if (!job->spec.own_loop) {
@@ -430,6 +437,7 @@ static int rehearse_job(const struct job *job, const struct args *a, unsigned st
     for (unsigned i = 0; i < a->override_count; i++)
         sites_given = sites_given || strncmp(a->override[i], "sites", 5) == 0;
     struct rehearsal r = {.spec = &job->spec,
+                          .secrets = &job->secrets,
                           .steps = steps,
                           .noise = json_object(),
                           .result = json_pack("{sss[]s[]}", "verdict", "same", "hints", "notes")};
@@ -437,9 +445,13 @@ static int rehearse_job(const struct job *job, const struct args *a, unsigned st
     for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
         sigaction(signals[i], &(struct sigaction){.sa_handler = on_signal, .sa_flags = SA_RESTART},
                   NULL);
-    int rc = make_folder(&r, job->resolved_yaml, &err);
+    struct scratch scratch = {0};
+    int rc = args_value(a, "--in-place") ? 0 : scratch_open(&scratch, job, &err);
+    if (rc == 0)
+        rc = make_folder(&r, job, &err);
     if (rc == 0)
         rc = rehearse(&r, sites_given, &err);
+    scratch_close(&scratch);
     int code = conclude(&r, rc, args_value(a, "--json") != NULL, &err);
     json_decref(r.calm);
     json_decref(r.noise);
@@ -453,7 +465,8 @@ int verb_rehearse(int argc, char **argv)
     struct err err = ERR_INIT;
     uint64_t steps = STEPS_DEFAULT;
     if (args_parse(&a, argc, argv, &err) < 0 ||
-        args_one_spec(&a, "rehearse SPEC [--steps N] [--json] [key.path=value ...]", &err) < 0 ||
+        args_one_spec(&a, "rehearse SPEC [--steps N] [--in-place] [--json] [key.path=value ...]",
+                      &err) < 0 ||
         args_number(&a, "--steps", STEPS_MAX, &steps, &err) < 0 ||
         (steps < STEPS_MIN && err_set(&err, ERR_USAGE, "--steps must be at least %u", STEPS_MIN)))
         return err_print("rehearse", &err);

@@ -32,13 +32,13 @@
 
 struct relay {
     char dir[PATH_MAX], port[8];
-    char target[160];     /* HOST:PORT where the run is now; empty: nowhere */
-    pthread_mutex_t lock; /* of target */
+    char target[ADDRESS_BYTES]; /* HOST:PORT where the run is now; empty: nowhere */
+    pthread_mutex_t lock;       /* of target */
     atomic_uint callers;
     struct job *job;
     int listener[LISTENERS_MAX];
     unsigned listeners;
-    char told[600]; /* the newest line about the run */
+    char told[1200]; /* the newest line about the run */
 };
 
 struct caller {
@@ -50,7 +50,7 @@ struct caller {
 /* "HOST:PORT" or "[ADDRESS]:PORT"; an empty host is every address of this one. */
 static int resolve(const char *host_port, bool listens, struct addrinfo **out, struct err *err)
 {
-    char host[160], *port;
+    char host[ADDRESS_BYTES], *port;
     snprintf(host, sizeof host, "%s", host_port);
     port = strrchr(host, ':');
     if (!port)
@@ -182,7 +182,7 @@ static void *serve(void *arg)
 {
     struct caller *c = arg;
     struct relay *r = c->relay;
-    char target[160];
+    char target[ADDRESS_BYTES];
     pthread_mutex_lock(&r->lock);
     snprintf(target, sizeof target, "%s", r->target);
     pthread_mutex_unlock(&r->lock);
@@ -227,7 +227,7 @@ static void say(struct relay *r, const char *line)
 }
 
 /* "tls:HOST:PORT/NAME", first line of what the coordinator tells. */
-static void find_target(struct relay *r, char out[160])
+static void find_target(struct relay *r, char out[ADDRESS_BYTES])
 {
     char path[PATH_MAX + 32];
     void *bytes = NULL;
@@ -237,7 +237,8 @@ static void find_target(struct relay *r, char out[160])
     snprintf(path, sizeof path, "%s/state/coordinator.addr", r->dir);
     if (fs_read_file(&fs_real, path, 4096, &bytes, &size, &none) == 0 &&
         strncmp(bytes, "tls:", 4) == 0)
-        snprintf(out, 160, "%.*s", (int)strcspn((char *)bytes + 4, "/\n"), (char *)bytes + 4);
+        snprintf(out, ADDRESS_BYTES, "%.*s", (int)strcspn((char *)bytes + 4, "/\n"),
+                 (char *)bytes + 4);
     free(bytes);
 }
 
@@ -255,7 +256,7 @@ static void say_who_joins(const struct relay *r)
 /* false: the run is over for good. */
 static bool look(struct relay *r)
 {
-    char status[32], target[160], line[600];
+    char status[32], target[ADDRESS_BYTES], line[1200];
     rundirs_status(r->dir, status, sizeof status);
     find_target(r, target);
     bool runs = strcmp(status, "running") == 0 && *target, was = r->target[0] != '\0';

@@ -153,6 +153,12 @@ static int render(const struct job *job, const char *spec_path, const struct arg
 {
     char program[PATH_MAX], spec[PATH_MAX], dir[PATH_MAX];
     const struct job_site *joins;
+    for (unsigned i = 0; i < a->override_count; i++)
+        if (job_override_has_secret(a->override[i]))
+            return err_set(err, ERR_USAGE,
+                           "the value of %.*s would be in the batch script; write '${VARIABLE}' "
+                           "in single quotes, and export the variable before sbatch",
+                           (int)strcspn(a->override[i], "="), a->override[i]);
     TRY(find_site(&job->spec, args_value(a, "--site"), &joins, err));
     if (joins)
         return render_join(job, joins, a, err);
@@ -202,8 +208,9 @@ static int write_script(const struct job *job, const struct args *a, const struc
     char program[PATH_MAX], spec[PATH_MAX + 32], *text = NULL;
     size_t size = 0;
     TRY(choose_program(a, s->dir, program, err));
+    snprintf(spec, sizeof spec, "%s/slurm", s->dir);
+    TRY(job_store(job, spec, "job.yaml", err));
     snprintf(spec, sizeof spec, "%s/slurm/job.yaml", s->dir);
-    TRY(fs_publish_file(&fs_real, spec, job->resolved_yaml, strlen(job->resolved_yaml), err));
     FILE *f = open_memstream(&text, &size);
     CHECK(f != NULL);
     struct slurm_script what = {.program = program,
@@ -329,6 +336,10 @@ static void take_back(const struct submitted *s, char *folder, size_t there)
         return;
     snprintf(spec, sizeof spec, "%s/slurm/job.yaml", s->dir);
     unlink(spec);
+    snprintf(spec, sizeof spec, "%s/slurm/" SECRETS_FILE, s->dir);
+    unlink(spec);
+    *strrchr(spec, '/') = '\0';
+    rmdir(spec);
     unlink(s->script);
     while (strlen(folder) > there && rmdir(folder) == 0)
         *strrchr(folder, '/') = '\0';

@@ -60,6 +60,7 @@ int verb_validate(int argc, char **argv)
     if (rc == 0) {
         warn_of_missing_gpus(&job->spec);
         export_needs_warn(&job->spec);
+        job_warn_of_secrets(job, "validate", a.override, a.override_count);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
     }
     if (rc == 0 && !args_value(&a, "--json"))

@@ -47,7 +47,7 @@ static struct top_look look_of(int fd)
                                                                     : 100,
                              .height = terminal ? w.ws_row : 0,
                              .unicode = speaks_unicode(),
-                             .colour = terminal && !getenv("NO_COLOR")};
+                             .colour = process_has_colours(fd)};
 }
 
 /* ---- the terminal ---- */
@@ -199,7 +199,7 @@ int verb_top(int argc, char **argv)
         rc = json_lines(&run, args_value(&a, "--once") != NULL, &err);
     else if (rc == 0 && args_value(&a, "--once"))
         rc = once(&run, s);
-    else if (rc == 0 && isatty(STDIN_FILENO) && isatty(STDOUT_FILENO))
+    else if (rc == 0 && isatty(STDIN_FILENO) && process_has_screen(STDOUT_FILENO))
         rc = full_screen(&run, s, &err);
     else if (rc == 0 && (rc = plain_lines(&run)) == 0)
         rc = once(&run, s);

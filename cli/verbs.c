@@ -64,7 +64,8 @@ const struct verb verbs[] = {
                  {"--link", "RATE,DELAY", "proposes sync.between for this link between the sites",
                   TAKES_TEXT},
                  {"--gpu-memory", "GB", "checks that the ranks fit GPUs with this much memory each",
-                  TAKES_NUMBER}},
+                  TAKES_NUMBER},
+                 {"--in-place", .help = "lets an own loop write to its real working folder"}},
      .exits = "1 --gpu-memory could not measure the program|2 the spec has errors",
      .examples = {"viaduct plan job.yaml", "viaduct plan job.yaml --link 100Mbit/s,50ms",
                   "viaduct plan job.yaml 'sites=[{name: a, via: local, ranks: 2}]' --json"},
@@ -77,8 +78,10 @@ const struct verb verbs[] = {
              "step and value that differ. It uses the first two sites, as local ones with at most "
              "two ranks, unless the script fails with those or you override `sites`. It exports "
              "nothing, and the code after the script's loop does not run. The code inside it does, "
-             "and may overwrite files that the script saves there, such as its best model.",
+             "but what it writes to its working folder is discarded. Files elsewhere are not "
+             "protected.",
      .options = {{"--steps", "N", "number of steps, default 16", TAKES_NUMBER},
+                 {"--in-place", .help = "lets the script write to its real working folder"},
                  JSON_OPTION("{verdict, steps, difference, hints, notes, way_out, ...}")},
      .exits = "0 same|1 the runs differ|2 invalid spec, or no `parallel: script`|3 the script "
               "fails even undisturbed",

@@ -26,7 +26,7 @@ static int map_box(size_t bytes, float **out, struct err *err)
         return err_set(err, ERR_NO_MEMORY,
                        "cannot map %.1f GB of address space for this rank's sums (%s); check "
                        "`ulimit -v` and vm.overcommit_memory",
-                       (double)bytes / 1e9, strerror(errno));
+                       (double)bytes / 1e9, errno_text(errno));
     /* After each fork of a data loader, every page would be copied at its next write. */
     madvise(box, bytes, MADV_DONTFORK);
     *out = box;

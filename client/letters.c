@@ -6,6 +6,7 @@
 #include <string.h>
 #include <time.h>
 
+#include "base/secrets.h"
 #include "client/membership_private.h"
 #include "launch/launch.h"
 
@@ -112,7 +113,10 @@ static void tell_failure(struct membership *m, enum role of, int code, uint64_t 
     struct msg_failed failed = {.who = m->is.who, .code = code, .step = step};
     failed.who.role = (uint8_t)of;
     letter_text(failed.text, text);
-    log_error(&m->log, "%s", text);
+    secrets_mask_of_run(m->is.run.path, failed.text);
+    char whole[2 * TEXT_LIMIT];
+    snprintf(whole, sizeof whole, "%s", text);
+    log_error(&m->log, "%s", secrets_mask_of_run(m->is.run.path, whole));
     if (membership_letter(m, MSG_FAILED, &failed, &err) < 0)
         log_warn(&m->log, "%s", err.text);
 }
@@ -158,7 +162,7 @@ int membership_notice(struct membership *m, const char *kind, uint64_t step, con
         return err_set(err, ERR_USAGE, "the notice '%s' has no text", kind);
     snprintf(notice.kind, sizeof notice.kind, "%s", kind);
     letter_text(notice.text, text);
-    log_info(&m->log, "%s", text);
+    log_info(&m->log, "%s", secrets_mask_of_run(m->is.run.path, notice.text));
     return membership_letter(m, MSG_NOTICE, &notice, err);
 }
 

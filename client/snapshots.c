@@ -268,9 +268,9 @@ static const char *write_slot(struct snapshots *s, int fd, uint32_t steps,
     if (why)
         return why;
     if (!write_header(fd, &(struct header){0}) || !transfer(fd, true, part, count, &h))
-        return strerror(errno);
+        return errno_text(errno);
     failpoint(FAIL_WORKER_SNAPSHOT);
-    return write_header(fd, &h) ? NULL : strerror(errno);
+    return write_header(fd, &h) ? NULL : errno_text(errno);
 }
 
 void snapshots_save(struct snapshots *s, uint32_t lane, uint32_t steps,
@@ -283,7 +283,7 @@ void snapshots_save(struct snapshots *s, uint32_t lane, uint32_t steps,
     struct slots slots = read_slots(s, lane);
     unsigned slot = snapshot_target(&s->round.origin, slots.label);
     int fd = open_slot(s, lane, slot, O_RDWR | O_CREAT);
-    const char *why = fd < 0 ? strerror(errno) : write_slot(s, fd, steps, part, count);
+    const char *why = fd < 0 ? errno_text(errno) : write_slot(s, fd, steps, part, count);
     p->has_files = true;
     if (fd >= 0)
         close(fd);

@@ -219,7 +219,7 @@ static int map(struct segment *s, const struct segment_shape *shape, struct err 
         return err_set(err, ERR_NO_MEMORY,
                        "cannot allocate shared memory (%zu bytes in %s): %s; make it larger (mount "
                        "-o remount,size=1G /dev/shm; for a container --shm-size=1g)",
-                       s->size_bytes, shm_dir(), strerror(rc));
+                       s->size_bytes, shm_dir(), errno_text(rc));
     }
     madvise(s->memory, s->size_bytes, MADV_HUGEPAGE);
     s->head = (struct segment_head *)(void *)s->memory;

@@ -10,6 +10,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "base/secrets.h"
 #include "coordinator/coordinator.h"
 #include "net/net.h"
 
@@ -209,7 +210,7 @@ static int parse_token(const char *text, const char *path, struct enrol_token *o
             "%s is not a token file; `viaduct run` and `viaduct token` print the path of the token",
             path);
     if (second && strncmp(second, "\naddress ", 9) == 0)
-        snprintf(out->address, sizeof out->address, "%.*s", (int)strcspn(second + 9, "\n"),
+        snprintf(out->address, sizeof out->address, "%.*s", (int)strcspn(second + 9, "\r\n"),
                  second + 9);
     return 0;
 }
@@ -268,19 +269,30 @@ static int pack_files(struct writer *w, const char *run_dir, const char *site, s
 int enrol_pack(const char *run_dir, const char *site, const char *program, void **out, size_t *size,
                struct err *err)
 {
-    size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = 0;
-    void *script = NULL;
-    if (program)
-        TRY(worker_pack(program, &script, &script_size, err));
-    uint8_t *image = malloc(most + sizeof(uint32_t) + script_size);
+    size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = 0, secrets_size = 0;
+    void *script = NULL, *secrets = NULL;
+    char path[700];
+    TRY(path_in(path, run_dir, SECRETS_FILE, site, err));
+    if (access(path, F_OK) == 0)
+        TRY(fs_read_file(&fs_real, path, SECRETS_BYTES_MAX, &secrets, &secrets_size, err));
+    if (program && worker_pack(program, &script, &script_size, err) < 0) {
+        free(secrets);
+        return err->code;
+    }
+    uint8_t *image = malloc(most + 2 * sizeof(uint32_t) + script_size + secrets_size);
     CHECK(image != NULL);
     struct writer w = writer_over(image, most);
     int rc = pack_files(&w, run_dir, site, err);
-    w.size += sizeof(uint32_t) + script_size;
+    w.size += 2 * sizeof(uint32_t) + script_size + secrets_size;
     put_u32(&w, (uint32_t)script_size);
     if (script_size)
         put_bytes(&w, script, script_size);
+    if (secrets_size) { /* only a spec with private values has this part */
+        put_u32(&w, (uint32_t)secrets_size);
+        put_bytes(&w, secrets, secrets_size);
+    }
     free(script);
+    free(secrets);
     if (rc < 0) {
         free(image);
         return rc;
@@ -309,7 +321,13 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
         if (!file[i].data || r.bad)
             return err_set(err, ERR_CORRUPT, "the coordinator's answer is incomplete");
     }
-    if (!reader_done(&r))
+    struct bytes secrets = {0};
+    bool has_secrets = !reader_done(&r);
+    if (has_secrets) {
+        secrets.size = get_count(&r, SECRETS_BYTES_MAX);
+        secrets.data = get_bytes(&r, secrets.size);
+    }
+    if (!reader_done(&r) || (has_secrets && (r.bad || !secrets.size)))
         return err_set(err, ERR_CORRUPT,
                        "the coordinator's answer is longer than this program expects; install the "
                        "same version on all machines");
@@ -317,6 +335,9 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
     TRY(path_in(path, dir, "state/script", site, err));
     if (script->size)
         TRY(fs_publish_secret(&fs_real, path, script->data, script->size, err));
+    TRY(path_in(path, dir, SECRETS_FILE, site, err));
+    if (has_secrets)
+        TRY(fs_publish_secret(&fs_real, path, secrets.data, secrets.size, err));
     for (unsigned i = 0; i < ARRAY_LEN(files); i++)
         if (i != LAST)
             TRY(write_one(dir, site, i, file[i], err));

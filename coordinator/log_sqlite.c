@@ -52,8 +52,11 @@ static int fail(struct decision_log *l, const char *what, struct err *err)
 {
     int rc = sqlite3_errcode(l->db);
     int code = rc == SQLITE_CORRUPT || rc == SQLITE_NOTADB ? ERR_CORRUPT : ERR_IO;
+    int cause = rc == SQLITE_FULL ? ENOSPC : 0; /* SQLite's own text is "disk I/O error" */
+    if (rc == SQLITE_IOERR)
+        cause = sqlite3_system_errno(l->db) ? sqlite3_system_errno(l->db) : errno;
     return err_set(err, code, "cannot %s the decision log %s: %s", what, l->path,
-                   rc == SQLITE_FULL ? strerror(ENOSPC) : sqlite3_errmsg(l->db));
+                   cause ? errno_text(cause) : sqlite3_errmsg(l->db));
 }
 
 static int run(struct decision_log *l, const char *sql, const char *what, struct err *err)

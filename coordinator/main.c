@@ -203,7 +203,7 @@ static int listen_all(struct shell *s, struct err *err)
     TRY(identity_load_run(s->run.path, "coordinator", ROLE_COORDINATOR, &s->identity, err));
     if (s->job.spec.coordinator_door)
         return 0; /* when that door is there: be_found */
-    snprintf(address, sizeof address, "tls:%.140s", s->job.spec.listen);
+    snprintf(address, sizeof address, "tls:%.300s", s->job.spec.listen);
     if (s->host && strcmp(s->job.spec.listen, "127.0.0.1:0") == 0) /* other hosts take part */
         host_join("tls:", s->host, "0", address, sizeof address);
     return net_listen(s->loop, address, s->identity, &s->hello, &shell_link_ops, s, &s->listen_tls,

@@ -356,7 +356,7 @@ void shell_scrape_metric(struct shell *s, const struct metric *m,
                          const struct metric_values *values);
 /* RUN/metrics.prom; where they were is forgotten, unless the run failed */
 void shell_scrape_end(struct shell *s, const char *status);
-const char *shell_scrape_url(const struct shell *s, char out[256]); /* NULL: none */
+const char *shell_scrape_url(const struct shell *s, char out[ADDRESS_BYTES]); /* NULL: none */
 /* shell_links.c */
 extern const struct link_ops shell_link_ops;
 void shell_refuse(struct shell *s, struct link *link, const char *what); /* closes it */

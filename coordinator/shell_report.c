@@ -381,7 +381,7 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
     add_checkpoint(s, &t);
     add_cause(&t, "waiting", core_is_waiting(s->core) ? s->last_wait : "");
     add_cause(&t, "last_death", s->last_death);
-    char url[256];
+    char url[ADDRESS_BYTES];
     add(&t, shell_scrape_url(s, url) ? "\"metrics\":\"%s\"," : "\"metrics\":null,", url);
     add(&t, "\"sites\":[");
     for (unsigned i = 0; i < s->job.spec.site_count; i++)

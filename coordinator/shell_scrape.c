@@ -259,7 +259,7 @@ static unsigned port_before(const struct shell *s)
 
 static int tell_place(struct shell *s, struct err *err)
 {
-    char path[700], text[512], host[128], target[200];
+    char path[700], text[512], host[HOST_BYTES] = "", target[ADDRESS_BYTES];
     const char *at = http_address(s->scrape->pages);
     snprintf(target, sizeof target, "%s", at);
     if (host_is_everywhere(at) && gethostname(host, sizeof host - 1) == 0)
@@ -272,11 +272,11 @@ static int tell_place(struct shell *s, struct err *err)
     return 0;
 }
 
-const char *shell_scrape_url(const struct shell *s, char out[256])
+const char *shell_scrape_url(const struct shell *s, char out[ADDRESS_BYTES])
 {
     if (!s->scrape->pages)
         return NULL;
-    snprintf(out, 256, "%s://%s/metrics", s->scrape->web ? "https" : "http",
+    snprintf(out, ADDRESS_BYTES, "%s://%s/metrics", s->scrape->web ? "https" : "http",
              http_address(s->scrape->pages));
     return out;
 }
@@ -294,7 +294,7 @@ static int open_pages(struct shell *s, struct err *err)
 {
     const char *wanted = s->job.spec.metrics;
     unsigned port = (unsigned)strtoul(strrchr(wanted, ':') + 1, NULL, 10);
-    char tls[700], url[256];
+    char tls[700], url[ADDRESS_BYTES];
     snprintf(tls, sizeof tls, "%s/state/tls", s->run.path);
     if (!http_is_loopback(wanted))
         TRY(identity_load_web(tls, &s->scrape->web, err));
@@ -314,7 +314,7 @@ static int open_pages(struct shell *s, struct err *err)
 void shell_scrape_open(struct shell *s)
 {
     struct err err = ERR_INIT;
-    char url[256];
+    char url[ADDRESS_BYTES];
     s->scrape->values.start_time = wall_seconds();
     if (!s->job.spec.metrics)
         return;

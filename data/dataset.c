@@ -19,8 +19,11 @@ static int check(const struct dataset *d, const char *images, const char *labels
         if (d->labels[i] >= classes)
             return err_set(err, ERR_CORRUPT,
                            "%s: label %u at byte %llu, but the model has %u classes; raise "
-                           "model.classes or correct the file",
-                           labels, d->labels[i], (unsigned long long)(8 + i), classes);
+                           "model.classes or correct the file%s",
+                           labels, d->labels[i], (unsigned long long)(8 + i), classes,
+                           memchr(d->labels, 0, d->count)
+                               ? ""
+                               : ". No label is 0, and labels must count from 0");
     return 0;
 }
 

@@ -219,6 +219,8 @@ static int run(struct stage *s, const char *request, struct process_end *end, st
     c.tell.export_request = request;
     log_info(&s->log, "starts %s for the export", w.program);
     pid_t stage = getpid(), pid = process_fork();
+    if (pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
+        secrets_mask_output(&s->job.secrets);
     if (pid == 0)
         become(&c, stage);
     int rc = pid < 0 ? err_errno(err, errno, "cannot start %s", w.program) : 0;
@@ -244,6 +246,8 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
                              end->code, s->job.spec.own_loop ? "its first step" : "run.leave()",
                              s->site);
     int rc = script_answer_decode(text, size, s, err);
+    if (rc < 0)
+        secrets_mask_of_run(s->run, err->text);
     free(text);
     return rc;
 }

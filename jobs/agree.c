@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "jobs/tree.h"
+#include "jobs/check.h"
 
 #define PATH_BYTES 200
 
@@ -14,6 +14,7 @@
 struct comparison {
     void (*differs)(void *arg, const char *path, const char *first, const char *second);
     void *arg;
+    const struct job *job[2]; /* set by compare_jobs */
 };
 
 static void print_value(const struct tree *t, FILE *out)
@@ -45,10 +46,46 @@ static char *value_of(const struct tree *t)
     return text_plain(text);
 }
 
+/* The resolved text has each dollar sign twice. */
+static bool is_written(const char *value, const char *text)
+{
+    for (; *value && *value == *text; value++)
+        text += *text == '$' && text[1] == '$' ? 2 : 1;
+    return !*value && !*text;
+}
+
+/* Returns whether one of them is private. Then neither value is shown. A value that is not at hand,
+ * as in a checkpoint, counts as the same. */
+static bool compare_private(const struct comparison *c, const char *path, const struct tree *a,
+                            const struct tree *b)
+{
+    const struct tree *side[] = {a, b};
+    const char *value[2] = {NULL, NULL};
+    bool hidden[2];
+    for (unsigned i = 0; i < 2; i++) {
+        char key[PRIVATE_KEY_BYTES];
+        hidden[i] = side[i] && side[i]->text && private_key_in(side[i]->text, key, sizeof key);
+        if (side[i])
+            value[i] = hidden[i] ? secrets_get(&c->job[i]->secrets, key) : side[i]->text;
+    }
+    if (!hidden[0] && !hidden[1])
+        return false;
+    if (!a || !b)
+        c->differs(c->arg, path, a ? "a private value" : "not said",
+                   b ? "a private value" : "not said");
+    else if (value[0] && value[1] &&
+             (hidden[0] == hidden[1] ? strcmp(value[0], value[1]) != 0
+                                     : !is_written(value[hidden[1]], value[hidden[0]])))
+        c->differs(c->arg, path, "a private value", "another");
+    return true;
+}
+
 static void compare(const struct comparison *c, const char *path, const struct tree *a,
                     const struct tree *b)
 {
     char below[PATH_BYTES];
+    if (compare_private(c, path, a, b))
+        return;
     if (!a || !b || a->kind != b->kind ||
         (a->kind == TREE_SCALAR && strcmp(a->text, b->text) != 0)) {
         char *first = value_of(a), *second = value_of(b);
@@ -85,7 +122,7 @@ static int compare_jobs(const struct comparison *c, const struct job *a, const s
         first ? tree_parse(trees, "the other", b->resolved_yaml, strlen(b->resolved_yaml), true)
               : NULL;
     if (second)
-        compare(c, "", first, second);
+        compare(&(struct comparison){c->differs, c->arg, {a, b}}, "", first, second);
     else if (rc == 0)
         rc = err_set(err, ERR_CORRUPT, "a resolved spec does not read again");
     job_fini(trees);
@@ -181,7 +218,10 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     if (strcmp(before, after) != 0)
         fprintf(r.kept, "%ssync.between was %s and is %s now", r.kept_count++ ? ", " : "", before,
                 after);
-    int rc = compare_jobs(&(struct comparison){on_resume, &r}, was, now, err);
+    if (private_renewed(was)) /* so both specs have its new value */
+        fprintf(r.changed, "%s  ${%s} has a new value", r.changed_count++ ? "\n" : "",
+                private_renewed(was));
+    int rc = compare_jobs(&(struct comparison){.differs = on_resume, .arg = &r}, was, now, err);
     CHECK(fclose(r.kept) == 0 && fclose(r.changed) == 0);
     if (rc == 0 && r.kept_count)
         rc = err_set(err, ERR_USAGE,
@@ -225,7 +265,7 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
                 /* in an own-loop run, all sites number their ranks by the spec */
                 run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
         .err = &found};
-    TRY(compare_jobs(&(struct comparison){on_joining, &j}, run, here, err));
+    TRY(compare_jobs(&(struct comparison){.differs = on_joining, .arg = &j}, run, here, err));
     if (found.code)
         *err = found;
     return found.code;

@@ -34,6 +34,19 @@ void check_data_files(struct job *job, const struct tree *root);
 /* The keys of `worker`, and whether its script can be started on this host. */
 void read_worker(struct job *job, const struct tree *worker);
 void check_worker_file(struct job *job, const struct tree *worker);
+/* private.c. A key is "env.NAME" or "args.N"; a reference is "${private:KEY}". */
+#define PRIVATE_KEY_BYTES 1100 /* YAML has no longer keys */
+bool private_key_in(const char *reference, char *key, size_t size);
+/* If t is a reference, it gets its value from `stored`. Returns whether it is one. */
+bool private_take(struct job *job, const struct secrets *stored, struct tree *t);
+/* t is about to get the value of that environment variable. */
+void private_note_variable(struct job *job, struct tree *t, const char *name, const char *value);
+/* Fills job->secrets from worker.env and worker.args. */
+void private_collect(struct job *job, const struct tree *root);
+bool private_is_hidden(const struct job *job, const char *key);
+const char *private_lost(const struct secrets *s);  /* a key without a value, or NULL */
+const char *private_renewed(const struct job *job); /* a variable with a new value, or NULL */
+void private_mask_problems(struct job *job);
 /* job->resolved_yaml from the filled spec. */
 void resolve_text(struct job *job);
 void check_formats(struct job *job, const struct tree *root); /* export.c */

@@ -4,8 +4,7 @@
 #include "base/base.h"
 #include "jobs/check.h"
 
-/* with a process's name behind it, it is an address in messages */
-#define DOOR_HOST_MAX 60
+#define DOOR_HOST_MAX 253 /* of a name in the DNS */
 #define HOST_CHARACTERS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-_:[]"
 
 bool has_plain_host(const char *address)

@@ -98,26 +98,36 @@ static uint32_t header(struct job *job, const struct tree *t, const char *path, 
 static void check_labels(struct job *job, const struct tree *root, const struct tree *t,
                          const char *path, const char *file, uint32_t count)
 {
-    uint8_t some[16384];
+    uint8_t some[16384], least = UINT8_MAX, most = 0, wrong = 0;
     uint32_t classes = job->spec.model.classes;
-    uint64_t at = 0;
+    uint64_t at = 0, wrong_at = 0;
     gzFile f = gzopen(file, "rbe");
     int got = f && gzseek(f, LABELS_AT, SEEK_SET) == LABELS_AT ? 1 : 0;
     while (got > 0 && at < count &&
            (got = gzread(f, some, (unsigned)MIN((uint64_t)sizeof some, count - at))) > 0)
-        for (int i = 0; i < got; i++, at++)
-            if (classes && some[i] >= classes) {
-                problem_at(job, t, path, NULL,
-                           "%s: label %u at byte %llu, and model.classes is %u (%s), so that "
-                           "labels are 0 to %u",
-                           file, some[i], (unsigned long long)(LABELS_AT + at), classes,
-                           line_of(job, tree_get(tree_get(root, "model"), "classes")), classes - 1);
-                gzclose(f);
-                return;
+        for (int i = 0; i < got; i++, at++) {
+            least = MIN(least, some[i]);
+            most = MAX(most, some[i]);
+            if (classes && some[i] >= classes && !wrong) {
+                wrong = some[i];
+                wrong_at = LABELS_AT + at;
             }
+        }
     if (f)
         gzclose(f);
-    if (at < count)
+    if (wrong)
+        problem_at(job, t, path,
+                   least == 1 && most == classes
+                       ? job_text(job,
+                                  "no label is 0, so these labels count from 1: subtract 1 from "
+                                  "each, or set model.classes to %u",
+                                  classes + 1)
+                       : NULL,
+                   "%s: label %u at byte %llu, and model.classes is %u (%s), so that labels are 0 "
+                   "to %u",
+                   file, wrong, (unsigned long long)wrong_at, classes,
+                   line_of(job, tree_get(tree_get(root, "model"), "classes")), classes - 1);
+    else if (at < count)
         problem_at(job, t, path, NULL,
                    "%s ends after %llu of the %u labels that its header tells of", file,
                    (unsigned long long)at, count);

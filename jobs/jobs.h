@@ -14,6 +14,7 @@
 #include "base/ledger.h"
 #include "base/optimizer.h"
 #include "base/phases.h"
+#include "base/secrets.h"
 
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4
@@ -71,7 +72,8 @@ struct job_worker {
     const char *folder;
     uint32_t arg_count, env_count;
     const char *const *args, *const *env; /* env: "NAME=value" */
-    uint32_t grace_s;                     /* for the code behind the training loop */
+    const char *lost; /* "env.NAME" or "args.N": a private value that is not at hand; or NULL */
+    uint32_t grace_s; /* for the code behind the training loop */
     /* OMP_NUM_THREADS, where the environment does not say it; 0: not set. Who starts the script
      * takes it from the site: sums over another number of threads have other bits */
     uint32_t threads;
@@ -247,7 +249,9 @@ struct job {
     struct problems problems;
     bool lanes_follow_ranks; /* train.lanes is not given, and local steps have one per rank */
     bool goes_back;          /* set by the caller: a resume with --from, which may change rates */
-    char *resolved_yaml;
+    char *resolved_yaml;     /* for anyone to read: it only refers to the values in `secrets` */
+    struct secrets secrets;
+    const char *exposed; /* says which key outside of `worker` uses a secret; or NULL */
 };
 
 /* Loads a spec file and overrides ("key.path=value"; YAML values). Returns 0 with job->spec
@@ -263,6 +267,14 @@ int job_load_text(struct job *job, const char *file, const char *text, size_t si
                   const char *const *overrides, unsigned override_count, bool check_files,
                   struct err *err);
 void job_fini(struct job *job);
+/* After a change of job->spec: a new job->resolved_yaml. */
+void job_resolve_again(struct job *job);
+/* Writes DIR/NAME, the resolved spec, and DIR/state/private, where job_load finds its secrets. */
+int job_store(const struct job *job, const char *dir, const char *name, struct err *err);
+/* Warns on stderr of secrets in places that cannot keep them. */
+void job_warn_of_secrets(const struct job *job, const char *verb, const char *const *overrides,
+                         unsigned override_count);
+bool job_override_has_secret(const char *override);
 
 const char *job_calibration_name(enum job_calibration c); /* "mse" */
 
@@ -332,6 +344,8 @@ double job_max_total_drop(const struct job_spec *spec);
 /* Whether the program or an argument is a .py file or a Python interpreter, or the program is a
  * script (#!) that mentions one. */
 bool job_worker_is_python(const struct job_worker *w);
+/* ERR_USAGE: a private value is lost, so the script must not start. */
+int job_worker_is_whole(const struct job_worker *w, struct err *err);
 /* The value of an environment variable as the script will have it. */
 const char *job_worker_variable(const struct job_worker *w, const char *name);
 /* *out: the python3 that runs the script (malloc); NULL: the program runs by itself. ERR_NOT_FOUND:

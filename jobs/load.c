@@ -58,13 +58,48 @@ static void expand_home(struct job *job, struct tree *t, const char *path)
         t->text = join_text(job, home, "", below);
 }
 
-static void expand_variables(struct job *job, struct tree *t, const char *path)
+struct expansion {
+    const struct secrets *stored; /* beside the spec */
+    size_t bytes;                 /* of all values with variables */
+    char *value;                  /* ARGUMENT_BYTES_MAX + 2 */
+};
+
+static bool is_for_script(const char *path)
 {
-    char out[VALUE_MAX + 1];
+    return strncmp(path, "worker.env.", 11) == 0 || strncmp(path, "worker.args[", 12) == 0;
+}
+
+static void note_variable(struct job *job, struct tree *t, const char *path, const char *name,
+                          const char *value)
+{
+    /* also where a list or a map is missing: the error quotes the value */
+    if (strncmp(path, "worker.env", 10) == 0 || strncmp(path, "worker.args", 11) == 0)
+        private_note_variable(job, t, name, value);
+    else if (secret_name(name, strlen(name)) && secrets_note(&job->secrets, name, value))
+        job->exposed = job_text(job, "%s uses ${%s}", path, name);
+}
+
+static void keep_expanded(struct job *job, struct expansion *e, struct tree *t, const char *path,
+                          size_t bytes, size_t most)
+{
+    e->value[bytes] = '\0';
+    e->bytes += bytes;
+    if (bytes == most)
+        problem_at(job, t, path, NULL,
+                   "the value is longer than %zu bytes after its variables are replaced", most - 1);
+    else if (e->bytes > TREE_BYTES_MAX)
+        problem_at(job, t, path, NULL, "with its variables replaced, the spec is above 1 MiB");
+    else
+        t->text = join_text(job, e->value, "", "");
+}
+
+static void expand_variables(struct job *job, struct expansion *e, struct tree *t, const char *path)
+{
+    char *out = e->value;
+    size_t n = 0, most = is_for_script(path) ? ARGUMENT_BYTES_MAX + 1 : VALUE_MAX;
     if (!strchr(t->text, '$'))
         return;
-    size_t n = 0;
-    for (const char *p = t->text; *p && n < VALUE_MAX;) {
+    for (const char *p = t->text; *p && n < most;) {
         if (p[0] == '$' && p[1] == '$') {
             out[n++] = '$';
             p += 2;
@@ -95,22 +130,18 @@ static void expand_variables(struct job *job, struct tree *t, const char *path)
                            name);
                 return;
             }
-            int wrote = snprintf(out + n, sizeof out - n, "%.*s",
+            if (value)
+                note_variable(job, t, path, name, value);
+            int wrote = snprintf(out + n, most + 1 - n, "%.*s",
                                  value ? (int)strlen(value) : (int)(end - fallback),
                                  value ? value : fallback);
-            n = MIN(n + (size_t)wrote, (size_t)VALUE_MAX);
+            n = MIN(n + (size_t)wrote, most);
             p = end + 1;
         } else {
             out[n++] = *p++;
         }
     }
-    out[n] = '\0';
-    if (n == VALUE_MAX)
-        problem_at(job, t, path, NULL,
-                   "the value is longer than %d bytes after its variables are replaced",
-                   VALUE_MAX - 1);
-    else
-        t->text = job_text(job, "%s", out);
+    keep_expanded(job, e, t, path, n, most);
 }
 
 /* A relative path counts from the folder where the command runs, or from the spec's. Everything
@@ -134,7 +165,7 @@ static void complete_path(struct job *job, struct tree *t, const char *path)
     t->text = *below == '/' ? below : join_text(job, here[1] ? here : "", "/", below);
 }
 
-static void expand(struct job *job, struct tree *t, const char *path)
+static void expand(struct job *job, struct expansion *e, struct tree *t, const char *path)
 {
     char below[200];
     for (uint32_t i = 0; i < t->count; i++) {
@@ -143,12 +174,12 @@ static void expand(struct job *job, struct tree *t, const char *path)
                      t->key[i]->text ? t->key[i]->text : "");
         else
             snprintf(below, sizeof below, "%.150s[%u]", path, i);
-        expand(job, t->item[i], below);
+        expand(job, e, t->item[i], below);
     }
-    if (t->kind != TREE_SCALAR)
+    if (t->kind != TREE_SCALAR || (is_for_script(path) && private_take(job, e->stored, t)))
         return;
     expand_home(job, t, path);
-    expand_variables(job, t, path);
+    expand_variables(job, e, t, path);
     complete_path(job, t, path);
 }
 
@@ -297,7 +328,12 @@ static void attach_lines(struct job *job, const char *file, const char *text, si
         }
         if (at && at < end) {
             const char *stop = memchr(at, '\n', (size_t)(end - at));
-            show_line(job, p, at, (size_t)((stop ? stop : end) - at));
+            size_t bytes = (size_t)((stop ? stop : end) - at);
+            uint32_t column;
+            show_line(job, p, at, bytes);
+            const char *cause = *p->path ? pasted_character(at, bytes, &column) : NULL;
+            if (cause && column >= p->column && column <= p->column + p->length)
+                p->hint = cause;
         }
     }
     qsort(job->problems.item, job->problems.count, sizeof job->problems.item[0], by_position);
@@ -316,9 +352,9 @@ static int first_problem(const struct job *job, const char *name, struct err *er
                    p->text, more);
 }
 
-int job_load_text(struct job *job, const char *file, const char *text, size_t size,
-                  const char *const *overrides, unsigned override_count, bool check_files,
-                  struct err *err)
+static int load(struct job *job, const char *file, const char *text, size_t size,
+                const struct secrets *stored, const char *const *overrides, unsigned override_count,
+                bool check_files, struct err *err)
 {
     memset(job, 0, sizeof *job);
     TRY(arena_init(&job->arena, SPEC_ARENA_BYTES, err));
@@ -332,16 +368,42 @@ int job_load_text(struct job *job, const char *file, const char *text, size_t si
     if (root && root->kind == TREE_MAP) { /* a key that stands twice stops no other check */
         for (unsigned i = 0; i < override_count; i++)
             override_one(job, root, overrides[i]);
-        expand(job, root, "");
+        struct expansion e = {.stored = stored, .value = malloc(ARGUMENT_BYTES_MAX + 2)};
+        CHECK(e.value != NULL);
+        expand(job, &e, root, "");
+        free(e.value);
+        private_collect(job, root);
         job->problems.own = job->problems.count;
         check_map(job, root, "", "");
         job->problems.own = job->problems.count;
         check_whole(job, root, check_files);
     }
+    if (job->resolved_yaml && strlen(job->resolved_yaml) > TREE_BYTES_MAX)
+        problem_at(job, NULL, "", NULL, "with its defaults, %s is above 1 MiB", name);
     attach_lines(job, name, text, size);
+    private_mask_problems(job);
     if (job->problems.errors)
         return first_problem(job, name, err);
     return 0;
+}
+
+int job_load_text(struct job *job, const char *file, const char *text, size_t size,
+                  const char *const *overrides, unsigned override_count, bool check_files,
+                  struct err *err)
+{
+    return load(job, file, text, size, &(struct secrets){0}, overrides, override_count, check_files,
+                err);
+}
+
+/* Other users may read the spec of a run without them; only the script needs them. */
+static void read_stored(const char *file, struct secrets *stored)
+{
+    char real[PATH_MAX];
+    if (!realpath(file, real))
+        return;
+    *strrchr(real, '/') = '\0';
+    if (secrets_read(stored, real, NULL) < 0)
+        secrets_free(stored);
 }
 
 /* "-" is standard input; a pipe (/dev/stdin, <(command)) has no size before its end. */
@@ -372,15 +434,23 @@ int job_load(struct job *job, const char *file, const char *const *overrides,
                        "%s is a script, and a spec is needed here: `viaduct init --torch %s` "
                        "writes one that runs it",
                        file, file);
-    TRY(read_spec(file, &text, &size, err));
-    int rc = job_load_text(job, strcmp(file, "-") == 0 ? "<stdin>" : file, text, size, overrides,
-                           override_count, check_files, err);
+    int rc = read_spec(file, &text, &size, err);
+    if (rc == ERR_CORRUPT) /* too large: a mistake of the spec, like any other */
+        rc = err->code = ERR_USAGE;
+    TRY(rc);
+    struct secrets stored = {0};
+    if (memmem(text, size, "${private:", 10))
+        read_stored(file, &stored);
+    rc = load(job, strcmp(file, "-") == 0 ? "<stdin>" : file, text, size, &stored, overrides,
+              override_count, check_files, err);
+    secrets_free(&stored);
     free(text);
     return rc;
 }
 
 void job_fini(struct job *job)
 {
+    secrets_free(&job->secrets);
     if (job->arena.memory)
         arena_fini(&job->arena);
 }

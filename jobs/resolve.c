@@ -251,20 +251,32 @@ const char *job_calibration_name(enum job_calibration c)
     return key_find("export.quantize.calibration")->words[c];
 }
 
-static void add_worker(struct text *t, const struct job_worker *w)
+static void add_private(struct text *t, const struct job *job, const char *key, const char *value)
 {
+    if (private_is_hidden(job, key))
+        add(t, "\"${private:%s}\"", key);
+    else
+        add_quoted(t, value);
+}
+
+static void add_worker(struct text *t, const struct job *job)
+{
+    const struct job_worker *w = &job->spec.worker;
+    char key[PRIVATE_KEY_BYTES];
     add(t, "worker:\n");
     add_text(t, "  program", w->program);
     add(t, "\n  args: [");
     for (uint32_t i = 0; i < w->arg_count; i++) {
         add(t, "%s", i ? ", " : "");
-        add_quoted(t, w->args[i]);
+        snprintf(key, sizeof key, "args.%u", i);
+        add_private(t, job, key, w->args[i]);
     }
     add(t, "]\n  env: {");
     for (uint32_t i = 0; i < w->env_count; i++) {
         const char *value = strchr(w->env[i], '=') + 1;
         add(t, "%s%.*s: ", i ? ", " : "", (int)(value - 1 - w->env[i]), w->env[i]);
-        add_quoted(t, value);
+        snprintf(key, sizeof key, "env.%.*s", (int)(value - 1 - w->env[i]), w->env[i]);
+        add_private(t, job, key, value);
     }
     add(t, "}\n");
     add_text(t, "  folder", w->folder);
@@ -336,7 +348,7 @@ void resolve_text(struct job *job)
         s->registry_model = NULL;
     add(&t, "viaduct: v1\nname: %s%s%s\n", quote_of(s->name), s->name, quote_of(s->name));
     if (s->worker.program) {
-        add_worker(&t, &s->worker);
+        add_worker(&t, job);
     } else {
         add(&t, "model: {");
         add_keys(&t, "model", s, ", ");
@@ -382,6 +394,11 @@ void resolve_text(struct job *job)
     job->resolved_yaml = arena_strdup(&job->arena, t.at);
     CHECK(job->resolved_yaml != NULL);
     free(t.at);
+}
+
+void job_resolve_again(struct job *job)
+{
+    resolve_text(job);
 }
 
 /* ---- steps and rates ---- */

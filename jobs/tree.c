@@ -99,11 +99,15 @@ static bool next(struct parser *p, yaml_event_t *e)
         at.column = (uint32_t)p->yaml.problem_mark.column + 1;
         at.length = 1;
     }
+    const char *cause = p->positions ? pasted_cause(p->text, p->size, &at) : NULL;
     const char *problem = p->yaml.problem ? p->yaml.problem : "unreadable";
     if (strstr(problem, "violate intendation")) /* as libyaml 0.1 spells it */
         problem = "found a tab character that violates indentation";
-    problem_at(p->job, &at, "", hint_for(p, problem), "this is not YAML: %s%s%s", problem,
-               p->yaml.context ? ", " : "", p->yaml.context ? p->yaml.context : "");
+    if (cause)
+        problem_at(p->job, &at, "", NULL, "this is not YAML: %s", cause);
+    else
+        problem_at(p->job, &at, "", hint_for(p, problem), "this is not YAML: %s%s%s", problem,
+                   p->yaml.context ? ", " : "", p->yaml.context ? p->yaml.context : "");
     p->failed = true;
     return false;
 }

@@ -36,6 +36,21 @@ static const char **read_list(struct job *job, const struct tree *t, uint32_t *c
     return out;
 }
 
+/* Else execve fails, when the job has its nodes. */
+static void check_lengths(struct job *job, const struct tree *t, const char *path)
+{
+    for (uint32_t i = 0; t && t->kind != TREE_SCALAR && i < t->count; i++) {
+        const char *name = t->kind == TREE_MAP ? t->key[i]->text : NULL, *value = t->item[i]->text;
+        size_t bytes = (value ? strlen(value) : 0) + (name ? strlen(name) + 1 : 0);
+        if (bytes > ARGUMENT_BYTES_MAX)
+            problem_at(job, t->item[i],
+                       name ? job_text(job, "%s.%s", path, name) : job_text(job, "%s[%u]", path, i),
+                       "put the value into a file, and pass its path",
+                       "it has %zu bytes, and Linux passes at most %d to a program", bytes,
+                       ARGUMENT_BYTES_MAX);
+    }
+}
+
 void read_worker(struct job *job, const struct tree *worker)
 {
     struct job_worker *w = &job->spec.worker;
@@ -48,6 +63,9 @@ void read_worker(struct job *job, const struct tree *worker)
     w->program = program && program->kind == TREE_SCALAR ? program->text : NULL;
     w->args = read_list(job, tree_get(worker, "args"), &w->arg_count);
     w->env = read_list(job, tree_get(worker, "env"), &w->env_count);
+    w->lost = private_lost(&job->secrets);
+    check_lengths(job, tree_get(worker, "args"), "worker.args");
+    check_lengths(job, tree_get(worker, "env"), "worker.env");
     w->grace_s = grace && scalar_duration(grace, &seconds) ? (uint32_t)seconds : GRACE_S;
     if (folder && folder->kind == TREE_SCALAR && !tree_is_null(folder))
         w->folder = folder->text;
@@ -133,6 +151,28 @@ static const char *why_not(const char *file, int mode)
     return access(file, mode) < 0 ? strerror(errno) : NULL;
 }
 
+/* For a missing interpreter, execve says that the script itself does not exist. */
+static void check_interpreter(struct job *job, const struct tree *t, const char *program)
+{
+    char line[256] = "";
+    FILE *f = fopen(program, "re");
+    bool is_script = f && fgets(line, sizeof line, f) && strncmp(line, "#!", 2) == 0;
+    if (f)
+        fclose(f);
+    if (!is_script)
+        return;
+    char *interpreter = line + 2 + strspn(line + 2, " \t");
+    bool windows = strstr(line, "\r\n") != NULL;
+    interpreter[strcspn(interpreter, " \t\n")] = '\0';
+    if (windows)
+        problem_at(job, t, "worker.program", job_text(job, "sed -i 's/\\r$//' %.200s", program),
+                   "%s has Windows line ends, so Linux cannot find its interpreter", program);
+    else if (*interpreter == '/' && access(interpreter, X_OK) < 0)
+        problem_at(job, t, "worker.program", NULL,
+                   "the first line of %s names the interpreter %s, which cannot start: %s", program,
+                   interpreter, strerror(errno));
+}
+
 void check_worker_file(struct job *job, const struct tree *worker)
 {
     const struct job_worker *w = &job->spec.worker;
@@ -140,6 +180,8 @@ void check_worker_file(struct job *job, const struct tree *worker)
     struct err err = ERR_INIT;
     if (!w->program || t->kind != TREE_SCALAR || !*w->program || strstr(w->program, "${"))
         return; /* that is told of already */
+    if (job_worker_is_whole(w, &err) < 0)
+        problem_at(job, worker, "worker", NULL, "%s", err.text);
     const char *why = why_not(w->program, R_OK), *hint = NULL;
     if (why && t->relative)
         hint =
@@ -161,6 +203,8 @@ void check_worker_file(struct job *job, const struct tree *worker)
                             "/usr/bin/INTERPRETER, args: [FILE]",
                             w->program),
                    "%s is not executable, and its name does not end in .py", w->program);
+    } else {
+        check_interpreter(job, t, w->program);
     }
 }
 

@@ -115,6 +115,7 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
     *out = (struct worker_command){
         .folder = w->folder,
         .tell = {.seed = LAUNCH_NUMBER((int64_t)w->seed), .exports = w->exports}};
+    TRY(job_worker_is_whole(w, err));
     TRY(job_worker_python(w, &out->program, err));
     out->argv = calloc(w->arg_count + 2, sizeof *out->argv);
     CHECK(out->argv != NULL);

@@ -159,7 +159,8 @@ static void answer(struct caller *c, unsigned status, const struct http_head *he
     } else if (status == 200 && !c->tls && !http_host_is_local(head->host)) {
         status = 403;
         snprintf(why, sizeof why,
-                 "plain HTTP only works on this host, but the Host header is '%s'. Use http://%s, "
+                 "plain HTTP only works on this host, but the Host header is '%.200s'. Use "
+                 "http://%.100s, "
                  "let a proxy send that Host header, or set coordinator.metrics to an address that "
                  "is not a loopback address, which uses TLS",
                  head->host, c->server->address);
@@ -344,7 +345,7 @@ int http_listen(struct loop *l, struct log *log, const char *host_port,
 {
     char text[ADDRESS_LIMIT], bound[ADDRESS_LIMIT + 32];
     struct address at;
-    snprintf(text, sizeof text, "tls:%.140s", host_port);
+    snprintf(text, sizeof text, "tls:%.300s", host_port);
     TRY(address_parse(text, &at, err));
     if (at.name[0] || (!identity && !is_loopback(&at)))
         return err_set(err, ERR_DENIED,
@@ -377,7 +378,7 @@ bool http_is_loopback(const char *host_port)
     char text[ADDRESS_LIMIT];
     struct address at;
     struct err ignored = ERR_INIT;
-    snprintf(text, sizeof text, "tls:%.140s", host_port);
+    snprintf(text, sizeof text, "tls:%.300s", host_port);
     return address_parse(text, &at, &ignored) == 0 && !at.name[0] && is_loopback(&at);
 }
 

@@ -12,7 +12,7 @@
 
 struct http_head {
     char method[16], path[128];   /* path: without the query */
-    char host[128], accept[1024]; /* "" when not said; cut when longer (accept) */
+    char host[272], accept[1024]; /* "" when not said; cut when longer (accept) */
 };
 /* 0: not whole yet, and so far it may become one; 200: whole; else the status to refuse it with. A
  * verdict stands whatever follows. */

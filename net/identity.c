@@ -400,10 +400,10 @@ int identity_issue(const char *dir, const char *job, const char *site, enum role
 int identity_issue_web(const char *dir, const char *host, struct err *err)
 {
     struct cert_files f;
-    char names[256];
+    char names[HOST_BYTES + 32];
     unsigned char ip[sizeof(struct in6_addr)];
     bool numeric = inet_pton(AF_INET, host, ip) == 1 || inet_pton(AF_INET6, host, ip) == 1;
-    if (!numeric && !plain_word(host, 128))
+    if (!numeric && !plain_word(host, HOST_BYTES))
         return err_set(err, ERR_USAGE, "'%s' is not a host name that a certificate can contain",
                        host);
     TRY(files_named(dir, "web", &f, err));

@@ -62,10 +62,10 @@ struct link {
     struct tls *tls;
     struct link_rdma rdma;
     struct timer *timer, *look;
-    char silence[280];   /* it ended because nothing passed: what was seen */
-    char host[128];      /* dialled; "" on a local link, and on an accepted one */
-    unsigned segment;    /* it was dialled with; 0: as the route allows */
-    uint64_t talking_ms; /* since when it is connected */
+    char silence[280];     /* it ended because nothing passed: what was seen */
+    char host[HOST_BYTES]; /* dialled; "" on a local link, and on an accepted one */
+    unsigned segment;      /* it was dialled with; 0: as the route allows */
+    uint64_t talking_ms;   /* since when it is connected */
     /* bytes that the other machine has confirmed, and when that changed or nothing was due */
     uint64_t confirmed, moved_ms;
     uint64_t looked_ms; /* when we looked at that */

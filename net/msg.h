@@ -8,6 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include "base/cursor.h"
+#include "base/host.h"
 #include "base/lanes.h"
 #include "net/decision.h"
 
@@ -16,7 +17,7 @@ enum {
     RECORDS_LIMIT = 16,          /* in one message */
     HOSTS_LIMIT = LANES_MAX,     /* of one site: ranks are not more */
     INSITE_LIMIT = 1 << 24,      /* elements in one message between ranks */
-    ADDRESS_LIMIT = 160,
+    ADDRESS_LIMIT = ADDRESS_BYTES,
     TEXT_LIMIT = 600,
     TIMES_LIMIT = 64,       /* steps in one message */
     VALUES_LIMIT = 128,     /* of trainers, in one message */

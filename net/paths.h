@@ -7,12 +7,14 @@
 
 #include <stdint.h>
 
+#include "base/host.h"
+
 enum { PATHS_MAX = 16 };
 
 struct paths {
     unsigned next; /* the entry that a new host takes */
     struct {
-        char host[128];
+        char host[HOST_BYTES];
         uint8_t step;
     } at[PATHS_MAX];
 };

@@ -247,7 +247,7 @@ static bool not_here(int why)
 static int bind_and_listen(const struct address *a, int type, int *fd, struct err *err)
 {
     struct place place[PLACES_MAX];
-    char where[192];
+    char where[ADDRESS_BYTES];
     unsigned count = 1;
     int why = EADDRNOTAVAIL;
     if (a->local)

@@ -10,6 +10,7 @@
 #include <sys/uio.h>
 
 #include "base/err.h"
+#include "base/host.h"
 #include "net/client_hello.h"
 
 /* local: unix:/path; else tls:HOST:PORT, with /NAME behind it when the process is reached through a
@@ -17,7 +18,7 @@
 struct address {
     bool local;
     char path[108];
-    char host[128], port[8], name[SERVER_NAME_MAX + 1];
+    char host[HOST_BYTES], port[8], name[SERVER_NAME_MAX + 1];
 };
 int address_parse(const char *text, struct address *out, struct err *err);
 /* Without asking a name server; false: the host is a name. */

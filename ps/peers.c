@@ -216,7 +216,7 @@ void ps_peers_expect(struct ps_peers *p, uint64_t bytes)
 /* A shard of our site on another host of it, behind a front door: "tls:HOST:PORT/NAME". */
 static const char *inside(const struct ps_peers *p, const char *address, char out[ADDRESS_LIMIT])
 {
-    char site[80], door[160];
+    char site[80], door[ADDRESS_LIMIT];
     const char *name = strchr(address, '/'), *dot = name ? strchr(name, '.') : NULL;
     struct err none = ERR_INIT;
     snprintf(site, sizeof site, "%.*s", dot ? (int)strcspn(dot + 1, ".") : 0, dot ? dot + 1 : "");

@@ -203,7 +203,9 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
                       "the paths on this machine: data.train.images=FILE data.train.labels=FILE");
     }
     if (rc == 0)
-        rc = fs_publish_file(&fs_real, path, job->resolved_yaml, strlen(job->resolved_yaml), err);
+        rc = job_store(job, j->dir, "spec.yaml", err);
+    if (rc == 0 && !j->q->job)
+        job_warn_of_secrets(job, j->q->verb, j->q->overrides, j->q->override_count);
     j->own_loop = job->spec.own_loop;
     job_fini(job);
     free(job);

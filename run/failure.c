@@ -21,5 +21,17 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
         problems_print(&job->problems, stderr);
     else if (rc < 0)
         err_print(verb, &err);
+    if (rc == 0)
+        job_warn_of_secrets(job, verb, overrides, override_count);
     return rc;
+}
+
+void run_warn_of_file_limit(const char *verb)
+{
+    uint64_t bytes = process_file_limit_bytes();
+    if (bytes != UINT64_MAX)
+        fprintf(stderr,
+                "viaduct %s: warning: `ulimit -f` limits each file to %.1f MB, also checkpoints, "
+                "logs and shared memory; a larger one can end the run\n",
+                verb, (double)bytes / 1e6);
 }

@@ -335,6 +335,7 @@ static int settle_in(struct joining *j, struct err *err)
     TRY(joining_enrol(j, err));
     script_ends_forget(j->dir);
     TRY(joining_take_spec(j, err));
+    run_warn_of_file_limit(q->verb);
     mpirun_words(q->ranks, before, sizeof before);
     TRY(rundirs_keep_command(j->dir, q->ranks ? before : "", q->argc, q->argv, err));
     TRY(rundir_open(&j->run.run, j->dir, err));
@@ -366,7 +367,7 @@ int join_site(const struct join_request *q)
                         .site = q->site,
                         .parent_pipe = {-1, -1},
                         .patience.longest_ms = q->patience_ms};
-    snprintf(j.tls_address, sizeof j.tls_address, "tls:%.150s", j.address);
+    snprintf(j.tls_address, sizeof j.tls_address, "tls:%.363s", j.address);
     if (settle_in(&j, &err) < 0)
         return err_print(q->verb, &err);
     int rc = supervise(&j, &err);

@@ -278,8 +278,9 @@ int live_open(struct loop *loop, const struct rundir *run, struct live **out, st
     struct live *l = calloc(1, sizeof *l);
     if (!l)
         return err_set(err, ERR_NO_MEMORY, "no memory for the live line");
-    *l = (struct live){
-        .loop = loop, .run = run, .terminal = isatty(STDERR_FILENO) && !getenv("NO_LIVE")};
+    *l = (struct live){.loop = loop,
+                       .run = run,
+                       .terminal = process_has_screen(STDERR_FILENO) && !getenv("NO_LIVE")};
     l->notices = notices_end(run->path);
     *out = l;
     return 0;

@@ -245,6 +245,23 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
     return rc;
 }
 
+/* An earlier release wrote private values into that file, and hashed them too. */
+static bool is_hash_of_spec_file(const char *dir, const char *told)
+{
+    char path[PATH_MAX + 64], hex[SHA256_HEX];
+    uint8_t digest[SHA256_BYTES];
+    void *text = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    if (fs_read_file(&fs_real, path, SIZE_MAX / 2, &text, &size, &none) < 0)
+        return false;
+    sha256_of(text, size, digest);
+    free(text);
+    hex_of(digest, sizeof digest, hex);
+    return strcmp(told, hex) == 0;
+}
+
 /* Whether the report is of that spec, and not of a shorter one that a resume which never began has
  * replaced. */
 static bool report_is_of(const char *dir, const struct job *job)
@@ -254,7 +271,7 @@ static bool report_is_of(const char *dir, const struct job *job)
     report_text(dir, "lineage.spec_sha256", told, sizeof told);
     sha256_of(job->resolved_yaml, strlen(job->resolved_yaml), digest);
     hex_of(digest, sizeof digest, hex);
-    return !*told || strcmp(told, hex) == 0;
+    return !*told || strcmp(told, hex) == 0 || is_hash_of_spec_file(dir, told);
 }
 
 static bool same_arguments(const struct job_worker *a, const struct job_worker *b)

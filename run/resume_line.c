@@ -122,6 +122,8 @@ int rundirs_keep_command(const char *dir, const char *before, int argc, char **a
     for (int i = 0; i < argc && n < RESUME_COMMAND_BYTES; i++) {
         if (strncmp(argv[i], "--external-gang=", 16) == 0 || strncmp(argv[i], "--ranks=", 8) == 0)
             continue; /* between our own processes */
+        if (job_override_has_secret(argv[i]))
+            continue; /* this line is printed, and the folder has the value */
         n += (size_t)snprintf(text + n, RESUME_COMMAND_BYTES - n, " ");
         n += n < RESUME_COMMAND_BYTES ? quote(text + n, RESUME_COMMAND_BYTES - n, argv[i]) : 0;
     }

@@ -15,6 +15,8 @@ int err_print(const char *verb, const struct err *err);
 /* job_load for the command `verb`, with problems or the error printed to stderr. */
 int job_load_or_print(struct job *job, const char *verb, const char *file,
                       const char *const *overrides, unsigned override_count, bool check_files);
+/* A process that writes beyond `ulimit -f` may die without a word. */
+void run_warn_of_file_limit(const char *verb);
 /* Prints what the failed scripts of a run printed.
  * run_over: the run itself completed or was stopped in good order; then only the code behind the
  * training loops can have failed, and true says that it did. Else the script that ended the run is

@@ -151,7 +151,7 @@ static void forget_earlier_start(const char *dir)
 /* A server's certificate that names the host, and one for who scrapes it. */
 static int issue_for_metrics(const char *dir, const char *job, const char *listen, struct err *err)
 {
-    char host[128];
+    char host[HOST_BYTES];
     bool bracket = *listen == '[';
     snprintf(host, sizeof host, "%.*s", (int)(strrchr(listen, ':') - listen - 2 * bracket),
              listen + bracket);
@@ -217,7 +217,7 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     /* agents of an earlier start, on hosts that nobody reaches, see that they are not of this
      * one */
     TRY(new_id(dir, "state/start", err));
-    TRY(write_text(dir, "spec.yaml", job->resolved_yaml, err));
+    TRY(job_store(job, dir, "spec.yaml", err));
     TRY(make_sites(dir, &job->spec, err));
     forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));

@@ -240,6 +240,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         return tell_completed(s, code);
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
+    run_warn_of_file_limit("run");
     TRY(keep_words(s, q, err));
     TRY(slurm_run_open(&s->job.spec, slurm_first_site(&s->job.spec), &s->dir.run, &s->slurm, err));
     return rundirs_identities(&s->dir.run, &s->job.spec, err);

@@ -353,7 +353,7 @@ static void add_steps(struct supervisor *s, unsigned site)
 static int expect_visitors(const struct supervisor *s, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
-    char path[700], host[120], address[ADDRESS_LIMIT];
+    char path[700], host[HOST_BYTES], address[ADDRESS_LIMIT];
     for (unsigned i = 0; i < spec->site_count; i++) {
         if (spec->sites[i].via != VIA_JOIN)
             continue;

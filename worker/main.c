@@ -293,6 +293,8 @@ static int become_script(const struct rank *r, const struct job_worker *script, 
     struct launch what = {
         .tell = c.tell, .program = c.program, .argv = c.argv, .env = c.env, .folder = c.folder};
     int rc = script->own_loop ? place_script(r, script, &c, err) : 0;
+    if (rc == 0) /* mpirun may print to the user's terminal */
+        secrets_mask_output(&r->job.secrets);
     if (rc == 0)
         rc = launch_here(&what, err);
     worker_command_free(&c);

@@ -11,7 +11,9 @@ def rehearse(folder, words="", *args, ranks=(1,), **top):
     """The finished process. Its temporary folder is in FOLDER/tmp."""
     spec = own_runs.write_spec(folder, SCRIPT, folder, *words.split(), ranks=ranks, **top)
     (folder / "tmp").mkdir()
-    result = harness.viaduct("rehearse", spec, *args, timeout=4 * own_runs.TIMEOUT_S,
+    (folder / "work").mkdir()
+    result = harness.viaduct("rehearse", spec, f"worker.folder={folder / 'work'}", *args,
+                             timeout=4 * own_runs.TIMEOUT_S,
                              env=harness.environment(TMPDIR=str(folder / "tmp")))
     assert not (folder / "model.pt").exists(), "the code after the loop has run"
     return result

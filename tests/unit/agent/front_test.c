@@ -73,7 +73,7 @@ static bool answers(uint16_t port)
 static uint16_t door_port(const struct room *r)
 {
     struct err e = ERR_INIT;
-    char address[160];
+    char address[ADDRESS_LIMIT];
     assert_ok(rundir_door(&r->run, "here", address, &e));
     assert_memory_equal(address, "tls:127.0.0.1:", 14);
     return (uint16_t)strtoul(address + 14, NULL, 10);
@@ -96,7 +96,7 @@ static void none_wanted(void **state)
 {
     struct room *r = *state;
     struct err e = ERR_INIT;
-    char address[160];
+    char address[ADDRESS_LIMIT];
     assert_ok(open_front(r, NULL, &e));
     assert_null(r->front);
     assert_ok(open_front(r, "", &e));
@@ -123,7 +123,7 @@ static void another_address_for_others(void **state)
 {
     struct room *r = *state;
     struct err e = ERR_INIT;
-    char shown[160], stands[160];
+    char shown[ADDRESS_LIMIT], stands[ADDRESS_LIMIT];
     const struct front_place place = {"127.0.0.1:0", "outside.example:443"};
     for (unsigned turn = 0; turn < 2; turn++) {
         assert_ok(front_open(r->loop, &r->log, &r->run, "here", 3, place, &r->front, &e));
@@ -199,7 +199,7 @@ static void the_site_has_a_shorter_way_to_its_door(void **state)
 {
     struct room *r = *state;
     struct err e = ERR_INIT;
-    char path[600], address[160];
+    char path[600], address[ADDRESS_LIMIT];
     static const char told[] = "tls:10.1.2.3:41151/coordinator.job\nunix:/x\n";
     snprintf(path, sizeof path, "%s/state/coordinator.addr", r->run.path);
     assert_ok(rundir_set_door(&r->run, "here", "tls:login.example:7443", "tls:0.0.0.0:41151", &e));

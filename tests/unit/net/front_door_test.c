@@ -56,7 +56,7 @@ static void addresses(void **state)
     assert_int_equal(net_listen_at_door(b->loop, &place, b->ps, &h, &serve_ops, NULL, &s, &e),
                      ERR_USAGE);
     char host[ADDRESS_LIMIT];
-    snprintf(host, sizeof host, "tls:%0120d:1", 0);
+    snprintf(host, sizeof host, "tls:%0330d:1", 0);
     place = (struct door_place){
         .address = host, .passing = b->passing, .name = "a-name-that-makes-it-too-long.here.job-a"};
     assert_int_equal(net_listen_at_door(b->loop, &place, b->ps, &h, &serve_ops, NULL, &s, &e),

@@ -1,0 +1,40 @@
+/* `rehearse` and `plan` run the user's loop, which may save files such as best.pt. With a scratch,
+ * the script reads the user's files as usual, and what it writes is thrown away. */
+#ifndef VIADUCT_CLI_SCRATCH_H
+#define VIADUCT_CLI_SCRATCH_H
+
+#include <limits.h>
+
+#include "jobs/jobs.h"
+
+#define SCRATCH_FOLDERS_MAX 32
+
+/* Real paths; none is below another. */
+struct scratch_folders {
+    unsigned count;
+    char *path[SCRATCH_FOLDERS_MAX];
+};
+
+struct scratch {
+    char place[PATH_MAX]; /* temporary folder of what is written; "": not open */
+    struct scratch_folders kept;
+    bool overlaid; /* else copied */
+};
+
+/* Says on stderr what is protected. It puts this process into a mount namespace of its own, or
+ * changes the paths in the job to those of a copy. ERR_USAGE: neither is possible. Call
+ * scratch_close in every case. */
+int scratch_open(struct scratch *s, struct job *job, struct err *err);
+void scratch_close(struct scratch *s);
+
+bool path_is_within(const char *path, const char *folder);
+
+/* scratch_overlay.c. The first `needed` folders must get an overlay; the others leave the list if
+ * they cannot. False: this host does not allow it, and nothing is mounted. */
+bool scratch_overlay(const char *place, struct scratch_folders *f, unsigned needed);
+void scratch_unmount(const struct scratch_folders *f);
+/* scratch_copy.c. PLACE/PATH becomes a copy of each folder, among links to all that surrounds it.
+ */
+int scratch_copy(const char *place, const struct scratch_folders *f, struct err *err);
+
+#endif

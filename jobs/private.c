@@ -1,0 +1,308 @@
+/* Values of worker.env and worker.args that may be secrets. The resolved spec, which checkpoints
+ * and reports repeat, has "${private:KEY}" in their place, and job->secrets has the values. */
+#include <ctype.h>
+#include <limits.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/base.h"
+#include "jobs/check.h"
+
+#define OPENING "${private:"
+/* before the name of a variable that held a secret when the spec was loaded */
+#define VARIABLE "variable."
+#define RENEWED_BYTES_MIN 8 /* a shorter value may be part of another by chance */
+/* before the key of a value that the spec refers to, but which is not at hand */
+#define LOST "lost."
+#define RENEWED "renewed" /* the name of a variable that has replaced its stored value */
+
+/* ---- references ---- */
+bool private_key_in(const char *text, char *key, size_t size)
+{
+    size_t n = strlen(text), opening = strlen(OPENING);
+    if (strncmp(text, OPENING, opening) != 0 || strchr(text, '}') != text + n - 1)
+        return false;
+    snprintf(key, size, "%.*s", (int)(n - opening - 1), text + opening);
+    return true;
+}
+
+static const char *get(const struct secrets *s, const char *prefix, const char *key)
+{
+    char whole[PRIVATE_KEY_BYTES + 8];
+    snprintf(whole, sizeof whole, "%s%s", prefix, key);
+    return secrets_get(s, whole);
+}
+
+static void add(struct secrets *s, const char *prefix, const char *key, const char *value)
+{
+    char whole[PRIVATE_KEY_BYTES + 8];
+    snprintf(whole, sizeof whole, "%s%s", prefix, key);
+    secrets_add(s, whole, value, strlen(value));
+}
+
+/* A quarter of the arena, at most: the rest of the loader needs it too. */
+static void keep(struct job *job, struct tree *t, const char *text)
+{
+    const char *copy = job->arena.used_bytes + strlen(text) < SPEC_ARENA_BYTES / 4
+                           ? arena_strdup(&job->arena, text)
+                           : NULL;
+    if (copy)
+        t->text = copy;
+    else
+        problem_at(job, t, "worker", NULL, "the private values are too large");
+}
+
+void private_note_variable(struct job *job, struct tree *t, const char *name, const char *value)
+{
+    bool named = secret_name(name, strlen(name)), masked = secrets_note(&job->secrets, name, value);
+    if (masked || named || !(secret_is_trivial(value) || *value == '/'))
+        t->secrecy = TREE_PRIVATE;
+    if (named && masked && strlen(value) >= RENEWED_BYTES_MIN)
+        add(&job->secrets, VARIABLE, name, value);
+}
+
+/* Keys expire. So the stored value counts only if the environment has no other. */
+static void renew(struct job *job, struct tree *t, const char *name, const char *old)
+{
+    const char *now = getenv(name), *rest = t->text;
+    char *text = NULL;
+    size_t size = 0;
+    now = now && *now ? now : old;
+    FILE *f = open_memstream(&text, &size);
+    CHECK(f != NULL);
+    for (const char *at; (at = strstr(rest, old)) && ftell(f) <= ARGUMENT_BYTES_MAX;
+         rest = at + strlen(old))
+        fprintf(f, "%.*s%s", (int)(at - rest), rest, now);
+    fputs(rest, f);
+    CHECK(fclose(f) == 0);
+    keep(job, t, text);
+    free(text);
+    private_note_variable(job, t, name, now);
+    if (strcmp(now, old) != 0)
+        add(&job->secrets, "", RENEWED, name);
+}
+
+static const char *behind(const char *key, const char *prefix)
+{
+    return strncmp(key, prefix, strlen(prefix)) == 0 ? key + strlen(prefix) : NULL;
+}
+
+bool private_take(struct job *job, const struct secrets *stored, struct tree *t)
+{
+    char key[PRIVATE_KEY_BYTES];
+    if (!private_key_in(t->text, key, sizeof key))
+        return false;
+    const char *value = secrets_get(stored, key);
+    t->secrecy = value ? TREE_PRIVATE : TREE_LOST;
+    if (!value)
+        return true;
+    keep(job, t, value);
+    for (unsigned i = 0; i < stored->count; i++) {
+        const struct secret *pair = &stored->item[i];
+        if (!*pair->value || !strstr(t->text, pair->value))
+            continue;
+        if (behind(pair->key, SECRET_MASK))
+            add(&job->secrets, "", pair->key, pair->value);
+        else if (behind(pair->key, VARIABLE))
+            renew(job, t, behind(pair->key, VARIABLE), pair->value);
+    }
+    return true;
+}
+
+/* ---- which values ---- */
+/* Settings of libraries: a report is more useful with them, and error messages name them. */
+static bool is_setting(const char *name)
+{
+    static const char *const prefixes[] = {"CUDA_",  "CUBLAS_",  "NCCL_",  "GLOO_", "OMP_", "MKL_",
+                                           "TORCH_", "PYTORCH_", "PYTHON", "LD_",   "LC_"};
+    for (unsigned i = 0; i < ARRAY_LEN(prefixes); i++)
+        if (strncmp(name, prefixes[i], strlen(prefixes[i])) == 0)
+            return true;
+    return strcmp(name, "PATH") == 0;
+}
+
+static void hide(struct job *job, const struct tree *t, const char *key)
+{
+    add(&job->secrets, t->secrecy == TREE_LOST ? LOST : "", key, t->text);
+}
+
+static void collect_variable(struct job *job, const char *name, const struct tree *t)
+{
+    char key[PRIVATE_KEY_BYTES];
+    bool named = secret_name(name, strlen(name));
+    if (t->secrecy == TREE_PUBLIC && !named && (is_setting(name) || secret_is_trivial(t->text)))
+        return;
+    snprintf(key, sizeof key, "env.%s", name);
+    hide(job, t, key);
+    if (t->secrecy != TREE_LOST && (named || !is_setting(name)))
+        secrets_note(&job->secrets, name, t->text);
+}
+
+/* "--api-key=VALUE", "--token VALUE" and Hydra's "logger.key=VALUE", but not "--text-key body". */
+static bool note_argument(struct secrets *s, const char *before, const char *text)
+{
+    char name[100];
+    size_t n = strcspn(text, "=");
+    const char *option = text[n] ? text : before, *value = text[n] ? text + n + 1 : text;
+    bool is_option = text[n] || (*before == '-' && !strchr(before, '=') && *text != '-');
+    option += strspn(option, "-+");
+    snprintf(name, sizeof name, "%.*s", is_option ? (int)strcspn(option, "=") : 0, option);
+    const char *url = strstr(text, "://");
+    if (url && memchr(url + 3, '@', strcspn(url + 3, "/")))
+        return secrets_note(s, name, text);
+    return secret_name(name, strlen(name)) && strpbrk(value, "0123456789") &&
+           !secret_is_trivial(value) && secrets_note(s, name, value);
+}
+
+void private_collect(struct job *job, const struct tree *root)
+{
+    const struct tree *env = tree_at(root, "worker.env"), *args = tree_at(root, "worker.args");
+    const char *before = "";
+    for (uint32_t i = 0; env && env->kind == TREE_MAP && i < env->count; i++)
+        if (env->key[i]->text && env->item[i]->kind == TREE_SCALAR)
+            collect_variable(job, env->key[i]->text, env->item[i]);
+    for (uint32_t i = 0; args && args->kind == TREE_LIST && i < args->count; i++) {
+        const struct tree *t = args->item[i];
+        char key[PRIVATE_KEY_BYTES];
+        if (t->kind != TREE_SCALAR)
+            continue;
+        snprintf(key, sizeof key, "args.%u", i);
+        if ((t->secrecy != TREE_LOST && note_argument(&job->secrets, before, t->text)) ||
+            t->secrecy != TREE_PUBLIC)
+            hide(job, t, key);
+        before = t->text;
+    }
+}
+
+bool private_is_hidden(const struct job *job, const char *key)
+{
+    return secrets_get(&job->secrets, key) || get(&job->secrets, LOST, key);
+}
+
+const char *private_renewed(const struct job *job)
+{
+    return secrets_get(&job->secrets, RENEWED);
+}
+
+const char *private_lost(const struct secrets *s)
+{
+    for (unsigned i = 0; i < s->count; i++)
+        if (behind(s->item[i].key, LOST))
+            return s->item[i].key + strlen(LOST);
+    return NULL;
+}
+
+int job_worker_is_whole(const struct job_worker *w, struct err *err)
+{
+    return w->lost ? err_set(err, ERR_USAGE,
+                             "the value of worker.%.100s is private, and " SECRETS_FILE
+                             " beside this spec is missing or unreadable. Use your original spec, "
+                             "or set the value: 'worker.%.100s=${VARIABLE}'",
+                             w->lost, w->lost)
+                   : 0;
+}
+
+int job_store(const struct job *job, const char *dir, const char *name, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/%s", dir, name);
+    TRY(job_worker_is_whole(&job->spec.worker, err));
+    TRY(secrets_write(&job->secrets, dir, err));
+    return fs_publish_file(&fs_real, path, job->resolved_yaml, strlen(job->resolved_yaml), err);
+}
+
+/* ---- texts that are no valid spec ---- */
+/* "NAME: VALUE" and "NAME=VALUE" with the name of a secret. Returns whether there is one. */
+static bool mask_assignments(char *text)
+{
+    bool found = false;
+    for (char *at = text; *at;) {
+        size_t n = 0;
+        while (isalnum((unsigned char)at[n]) || at[n] == '_' || at[n] == '-')
+            n++;
+        char *sign = at + n + strspn(at + n, "\"'");
+        if (!n || (*sign != ':' && *sign != '=') || !secret_name(at, n)) {
+            at += n ? n : 1;
+            continue;
+        }
+        at = sign + 1 + strspn(sign + 1, " \t");
+        char quote[2] = {*at == '"' || *at == '\'' ? *at : '\0', '\0'};
+        at += *quote != '\0';
+        n = strcspn(at, *quote ? quote : ",]}");
+        if (n && *at != '{' && !memmem(at, n, "${", 2)) {
+            memset(at, '*', n);
+            found = true;
+        }
+        at += n;
+    }
+    return found;
+}
+
+void private_mask_problems(struct job *job)
+{
+    for (uint32_t i = 0; i < job->problems.count; i++) {
+        struct problem *p = &job->problems.item[i];
+        const char **texts[] = {&p->path, &p->source_line, &p->text, &p->hint};
+        for (unsigned k = 0; k < ARRAY_LEN(texts); k++) {
+            if (!*texts[k])
+                continue;
+            char *copy = secrets_mask_text(&job->secrets, job_text(job, "%s", *texts[k]));
+            char *users_words = k < 2 ? copy : strstr(copy, "found '");
+            if (users_words)
+                mask_assignments(users_words);
+            *texts[k] = copy;
+        }
+    }
+}
+
+bool job_override_has_secret(const char *override)
+{
+    struct secrets none = {0};
+    char *copy = strdup(override);
+    CHECK(copy != NULL);
+    const char *url = strstr(override, "://");
+    bool has =
+        strncmp(override, "worker", 6) == 0 && !strstr(override, "${") &&
+        ((mask_assignments(copy) && strstr(copy, "********")) ||
+         (url && memchr(url + 3, '@', strcspn(url + 3, "/")) && secrets_note(&none, "", override)));
+    secrets_free(&none);
+    free(copy);
+    return has;
+}
+
+/* ---- what stays visible ---- */
+static bool has_mask(const struct job *job, const char *text)
+{
+    char *copy = strdup(text);
+    CHECK(copy != NULL);
+    bool has = secrets_mask(&job->secrets, copy, strlen(copy));
+    free(copy);
+    return has;
+}
+
+void job_warn_of_secrets(const struct job *job, const char *verb, const char *const *overrides,
+                         unsigned override_count)
+{
+    const struct job_worker *w = &job->spec.worker;
+    for (unsigned i = 0; i < override_count; i++)
+        if (job_override_has_secret(overrides[i]))
+            fprintf(stderr,
+                    "viaduct %s: warning: %.*s seems to contain a secret, and other users see "
+                    "command lines with `ps`. Export a variable, and write '${VARIABLE}' in single "
+                    "quotes\n",
+                    verb, (int)strcspn(overrides[i], "="), overrides[i]);
+    for (uint32_t i = 0; i < w->arg_count; i++) {
+        char key[PRIVATE_KEY_BYTES];
+        snprintf(key, sizeof key, "args.%u", i);
+        if (private_is_hidden(job, key) && has_mask(job, w->args[i]))
+            fprintf(stderr,
+                    "viaduct %s: warning: worker.args[%u] may be a secret, and other users see a "
+                    "script's arguments with `ps`. If it is one, pass it in worker.env\n",
+                    verb, i);
+    }
+    if (job->exposed)
+        fprintf(stderr,
+                "viaduct %s: warning: %s, whose value is stored in checkpoints and printed. Only "
+                "worker.env and worker.args keep a secret\n",
+                verb, job->exposed);
+}
