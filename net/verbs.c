@@ -208,7 +208,12 @@ static struct shared_device *use_device(const char *name, struct err *err)
 }
 
 /* ---- queue pairs ---- */
+struct service {
+    uint16_t traffic_class, level, pkey_index;
+};
+
 struct verbs_qp {
+    struct service service;
     struct verbs_port port;
     uint32_t psn;
     struct shared_device *device;
@@ -264,18 +269,45 @@ static int create_queues(struct verbs_qp *q, struct err *err)
                                       .qp_type = IBV_QPT_RC};
     if (!(q->qp = ibv.create_qp(q->pd, &wanted)))
         return failed(err, errno, "ibv_create_qp");
-    struct ibv_qp_attr init = {.qp_state = IBV_QPS_INIT, .port_num = q->port.number};
+    struct ibv_qp_attr init = {
+        .qp_state = IBV_QPS_INIT, .pkey_index = q->service.pkey_index, .port_num = q->port.number};
     int why = ibv.modify_qp(q->qp, &init,
                             IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS);
     return why ? failed(err, why, "ibv_modify_qp to INIT") : 0;
 }
 
+/* A fabric may be lossless for one class only. Its administrators publish that as NCCL's variable. */
+static int read_setting(const char *own, const char *of_nccl, long most, uint16_t *out,
+                        struct err *err)
+{
+    const char *name = getenv(own) && *getenv(own) ? own : of_nccl, *text = getenv(name);
+    char *end = NULL;
+    long value = text && *text ? strtol(text, &end, 0) : 0;
+    if (name == of_nccl && value == -1) /* NCCL's word for its default */
+        value = 0;
+    if ((end && *end) || value < 0 || value > most)
+        return err_set(err, ERR_USAGE, "%s is '%.40s'; set it to a number from 0 to %ld", name,
+                       text, most);
+    *out = (uint16_t)value;
+    return 0;
+}
+
+static int read_service(struct service *s, struct err *err)
+{
+    TRY(read_setting("VIADUCT_RDMA_TC", "NCCL_IB_TC", UINT8_MAX, &s->traffic_class, err));
+    TRY(read_setting("VIADUCT_RDMA_SL", "NCCL_IB_SL", 15, &s->level, err));
+    return read_setting("VIADUCT_RDMA_PKEY", "NCCL_IB_PKEY", UINT16_MAX, &s->pkey_index, err);
+}
+
 int verbs_open(const struct verbs_port *port, struct verbs_qp **out, struct rdma_endpoint *own,
                struct err *err)
 {
+    struct service service;
+    TRY(read_service(&service, err));
     struct verbs_qp *q = calloc(1, sizeof *q);
     if (!q)
         return err_set(err, ERR_NO_MEMORY, "no memory for a queue pair");
+    q->service = service;
     q->port = *port;
     /* Numbers of queue pairs are reused. Late packets for an earlier one must not fit. */
     random_bytes(&q->psn, sizeof q->psn);
@@ -302,7 +334,9 @@ int verbs_connect(struct verbs_qp *q, const struct rdma_endpoint *peer, struct e
                               .max_dest_rd_atomic = 1,
                               .min_rnr_timer = RNR_TIMER,
                               .ah_attr = {.dlid = to->lid, .port_num = q->port.number}};
+    rtr.ah_attr.sl = (uint8_t)q->service.level;
     if (from->global || to->global) {
+        rtr.ah_attr.grh.traffic_class = (uint8_t)q->service.traffic_class;
         rtr.ah_attr.is_global = 1;
         rtr.ah_attr.grh.sgid_index = q->port.gid_index;
         rtr.ah_attr.grh.hop_limit = HOP_LIMIT;

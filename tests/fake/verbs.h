@@ -6,6 +6,8 @@
  *                 GID 3 belongs to another network namespace. No route joins the two devices.
  *   ib0           port 1 is down, port 2 is active
  *
+ * FAKE_VERBS_TC, _SL and _PKEY set the one class, level and partition that the fabric takes (0).
+ *
  * A call that breaks a rule of the verbs API appends a line to DIR/violations and aborts. That
  * includes mistakes that hardware hides by retrying, such as a send without a posted receive.
  *

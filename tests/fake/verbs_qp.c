@@ -221,10 +221,17 @@ int post_recv(struct ibv_qp *qp, struct ibv_recv_wr *work, struct ibv_recv_wr **
 }
 
 /* ---- states ---- */
+static long required(const char *variable)
+{
+    const char *text = getenv(variable);
+    return text ? strtol(text, NULL, 10) : 0;
+}
+
 static void to_init(struct fake_qp *q, const struct ibv_qp_attr *a, int mask)
 {
     RULE(mask == (IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS), "mask");
-    RULE(a->pkey_index == 0 && a->qp_access_flags == 0, "bad partition key or access");
+    RULE(a->pkey_index == required("FAKE_VERBS_PKEY") && a->qp_access_flags == 0,
+         "bad partition key or access");
     ibv_query_port(q->ibv.context, q->port_number = a->port_num, &q->port);
     RULE(q->port.state == IBV_PORT_ACTIVE, "the port is down");
 }
@@ -244,6 +251,8 @@ static void to_rtr(struct fake_qp *q, const struct ibv_qp_attr *a, int mask)
         RULE(to->is_global && to->grh.hop_limit > 1 && q->own->gid.ndev_ifindex, "bad RoCE route");
     else
         RULE(to->dlid == IB_LID, "not the peer's LID");
+    RULE(to->sl == required("FAKE_VERBS_SL"), "another service level than the fabric's");
+    RULE(!to->is_global || to->grh.traffic_class == required("FAKE_VERBS_TC"), "a lossy class");
     q->own->path = *a;
     q->peer = mailbox_of(a->dest_qp_num, false);
     RULE(q->peer, "no such queue pair");

@@ -337,6 +337,29 @@ static bool obeys_dontfork(void)
     return status == 0;
 }
 
+static void test_class_level_and_partition(void **state)
+{
+    static const char *const settings[][2] = {{"FAKE_VERBS_TC", "106"}, {"NCCL_IB_TC", "106"},
+                                              {"FAKE_VERBS_SL", "3"},   {"NCCL_IB_SL", "5"},
+                                              {"VIADUCT_RDMA_SL", "3"}, {"FAKE_VERBS_PKEY", "1"},
+                                              {"NCCL_IB_PKEY", "1"}};
+    struct bench *b = fake_device(state);
+    struct err e = ERR_INIT;
+    struct verbs_port port;
+    struct verbs_qp *q;
+    for (unsigned i = 0; i < ARRAY_LEN(settings); i++)
+        setenv(settings[i][0], settings[i][1], 1);
+    set(b, "VIADUCT_RDMA", "roce0");
+    dial_rdma(b);
+    assert_ok(rdma_choose(&loop_rdma(b->loop)->choice, "", NULL, &port, &e));
+    setenv("VIADUCT_RDMA_SL", "16", 1);
+    assert_int_equal(verbs_open(&port, &q, &(struct rdma_endpoint){0}, &e), ERR_USAGE);
+    assert_non_null(strstr(e.text, "VIADUCT_RDMA_SL is '16'"));
+    for (unsigned i = 0; i < ARRAY_LEN(settings); i++)
+        unsetenv(settings[i][0]);
+    echo_and_close(b, SMALL);
+}
+
 static void test_fork(void **state)
 {
     if (!obeys_dontfork())
@@ -525,6 +548,7 @@ int main(int argc, char **argv)
         TEST(test_close_delivers),
         TEST(test_exit_delivers),
         TEST(test_killed_peer),
+        TEST(test_class_level_and_partition),
         TEST(test_fork),
         TEST(test_faults_end_the_link),
         TEST(test_failed_set_up),
