@@ -133,6 +133,7 @@ class TrainerCallback(transformers.TrainerCallback):
         # A rank sees the GPUs of the other ranks. The Trainer would spread each batch over them.
         if os.environ.get("VIADUCT_RUN") and args.n_gpu > 1:
             args._n_gpu = 1
+            _trainer()._train_batch_size = args.train_batch_size    # it was stored before this call
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None,
                        optimizer: Any = None, train_dataloader: Any = None, **_: Any) -> None:

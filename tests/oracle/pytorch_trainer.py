@@ -1,6 +1,5 @@
 """viaduct.TrainerCallback: a Hugging Face Trainer in a run, against the same Trainer alone with gradient accumulation. The parameter servers are in this process.
 Prints TAP."""
-import argparse
 import os
 import sys
 import tempfile
@@ -94,7 +93,10 @@ far = max((a - b).abs().max().item() for a, b in zip(wanted.parameters(), model.
 test("... weights too", far < 1e-3, far)
 test("its evaluation reaches the run's metrics; it writes no checkpoints of its own", "eval_loss" in servers.values and not saved, f"{servers.values} {saved}")
 test(f"a schedule for another number of steps is refused: {said[:80]}", "max_steps=25" in said, said)
-several = argparse.Namespace(n_gpu=4, _n_gpu=4)
-viaduct.TrainerCallback().on_init_end(several, None, None)
-test("a Trainer leaves the GPUs of other ranks alone", several._n_gpu == 1)
+with tempfile.TemporaryDirectory() as unused:
+    several = transformers.TrainingArguments(output_dir=unused, per_device_train_batch_size=4, report_to=[], use_cpu=DEVICE.type == "cpu")
+    several._n_gpu = 8      # as on a node with eight GPUs
+    loader = Trainer(hugging_face(), several, train_dataset=Texts(), callbacks=[viaduct.TrainerCallback()]).get_train_dataloader()
+rows = {len(value) for value in next(iter(loader)).values()}
+test("a Trainer leaves the GPUs of other ranks alone, and keeps its batch size", several.n_gpu == 1 and rows == {4}, rows)
 finish()
