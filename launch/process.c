@@ -11,6 +11,7 @@
 
 #include "base/log.h"
 #include "base/process.h"
+#include "launch/interface.h"
 #include "launch/launch.h"
 
 /* argv[0] and what->argv; malloc. */
@@ -28,7 +29,8 @@ static char **whole_argv(const struct launch *what)
 }
 
 /* What it gets as its environment: two lists of `more` and ours. The caller frees both. */
-static char **whole_env(const struct launch *what, char ***told)
+static char **whole_env(const struct launch *what, char ***told,
+                        char interface[INTERFACE_VARIABLE_BYTES])
 {
     unsigned n = 0, count = 0;
     *told = launch_variables_write(&what->tell);
@@ -36,12 +38,17 @@ static char **whole_env(const struct launch *what, char ***told)
         count++;
     for (const char *const *t = what->env; t && *t; t++)
         count++;
-    const char **more = calloc(count + 1, sizeof *more);
+    const char **more = calloc(count + 2, sizeof *more);
     CHECK(more != NULL);
     for (char **t = *told; *t; t++)
         more[n++] = *t;
     for (const char *const *t = what->env; t && *t; t++)
         more[n++] = *t;
+    const struct launch_variables *v = &what->tell;
+    const char *address = v->host_address ? v->host_address : launch_variables_read().host_address;
+    if (v->host_index.set && v->host_index.value >= 0 && address &&
+        nccl_interface_variable(address, interface))
+        more[n++] = interface; /* last, so that worker.env overrides it */
     char **env = environment_for(what->kind, more);
     free(more);
     return env;
@@ -84,7 +91,8 @@ static int check_folder(const struct launch *what, struct err *err)
 int launch_here(const struct launch *what, struct err *err)
 {
     TRY(check_folder(what, err));
-    char **told, **argv = whole_argv(what), **env = whole_env(what, &told);
+    char interface[INTERFACE_VARIABLE_BYTES];
+    char **told, **argv = whole_argv(what), **env = whole_env(what, &told, interface);
     process_before_exec(false);
     if (!what->folder || chdir(what->folder) == 0)
         execve(what->program, argv, env);
@@ -113,7 +121,8 @@ int launch_local(const struct launch *what, pid_t *pid, struct err *err)
         return err_errno(err, errno, "cannot start %s", program);
     cpu_set_t cores;
     bool widen = what->unbound && mpi_cores_of_launcher(&cores);
-    char **told, **argv = whole_argv(what), **env = whole_env(what, &told);
+    char interface[INTERFACE_VARIABLE_BYTES];
+    char **told, **argv = whole_argv(what), **env = whole_env(what, &told, interface);
     pid_t made = process_fork();
     int no = errno;
     if (made == 0)
