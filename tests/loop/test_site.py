@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
-from viaduct.loop import boxes, models  # noqa: E402
+from viaduct.loop import boxes, models, wire_proof  # noqa: E402
 from viaduct.loop.site import ROOM_BYTES, Site, lost_peer  # noqa: E402
 
 
@@ -204,3 +204,25 @@ def test_ranks_start_from_the_environment_and_end_cleanly():
              "TORCHELASTIC_USE_AGENT_STORE": "True", "GLOO_SOCKET_IFNAME": "lo",
              "OMP_NUM_THREADS": "1"}, capture_output=True, text=True, timeout=240)
     assert done.stdout.splitlines() == [f"{ending} [0, 0]" for ending in endings], done.stderr
+
+
+def check_wire_proof():
+    site, gpu, told = Site(nn.Module()), torch.device("cpu", 1), wire_proof.notices
+
+    def one_bit_lost(taken, sent):
+        dist.all_to_all_single(taken, sent)
+        taken[-1] ^= site.rank == 2
+
+    def choose(all_to_all):
+        return wire_proof.choose(site, gpu, all_to_all)
+
+    assert choose(dist.all_to_all_single) == gpu and not told
+    assert choose(one_bit_lost) == wire_proof.CPU and "from rank 3 to rank 2" in told.pop()
+    assert choose(torch.Tensor.copy_) == wire_proof.CPU and "from rank 1 to rank 0" in told.pop()
+    with mock.patch.dict(os.environ, VIADUCT_NCCL="off" if site.rank == 1 else "auto"):
+        assert choose(None) == wire_proof.CPU and not told
+    site.close()
+
+
+def test_all_ranks_leave_a_wire_that_delivers_wrong_data(ranks):
+    ranks(check_wire_proof)

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from . import holdings, layout, models, moves, wires
+from . import holdings, layout, models, moves, wire_proof, wires
 from .boxes import Box, cut, whole
 from .holdings import ROWS, Holding
 from .layout import Piece
@@ -128,7 +128,8 @@ class Sums:
                 raise ValueError(f"ranks {self._site.rank} and {rank} of this site want different "
                                  "sums. All must make the same calls in the same order.")
             self._dtypes.update(changed)
-        device = gpu if gpu and all(has for _, _, has in found) else torch.device("cpu")
+        device = (wire_proof.proven(self._site, gpu) if gpu and all(has for _, _, has in found)
+                  else torch.device("cpu"))
         if device not in self._wires:
             self._wires[device] = (wires.cpu_wire(self._site) if device.type == "cpu"
                                    else wires.Collective(self._site, device))

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from . import notes
+from . import notes, wire_proof
 from .exchanges import Exchanges, Sum
 from .link import Totals
 from .notes import LEAVE, MEET, Note
@@ -87,6 +87,8 @@ class Team:
         if totals is None or self.exchanges is None:
             return self._heard({self.name: note}, None)
         exchanges, readers = self.exchanges, note.said["readers"]
+        while wire_proof.notices:
+            exchanges.link.notice("gpu_fallback", 0, wire_proof.notices.pop())
         losses = [said["loss"] for said in readers if said.get("loss")]
         totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
                                  loss_sum=sum(loss[0] for loss in losses),
