@@ -239,6 +239,18 @@ static void last_words_of_script(const struct child *k, const char *output, int 
         script_last_words(output, k->output_from, out, size);
 }
 
+/* mpirun reports the crash of a rank as its own exit code. */
+static void note_gpu(const struct child *k, struct msg_exited *m)
+{
+    const struct children *c = k->owner;
+    bool crashed = (m->signal > 0 && m->signal != SIGKILL) || (is_world(k) && m->code > 128),
+         fell = crashed || (m->code > 0 && m->code != err_exit_code(ERR_TEMPORARY));
+    size_t n = MIN(strlen(m->text), sizeof m->text - sizeof GPU_SUSPECTED);
+    if (k->who.role == ROLE_WORKER && fell && !k->killed &&
+        gpu_trust_suspects(c->run_dir, c->site, k->who.index, crashed))
+        memcpy(m->text + n, GPU_SUSPECTED, sizeof GPU_SUSPECTED);
+}
+
 static void on_end(void *arg, pid_t pid, int code, int signo)
 {
     struct child *k = arg;
@@ -263,6 +275,7 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     /* Of a successful export, only the stage's warning counts. Its script prints there too. */
     if (k->who.role == ROLE_EXPORT && code == 0 && signo <= 0 && strncmp(m.text, "warn: ", 6) != 0)
         m.text[0] = '\0';
+    note_gpu(k, &m);
     keep_end(k, path, code, signo);
     timer_stop(k->patience);
     log_at(c->log, killed || code == 0 ? LOG_INFO : LOG_WARN,

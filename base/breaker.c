@@ -37,3 +37,8 @@ bool breaker_record(const char *path, unsigned failures)
     bool written = pwrite(fd, "\n", 1, failures) == 1;
     return close(fd) == 0 && written;
 }
+
+bool breaker_trip(const char *path)
+{
+    return breaker_record(path, FAILURES_MAX - 1);
+}

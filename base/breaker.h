@@ -15,5 +15,7 @@ bool breaker_allows(const char *path, unsigned *failures);
 /* One failure hits many users of the fast path. It counts once, because they all began with the
  * same `failures`. Returns false and sets errno if the file cannot be written. */
 bool breaker_record(const char *path, unsigned failures);
+/* For a failure that must not happen again, such as wrong data. */
+bool breaker_trip(const char *path);
 
 #endif

@@ -81,8 +81,14 @@ static int train(const struct job *job, const struct bench *b, struct err *err)
 {
     struct trainee t;
     struct solo *s;
-    TRY(trainee_open(&t, &job->spec, getenv("VIADUCT_DEVICE"), err));
-    int rc = solo_open(&t, &job->spec, b->threads, &s, err);
+    TRY(trainee_open(&t, &job->spec, NULL, err));
+    int rc =
+        choose_device(&t, &job->spec,
+                      &(struct choice){.device = getenv("VIADUCT_DEVICE"), .required = true}, err);
+    if (rc == 0 && gpu_fallback())
+        fprintf(stderr, "viaduct bench: warning: %s\n", gpu_fallback());
+    if (rc == 0)
+        rc = solo_open(&t, &job->spec, b->threads, &s, err);
     if (rc == 0) {
         rc = measure(s, &t, b, err);
         solo_close(s);

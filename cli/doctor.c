@@ -17,14 +17,15 @@
 #include "base/fsprobe.h"
 #include "cli/cli.h"
 #include "cli/export_needs.h"
+#include "cli/doctor_gpus.h"
 #include "collectives/collectives.h"
 #include "device/device.h"
 #include "launch/launch.h"
 #include "net/net.h"
 #include "slurm/slurm.h"
 
-enum state { OK, MISSING, TOO_OLD, TOO_SMALL };
-static const char *const state_names[] = {"ok", "missing", "too old", "too small"};
+enum state { OK, MISSING, TOO_OLD, TOO_SMALL, FAILED };
+static const char *const state_names[] = {"ok", "missing", "too old", "too small", "failed"};
 
 #define COMMAND_MS 3000
 #define RDMA_LOCKED_MIB 256 /* enough for the links of a rank in the largest site */
@@ -33,7 +34,8 @@ static const char *const state_names[] = {"ok", "missing", "too old", "too small
 /* What a probe looks at, and what it found, in words. */
 struct look {
     const struct machine *machine;
-    char found[240];
+    const struct gpu_verdict *gpus;
+    char found[600];
 };
 #define FOUND(l, ...) snprintf((l)->found, sizeof(l)->found, __VA_ARGS__)
 
@@ -294,7 +296,34 @@ static enum state probe_cudnn(struct look *l)
 
 static enum state probe_nccl(struct look *l)
 {
-    return probe_gpu_library(l, GPU_NCCL, "NCCL");
+    enum state state = probe_gpu_library(l, GPU_NCCL, "NCCL");
+    size_t n = strlen(l->found);
+    if (state == OK && gpu_nccl_path())
+        snprintf(l->found + n, sizeof l->found - n, " in %.300s; %s", gpu_nccl_path(),
+                 getenv("VIADUCT_CUDA_LIBRARIES") ? "own loops use PyTorch's copy"
+                                                  : "PyTorch scripts use PyTorch's copy");
+    return state;
+}
+
+static enum state verdict_of(struct look *l, enum gpu_test test)
+{
+    FOUND(l, "%s", l->gpus[test].text);
+    return l->gpus[test].is == GPU_PASSED ? OK : l->gpus[test].is == GPU_FAILED ? FAILED : MISSING;
+}
+
+static enum state probe_gpu_kernels(struct look *l)
+{
+    return verdict_of(l, GPU_TEST_KERNELS);
+}
+
+static enum state probe_gpu_models(struct look *l)
+{
+    return verdict_of(l, GPU_TEST_MODELS);
+}
+
+static enum state probe_gpu_links(struct look *l)
+{
+    return verdict_of(l, GPU_TEST_LINKS);
 }
 
 static enum state probe_rdma(struct look *l)
@@ -426,6 +455,12 @@ static const struct check {
      "install cuDNN 9 from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
     {"NCCL", probe_nccl, false, "summing gradients directly between GPUs",
      "install libnccl2 from NVIDIA, or name its folder in VIADUCT_CUDA_LIBRARIES"},
+    {"GPU kernels", probe_gpu_kernels, false, "sums, codecs and optimizers on GPUs",
+     "check the GPUs with nvidia-smi, and hide a faulty one with CUDA_VISIBLE_DEVICES"},
+    {"GPU models", probe_gpu_models, false, "the built-in models on GPUs",
+     "try other versions of cuBLAS and cuDNN, or train with `gpus: 0`"},
+    {"GPU links", probe_gpu_links, false, "summing gradients directly between GPUs",
+     "run this command with NCCL_DEBUG=INFO, or train with VIADUCT_NCCL=off"},
     {"RDMA verbs", probe_rdma, false, "RDMA between the hosts of a site, which otherwise use TCP",
      "apt-get install libibverbs1 ibverbs-providers, and set memlock to unlimited in limits.conf"},
     {"ONNX export", probe_onnx, false, "exporting a script's model as onnx",
@@ -491,7 +526,7 @@ static void print_gpus(bool json)
 
 static void print_json(const struct machine *m, const enum state *state, const struct look *look)
 {
-    char text[3][700];
+    char text[3][1400];
     json_quote(text[0], sizeof text[0], m->cpu_name);
     printf("{\"cpu\":%s,\"packages\":%u,\"numa_nodes\":%u,\"cores\":%u,\"threads\":%u,\"memory_"
            "bytes\":%llu,\"parts\":{",
@@ -537,6 +572,7 @@ int verb_doctor(int argc, char **argv)
     struct machine m;
     struct look look[ARRAY_LEN(checks)];
     enum state state[ARRAY_LEN(checks)];
+    struct gpu_verdict gpus[GPU_TESTS];
     bool whole = true;
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0 && a.positional_count + a.override_count > 0)
@@ -545,10 +581,11 @@ int verb_doctor(int argc, char **argv)
         rc = machine_probe(&m, &err);
     if (rc < 0)
         return err_print("doctor", &err);
+    doctor_test_gpus(gpus);
     for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
-        look[i] = (struct look){&m, ""};
+        look[i] = (struct look){&m, gpus, ""};
         state[i] = checks[i].probe(&look[i]);
-        whole = whole && (state[i] == OK || !checks[i].needed);
+        whole = whole && state[i] != FAILED && (state[i] == OK || !checks[i].needed);
     }
     if (args_value(&a, "--json"))
         print_json(&m, state, look);

@@ -105,6 +105,7 @@ void viaduct_fail(struct viaduct *v, int code, const char *text)
 {
     if (!v)
         return;
+    gpu_trust_end();
     membership_lock(v->member);
     /* The shard in this process saves the committed step first. */
     membership_fail(v->member, code, v->version, text,

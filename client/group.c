@@ -5,9 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "client/gpu_proofs.h"
 #include "launch/launch.h"
-
-#define NCCL_TIMEOUT_S 30
 
 struct group {
     struct group_config config; /* without its texts */
@@ -18,7 +17,9 @@ struct group {
     struct msg_gang gang;
     struct coll_port *port; /* for ranks on other hosts; NULL: this site has one host */
     struct coll_gpu *gpu;
-    bool nccl_off; /* by the user */
+    bool nccl_off;       /* by the user */
+    struct err distrust; /* a reason against sums on this rank's GPU */
+    struct proof_clock proofs;
     bool over_nccl;
     bool was_open;
     unsigned openings; /* of transports */
@@ -30,18 +31,14 @@ struct group {
 /* ---- before the rank joins ---- */
 static int open_gpu(struct group *g, const char *device, struct err *err)
 {
-    const char *use = getenv("VIADUCT_NCCL"), *limit = getenv("VIADUCT_NCCL_TIMEOUT");
-    char *end = NULL;
+    const char *use = getenv("VIADUCT_NCCL");
+    uint64_t timeout_ms;
     g->nccl_off = use && strcmp(use, "off") == 0;
     if (use && *use && !g->nccl_off && strcmp(use, "auto") != 0)
         return err_set(err, ERR_USAGE, "VIADUCT_NCCL is '%.40s'; set it to auto or off", use);
-    long seconds = limit && *limit ? strtol(limit, &end, 10) : NCCL_TIMEOUT_S;
-    if ((end && *end) || seconds < 1 || seconds > 86400)
-        return err_set(
-            err, ERR_USAGE,
-            "VIADUCT_NCCL_TIMEOUT is '%.40s'; set it to a number of seconds from 1 to 86400",
-            limit);
-    return coll_gpu_open(device, (uint64_t)seconds * 1000, &g->gpu, err);
+    TRY(coll_gpu_timeout(&timeout_ms, err));
+    TRY(gpu_proofs_first(g->is, device, !g->nccl_off, &g->distrust, err));
+    return coll_gpu_open(device, timeout_ms, &g->gpu, err);
 }
 
 int group_new(const struct group_config *config, struct group **out, struct err *err)
@@ -170,9 +167,22 @@ static void log_missing_tls(struct group *g, const char *host_transport)
                              "authenticated; set VIADUCT_NCCL=off to sum over TLS");
 }
 
+/* The notice reaches the terminal and the report. Equal ones of several ranks count once. */
+static void tell_user(struct group *g, const char *text)
+{
+    char line[TEXT_LIMIT];
+    struct err unused = ERR_INIT;
+    snprintf(line, sizeof line, "site %s: %.*s", g->is->site, TEXT_LIMIT - 80, text);
+    membership_notice(g->config.member, "gpu_fallback", 0, line, &unused);
+}
+
 static void log_fallback(struct group *g, const struct err *why)
 {
-    log_warn(g->is->log, "sums in host memory, which is slower than NCCL: %s", why->text);
+    char text[sizeof why->text + 64];
+    snprintf(text, sizeof text, "sums in host memory, which is slower than NCCL: %s", why->text);
+    log_warn(g->is->log, "%s", text);
+    if (!g->nccl_off)
+        tell_user(g, text);
 }
 
 /* The last rank to come may first have to reserve memory for several copies of the weights. */
@@ -253,7 +263,9 @@ void group_close(struct group *g)
 /* Ranks without a GPU take part too: all ranks use NCCL, or none. */
 static int try_nccl(struct group *g, struct group_opening how, struct err *err)
 {
-    struct err why = ERR_INIT;
+    struct err why = g->distrust;
+    if (gpu_fallback())
+        tell_user(g, gpu_fallback());
     if (g->nccl_off)
         err_set(&why, ERR_USAGE, "VIADUCT_NCCL is off");
     if (g->gpu)
@@ -309,6 +321,14 @@ int group_exchange(struct group *g, uint64_t mine, uint64_t *all, struct err *er
     int rc = coll_exchange(g->coll, mine, all, err);
     membership_lock(g->config.member);
     return rc;
+}
+
+int group_prove_gpu(struct group *g, uint64_t step, bool is_last, struct err *err)
+{
+    struct device *d = g->gpu ? coll_gpu_device(g->gpu) : NULL;
+    if (!d || !device_gpu(d) || !proof_due(&g->proofs, step, is_last))
+        return 0;
+    return proof_repeated(&g->proofs, step, gpu_proofs_again(d, g->over_nccl, err), err);
 }
 
 struct coll *group_coll(const struct group *g)

@@ -46,6 +46,8 @@ void group_close(struct group *g);
 void group_touch(struct group *g); /* its memory, once for each opening */
 /* Each rank gives 8 bytes and gets everyone's. */
 int group_exchange(struct group *g, uint64_t mine, uint64_t *all, struct err *err);
+/* Not locked. Call it in each step; it repeats the GPU's proofs when due. See proof_repeated. */
+int group_prove_gpu(struct group *g, uint64_t step, bool is_last, struct err *err);
 
 /* ---- reading; the trainer's thread needs no lock for the first three ---- */
 struct coll *group_coll(const struct group *g);    /* NULL: not open */

@@ -59,16 +59,6 @@ void client_close_memory(struct viaduct *v)
     free(v->put);
 }
 
-int viaduct_check_device(const char *device, struct viaduct_error *error)
-{
-    struct err err = ERR_INIT;
-    struct device *d;
-    if (device_open(device && *device ? device : "cpu", &d, &err) < 0)
-        return client_error(error, &err);
-    device_close(d);
-    return 0;
-}
-
 uint64_t viaduct_part_elements(const struct viaduct *v)
 {
     return v ? coll_in_parts(&v->layout, v->parts, coll_whole(&v->layout)).elems : 0;

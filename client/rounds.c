@@ -242,6 +242,8 @@ static int step_error(struct viaduct *v, const struct err *why, struct viaduct_e
 {
     if (group_over_nccl(v->group) && why->code != ERR_USAGE)
         log_warn(v->is->log, "%s", why->text);
+    if (why->code != ERR_USAGE)
+        gpu_trust_blame(TRUST_ALL, why->text);
     return client_error(error, why);
 }
 
@@ -266,6 +268,10 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
     if (rc == 0)
         caller_give_step(v->caller, &step, out);
     v->in_step = rc == 0 && !step.finished;
+    if (v->in_step)
+        gpu_trust_step(step.step);
+    else if (rc == 0)
+        gpu_trust_end();
     /* The agent ends a rank that is late at the end of a run, but not one whose training loop is
      * over: that one does work of its own. */
     if (rc == 0 && step.finished)
@@ -317,6 +323,10 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
         rc = client_reduce(v, t, &sums, &err);
     times_add(v, TIME_INSIDE);
     if (rc == 0 && settings_check_gang(v, &sums, &err) < 0)
+        return give_up(v, &err, error);
+    if (rc == 0 &&
+        (rc = group_prove_gpu(v->group, v->step.step, v->version + 1 >= v->is->plan.rounds,
+                              &err)) == ERR_CORRUPT)
         return give_up(v, &err, error);
     membership_lock(v->member);
     if (rc == 0) {

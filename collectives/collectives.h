@@ -45,6 +45,7 @@ void coll_port_close(struct coll_port *p);
 
 /* ---- a GPU: streams, memory and the NCCL communicator, for one gang after another ---- */
 struct coll_gpu;
+int coll_gpu_timeout(uint64_t *out_ms, struct err *err); /* as the user has set it */
 /* device: as for device_open. timeout_ms: of a transfer once all ranks have their data; large
  * models and the start of NCCL get more. */
 int coll_gpu_open(const char *device, uint64_t timeout_ms, struct coll_gpu **out, struct err *err);

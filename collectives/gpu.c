@@ -9,6 +9,7 @@
 
 #include "base/base.h"
 
+#define TIMEOUT_S 30
 #define POLL_MS 10
 #define YIELD_POLLS 200
 #define CAUSE_MS 300   /* NCCL may report a broken link before the host transport names the rank */
@@ -95,6 +96,20 @@ static bool finish_abort(struct coll_gpu *g, uint64_t timeout_ms)
     return true;
 }
 
+int coll_gpu_timeout(uint64_t *out_ms, struct err *err)
+{
+    const char *limit = getenv("VIADUCT_NCCL_TIMEOUT");
+    char *end = NULL;
+    long seconds = limit && *limit ? strtol(limit, &end, 10) : TIMEOUT_S;
+    if ((end && *end) || seconds < 1 || seconds > 86400)
+        return err_set(
+            err, ERR_USAGE,
+            "VIADUCT_NCCL_TIMEOUT is '%.40s'; set it to a number of seconds from 1 to 86400",
+            limit);
+    *out_ms = (uint64_t)seconds * 1000;
+    return 0;
+}
+
 int coll_gpu_open(const char *device, uint64_t timeout_ms, struct coll_gpu **out, struct err *err)
 {
     struct coll_gpu *g = calloc(1, sizeof *g);
@@ -122,6 +137,7 @@ void coll_gpu_close(struct coll_gpu *g)
         return;
     if (!finish_abort(g, ABORT_MS)) {
         /* NCCL still uses the stream and the memory. The end of the process frees them. */
+        device_abandon(g->device);
         if (g->aborting)
             pthread_detach(g->aborter);
         return;
@@ -142,19 +158,57 @@ void coll_gpu_count_failures(struct coll_gpu *g, const char *run_path, const cha
 }
 
 /* Call it before the gang ends, because the agent then kills the ranks. */
-static void count_failure(const struct coll_gpu *g)
+void gpu_count_failure(const struct coll_gpu *g)
 {
-    if (g->failures_path[0] && clock_now_ms() - g->first_transfer_ms < PROVEN_MS)
+    if (g->failures_path[0] &&
+        (!g->first_transfer_ms || clock_now_ms() - g->first_transfer_ms < PROVEN_MS))
         breaker_record(g->failures_path, g->failures_before);
+}
+
+static void ban_nccl(const struct coll_gpu *g)
+{
+    if (g->failures_path[0])
+        breaker_trip(g->failures_path);
+}
+
+int gpu_wrong_data(struct coll_gpu *g, struct coll *control, struct err *err)
+{
+    struct err found = *err;
+    err_set(err, ERR_ABORTED, "%.500s, so this step is repeated without NCCL; " CHECK_LINKS,
+            found.text);
+    ban_nccl(g);
+    gpu_trust_blame(TRUST_ALL, found.text);
+    control->ops->abort(control, err->text);
+    begin_abort(g);
+    return err->code;
+}
+
+int gpu_leave_nccl(struct coll_gpu *g, const struct err *why, struct err *err)
+{
+    /* The abort waits for NCCL's start, which ignores it while it loads its kernels. */
+    bool ended = finish_abort(g, ABORT_MS + START_TIMEOUTS * g->timeout_ms);
+    struct handle idle;
+    if (ended) /* checksums and copies may still use the pools */
+        TRY(stream_mark(g->stream[STREAM_WORK], &idle, err));
+    if (!ended || handle_wait(idle, ABORT_MS + g->timeout_ms, err) < 0) {
+        ban_nccl(g);
+        device_abandon(g->device);
+        return err_set(err, ERR_ABORTED,
+                       "NCCL cannot be stopped, so the workers restart without it: %.600s",
+                       why->text);
+    }
+    for (unsigned p = 0; p < POOL_LENT; p++)
+        gpu_release(g, p);
+    return 0;
 }
 
 /* ---- transfers ---- */
 struct progress {
     const struct comm_move *move;
-    unsigned count;
+    unsigned count, total;                      /* count: 0 once a group has taken them all */
     unsigned next[COMM_RECEIVE + 1][LANES_MAX]; /* by direction and peer: where to search */
     unsigned polls;
-    bool launched, done;
+    bool began, launched, done;
     struct handle end;
 };
 
@@ -196,13 +250,17 @@ static int advance(struct coll_gpu *g, struct progress *p, struct err *err)
             sleep_us(MIN(p->polls - YIELD_POLLS, POLL_MS * 1000u));
         return 0;
     }
+    if (!p->began && p->total)
+        TRY(gpu_check_before(g, p->move, p->total, err));
+    p->began = true;
     int submitted = submit_group(g, p, err);
     if (submitted) {
         p->polls = 0;
         return MIN(submitted, 0);
     }
     if (!p->launched)
-        TRY(stream_mark(g->stream[STREAM_WORK], &p->end, err));
+        TRY(p->total ? gpu_check_after(g, p->move, p->total, &p->end, err)
+                     : stream_mark(g->stream[STREAM_WORK], &p->end, err));
     p->launched = true;
     struct err why = ERR_INIT;
     int rc = handle_wait(p->end, POLL_MS, &why);
@@ -231,22 +289,24 @@ static int blame(const struct coll_gpu *g, struct coll *control, struct err *err
         return coll_fail(control, err);
     for (uint64_t until = coll_deadline(CAUSE_MS); clock_now_ms() < until; sleep_us(POLL_MS * 1000))
         TRY(control->ops->watch(control, err));
-    count_failure(g);
+    gpu_count_failure(g);
     return coll_fail(control, err);
 }
 
 /* A stalled transfer stalls on many ranks. The cause is the rank that does not answer here. */
-static int compare_states(const struct coll_gpu *g, struct coll *control, bool done,
-                          uint64_t until_ms, uint64_t timeout_ms, struct err *err)
+static int compare_states(const struct coll_gpu *g, struct coll *control, const struct progress *p,
+                          uint64_t until_ms, uint64_t timeout_ms, bool *intact, struct err *err)
 {
     uint64_t all[LANES_MAX], now_ms = clock_now_ms(), usual_ms = control->cfg.timeout_ms;
     control->cfg.timeout_ms = MAX(until_ms, now_ms) - now_ms + ANSWER_MS;
-    int rc = coll_exchange(control, done, all, err);
+    int rc = coll_exchange(control, p->done ? gpu_check_word(g, p->move, p->total) : 0, all, err);
     control->cfg.timeout_ms = usual_ms;
     unsigned first = 0, stalled = 0;
     for (unsigned r = 0; rc == 0 && r < control->cfg.ranks; r++)
         if (!all[r] && stalled++ == 0)
             first = r;
+    if (rc == 0 && stalled == 0)
+        *intact = gpu_checks_agree(all, control->cfg.ranks, p->move, p->total);
     if (stalled == 0)
         return rc;
     err_set(err, ERR_ABORTED,
@@ -254,36 +314,48 @@ static int compare_states(const struct coll_gpu *g, struct coll *control, bool d
             "alive); check the links between the GPUs with NCCL_DEBUG=INFO, or raise "
             "VIADUCT_NCCL_TIMEOUT",
             first, (unsigned long long)timeout_ms, stalled, control->cfg.ranks);
-    count_failure(g);
+    gpu_count_failure(g);
     control->ops->abort(control, err->text);
     return err->code;
 }
 
 static int transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
-                    unsigned count, uint64_t timeout_ms, struct err *err)
+                    unsigned count, uint64_t timeout_ms, bool *intact, struct err *err)
 {
-    struct progress p = {.move = move, .count = count, .done = count == 0};
+    struct progress p = {.move = move, .count = count, .total = count, .done = count == 0};
     uint64_t until_ms = coll_deadline(timeout_ms);
     while (!p.done && clock_now_ms() <= until_ms) {
         if (advance(g, &p, err) < 0)
             return blame(g, control, err);
         TRY(control->ops->watch(control, err));
     }
-    return compare_states(g, control, p.done, until_ms, timeout_ms, err);
+    return compare_states(g, control, &p, until_ms, timeout_ms, intact, err);
 }
 
-int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
-                 unsigned count, struct err *err)
+int gpu_transfer_drafts(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
+                        unsigned count, bool *intact, struct err *err)
 {
+    *intact = true;
     if (control->cfg.ranks == 1)
         return 0;
     if (!g->first_transfer_ms)
         g->first_transfer_ms = clock_now_ms();
     uint64_t timeout_ms = g->timeout_ms + g->transfer_bytes / SLOWEST_BYTES_PER_MS;
-    int rc = transfer(g, control, move, count, timeout_ms, err);
+    int rc = transfer(g, control, move, count, timeout_ms, intact, err);
     if (rc < 0)
         begin_abort(g); /* now: the trainer may wait for the whole GPU */
     return rc;
+}
+
+int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
+                 unsigned count, struct err *err)
+{
+    bool intact;
+    TRY(gpu_transfer_drafts(g, control, move, count, &intact, err));
+    if (intact)
+        return 0;
+    err_set(err, ERR_ABORTED, WRONG_DATA);
+    return gpu_wrong_data(g, control, err);
 }
 
 /* ---- the start ----
@@ -346,19 +418,32 @@ static int load_library(struct coll *host, struct coll_gpu *g, struct err *why, 
     return 0;
 }
 
-/* The ranks poll in step, so none waits inside NCCL for a rank that has given up. */
-static int move_together(struct coll *host, struct coll_gpu *g, const struct comm_move *move,
-                         unsigned count, struct err *why, struct err *err)
+/* With ACS or an IOMMU, the ranks connect, and the first kernel hangs. */
+static void too_slow(bool connected, uint64_t limit_ms, struct err *why)
 {
-    struct progress p = {.move = move, .count = count};
+    if (connected)
+        err_set(why, ERR_ABORTED,
+                "NCCL connected, but did not finish a test transfer within %llu ms; " CHECK_LINKS
+                ". Between nodes, try NCCL_IB_DISABLE=1",
+                (unsigned long long)limit_ms);
+    else
+        err_set(
+            why, ERR_ABORTED,
+            "NCCL did not connect within %llu ms; check NCCL_SOCKET_IFNAME and the firewall, or "
+            "run with NCCL_DEBUG=INFO",
+            (unsigned long long)limit_ms);
+}
+
+/* The ranks poll in step, so none waits inside NCCL for a rank that has given up. */
+int gpu_move_together(struct coll *host, struct coll_gpu *g, const struct comm_move *move,
+                      unsigned count, struct err *why, struct err *err)
+{
+    struct progress p = {.move = move, .count = count, .total = count};
     uint64_t all[LANES_MAX], limit_ms = START_TIMEOUTS * g->timeout_ms;
     for (uint64_t until_ms = coll_deadline(limit_ms);;) {
         unsigned done = 0;
         if (why->code == 0 && advance(g, &p, why) == 0 && !p.done && clock_now_ms() > until_ms)
-            err_set(why, ERR_ABORTED,
-                    "NCCL did not connect within %llu ms; check NCCL_SOCKET_IFNAME and the "
-                    "firewall, or run with NCCL_DEBUG=INFO",
-                    (unsigned long long)limit_ms);
+            too_slow(count > 0, limit_ms, why);
         TRY(gpu_vote(host, p.done, all, why, err));
         for (unsigned r = 0; r < host->cfg.ranks; r++)
             done += all[r] == 1;
@@ -377,52 +462,37 @@ static int open_comm(struct coll *host, struct coll_gpu *g, struct err *why, str
     if (why->code < 0)
         return 0;
     TRY(broadcast(host, 0, id.bytes, sizeof id.bytes, err));
+    g->rank = host->cfg.rank;
     g->ranks = host->cfg.ranks;
     g->ops->open(g->device, &id, host->cfg.rank, host->cfg.ranks, &g->comm, why);
-    return move_together(host, g, NULL, 0, why, err);
-}
-
-/* NCCL opens a link at its first use. That happens here, while the ranks can still fall back, and
- * before a backward pass takes the GPU's free memory. */
-static int try_links(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
-{
-    struct comm_move move[2 * LANES_MAX];
-    unsigned count = 0, self = host->cfg.rank;
-    uint64_t all[LANES_MAX];
-    gpu_reserve(g, POOL_SUMS, LANES_MAX * sizeof(float), why);
-    TRY(gpu_vote(host, 0, all, why, err));
+    TRY(gpu_move_together(host, g, NULL, 0, why, err));
     if (why->code < 0)
-        return 0;
-    float *at = g->pool[POOL_SUMS].memory;
-    for (unsigned r = 0; r < host->cfg.ranks; r++) {
-        if (r == self)
-            continue;
-        move[count++] = (struct comm_move){COMM_SEND, r, at + self, 1};
-        move[count++] = (struct comm_move){COMM_RECEIVE, r, at + r, 1};
-    }
-    TRY(move_together(host, g, move, count, why, err));
-    move[0] = (struct comm_move){COMM_BROADCAST, 0, at, 1};
-    return why->code < 0 ? 0 : move_together(host, g, move, 1, why, err);
+        gpu_count_failure(g);
+    return 0;
 }
 
 int coll_gpu_connect(struct coll *host, struct coll_gpu *g, struct err *why, struct err *err)
 {
     static int (*const step[])(struct coll *, struct coll_gpu *, struct err *, struct err *) = {
-        compare_gpus, load_library, open_comm, try_links};
+        compare_gpus, load_library, open_comm, gpu_try_links};
+    const char *cause = gpu_trust_last_cause();
     if (g && host->one_thread)
         err_set(why, ERR_CONFLICT, "MPI must be initialized with MPI_THREAD_SERIALIZED or higher");
     if (g && host->cfg.ranks == 1)
         return 0;
     if (g && why->code == 0 && !breaker_allows(g->failures_path, &g->failures_before))
         err_set(why, ERR_FAILED,
-                "NCCL failed repeatedly in this site; to try it again, stop the run, delete %.400s "
-                "and resume",
-                g->failures_path);
+                "NCCL failed repeatedly or gravely in this site%s%.250s%s; to try it again, stop "
+                "the run, "
+                "delete %.300s and resume",
+                *cause ? " (" : "", cause, *cause ? ")" : "", g->failures_path);
     for (unsigned i = 0; i < ARRAY_LEN(step) && (i == 0 || why->code == 0); i++)
         TRY(step[i](host, g, why, err));
-    /* The abort waits for NCCL's start, which ignores it while it loads its kernels. */
-    if (g && why->code < 0 && !finish_abort(g, ABORT_MS + START_TIMEOUTS * g->timeout_ms))
-        return err_set(err, ERR_JOB, "%.500s. NCCL cannot be stopped either; set VIADUCT_NCCL=off",
-                       why->text);
+    if (g && why->code < 0)
+        return gpu_leave_nccl(g, why, err);
+    if (g) { /* the trial's memory would hide a lack of room */
+        gpu_release(g, POOL_SUMS);
+        gpu_release(g, POOL_HOST_SUMS);
+    }
     return 0;
 }

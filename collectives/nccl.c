@@ -102,8 +102,14 @@ static bool has_draft(const struct nccl *n, unsigned lane, uint32_t block)
     return n->drafts.any && n->drafts.lanes[block] >> lane & 1;
 }
 
-/* Takes the first blocks of *part: those that all have a draft, or all have none. Shortens *part to
- * these blocks. */
+/* A bucket may be on its way before its frozen blocks are put, and must not change then. */
+static bool is_skipped(const struct nccl *n, uint32_t block)
+{
+    return !n->c->cfg.parts && layout_block_frozen(n->c->cfg.layout, block);
+}
+
+/* Takes the first blocks of *part: those that are all skipped, all have a draft, or all have none.
+ * Shortens *part to these blocks. */
 static int take_alike(struct nccl *n, unsigned lane, struct coll_run *part, struct memory from,
                       bool is_draft, struct err *err)
 {
@@ -112,12 +118,13 @@ static int take_alike(struct nccl *n, unsigned lane, struct coll_run *part, stru
     float *arena = NULL;
     pthread_mutex_lock(&n->lock);
     int rc = take_arena(n, lane, &arena, &vacant, err);
-    bool drafted = has_draft(n, lane, first);
-    while (end < first + part->block_count && has_draft(n, lane, end) == drafted)
+    bool drafted = has_draft(n, lane, first), skipped = is_skipped(n, first);
+    while (end < first + part->block_count && has_draft(n, lane, end) == drafted &&
+           is_skipped(n, end) == skipped)
         end++;
     pthread_mutex_unlock(&n->lock);
     *part = coll_blocks(n->c->cfg.layout, first, end);
-    if (rc < 0 || (drafted && is_draft))
+    if (rc < 0 || skipped || (drafted && is_draft))
         return rc;
     TRY(drafted ? nccl_amend(n, arena, *part, from, err)
                 : copy_in(n, arena, vacant, *part, from, err));
@@ -286,7 +293,7 @@ static int nccl_exchange(struct coll *c, uint64_t mine, uint64_t *all, struct er
 }
 
 /* An all-gather of unequal shares. Buckets that did not change, such as frozen ones, stay out. */
-static int nccl_gather(struct coll *c, struct err *err)
+static int move_weights(struct coll *c, struct err *err)
 {
     struct nccl *n = c->state;
     uint64_t stored[LANES_MAX],
@@ -305,6 +312,14 @@ static int nccl_gather(struct coll *c, struct err *err)
                 (struct comm_move){COMM_BROADCAST, r, n->weights + part.first_offset, part.elems};
         }
     return gpu_transfer(n->gpu, n->control, n->move, n->moves, err);
+}
+
+static int nccl_gather(struct coll *c, struct err *err)
+{
+    struct nccl *n = c->state;
+    TRY(move_weights(c, err));
+    return gpu_compare_weights(n->gpu, n->control, n->weights, n->arena_elems,
+                               coll_model_ranks(&c->cfg), err);
 }
 
 static int nccl_get(struct coll *c, struct coll_run part, struct memory to, struct err *err)

@@ -50,6 +50,7 @@ struct drafts {
     uint32_t *differs, *device_differs;        /* by block: a put has changed a draft */
     unsigned wasted_rounds;
     uint64_t repeated_buckets;
+    uint64_t suspect_buckets; /* in this round: they arrived with another checksum */
     /* Under the lock during a round. */
     uint64_t *lanes; /* by block: the lanes whose draft awaits its put */
     bool any;
@@ -106,8 +107,10 @@ int nccl_open(struct coll *c, struct err *err);
 void nccl_close(struct coll *c);
 arenas_add_fn nccl_add_lanes;
 void *nccl_sum_rounds(void *nccl);
-/* Sums and stages complete buckets. All ranks call it right after an exchange of `control`. */
-int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err);
+/* Sums and stages complete buckets. All ranks call it right after an exchange of `control`.
+ * drafted: a put may change them meanwhile. */
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, bool drafted,
+                   struct err *err);
 /* The arenas of a node whose lanes have all begun. */
 void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out);
 /* Adds this rank's arenas of term t, in the elements of `run`. *arena holds the result. */

@@ -92,8 +92,6 @@ static int find_wrong_buckets(struct nccl *n, uint64_t *buckets, struct err *err
     TRY(stream_zero(lanes, d->device_differs, flag_bytes(n), &cleared, err));
     TRY(nccl_wait_for_trainer(n, cleared, err));
     for (uint32_t b = 0; b < n->c->cfg.layout->block_count; b++) {
-        if (layout_block_frozen(n->c->cfg.layout, b)) /* it needs no put */
-            d->lanes[b] = d->differs[b] = 0;
         if (d->lanes[b])
             return err_set(err, ERR_JOB, "block %u has a draft, but no gradient", b);
         *buckets |= (uint64_t)(d->differs[b] != 0) << n->bucket_of[b];
@@ -116,11 +114,17 @@ int nccl_correct_drafts(struct nccl *n, struct err *err)
     d->repeated_buckets += (unsigned)count;
     d->wasted_rounds =
         2 * count > __builtin_popcountll(n->moving_buckets) ? d->wasted_rounds + 1 : 0;
+    if (!wrong && d->suspect_buckets) { /* no put has changed them */
+        err_set(err, ERR_ABORTED, WRONG_DATA);
+        return gpu_wrong_data(n->gpu, n->control, err);
+    }
     if (!wrong)
         return 0;
+    wrong |= d->suspect_buckets;
+    d->suspect_buckets = 0;
     TRY(stream_mark(n->gpu->stream[STREAM_TO_HOST], &staged, err)); /* it reads the old sums */
     TRY(stream_after(n->gpu->stream[STREAM_WORK], staged, err));
     for (unsigned i = 0; i < n->c->node_count; i++)
-        TRY(nccl_sum_batch(n, &n->node[i], wrong, err));
+        TRY(nccl_sum_batch(n, &n->node[i], wrong, false, err));
     return 0;
 }

@@ -216,8 +216,7 @@ static int allocate_together(struct nccl *n, struct err *err)
     TRY(gpu_vote(n->control, 0, all, &why, err));
     if (why.code == 0)
         return 0;
-    for (unsigned p = 0; p < POOL_LENT; p++)
-        gpu_release(n->gpu, p);
+    TRY(gpu_leave_nccl(n->gpu, &why, err));
     n->gpu->refused = true;
     return *err = why, err->code;
 }

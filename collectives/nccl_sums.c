@@ -184,14 +184,18 @@ void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out)
     terms_add(out, held, s->arenas.count, s->arenas.memory, s->arenas.stride);
 }
 
-int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, bool drafted,
+                   struct err *err)
 {
     struct terms own;
+    bool intact = true;
     nccl_own_terms(n, s, &own);
     n->moves = 0;
     for (uint64_t left = batch; left;)
         TRY(scatter(n, s, &own, nccl_take_run(n, &left), err));
-    TRY(gpu_transfer(n->gpu, n->control, n->move, n->moves, err));
+    TRY(drafted ? gpu_transfer_drafts(n->gpu, n->control, n->move, n->moves, &intact, err)
+                : gpu_transfer(n->gpu, n->control, n->move, n->moves, err));
+    n->drafts.suspect_buckets |= intact ? 0 : batch;
     for (uint64_t left = batch; left;)
         TRY(complete_sum(n, s, &own, nccl_take_run(n, &left), err));
     return 0;
@@ -234,7 +238,7 @@ static int sum_node(struct nccl *n, struct node_sum *s, struct err *err)
         for (unsigned r = 0; r < n->c->cfg.ranks; r++)
             batch &= all[r];
         if (batch)
-            TRY(nccl_sum_batch(n, s, batch, err));
+            TRY(nccl_sum_batch(n, s, batch, coll_drafts(n->c).wanted, err));
     }
     return 0;
 }

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "base/magnitude.h"
+#include "device/device.h"
 
 #define ASKERS_MAX 8 /* tokens that ask at once */
 #define ANSWERS_MAX (64u << 20)
@@ -120,7 +121,7 @@ static bool script_cannot_begin(struct shell *s, const struct msg_exited *m)
     for (unsigned i = 0; i < ARRAY_LEN(outside); i++)
         if (m->signal == outside[i])
             return false;
-    bool again = strcmp(s->early_end, m->text) == 0;
+    bool again = strcmp(s->early_end, m->text) == 0 && !strstr(m->text, GPU_SUSPECTED);
     snprintf(s->early_end, sizeof s->early_end, "%s", m->text);
     return again || is_certain(m->text);
 }

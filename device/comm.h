@@ -13,6 +13,11 @@ struct comm;
 struct device;
 struct stream;
 
+/* Sends and receives between all pairs of ranks make NCCL allocate buffers per peer and channel.
+ * Viaduct's communicator limits the channels; NVLink would get twice as many. */
+#define COMM_CHANNELS 16
+#define COMM_CHANNEL_BYTES (12u << 20)
+
 struct comm_id {
     char bytes[128];
 };

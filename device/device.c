@@ -46,6 +46,12 @@ void device_close(struct device *d)
     free(d);
 }
 
+void device_abandon(struct device *d)
+{
+    if (d->ops->abandon)
+        d->ops->abandon(d);
+}
+
 enum mem_space device_space(const struct device *d)
 {
     return d->ops->space;

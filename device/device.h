@@ -14,6 +14,8 @@
 #include "device/kernel_ids.h"
 #include "device/kernels.h"
 #include "device/layers.h"
+#include "device/proof.h"
+#include "device/trust.h"
 
 enum mem_space { SPACE_HOST = 0, SPACE_DEVICE = 1 };
 
@@ -63,12 +65,17 @@ int device_list_gpus(struct gpu_list *out, struct err *err);
 enum gpu_library { GPU_CUBLAS, GPU_CUDNN, GPU_NCCL };
 /* Loads the library as a rank would. *version: 22809 for 2.28.9. An error has the remedy. */
 int gpu_library_version(enum gpu_library library, unsigned *version, struct err *err);
+/* The file from which this process loads NCCL, or NULL. */
+const char *gpu_nccl_path(void);
 /* The GPU that holds this memory, whoever allocated it. ERR_USAGE: it is no GPU memory. */
 int gpu_of_pointer(const void *pointer, unsigned *index, struct err *err);
 
 /* kind: "cpu", "fake" or "cuda:N". A fault of a GPU is ERR_IO in all later calls of the process. */
 int device_open(const char *kind, struct device **out, struct err *err);
 void device_close(struct device *d);
+/* For a GPU with work that may never end. Nothing waits for the whole GPU any more, so its memory
+ * stays allocated until the process ends. */
+void device_abandon(struct device *d);
 enum mem_space device_space(const struct device *d);
 const char *device_kind(const struct device *d);           /* without ":N" */
 unsigned device_index(const struct device *d);             /* N, or 0 */

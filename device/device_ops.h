@@ -32,6 +32,7 @@ struct device_ops {
 
     /* The rest is for GPUs. For other rows device.c does the same with host functions. */
     const struct comm_ops *comm;
+    void (*abandon)(struct device *d);
     int (*list)(struct gpu_list *out, struct err *err);
     int (*library_version)(enum gpu_library library, unsigned *version, struct err *err);
     int (*locate)(const void *pointer, unsigned *index, struct err *err);
@@ -78,8 +79,9 @@ extern const struct device_ops device_cpu, device_fake;
 DEVICE_KERNELS(KERNEL_TWIN, KERNEL_NO_TWIN)
 
 #define GPU_DRIVER "libcuda.so.1"
+#define GPU_NCCL_LIBRARY "libnccl.so.2"
 /* dlopen of an NVIDIA library. The folders in VIADUCT_CUDA_LIBRARIES come first. */
-void *gpu_library(const char *soname);
+void *gpu_library(const char *soname, int more_flags);
 /* The row of the CUDA plugin. */
 int gpu_row(const struct device_ops **out, struct err *err);
 

@@ -1,6 +1,7 @@
 /* Loads the CUDA plugin, but only where an NVIDIA driver is installed. */
 #include <dlfcn.h>
 #include <limits.h>
+#include <link.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -10,9 +11,9 @@
 #include "base/plugin.h"
 #include "device/device_ops.h"
 
-void *gpu_library(const char *soname)
+void *gpu_library(const char *soname, int more_flags)
 {
-    const int flags = RTLD_NOW | RTLD_LOCAL | RTLD_NODELETE;
+    const int flags = RTLD_NOW | RTLD_LOCAL | RTLD_NODELETE | more_flags;
     for (const char *at = getenv("VIADUCT_CUDA_LIBRARIES"); at && *at; at += *at == ':') {
         char path[PATH_MAX];
         size_t n = strcspn(at, ":");
@@ -24,12 +25,19 @@ void *gpu_library(const char *soname)
     return dlopen(soname, flags);
 }
 
+const char *gpu_nccl_path(void)
+{
+    const struct link_map *map = NULL;
+    void *library = gpu_library(GPU_NCCL_LIBRARY, 0);
+    return library && dlinfo(library, RTLD_DI_LINKMAP, (void *)&map) == 0 ? map->l_name : NULL;
+}
+
 int gpu_row(const struct device_ops **out, struct err *err)
 {
     static const void *_Atomic loaded;
     const void *table = atomic_load(&loaded);
     if (!table) {
-        if (!gpu_library(GPU_DRIVER))
+        if (!gpu_library(GPU_DRIVER, 0))
             return err_set(err, ERR_NOT_FOUND,
                            "no NVIDIA driver (%s); install it, or give the container access to "
                            "the GPUs",

@@ -50,6 +50,21 @@ struct kernel_step {
     float lr, clip, threshold;
 };
 
+/* Checksums are linear: those of several arrays, ranks or cells add up. */
+struct checksum {
+    uint64_t hash;         /* of the bits; each changed, missing or moved word changes it */
+    double sum, magnitude; /* of the values with random signs, and of their absolute values */
+};
+#define CHECKSUM_CELLS 512u /* one per thread block, so no atomics are needed */
+struct checksum_params {
+    uint64_t n;
+    uint32_t salt;  /* chooses the weights and signs of the elements */
+    int32_t factor; /* of hash or sum; the magnitude grows only if it is positive */
+    uint32_t adds;  /* 0: only the hash changes; 1: only sum and magnitude */
+};
+#define CHECKSUM_MIX(key) \
+    ((key) *= 0x9e3779b1u, (key) ^= (key) >> 15, (key) *= 0x85ebca6bu, (key) ^= (key) >> 13)
+
 /* ---- between kernels.c and the kernels ---- */
 #define PATH_THREADS 256u
 #define PATH_SWEEP (PATH_THREADS * 4) /* elements when each thread takes one float4 */

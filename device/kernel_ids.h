@@ -14,6 +14,7 @@
     TWIN(KERNEL_ENCODE, path_encode)             \
     TWIN(KERNEL_DECODE, path_decode)             \
     TWIN(KERNEL_CONVERT, path_convert)           \
+    TWIN(KERNEL_CHECKSUM, path_checksum)         \
     GPU(KERNEL_LAYER_CONV_DW, layer_conv_dw)     \
     GPU(KERNEL_LAYER_NORMALIZE, layer_normalize) \
     GPU(KERNEL_LAYER_NORM_SUMS, layer_norm_sums) \

@@ -293,3 +293,35 @@ int stream_square_sums(struct stream *s, const struct kernel_block *blocks, uint
     struct table_params p = {count};
     return launch(s, KERNEL_SQUARE_SUMS, count, pointer, 4, &p, sizeof p, out, err);
 }
+
+/* ---- checksums ---- */
+unsigned checksum_cells(uint64_t n)
+{
+    return (unsigned)MIN((n + PATH_TILE - 1) / PATH_TILE, (uint64_t)CHECKSUM_CELLS);
+}
+
+void path_checksum_twin(void *const *pointer, const void *params)
+{
+    const struct checksum_params *p = params;
+    const float *from = pointer[0];
+    for (uint64_t i = 0; i < p->n; i++) {
+        struct checksum *cell = (struct checksum *)pointer[1] + i / PATH_TILE % CHECKSUM_CELLS;
+        uint32_t word, key = (uint32_t)i + p->salt;
+        CHECKSUM_MIX(key);
+        memcpy(&word, &from[i], sizeof word);
+        if (p->adds) {
+            cell->sum += p->factor * (double)(key & 1 ? from[i] : -from[i]);
+            cell->magnitude += p->factor <= 0 ? 0 : from[i] < 0 ? -from[i] : from[i];
+        } else {
+            cell->hash += (uint64_t)(int64_t)p->factor * word * (key | 1);
+        }
+    }
+}
+
+int stream_checksum(struct stream *s, const struct checksum_params *p, const float *from,
+                    struct checksum *cells, struct err *err)
+{
+    void *pointer[] = {(void *)from, cells};
+    TRY(check_aligned(pointer, 1, sizeof(float), err));
+    return launch(s, KERNEL_CHECKSUM, checksum_cells(p->n), pointer, 2, p, sizeof *p, NULL, err);
+}

@@ -59,4 +59,10 @@ int stream_square_sums(struct stream *s, const struct kernel_block *blocks, uint
                        const float *from, double *squares, uint32_t *nonfinite, struct handle *out,
                        struct err *err);
 
+/* Adds the checksum of p->n floats to the first checksum_cells(p->n) cells. `from` may start at any
+ * float. Sum and magnitude equal those of the twin only up to rounding. */
+int stream_checksum(struct stream *s, const struct checksum_params *p, const float *from,
+                    struct checksum *cells, struct err *err);
+unsigned checksum_cells(uint64_t n);
+
 #endif

@@ -57,6 +57,21 @@ int engine_lane_begin(struct engine *e, unsigned slot, const uint8_t *pixels, co
                       uint32_t count, float *grad, struct err *err);
 int engine_lane_end(struct engine *e, unsigned slot, struct lane_metrics *out, struct err *err);
 
+/* Compares a lane on a GPU with the same lane on the CPU, and with its own replay as a CUDA graph.
+ * Errors as in device/proof.h. */
+struct engine_proof {
+    const struct graph *graph;
+    const struct layout *layout;
+    struct device *device;
+    const uint8_t *pixels, *labels;
+    uint64_t samples;
+    uint32_t lane_samples; /* the libraries choose their kernels by it */
+    double flops_max;      /* a larger lane gets fewer samples, because the CPU is slow */
+};
+int engine_prove(const struct engine_proof *p, struct err *err);
+/* Engines that this process opens from now on record no CUDA graphs. */
+void engine_avoid_graphs(void);
+
 /* On which a slot's calls follow one another. */
 struct stream *engine_stream(const struct engine *e, unsigned slot);
 

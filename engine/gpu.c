@@ -144,11 +144,19 @@ unsigned engine_overlap(const struct graph *g, const struct layout *l, const str
     return fit ? (unsigned)MIN(fit, SLOTS_MAX) : 1;
 }
 
+static bool graphs_avoided;
+
+void engine_avoid_graphs(void)
+{
+    graphs_avoided = true;
+}
+
 static int read_graphs_wish(bool *records, struct err *err)
 {
     const char *wish = getenv("VIADUCT_CUDA_GRAPHS");
-    *records = !wish || !*wish || strcmp(wish, "auto") == 0;
-    if (*records || strcmp(wish, "off") == 0)
+    bool automatic = !wish || !*wish || strcmp(wish, "auto") == 0;
+    *records = automatic && !graphs_avoided;
+    if (automatic || strcmp(wish, "off") == 0)
         return 0;
     return err_set(err, ERR_USAGE, "VIADUCT_CUDA_GRAPHS is '%.40s'; set it to auto or off", wish);
 }

@@ -102,8 +102,8 @@ const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool 
         !(here && node_gpus_find(spec, site, &g, &ignored) == 0 && g.list.count))
         return NULL;
     if (!job_worker_of(spec, &script))
-        return "if GPU code failed, run `viaduct doctor`, or give each site `gpus: 0` to train on "
-               "CPUs";
+        return "if GPU code failed, run `viaduct doctor`, export VIADUCT_NCCL=off in your shell to "
+               "sum in host memory, or give each site `gpus: 0` to train on CPUs";
     if (spec->own_loop)
         return "if GPU code failed, try the script under torchrun, or give each site `gpus: 0` to "
                "train on CPUs";

@@ -276,7 +276,7 @@ static int create_queues(struct verbs_qp *q, struct err *err)
     return why ? failed(err, why, "ibv_modify_qp to INIT") : 0;
 }
 
-/* A fabric may be lossless for one class only. Its administrators publish that as NCCL's variable. */
+/* A fabric may be lossless for one class only. Administrators publish that for NCCL. */
 static int read_setting(const char *own, const char *of_nccl, long most, uint16_t *out,
                         struct err *err)
 {

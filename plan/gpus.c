@@ -10,8 +10,8 @@
 #define CONTEXT_BYTES 800000000ull
 
 /* What the probe measured of one rank, plus that rank's part of the sum of a lane and of the
- * moments of local steps, which a script's model_bytes include. libviaduct's buffers do not count:
- * a script sums in host memory if they do not fit. */
+ * moments of local steps, which a script's model_bytes include. libviaduct's buffers are in
+ * sums_bytes: a script sums in host memory if they do not fit. */
 static uint64_t script_bytes(const struct run_plan *p)
 {
     uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.loop_bytes;
@@ -94,6 +94,22 @@ static uint64_t optimizer_bytes(const struct run_plan *p, const struct plan_site
     return most * (2 + p->optimizer_slots);
 }
 
+/* NCCL allocates buffers for each peer, with all channels over NVLink and two between nodes. An own
+ * loop uses PyTorch's communicator, which does not limit the channels. The sums of the built-in
+ * models are part of rank_bytes. */
+static uint64_t sums_bytes(const struct run_plan *p, const struct plan_site *s)
+{
+    if (s->ranks > s->gpus.count * s->nodes)
+        return 0;
+    unsigned near = (unsigned)MAX(s->first_rank[1] - s->first_rank[0], 1), far = s->ranks - near;
+    uint64_t channels = (near - 1) * COMM_CHANNELS * (p->own.on ? 2 : 1) + far * 2,
+             bytes = channels * COMM_CHANNEL_BYTES;
+    if (p->own.on || !p->script)
+        return bytes;
+    unsigned buffers = s->later ? 1 : lane_buffers(p->lanes, s->rank_lanes[0], 1);
+    return bytes + (1 + buffers + (s->ranks > 1)) * p->model_bytes / p->model_ranks;
+}
+
 void plan_gpus(struct run_plan *p, const struct job_spec *spec)
 {
     unsigned here = 0, required_here = 0;
@@ -109,6 +125,7 @@ void plan_gpus(struct run_plan *p, const struct job_spec *spec)
     for (unsigned i = 0; i < p->site_count && p->measured; i++) {
         struct plan_gpus *g = &p->site[i].gpus;
         g->optimizer_bytes = optimizer_bytes(p, &p->site[i]);
+        g->sums_bytes = sums_bytes(p, &p->site[i]);
         if (g->count)
             g->needed_bytes =
                 fullest_gpu(p, spec, i, job_site_is_local(&spec->sites[i]) ? here : g->count);

@@ -48,6 +48,7 @@ struct plan_gpus {
     bool missing;             /* the site is local, and this machine has too few */
     uint64_t needed_bytes;    /* of the fullest GPU; 0: not measured */
     uint64_t optimizer_bytes; /* more, where there is room: the largest embedded shard */
+    uint64_t sums_bytes;      /* more, where there is room: NCCL's buffers, and a script's sums */
     struct gpu_info smallest; /* zero: unknown */
 };
 

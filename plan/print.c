@@ -76,6 +76,9 @@ static void print_gpus(const struct plan_gpus *g, FILE *out)
         fprintf(out, "; memory per GPU: about %s", bytes_text(g->needed_bytes, bytes));
     if (g->needed_bytes && g->smallest.memory_bytes)
         fprintf(out, " of %s", bytes_text(g->smallest.memory_bytes, bytes));
+    if (g->sums_bytes)
+        fprintf(out, "\n    sums on the GPUs take up to %s more per GPU, with NCCL's own buffers",
+                bytes_text(g->sums_bytes, bytes));
     if (g->optimizer_bytes)
         fprintf(
             out,
@@ -256,6 +259,8 @@ static void json_site(const struct plan_site *s, bool measured, FILE *out)
     if (s->gpus.count) {
         fprintf(out, ",\"gpus\":{\"per_node\":%u,\"needed_bytes\":", s->gpus.count);
         json_bytes(measured, s->gpus.needed_bytes, out);
+        fprintf(out, ",\"sums_bytes\":");
+        json_bytes(measured, s->gpus.sums_bytes, out);
         fprintf(out, ",\"optimizer_bytes\":");
         json_bytes(measured, s->gpus.optimizer_bytes, out);
         fprintf(out, ",\"memory_bytes\":");

@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "client/viaduct.h"
@@ -17,6 +18,8 @@ struct rank {
     struct trainee t;
     const char *run, *site, *device;
     uint32_t threads;
+    bool needs_gpu;
+    struct proof_clock proofs;
     int64_t index, incarnation;
     char model_json[4096], data_sha256[SHA256_HEX];
     struct viaduct_tensor *tensors;
@@ -240,6 +243,29 @@ static int train_step(struct rank *r, struct err *err)
     return viaduct_contribute(r->v, r->totals, &why) < 0 ? from_client(&why, err) : 0;
 }
 
+static int prove_again(struct rank *r, bool is_last, struct err *err)
+{
+    if (!device_gpu(r->t.device) || !proof_due(&r->proofs, r->step.step, is_last))
+        return 0;
+    return proof_repeated(&r->proofs, r->step.step, prove_model_again(&r->t, &r->job.spec, err),
+                          err);
+}
+
+/* Whether a new process may continue the job. A fault of a GPU ruins only this one. Memory that the
+ * sums hold on the GPU may be just what a library lacks. */
+static bool restart_helps(const struct rank *r, const struct err *why)
+{
+    struct err unused = ERR_INIT;
+    if (!device_gpu(r->t.device))
+        return false;
+    bool sums_in_the_way = why->code == ERR_NO_MEMORY &&
+                           gpu_trust_begin(r->run, r->site, r->index, &unused) == TRUST_ALL;
+    if (why->code != ERR_IO && why->code != ERR_ABORTED && !sums_in_the_way)
+        return false;
+    gpu_trust_blame(sums_in_the_way ? TRUST_COPIES : TRUST_ALL, why->text);
+    return true;
+}
+
 static int train(struct rank *r, struct err *err)
 {
     struct viaduct_error why;
@@ -248,9 +274,13 @@ static int train(struct rank *r, struct err *err)
             return from_client(&why, err);
         if (r->step.finished)
             return 0;
-        int rc = train_step(r, err);
-        /* A fault of a GPU ruins only this process, so the job continues with a new one. */
-        if (rc == ERR_IO && device_gpu(r->t.device))
+        struct err bad_gpu = ERR_INIT;
+        int rc = prove_again(r, r->step.step + r->step.local_steps >= r->step.steps, err);
+        if (rc == 0)
+            rc = train_step(r, err);
+        if (rc == ERR_DIVERGED && prove_again(r, true, &bad_gpu) == ERR_CORRUPT)
+            rc = (*err = bad_gpu).code; /* a lower learning rate would not help */
+        if (rc < 0 && restart_helps(r, err))
             rc = ERR_TEMPORARY;
         if (rc < 0) {
             if (rc != ERR_ABORTED && rc != ERR_TEMPORARY)
@@ -330,6 +360,7 @@ static int load(struct rank *r, struct err *err)
         if (strcmp(r->job.spec.sites[i].name, r->site) != 0)
             continue;
         r->threads = r->job.spec.sites[i].threads;
+        r->needs_gpu = job_required_gpus(&r->job.spec.sites[i]) > 0;
         if (mpi_environment_read().ranks) /* an agent has placed all other ranks */
             TRY(mpi_take_place(&r->job.spec, i, err));
     }
@@ -342,7 +373,9 @@ static int load(struct rank *r, struct err *err)
     if (own && !launch_variables_read().incarnation.set)
         return become_script(r, &script, err);
     r->device = getenv("VIADUCT_DEVICE");
-    TRY(trainee_open(&r->t, &r->job.spec, r->device, err));
+    TRY(trainee_open(&r->t, &r->job.spec, NULL, err));
+    TRY(choose_device(&r->t, &r->job.spec,
+                      &(struct choice){r->run, r->site, r->index, r->device, r->needs_gpu}, err));
     hex_of(r->t.train.sha256, SHA256_BYTES, r->data_sha256);
     if (r->job.spec.has_eval) {
         char eval[SHA256_HEX];
@@ -484,6 +517,10 @@ int worker_main(int argc, char **argv)
         rc = train(r, &err);
     if (rc < 0)
         fprintf(stderr, "viaduct: worker: %s\n", err.text);
+    if (rc < 0 && r->t.device && device_gpu(r->t.device)) {
+        viaduct_leave(r->v);
+        _exit(err_exit_code(rc)); /* NVIDIA's libraries may wait for a GPU that hangs */
+    }
     tear_down(r);
     free(r);
     return err_exit_code(rc);

@@ -26,6 +26,20 @@ int trainee_open(struct trainee *t, const struct job_spec *spec, const char *dev
                  struct err *err);
 void trainee_close(struct trainee *t);
 
+/* Where a built-in model trains: on the GPU, if that computes what the CPU does. */
+struct choice {
+    const char *run, *site; /* run: NULL outside a run */
+    int64_t rank;
+    const char *device; /* as for trainee_open */
+    bool required;      /* the CPU is no alternative */
+};
+/* Replaces the CPU in t->device with the GPU, unless that fails its tests and is not required.
+ * ERR_TEMPORARY: the GPU failed, and the next start may do better (device/trust.h). */
+int choose_device(struct trainee *t, const struct job_spec *spec, const struct choice *c,
+                  struct err *err);
+/* The tests again. Pass the result to proof_repeated. */
+int prove_model_again(const struct trainee *t, const struct job_spec *spec, struct err *err);
+
 /* How a process computes several lanes at a time. On a CPU each thread computes one lane. On a GPU
  * one thread keeps `overlap` lanes running. */
 struct lane_slots {

@@ -233,7 +233,7 @@ static int load(struct err *err)
     char cublas[48];
     TRY(cuda_library_load(&library, err));
     snprintf(cublas, sizeof cublas, "libcublasLt.so.%zu", lib.cudnnGetCudartVersion() / 1000);
-    if (!gpu_library(cublas))
+    if (!gpu_library(cublas, 0))
         return err_set(err, ERR_NOT_FOUND,
                        "this cuDNN needs %s, which cannot be loaded; install cuDNN and cuBLAS "
                        "for CUDA %d, or train with `gpus: 0`",

@@ -14,9 +14,17 @@
 struct cuda_driver cu;
 
 /* ---- libraries ---- */
+/* NCCL calls its own functions through the dynamic linker. Beside another copy in the global scope,
+ * those calls would reach that copy. Only then is RTLD_DEEPBIND used: sanitizers refuse it. */
+static int binding_of(const struct cuda_library *l)
+{
+    bool beside = strcmp(l->soname, GPU_NCCL_LIBRARY) == 0 && dlsym(RTLD_DEFAULT, l->symbols[0]);
+    return beside ? RTLD_DEEPBIND : 0;
+}
+
 static int fill_table(struct cuda_library *l, struct err *err)
 {
-    void *handle = gpu_library(l->soname);
+    void *handle = gpu_library(l->soname, binding_of(l));
     if (!handle)
         return err_set(err, ERR_NOT_FOUND, "cannot load %s (%s); %s", l->soname, dlerror(),
                        l->remedy);

@@ -1,4 +1,6 @@
 /* device/comm.h on a non-blocking NCCL communicator. A struct comm is an ncclComm_t. */
+#include <dlfcn.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "device/cuda/plugin.h"
@@ -10,6 +12,10 @@
  * or the abort writes there, but the thread that sums ends with each change of lanes. */
 #define OLDEST NCCL_VERSION(2, 27, 0)
 #define REMEDY "install NCCL 2.27 or later, or name its folder in VIADUCT_CUDA_LIBRARIES"
+/* A process has one library per soname, so a script gets the NCCL that PyTorch has loaded. */
+#define REMEDY_FOR_LOADED                                                                        \
+    "the program had loaded it, so upgrade PyTorch to 2.8 or later, or name the folder of NCCL " \
+    "2.27 or later in VIADUCT_CUDA_LIBRARIES"
 
 /* clang-format off */
 #define FUNCTIONS(F) \
@@ -22,7 +28,7 @@ static struct {
 } nccl;
 static const char *const symbols[] = {FUNCTIONS(CUDA_SYMBOL) NULL};
 static struct cuda_library library = {
-    .soname = "libnccl.so.2", .remedy = REMEDY, .symbols = symbols, .table = &nccl};
+    .soname = GPU_NCCL_LIBRARY, .remedy = REMEDY, .symbols = symbols, .table = &nccl};
 
 _Static_assert(sizeof(struct comm_id) == sizeof(ncclUniqueId), "an id is copied as bytes");
 
@@ -37,11 +43,20 @@ static int check(ncclResult_t result, const char *what, struct err *err)
 
 static int load(int *version, struct err *err)
 {
+    const char *blocking = getenv("NCCL_COMM_BLOCKING");
+    if (blocking && strtol(blocking, NULL, 0) != 0) /* it overrides config.blocking */
+        return err_set(err, ERR_CONFLICT,
+                       "with NCCL_COMM_BLOCKING=%.20s, NCCL could hang without a deadline; unset "
+                       "the variable",
+                       blocking);
+    bool loaded = !library.loaded && dlopen(GPU_NCCL_LIBRARY, RTLD_NOW | RTLD_NOLOAD);
     TRY(cuda_library_load(&library, err));
     TRY(check(nccl.ncclGetVersion(version), "report its version", err));
-    if (*version < OLDEST)
-        return err_set(err, ERR_NOT_FOUND, "NCCL 2.%d is too old; " REMEDY, *version / 100 % 100);
-    return 0;
+    if (*version >= OLDEST)
+        return 0;
+    const char *path = gpu_nccl_path();
+    return err_set(err, ERR_NOT_FOUND, "NCCL 2.%d is too old (%.300s); %s", *version / 100 % 100,
+                   path ? path : GPU_NCCL_LIBRARY, loaded ? REMEDY_FOR_LOADED : REMEDY);
 }
 
 static int make_id(struct comm_id *out, struct err *err)
@@ -60,6 +75,7 @@ static int open_comm(struct device *d, const struct comm_id *from, unsigned rank
     ncclComm_t comm = NULL;
     ncclUniqueId id;
     config.blocking = 0;
+    config.maxCTAs = COMM_CHANNELS; /* NCCL_MAX_CTAS overrides it */
     memcpy(&id, from, sizeof id);
     TRY(cuda_enter(d, err));
     ncclResult_t result = nccl.ncclCommInitRankConfig(&comm, (int)ranks, id, (int)rank, &config);

@@ -90,6 +90,15 @@ static int run(struct stream *s, struct products *all, enum layer_op op,
                                  err);
 }
 
+/* A library reports a fault of the GPU as its own failure. Only after a fault can a new process
+ * continue the job. The stream may be recording, so this waits for another one, which is idle. */
+static int ask_driver(const struct device *d, struct err *err)
+{
+    const struct cuda_gpu *gpu = d->state;
+    CUresult r = cu.cuStreamSynchronize(gpu->zeroing);
+    return r == CUDA_SUCCESS ? err->code : cuda_check(d, r, "compute a layer", err);
+}
+
 int cuda_product(struct stream *s, enum layer_op op, const struct layer_params *p,
                  void *const *pointer, struct err *err)
 {
@@ -97,7 +106,8 @@ int cuda_product(struct stream *s, enum layer_op op, const struct layer_params *
     if (!s->products && !(s->products = calloc(1, sizeof *s->products)))
         return err_set(err, ERR_NO_MEMORY, "no memory for the libraries of a stream");
     TRY(cuda_begin(s, &native, err));
-    return cuda_end(s, run(s, s->products, op, p, pointer, err), NULL, err);
+    int rc = run(s, s->products, op, p, pointer, err);
+    return cuda_end(s, rc == ERR_FAILED ? ask_driver(s->device, err) : rc, NULL, err);
 }
 
 void cuda_products_free(struct device *d, struct products *all)

@@ -30,6 +30,11 @@ static bool enter_to_free(struct device *d)
     return !atomic_load(&g->stuck) && cuda_enter(d, &ignored) == 0;
 }
 
+static void gpu_abandon(struct device *d)
+{
+    atomic_store(&((struct cuda_gpu *)d->state)->stuck, true);
+}
+
 static int alloc_zeroed(struct device *d, size_t size_bytes, void **out, struct err *err)
 {
     struct cuda_gpu *g = d->state;
@@ -224,6 +229,7 @@ const struct device_ops device_cuda = {
     .wait = cuda_wait,
     .abort = cuda_abort,
     .comm = &cuda_comm,
+    .abandon = gpu_abandon,
     .list = cuda_list,
     .library_version = library_version,
     .locate = cuda_locate,

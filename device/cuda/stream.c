@@ -228,12 +228,14 @@ void cuda_abort(struct stream *s)
 static void drain(struct stream *s)
 {
     struct cuda_stream *c = s->state;
+    struct cuda_gpu *gpu = s->device->state;
     struct handle last = {s, c->submitted};
     struct err ignored;
     if (!c->adopted)
         record_event(s, &last, &ignored);
-    if (poll_until(last, atomic_load(&c->aborted) ? DRAIN_MS : UINT64_MAX, false, &ignored) < 0)
-        atomic_store(&((struct cuda_gpu *)s->device->state)->stuck, true);
+    bool may_hang = atomic_load(&c->aborted) || atomic_load(&gpu->stuck);
+    if (poll_until(last, may_hang ? DRAIN_MS : UINT64_MAX, false, &ignored) < 0)
+        atomic_store(&gpu->stuck, true);
 }
 
 void cuda_stream_close(struct stream *s)

@@ -9,13 +9,16 @@ from __future__ import annotations
 import itertools
 import math
 import os
+import sys
 import warnings
+from pathlib import Path
 from typing import Any, Callable, Dict, List, NamedTuple, Optional, Set, Tuple
 
 import torch
 
 from . import library, parallel
 from .drafts import Hooks
+from .errors import EXIT_AGAIN, ViaductError, exit_now
 from .sums import Indexed, LaneSum, Weights, add_scaled
 from .tensors import FROZEN, ROUNDED, Arena, Held
 
@@ -47,17 +50,51 @@ class Gpu:
         return torch.cuda.mem_get_info(self.device)[0]
 
 
+def _full_mark() -> Optional[Path]:
+    """This file exists after a rank of the site ran out of memory beside sums on its GPU."""
+    run, site = os.environ.get("VIADUCT_RUN"), os.environ.get("VIADUCT_SITE")
+    return Path(run, "state", f"gpu-full-{site}") if run and site else None
+
+
+def makes_room(why: Optional[BaseException], gpu: Optional[Gpu]) -> bool:
+    """Whether a start with sums in host memory may overcome this exception. `auto` decides before
+    any activation exists. If it may, the next start sums there."""
+    mark = _full_mark()
+    if not mark or not isinstance(why, RuntimeError) or not any(
+            text in str(why) for text in ("CUDA out of memory", "error: out of memory",
+                                          "ALLOC_FAILED")):
+        return False
+    try:
+        if gpu is None:     # the sums were not the cause, and a smaller job may use the GPU again
+            mark.unlink(missing_ok=True)
+        elif os.environ.get(VARIABLE) != "on":
+            mark.touch()
+            return True
+    except OSError:
+        pass
+    return False
+
+
 def _obstacle(held: List[Held], gpu: Gpu, forced: bool) -> str:
     for h in held:
         if h.tensor is not None and h.flags != FROZEN and h.tensor.device != gpu.device:
             return f"'{h.name}' is on {h.tensor.device}, not on {gpu.device}"
+    mark = _full_mark()
+    if mark and mark.exists() and not forced:
+        return ("the script ran out of GPU memory while the sums were there; to try again, set "
+                f"{VARIABLE}=on")
     copies = COPIES if parallel.model_ranks() == 1 else SPLIT_COPIES
     needed = 4 * copies * sum(math.prod(h.shape) for h in held if not h.alias)
     free = gpu.free_bytes()
     if 2 * needed > free and not forced:
         return (f"sums on the GPU need about {needed >> 20} MB, more than half of its free "
                 f"{free >> 20} MB; to try anyway, set {VARIABLE}=on")
-    return library.check_device(gpu.name)
+    try:
+        return library.check_device(gpu.name)
+    except ViaductError as why:
+        print(f"viaduct: starts again: {why}", file=sys.stderr)
+        exit_now(EXIT_AGAIN)
+        raise
 
 
 def choose(held: List[Held]) -> Optional[Gpu]:

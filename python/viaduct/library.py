@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any, Callable, List, NamedTuple, Optional, Sequence, Tuple
 
-from .errors import ViaductError
+from .errors import GANG_OVER, ViaductError
 
 API_VERSION = 1
 VALUE_NAME = "1 to 63 letters, digits and _./-"
@@ -160,6 +160,8 @@ def check_device(name: str) -> str:
     """Why the library cannot sum on this GPU; empty if it can."""
     error = Error()
     failed = load().viaduct_check_device(name.encode(), c.byref(error)) < 0
+    if failed and error.code == GANG_OVER:      # PyTorch cannot use the GPU any more either
+        raise ViaductError(error.text.decode(errors="replace"), error.code)
     return error.text.decode(errors="replace") if failed else ""
 
 

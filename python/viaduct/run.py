@@ -113,7 +113,8 @@ class Run:
         Run.entered = True
         self._empty_epoch = False
         self._reporter = Reporter(self._fail,
-                                  lambda why: parallel.lost_rank(why) or ends_only_process(why))
+                                  lambda why: parallel.lost_rank(why) or ends_only_process(why)
+                                  or gpu.makes_room(why, sums_on))
         self._reporter.install()
         atexit.register(self._on_exit, os.getpid())
         self._arena = Arena(held, self._joined.offsets, self._joined.elements, fsdp_modules)

@@ -120,9 +120,9 @@ def built_in(w, job):
 
 
 def failures(w, job):
-    for name, fault in (("start", "cuModuleLoadData:1:222"), ("step", "cuLaunchKernel:1:700")):
-        r = run(job, w / name, sites({}), **GPUS, FAKE_CUDA_FAIL=fault)
-        test(f"a GPU fails in the {name}: the run names the cause and `gpus: 0`", r.returncode > 0
+    for name, fault in (("start", "cuModuleLoadData:1:222"), ("lane", "cuLaunchKernel:1:700")):
+        r = run(job, w / name, sites({"gpus": 1}), **GPUS, FAKE_CUDA_FAIL=fault)
+        test(f"a required GPU fails in the {name}: the run names the cause and `gpus: 0`", r.returncode > 0
              and f"CUDA error {fault[-3:]}" in r.stderr and "`gpus: 0`" in r.stderr, r)
     r = run(job, w / name, sites({"gpus": 0}), "--resume", **GPUS, FAKE_CUDA_FAIL=fault)
     test("... and with that, it resumes", not complete(w / name, r), r)

@@ -5,9 +5,12 @@
  *   TRAINER_CRAMPED   the rank whose GPU has no memory left after the first step has begun
  *   TRAINER_FREE      rank 1 leaves so many bytes of its GPU free before the first step
  *   TRAINER_RESERVE   viaduct_config.device_reserve_bytes
+ *   TRAINER_ACTIVATIONS bytes that each rank allocates in the first step
  *   TRAINER_PAUSE     the step that takes more than a second in the first launch
- *   TRAINER_GPU_FAULT becomes FAKE_CUDA_FAIL in the first launch only
+ *   TRAINER_GPU_FAULT as FAKE_CUDA_FAIL, in the first launch from the first step to the last
+ *   TRAINER_GPU_TRAP  the same, for a call that must not happen
  *   TRAINER_FAULT     becomes FAKE_NCCL_FAULT in the first launch only */
+#include <dlfcn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -137,12 +140,28 @@ static void occupy(uint64_t left_bytes)
     CHECK(device_alloc(d, free_bytes - left_bytes, &activations, &err) == 0);
 }
 
+/* The library tests the GPU before the first step, and again in the last. */
+static void arm_fault(const struct viaduct_step *step)
+{
+    void (*fail)(const char *);
+    const char *fault =
+        getenv(getenv("TRAINER_GPU_TRAP") ? "TRAINER_GPU_TRAP" : "TRAINER_GPU_FAULT");
+    bool is_last = step->step + 1 == step->steps;
+    if (!fault || number("VIADUCT_INCARNATION") > 1 || (step->step && !is_last))
+        return;
+    *(void **)&fail = dlsym(dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD), "fake_cuda_fail");
+    fail(is_last ? NULL : fault);
+}
+
 static void disturb(long step)
 {
     if (step == number("TRAINER_PAUSE") && number("VIADUCT_INCARNATION") == 1)
         nanosleep(&(struct timespec){1, 100000000}, NULL);
     if (step == 0 && number("TRAINER_CRAMPED") == number("VIADUCT_RANK"))
         occupy(0);
+    if (step == 0 && number("TRAINER_ACTIVATIONS") > 0)
+        CHECK(device_alloc(stream_device(on_gpu.stream), (size_t)number("TRAINER_ACTIVATIONS"),
+                           &(void *){NULL}, &(struct err)ERR_INIT) == 0);
 }
 
 static int train(const char *device)
@@ -169,6 +188,7 @@ static int train(const char *device)
         TRY(viaduct_next(v, &step, &error));
         if (step.finished)
             return 0;
+        arm_fault(&step);
         disturb((long)step.step);
         if (device)
             TRY(step_on_gpu(&step, totals));
@@ -190,8 +210,6 @@ int main(void)
         setenv("VIADUCT_HOST_INDEX", (char[]){hosts[rank], '\0'}, 1);
     if (fault && strcmp(getenv("VIADUCT_INCARNATION"), "1") == 0)
         setenv("FAKE_NCCL_FAULT", fault, 1);
-    if (getenv("TRAINER_GPU_FAULT") && number("VIADUCT_INCARNATION") == 1)
-        setenv("FAKE_CUDA_FAIL", getenv("TRAINER_GPU_FAULT"), 1);
     int rc = train(gpu == 'c' ? NULL : device);
     if (rc < 0)
         fprintf(stderr, "gpu_trainer: %s\n", error.text);

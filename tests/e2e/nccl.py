@@ -92,7 +92,7 @@ def faults(w, wanted):
     test("... its reason is logged", "injected fault" in log, log)
     test("... one failure does not turn NCCL off", "in host memory" not in log, log)
     directory = train(w, "NCCL fails after each start, so the site sums in host memory",
-                      one_site(2), "01", wanted, "NCCL failed repeatedly",
+                      one_site(2), "01", wanted, "failed soon after they started",
                       FAKE_NCCL_FAULT="fail:1:3")
     test("... after two failures", (directory / "state/nccl-failures-onprem").stat().st_size == 2)
 
@@ -124,8 +124,11 @@ def bus(w):
         directory = train(w, f"VIADUCT_GPU_OPTIMIZER={wish}: three launches per step at most",
                           one_site(1), "0", wanted, logged, "train.lanes=1",
                           FAKE_CUDA_TRAFFIC=str(log), VIADUCT_GPU_OPTIMIZER=wish,
-                          FAKE_CUDA_FAIL=f"cuLaunchKernel:{3 * TRAIN['steps'] + 1}:719")
-        return log.read_text(), weights(directory)
+                          TRAINER_GPU_TRAP=f"cuLaunchKernel:{3 * (TRAIN['steps'] - 1) + 1}:719")
+        # The tests of the GPU come first, and each copies one size.
+        lines = log.read_text().splitlines(keepends=True)
+        tests = list(dict.fromkeys(line.split()[1] for line in lines))[:2]
+        return "".join(line for line in lines if line.split()[1] not in tests), weights(directory)
 
     def size(lines):
         return sum(map(int, lines.split()[1::2]))

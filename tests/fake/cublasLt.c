@@ -196,7 +196,8 @@ static void multiply(void *argument)
     const float *bias = p->bias ? on_host(p->bias, j->d.rows * sizeof(float), align) : NULL;
     float *d = on_host(j->pd, bytes_of(j->d), align);
     double *sum = on_host(j->workspace, workspace_of(j), align);
-    for (uint64_t n = 0; n < j->d.columns; n++) {
+    int wrong = fake_cuda_wrong("matmul");
+    for (uint64_t n = 0; n < j->d.columns && wrong != FAKE_SKIP; n++) {
         memset(sum, 0, workspace_of(j));
         for (uint64_t k = 0; k < j->depth; k++) {
             double factor = b[p->op_b ? k * j->b.stride + n : n * j->b.stride + k];
@@ -208,6 +209,8 @@ static void multiply(void *argument)
             d[at] = p->epilogue & CUBLASLT_EPILOGUE_RELU && v < 0 ? 0 : (float)v;
         }
     }
+    if (wrong >= 0)
+        fake_flip(d);
 }
 
 cublasStatus_t cublasLtMatmul(cublasLtHandle_t handle, cublasLtMatmulDesc_t desc, const void *alpha,
@@ -235,6 +238,8 @@ cublasStatus_t cublasLtMatmul(cublasLtHandle_t handle, cublasLtMatmulDesc_t desc
                      *(const float *)alpha,
                      *(const float *)beta,
                      workspace};
+    if (fake_cuda_wrong("matmul-call") != FAKE_RIGHT) /* the library meets the fault first */
+        return CUBLAS_STATUS_EXECUTION_FAILED;
     return fake_cuda_enqueue(stream, multiply, &j, sizeof j) ? CUBLAS_STATUS_EXECUTION_FAILED
                                                              : CUBLAS_STATUS_SUCCESS;
 }

@@ -43,20 +43,23 @@ fakes: $(if $(CUDA_STUB),$B/fake/stub/libcuda.so.1)
 $B/fake/stub/libcuda.so.1:
 	@mkdir -p $(@D) && ln -sf $(CUDA_STUB) $@
 
-# $1: how the names of the sources begin; $2: the soname; $3: what else it links
+# $1: how the names of the sources begin; $2: the soname; $3: what else it links; $4: flags.
+# As the real NCCL does, the fake calls its own functions through the dynamic linker.
+OWN_CALLS := -Wl,-Bsymbolic
+CFLAGS_FILE_tests/fake/nccl += -fsemantic-interposition
 define FAKE_LIBRARY
 FAKE_SRC_$1 := $$(filter-out %_test.c,$$(wildcard tests/fake/$1*.c))
 $$(foreach f,$$(FAKE_SRC_$1:.c=),$$(eval CFLAGS_FILE_$$f += $$(CUDA_CFLAGS)))
 fakes: $$(if $$(FAKE_SRC_$1),$B/fake/$2)
 $B/fake/$2: $$(FAKE_SRC_$1:%.c=$B/%.o) $3 $B/lib/base.a
 	@echo "  LD $$@"
-	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) -shared -Wl,-z,defs,-Bsymbolic,-soname,$2 \
+	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) -shared -Wl,-z,defs,-soname,$2 $4 \
 	    -Wl,-rpath,'$$$$ORIGIN' -o $$@ $$^ $$(LIBS)
 endef
-$(eval $(call FAKE_LIBRARY,driver,libcuda.so.1,$(SIMT_OBJ)))
+$(eval $(call FAKE_LIBRARY,driver,libcuda.so.1,$(SIMT_OBJ),$(OWN_CALLS)))
 $(eval $(call FAKE_LIBRARY,nccl,libnccl.so.2,$B/fake/libcuda.so.1))
-$(eval $(call FAKE_LIBRARY,cublasLt,libcublasLt.so.13,$B/fake/libcuda.so.1))
-$(eval $(call FAKE_LIBRARY,cudnn,libcudnn.so.9,$B/fake/libcuda.so.1))
+$(eval $(call FAKE_LIBRARY,cublasLt,libcublasLt.so.13,$B/fake/libcuda.so.1,$(OWN_CALLS)))
+$(eval $(call FAKE_LIBRARY,cudnn,libcudnn.so.9,$B/fake/libcuda.so.1,$(OWN_CALLS)))
 CFLAGS_FILE_tests/fake/real_libraries_test += $(CUDA_CFLAGS)
 $B/tests/fake/real_libraries_test: $B/device/cuda/cublas.o $B/device/cuda/cudnn.o
 endif

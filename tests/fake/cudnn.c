@@ -350,8 +350,11 @@ static void convolve(void *argument)
             for (int64_t tap = 0; tap < t[W].dim[2] * t[W].dim[3]; tap++)
                 add_tap(j, data, sum, output, channel, tap / t[W].dim[3], tap % t[W].dim[3]);
     float *result = data[j->result];
-    for (int64_t i = 0; i < t[j->result].elems; i++)
+    int wrong = fake_cuda_wrong("convolution");
+    for (int64_t i = 0; i < t[j->result].elems && wrong != FAKE_SKIP; i++)
         result[i] = (float)(j->alpha * sum[i] + (j->beta ? j->beta * result[i] : 0));
+    if (wrong >= 0)
+        fake_flip(result);
 }
 
 cudnnStatus_t cudnnBackendExecute(cudnnHandle_t handle, cudnnBackendDescriptor_t execution,

@@ -29,7 +29,7 @@
     } while (0)
 #define OK(call) EXPECT((call) == 0)
 #define FAILS(call, code, words) EXPECT((call) == (code) && strstr(e.text, words))
-#define DRIVER(type, name) ((type)dlsym(gpu_library(GPU_DRIVER), name))
+#define DRIVER(type, name) ((type)dlsym(gpu_library(GPU_DRIVER, 0), name))
 #define FAKE(name) DRIVER(__typeof__(&name), #name)
 
 static struct err e;
@@ -112,7 +112,7 @@ static void without_driver_no_plugin_is_loaded(void)
 {
     unsetenv("VIADUCT_CUDA_LIBRARIES");
     setenv("VIADUCT_PLUGINS", "/nowhere", 1);
-    if (gpu_library(GPU_DRIVER))
+    if (gpu_library(GPU_DRIVER, 0))
         _exit(SKIPPED);
     FAILS(open_all(), ERR_NOT_FOUND, "cuda:0: no NVIDIA driver");
 }

@@ -43,6 +43,20 @@ void *fake_new(size_t size_bytes)
     return p;
 }
 
+static void set_failure(const char *text)
+{
+    failure.function[0] = '\0';
+    REQUIRE(!text || sscanf(text, "%63[^:]:%d:%d", failure.function, &failure.calls_left,
+                            &failure.result) == 3,
+            "FAKE_CUDA_FAIL must be FUNCTION:N:CODE");
+}
+
+void fake_cuda_fail(const char *setting)
+{
+    LOCKED;
+    set_failure(setting);
+}
+
 static bool fails_now(const char *function)
 {
     size_t n = strcspn(function, "_"); /* without _v2 */
@@ -95,10 +109,7 @@ CUresult cuInit(unsigned flags)
     LOCKED;
     REQUIRE(flags == 0, "flags must be 0");
     if (!owner) {
-        const char *fail = getenv("FAKE_CUDA_FAIL");
-        REQUIRE(!fail || sscanf(fail, "%63[^:]:%d:%d", failure.function, &failure.calls_left,
-                                &failure.result) == 3,
-                "FAKE_CUDA_FAIL must be FUNCTION:N:CODE");
+        set_failure(getenv("FAKE_CUDA_FAIL"));
         owner = getpid();
         capability = setting("FAKE_CUDA_CAPABILITY", 90);
         fake.memory_bytes = (size_t)setting("FAKE_CUDA_MEMORY_MB", 16384) << 20;
@@ -329,9 +340,15 @@ static void run_kernel(void *argument)
     const struct launch *l = argument;
     struct simt_pointer pointer[KERNEL_ARGUMENTS] = {0};
     char why[512];
-    if (resolve_all(l, pointer, why, sizeof why) &&
-        simt_run(l->kernel, l->grid, l->block, pointer, l->params, why, sizeof why))
+    int wrong = fake_cuda_wrong(l->kernel->name);
+    if (wrong == FAKE_SKIP)
         return;
+    if (resolve_all(l, pointer, why, sizeof why) &&
+        simt_run(l->kernel, l->grid, l->block, pointer, l->params, why, sizeof why)) {
+        if (wrong >= 0)
+            fake_flip(pointer[wrong].at);
+        return;
+    }
     fprintf(stderr, "fake CUDA: %s\n", why);
     fake_cuda_fault(CUDA_ERROR_ILLEGAL_ADDRESS);
 }

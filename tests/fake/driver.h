@@ -9,7 +9,11 @@
  *   FAKE_CUDA_DELAY_US    an idle stream starts late by a random time up to this (300)
  *   FAKE_CUDA_RACES       0: do not look for races in global memory; for large models (1)
  *   FAKE_CUDA_TRAFFIC     a file; each copy appends "to-host BYTES" or "to-device BYTES"
- *   FAKE_CUDA_FAIL        FUNCTION:N:CODE; the Nth call of a driver function returns CODE */
+ *   FAKE_CUDA_FAIL        FUNCTION:N:CODE; the Nth call of a driver function returns CODE
+ *   FAKE_CUDA_WRONG       WHAT:HOW:GPU:N spoils that work on that GPU, from its Nth time on. WHAT
+ *                         is a kernel's name, to-host, to-device, on-device, matmul, matmul-call,
+ *                         convolution or graph. HOW is skip, crash, hang, fault, or flipK: a sign
+ *                         changes in the result, for a kernel at its pointer K */
 #ifndef VIADUCT_TESTS_FAKE_DRIVER_H
 #define VIADUCT_TESTS_FAKE_DRIVER_H
 
@@ -32,6 +36,16 @@ int fake_cuda_stream_gpu(void *stream);
 bool fake_cuda_capturing(void *stream);
 /* Destroys the current context as a faulting kernel does: all later calls return `result`. */
 void fake_cuda_fault(int result);
+/* Replaces FAKE_CUDA_FAIL, and counts calls from now on. NULL: no call fails. */
+void fake_cuda_fail(const char *setting);
+/* Call it where the work runs, in its context. It may crash or hang. Returns K for flipK. */
+enum { FAKE_RIGHT = -1, FAKE_SKIP = -2 };
+int fake_cuda_wrong(const char *what);
+static inline void fake_flip(void *word)
+{
+    ((unsigned char *)word)[3] ^= 0x80;
+}
+__attribute__((noreturn)) void fake_cuda_crash(void);
 __attribute__((noreturn, format(printf, 1, 2))) void fake_cuda_misuse(const char *format, ...);
 
 #pragma GCC visibility pop

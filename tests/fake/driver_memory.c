@@ -223,8 +223,15 @@ static void log_traffic(const struct copy *c)
 
 static void run_logged_copy(void *argument)
 {
-    log_traffic(argument);
-    run_copy(argument);
+    const struct copy *c = argument;
+    int wrong = fake_cuda_wrong(c->to.kind != ON_DEVICE     ? "to-host"
+                                : c->from.kind != ON_DEVICE ? "to-device"
+                                                            : "on-device");
+    log_traffic(c);
+    if (wrong != FAKE_SKIP)
+        run_copy(argument);
+    if (wrong >= 0 && c->size_bytes >= sizeof(float))
+        fake_flip(bytes_of(c->to, c->size_bytes));
 }
 
 static CUresult copy(struct side to, struct side from, size_t size_bytes, CUstream stream)

@@ -343,6 +343,8 @@ CUresult cuGraphLaunch(CUgraphExec ready, CUstream stream)
 {
     ENTER(NEEDS_CONTEXT);
     REQUIRE(!fake_captures(stream), "a graph cannot record the launch of a graph");
+    if (fake_cuda_wrong("graph") != FAKE_RIGHT)
+        return fake_context()->fault;
     for (struct call *c = ((CUgraph)own(ready, GRAPH_EXEC))->calls.first; c; c = c->next)
         fake_submit(stream, c->fn, c->argument, c->size_bytes);
     return CUDA_SUCCESS;

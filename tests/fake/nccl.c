@@ -5,8 +5,13 @@
  * silent. It ends the process where NCCL would hang or corrupt memory. Variables:
  *
  *   FAKE_NCCL_FAULT     KIND:RANK:N hits that rank's Nth group; 0 is the start. KIND is `stall`
- *                       (it never ends), `fail` (an asynchronous error), `die`, `freeze`, or `gpu`
- *                       (the GPU faults before the launch, and NCCL fails on all ranks)
+ *                       (it never ends), `fail` (an asynchronous error), `die`, `crash`, `freeze`,
+ *                       or `gpu` (the GPU faults before the launch, and NCCL fails on all ranks)
+ *   FAKE_NCCL_WRONG     HOW:WHAT:RANK:N[:FLOATS] spoils what that rank receives, from its Nth group
+ *                       on, in messages of at least so many floats. HOW is `zeros`, `flip` (one
+ *                       bit), `stale` (nothing is written), `shift` (by one float), or `stray` (a
+ *                       sign changes in the padding). WHAT is send, reduce or broadcast
+ *   FAKE_NCCL_CHANNEL_KB GPU memory per peer and channel, from the first group until the abort (0)
  *   FAKE_NCCL_ABORT_MS  ncclCommAbort begins so much later
  *   FAKE_NCCL_VERSION   as in NCCL_VERSION_CODE */
 #include <fcntl.h>
@@ -29,7 +34,8 @@ ncclResult_t ncclGroupStart(void), ncclGroupEnd(void); /* nccl.h gives them no p
 
 #include "tests/fake/driver.h"
 
-#define RANKS 8
+#define RANKS 16
+#define CHANNELS 32  /* as over NVLink */
 #define CHUNK 65536u /* floats */
 #define BUSY_POLLS 3
 #define REQUIRE(condition, text)                              \
@@ -75,7 +81,8 @@ struct group {
 
 struct ncclComm {
     struct world *world;
-    int rank, ranks, gpu;
+    int rank, ranks, gpu, channels;
+    CUdeviceptr buffers;
     bool starting;
     unsigned polls, groups;
     uint64_t collectives;
@@ -86,7 +93,8 @@ struct ncclComm {
 
 static _Thread_local struct group open_group;
 static _Thread_local unsigned depth;
-static const char *_Atomic last_error = "";
+static char no_error[1];
+static const char *_Atomic last_error = no_error;
 static struct ncclComm comms[4]; /* never used twice, so that a late call is noticed */
 static atomic_uint comm_count;
 
@@ -126,6 +134,8 @@ static bool meets_fault(ncclComm_t c, unsigned group)
         return false;
     if (strcmp(kind, "fail") == 0)
         fail(c, ncclSystemError, "injected fault");
+    else if (strcmp(kind, "crash") == 0)
+        fake_cuda_crash();
     else if (strcmp(kind, "stall") != 0)
         kill(getpid(), strcmp(kind, "die") == 0 ? SIGKILL : SIGSTOP);
     return true;
@@ -138,7 +148,35 @@ static void ring(struct world *w, int rank)
     syscall(SYS_futex, &w->rank[rank].bell, FUTEX_WAKE, INT_MAX, NULL, NULL, 0);
 }
 
-static void move_chunk(ncclComm_t c, struct leg *l)
+/* Changes a chunk before it is received. False: it is lost. */
+static bool spoil(ncclComm_t c, unsigned group, const struct leg *l, float *data, size_t n)
+{
+    static const char *const names[] = {"send", "reduce", "broadcast"};
+    const char *text = getenv("FAKE_NCCL_WRONG");
+    char how[8], what[12];
+    int rank;
+    unsigned from;
+    size_t least = 0;
+    if (!text)
+        return true;
+    REQUIRE(sscanf(text, "%7[a-z]:%11[a-z]:%d:%u:%zu", how, what, &rank, &from, &least) >= 4,
+            "FAKE_NCCL_WRONG is invalid");
+    if (rank != c->rank || group < from || strcmp(what, names[l->label.kind]) != 0 ||
+        l->label.count < least)
+        return true;
+    if (strcmp(how, "zeros") == 0)
+        memset(data, 0, n * sizeof *data);
+    if (strcmp(how, "flip") == 0)
+        *(unsigned char *)&data[n / 2] ^= 1;
+    if (strcmp(how, "shift") == 0)
+        memmove(data + 1, data, (n - 1) * sizeof *data);
+    void *behind = fake_cuda_translate(l->at + l->label.count, sizeof *data);
+    if (strcmp(how, "stray") == 0 && behind && l->moved == 0 && l->label.count % 4)
+        fake_flip(behind);
+    return strcmp(how, "stale") != 0;
+}
+
+static void move_chunk(ncclComm_t c, unsigned group, struct leg *l)
 {
     struct mailbox *box =
         l->sends ? &c->world->box[c->rank][l->peer] : &c->world->box[l->peer][c->rank];
@@ -156,9 +194,10 @@ static void move_chunk(ncclComm_t c, struct leg *l)
     } else {
         REQUIRE(memcmp(&box->label, &l->label, sizeof l->label) == 0,
                 "the ranks differ in operation, count, order or grouping");
-        if (l->label.kind != REDUCE)
+        bool arrives = spoil(c, group, l, box->data, n);
+        if (arrives && l->label.kind != REDUCE)
             memcpy(at, box->data, n * sizeof(float));
-        for (size_t i = 0; l->label.kind == REDUCE && i < n; i++)
+        for (size_t i = 0; arrives && l->label.kind == REDUCE && i < n; i++)
             at[i] += box->data[i];
     }
     l->moved += n;
@@ -172,7 +211,7 @@ static bool move_chunks(struct group *g)
     bool blocked[2][RANKS] = {{false}}, done = true;
     for (struct leg *l = g->leg; l < g->leg + g->legs; l++) {
         if (!l->done && !blocked[l->sends][l->peer])
-            move_chunk(g->comm, l);
+            move_chunk(g->comm, g->number, l);
         blocked[l->sends][l->peer] |= !l->done;
         done = done && l->done;
     }
@@ -233,6 +272,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *out, int ranks, ncclUniqueId id,
     REQUIRE(config && config->size == plain.size && config->magic == plain.magic &&
                 config->blocking == 0,
             "the configuration must be initialized and non-blocking");
+    REQUIRE(ncclGetLastError(NULL) == last_error, "the library's call reached another copy of it");
     REQUIRE(ranks > 1 && ranks <= RANKS && rank >= 0 && rank < ranks, "invalid rank");
     REQUIRE(fake_cuda_current() >= 0, "no context is current, so NCCL would take GPU 0");
     REQUIRE(index < sizeof comms / sizeof *comms, "too many communicators; each takes seconds");
@@ -249,6 +289,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *out, int ranks, ncclUniqueId id,
     c->ranks = ranks;
     c->gpu = fake_cuda_current();
     c->starting = true;
+    c->channels = config->maxCTAs > 0 && config->maxCTAs < CHANNELS ? config->maxCTAs : CHANNELS;
     cuDeviceGet(&device, c->gpu);
     cuDeviceGetUuid(&c->world->rank[rank].gpu, device);
     if (!meets_fault(c, 0))
@@ -274,7 +315,11 @@ static void launch(ncclComm_t c)
     CUcontext context;
     char kind[8];
     CUresult r = cuCtxPushCurrent(c->pending.context);
+    size_t link_bytes = (size_t)number_in("FAKE_NCCL_CHANNEL_KB", 0) * 1024 * (size_t)c->channels;
     c->running++;
+    if (r == CUDA_SUCCESS && link_bytes && !c->buffers &&
+        (r = cuMemAlloc(&c->buffers, link_bytes * (size_t)(c->ranks - 1))) != CUDA_SUCCESS)
+        cuCtxPopCurrent(&context);
     if (r == CUDA_SUCCESS) {
         if (fault_is_due(c, c->pending.number, kind) && strcmp(kind, "gpu") == 0) {
             fake_cuda_fault(CUDA_ERROR_ECC_UNCORRECTABLE);
@@ -286,7 +331,8 @@ static void launch(ncclComm_t c)
     if (r != CUDA_SUCCESS) {
         c->running--;
         free(c->pending.leg);
-        fail(c, ncclUnhandledCudaError, "the kernel did not launch");
+        fail(c, ncclUnhandledCudaError,
+             r == CUDA_ERROR_OUT_OF_MEMORY ? "out of memory" : "the kernel did not launch");
     }
     c->pending = (struct group){0};
 }
@@ -321,6 +367,8 @@ ncclResult_t ncclCommAbort(ncclComm_t c)
     ring(c->world, c->rank);
     while (c->running)
         sleep_ms(1);
+    if (c->buffers && fake_cuda_current() >= 0)
+        cuMemFree(c->buffers);
     free(c->pending.leg);
     munmap(c->world, sizeof *c->world);
     return ncclSuccess;

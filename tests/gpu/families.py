@@ -102,7 +102,7 @@ def failures(job, solo):
     if not ON_FAKES:
         return skip("failures of the libraries", "only the fakes fail on request")
     fails("without a deterministic engine, the run ends with the remedy", "engine", "`gpus: 0`",
-          FAKE_CUDNN_NO_ENGINE="1")
+          sites({"gpus": 1}), FAKE_CUDNN_NO_ENGINE="1")
     folder, wrong = train(job, "fault", GPU, *UNEVEN, sites({"ranks": 2, "ps_shards": 1}),
                           weights=solo.get("weights_sha256"), FAKE_CUDA_FAIL="cuGraphLaunch:33:719")
     test("a fault of the GPU in a replay restarts the workers: bitwise identical weights",

@@ -7,7 +7,7 @@
 #include <math.h>
 
 #include "base/magnitude.h"
-#include "device/device.h"
+#include "device/device_ops.h"
 #include "optim/optim.h"
 
 static struct device *device;
@@ -395,6 +395,33 @@ static void test_optimizers_count_magnitudes(void **state)
     compare_and_free(rows, BYTES, "table");
 }
 
+/* Values on a grid add up exactly, so the order of the kernel's sums does not show. */
+static float on_grid(size_t i)
+{
+    return roundf(ordinary(i) * 4096) / 4096;
+}
+
+static void check_checksum(struct checksum_params p, float (*value)(size_t))
+{
+    struct checksum before[CHECKSUM_CELLS + 1];
+    for (unsigned i = 0; i < ARRAY_LEN(before); i++)
+        before[i] = (struct checksum){i, 2.0 * i, 3.0 * i};
+    struct pair x = floats(p.n + 1, value), cells = pair_of(before, sizeof before);
+    path_checksum_twin((void *const[]){(float *)x.host + 1, cells.host}, &p);
+    assert_true(memcmp(before, cells.host, sizeof before) != 0);
+    assert_ok(stream_checksum(stream, &p, (float *)x.device + 1, cells.device, &e));
+    compare_and_free(cells, BYTES, "cells");
+    compare_and_free(x, BYTES, "input");
+}
+
+static void test_checksums(void **state)
+{
+    (void)state;
+    check_checksum((struct checksum_params){2 * PATH_TILE + 3, 7, -1, 0}, awkward);
+    check_checksum((struct checksum_params){PATH_TILE + 300, 9, 5, 1}, on_grid);
+    check_checksum((struct checksum_params){CHECKSUM_CELLS * PATH_TILE + 5, 0, 1, 0}, ordinary);
+}
+
 static void test_empty_and_misaligned_calls(void **state)
 {
     struct pair x = floats(8, ordinary);
@@ -425,6 +452,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(test_codecs_add_magnitudes_in_order),
         cmocka_unit_test(test_optimizers_count_magnitudes),
         cmocka_unit_test(test_optimizers_and_pruning_masks),
+        cmocka_unit_test(test_checksums),
         cmocka_unit_test(test_empty_and_misaligned_calls),
     };
     const char *name = getenv("VIADUCT_DEVICE");

@@ -51,8 +51,14 @@ def encoded(job):
     if os.environ.get("VIADUCT_REAL_GPU"):
         return skip("bytes between GPU and host", "only the fake driver counts them")
     each = (65 * 512 + 513 * 4) * 2 * STEPS // EVERY    # parameters, sites, rounds
-    down, up = (traffic(folder, way) / each for way in ("to-host", "to-device"))
-    before = traffic(job.with_name("int4-host"), "to-host") / each
+    # Runs of twice the length test their GPUs as often, so the difference is that of the rounds.
+    longer = [*args, f"train.steps={2 * STEPS}"]
+    twice, _ = train(job, "int4-twice", *longer)
+    on_host(job, "int4-twice", *longer)
+    down, up = ((traffic(twice, way) - traffic(folder, way)) / each
+                for way in ("to-host", "to-device"))
+    before = (traffic(job.with_name("int4-twice-host"), "to-host")
+              - traffic(job.with_name("int4-host"), "to-host")) / each
     test(f"per parameter, site and round, {down:.2f} bytes reach the host instead of {before:.0f}",
          0.84 < down < 0.9 and before >= 24)
     test("weights and moments reach the GPU once per version, not per lane", up < 17, up)

@@ -260,6 +260,8 @@ TEST(ranks_fall_back_if_nccl_does_not_start)
     s.value = "22700";
     succeeds(s, "rank 1 has 22700");
     succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "stall:1:1", .timeout_ms = 100},
+             "did not"); /* a slow machine may not even connect in time */
+    succeeds((struct setting){.ranks = 2, .lanes = 2, .fault = "stall:1:0", .timeout_ms = 100},
              "did not connect");
 }
 
@@ -284,6 +286,18 @@ TEST(a_dead_rank_is_named_on_all_hosts)
 TEST(a_failing_rank_is_named)
 {
     aborts((struct setting){.ranks = 3, .fault = "fail:1:4"}, "rank 1", "injected fault");
+}
+
+/* Drafts excuse a difference only where a put has changed them, and that sum is repeated. */
+TEST(wrong_data_ends_the_gang)
+{
+    struct setting s = {.ranks = 2, .variable = "FAKE_NCCL_WRONG", .value = "flip:send:1:4"};
+    aborts(s, WRONG_DATA, "without NCCL");
+    s.drafts = true;
+    aborts(s, WRONG_DATA, "without NCCL");
+    s = (struct setting){
+        .ranks = 2, .model_ranks = 2, .variable = "FAKE_NCCL_WRONG", .value = "shift:send:1:4"};
+    aborts(s, WRONG_DATA, "without NCCL");
 }
 
 TEST(a_rank_that_leaves_is_named)
@@ -419,6 +433,7 @@ int main(int argc, char **argv)
         CASE(a_dead_rank_is_named),
         CASE(a_dead_rank_is_named_on_all_hosts),
         CASE(a_failing_rank_is_named),
+        CASE(wrong_data_ends_the_gang),
         CASE(a_rank_that_leaves_is_named),
         WAITING_CASE(ranks_fall_back_after_a_slow_abort),
         WAITING_CASE(a_frozen_rank_is_named),

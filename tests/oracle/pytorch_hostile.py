@@ -22,14 +22,15 @@ def discount_fetches():
 
     def discounted(rank, first, count, flat, stream):
         with open(TRAFFIC, "a") as log:
-            log.write(f"to-host {-flat.nbytes}\n")
+            log.write(f"fetch\nto-host {-flat.nbytes}\n")
         fetch(rank, first, count, flat, stream)
 
     viaduct.library.Rank.fetch = discounted
 
 
 def bytes_to_host():
-    lines = Path(TRAFFIC).read_text().split("\n")[:-1]
+    """The tests of the GPUs end before any rank's first fetch."""
+    lines = Path(TRAFFIC).read_text().partition("fetch\n")[2].split("\n")[:-1]
     return sum(int(line.split()[1]) for line in lines if line.startswith("to-host"))
 
 
