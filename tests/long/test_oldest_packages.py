@@ -29,8 +29,9 @@ def test_results_are_those_of_pytorch_alone(program, venv, oracle):
 
 
 def test_an_own_loop_equals_torchrun_and_survives_kills(program, venv):
-    printed = call(venv / "bin/python", "-m", "pytest", "-q", "tests/loop/test_own_loop.py").stdout
-    assert " passed" in printed
+    printed = call(venv / "bin/python", "-m", "pytest", "-q", "tests/loop/test_own_loop.py",
+                   "-k", "torchrun or kill").stdout
+    assert "3 passed" in printed
 
 
 def test_a_snapshot_of_a_split_model_loads(venv):
