@@ -94,6 +94,8 @@ struct args {
 };
 /* argv[0] is the verb. 0, or ERR_USAGE with the nearest option named. */
 int args_parse(struct args *a, int argc, char **argv, struct err *err);
+/* Warns on stderr of options and overrides that do nothing beside the other arguments. */
+void cli_warn_of_idle_arguments(int argc, char **argv);
 /* Of an option that the verb has: its value, "" for a flag that was given; NULL: not given. */
 const char *args_value(const struct args *a, const char *option);
 const char *args_choices(const struct args *a, const char *option); /* "cnn|mlp" */

@@ -47,6 +47,8 @@ int main(int argc, char **argv)
             cli_print_verb(v, stdout);
             return after_print(name, 0);
         }
+    if (!v->role)
+        cli_warn_of_idle_arguments(argc - 1, argv + 1);
     int code = v->main(argc - 1, argv + 1);
     return v->role ? code : after_print(name, code);
 }

@@ -352,7 +352,8 @@ const struct verb verbs[] = {
            "register: name of the model, default export.model of the run's spec, or the job's name",
            .takes = TAKES_TEXT},
           {"--alias", "NAME",
-           "alias to change, default champion; servers see another alias as MODEL.NAME",
+           "promote, rollback: alias to change, default champion; servers see another alias as "
+           "MODEL.NAME",
            .takes = TAKES_TEXT},
           {"--expect", "N",
            "promote, rollback: change the alias only if it points to version N now (0: to none)",

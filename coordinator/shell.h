@@ -389,6 +389,10 @@ int shell_recall_base(struct shell *s, struct err *err);
 void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);
 /* For `status`, and for the terminal of a visitor whose process died. */
 void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who);
+/* False: the notice is no set of facts (facts.h), and is for people. */
+bool shell_facts(struct shell *s, struct process_id from, const struct msg_notice *m);
+/* Keys of the spec that the program of this rank does not follow. */
+void shell_tell_unused(struct shell *s, const struct msg_join *m);
 void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */
 void shell_own_checkpoint(struct shell *s);                         /* `saved`, from the core */
 uint64_t shell_saved_step(const struct shell *s);

@@ -8,30 +8,37 @@
 
 #include "optim/optim.h"
 
+/* The position in the epoch that a checkpoint has is worthless with other data. */
+static int check_data_of_base(const struct shell *s, const struct msg_join *m,
+                              const struct declaration *d, const char *who, struct err *err)
+{
+    if (strcmp(d->data_sha256, s->base.data_sha256) != 0)
+        return err_set(err, ERR_USAGE,
+                       "%s has different training data (sha256 %.12s) than the checkpoint (sha256 "
+                       "%.12s); resume with the files that the run had",
+                       who, d->data_sha256, s->base.data_sha256);
+    if (m->samples_per_pass != s->base.samples)
+        return err_set(err, ERR_USAGE,
+                       "%s has %llu samples, but the checkpoint was trained on %llu; resume with "
+                       "the data that the run had",
+                       who, (unsigned long long)m->samples_per_pass,
+                       (unsigned long long)s->base.samples);
+    return 0;
+}
+
 /* When the log is lost, the checkpoint says what the run was. */
 static int check_against_base(const struct shell *s, const struct msg_join *m,
                               const struct declaration *d, const char *who, struct err *err)
 {
     struct optim_config optim = s->config.placement.plan.optim;
     optim_declare(&optim, &d->optimizer);
-    if (strcmp(d->data_sha256, s->base.data_sha256) != 0)
-        return err_set(err, ERR_JOB,
-                       "%s has different training data (sha256 %.12s) than the checkpoint (sha256 "
-                       "%.12s); resume with the files that the run had",
-                       who, d->data_sha256, s->base.data_sha256);
-    if (m->samples_per_pass != s->base.samples)
-        return err_set(err, ERR_JOB,
-                       "%s has %llu samples, but the checkpoint was trained on %llu; resume with "
-                       "the data that the run had",
-                       who, (unsigned long long)m->samples_per_pass,
-                       (unsigned long long)s->base.samples);
     if (m->layout_hash != s->base.layout_hash)
-        return err_set(err, ERR_JOB,
+        return err_set(err, ERR_USAGE,
                        "%s has a different model than the checkpoint; `viaduct ckpt show` lists "
                        "its tensors. Resume with the program that the run had",
                        who);
     if (strcmp(optim_name(&optim), s->base.optimizer) != 0)
-        return err_set(err, ERR_JOB,
+        return err_set(err, ERR_USAGE,
                        "%s has the optimizer %s, but the checkpoint has the state of %s; resume "
                        "with the program that the run had",
                        who, optim_name(&optim), s->base.optimizer);
@@ -59,6 +66,8 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     shell_who(s, m->who, who);
     if (layout_hash(&d.layout) != m->layout_hash)
         rc = err_set(err, ERR_CORRUPT, "declares a model that does not match its hash");
+    else if (s->base.samples && check_data_of_base(s, m, &d, who, err) < 0)
+        rc = err->code;
     else if (s->declaration_bytes && strcmp(d.data_sha256, s->declaration.data_sha256) != 0)
         rc = err_set(err, ERR_JOB,
                      "%s has different training data (sha256 %.12s) than %s (sha256 %.12s); use "
@@ -66,7 +75,8 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
                      who, d.data_sha256, s->declared_by, s->declaration.data_sha256);
     else if (s->declaration_bytes && declaration_difference(&s->declaration, s->declared_by, &d,
                                                             who, difference, sizeof difference))
-        rc = err_set(err, ERR_JOB, "%s; use the same spec and program at every site", difference);
+        rc = err_set(err, s->base.samples ? ERR_USAGE : ERR_JOB,
+                     "%s; use the same spec and program at every site", difference);
     else if (!s->declaration_bytes && s->base.samples)
         rc = check_against_base(s, m, &d, who, err);
     if (rc == 0 && !s->declaration_bytes && s->config.placement.plan.phases.limited)
@@ -85,6 +95,16 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     return 0;
 }
 
+static const char *kernels_advice(const struct job_spec *spec)
+{
+    struct job_worker script;
+    if (!job_worker_of(spec, &script))
+        return "set VIADUCT_KERNELS=plain (or avx2, if all CPUs have it), or use one kind of GPU,";
+    return job_worker_is_python(&script)
+               ? "set ATEN_CPU_CAPABILITY=default (or avx2), or use one kind of GPU,"
+               : "let the program use the same kernels";
+}
+
 /* Gradients of another instruction set have other bits, so the weights are no longer those of a run
  * on one kind of CPU. Earlier starts count, too. */
 static void note_kernels(struct shell *s, const struct msg_join *m, const char *who)
@@ -98,9 +118,8 @@ static void note_kernels(struct shell *s, const struct msg_join *m, const char *
     if (used)
         shell_event(s, "mixed kernels", who, core_round(s->core),
                     "uses %s kernels, and this run began with %.*s, so the weights will not be "
-                    "bitwise reproducible. For reproducible weights, set VIADUCT_KERNELS=plain (or "
-                    "avx2, if all CPUs have it) on every machine",
-                    m->kernels, (int)strcspn(seen, " "), seen);
+                    "bitwise reproducible. For reproducible weights, %s on every machine",
+                    m->kernels, (int)strcspn(seen, " "), seen, kernels_advice(&s->job.spec));
     snprintf(seen + used, sizeof s->kernels - used, "%s%s", used ? " " : "", m->kernels);
     snprintf(path, sizeof path, "%s/state/kernels", s->run.path);
     if (fs_publish_file(&fs_real, path, seen, strlen(seen), &err) < 0)
@@ -139,8 +158,10 @@ static void admit(struct shell *s, struct member *me, const struct msg_join *m)
         memcpy(a->address_tls, m->address_tls, sizeof a->address_tls);
     }
     shell_who(s, m->who, who);
-    if (m->who.role == ROLE_WORKER)
+    if (m->who.role == ROLE_WORKER) {
         note_kernels(s, m, who);
+        shell_tell_unused(s, m);
+    }
     restarts_back(s->restarts, who, loop_now_ms(s->loop));
     if (m->who.role == ROLE_AGENT && s->was_lost[m->who.site] >> m->who.index & 1) {
         s->was_lost[m->who.site] &= ~(1ull << m->who.index);
@@ -194,11 +215,12 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
         return false;
     }
     if (m->who.role == ROLE_WORKER && take_declaration(s, m, payload, size, &err) < 0) {
-        if (err.code == ERR_JOB)
-            shell_fail_job(s, m->who, err.code, err_exit_code(err.code), err.text);
+        bool fails = err.code == ERR_JOB || err.code == ERR_USAGE; /* the latter: a resume */
+        if (fails)
+            shell_fail_job(s, m->who, ERR_JOB, err_exit_code(err.code), err.text);
         else
             shell_refuse(s, me->link, err.text);
-        return err.code == ERR_JOB;
+        return fails;
     }
     admit(s, me, m);
     if (m->who.role == ROLE_AGENT) {

@@ -25,11 +25,11 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     bool at_site = from.role > ROLE_COORDINATOR && from.site < s->job.spec.site_count;
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
                                   m->text, m->step};
-    if (!notices_add(s->restarts, &notice))
+    if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
         return;
     shell_who(s, from, who);
     report_notice(s->events, who, &notice);
-    log_info(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
+    log_warn(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
     tell_visitors(s, UINT8_MAX, m);
     shell_report(s, "running"); /* the next coordinator knows it from there */
 }

@@ -107,8 +107,8 @@ bool oom_explains(struct oom_watch *w, uint64_t now_ms, char *out, size_t size)
     if (used_bytes)
         snprintf(used, sizeof used, ", the process used %.0f MB", (double)used_bytes / MEGABYTE);
     snprintf(out, size,
-             "out of memory: limit %.0f MB of %s%s; %s, or lower train.batch, ranks or threads "
-             "(`viaduct plan` shows the memory that a run needs)",
+             "out of memory: limit %.0f MB of %s%s; %s, or lower the batch size, ranks or "
+             "threads (`viaduct plan` shows the memory that a run needs)",
              (double)m.memory_bytes / MEGABYTE, m.memory_of, used,
              group.slurm ? "request more with sites[].slurm.mem" : "give it more memory");
     return true;

@@ -145,11 +145,14 @@ static bool is_of_one(const char *path, const char *const *keys)
 }
 
 /* ---- a resume ---- */
-static bool must_stay(const char *path)
+/* The training data may move: its hash is compared, not its path. */
+static bool must_stay(const struct job_spec *spec, const char *path)
 {
-    static const char *const kept[] = {"model", "data.train", "train", NULL},
-                             *const free_to_change[] = {"train.epochs", "train.steps", NULL};
-    return is_of_one(path, kept) && !is_of_one(path, free_to_change);
+    static const char *const kept[] = {"model", "train", NULL};
+    static const char *const free_to_change[] = {"train.epochs", "train.steps",
+                                                 "train.deterministic", NULL};
+    return is_of_one(path, kept) && !is_of_one(path, free_to_change) &&
+           !optimizer_key_is_idle(spec, path);
 }
 
 /* They leave the optimizer's state as it is. Without a change of them, a run that goes back would
@@ -177,6 +180,7 @@ static void pace_text(const struct job_spec *spec, char out[80])
 }
 
 struct resume {
+    const struct job_spec *spec; /* of the new start */
     FILE *kept, *changed;
     unsigned kept_count, changed_count;
     const char *follows_ranks; /* a key that changes with the number of ranks, or "" */
@@ -186,7 +190,8 @@ struct resume {
 static void on_resume(void *arg, const char *path, const char *was, const char *is)
 {
     struct resume *r = arg;
-    if (must_stay(path) && !(r->goes_back && is_rate(path)) && strcmp(path, r->follows_ranks) != 0)
+    if (must_stay(r->spec, path) && !(r->goes_back && is_rate(path)) &&
+        strcmp(path, r->follows_ranks) != 0)
         fprintf(r->kept, "%s%s was %.100s and is %.100s now", r->kept_count++ ? ", " : "", path,
                 was, is);
     else
@@ -205,7 +210,8 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
                        "do not load into the other; resume it as it was, or start the changed run "
                        "in another --dir",
                        was->spec.own_loop ? "with" : "without");
-    struct resume r = {.kept = open_memstream(&kept, &size),
+    struct resume r = {.spec = &now->spec,
+                       .kept = open_memstream(&kept, &size),
                        .changed = open_memstream(changes, &changed_size),
                        .goes_back = now->goes_back,
                        .follows_ranks = now->spec.own_loop        ? "train.batch"

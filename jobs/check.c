@@ -544,38 +544,6 @@ static bool reads_here(const struct job_spec *s)
     return false;
 }
 
-#define NORM_SAMPLES_MIN 4
-
-/* Batch norm takes mean and variance from one lane. */
-static void warn_small_lanes(struct job *job, const struct tree *root)
-{
-    const struct job_spec *s = &job->spec;
-    const struct tree *lanes = tree_at(root, "train.lanes"),
-                      *t = lanes ? lanes : tree_at(root, "train.batch");
-    struct problems *p = &job->problems;
-    uint32_t each = s->batch / s->lanes, fewer = MAX(s->batch / (2 * NORM_SAMPLES_MIN), 1u),
-             ranks = 0;
-    for (uint32_t i = 0; i < s->site_count; i++)
-        ranks += s->sites[i].ranks;
-    if (!s->model.batch_norm || each >= NORM_SAMPLES_MIN || p->count == PROBLEMS_MAX)
-        return;
-    p->item[p->count++] = (struct problem){
-        .level = PROBLEM_WARNING,
-        .file = t ? t->file : "",
-        .line = t ? t->line : 0,
-        .column = t ? t->column : 0,
-        .length = t ? t->length : 0,
-        .path = "train.lanes",
-        .text = job_text(job,
-                         "a lane has only %u sample%s (train.batch %u, train.lanes %u). Batch norm "
-                         "uses the statistics of one lane, so the model can lose accuracy",
-                         each, each == 1 ? "" : "s", s->batch, s->lanes),
-        .hint = ranks <= fewer && fewer < s->lanes
-                    ? job_text(job, "use train.lanes=%u, a larger train.batch, or model.norm=none",
-                               fewer)
-                    : "use a larger train.batch, or model.norm=none"};
-}
-
 void check_whole(struct job *job, const struct tree *root, bool check_files)
 {
     const struct tree *worker = tree_at(root, "worker");
@@ -604,7 +572,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     else if (check_files && reads_here(&job->spec))
         check_data_files(job, root);
     if (!job->problems.errors) {
-        warn_small_lanes(job, root);
+        warn_whole(job, root);
         resolve_text(job);
     }
 }

@@ -25,6 +25,10 @@ void check_whole(struct job *job, const struct tree *root, bool check_files);
 /* own_loop.c: `parallel: script`, after sites and train are read. */
 void read_deadlines(struct job *job, const struct tree *root);
 void read_own_loop(struct job *job, const struct tree *root);
+/* unused.c: warnings of keys without effect, for a spec without errors. */
+void warn_whole(struct job *job, const struct tree *root);
+/* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */
+const char *optimizer_key_is_idle(const struct job_spec *s, const char *path);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

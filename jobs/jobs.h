@@ -332,6 +332,9 @@ struct job_trained {
 };
 int job_resume_trained(const struct job_spec *spec, const struct job_trained *t, struct err *err);
 
+/* Whether any key of train.optimizer differs from its default. */
+bool job_sets_optimizer(const struct job_spec *spec);
+
 /* ---- a script as a worker ---- */
 /* The script that runs as the ranks: `worker` of the spec, or what `run --worker` named
  * (VIADUCT_WORKER). False: the built-in worker. */

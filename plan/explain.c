@@ -201,7 +201,7 @@ static void explain_limits(struct run_plan *p)
                "limit: %u compute threads share %u cores; on this machine, fewer ranks or threads "
                "would be as fast",
                p->threads, p->machine.cores);
-    if (p->threads > p->lanes * p->model_ranks)
+    if (!p->script && p->threads > p->lanes * p->model_ranks) /* its threads share a lane */
         reason(p,
                "limit: %u compute threads, but only %u lane%s: raise train.lanes to use them all",
                p->threads, p->lanes, S(p->lanes));

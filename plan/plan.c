@@ -451,7 +451,9 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->embedded = placement->plan.embedded;
     p->encoding = placement->plan.encoding;
     p->batch = spec->batch;
-    p->warmup = spec->optimizer.warmup;
+    p->warmup = spec->worker.program && job_worker_is_python(&spec->worker)
+                    ? 0 /* the script has its own schedule */
+                    : spec->optimizer.warmup;
     p->lanes = spec->lanes;
     p->model_ranks = job_model_ranks(spec);
     p->parallel.shard = spec->parallel.shard;

@@ -209,6 +209,21 @@ static void tell_changes(const char *changes)
                 changes);
 }
 
+/* A machine that has joined has its own copy of the spec. */
+static void tell_of_joined(const struct job_spec *spec, const char *changes)
+{
+    bool matters =
+        changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
+                    strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer"));
+    for (uint32_t i = 0; matters && i < spec->site_count; i++)
+        if (spec->sites[i].via == VIA_JOIN)
+            fprintf(stderr,
+                    "viaduct run: warning: a machine that has joined as site %s keeps the `worker` "
+                    "and `sync` that it got then. For the new ones, join with a new token and a "
+                    "new --dir\n",
+                    spec->sites[i].name);
+}
+
 /* Whoever names other test files means them. Files that change under their names stay refused. */
 static void follow_eval_data(const char *dir, const struct job_spec *old,
                              const struct job_spec *now)
@@ -235,9 +250,18 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
                   : check_trained(dir, &job->spec, err);
     if (rc == 0)
         rc = check_checkpoints(dir, err);
+    if (rc == 0)
+        rc = resume_check_data(dir, &old->spec, &job->spec, err);
     if (rc == 0) {
         tell_changes(changes);
+        tell_of_joined(&job->spec, changes);
         follow_eval_data(dir, &old->spec, &job->spec);
+        if (!from) /* going back changes more than spec and report */
+            resume_keep_end(dir);
+        else
+            (void)resume_settle_end(dir, false);
+        if (!rundirs_has_checkpoint(dir)) /* the training begins again */
+            resume_forget_facts(dir);
     }
     free(changes);
     job_fini(old);
@@ -293,7 +317,6 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     struct job *old = calloc(1, sizeof *old);
     CHECK(old != NULL);
     int rc = load_earlier(dir, job, old, &changes, err);
-    free(changes);
     bool same = old->spec.epochs == job->spec.epochs && old->spec.steps == job->spec.steps &&
                 old->spec.prune.sparsity == job->spec.prune.sparsity &&
                 old->spec.prune.epochs == job->spec.prune.epochs;
@@ -301,6 +324,14 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     if (rc == 0 && job->spec.own_loop)
         same = same && same_arguments(&old->spec.worker, &job->spec.worker);
     *completed = rc == 0 && same && report_is_of(dir, old);
+    if (*completed && changes)
+        fprintf(
+            stderr,
+            "viaduct run: warning: the run is complete, so these changes have no effect:\n%s\n%s",
+            changes,
+            strstr(changes, "  export") ? "to export again: viaduct export RUN export.KEY=VALUE\n"
+                                        : "");
+    free(changes);
     job_fini(old);
     free(old);
     return rc;

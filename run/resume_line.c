@@ -146,10 +146,23 @@ static void print_anew(const char *dir, FILE *out)
     quote(spec, sizeof spec, path);
     own_name(own);
     quote(program, sizeof program, own);
-    fprintf(out,
-            "a resume would fail in the same way, because it keeps the learning rate; start a new "
-            "run: %s run %s --dir ANOTHER train.optimizer.lr=SMALLER\n",
-            program, spec);
+    struct job *job = calloc(1, sizeof *job);
+    struct job_worker script;
+    struct err none = ERR_INIT;
+    CHECK(job != NULL);
+    bool own_program =
+        job_load(job, path, NULL, 0, false, &none) == 0 && job_worker_of(&job->spec, &script);
+    fprintf(
+        out,
+        "a resume would fail in the same way, because it keeps the learning rate; %sstart a new "
+        "run: %s run %s --dir ANOTHER%s\n",
+        !own_program ? ""
+        : job->spec.own_loop || job_worker_is_python(&script)
+            ? "lower it in the script or in worker.args, and "
+            : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
+        program, spec, own_program ? "" : " train.optimizer.lr=SMALLER");
+    job_fini(job);
+    free(job);
 }
 
 void rundirs_print_resume(const char *dir, FILE *out)

@@ -68,6 +68,17 @@ struct ckpt_meta;
 int rundirs_check_resume(const char *dir, const struct job *job, const struct ckpt_meta *from,
                          struct err *err);
 
+/* ---- resume_data.c ---- */
+/* ERR_USAGE: the data of a built-in model has other content than the run had. */
+int resume_check_data(const char *dir, const struct job_spec *old, const struct job_spec *now,
+                      struct err *err);
+/* What the ranks of earlier starts told of their data and settings (coordinator/facts.h). */
+void resume_forget_facts(const char *dir);
+/* Keeps spec and report of a run that has ended well, for a resume that may yet be refused. */
+void resume_keep_end(const char *dir);
+/* Puts them back if it was, and returns whether it did. */
+bool resume_settle_end(const char *dir, bool refused);
+
 /* ---- adopt.c: a run of which only checkpoints are left ---- */
 struct ckpt_manifest;
 bool rundirs_has_checkpoint(const char *dir);

@@ -270,6 +270,8 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     }
     mpi_world_take_terminal();
     *code = supervisor_end(s);
+    if (resume_settle_end(s->dir.run.path, *code == err_exit_code(ERR_USAGE)))
+        fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before\n");
     return 0;
 }
 

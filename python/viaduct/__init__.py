@@ -117,7 +117,9 @@ def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
     if Run.entered:
         raise RuntimeError("viaduct.join was called before in this script. Call it once: one run "
                            "trains one model. For several epochs, use run.epochs().")
-    return Run(model, optimizer, samples, **options)
+    run = Run(model, optimizer, samples, **options)
+    run.check_epochs(epochs)
+    return run
 
 
 def mesh() -> Any:

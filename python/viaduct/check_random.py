@@ -24,6 +24,10 @@ def check_order(tell: Tell, given: Any, options: dict[str, Any], seed: int) -> N
         tell("ignored_order", "the script's loader does not shuffle, but the run always does. A "
              "sorted order is lost, and a state that passes from batch to batch belongs to other "
              "samples. If the order does not matter, pass shuffle=True.")
+    if options.get("drop_last", getattr(given, "drop_last", False) is True):
+        tell("ignored_drop_last", "drop_last has no effect. The run trains on every sample, and "
+             "spreads them evenly over the steps of an epoch, so a batch may be smaller than "
+             "batch_size.")
     # Accelerate's subclass has a generator that the script did not ask for.
     generator = options.get("generator") or (type(given) is DataLoader and given.generator)
     own_seed = generator.initial_seed() if generator else (shared and sampler.seed) or seed

@@ -13,6 +13,7 @@ from .check_batch import BatchDependence
 from .check_clipping import OwnClipping, SkippedClipping
 from .check_models import Copies, IgnoredWeights, SecondModel
 from .check_random import EarlyEvaluation, IgnoredSeed
+from .check_same import SavedSettings
 from .check_settings import Counter, DroppedOptions
 from .check_weights import ChangedWeights
 from .errors import OWN_LOOP
@@ -37,7 +38,8 @@ class Checks:
         self._checks: list[Check] = [
             self.counter, self.seed, SecondModel(self.tell, steps, model),
             IgnoredWeights(self.tell, ignored), Copies(self.tell, steps, model),
-            BatchDependence(self.tell, model, local), EarlyEvaluation(self.tell, model)]
+            BatchDependence(self.tell, model, local), EarlyEvaluation(self.tell, model),
+            SavedSettings(self.tell, steps)]
         if not local:       # local steps use the script's optimizer, and keep what it changes
             self._checks += [DroppedOptions(self.tell, steps), ChangedWeights(self.tell, steps),
                              SkippedClipping(self.tell, steps), OwnClipping(self.tell, steps)]

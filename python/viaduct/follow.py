@@ -209,6 +209,10 @@ class Followers:
             return ""
         return ", ".join(type(s).__name__ for s in self._schedulers)
 
+    def first(self) -> Any:
+        """The groups and the schedulers' states as the script made them."""
+        return _Reader(self._run_start[0]).load()
+
     def schedules(self) -> bytes:
         return _dump([s.state_dict() for s in self._schedulers])
 

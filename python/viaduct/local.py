@@ -70,6 +70,19 @@ class Outer:
         return Settings(self._lr + self._momentum / 3, 0.0, self._momentum / 2, 0.0, 0.0)
 
 
+def unused_outer(outer: Optional[Outer], lr: Optional[float], momentum: Optional[float]
+                 ) -> Iterator[str]:
+    """Which of the arguments of viaduct.join, or of the spec's values, have no effect."""
+    text = os.environ.get("VIADUCT_LOCAL_STEPS", "")
+    said = dict(pair.split("=") for pair in text.split(",") if pair)
+    for name, given, default in (("lr", lr, OUTER_LR), ("momentum", momentum, OUTER_MOMENTUM)):
+        if given is not None and outer is None:
+            yield f"outer_{name} of viaduct.join has no effect without local steps (every=)."
+        elif given is not None and float(said.get(name, default)) not in (default, given):
+            yield (f"sync.between.outer.{name} of the spec has no effect: outer_{name}={given} of "
+                   "viaduct.join counts.")
+
+
 def has_moments(optimizer: Any) -> bool:
     return (any(kind.__module__.startswith("torch.optim.") and kind.__name__ in ADAM
                 for kind in type(optimizer).__mro__)

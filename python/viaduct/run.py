@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import json
 import math
 import os
@@ -11,15 +12,16 @@ from typing import Any, Dict, Iterator, Optional, Tuple
 
 import torch
 
-from . import frozen, gpu, library, parallel
+from . import facts, frozen, gpu, library, parallel
 from .check_random import check_order
+from .check_same import SameData
 from .checks import Checks
-from .errors import (EXIT_AGAIN, JOB_FAILED, OWN_LOOP, Reporter, ViaductError, ends_only_process,
-                     exit_now)
+from .errors import (EXIT_AGAIN, JOB_FAILED, OWN_LOOP, Reporter, ends_only_process, exit_now)
 from .follow import find_scalers
 from .listen import Listener
 from .loader import ALL_PASSES, Fetcher, arguments_of, check_dataset
-from .local import LocalSteps, Outer, after_step, check_size, moments_of
+from .local import LocalSteps, Outer, after_step, check_size, moments_of, unused_outer
+from .metric_names import MetricNames
 from .optimizer import check_kind, rules_of, take_over, unwrap as unwrap_optimizer
 from .parts import steps_of_pass
 from .steps import WHOLE_LOOP, Steps
@@ -135,6 +137,18 @@ class Run:
         self.steps_of_pass = steps_of_pass(samples, self._joined.batch)
         self._epoch: Optional[int] = None
         self._fetcher: Tuple[Any, ...] = ()
+        self._metrics, self._data = MetricNames(self._joined.notice), SameData(self._joined.notice)
+        facts.tell_program(self._joined.notice)
+        for text in unused_outer(self._outer, outer_lr, outer_momentum):
+            self._joined.notice("unused_option", text)
+
+    def check_epochs(self, epochs: int) -> None:
+        """Of viaduct.join. A length in steps is the spec's own wish, and needs no notice."""
+        passes, rest = divmod(self.steps, self.steps_of_pass)
+        if epochs != 1 and not rest and passes != epochs:
+            self._joined.notice("unused_option", f"epochs={epochs} of viaduct.join counts only "
+                                f"when the script runs alone. This run trains {passes}, because "
+                                "train.epochs or train.steps of the spec set its length.")
 
     def _heard(self, loss: torch.Tensor) -> None:
         self._steps.heard(loss)
@@ -196,6 +210,7 @@ class Run:
         check_dataset(dataset, self._joined.samples)
         if not self.finished:
             check_order(self._checks.tell, *given, self._joined.seed)
+            self._data.loader(dataset, options.get("collate_fn"), self._epoch)
         if self._outer:
             check_size(batch_size, self._joined.samples, self._joined.batch, self._joined.lanes,
                        parallel.share()[1])
@@ -277,14 +292,13 @@ class Run:
         for name, value in values.items():
             if name == "loss":
                 if not self._steps.told(value):
-                    warnings.warn("run.log: outside of the loop there is no batch for `loss`. Use "
-                                  "another name, such as eval_loss.", stacklevel=2)
+                    text = ("run.log: outside of the loop there is no batch for `loss`. Use "
+                            "another name, such as eval_loss.")
+                    warnings.warn(text, stacklevel=2)
+                    self._joined.notice("metric_dropped", text)
             else:
-                number = float(value)
-                try:
-                    self._joined.value(name, number)
-                except ViaductError as why:     # a 65th name, say: no reason to end the training
-                    warnings.warn(f"run.log: {why}", stacklevel=2)
+                self._metrics.record(name, functools.partial(self._joined.value,
+                                                             value=float(value)))
 
     # ---- the end ----
     def export(self, **_options: Any) -> None:

@@ -146,6 +146,9 @@ class Steps:
     def schedules(self) -> bytes:
         return self._followers.schedules()
 
+    def first_settings(self) -> Any:
+        return self._followers.first()
+
     def changed_names(self) -> List[str]:
         return [self._held[i].name for i in self.weights.changed(True, restore=False)]
 

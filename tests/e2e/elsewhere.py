@@ -62,6 +62,6 @@ with workspace() as w:
     r = viaduct_in(here, "eval", "r")
     test("eval refuses test images that have changed", r.returncode == 3 and "data.eval has changed since this run began" in r.stderr, r.stderr)
     r = viaduct_in(here, "run", "r/spec.yaml", "--dir", "r", "--resume", "train.steps=60")
-    test("so does a resume", r.returncode == 3 and "data.eval has changed since this run began" in r.stderr, r.stderr[-800:])
+    test("so does a resume", r.returncode == 2 and "data.eval has changed since this run began" in r.stderr, r.stderr[-800:])
 
 finish()

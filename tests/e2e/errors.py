@@ -207,8 +207,10 @@ def damaged_runs(w):
             ("seed", "train.seed=9", ["train.seed", "7", "9"])):
         refused(f"resume with another {name}", run(job, run_dir, "--resume", "train.steps=40", override), 2, *words)
     other = Path(w) / "over" / "other.gz"
-    shutil.copy(data_of(job)["images"], other)
-    refused("resume with data of another path", run(job, run_dir, "--resume", "train.steps=40", f"data.train.images={other}"), 2, data_of(job)["images"], other)
+    pixels = bytearray(gzip.decompress(Path(data_of(job)["images"]).read_bytes()))
+    pixels[-1] ^= 1
+    other.write_bytes(gzip.compress(pixels))
+    refused("resume with data of another content", run(job, run_dir, "--resume", "train.steps=40", f"data.train.images={other}"), 2, "different training data", other)
     checkpoints(w, run_dir, job)
     damage(w, run_dir, job)
     test("earlier checkpoints are untouched after all that", tree(run_dir / "ckpt") == before)

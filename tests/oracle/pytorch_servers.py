@@ -19,7 +19,7 @@ class Servers:
         self.samples, self.batch, self.lane_count, self.steps = samples, batch, lanes, steps
         self.every, self.growth, self.step = every, growth, 0
         self.record, self.values, self.failure = {}, {}, None
-        self.notices = {}
+        self.notices, self.facts = {}, {}
         self.version, self.skipped, self.norm = 0, False, -1.0
         self.weights, self.slots = None, {}
         self.lanes_of = lambda step: range(lanes)       # of the only rank
@@ -148,7 +148,7 @@ class Rank:
         self.s.values[name] = value
 
     def notice(self, kind, text):
-        self.s.notices[kind] = text
+        (self.s.facts if kind.startswith("same/") else self.s.notices)[kind] = text
 
     def set_optimizer(self, groups, clip):
         self.groups, self.clip = groups, clip

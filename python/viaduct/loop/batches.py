@@ -220,8 +220,9 @@ class RunLoader(Loader):
         if early and self._feeds.steps.position.kind != EPOCHS:
             self._feeds.opened(self)
         self._feeds.steps.weights.trust_samples()
-        for batch in batches:
-            self._feeds.took(self.samples - self._run_host.samples)
-            self._feeds.delivered(batch)
-            yield batch
+        with self._feeds.steps.refusing_resume():
+            for batch in batches:
+                self._feeds.took(self.samples - self._run_host.samples)
+                self._feeds.delivered(batch)
+                yield batch
         self._feeds.ended(self)

@@ -1,8 +1,11 @@
 """Checksums of a stream's rows, by which readers and restarts notice that a stream differs."""
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
+import os
+import re
 import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -12,11 +15,16 @@ import torch
 FLOATS_READ = 256       # of each array
 TOLERANCE = 1e-4        # other CPUs round differently, so floats are not compared bit for bit
 MAX_DEPTH = 16
+PATH_MAX = 4096
+FILE_BYTES_READ = 65536
 
 
 class _Sum:
     def __init__(self) -> None:
         self.crc, self.floats, self.scale, self.count = 0, 0.0, 0.0, 0
+
+    def result(self) -> list[Any]:
+        return [self.crc, self.floats, math.sqrt(self.scale)]
 
     def exact(self, data: bytes) -> None:
         self.crc = zlib.crc32(data, self.crc)
@@ -67,10 +75,25 @@ class _Sum:
             self.add(getattr(value, "__dict__", None), depth + 4)
 
 
+class ContentSum(_Sum):
+    """Sites keep their files in different folders. So a path counts as the start of its file."""
+
+    def add(self, value: Any, depth: int = 0) -> None:
+        if isinstance(value, os.PathLike):
+            value = str(value)
+        if isinstance(value, str) and len(value) < PATH_MAX and "/" in value:
+            if os.path.isfile(value):
+                with contextlib.suppress(OSError), open(value, "rb") as file:
+                    value = file.read(FILE_BYTES_READ)
+            elif re.fullmatch(r"(/|[a-z0-9]+://).*", value):
+                value = os.path.basename(value.partition("?")[0])
+        super().add(value, depth)
+
+
 def checksum(row: Any) -> list[Any]:
     total = _Sum()
     total.add(row)
-    return [total.crc, total.floats, math.sqrt(total.scale)]
+    return total.result()
 
 
 def same(one: list[Any], other: list[Any]) -> bool:

@@ -137,6 +137,11 @@ class Loader:
         return iterator
 
     @property
+    def recipe(self) -> Recipe:
+        """What the script asked for."""
+        return self._recipe
+
+    @property
     def epoch(self) -> int:
         """The present pass, from 0."""
         return max(self._book.number, 0)

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import itertools
 import math
 import os
@@ -12,8 +13,9 @@ from typing import Any, Union
 
 import torch
 
-from ..errors import JOB_FAILED, Reporter, ViaductError, ends_only_process
+from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
+from .agreement import Agreement
 from .batches import Feeds, RunLoader
 from .buffers import shares_by_default
 from .link import Link
@@ -52,6 +54,7 @@ class Run:
         self._steps = Steps(self._settings, Site(model, data_mesh), self.state, shares)
         self._feeds = Feeds(self._steps)
         self._link: Link | None = None
+        self._agreement: Agreement | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
@@ -62,6 +65,7 @@ class Run:
             atexit.register(self._on_exit, os.getpid())
             self._steps.find_start()
             seeds.seed_apart(self.rank)
+            self._agreement = Agreement(self._steps, self._link)
             if orders := os.environ.get("VIADUCT_REHEARSAL"):
                 from .rehearsal import Rehearsal
                 self._steps.rehearsal = Rehearsal(self._steps, orders)
@@ -147,6 +151,8 @@ class Run:
         else:
             for key in ("steps", "epochs"):
                 check_agrees(key, getattr(self._settings, key), None, "has a framework's loop")
+            if self._agreement:
+                self._agreement.loop_begins()
             position.enter(MANUAL, None)
             position.begin(0)
         self._begin_step()
@@ -173,6 +179,8 @@ class Run:
             check_agrees("batch", self._settings.batch, steps.global_batch(),
                          f"has {steps.global_batch()} samples in a batch of all ranks"
                          if steps.loaders else "makes its own batches")
+        if self._agreement:
+            self._agreement.loop_begins()
         at = position.enter(kind, count, self.step)
         if at is None:
             steps.progress.step = position.first_steps[position.loop]
@@ -232,6 +240,8 @@ class Run:
             steps.rehearsal.averages(None if loss is None else _number(loss))
         steps.weights.average(only, amount)
         steps.note_average()
+        if self._agreement:
+            self._agreement.averaged()
         if steps.rehearsal:
             steps.rehearsal.averaged()
 
@@ -271,12 +281,11 @@ class Run:
         for name, value in values.items():
             if name == "loss" and not steps.due:
                 steps.tally.add_loss(_number(value), 1.0)
-            elif self._link and math.isfinite(number := _number(value)):
-                try:
-                    self._link.value("epoch_loss" if name == "loss" else name, number,
-                                     max(self.step - (steps.due and not steps.averaged), 0))
-                except ViaductError as why:     # a 65th name, say: no reason to end the training
-                    warnings.warn(f"run.log: {why}", stacklevel=2)
+            elif self._link and self._agreement and math.isfinite(number := _number(value)):
+                step = max(self.step - (steps.due and not steps.averaged), 0)
+                self._agreement.metrics.record(
+                    "epoch_loss" if name == "loss" else name,
+                    functools.partial(self._link.value, value=number, step=step))
 
     # ---- the end ----
     def export(self, *, eval: Any = None, metric: Any = None, inputs: Any = None,
@@ -306,6 +315,8 @@ class Run:
                                f"of step {self.step + 1}. Name what decides that in state=.")
         if goal:
             self._steps.restore(arrived=True)
+        if self._agreement:
+            self._agreement.leave()
         self._steps.leave()
         self._left = True
         self._steps.weights.close()

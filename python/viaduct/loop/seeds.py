@@ -27,6 +27,11 @@ def seed_alike(seed: int) -> None:
         importlib.import_module("numpy").random.seed(_given)
 
 
+def is_scripts(ranks: int) -> bool:
+    """Whether the script has seeded PyTorch itself."""
+    return _given is None or (torch.initial_seed() - _given) % 2**32 > ranks
+
+
 def seed_apart(rank: int) -> None:
     """Unless the script has seeded PyTorch. The others follow from their present state, which the
     script may have set."""

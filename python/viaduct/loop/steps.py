@@ -1,15 +1,17 @@
 """A rank's steps: what happens at a boundary, what a seal keeps, and how the run ends."""
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import warnings
 import zlib
-from collections.abc import MutableMapping
+from collections.abc import Iterator, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from . import drift, origin
+from .dealing import DataError
 from .exchanges import Exchanges, waiting
 from .keeper import Keeper
 from .link import Totals
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from .rehearsal import Rehearsal
 
 COMMITS_SAMPLES = ("average", "merge")
+WRONG_REQUEST = -2      # of viaduct.h; the run exits with code 2
 
 
 @dataclasses.dataclass
@@ -116,8 +119,9 @@ class Steps:
             raise RuntimeError(f"the script had {len(own['loaders'])} loaders at step "
                                f"{label['step']}, and has {len(self.loaders)} now. Call "
                                "run.loader(...) once for each data set, before the loop.")
-        for loader, state in zip(self.loaders, own["loaders"]):
-            loader.load_state_dict(state)
+        with self.refusing_resume():
+            for loader, state in zip(self.loaders, own["loaders"]):
+                loader.load_state_dict(state)
         self.progress, self.open_batches = Progress(**own["progress"]), dict(own["batches"])
         self.tally = Tally(**own["tally"]) if own["who"] == self._who() else Tally()
         self.weights.watch.restore(own["gradients"], pending)
@@ -132,6 +136,16 @@ class Steps:
             self._tell_copies()
         if arrived:
             self.position.goal = None
+
+    @contextlib.contextmanager
+    def refusing_resume(self) -> Iterator[None]:
+        """Other data before the first step of a resume are a wrong request, not a failed run."""
+        try:
+            yield
+        except DataError as why:
+            if self.team.exchanges and self.resumed and self._start.members and not self.begun:
+                self.team.exchanges.link.fail(f"site {self.settings.site}: {why}", WRONG_REQUEST)
+            raise
 
     def _tell_copies(self) -> None:
         names = [key for key, value in self.named.items() if any(map(draws, flat([value])))]

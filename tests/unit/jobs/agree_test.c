@@ -12,9 +12,8 @@ static void test_resume_keeps_what_it_must(void **state)
         {"train.lanes=8", "train.lanes"},
         {"model.hidden=[64]", "model.hidden"},
         {"train.optimizer.lr=0.5", "train.optimizer.lr"},
-        {"data.train.images=/x", "/a and is /x"},
-        {"train.optimizer.factor=0.5", "train.optimizer.factor was 0.1 and is 0.5"},
-        {"train.optimizer.every=9", "train.optimizer.every"},
+        {"train.optimizer={lr: 0.01, schedule: step, factor: 0.5}", "factor was 0.1 and is 0.5"},
+        {"train.optimizer={lr: 0.01, schedule: step, every: 9}", "train.optimizer.every"},
         {"train.optimizer.lr=0.0100000001", "was 0.01 and is 0.0100000001"},
         {"model.family=mlp", "model.family was cnn and is mlp"},
         {"train.optimizer.schedule=cosine", "schedule was constant and is cosine now"},
@@ -31,6 +30,16 @@ static void test_resume_keeps_what_it_must(void **state)
         assert_null(changed);
         if (!strstr(e.text, changes[i][1]))
             fail_msg("%s", e.text);
+        job_fini(&b);
+    }
+    static const char *const harmless[] = {"data.train.images=/x", "train.optimizer.factor=0.5",
+                                           "train.optimizer.final=0.5",
+                                           "train.deterministic=false"};
+    for (unsigned i = 0; i < ARRAY_LEN(harmless); i++) {
+        load(&b, good, harmless[i], NULL);
+        assert_ok(job_resume_check(&a, &b, &changed, &e));
+        assert_non_null(changed);
+        free(changed);
         job_fini(&b);
     }
     load(&b, good, "sites=[{name: x, ranks: 3}]", "train.epochs=5");

@@ -1,0 +1,22 @@
+/* Facts: what all ranks and all starts of a run should have alike, as words `key=value` with spaces
+ * between them. A value EXACT~SUM~SCALE is a checksum of floats, which may differ by rounding.
+ * python/viaduct/facts.py writes them. Pure. */
+#ifndef VIADUCT_COORDINATOR_FACTS_H
+#define VIADUCT_COORDINATOR_FACTS_H
+
+#include <stdbool.h>
+#include <stddef.h>
+
+#define FACT_BYTES 96
+
+struct fact_difference {
+    char key[FACT_BYTES], known[FACT_BYTES], told[FACT_BYTES];
+};
+
+/* Finds the next word of *told whose key has another value in `known`, and advances *told. A key
+ * that only one side has is no difference. */
+bool facts_next_difference(const char *known, const char **told, struct fact_difference *out);
+/* Appends the words whose keys `known` lacks, as far as they fit. Returns whether it added any. */
+bool facts_add(char *known, size_t size, const char *told);
+
+#endif

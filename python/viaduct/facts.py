@@ -1,0 +1,73 @@
+"""What all ranks and all starts of a run should have alike. A rank only tells its own facts; the
+coordinator compares them and warns (coordinator/shell_facts.c)."""
+from __future__ import annotations
+
+import os
+import re
+import sys
+import zlib
+from collections.abc import Mapping
+from typing import Callable
+
+Notice = Callable[[str, str], None]     # kind, text
+NOTICE_BYTES = 590
+KEY_BYTES = VALUE_BYTES = 90
+PACKAGES = ("torch", "numpy", "torchvision", "transformers")
+FILES_MAX = 40
+
+
+def tell(notice: Notice, name: str, facts: Mapping[str, str]) -> None:
+    """name: versions, script, settings, or data0 to data9."""
+    text = ""
+    for key, value in facts.items():
+        word = f"{_plain(key)[-KEY_BYTES:]}={_plain(value)[:VALUE_BYTES]}"
+        if len(text) + len(word) > NOTICE_BYTES:
+            notice(f"same/{name}", text)
+            text = ""
+        text = f"{text} {word}".lstrip()
+    if text:
+        notice(f"same/{name}", text)
+
+
+def _plain(text: str) -> str:
+    return re.sub(r"[^!-<>-~]", "_", text)      # ASCII without spaces and "="
+
+
+def versions() -> dict[str, str]:
+    """Of the packages that the script has imported. "+cpu" and "+cu126" are the same release."""
+    found = {name: str(getattr(sys.modules.get(name), "__version__", "")).partition("+")[0]
+             for name in PACKAGES}
+    return {"Python": f"{sys.version_info.major}.{sys.version_info.minor}",
+            **{name: version for name, version in found.items() if version}}
+
+
+def script_files() -> dict[str, str]:
+    """Checksums of the script and of the modules in its folder that it has imported."""
+    def file_of(module: object) -> str:
+        path = getattr(module, "__dict__", {}).get("__file__")      # lazy modules stay unloaded
+        return path if isinstance(path, str) else ""
+
+    main = file_of(sys.modules.get("__main__"))
+    if not main:
+        return {}
+    folder = os.path.dirname(os.path.abspath(main)) + os.sep
+    paths = {"the-script": main}
+    for name, module in sorted(sys.modules.copy().items()):
+        path = file_of(module)
+        if path.startswith(folder) and path != main and path.endswith(".py") and (
+                "-packages" not in path[len(folder):] and name.partition(".")[0] != "viaduct"):
+            paths[path[len(folder):]] = path
+    found = {}
+    for key, path in list(paths.items())[:FILES_MAX]:
+        try:
+            with open(path, "rb") as file:
+                found[key] = f"{zlib.crc32(b''.join(file.read().splitlines())):08x}"
+        except OSError:
+            continue
+    return found
+
+
+def tell_program(notice: Notice) -> None:
+    """At viaduct.join."""
+    tell(notice, "versions", versions())
+    tell(notice, "script", script_files())

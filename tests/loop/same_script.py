@@ -1,0 +1,39 @@
+"""A script of either interface for test_same.py. Arguments: rate, samples, then any of the words
+that the code asks for."""
+import os
+import sys
+
+import torch
+
+import viaduct
+
+rate, samples, words = float(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
+at_b = os.environ["VIADUCT_SITE"] == "b"
+x = torch.linspace(0, 1, samples)[:, None]
+data = torch.utils.data.TensorDataset(x.flip(0) if at_b and "reversed" in words else x)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=rate)
+if at_b and "older" in words:
+    torch.__version__ = type(torch.__version__)("2.4.99")
+
+
+def learn(batch):
+    (model(batch) - 1).square().mean().backward()
+    if "VIADUCT_LOOP" in os.environ:
+        run.average()
+    optimizer.step()
+    optimizer.zero_grad()
+    run.log(**{"acc@1": 0.5})
+
+
+if "VIADUCT_LOOP" in os.environ:
+    run = viaduct.join(model, state={"optimizer": optimizer})
+    loader = run.loader(data, batch_size=4)
+    batches = (batch for _ in range(9) for (batch,) in loader)
+    for _ in run.steps(8 if "longer" in words else 3):
+        learn(next(batches))
+else:
+    run = viaduct.join(model, optimizer, samples=samples)
+    for (batch,) in run.loader(data, batch_size=4):
+        learn(batch)
+run.leave()

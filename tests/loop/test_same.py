@@ -1,0 +1,206 @@
+"""Ranks and starts with other data, versions or settings are told of, and healthy ones are not."""
+import json
+import os
+import random
+import sys
+import time
+from pathlib import Path
+
+import harness
+import numpy
+import own_runs
+import pytest
+import torch
+
+import viaduct
+from viaduct import aside, data_survey, first_values
+from viaduct.check_same import SameData
+from viaduct.errors import ViaductError
+from viaduct.metric_names import MetricNames
+
+SCRIPT = Path(__file__).with_name("same_script.py")
+SHARED = numpy.random.default_rng(0)
+
+
+class Data:
+    def __init__(self, get, count=64, **attributes):
+        self.get, self.count = get, count
+        vars(self).update(attributes)
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        return self.get(self, index)
+
+
+def facts_of(get, collate=None, **more):
+    return data_survey.of_samples(Data(get, **more), collate).facts
+
+
+# ---- the survey of one rank ----
+def test_one_other_sample_or_another_collate_fn_shows():
+    plain = facts_of(lambda _, i: (torch.ones(3) * i, f"text {i}"))
+    assert list(plain) == ["length", "samples4", "samples12", "samples48"]
+    assert plain == facts_of(lambda _, i: (torch.ones(3) * i, f"text {i}"))
+    assert plain != facts_of(lambda _, i: (torch.ones(3) * i, f"text {i + (i == 17)}"))
+    assert facts_of(lambda _, i: i, sum)["batch"] != facts_of(lambda _, i: i, max)["batch"]
+
+
+def test_a_path_counts_as_its_content(tmp_path):
+    for name, text in (("here", "cat"), ("there", "cat"), ("other", "dog")):
+        (tmp_path / name).write_text(text)
+    here, there, other = (facts_of(lambda data, i: (i, data.path), path=path) for path in (
+        tmp_path / "here", str(tmp_path / "there"), tmp_path / "other"))
+    assert here == there != other
+
+
+def test_augmentation_from_the_global_generators_is_no_difference():
+    def get(_, i):
+        return i + random.random() + numpy.random.rand() + torch.rand(1)
+
+    first = data_survey.of_samples(Data(get))
+    get(None, 0)
+    assert data_survey.of_samples(Data(get)) == first
+    assert (first.generator, first.repeats) == ("", True)
+
+
+@pytest.mark.parametrize(("get", "own", "named"), [
+    (lambda d, _: d.own.random(), numpy.random.default_rng(), "dataset.own (Generator)"),
+    (lambda d, _: d.own[0].rand(), [numpy.random.RandomState()], "dataset.own[0] (RandomState)"),
+    (lambda d, _: torch.rand(1, generator=d.own), torch.Generator(), "dataset.own (Generator)"),
+    (lambda d, _: SHARED.random(), None, "SHARED (Generator)"),
+    (lambda d, i: i, random.Random(), ""),      # it only made the split
+    (lambda d, _: d.own.seed(random.random()) or d.own.random(), random.Random(), ""),
+])
+def test_a_generator_that_the_samples_depend_on_is_named(get, own, named):
+    survey = data_survey.of_samples(Data(get, own=own))
+    assert (survey.generator, survey.repeats) == (named, True)
+    assert not data_survey.of_samples(Data(get, own=own), restored={
+        id(own[0] if isinstance(own, list) else own), id(SHARED)}).generator
+
+
+def test_samples_that_never_repeat_are_not_compared():
+    survey = data_survey.of_samples(Data(lambda *_: numpy.random.default_rng().random()))
+    assert survey == ({"length": "64"}, "", False)
+
+
+def test_the_survey_leaves_no_trace(tmp_path):
+    def get(data, index):
+        data.opened = True
+        os.lseek(data.file.fileno(), index, os.SEEK_SET)
+        return data.own.random(), os.read(data.file.fileno(), 1)
+
+    (tmp_path / "rows").write_bytes(bytes(range(64)))
+    with open(tmp_path / "rows", "rb") as file:
+        data, before = Data(get, file=file, own=random.Random(1)), torch.get_rng_state()
+        assert "samples48" in data_survey.of_samples(data).facts
+        assert os.lseek(file.fileno(), 0, os.SEEK_CUR) == 0
+    assert data.own.random() == random.Random(1).random() and not hasattr(data, "opened")
+    assert torch.equal(before, torch.get_rng_state())
+
+
+def test_a_data_set_that_fails_crashes_or_hangs_costs_only_the_comparison():
+    assert facts_of(lambda *_: 1 / 0) == facts_of(lambda *_: os._exit(1)) == {"length": "64"}
+    assert aside.results_of(lambda: iter([time.sleep(600)]), 0.1) == []
+
+
+def test_a_later_shard_with_other_rows_shows():
+    def survey(odd):
+        return data_survey.of_shards(viaduct.Shards(range(4), lambda shard, _: [shard == odd]))
+
+    assert survey(None) == survey(None) != survey(2)
+
+
+def test_other_data_in_each_epoch_are_no_mistake():
+    for second, varies in ((0, False), (1, True)):
+        told = []
+        same = SameData(lambda _, text, told=told: told.append(text))
+        for epoch, offset in enumerate([0, second, 2]):
+            same.loader(Data(lambda data, i: i + data.offset, offset=offset), None, epoch)
+        assert told[1:] == ["varies=1"] * varies
+
+
+# ---- settings ----
+def settings_told(named, rates, resumed=True):
+    """rates: that the optimizer has in the first steps."""
+    told, optimizer = [], named["optimizer"]
+    first = first_values.FirstValues(lambda _, text: told.extend(text.split()), resumed,
+                                     [optimizer.param_groups], first_values.states_of(named))
+    for step, rate in enumerate(rates):
+        optimizer.param_groups[0]["lr"] = rate
+        first.step(step, [optimizer])
+    return told
+
+
+def sgd():
+    return torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.5)
+
+
+def test_a_rate_that_the_loop_assigns_is_not_told():
+    assert "optimizer.lr=0.5" in settings_told({"optimizer": sgd()}, [0.1, 0.1])
+    assert "optimizer.lr=0.5" not in settings_told({"optimizer": sgd()}, [0.5, 0.5])
+    assert "optimizer.lr=0.5" not in settings_told({"optimizer": sgd()}, [0.2, 0.1])
+
+
+def test_schedules_and_values_from_arguments_are_told(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--temperature=2.5"])
+    optimizer = sgd()
+    named = {"optimizer": optimizer, "my": {"temperature": 2.5, "began": time.time()},
+             "schedule": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)}
+    told = settings_told(named, [0.2, 0.1])
+    assert {"schedule.T_max=20", "my.temperature=2.5"} <= set(told)
+    assert not any("began" in word for word in told)
+
+
+def test_metric_names_stay_apart_and_a_lost_one_is_told():
+    told, recorded = [], []
+
+    def put(name):
+        if len(recorded) == 6:
+            raise ViaductError("too many")
+        recorded.append(name)
+
+    names = MetricNames(lambda kind, _: told.append(kind))
+    for name in ("val/acc", "mAP50(B)", "acc@1", "acc 1", "точность", "x" * 80, "late", "later"):
+        names.record(name, put)
+    assert recorded[:3] == ["val/acc", "mAP50_B", "acc_1"]
+    assert len(set(recorded)) == 6 and max(map(len, recorded)) == 63
+    assert told == ["metric_renamed"] * 3 + ["metric_dropped"]
+
+
+# ---- in runs ----
+def notices(spec):
+    return {each["kind"]: each["text"] for each in harness.report(spec.parent / "run")["notices"]}
+
+
+def arguments(*words):
+    return f"worker.args={json.dumps(words)}"
+
+
+def test_sites_that_differ_are_named(workspace):
+    spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "reversed", "older")
+    own_runs.completed(spec)
+    told = notices(spec)
+    assert sorted(told) == ["data_differ", "versions_differ"]
+    assert all("site a" in text and "site b" in text for text in told.values())
+    assert "2.4.99" in told["versions_differ"]
+    assert "training data" in harness.viaduct("logs", workspace / "run", "--level", "warn").stdout
+    assert '"acc_1":0.5' in (workspace / "run/metrics.jsonl").read_text()
+
+
+@pytest.mark.parametrize("own_loop", [True, False])
+def test_a_resume_refuses_more_samples_and_tells_which_rate_counts(workspace, own_loop):
+    top = {} if own_loop else {"parallel": "auto", "train": {"steps": 4, "batch": 4, "lanes": 1}}
+    spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, ranks=[1], **top)
+    assert own_runs.completed(spec)["notices"] == []
+    resume = ["--resume"] if own_loop else ["--resume", "train.steps=8"]
+
+    refused = own_runs.run(spec, *resume, arguments(0.1, 20, "longer"))
+    assert refused.returncode == 2, refused.stderr
+    assert "20" in refused.stderr and "16" in refused.stderr
+    assert harness.report(workspace / "run")["status"] == "completed"
+
+    assert own_runs.completed(spec, *resume, arguments(0.01, 16, "longer"))["steps"] == 8
+    assert list(notices(spec)) == ["saved_value_counts"]
+    assert "optimizer.lr 0.01 instead of 0.1" in notices(spec)["saved_value_counts"]
