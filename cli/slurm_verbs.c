@@ -238,8 +238,9 @@ static int lock_submission(const char *folder, struct err *err)
                    folder);
 }
 
-/* Two jobs on one run directory would only refuse each other, hours later. */
-static int check_not_queued(struct submitted *s, struct err *err)
+/* Two jobs on one run directory would only refuse each other, hours later. A new one may have had a
+ * job too, before somebody removed it. */
+static int check_not_queued(struct submitted *s, bool used, struct err *err)
 {
     char path[PATH_MAX + 32];
     void *bytes = NULL;
@@ -254,12 +255,12 @@ static int check_not_queued(struct submitted *s, struct err *err)
         search.known[1] = strtoull(bytes, NULL, 10);
     free(bytes);
     int rc = slurm_jobs_of(&search, 0, &found, &why);
-    if (rc == ERR_TEMPORARY)
+    if (rc == ERR_TEMPORARY && used)
         return err_set(err, rc,
                        "%s; %s may have a job already, so nothing was submitted. Repeat the "
                        "command when Slurm answers",
                        why.text, s->dir);
-    if (rc < 0)
+    if (rc < 0 && used)
         fprintf(stderr, "viaduct submit: warning: cannot check whether %s has a job already: %s\n",
                 s->dir, why.text);
     s->job.after = found.newest;
@@ -357,14 +358,14 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
     snprintf(path, sizeof path, "%s/slurm", s->dir);
     snprintf(s->script, sizeof s->script, "%s/slurm/job.sh", s->dir);
     size_t there = there_of(path);
-    bool used = there >= strlen(s->dir); /* else no job can belong to it */
+    bool used = there >= strlen(s->dir);
     int rc = fs_mkdirs_shared(s->dir, err);
     if (rc == 0)
         rc = fs_mkdirs(&fs_real, path, err);
     if (rc == 0)
         TRY(lock_submission(path, err));
-    if (rc == 0 && used)
-        rc = check_not_queued(s, err);
+    if (rc == 0)
+        rc = check_not_queued(s, used, err);
     if (rc == 0)
         rc = write_script(job, a, s, err);
     prefer_spec(&job->spec);

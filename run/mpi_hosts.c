@@ -188,6 +188,13 @@ int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place
 }
 
 /* ---- the supervisor ---- */
+/* Rank 0 has started the supervisor, which outlives it. */
+static bool world_lives(void)
+{
+    const char *process = launch_variables_read().mpi_world_process;
+    return process && strtol(process, NULL, 10) == getppid();
+}
+
 static int collect(const struct mpi_roll *roll, unsigned ranks, struct mpi_host *of_rank,
                    struct err *err)
 {
@@ -198,6 +205,8 @@ static int collect(const struct mpi_roll *roll, unsigned ranks, struct mpi_host 
         mpi_hosts_refresh(roll->dir);
         if (read_line(roll, "host", r, line) && mpi_host_parse(line, &of_rank[r]))
             r++;
+        else if (!world_lives())
+            return err_set(err, ERR_TEMPORARY, "the MPI job ended before rank %u was ready", r);
         else if (clock_now_ms() < until_ms)
             nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL);
         else

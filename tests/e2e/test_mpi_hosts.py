@@ -143,6 +143,7 @@ def test_what_only_the_first_host_has_is_named(hosts, workspace):
                            "run", *words, "name=${NAME}", NAME="first"), 2)
     assert "rank 1 on host h1" in hosts.output.read_text()
     assert "NAME" in hosts.output.read_text().split("variable to them)")[1]
+    hosts.ends(hosts.mpirun([1, 1], *words, "--resume", "name=${NAME}", NAME="first"))
 
 
 def test_the_mpirun_of_an_agent_has_the_users_settings_and_stays_on_its_host(hosts, workspace):

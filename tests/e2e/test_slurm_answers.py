@@ -1,5 +1,6 @@
 """A slow or lost answer of Slurm neither loses a job nor doubles it."""
 import os
+import shutil
 import signal
 
 import pytest
@@ -54,8 +55,20 @@ def step_options(job):
     job.completes()
 
 
+def removed_directory(job):
+    """The job of a removed run directory is never taken for the new one's."""
+    job.describe(job.site(slurm={"begin": "now+3600"}))
+    assert job.submit().returncode == 0
+    shutil.rmtree(job.dir)
+    assert "which is PENDING" in job.submit().stderr
+    job.cluster.command("scancel", job.number)
+    job.describe(job.site(partition="none"))
+    assert "nothing was submitted" in job.submit().stderr
+    assert not job.dir.exists()
+
+
 CASES = {slow_scontrol: CANCELS, lost_requeue: "", lost_resubmission: "", no_grace_time: "",
-         step_options: ""}
+         step_options: "", removed_directory: ""}
 
 
 @pytest.fixture(scope="module")
@@ -69,10 +82,10 @@ def test_submit_finds_the_job_that_a_paused_controller_takes_later(workspace, pl
         job = Job(cluster, workspace / "paused", None)
         job.describe(job.site(slurm={"begin": "now+3600"}))
         controller = int((cluster.dir / "slurmctld.pid").read_text())
-        job.wrap("squeue", ".", f"kill -CONT {controller}")
+        job.wrap("squeue", ".", f"((n > 1)) && kill -CONT {controller}")
         os.kill(controller, signal.SIGSTOP)
         done = job.submit()
-        assert (done.returncode, job.calls("squeue") > 0) == (0, True), done.stderr
+        assert (done.returncode, job.calls("squeue") > 1) == (0, True), done.stderr
         assert job.jobs() == ["PENDING"]
         assert (job.dir / "slurm/id").read_text() == str(job.number)
 
