@@ -6,7 +6,6 @@
 
 #include "base/base.h"
 #include "launch/launch.h"
-#include "slurm/slurm.h"
 
 #define ANSWER_MS 20000 /* a Python on a network file system starts slowly */
 
@@ -14,20 +13,9 @@ int export_needs(const struct job_worker *script, const char *formats, char *out
                  struct err *err)
 {
     struct worker_command c;
-    unsigned variables = 0, n = 0;
     TRY(worker_command(script, &c, err));
-    while (c.env[variables])
-        variables++;
-    const char *const words[] = {c.program, "-m", "viaduct.compress", "needs", formats, NULL};
-    const char **argv = (const char **)calloc(1 + variables + ARRAY_LEN(words), sizeof *argv);
-    CHECK(argv != NULL);
-    argv[n++] = "env";
-    for (unsigned i = 0; i < variables; i++)
-        argv[n++] = c.env[i];
-    for (unsigned i = 0; i < ARRAY_LEN(words); i++)
-        argv[n++] = words[i];
-    int rc = slurm_command(argv, ANSWER_MS, out, size, err);
-    free((void *)argv);
+    const char *const argv[] = {"env", c.program, "-m", "viaduct.compress", "needs", formats, NULL};
+    int rc = command_run_with(argv, c.env, PROGRAM_ASKS, ANSWER_MS, out, size, err);
     worker_command_free(&c);
     return rc;
 }

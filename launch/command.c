@@ -85,6 +85,12 @@ static const char *last_line(char *text)
 int command_run(const char *const *argv, enum program_kind kind, uint64_t timeout_ms, char *out,
                 size_t size, struct err *err)
 {
+    return command_run_with(argv, NULL, kind, timeout_ms, out, size, err);
+}
+
+int command_run_with(const char *const *argv, const char *const *variables, enum program_kind kind,
+                     uint64_t timeout_ms, char *out, size_t size, struct err *err)
+{
     char program[PATH_MAX], words[8192] = "";
     int fd[2], why[2];
     if (!command_find(argv[0], program, sizeof program))
@@ -98,7 +104,7 @@ int command_run(const char *const *argv, enum program_kind kind, uint64_t timeou
         return err_errno(err, no, "cannot start %s", argv[0]);
     }
     out[0] = '\0';
-    char **env = environment_for(kind, NULL);
+    char **env = environment_for(kind, variables);
     pid_t pid = process_fork();
     int no = errno;
     if (pid == 0)

@@ -238,5 +238,8 @@ bool command_find(const char *name, char *out, size_t size);
  * or by a signal. ERR_NOT_FOUND: there is no such command. */
 int command_run(const char *const *argv, enum program_kind kind, uint64_t timeout_ms, char *out,
                 size_t size, struct err *err);
+/* With more variables, "NAME=value". On a command line, `ps` would show their values. */
+int command_run_with(const char *const *argv, const char *const *variables, enum program_kind kind,
+                     uint64_t timeout_ms, char *out, size_t size, struct err *err);
 
 #endif

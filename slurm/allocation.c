@@ -17,11 +17,10 @@ struct slurm_environment slurm_environment_read(void)
     e.inside = e.job > 0;
     e.restart = restart ? (uint32_t)strtoul(restart, NULL, 10) : 0;
     e.heterogeneous = het && strtoul(het, NULL, 10) > 1;
-    if (node && *node)
-        snprintf(e.node, sizeof e.node, "%.63s", node);
-    else if (gethostname(e.node, sizeof e.node) < 0)
-        snprintf(e.node, sizeof e.node, "unknown");
-    e.node[sizeof e.node - 1] = '\0';
+    char host[HOST_BYTES] = "";
+    if (!node || !*node)
+        node = gethostname(host, sizeof host - 1) == 0 ? host : "unknown";
+    snprintf(e.node, sizeof e.node, "%.63s", node);
     return e;
 }
 

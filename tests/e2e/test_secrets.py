@@ -190,6 +190,19 @@ def test_errors_of_a_spec_do_not_repeat_them(tmp_path, worker, overrides):
         assert viaduct("validate", spec, *json_flag, *overrides).returncode == 2
 
 
+def test_validate_starts_python_with_no_value_on_a_command_line(workspace):
+    """It asks the script's Python what the export lacks. These stand-ins record their arguments."""
+    (workspace / "train.py").touch()
+    for name, then in (("env", 'exec "$@"'), ("python3", 'echo "$DB_PASSWORD" > "$0.got"')):
+        (workspace / name).write_text(f'#!/bin/sh\necho "$*" >> "$0.arguments"\n{then}\n')
+        (workspace / name).chmod(0o755)
+    done = viaduct("validate", write_spec(workspace), f"worker.program={workspace}/train.py",
+                   "export={to: [onnx]}", PATH=f"{workspace}:{harness.environment()['PATH']}")
+    assert done.returncode == 0, done.stderr
+    assert (workspace / "python3.got").read_text() == f"{LITERAL}\n"
+    assert not [path for path in leaks(workspace) if path.suffix == ".arguments"]
+
+
 def test_a_secret_in_another_key_gets_a_warning(workspace):
     done = viaduct("validate", write_spec(workspace, name="${WANDB_API_KEY}"))
     assert "name uses ${WANDB_API_KEY}, whose value is stored" in done.stderr
