@@ -25,6 +25,9 @@ const char *errno_text(int errno_value)
                "that takes larger files";
     if (errno_value == EMFILE)
         return "Too many open files; raise the hard limit (`ulimit -Hn`)";
+    if (errno_value == EAGAIN)
+        return "Resource temporarily unavailable; for more processes and threads, raise `ulimit "
+               "-u` or the limit of the container";
     return strerror(errno_value);
 }
 

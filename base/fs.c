@@ -294,6 +294,16 @@ int fs_publish_shared(const char *path, const void *p, size_t n, struct err *err
     return publish(&fs_real, path, 0644, true, p, n, err);
 }
 
+/* Whether the folder above that path is one that a group shares. */
+static bool is_in_groups_folder(const char *path)
+{
+    char above[PATH_MAX];
+    struct stat st;
+    const char *slash = strrchr(path, '/');
+    snprintf(above, sizeof above, "%.*s.", slash ? (int)(slash - path) + 1 : 0, path);
+    return stat(above, &st) == 0 && (st.st_mode & S_ISGID) && (st.st_mode & S_IWGRP);
+}
+
 static int mkdirs(const struct fs *fs, const char *path, bool share, struct err *err)
 {
     char part[PATH_MAX];
@@ -304,7 +314,9 @@ static int mkdirs(const struct fs *fs, const char *path, bool share, struct err 
             continue;
         char was = *p;
         *p = '\0';
-        int rc = fs->mkdir(fs->state, part, 0755);
+        /* Each member starts runs in runs/, but a run itself belongs to one user. */
+        bool leads_on = was && p[1 + strspn(p + 1, "/")];
+        int rc = fs->mkdir(fs->state, part, leads_on && is_in_groups_folder(part) ? 0775 : 0755);
         if (rc < 0 && rc != -EEXIST)
             return err_errno(err, -rc, "cannot create folder %s", part);
         if (rc == 0 && share)

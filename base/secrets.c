@@ -12,12 +12,14 @@
 #include "base/base.h"
 #include "base/fsprobe.h"
 
-#define LETTERS "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+#define CAPITALS "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
+#define LETTERS CAPITALS "abcdefghijklmnopqrstuvwxyz"
 #define DIGITS "0123456789"
 #define WORD_CHARACTERS LETTERS DIGITS "+/_.~-"
 /* Shorter texts occur in ordinary output, and masking them would destroy it. */
 #define NAMED_BYTES_MIN 6
 #define RANDOM_BYTES_MIN 12
+#define BASE64_BYTES_MIN 32
 #define TRIVIAL_DIGITS_MAX 10
 
 /* ---- the list ---- */
@@ -163,11 +165,14 @@ static bool has_any(const char *word, size_t bytes, const char *characters)
     return strcspn(word, characters) < bytes;
 }
 
-/* Keys and tokens mix letters and digits. So do paths, which a traceback needs. */
+/* Keys and tokens mix letters and digits. So do paths, which a traceback needs: with a slash, only
+ * a long word in Base64 counts. */
 static bool looks_random(const char *word, size_t bytes)
 {
+    bool base64 = bytes >= BASE64_BYTES_MIN && *word != '/' && !has_any(word, bytes, "_.~-") &&
+                  has_any(word, bytes, CAPITALS);
     return bytes >= RANDOM_BYTES_MIN && has_any(word, bytes, DIGITS) &&
-           has_any(word, bytes, LETTERS) && !has_any(word, bytes, "/");
+           has_any(word, bytes, LETTERS) && (base64 || !has_any(word, bytes, "/"));
 }
 
 /* SCHEME://USER:PASSWORD@HOST; a token may stand in place of both. */
@@ -207,7 +212,10 @@ bool secrets_note(struct secrets *s, const char *name, const char *value)
         secrets_add(s, key, value, bytes);
     /* A script may print one field or line of a value, or the value with escapes. */
     for (size_t n; *value; value += n ? n : 1) {
+        value += *value == '\\' && value[1] == 'n' ? 2 : 0; /* a line end in JSON */
         n = strspn(value, WORD_CHARACTERS);
+        if (!*value)
+            break;
         if (looks_random(value, n) || (named && n >= 2 * (size_t)RANDOM_BYTES_MIN)) {
             secrets_add(s, key, value, n);
             found = true;

@@ -1,8 +1,11 @@
 /* What commands print when they fail. */
 #include <stdio.h>
+#include <sys/resource.h>
 
 #include "base/base.h"
 #include "run/run.h"
+
+#define OPEN_FILES_FEW 128
 
 int err_print(const char *verb, const struct err *err)
 {
@@ -28,7 +31,13 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
 
 void run_warn_of_file_limit(const char *verb)
 {
+    struct rlimit files;
     uint64_t bytes = process_file_limit_bytes();
+    if (getrlimit(RLIMIT_NOFILE, &files) == 0 && files.rlim_cur < OPEN_FILES_FEW)
+        fprintf(stderr,
+                "viaduct %s: warning: `ulimit -n` allows only %llu open files, so the processes "
+                "of the run may never connect; raise it to 1024\n",
+                verb, (unsigned long long)files.rlim_cur);
     if (bytes != UINT64_MAX)
         fprintf(stderr,
                 "viaduct %s: warning: `ulimit -f` limits each file to %.1f MB, also checkpoints, "

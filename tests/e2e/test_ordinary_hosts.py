@@ -5,6 +5,7 @@ import os
 import pty
 import resource
 import shlex
+import shutil
 import subprocess
 
 import harness
@@ -19,6 +20,23 @@ def small(folder, steps=6, **top):
     return harness.spec(folder, **{
         "images": 512, "evaluate": 128, "model": MODEL, "export": None,
         "train": {"steps": steps, "batch": 16, "lanes": 2}, **top})
+
+
+def script_spec(folder):
+    """The clone may lie where other users cannot read."""
+    trainer = shutil.copy(harness.driver("own_trainer"), folder)
+    shutil.copy(harness.ROOT / "libviaduct.so.1", folder)
+    (folder / "job.yaml").write_text(SPEC.replace("/bin/true", trainer) + "export: null\n")
+    return folder / "job.yaml"
+
+
+def as_member(user, folder, program, *args, **options):
+    os.chown(folder, 0, 54000)
+    folder.chmod(0o2775)
+    return subprocess.run([shutil.copy(program, folder), *args], user=user, group=user,
+                          extra_groups=[54000], umask=0o002, cwd=folder, capture_output=True,
+                          env={"LD_LIBRARY_PATH": str(folder)}, text=True, timeout=120,
+                          check=False, **options)
 
 
 def validate(folder, text, *args, **env):
@@ -103,6 +121,26 @@ def test_a_limit_on_file_size_is_named(workspace, program):
     assert done.returncode == 3
     assert "`ulimit -f` limits each file to 1.0 MB" in done.stderr
     assert "ulimit -f" in harness.report(workspace / "run")["error"]
+
+
+def test_limits_on_open_files_and_processes_are_named(workspace, program):
+    """Needs root, to become a user whose processes are limited."""
+    def limit():
+        resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
+        resource.setrlimit(resource.RLIMIT_NPROC, (1, 1))
+    done = as_member(54320, workspace, program, "run", script_spec(workspace), preexec_fn=limit)
+    assert done.returncode != 0
+    assert "`ulimit -n` allows only 100" in done.stderr
+    assert "`ulimit -u`" in done.stderr
+
+
+def test_two_members_of_a_group_start_runs_in_its_folder(workspace, program):
+    """Needs root. The users have no entry in /etc/passwd, and no HOME."""
+    spec = script_spec(workspace)
+    for user in (54321, 54322):
+        done = as_member(user, workspace, program, "run", spec, f"name=of-{user}")
+        assert done.returncode == 0, done.stderr
+        assert not (workspace / f"runs/of-{user}").stat().st_mode & 0o022
 
 
 def on_terminal(program, *args, **env):

@@ -24,6 +24,8 @@ static void secrets_are_masked(void **state)
     expect("U", "https://me:s3cr%40t@host/x", "me:s3cr%40t@host", "me:[U]*****@host");
     expect("U", "redis://:abc@host", "redis://:abc@host", "redis://[U]*@host");
     expect("J", "{\"a\":\n\"" KEY "\"}", "\\n'" KEY "'", "\\n'[J]*****************'");
+    expect("C", "x\\nAbCdEfGh/0123456789+AbCdEfGh/0123\\n", "AbCdEfGh/0123456789+AbCdEfGh/0123",
+           "[C]******************************");
     expect("A", KEY, "cut k3y-0123", "cut ********");
     expect("A", KEY, "cut k3y-0123... here", "cut ********... here");
 }
@@ -35,6 +37,8 @@ static void ordinary_values_are_left_alone(void **state)
     expect("METRIC_KEY", "accuracy", "accuracy 0.9", NULL);
     expect("TOKENIZER", "roberta", "roberta", NULL);
     expect("DATA", "/data/imagenet-2012-train", "/data/imagenet-2012-train/x", NULL);
+    expect("MODEL", "meta-llama/Llama-3.1-8B-Instruct-v2", "meta-llama/Llama-3.1-8B-Instruct-v2",
+           NULL);
     expect("KEY_FILE", "/proc/self", "/proc/self", NULL);
     expect("MAX_TOKEN", "512", "step 512", NULL);
 }
