@@ -179,7 +179,8 @@ def test_host_names_of_253_characters(workspace, program, with_door):
     address, first = f"{LONGEST_NAME}:{harness.free_ports(1)[0]}", "s" * 63
     home = {"name": first, "ranks": 1, "ps_shards": 1, **({"door": address} if with_door else {})}
     coordinator = {"door": first} if with_door else {"listen": address, "address": address}
-    spec = small(workspace, steps=10**7, coordinator={**coordinator, "metrics": f"{LONGEST_NAME}:0"},
+    coordinator["metrics"] = f"{LONGEST_NAME}:0"
+    spec = small(workspace, steps=10**7, coordinator=coordinator,
                  sites=[home, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}])
     run = workspace / "run"
     started = harness.start(spec, run, within=within)

@@ -20,7 +20,8 @@ def project(folder, *args, outlying=True):
         each.mkdir(parents=True, exist_ok=True)
     for each in (work, code, output, linked):
         (each / "best.pt").write_text("a week of training")
-    for name, text in (("log.csv", "old\n"), ("results/last.pt", "old"), ("../data/rows.txt", "rows")):
+    for name, text in (("log.csv", "old\n"), ("results/last.pt", "old"),
+                       ("../data/rows.txt", "rows")):
         (work / name).write_text(text)
     (work / "linked").symlink_to(linked)
     script = shutil.copy(own_runs.HERE / "saving_script.py", code)
@@ -78,7 +79,8 @@ def test_as_an_ordinary_user(workspace, program, option):
         each.mkdir()
     (work / "best.pt").write_text("old")
     script = work / "train.sh"
-    script.write_text("#!/bin/sh\n# no python\necho new > best.pt\necho \"$(id -u) $(cat best.pt)\"\n")
+    script.write_text("#!/bin/sh\n# python\necho new > best.pt\n"
+                      "echo \"$(id -u) $(cat best.pt)\"\n")
     script.chmod(0o755)
     spec = own_runs.write_spec(workspace, script, ranks=(1,),
                                worker={"program": str(script), "folder": str(work)})
