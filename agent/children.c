@@ -14,9 +14,8 @@
 #include "launch/launch.h"
 
 #define WORDS_BYTES 8192
-#define CLEAN_UP_MS 10000                     /* before a restart; the run waits meanwhile */
-#define LATE_OUTPUT_BYTES ((uint64_t)1 << 20) /* of the helpers of a script that has ended */
-#define WORLD_MS 5000                         /* mpirun ends its ranks within 2 s */
+#define CLEAN_UP_MS 10000 /* before a restart; the run waits meanwhile */
+#define WORLD_MS 5000     /* mpirun ends its ranks within 2 s */
 
 static const char *role_word(uint8_t role)
 {
@@ -388,23 +387,13 @@ int children_init(struct children *c, struct err *err)
 }
 
 /* ---- launching ---- */
-static void prepare_output(const struct children *c, const char *path, uint64_t size)
-{
-    secrets_mask_file(&c->masks, path, size - MIN(size, LATE_OUTPUT_BYTES));
-    int fd = c->private_output ? open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
-    if (fd < 0)
-        return;
-    (void)fchmod(fd, 0600);
-    close(fd);
-}
-
 static int launch(struct children *c, struct child *k, struct process_id who,
                   const struct launch *what, const char *visible_gpus, struct err *err)
 {
     pid_t pid;
     uint64_t from = script_output_size(what->output_path);
     if (who.role != ROLE_PS)
-        prepare_output(c, what->output_path, from);
+        script_output_prepare(what->output_path, &c->masks, c->private_output);
     if (who.role != ROLE_WORKER || !spare_launch(c->spare, what, visible_gpus, &pid))
         TRY(launch_local(what, &pid, err));
     *k = (struct child){.used = true,

@@ -12,12 +12,24 @@
 #include "report/report.h"
 
 #define TAIL_BYTES 65536
+#define LATE_OUTPUT_BYTES ((uint64_t)1 << 20)
 #define METRICS_TAIL_BYTES 4096
 
 uint64_t script_output_size(const char *path)
 {
     struct stat st;
     return stat(path, &st) == 0 ? (uint64_t)st.st_size : 0;
+}
+
+void script_output_prepare(const char *path, const struct secrets *masks, bool only_for_owner)
+{
+    uint64_t size = script_output_size(path);
+    secrets_mask_file(masks, path, size - MIN(size, LATE_OUTPUT_BYTES));
+    int fd = only_for_owner ? open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
+    if (fd < 0)
+        return;
+    (void)fchmod(fd, 0600);
+    close(fd);
 }
 
 /* ---- last words ---- */

@@ -5,6 +5,7 @@
 
 #include "agent/agent.h"
 #include "base/base.h"
+#include "base/secrets.h"
 #include "net/msg.h"
 
 /* What the process that wrote bytes [from, to) of a file said last: of a Python traceback the line
@@ -17,6 +18,8 @@ int script_end_add(const char *run_dir, const struct script_end *e, struct err *
 uint64_t script_step_patience_ms(const char *run_dir);
 /* Size of a file, 0 when there is none. */
 uint64_t script_output_size(const char *path);
+/* Before a start: masks what the helpers of the last start have printed after its end. */
+void script_output_prepare(const char *path, const struct secrets *masks, bool only_for_owner);
 
 /* Whether that rank has said that it only cleans up. */
 bool script_cleans_up(const char *run_dir, const char *site, struct process_id who);

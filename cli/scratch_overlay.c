@@ -1,5 +1,5 @@
 /* Each folder gets an overlay at its own path, in a mount namespace that only this process and its
- * children see. The kernel then never writes to the folder, by whatever path the script names it. */
+ * children see. The kernel then never writes to the folder, by whatever path. */
 #include <fcntl.h>
 #include <mntent.h>
 #include <sched.h>

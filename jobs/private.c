@@ -226,9 +226,9 @@ static bool mask_assignments(char *text)
             continue;
         }
         at = sign + 1 + strspn(sign + 1, " \t");
-        char quote[2] = {*at == '"' || *at == '\'' ? *at : '\0', '\0'};
-        at += *quote != '\0';
-        n = strcspn(at, *quote ? quote : ",]}");
+        const char *ends = *at == '"' ? "\"" : *at == '\'' ? "'" : ",]}";
+        at += *at == '"' || *at == '\'';
+        n = strcspn(at, ends);
         if (n && *at != '{' && !memmem(at, n, "${", 2)) {
             memset(at, '*', n);
             found = true;
