@@ -127,6 +127,9 @@ static int train_main(const struct args *a)
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     rc = cli_load_spec("bench", job, a->positional[1], a, true);
+    if (rc == 0 && (job_every(&job->spec) || job->spec.codec))
+        fprintf(stderr, "viaduct bench: warning: sync.between has no effect here, because one "
+                        "process trains synchronously; a run gives other weights\n");
     if (rc == 0) {
         struct bench b = {.steps = steps,
                           .warmup = WARMUP_STEPS,

@@ -9,7 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "ckpt/ckpt.h"
+#include "base/secrets.h"
 #include "data/data.h"
 #include "report/report.h"
 #include "run/rundirs.h"
@@ -70,13 +70,18 @@ void resume_forget_facts(const char *dir)
     closedir(d);
 }
 
-/* What says how the run ended, and with which spec. */
-static const char *const kept_files[] = {"spec.yaml", "report.json", "report.html", "plan.json"};
+/* What says how the run ended, with which spec, and with which data. */
+static const char *const kept_files[] = {
+    "spec.yaml",        "report.json",      "report.html",      "plan.json",
+    SECRETS_FILE,       "state/same-data0", "state/same-data1", "state/same-data2",
+    "state/same-data3", "state/same-data4", "state/same-data5", "state/same-data6",
+    "state/same-data7", "state/same-data8", "state/same-data9", "state/same-versions"};
 
 static void paths_of(const char *dir, unsigned i, char own[PATH_MAX + 64], char kept[PATH_MAX + 64])
 {
+    const char *slash = strrchr(kept_files[i], '/');
     snprintf(own, PATH_MAX + 64, "%s/%s", dir, kept_files[i]);
-    snprintf(kept, PATH_MAX + 64, "%s/" KEPT "/%s", dir, kept_files[i]);
+    snprintf(kept, PATH_MAX + 64, "%s/" KEPT "/%s", dir, slash ? slash + 1 : kept_files[i]);
 }
 
 void resume_keep_end(const char *dir)
@@ -94,7 +99,8 @@ void resume_keep_end(const char *dir)
         unlink(kept);
         /* Without the copy, a refused resume shows as a failed run. That is all. */
         if (ended && fs_read_file(&fs_real, own, KEPT_BYTES_MAX, &bytes, &size, &none) == 0)
-            (void)fs_publish_file(&fs_real, kept, bytes, size, &none);
+            (void)(strchr(kept_files[i], '/') ? fs_publish_secret : fs_publish_file)(
+                &fs_real, kept, bytes, size, &none);
         free(bytes);
     }
 }

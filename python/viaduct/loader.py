@@ -18,7 +18,7 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Tupl
 
 import torch
 from torch.utils.data import (BatchSampler, DataLoader, IterableDataset, RandomSampler,
-                              default_collate)
+                              default_collate, get_worker_info)
 
 from . import library
 from .errors import OWN_LOOP
@@ -49,6 +49,7 @@ class Batches:
 
     def __init__(self, dataset: Any, collate: Callable[[List[Any]], Any], seed: int) -> None:
         self.dataset, self.collate, self.seed = dataset, collate, seed
+        self.scripts_dataset = dataset      # for WorkerStart
 
     def __getitem__(self, task: Tuple[Part, List[int]]) -> Tuple[Tuple[int, ...], Any]:
         part, indices = task
@@ -76,6 +77,10 @@ class WorkerStart:
         parent = multiprocessing.parent_process()
         if parent and not parent.is_alive():        # ended before it was asked for its signal
             os._exit(1)
+        # The script's worker_init_fn and data set expect their own object here, not our wrapper.
+        info: Any = get_worker_info()
+        if hasattr(getattr(info, "dataset", None), "scripts_dataset"):
+            object.__setattr__(info, "dataset", info.dataset.scripts_dataset)
         if self.then:
             self.then(worker)
 

@@ -61,6 +61,11 @@ def test_an_option_without_effect_gets_a_warning(words, idle):
     assert f"{idle} has no effect" in said if idle else "no effect" not in said
 
 
+def test_bench_says_that_it_makes_no_local_steps(tmp_path):
+    job = harness.tiny_spec(tmp_path, images=512, evaluate=512, sync={"between": {"mode": "local"}})
+    assert "between has no effect" in harness.viaduct("bench", "train", job, "--steps=1").stderr
+
+
 @pytest.mark.parametrize("words", ["stop r", "status r", "logs r", "ckpt ls r", "schema"])
 def test_a_command_without_a_spec_refuses_overrides(words):
     assert harness.viaduct(*words.split(), "train.steps=3").returncode == 2

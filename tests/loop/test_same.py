@@ -11,11 +11,13 @@ import numpy
 import own_runs
 import pytest
 import torch
+from readers import Host
 
 import viaduct
 from viaduct import aside, data_survey, first_values
 from viaduct.check_same import SameData
 from viaduct.errors import ViaductError
+from viaduct.loop.loader import Loader
 from viaduct.metric_names import MetricNames
 
 SCRIPT = Path(__file__).with_name("same_script.py")
@@ -122,6 +124,16 @@ def test_other_data_in_each_epoch_are_no_mistake():
 
 
 # ---- settings ----
+def test_worker_init_fn_reaches_the_scripts_data_set():
+    def double(_):
+        torch.utils.data.get_worker_info().dataset.factor = 2
+
+    data = Data(lambda data, i: data.factor * i, count=4, factor=1)
+    loader = Loader(Host(), data, batch_size=4, num_workers=1, worker_init_fn=double,
+                    multiprocessing_context="fork")
+    assert [batch.tolist() for batch in loader] == [[0, 2, 4, 6]]
+
+
 def settings_told(named, rates, resumed=True):
     """rates: that the optimizer has in the first steps."""
     told, optimizer = [], named["optimizer"]
@@ -202,5 +214,5 @@ def test_a_resume_refuses_more_samples_and_tells_which_rate_counts(workspace, ow
     assert harness.report(workspace / "run")["status"] == "completed"
 
     assert own_runs.completed(spec, *resume, arguments(0.01, 16, "longer"))["steps"] == 8
-    assert list(notices(spec)) == ["saved_value_counts"]
+    assert sorted(notices(spec)) == ["length_changed"] * own_loop + ["saved_value_counts"]
     assert "optimizer.lr 0.01 instead of 0.1" in notices(spec)["saved_value_counts"]

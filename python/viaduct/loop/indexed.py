@@ -83,6 +83,7 @@ class Batches:
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
+        self.scripts_dataset = recipe.dataset       # for WorkerStart
 
     def __getitem__(self, task: Task) -> Any:
         recipe, (seed, indices) = self._recipe, task

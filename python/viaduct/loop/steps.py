@@ -143,7 +143,8 @@ class Steps:
         try:
             yield
         except DataError as why:
-            if self.team.exchanges and self.resumed and self._start.members and not self.begun:
+            label, met = self._start
+            if self.team.exchanges and label and met and self.progress.step == label["step"]:
                 self.team.exchanges.link.fail(f"site {self.settings.site}: {why}", WRONG_REQUEST)
             raise
 
