@@ -254,6 +254,13 @@ static bool too_long(const struct core *c, uint64_t waited)
     return MIN(waited, idle) >= MAX(hangs_stall_ms(c), 10 * c->silence.longest_ms);
 }
 
+/* A slow first step must not hide a hang until the restart. */
+static uint64_t unusual_ms(const struct core *c)
+{
+    uint64_t latest_ms = c->config.step_ms ? c->config.step_ms / 2 : UINT64_MAX;
+    return MAX(name_ms(c), MIN(3 * c->silence.longest_ms, latest_ms));
+}
+
 static bool owes(const struct core *c, unsigned site)
 {
     return gives_lanes(c, site) && lanes_missing(c, site);
@@ -269,7 +276,7 @@ static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t wai
         any = any || (own_has_lane(c, i) && (!own_is_there(c, i) || lanes_missing(c, i)));
         if (!owes(c, i))
             continue;
-        if ((silence_lags(c, i) ? waited : quiet_ms) >= MAX(name_ms(c), 3 * c->silence.longest_ms))
+        if ((silence_lags(c, i) ? waited : quiet_ms) >= unusual_ms(c))
             name_site(c, out, i, "its workers have not contributed yet");
         hangs_restart(c, out, i, quiet_ms);
     }
@@ -290,7 +297,7 @@ static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)
         if (!owes(c, i))
             continue;
         any = true;
-        if (waited >= MAX(name_ms(c), 3 * c->silence.longest_ms))
+        if (waited >= unusual_ms(c))
             name_site(c, out, i, "its workers have not contributed yet");
         hung = hangs_restart(c, out, i, quiet_ms) || hung;
     }
@@ -403,6 +410,8 @@ void silence_tick(struct core *c, struct core_out *out)
         works = works || gives_lanes(c, i);
         if (!c->plan.own || !owes(c, i) || !own_is_there(c, i))
             c->gang[i].owes_ms = c->now_ms;
+        if (own_has_lane(c, i) && !own_is_there(c, i)) /* a start is no measure of a step */
+            c->silence.gap = true;
     }
     shards_back(c);
     bool closed = own_closed(c); /* the last sum may still have to reach the sites */

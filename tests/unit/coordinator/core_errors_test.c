@@ -184,6 +184,32 @@ static void test_sites_that_all_hang_are_named(void **state)
     assert_true(exchange(2, 0) && !core_is_waiting(core));
 }
 
+static void test_a_slow_restart_does_not_hide_a_later_hang(void **state)
+{
+    (void)state;
+    trains(1);
+    rank_dies(1);
+    pass(15 * LEASE_MS);
+    rank_joins(1);
+    assert_true(exchange(2, 0));
+    shards_hold(1, false, (struct totals){0}, 0);
+    pass(8 * LEASE_MS);
+    assert_true(core_waiting_ms(core, 1));
+}
+
+static void test_a_hang_is_named_before_the_key_ends_it(void **state)
+{
+    (void)state;
+    config.step_ms = 20 * LEASE_MS;
+    trains(1);
+    shards_hold(1, false, (struct totals){0}, 0);
+    pass(15 * LEASE_MS);
+    assert_true(exchange(2, 0));
+    shards_hold(1, false, (struct totals){0}, 0);
+    pass(11 * LEASE_MS);
+    assert_true(core_waiting_ms(core, 1));
+}
+
 static void test_the_key_also_limits_a_script_that_computes(void **state)
 {
     (void)state;
@@ -239,6 +265,8 @@ int main(void)
         LANES_TEST(test_the_key_lets_a_step_with_lanes_take_longer),
         OWN_TEST(test_a_hung_script_starts_again_and_then_has_twice_the_time),
         OWN_TEST(test_sites_that_all_hang_are_named),
+        OWN_TEST(test_a_slow_restart_does_not_hide_a_later_hang),
+        OWN_TEST(test_a_hang_is_named_before_the_key_ends_it),
         OWN_TEST(test_the_key_also_limits_a_script_that_computes),
         OWN_TEST(test_steps_of_others_do_not_excuse_a_visitor_that_always_dies),
         OWN_TEST(test_a_slow_start_names_its_key),
