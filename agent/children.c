@@ -241,12 +241,11 @@ static void last_words_of_script(const struct child *k, const char *output, int 
 /* mpirun reports the crash of a rank as its own exit code. */
 static void note_gpu(const struct child *k, struct msg_exited *m)
 {
-    const struct children *c = k->owner;
     bool crashed = (m->signal > 0 && m->signal != SIGKILL) || (is_world(k) && m->code > 128),
          fell = crashed || (m->code > 0 && m->code != err_exit_code(ERR_TEMPORARY));
     size_t n = MIN(strlen(m->text), sizeof m->text - sizeof GPU_SUSPECTED);
     if (k->who.role == ROLE_WORKER && fell && !k->killed &&
-        gpu_trust_suspects(c->run_dir, c->site, k->who.index, crashed))
+        gpu_trust_suspects(k->owner->run_dir, k->owner->site, k->who.index, crashed))
         memcpy(m->text + n, GPU_SUSPECTED, sizeof GPU_SUSPECTED);
 }
 
