@@ -106,6 +106,8 @@ void viaduct_fail(struct viaduct *v, int code, const char *text)
     if (!v)
         return;
     gpu_trust_end();
+    if (proof_found_bad_gpu()) /* a notice stays in the report, also if the run is resumed */
+        membership_notice(v->member, "gpu_went_bad", v->step.step, text, &(struct err)ERR_INIT);
     membership_lock(v->member);
     /* The shard in this process saves the committed step first. */
     membership_fail(v->member, code, v->version, text,

@@ -1,6 +1,7 @@
 /* A case runs the same calls on the device and on the CPU, over two copies of one sheet of memory.
  * The whole sheets must then be equal, so a write outside the result shows too. */
 #include <pthread.h>
+#include <stdatomic.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
@@ -120,14 +121,14 @@ static int prove_copies(struct device *d, struct err *err)
 }
 
 /* ---- kernels ---- */
-/* Each row has another encoding and update. The first spans thread blocks. All end oddly. */
+/* Each row has another encoding and update. The first has all tiles. All end oddly. */
 static const struct kernel_block shapes[] = {
-    {.elems = 2 * PATH_TILE + 131, .encoding = ENCODING_INT8, .update = UPDATE_PARAMETER},
+    {.elems = BLOCK_ELEMS - 125, .encoding = ENCODING_INT8, .update = UPDATE_PARAMETER},
     {.elems = 515, .encoding = ENCODING_INT4, .update = UPDATE_PRUNED},
     {.elems = 258, .encoding = ENCODING_SIGN, .update = UPDATE_AVERAGE},
     {.elems = 129, .encoding = ENCODING_FLOAT32, .update = UPDATE_DELTA},
     {.elems = 7, .encoding = ENCODING_INT8, .update = UPDATE_MASK}};
-enum { ROWS = ARRAY_LEN(shapes), FLOATS = 3 * PATH_TILE, PIECES = 2, ARRAYS = 4 };
+enum { ROWS = ARRAY_LEN(shapes), FLOATS = BLOCK_ELEMS + PATH_SWEEP, PIECES = 12, ARRAYS = 4 };
 
 struct sheet {
     _Alignas(16) float x[ARRAYS][FLOATS]; /* the last is positive */
@@ -157,10 +158,13 @@ static void fill_sheet(struct sheet *t)
         t->row[i].offset_bytes = offset * sizeof(float);
         offset += (uint64_t)(shapes[i].elems + 7) / 4 * 4;
     }
-    t->piece[0] =
-        (struct kernel_piece){.offset = 1, .gap = 3, .elems = 1000, .width = 7, .skip = 2};
-    t->piece[1] = (struct kernel_piece){
-        .offset = 2000, .packed_offset = 1001, .elems = PATH_TILE, .width = PATH_TILE};
+    for (uint64_t i = 0; i < PIECES; i++)
+        t->piece[i] = (struct kernel_piece){.offset = 1 + i * PATH_TILE,
+                                            .packed_offset = i * PATH_SWEEP,
+                                            .gap = i % 4,
+                                            .elems = 1000,
+                                            .width = (uint16_t)(7 + 90 * i),
+                                            .skip = 2};
 }
 
 /* In these functions `t` lies on the stream's device, so they only take addresses. */
@@ -169,7 +173,7 @@ static int sums(struct stream *s, struct sheet *t, struct err *err)
     static const struct lane_range nodes[] = {{0, 1}, {1, 2}, {2, 4}};
     const float *parts[] = {t->x[0], t->x[1], t->x[2]};
     return stream_lane_sum(s, 4, (struct lane_range){0, 4}, nodes, parts, ARRAY_LEN(parts), t->x[1],
-                           PATH_TILE + 3, NULL, err);
+                           FLOATS - 1, NULL, err);
 }
 
 static int drafts(struct stream *s, struct sheet *t, struct err *err)
@@ -185,10 +189,10 @@ static int pieces(struct stream *s, struct sheet *t, struct err *err)
 
 static int conversions(struct stream *s, struct sheet *t, struct err *err)
 {
-    const uint64_t n = PATH_SWEEP + 3;
+    const uint64_t n = 4 * PATH_TILE - 3;
     for (size_t rule = LOCAL_CHANGE; rule <= LOCAL_SECOND_MOMENT; rule++)
         TRY(stream_convert(s, (enum local_rule)rule, 0.3f, t->x[3], t->x[0],
-                           t->x[1] + rule * PATH_TILE, n, NULL, err));
+                           t->x[1] + rule * (n + 3), n, NULL, err));
     return 0;
 }
 
@@ -215,8 +219,9 @@ static int optimizers(struct stream *s, struct sheet *t, struct err *err)
     float *slots[] = {t->x[2], t->x[3]};
     for (unsigned kind = OPTIM_SGD; kind <= OPTIM_ADAM; kind++) {
         step.config.kind = (enum optim_kind)kind;
-        TRY(stream_optimize(s, t->row, kind == OPTIM_ADAMW ? ROWS : 1, &step, t->x[1], slots,
-                            t->x[0], NULL, err));
+        bool all = kind == OPTIM_ADAMW;
+        TRY(stream_optimize(s, t->row + !all, all ? ROWS : 1, &step, t->x[1], slots, t->x[0], NULL,
+                            err));
     }
     return 0;
 }
@@ -229,9 +234,9 @@ static int norms(struct stream *s, struct sheet *t, struct err *err)
 
 static int checksums(struct stream *s, struct sheet *t, struct err *err)
 {
-    struct checksum_params p = {.n = PATH_TILE + 77, .salt = 5, .factor = -3};
+    struct checksum_params p = {.n = FLOATS - 77, .salt = 5, .factor = -3};
     TRY(stream_checksum(s, &p, t->x[0] + 1, t->cell, err));
-    p.adds = 1;
+    p = (struct checksum_params){.n = PATH_TILE + 5, .factor = 2, .adds = 1};
     return stream_checksum(s, &p, t->x[1], t->cell, err);
 }
 
@@ -304,6 +309,13 @@ bool proof_due(struct proof_clock *c, uint64_t step, bool is_last)
     return is_last || clock_now_ms() - c->passed_ms >= REPEAT_MS;
 }
 
+static atomic_bool went_bad;
+
+bool proof_found_bad_gpu(void)
+{
+    return atomic_load(&went_bad);
+}
+
 int proof_repeated(struct proof_clock *c, uint64_t step, int rc, struct err *err)
 {
     if (rc == 0 || rc == ERR_NO_MEMORY) {
@@ -313,6 +325,7 @@ int proof_repeated(struct proof_clock *c, uint64_t step, int rc, struct err *err
     if (rc != ERR_CORRUPT)
         return err->code = ERR_ABORTED;
     gpu_trust_blame(TRUST_NOTHING, err->text);
+    atomic_store(&went_bad, true);
     return err_wrap(err,
                     "the GPU went bad, so all steps after step %llu may be wrong. Start again, or "
                     "continue from an earlier checkpoint with `viaduct run --from`",

@@ -34,5 +34,6 @@ bool proof_due(struct proof_clock *c, uint64_t step, bool is_last);
 /* Takes the code of a repeated proof. ERR_CORRUPT: the job must end, because committed steps may be
  * wrong. ERR_ABORTED: only the process must. A lack of memory is no error. */
 int proof_repeated(struct proof_clock *c, uint64_t step, int rc, struct err *err);
+bool proof_found_bad_gpu(void); /* proof_repeated has returned ERR_CORRUPT in this process */
 
 #endif

@@ -69,18 +69,23 @@ static struct {
     pthread_mutex_t lock;
     bool began, over;
     struct trust trust;
+    time_t failed_at; /* when the record that this start found was written */
     char path[PATH_BYTES],
         pattern[PATH_BYTES]; /* of this rank's file, and with NCCL's, of its site's */
     char fallback[sizeof((struct err *)NULL)->text];
 } self = {.lock = PTHREAD_MUTEX_INITIALIZER};
 
+/* A requeued job must not distrust the GPUs of other nodes. */
 static void path_of(const char *run_path, const char *site, int64_t rank, char out[PATH_BYTES])
 {
-    snprintf(out, PATH_BYTES, "%s/state/gpu-failures-%s.%" PRId64, run_path, site, rank);
+    char host[80] = "";
+    gethostname(host, sizeof host - 1);
+    snprintf(out, PATH_BYTES, "%s/state/gpu-failures-%s.%" PRId64 ".%s", run_path, site, rank,
+             host);
 }
 
 /* One line: failures, proved, first step, cause. A damaged file only costs another attempt. */
-static struct trust_record read_record(const char *path)
+static struct trust_record read_record(const char *path, time_t *written)
 {
     struct trust_record r = {.first_step = -1};
     char line[TRUST_CAUSE_BYTES + 64] = "", *at = line;
@@ -90,6 +95,7 @@ static struct trust_record read_record(const char *path)
         return r;
     if (fstat(fd, &file) == 0 && time(NULL) - file.st_mtime < FORGET_S &&
         read(fd, line, sizeof line - 1) > 0) {
+        *written = file.st_mtime;
         unsigned long failures = strtoul(at, &at, 10);
         r.failures = (unsigned)MIN(failures, failures_of[TRUST_NOTHING]);
         r.proved = strtoul(at, &at, 10) == 1;
@@ -104,7 +110,7 @@ static struct trust_record read_record(const char *path)
 
 /* A failure to write is not reported: the worker then lacks only this protection, and a run
  * directory that takes no files ends the run anyway. */
-static void write_record(void)
+static void write_record(bool succeeded)
 {
     const struct trust_record *r = &self.trust.record;
     char fresh[sizeof self.path + 8];
@@ -120,6 +126,9 @@ static void write_record(void)
         return;
     bool written =
         dprintf(fd, "%u %d %" PRId64 " %s\n", r->failures, r->proved, r->first_step, r->cause) > 0;
+    /* A start that works at a lower level must not prolong the distrust. */
+    if (succeeded && self.trust.level != TRUST_ALL)
+        futimens(fd, (const struct timespec[]){{self.failed_at, 0}, {self.failed_at, 0}});
     if (close(fd) != 0 || !written || rename(fresh, self.path) != 0)
         unlink(fresh);
 }
@@ -131,9 +140,9 @@ enum gpu_trust gpu_trust_begin(const char *run_path, const char *site, int64_t r
     if (!self.began && run_path && site && rank >= 0) {
         snprintf(self.pattern, sizeof self.pattern, "%s/state/*-failures-%s*", run_path, site);
         path_of(run_path, site, rank, self.path);
-        struct trust_record found = read_record(self.path);
+        struct trust_record found = read_record(self.path, &self.failed_at);
         trust_begin(&self.trust, &found);
-        write_record();
+        write_record(false);
         self.began = true;
     }
     enum gpu_trust level = self.trust.level;
@@ -151,7 +160,7 @@ void gpu_trust_step(uint64_t step)
 {
     pthread_mutex_lock(&self.lock);
     if (self.began && !self.over && trust_step(&self.trust, step, clock_now_ms()))
-        write_record();
+        write_record(self.trust.record.proved);
     pthread_mutex_unlock(&self.lock);
 }
 
@@ -165,7 +174,7 @@ void gpu_trust_blame(enum gpu_trust level, const char *cause)
         if (!self.over)
             text_shorten(r->cause, sizeof r->cause, cause);
         self.over = true;
-        write_record();
+        write_record(self.trust.record.proved && r->failures == failures_of[self.trust.level]);
     }
     pthread_mutex_unlock(&self.lock);
 }
@@ -176,7 +185,7 @@ void gpu_trust_end(void)
     if (self.began && !self.over) {
         self.over = true;
         trust_end(&self.trust);
-        write_record();
+        write_record(true);
     }
     pthread_mutex_unlock(&self.lock);
 }
@@ -203,6 +212,6 @@ bool gpu_trust_suspects(const char *run_path, const char *site, int64_t rank, bo
 {
     char path[PATH_BYTES];
     path_of(run_path, site, rank, path);
-    struct trust_record r = read_record(path);
+    struct trust_record r = read_record(path, &(time_t){0});
     return r.failures > 0 && !r.proved && (crashed || r.cause[0]);
 }

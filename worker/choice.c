@@ -4,12 +4,12 @@
 #include "base/base.h"
 #include "worker/worker.h"
 
-/* A core computes these in about a second, and in a tenth of it. */
-#define FIRST_FLOPS 2e10
-#define LATER_FLOPS 2e9
+/* Less than a second of a core. A repeated test has the same lane as the first, so a healthy GPU
+ * that has passed once always passes. */
+#define FLOPS_MAX 1e10
 
 static int prove_model(const struct trainee *t, const struct job_spec *spec, struct device *gpu,
-                       double flops_max, struct err *err)
+                       struct err *err)
 {
     struct engine_proof p = {
         .graph = t->graph,
@@ -19,7 +19,7 @@ static int prove_model(const struct trainee *t, const struct job_spec *spec, str
         .labels = t->train.labels,
         .samples = t->train.count,
         .lane_samples = ledger_lane_max(job_ledger(spec, t->train.count), spec->lanes),
-        .flops_max = flops_max};
+        .flops_max = FLOPS_MAX};
     return engine_prove(&p, err);
 }
 
@@ -27,7 +27,7 @@ int prove_model_again(const struct trainee *t, const struct job_spec *spec, stru
 {
     if (job_every(spec))
         TRY(device_prove(t->device, PROOF_KERNELS, err));
-    return prove_model(t, spec, t->device, LATER_FLOPS, err);
+    return prove_model(t, spec, t->device, err);
 }
 
 static int prove_gpu(const struct trainee *t, const struct job_spec *spec, const struct choice *c,
@@ -37,11 +37,11 @@ static int prove_gpu(const struct trainee *t, const struct job_spec *spec, const
     TRY(device_prove_once(gpu, PROOF_COPIES, err));
     if (job_every(spec) || !c->run) /* these run the optimizer themselves */
         TRY(device_prove_once(gpu, PROOF_KERNELS, err));
-    int rc = prove_model(t, spec, gpu, FIRST_FLOPS, &with_graphs);
+    int rc = prove_model(t, spec, gpu, &with_graphs);
     if (rc != ERR_CORRUPT)
         return *err = with_graphs, rc;
     engine_avoid_graphs();
-    TRY(prove_model(t, spec, gpu, FIRST_FLOPS, err));
+    TRY(prove_model(t, spec, gpu, err));
     gpu_fall_back("CUDA graphs are off, which is slower. With them, %s", with_graphs.text);
     return 0;
 }

@@ -1,6 +1,7 @@
 """Runs on fake GPUs that compute wrongly, hang, crash and take memory. Each ends with the weights
 of a healthy run and tells the user why it is slower, or it ends with a clear error."""
 import json
+import os
 import shutil
 import sys
 import tempfile
@@ -141,6 +142,7 @@ def test_another_nccl_in_the_process(trainer, work):
 
 @pytest.mark.parametrize(("fault", "deaths", "told"), [
     ("path_optimize:flip2:1:1", 0, "cuda:1 differs from the CPU in the test of optimizers"),
+    ("path_lane_sum:short:0:1", 0, "in the test of sums of lanes"),
     ("path_lane_sum:fault:0:1", 2, "CUDA error 700"),
     ("path_square_sums:crash:1:2", 2, "failed soon after they started"),
     ("path_encode:hang:1:1", 2, "did not finish the test of codecs")])
@@ -156,7 +158,32 @@ def test_wrong_copies_end_the_run(trainer):
 
 
 def test_a_gpu_that_goes_bad_ends_the_run(trainer):
-    trainer(FAKE_CUDA_WRONG="path_optimize:skip:1:6").failed("steps after step 0 may be wrong")
+    bad = trainer(FAKE_CUDA_WRONG="path_optimize:skip:1:6")
+    bad.failed("steps after step 0 may be wrong")
+    trainer("--resume", folder=bad.folder)
+    assert "gpu_went_bad" in [notice["kind"] for notice in report(bad.folder)["notices"]]
+
+
+def test_distrust_ends_although_the_run_is_resumed_often(trainer):
+    folder = trainer("train.steps=4", FAKE_NCCL_FAULT="crash:1:0").completed(None, 2, ON_HOST).folder
+    for steps, minutes in (8, 40), (12, 30):
+        assert "over nccl" not in all_logs(folder)
+        for mark in folder.glob("state/gpu-failures-*"):
+            os.utime(mark, (0, mark.stat().st_mtime - 60 * minutes))
+        assert not complete(folder, trainer(f"train.steps={steps}", "--resume", folder=folder).result)
+    assert "over nccl" in all_logs(folder)
+
+
+def test_a_codec_that_goes_bad_ends_the_run(trainer):
+    trainer(sites({}, {}), "sync.between.codec=int8", devices="0",
+            FAKE_CUDA_WRONG="path_encode:skip:0:4").failed("may be wrong", "test of codecs")
+
+
+def test_nccl_crashes_in_an_mpi_job(trainer):
+    trainer(sites({"via": "mpirun", "ranks": 2}), FAKE_NCCL_FAULT="crash:1:2",
+            OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+            OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl="self,vader").completed(
+        trainer.weights, 2, ON_HOST)
 
 
 # ---- the built-in models ----
@@ -194,6 +221,19 @@ def test_graphs_fail(built_in, how, deaths, told):
 
 def test_a_wrong_kernel_leaves_the_model_on_the_gpu(built_in):
     built_in(FAKE_CUDA_WRONG="path_lane_sum:skip:0:1").completed(built_in.on_gpu, 0, ON_HOST)
+
+
+def test_local_steps_with_a_wrong_kernel(built_in):
+    local = "sync.between={mode: local, every: 2, growth: 0}"
+    wanted = built_in(local, gpus=0).completed(None, 0).weights
+    built_in(local, FAKE_CUDA_WRONG="path_convert:flip2:0:1").completed(wanted, 0, ON_CPU)
+
+
+def test_one_of_sixteen_ranks_receives_wrong_data(work):
+    job, args = write_job(work), ("train.steps=3", "train.lanes=16")
+    wanted = Outcome(job, sites({"gpus": 1}), *args).completed(None, 0).weights
+    Outcome(job, sites({"ranks": 16}), *args, FAKE_CUDA_GPUS="16",
+            FAKE_NCCL_WRONG="flip:broadcast:11:4").completed(wanted, 1, "other data")
 
 
 def test_a_required_gpu_is_not_replaced(built_in):

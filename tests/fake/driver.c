@@ -337,10 +337,12 @@ static bool resolve_all(const struct launch *l, struct simt_pointer *out, char *
 
 static void run_kernel(void *argument)
 {
-    const struct launch *l = argument;
+    struct launch *l = argument;
     struct simt_pointer pointer[KERNEL_ARGUMENTS] = {0};
     char why[512];
     int wrong = fake_cuda_wrong(l->kernel->name);
+    if (wrong == FAKE_SHORT && l->grid[0] > 8)
+        l->grid[0] = 8;
     if (wrong == FAKE_SKIP)
         return;
     if (resolve_all(l, pointer, why, sizeof why) &&

@@ -13,7 +13,8 @@
  *   FAKE_CUDA_WRONG       WHAT:HOW:GPU:N spoils that work on that GPU, from its Nth time on. WHAT
  *                         is a kernel's name, to-host, to-device, on-device, matmul, matmul-call,
  *                         convolution or graph. HOW is skip, crash, hang, fault, or flipK: a sign
- *                         changes in the result, for a kernel at its pointer K */
+ *                         changes in the result, for a kernel at its pointer K. With `short`, a
+ *                         kernel runs only its first 8 thread blocks */
 #ifndef VIADUCT_TESTS_FAKE_DRIVER_H
 #define VIADUCT_TESTS_FAKE_DRIVER_H
 
@@ -39,7 +40,7 @@ void fake_cuda_fault(int result);
 /* Replaces FAKE_CUDA_FAIL, and counts calls from now on. NULL: no call fails. */
 void fake_cuda_fail(const char *setting);
 /* Call it where the work runs, in its context. It may crash or hang. Returns K for flipK. */
-enum { FAKE_RIGHT = -1, FAKE_SKIP = -2 };
+enum { FAKE_RIGHT = -1, FAKE_SKIP = -2, FAKE_SHORT = -3 };
 int fake_cuda_wrong(const char *what);
 static inline void fake_flip(void *word)
 {

@@ -40,6 +40,8 @@ int fake_cuda_wrong(const char *what)
         fake_cuda_crash();
     while (strcmp(how, "hang") == 0)
         pause();
+    if (strcmp(how, "short") == 0)
+        return FAKE_SHORT;
     if (strncmp(how, "flip", 4) == 0)
         return (int)strtol(how + 4, NULL, 10);
     if (strcmp(how, "fault") == 0)
