@@ -139,6 +139,19 @@ int rundirs_keep_command(const char *dir, const char *before, int argc, char **a
     return rc;
 }
 
+/* `viaduct submit` has no --from. */
+static void print_way_back(const char *dir, FILE *out)
+{
+    char command[RESUME_COMMAND_BYTES];
+    struct err none = ERR_INIT;
+    struct ckpt_found found;
+    uint64_t steps;
+    rundirs_resume_command(dir, command, sizeof command);
+    if (strstr(command, " --resume ") && coordinator_base(dir, &found, &steps, &none) == 0)
+        fprintf(out, "or go back to a checkpoint: %s --from %llu train.optimizer.lr=SMALLER\n",
+                command, (unsigned long long)steps);
+}
+
 static void print_anew(const char *dir, FILE *out)
 {
     char path[PATH_MAX + 64], spec[2 * PATH_MAX + 64], own[PATH_MAX], program[2 * PATH_MAX];
@@ -161,6 +174,8 @@ static void print_anew(const char *dir, FILE *out)
             ? "lower it in the script or in worker.args, and "
             : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
         program, spec, own_program ? "" : " train.optimizer.lr=SMALLER");
+    if (!own_program)
+        print_way_back(dir, out);
     job_fini(job);
     free(job);
 }

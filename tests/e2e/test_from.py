@@ -1,5 +1,6 @@
 """`viaduct run --from`, and checkpoints by time, in runs with lanes."""
 import json
+import shlex
 import shutil
 from pathlib import Path
 
@@ -67,6 +68,16 @@ def test_a_run_goes_back_with_another_rate_and_loses_nothing(workspace, run, fir
     assert (refused.returncode, "empty --dir" in refused.stderr) == (2, True), refused.stderr
     report = completed(job, workspace / "again", "--resume", "--from", aside)
     assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
+
+
+def test_a_divergence_names_the_way_back(workspace, run):
+    result = harness.run(job_of(workspace), run, "--resume", "--from", "4",
+                         "train.optimizer.lr=1e6", "train.optimizer.weight_decay=1",
+                         "checkpoint.every=100")
+    assert result.returncode == 3, result.stderr
+    advice = result.stderr.partition("or go back to a checkpoint: ")[2].splitlines()[0]
+    words = shlex.split(advice.replace("SMALLER", "0.001"))
+    assert not harness.complete(run, harness.viaduct(*words[1:]))
 
 
 def test_a_refusal_moves_nothing(workspace, run):
