@@ -221,7 +221,8 @@ int attempt_publish(const char *export_dir, const char *attempt_dir, const char 
     TRY(path_in(attempt_dir, name, made, err));
     TRY(path_in(export_dir, name, final, err));
     TRY(trash_of(final, trash, err));
-    folder_settle(made, folder_newest(final));
+    if (strcmp(name, "evaluation") != 0) /* the user's data, which no server needs */
+        folder_settle(made, folder_newest(final));
     TRY(fs_fsync_dir(&fs_real, made, err));
     TRY(fs_fsync_dir(&fs_real, attempt_dir, err));
     failpoint(FAIL_EXPORT_RENAME);

@@ -56,8 +56,17 @@ void judge_quantized(struct stage *s)
 }
 
 /* ---- RUN/export/evaluation; python/viaduct/compress/evaluation.py reads it ---- */
+/* One sample of each of `count` equal stretches: the data may be sorted by class. Which one varies,
+ * because it may also cycle through the classes. */
+static uint64_t sample_of(uint64_t i, uint64_t count, uint64_t total)
+{
+    uint64_t first = i * total / count, end = (i + 1) * total / count;
+    return first + ((i * 0x9e3779b9U) >> 16) % (end - first);
+}
+
+/* data: `total` samples, of which dims[0] are written. */
 static int write_idx(const char *dir, const char *name, const uint32_t *dims, unsigned dim_count,
-                     const uint8_t *data, struct sha256 *sum, struct err *err)
+                     const uint8_t *data, uint64_t total, struct sha256 *sum, struct err *err)
 {
     char path[PATH_MAX];
     size_t head = 4 + 4 * (size_t)dim_count, size = 1;
@@ -71,7 +80,8 @@ static int write_idx(const char *dir, const char *name, const uint32_t *dims, un
     file[3] = (uint8_t)dim_count;
     for (unsigned i = 0; i < 4 * dim_count; i++)
         file[4 + i] = (uint8_t)(dims[i / 4] >> (24 - 8 * (i % 4)));
-    memcpy(file + head, data, size);
+    for (size_t i = 0, each = size / dims[0]; i < dims[0]; i++)
+        memcpy(file + head + i * each, data + sample_of(i, dims[0], total) * each, each);
     sha256_add(sum, file, head + size);
     int rc = fs_publish_shared(path, file, head + size, err);
     free(file);
@@ -88,11 +98,11 @@ int judge_store_evaluation(struct stage *s, struct err *err)
     uint32_t count = (uint32_t)MIN(d->count, (uint64_t)MAX(STORED_BYTES / d->sample_bytes, 1u));
     const uint32_t dims[] = {count, d->channels, d->height, d->width};
     TRY(path_in(s->attempt_dir, "evaluation", dir, err));
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(fs_mkdirs(&fs_real, dir, err));
     struct sha256 *sum = sha256_new();
-    int rc = write_idx(dir, "images.idx", dims, 4, d->pixels, sum, err);
+    int rc = write_idx(dir, "images.idx", dims, 4, d->pixels, d->count, sum, err);
     if (rc == 0)
-        rc = write_idx(dir, "labels.idx", dims, 1, d->labels, sum, err);
+        rc = write_idx(dir, "labels.idx", dims, 1, d->labels, d->count, sum, err);
     sha256_end(sum, digest);
     TRY(rc);
     hex_of(digest, sizeof digest, all->evaluation_sha256);

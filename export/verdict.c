@@ -4,6 +4,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/base.h"
+
 const struct verdict *verdicts_published(const struct verdicts *all, const char *folder)
 {
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
@@ -26,15 +28,23 @@ const struct verdict *verdicts_failed(const struct verdicts *all)
     return best;
 }
 
+/* Not by size: the format decides the server and its API, so it must be the same in each run. */
+static unsigned preference(const struct verdict *v)
+{
+    static const char *const formats[] = {"onnx", "huggingface", "compressed-tensors", "gguf"};
+    for (unsigned i = 0; v->published && i < ARRAY_LEN(formats); i++)
+        if (strcmp(v->format, formats[i]) == 0)
+            return 1 + i + (v->quantized ? (unsigned)ARRAY_LEN(formats) : 0);
+    return 0;
+}
+
 const struct verdict *verdicts_served(const struct verdicts *all)
 {
     const struct verdict *best = NULL;
     if (all->failure[0] || verdicts_failed(all))
         return NULL;
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
-        if (v->published && strcmp(v->format, "safetensors") != 0 &&
-            (!best || v->quantized > best->quantized ||
-             (v->quantized == best->quantized && v->bytes < best->bytes)))
+        if (preference(v) > (best ? preference(best) : 0))
             best = v;
     return best;
 }

@@ -32,7 +32,7 @@ struct verdicts {
 const struct verdict *verdicts_published(const struct verdicts *all, const char *folder);
 /* The best model of the first folder in which none passed; NULL: there is no such folder. */
 const struct verdict *verdicts_failed(const struct verdicts *all);
-/* The smallest quantized model, else the smallest one that a server loads. NULL if the export has
+/* A quantized model, else another one that a server loads. NULL if the export has
  * failed in any part, because the spec then asked for something else. */
 const struct verdict *verdicts_served(const struct verdicts *all);
 

@@ -154,6 +154,19 @@ def test_a_damaged_evaluation_gives_a_clear_error(exported, tmp_path, seed):
     assert json.loads((folder / "evaluation.json").read_text())["samples"] == 400
 
 
+@pytest.mark.parametrize("labels", [torch.arange(4000) // 1000, torch.arange(4000) % 4],
+                         ids=["sorted", "cycling"])
+def test_a_large_evaluation_is_stored_with_all_its_classes(labels, tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "STORED_BYTES", 100 * 12)
+    data = Data(torch.utils.data.TensorDataset(labels[:, None].float(), labels), 64)
+    evaluation.store(Questions(data, lambda batch: batch[:1], None, None, False, 1), ["x"], None,
+                     tmp_path)
+    stored = evaluation.load(tmp_path).questions
+    assert all(torch.equal(q.inputs[0][:, 0], q.target.float()) for q in stored)
+    counts = torch.cat([q.target for q in stored]).bincount()
+    assert len(counts) == 4 and counts.min() >= 15 and counts.sum() <= 100
+
+
 # ---- metrics ----
 class Wrapped(nn.Module):
     """Scores the token after each token highest; `mixed` lets each position see the later ones."""

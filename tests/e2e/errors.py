@@ -479,7 +479,10 @@ def umask_of_one(w):
         os.umask(was)
     failed = complete(run_dir, result)
     for_others = [run_dir, *(run_dir / f for f in ("report.json", "report.html", "metrics.prom")), run_dir / "export", *(run_dir / "export").rglob("*")]
+    samples = run_dir / "export/evaluation"
+    for_others = [p for p in for_others if samples not in (p, p.parent)]
     wrong = [f"{p} is closed" for p in for_others if ~p.stat().st_mode & (0o555 if p.is_dir() else 0o444)]
+    wrong += [f"{samples} is open"] if samples.stat().st_mode & 0o077 else []
     wrong += [f"{p} is open" for f in ("state", "ckpt", "log") for p in ((run_dir / f), *(run_dir / f).rglob("*")) if p.stat().st_mode & 0o077]
     test("umask 077: report, metrics and exported models are for others, all else is not", not failed and not wrong and len(for_others) > 15, failed or wrong)
 

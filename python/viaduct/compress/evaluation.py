@@ -25,6 +25,7 @@ DESCRIPTION_BYTES = 1 << 20
 METRICS = ("accuracy", "perplexity", "loss", "custom")
 WINDOW = 512        # tokens; the usual context of llama-perplexity
 IDX_BATCH = 256
+GOLDEN_RATIO = (5 ** 0.5 - 1) / 2       # its multiples fill [0, 1) evenly, and have no period
 
 
 @dataclass
@@ -46,21 +47,41 @@ class Evaluation:
     text: Text | None = None
 
 
-def _first(questions: Iterable[Question]) -> list[Question]:
-    kept: list[Question] = []
-    left = STORED_BYTES
-    for inputs, target, _ in questions:
-        left -= sum(t.numel() * t.element_size() for t in (*inputs, target) if t is not None)
-        if left < 0 and kept:
-            break
-        kept.append(Question(inputs, target))
-    return kept
+def _rows(places: torch.Tensor, question: Question, share: float) -> tuple[torch.Tensor, Question]:
+    """The samples whose place in [0, 1) is below the share."""
+    keep = places < share
+    *inputs, target = (t[keep] if t is not None and t.shape[:1] == keep.shape else t
+                       for t in (*question.inputs, question.target))
+    return places[keep], Question(tuple(inputs), target)
+
+
+def _spread(questions: Iterable[Question]) -> list[Question]:
+    """All, or samples from all over the data: it may be sorted by class, or cycle through them."""
+    kept: list[tuple[torch.Tensor, Question]] = []
+    seen, share, size_bytes = 0, 1.0, 0
+
+    def bytes_of(question: Question) -> int:
+        return sum(t.numel() * t.element_size() for t in (*question.inputs, question.target)
+                   if t is not None)
+
+    for question in questions:
+        count = len(question.inputs[0])
+        places = torch.arange(seen, seen + count, dtype=torch.float64) * GOLDEN_RATIO % 1
+        seen += count
+        if (places < share).any():
+            kept.append(_rows(places, question, share))
+            size_bytes += bytes_of(kept[-1][1])
+        while size_bytes > STORED_BYTES and share * seen > 1:
+            share *= 0.8
+            kept = [_rows(*each, share) for each in kept if (each[0] < share).any()]
+            size_bytes = sum(bytes_of(question) for _, question in kept)
+    return [question for _, question in kept]
 
 
 def store(questions: Questions, names: Sequence[str], tokenizer: Any,
           folder: Path) -> dict[str, Any]:
     """Returns the description."""
-    kept, tensors = _first(questions), {}
+    kept, tensors = _spread(questions), {}
     for i, (inputs, target, _) in enumerate(kept):
         tensors.update({f"{i}.input.{name}": t for name, t in zip(names, inputs)})
         tensors.update({} if target is None else {f"{i}.target": target})
