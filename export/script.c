@@ -246,6 +246,8 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
                              end->code, s->job.spec.own_loop ? "its first step" : "run.leave()",
                              s->site);
     int rc = script_answer_decode(text, size, s, err);
+    secrets_mask_of_run(s->run, s->verdicts.failure);
+    secrets_mask_of_run(s->run, s->verdicts.base_model);
     if (rc < 0)
         secrets_mask_of_run(s->run, err->text);
     free(text);
