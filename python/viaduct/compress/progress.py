@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import signal
 import subprocess
@@ -46,7 +47,10 @@ def _last_lines(file: IO[bytes], count: int) -> list[str]:
 
 def run_tool(what: str, command: Sequence[str], answers_errors: bool = False) -> str:
     """Returns its standard output. answers_errors: that output explains a failure, if it exists."""
-    prctl = ctypes.CDLL(None).prctl
+    libc = ctypes.CDLL(None)
+    prctl = libc.prctl
+    gc.collect()        # the tool needs the memory that earlier steps have left
+    getattr(libc, "malloc_trim", lambda _: 0)(0)
     environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
                    if name not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as log:
