@@ -93,17 +93,32 @@ static uint64_t cpu_ticks(pid_t pid)
     return ticks;
 }
 
+/* Each thread has its own list. Returns the new count. */
+static unsigned add_children(pid_t pid, pid_t tree[TREE_MAX], unsigned count)
+{
+    char path[64], line[4096];
+    snprintf(path, sizeof path, "/proc/%d/task", (int)pid);
+    DIR *threads = opendir(path);
+    if (!threads)
+        return count;
+    for (const struct dirent *e; (e = readdir(threads));) {
+        long thread = strtol(e->d_name, NULL, 10);
+        snprintf(path, sizeof path, "/proc/%d/task/%ld/children", (int)pid, thread);
+        char *at = thread > 0 && read_line(path, line, sizeof line) ? line : NULL;
+        while (at && count < TREE_MAX && (tree[count] = (pid_t)strtol(at, &at, 10)) > 0)
+            count++;
+    }
+    closedir(threads);
+    return count;
+}
+
 uint64_t offspring_cpu_ms(pid_t pid)
 {
     pid_t tree[TREE_MAX] = {pid};
-    char path[64], line[4096];
     uint64_t ticks = 0;
     for (unsigned i = 0, count = 1; i < count; i++) {
         ticks += cpu_ticks(tree[i]);
-        snprintf(path, sizeof path, "/proc/%d/task/%d/children", (int)tree[i], (int)tree[i]);
-        char *at = read_line(path, line, sizeof line) ? line : NULL;
-        while (at && count < TREE_MAX && (tree[count] = (pid_t)strtol(at, &at, 10)) > 0)
-            count++;
+        count = add_children(tree[i], tree, count);
     }
     return ticks * 1000 / (uint64_t)MAX(sysconf(_SC_CLK_TCK), 1L);
 }

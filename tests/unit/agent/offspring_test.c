@@ -3,6 +3,7 @@
 #include <stdarg.h>
 #include <stddef.h>
 #include <cmocka.h>
+#include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
 #include <sys/wait.h>
@@ -60,11 +61,37 @@ static void test_the_work_of_a_subprocess_counts(void **state)
     assert_true(cpu_ms >= 100);
 }
 
+static void *measure_from_a_thread(void *cpu_ms)
+{
+    uint64_t before = offspring_cpu_ms(getpid());
+    pid_t child = fork();
+    if (child == 0)
+        for (;;)
+            getppid();
+    for (unsigned i = 0; i < 3000 && offspring_cpu_ms(child) < 300; i++)
+        usleep(10000);
+    *(uint64_t *)cpu_ms = offspring_cpu_ms(getpid()) - before;
+    kill(child, SIGKILL);
+    waitpid(child, NULL, 0);
+    return NULL;
+}
+
+static void test_so_does_that_of_one_that_a_thread_started(void **state)
+{
+    (void)state;
+    pthread_t thread;
+    uint64_t cpu_ms = 0;
+    assert_int_equal(pthread_create(&thread, NULL, measure_from_a_thread, &cpu_ms), 0);
+    pthread_join(thread, NULL);
+    assert_true(cpu_ms >= 300);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_only_the_scripts_of_that_launch_are_found),
         cmocka_unit_test(test_the_work_of_a_subprocess_counts),
+        cmocka_unit_test(test_so_does_that_of_one_that_a_thread_started),
     };
     snprintf(run, sizeof run, "/offspring-test-%d", (int)getpid());
     return cmocka_run_group_tests(tests, NULL, NULL);
