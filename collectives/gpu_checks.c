@@ -115,7 +115,7 @@ static bool sums_agree(const uint64_t *word, unsigned ranks)
         sum += pair[1];
     }
     return !(magnitude < FLT_MAX / 4) ||
-           fabs(sum) <= (ranks + 2) * FLT_EPSILON * magnitude + FLUSHED;
+           fabs(sum) <= (ranks + 2.0) * FLT_EPSILON * magnitude + FLUSHED;
 }
 
 bool gpu_checks_agree(const uint64_t *word, unsigned ranks, const struct comm_move *move,

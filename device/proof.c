@@ -159,8 +159,8 @@ static void fill_sheet(struct sheet *t)
         offset += (uint64_t)(shapes[i].elems + 7) / 4 * 4;
     }
     for (uint64_t i = 0; i < PIECES; i++)
-        t->piece[i] = (struct kernel_piece){.offset = 1 + i * PATH_TILE,
-                                            .packed_offset = i * PATH_SWEEP,
+        t->piece[i] = (struct kernel_piece){.offset = 1 + i * 4096,
+                                            .packed_offset = i * 1024,
                                             .gap = i % 4,
                                             .elems = 1000,
                                             .width = (uint16_t)(7 + 90 * i),

@@ -10,15 +10,16 @@ KERNEL(path_checksum, checksum_params)
     SHARED(double, magnitudes, PATH_THREADS);
     ptr<const uint32_t> from = ARG(const uint32_t, 0);
     const uint32_t thread = threadIdx.x, block = blockIdx.x;
+    const uint32_t tile_elems = PATH_TILE;
     checksum own = {};
-    for (uint64_t first = (uint64_t)block * PATH_TILE; first < p.n;
-         first += (uint64_t)gridDim.x * PATH_TILE) {
+    for (uint64_t first = (uint64_t)block * tile_elems; first < p.n;
+         first += (uint64_t)gridDim.x * tile_elems) {
 #pragma unroll 8
         for (uint32_t k = 0; k < PATH_TILE; k += PATH_THREADS) {
             uint64_t i = first + k + thread;
             if (i >= p.n)
                 continue;
-            uint32_t word = from[i], key = (uint32_t)i + p.salt;
+            uint32_t word = from[(int64_t)i], key = (uint32_t)i + p.salt;
             CHECKSUM_MIX(key);
             own.hash += (uint64_t)word * (key | 1u);
             if (p.adds) {

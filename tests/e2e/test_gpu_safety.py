@@ -165,12 +165,14 @@ def test_a_gpu_that_goes_bad_ends_the_run(trainer):
 
 
 def test_distrust_ends_although_the_run_is_resumed_often(trainer):
-    folder = trainer("train.steps=4", FAKE_NCCL_FAULT="crash:1:0").completed(None, 2, ON_HOST).folder
+    first = trainer("train.steps=4", FAKE_NCCL_FAULT="crash:1:0")
+    folder = first.completed(None, 2, ON_HOST).folder
     for steps, minutes in (8, 40), (12, 30):
         assert "over nccl" not in all_logs(folder)
         for mark in folder.glob("state/gpu-failures-*"):
             os.utime(mark, (0, mark.stat().st_mtime - 60 * minutes))
-        assert not complete(folder, trainer(f"train.steps={steps}", "--resume", folder=folder).result)
+        resumed = trainer(f"train.steps={steps}", "--resume", folder=folder)
+        assert not complete(folder, resumed.result)
     assert "over nccl" in all_logs(folder)
 
 
