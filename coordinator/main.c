@@ -111,8 +111,10 @@ static int open_log(struct shell *s, struct err *err)
     s->config.relaunch_ms = milliseconds("VIADUCT_RELAUNCH_MS", RELAUNCH_MS);
     struct job_worker script;
     s->scripted = job_worker_of(&s->job.spec, &script);
+    /* A worker tests its GPU before it joins, and a start that is cut short counts against it. */
+    bool gpus_here = access("/dev/nvidiactl", F_OK) == 0;
     for (unsigned i = 0; i < spec->site_count; i++)
-        if (s->scripted || job_required_gpus(&spec->sites[i]))
+        if (s->scripted || job_required_gpus(&spec->sites[i]) || (gpus_here && spec->sites[i].gpus))
             s->config.gang_ms = SLOW_START_MS;
     s->config.gang_ms_is_set = spec->start_s > 0;
     if (spec->start_s)
