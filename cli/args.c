@@ -95,7 +95,7 @@ int args_parse(struct args *a, int argc, char **argv, struct err *err)
         const char *text = argv[i];
         if (text[0] == '-' && text[1] != '\0') {
             TRY(option(a, argc, argv, &i, err));
-        } else if (a->verb->overrides && is_override(text)) { /* else a folder like lr=0.1 */
+        } else if (is_override(text)) {
             if (a->override_count == CLI_OVERRIDES_MAX)
                 return err_set(err, ERR_USAGE, "more than %d overrides", CLI_OVERRIDES_MAX);
             a->override[a->override_count++] = text;

@@ -73,6 +73,15 @@ static const char *why_idle(const char *verb, const char *noun, const char *over
     return NULL;
 }
 
+static bool refuses_overrides(const char *verb)
+{
+    char word[16];
+    for (const char *rest = "init|doctor|relay|models"; words_next(&rest, word, sizeof word);)
+        if (strcmp(word, verb) == 0)
+            return true;
+    return false;
+}
+
 void cli_warn_of_idle_arguments(int argc, char **argv)
 {
     struct args a;
@@ -88,7 +97,9 @@ void cli_warn_of_idle_arguments(int argc, char **argv)
             warn(&a, v->options[i].name, strlen(v->options[i].name), why);
     warn_of_pairs(&a);
     for (unsigned i = 0; i < a.override_count; i++) {
-        const char *idle = why_idle(v->name, noun, a.override[i]);
+        const char *idle = v->overrides                 ? why_idle(v->name, noun, a.override[i])
+                           : refuses_overrides(v->name) ? NULL
+                                                        : "with this command";
         if (idle)
             warn(&a, a.override[i], strcspn(a.override[i], "="), idle);
     }

@@ -74,7 +74,7 @@ int verb_schema(int argc, char **argv)
 {
     struct args a;
     struct err err = ERR_INIT;
-    if (args_parse(&a, argc, argv, &err) < 0 || (a.positional_count && args_usage(&a, &err)))
+    if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("schema", &err);
     if (args_value(&a, "--man"))
         cli_print_spec_man(stdout);

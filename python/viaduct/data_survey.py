@@ -24,7 +24,8 @@ SHARD_GROUPS = (1, 3, 12, 48)
 SURE_SAMPLES = 64       # are read unless they take SLOW_S
 CHEAP_CPU_S = 0.25
 SLOW_S = 3.0
-LIMIT_S = 30.0
+LIMIT_S = 30.0          # the child ends between two samples, as one may be writing a cache
+HUNG_S = 120.0
 WAY_OUT = ("Draw from random, numpy.random or torch, which the run seeds, or seed the generator "
            "from one of them in each call.")
 Read = Callable[[Sequence[int]], Any]
@@ -85,6 +86,13 @@ class _Reader:
             done += len(indices)
 
 
+def _in_time(indices: Sequence[int], until: float) -> Iterator[int]:
+    for index in indices:
+        if time.monotonic() > until:
+            raise TimeoutError
+        yield index
+
+
 def _is_passive(data: Any) -> bool:
     """To read it changes nothing. Its tensors may be on a GPU, which a child cannot use."""
     while type(data) is Subset:
@@ -93,7 +101,7 @@ def _is_passive(data: Any) -> bool:
 
 
 def _gathered(known: dict[str, str], findings: list[list[str]]) -> Survey:
-    found = dict(map(tuple, findings))
+    found = {finding[0]: finding[1] for finding in findings}
     generator, repeats = found.pop("generator", ""), found.pop("varies", None) is None
     if not found and repeats:
         print("viaduct: the content of the data is not compared with other ranks, because a forked "
@@ -112,9 +120,11 @@ def of_samples(dataset: Any, collate: Any = None, restored: Collection[int] = ()
     count, many = len(dataset), getattr(dataset, "__getitems__", None)
     collate = None if collate is default_collate else collate
     passive = collate is None and _is_passive(dataset)
+    until = math.inf if passive else time.monotonic() + LIMIT_S
 
     def read(indices: Sequence[int]) -> Any:
-        return many(list(indices)) if callable(many) else [dataset[index] for index in indices]
+        timely = _in_time(indices, until)
+        return many(list(timely)) if callable(many) else [dataset[index] for index in timely]
 
     def work() -> Iterator[list[str]]:
         reader = _Reader({"dataset": dataset, "collate_fn": collate}, restored, not passive)
@@ -126,18 +136,21 @@ def of_samples(dataset: Any, collate: Any = None, restored: Collection[int] = ()
     if not count:
         return Survey({})
     return _gathered({"length": str(count)},
-                     list(work()) if passive else aside.results_of(work, LIMIT_S))
+                     list(work()) if passive else aside.results_of(work, HUNG_S))
 
 
 def of_shards(shards: Any) -> Survey:
     """The first rows. The loader itself refuses shards that do not repeat."""
+    until = time.monotonic() + LIMIT_S
+
     def read(indices: Sequence[int]) -> Any:
-        return [list(itertools.islice(shards.read(shards.shards[i], 0), 1)) for i in indices]
+        return [list(itertools.islice(shards.read(shards.shards[i], 0), 1))
+                for i in _in_time(indices, until)]
 
     def work() -> Iterator[list[str]]:
         yield from _Reader({}, (), True).groups("shards", read, len(shards.shards), SHARD_GROUPS, 4)
 
-    return Survey(_gathered({}, aside.results_of(work, LIMIT_S)).facts)
+    return Survey(_gathered({}, aside.results_of(work, HUNG_S)).facts)
 
 
 def tell(notice: facts.Notice, number: int, survey: Survey) -> None:

@@ -19,15 +19,21 @@ class MetricNames:
         self._notice, self._told = notice, False
         self._recorded: dict[str, str] = {}
 
+    def _marked(self, given: str, name: str) -> str:
+        name = f"{name[:NAME_BYTES - 9]}_{zlib.crc32(ascii(given).encode()):08x}"
+        self._notice("metric_renamed", f"run.log records {given[:200]!r} as '{name}'")
+        return name
+
     def _name(self, given: str) -> str:
         if given in self._recorded:
             return self._recorded[given]
         name = re.sub(r"[^A-Za-z0-9_./-]+", "_", given)
         name = name if name == given else name.strip("_")
-        if not (name and given.isascii()) or len(name) > NAME_BYTES or (
-                name in self._recorded.values()):
-            name = f"{name[:NAME_BYTES - 9]}_{zlib.crc32(ascii(given).encode()):08x}"
-            self._notice("metric_renamed", f"run.log records {given[:200]!r} as '{name}'")
+        other = next((key for key, taken in self._recorded.items() if taken == name), None)
+        if name == given and other is not None:     # a valid name stays as it is
+            self._recorded[other] = self._marked(other, name)
+        elif not (name and given.isascii()) or len(name) > NAME_BYTES or other is not None:
+            name = self._marked(given, name)
         if len(self._recorded) < NAMES_MAX:
             self._recorded[given] = name
         return name

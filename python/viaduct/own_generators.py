@@ -53,7 +53,8 @@ def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 def find(roots: Mapping[str, Any]) -> list[tuple[str, Any]]:
     """Each with the way to it, such as dataset.transform.rng."""
-    waiting, seen, found = collections.deque(roots.items()), {}, []
+    waiting, found = collections.deque(roots.items()), []
+    seen: dict[int, Any] = {}       # keeps each alive, so that no id is used twice
     while waiting and len(seen) < OBJECTS_MAX:
         path, value = waiting.popleft()
         if id(value) in seen or isinstance(value, (str, bytes, int, float, type(None))):

@@ -67,8 +67,10 @@ def test_bench_says_that_it_makes_no_local_steps(tmp_path):
 
 
 @pytest.mark.parametrize("words", ["stop r", "status r", "logs r", "ckpt ls r", "schema"])
-def test_a_command_without_a_spec_refuses_overrides(words):
-    assert harness.viaduct(*words.split(), "train.steps=3").returncode == 2
+def test_a_command_without_a_spec_warns_of_overrides(words):
+    plain, more = (harness.viaduct(*words.split(), *rest) for rest in ([], ["train.steps=3"]))
+    assert more.returncode == plain.returncode
+    assert "train.steps has no effect" in more.stderr
 
 
 def test_a_resume_takes_moved_data_and_refuses_changed_data(workspace):

@@ -181,6 +181,13 @@ def test_metric_names_stay_apart_and_a_lost_one_is_told():
     assert told == ["metric_renamed"] * 3 + ["metric_dropped"]
 
 
+def test_a_valid_metric_name_is_never_changed():
+    names, recorded = MetricNames(lambda *_: None), []
+    for name in ("val loss", "val_loss", "val loss"):
+        names.record(name, recorded.append)
+    assert recorded[1] == "val_loss" != recorded[2]
+
+
 # ---- in runs ----
 def notices(spec):
     return {each["kind"]: each["text"] for each in harness.report(spec.parent / "run")["notices"]}
