@@ -216,7 +216,7 @@ void shell_tell_unused(struct shell *s, const struct msg_join *m)
                  job_every(spec), MAX(m->every, 1u));
         shell_notice(s, m->who, &n);
     }
-    if (spec->worker.program && spec->ram_every && !m->every && spec->sites[0].ps_shards) {
+    if (spec->worker.program && spec->ram_every > 1 && !m->every && spec->sites[0].ps_shards) {
         snprintf(n.text, sizeof n.text,
                  "checkpoint.ram_every of the spec has no effect: without local steps, a restarted "
                  "worker continues from the parameter servers");

@@ -98,7 +98,7 @@ static void warn_sites(struct job *job, const struct tree *root)
         warn(job, tree_at(root, "coordinator.silence_seconds"), "coordinator.silence_seconds",
              "it is for sites with `via: join`, and this run has none", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */
-    if (!s->worker.program && s->ram_every && !job_every(s) && s->sites[0].ps_shards)
+    if (!s->worker.program && s->ram_every > 1 && !job_every(s) && s->sites[0].ps_shards)
         warn(job, tree_at(root, "checkpoint.ram_every"), "checkpoint.ram_every",
              "without local steps, a restarted worker continues from the parameter servers",
              "remove it");

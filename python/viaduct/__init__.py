@@ -118,7 +118,7 @@ def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
         raise RuntimeError("viaduct.join was called before in this script. Call it once: one run "
                            "trains one model. For several epochs, use run.epochs().")
     run = Run(model, optimizer, samples, **options)
-    run.check_epochs(epochs)
+    run._check_epochs(epochs)
     return run
 
 

@@ -142,7 +142,7 @@ class Run:
         for text in unused_outer(self._outer, outer_lr, outer_momentum):
             self._joined.notice("unused_option", text)
 
-    def check_epochs(self, epochs: int) -> None:
+    def _check_epochs(self, epochs: int) -> None:
         """Of viaduct.join. A length in steps is the spec's own wish, and needs no notice."""
         passes, rest = divmod(self.steps, self.steps_of_pass)
         if epochs != 1 and not rest and passes != epochs:
