@@ -79,8 +79,8 @@ static int check_fields(const struct onnx_file *f, unsigned lists, struct err *e
 {
     if (f->configs == 0)
         return err_set(err, ERR_USAGE,
-                       "this is no built-in model: its metadata has no %s. If a script trained it, "
-                       "`viaduct export RUN` evaluates it",
+                       "the file's metadata has no %s; viaduct only runs its own exports of "
+                       "built-in models. `viaduct export RUN` evaluates the model of a script",
                        ONNX_CONFIG_KEY);
     if (f->configs > 1 || f->graphs != 1)
         return err_set(err, ERR_CORRUPT,

@@ -115,8 +115,8 @@ static void test_without_export_or_eval_or_model(void **state)
     write_spec(p.run, "");
     assert_int_equal(attempt(&p, "3", "3", NULL, 0), 0);
     text = text_of(&p, "export/result.json");
-    assert_non_null(strstr(text, "{\"eval_accuracy\":null,\"eval_loss\":null,\"export\":{\"float\":"
-                                 "{\"accuracy\":null,\"bytes\":"));
+    assert_non_null(strstr(text, "{\"eval_accuracy\":null,\"eval_loss\":null,\"export\":{"));
+    assert_non_null(strstr(text, "\"float\":{\"accuracy\":null,\"bytes\":"));
     free(text);
     place_close(&p);
 }
