@@ -356,6 +356,12 @@ uint64_t clock_now_ns(void)
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
+bool path_is_url(const char *path)
+{
+    size_t scheme = strcspn(path, ":/");
+    return scheme > 0 && strncmp(path + scheme, "://", 3) == 0;
+}
+
 const char *path_below_home(const char *path, const char **home)
 {
     if (strncmp(path, "~/", 2) != 0)

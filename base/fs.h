@@ -67,6 +67,8 @@ int fs_reserve_at(int fd, uint64_t offset_bytes, uint64_t bytes);
 /* "~/FILE" is FILE in the user's own folder, as in a shell: gives "/FILE", with that folder in
  * *home, NULL where the environment has no HOME. NULL: another path. */
 const char *path_below_home(const char *path, const char **home);
+/* "s3://bucket/x" would otherwise become a local folder named "s3:". */
+bool path_is_url(const char *path);
 
 uint64_t clock_now_ms(void); /* monotonic */
 uint64_t clock_now_ns(void);

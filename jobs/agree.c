@@ -243,7 +243,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
 
 /* ---- a site that joins ---- */
 struct joining {
-    const char *own[11];
+    const char *own[12];
     struct err *err;
 };
 
@@ -267,7 +267,7 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
     struct err found = ERR_INIT;
     struct joining j = {
         .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
-                "worker.program", "worker.folder", "coordinator", gpus,
+                "worker.program", "worker.folder", "coordinator", "serve.labels", gpus,
                 /* in an own-loop run, all sites number their ranks by the spec */
                 run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
         .err = &found};

@@ -29,6 +29,8 @@ void read_own_loop(struct job *job, const struct tree *root);
 void warn_whole(struct job *job, const struct tree *root);
 /* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */
 const char *optimizer_key_is_idle(const struct job_spec *s, const char *path);
+/* serve.c: fills job_spec.serve. */
+void read_serve(struct job *job, const struct tree *root);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

@@ -218,6 +218,8 @@ struct job_spec {
     struct job_quantize quantize;
     const char *registry;       /* folder, or NULL: what is exported is not registered */
     const char *registry_model; /* its name there */
+    const char *serve;          /* that section as JSON, without defaults; or NULL */
+    const char *serve_labels;   /* serve.labels, or NULL */
 };
 
 enum problem_level { PROBLEM_ERROR, PROBLEM_WARNING };
@@ -285,6 +287,11 @@ const char *nearest_name(const char *text, const char *const *names, unsigned co
 /* Problems for a person (file:line:column, the line, a caret, the hint) or as a JSON array. */
 void problems_print(const struct problems *p, FILE *out);
 void problems_print_json(const struct problems *p, FILE *out);
+
+#define JOB_SERVE_MAX 4096 /* bytes of job_spec.serve */
+/* Applies overrides to a stored job_spec.serve (or NULL). Only job->spec.serve has a meaning. */
+int job_load_serve(struct job *job, const char *json, const char *const *overrides,
+                   unsigned override_count, struct err *err);
 
 /* The table of keys, for whoever shows it: reference, completion. False: past the last one. */
 struct job_key {

@@ -152,8 +152,8 @@ static void complete_path(struct job *job, struct tree *t, const char *path)
     const struct key *key = key_find(path);
     const char *slash = t->line ? strrchr(t->file, '/') : NULL;
     if (!key || key->type != KEY_PATH || !scalar_is_text(t) || tree_is_null(t) ||
-        strchr("/~", *t->text) || strstr(t->text, "${") || !getcwd(here, sizeof here) ||
-        !is_utf8(here))
+        strchr("/~", *t->text) || strstr(t->text, "${") || path_is_url(t->text) ||
+        !getcwd(here, sizeof here) || !is_utf8(here))
         return;
     const char *below = strncmp(t->text, "./", 2) == 0 ? t->text + 2 : t->text;
     t->relative = below;

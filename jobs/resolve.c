@@ -336,6 +336,22 @@ static void add_own_loop(struct text *t, const struct job_spec *s)
         add(t, "wait: %us}}\n", s->between.wait_s);
 }
 
+/* JSON is YAML, except for variables and a few characters. */
+static void add_serve(struct text *t, const char *json)
+{
+    add(t, "serve: ");
+    for (; *json; json++) {
+        unsigned code = yaml_forbids((const unsigned char *)json);
+        if (code) {
+            add(t, "\\u%04x", code);
+            json += code < 0x800 ? 1 : 2;
+        } else {
+            add(t, *json == '$' ? "$%c" : "%c", *json);
+        }
+    }
+    add(t, "\n");
+}
+
 void resolve_text(struct job *job)
 {
     struct job_spec spec = job->spec, *s = &spec;
@@ -391,6 +407,8 @@ void resolve_text(struct job *job)
         add_keys(&t, "export", s, "\n  ");
         add(&t, "\n");
     }
+    if (s->serve)
+        add_serve(&t, s->serve);
     job->resolved_yaml = arena_strdup(&job->arena, t.at);
     CHECK(job->resolved_yaml != NULL);
     free(t.at);

@@ -77,7 +77,9 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_ADDRESS:
         fprintf(out, "\"type\": \"string\", \"pattern\": \"%s\"", ADDRESS_PATTERN);
         break;
-    case KEY_PATH: fprintf(out, "\"type\": \"string\", \"minLength\": 1"); break;
+    case KEY_PATH:
+        fprintf(out, "\"type\": \"string\", \"minLength\": 1, \"pattern\": \"^(?![^:/]+://)\"");
+        break;
     case KEY_INT:
         fprintf(out, "\"type\": \"integer\"");
         print_limits(out, k);

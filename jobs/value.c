@@ -382,6 +382,9 @@ static void check_path(struct job *job, const struct tree *t, const char *path)
 {
     if (!scalar_is_text(t) || !*t->text)
         wrong_type(job, t, path, "a file path");
+    else if (path_is_url(t->text))
+        problem_at(job, t, path, "mount the storage, or copy the files with a tool such as rclone",
+                   "'%.100s' is a URL, but this must be a path in the file system", t->text);
     else if (t->text[0] == '~')
         problem_at(job, t, path, "for your home folder write ~/ or ${HOME}/",
                    "'%.100s' uses the home folder of another user: write the absolute path",

@@ -14,6 +14,7 @@
 /* A key may belong to one family, optimizer, or kind of site only. */
 static const char *const specs[] = {
     CNN,
+    CNN "serve: {clusters: [{name: one}]}\n",
     CNN
     "sites: [{name: one, ranks: 4, door: 'one.example:1'}, {name: two, door: 'two.example:2'}]\n",
     CNN "sites: [{name: one, via: slurm, ranks: 4}, {name: two}]\n",
@@ -205,7 +206,7 @@ static void long_texts_are_kept(void **state)
     static struct job job, again;
     static char override[70100] = "data.train.images=/";
     memset(override + strlen(override), 'x', 70000);
-    assert_true(load(&job, specs[2], override));
+    assert_true(load(&job, specs[3], override));
     assert_true(load(&again, job.resolved_yaml, NULL) && same_spec(&job, &again));
     assert_int_equal(strlen(again.spec.train.images), 70001);
     job_fini(&again);
