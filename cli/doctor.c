@@ -409,6 +409,16 @@ static enum state probe_compressor(struct look *l)
     return probe_format(l, "compressed-tensors");
 }
 
+static enum state probe_proxy(struct look *l)
+{
+    char text[1000];
+    struct err err = ERR_INIT;
+    if (slurm_command((const char *const[]){"traefik", "version", NULL}, COMMAND_MS, text,
+                      sizeof text, &err) == ERR_NOT_FOUND)
+        return FOUND(l, "no traefik on the PATH"), MISSING;
+    return FOUND(l, "found"), OK;
+}
+
 /* ---- the table ---- */
 static const struct check {
     const char *name;
@@ -471,6 +481,8 @@ static const struct check {
     {"vLLM export", probe_compressor, false, "export.to: [compressed-tensors]",
      "pip install llmcompressor, best in its own environment; set VIADUCT_LLMCOMPRESSOR_PYTHON to "
      "that Python"},
+    {"Traefik", probe_proxy, false, "viaduct models serve and rollout",
+     "conda install -c conda-forge 'traefik>=3.7'"},
     {"namespaces", probe_netns, false,
      "tests that simulate several hosts (hosts.sh, door.sh, join.sh)",
      "run them as root, in a container with --privileged"},

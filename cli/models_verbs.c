@@ -6,8 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "cli/cli.h"
-#include "export/export.h"
+#include "cli/models.h"
 
 struct look {
     bool json;
@@ -16,8 +15,7 @@ struct look {
     const char *comma;
 };
 
-static int positive(const char *what, const char *text, int64_t least, int64_t *out,
-                    struct err *err)
+int models_integer(const char *what, const char *text, int64_t least, int64_t *out, struct err *err)
 {
     char *end;
     bool digits = *text >= '0' && *text <= '9' && strlen(text) <= 10;
@@ -60,12 +58,12 @@ static int list_one(void *arg, const struct registry_version *v, const char *ali
         printf("}");
     } else {
         if (!to->count)
-            printf("%-24s %7s  %-18s %-9s %8s %10s  %-20s %s\n", "MODEL", "VERSION", "ALIASES",
-                   "KIND", "ACCURACY", "BYTES", "CREATED", "RUN");
+            printf("%-24s %7s  %-18s %-9s %8s %10s  %-20s %-11s %s\n", "MODEL", "VERSION",
+                   "ALIASES", "KIND", "ACCURACY", "BYTES", "CREATED", "FORMAT", "RUN");
         number(v->accuracy, accuracy);
-        printf("%-24s %7lld  %-18s %-9s %8s %10lld  %.19sZ %s\n", v->model, (long long)v->version,
-               *aliases ? aliases : "-", v->kind, accuracy, (long long)v->bytes, v->created,
-               v->run);
+        printf("%-24s %7lld  %-18s %-9s %8s %10lld  %.19sZ %-11s %s\n", v->model,
+               (long long)v->version, *aliases ? aliases : "-", v->kind, accuracy,
+               (long long)v->bytes, v->created, v->format, v->run);
     }
     to->count++;
     return 0;
@@ -159,16 +157,21 @@ static int show_version(void *arg, const struct registry_version *v, const char 
     to->count++;
     number(v->accuracy, accuracy), number(v->accuracy_float, floats);
     if (!isnan(v->drop))
-        snprintf(gate, sizeof gate,
-                 "passed: accuracy %+.4f, lower 95 %% bound %+.4f, allowed %+.4f", 0 - v->drop,
-                 v->low95, 0 - v->max_drop);
+        snprintf(gate, sizeof gate, "passed: %s %+.4f, lower 95 %% bound %+.4f, allowed %+.4f",
+                 *v->metric && strcmp(v->metric, "accuracy") != 0 ? "quality" : "accuracy",
+                 0 - v->drop, v->low95, 0 - v->max_drop);
     printf("%s version %lld\n  aliases     %s\n  kind        %s, %lld bytes\n  accuracy    %s, in "
            "float %s\n  gate        %s\n",
            v->model, (long long)v->version, *aliases ? aliases : "-", v->kind, (long long)v->bytes,
            accuracy, floats, gate);
+    printf("  format      %s%s%s\n  base model  %s\n  evaluation  %s\n", v->format,
+           *v->method ? ", " : "", v->method, *v->base_model ? v->base_model : "-",
+           *v->evaluation_sha256 ? v->evaluation_sha256 : "not stored");
+    if (!isnan(v->score))
+        printf("  score       %s %.4f\n", v->metric, v->score);
     if (*v->signature)
         printf("  tensors     in triton/%s/config.pbtxt once it is promoted\n", v->model);
-    else
+    else if (v->classes)
         printf("  input       %lld x %lld x %lld, %lld classes\n", (long long)v->channels,
                (long long)v->height, (long long)v->width, (long long)v->classes);
     printf("  sha256      %s\n  run         %s\n  "
@@ -190,7 +193,7 @@ static int show(struct registry *r, const struct args *a, struct err *err)
     char head[SHA256_HEX];
     struct look to = {.json = json, .comma = ""};
     if (a->positional_count == 3)
-        TRY(positive("version", a->positional[2], 1, &to.version, err));
+        TRY(models_integer("version", a->positional[2], 1, &to.version, err));
     TRY(check_there(r, model, to.version, err));
     if (json) /* half of it would be none */
         TRY(registry_audit(r, NULL, NULL, NULL, head, err));
@@ -212,7 +215,7 @@ static int show(struct registry *r, const struct args *a, struct err *err)
     return 0;
 }
 
-/* ---- register, promote, rollback, verify ---- */
+/* ---- register, verify ---- */
 static int enter(struct registry *r, const struct args *a, const char *model, struct err *err)
 {
     struct registry_version *v = calloc(1, sizeof *v);
@@ -233,32 +236,6 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
     }
     free(v);
     return rc;
-}
-
-static int move(struct registry *r, const struct args *a, bool back, struct err *err)
-{
-    struct registry_move m = {
-        .model = a->positional[1],
-        .alias = args_value(a, "--alias") ? args_value(a, "--alias") : REGISTRY_CHAMPION,
-        .expect = -1,
-        .reason = args_value(a, "--reason")};
-    int64_t from, to;
-    if (!back)
-        TRY(positive("version", a->positional[2], 1, &m.version, err));
-    if (args_value(a, "--expect"))
-        TRY(positive("--expect", args_value(a, "--expect"), 0, &m.expect, err));
-    TRY(registry_move(r, &m, &from, &to, err));
-    char was[24] = "null";
-    if (from)
-        snprintf(was, sizeof was, "%lld", (long long)from);
-    if (args_value(a, "--json"))
-        printf("{\"alias\":\"%s\",\"from\":%s,\"model\":\"%s\",\"to\":%lld}\n", m.alias, was,
-               m.model, (long long)to);
-    else
-        printf("%s: %s %s version %lld%s%s\n", m.model, m.alias,
-               from == to ? "already points to" : "now points to", (long long)to,
-               from && from != to ? ", previously " : "", from && from != to ? was : "");
-    return 0;
 }
 
 static void wrong(void *arg, const char *text)
@@ -298,21 +275,29 @@ static const struct job_spec *spec_of(const char *run, struct job *job)
     return loaded && job->spec.registry ? &job->spec : NULL;
 }
 
+enum noun { LS, SHOW, REGISTER, VERIFY, PROMOTE, ROLLBACK, ROLLOUT, SERVE, DEPLOY };
+static const struct {
+    const char *name, *use;
+    unsigned least, most;
+    int (*run)(const struct models_command *c, struct err *err);
+} nouns[] = {
+    [LS] = {"ls", "ls [MODEL]", 1, 2},
+    [SHOW] = {"show", "show MODEL [VERSION] [--audit]", 2, 3},
+    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2},
+    [VERIFY] = {"verify", "verify", 1, 1},
+    [PROMOTE] = {"promote", "promote MODEL VERSION [--alias NAME] [--expect N] [--reason TEXT]", 3,
+                 3, models_promote},
+    [ROLLBACK] = {"rollback", "rollback MODEL [--alias NAME] [--expect N] [--reason TEXT]", 2, 2,
+                  models_rollback},
+    [ROLLOUT] = {"rollout", "rollout MODEL VERSION [--share PERCENT] [--watch SECONDS]", 3, 3,
+                 models_rollout},
+    [SERVE] = {"serve", "serve MODEL [--listen HOST:PORT] [serve.KEY=VALUE ...]", 2, 2,
+               models_serve},
+    [DEPLOY] = {"deploy", "deploy MODEL [VERSION] --out DIR [serve.KEY=VALUE ...]", 2, 3,
+                models_deploy}};
+
 static int act(const struct args *a, struct job *job, struct err *err)
 {
-    enum { LS, SHOW, REGISTER, PROMOTE, ROLLBACK, VERIFY };
-    static const struct {
-        const char *name, *use;
-        unsigned least, most;
-    } nouns[] = {
-        [LS] = {"ls", "ls [MODEL]", 1, 2},
-        [SHOW] = {"show", "show MODEL [VERSION] [--audit]", 2, 3},
-        [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2},
-        [PROMOTE] = {"promote", "promote MODEL VERSION [--alias NAME] [--expect N] [--reason TEXT]",
-                     3, 3},
-        [ROLLBACK] = {"rollback", "rollback MODEL [--alias NAME] [--expect N] [--reason TEXT]", 2,
-                      2},
-        [VERIFY] = {"verify", "verify", 1, 1}};
     const char *root = args_value(a, "--registry"),
                *noun = a->positional_count ? a->positional[0] : "";
     unsigned n = 0;
@@ -320,10 +305,9 @@ static int act(const struct args *a, struct job *job, struct err *err)
     while (n < ARRAY_LEN(nouns) && strcmp(nouns[n].name, noun) != 0)
         n++;
     if (n == ARRAY_LEN(nouns))
-        return err_set(err, ERR_USAGE,
-                       "use: viaduct models ls|show|register|promote|rollback|verify; see viaduct "
-                       "models --help");
-    if (a->override_count || a->positional_count < nouns[n].least ||
+        return err_set(err, ERR_USAGE, "use: viaduct models %s; see viaduct models --help",
+                       a->verb->nouns);
+    if ((a->override_count && n != SERVE && n != DEPLOY) || a->positional_count < nouns[n].least ||
         a->positional_count > nouns[n].most)
         return err_set(err, ERR_USAGE, "use: viaduct models %s [--registry DIR] [--json]",
                        nouns[n].use);
@@ -348,7 +332,7 @@ static int act(const struct args *a, struct job *job, struct err *err)
              : n == SHOW     ? show(r, a, err)
              : n == REGISTER ? enter(r, a, model, err)
              : n == VERIFY   ? verify(r, a, err)
-                             : move(r, a, n == ROLLBACK, err);
+                             : nouns[n].run(&(struct models_command){a, root, r}, err);
     if (rc == 0 && !looks && registry_complete(r, &behind) < 0)
         fprintf(stderr,
                 "viaduct models: the command succeeded, but an earlier change is still incomplete: "

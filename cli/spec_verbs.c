@@ -2,6 +2,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "cli/cli.h"
@@ -61,6 +62,9 @@ int verb_validate(int argc, char **argv)
         warn_of_missing_gpus(&job->spec);
         export_needs_warn(&job->spec);
         job_warn_of_secrets(job, "validate", a.override, a.override_count);
+        if (job->spec.serve_labels && access(job->spec.serve_labels, R_OK) < 0)
+            fprintf(stderr, "viaduct validate: warning: cannot read serve.labels, %s\n",
+                    job->spec.serve_labels);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
     }
     if (rc == 0 && !args_value(&a, "--json"))

@@ -335,15 +335,19 @@ const struct verb verbs[] = {
 
     {"models",
      "ls [MODEL] | show MODEL [VERSION] | register RUN | promote MODEL VERSION | rollback MODEL | "
-     "verify",
+     "verify | serve MODEL | rollout MODEL VERSION | deploy MODEL [VERSION]",
      "manages the model registry: versions, and which of them is served",
-     .nouns = "ls|show|register|promote|rollback|verify", .takes = TAKES_TEXT,
+     .nouns = "ls|show|register|promote|rollback|verify|serve|rollout|deploy", .takes = TAKES_TEXT,
      .more = "`ls` lists versions with accuracy, aliases and origin. `show` prints the aliases and "
              "versions of a model, or everything about one VERSION. `register` adds the model in "
-             "RUN/export as the next version; a repeated call adds nothing. `promote` verifies a "
-             "version, points an alias to it, and updates the files that model servers read. "
-             "`rollback` points the alias to its previous version. `verify` compares every file "
-             "with the database. Each command checks the audit log. See docs/manual/serving.md.",
+             "RUN/export as the next version; a repeated call adds nothing. `promote` compares a "
+             "version with the champion, points an alias to it, and waits for the servers. "
+             "`rollback` points the alias to its previous version, without a comparison. `verify` "
+             "compares every file with the database. `serve` runs the champion in a model server, "
+             "and follows promotions. `rollout` gives a version a share of the traffic, then "
+             "promotes it or rolls back. `deploy` writes manifests for Kubernetes, a dashboard and "
+             "alerts. `serve` and `deploy` take settings as serve.KEY=VALUE. See "
+             "docs/manual/serving.md.",
      .options =
          {{"--registry", "DIR",
            "registry folder, default models; for register: export.registry of the run's spec",
@@ -356,18 +360,46 @@ const struct verb verbs[] = {
            "MODEL.NAME",
            .takes = TAKES_TEXT},
           {"--expect", "N",
-           "promote, rollback: change the alias only if it points to version N now (0: to none)",
+           "promote, rollback, rollout: change the alias only if it points to version N now (0: to "
+           "none)",
            .takes = TAKES_NUMBER},
-          {"--reason", "TEXT", "promote, rollback: a reason for the audit log",
+          {"--reason", "TEXT", "promote, rollback, rollout: a reason for the audit log",
            .takes = TAKES_TEXT},
+          {"--force", .help = "promote, rollout: overrides a failed comparison or limit; needs "
+                              "--reason, and is logged"},
+          {"--max-drop", "X",
+           "promote, rollout: largest loss of quality against the champion, default 0.02",
+           .takes = TAKES_NUMBER},
+          {"--server", "URL", "promote, rollback: also waits until this Triton serves the version",
+           .takes = TAKES_TEXT},
+          {"--timeout", "SECONDS",
+           "promote, rollback, rollout, serve: time for a server to load a version, default 600",
+           .takes = TAKES_NUMBER},
+          {"--share", "PERCENT", "rollout: share of the requests for the canary, default 10",
+           .takes = TAKES_NUMBER},
+          {"--watch", "SECONDS", "rollout: how long the canary must do well, default 60",
+           .takes = TAKES_NUMBER},
+          {"--max-slowdown", "X",
+           "rollout: largest ratio of the canary's latency to the champion's, default 2",
+           .takes = TAKES_NUMBER},
+          {"--listen", "HOST:PORT", "serve: address for clients, default 127.0.0.1:8000",
+           .takes = TAKES_TEXT},
+          {"--replay-every", "SECONDS",
+           "serve: interval between replays of the evaluation, default 600; 0: none",
+           .takes = TAKES_NUMBER},
+          {"--spec", "SPEC", "serve, deploy: uses the section `serve` of this spec",
+           .takes = TAKES_SPEC},
+          {"--out", "DIR", "deploy: folder for the files", .takes = TAKES_DIR},
           {"--audit", .help = "show: prints who changed which alias, when and why"},
           JSON_OPTION("the output as JSON")},
      .exits =
-         "3 damaged, or the accuracy gate failed|4 no such registry, model or version|5 no "
+         "3 damaged, or a gate, a canary or a server failed|4 no such registry, model, version or "
+         "program|5 no "
          "permission to change it|6 the alias points to another version, which the command prints",
      .examples = {"viaduct models register runs/fashion-mnist && viaduct models promote "
                   "fashion-mnist 1 --reason 'first one'",
-                  "viaduct models rollback fashion-mnist --expect 2"},
+                  "viaduct models rollback fashion-mnist --expect 2",
+                  "viaduct models rollout fashion-mnist 3 --share 10"},
      .main = verb_models},
 
     {"doctor", "", "checks this machine and prints how to install missing packages",

@@ -26,9 +26,8 @@ static bool is_between(const char *name, const char *start, const char *end)
     return n >= s + e && strncmp(name, start, s) == 0 && strcmp(name + n - e, end) == 0;
 }
 
-/* Folders as deep as an attempt makes them: attempt/triton/NAME/VERSION. Links are removed, never
- * followed. */
-#define DEPTH_MAX 4
+/* Folders as deep as an attempt or the registry makes them. Links are removed, never followed. */
+#define DEPTH_MAX 10
 
 static int remove_below(const char *dir, unsigned depth, struct err *err)
 {

@@ -14,11 +14,6 @@
 #include "export/registry_db.h"
 #include "export/registry_files.h"
 
-struct registry {
-    struct registry_db *db;
-    char root[PATH_MAX];
-};
-
 bool registry_name_ok(const char *name)
 {
     size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyz0123456789-");
@@ -41,7 +36,7 @@ static int render_one(struct registry *r, const struct standing *s, struct err *
     struct registry_version *v = malloc(sizeof *v);
     CHECK(v != NULL);
     int rc = registry_db_version(r->db, s->alias.model, s->alias.version, v, err);
-    if (rc == 0)
+    if (rc == 0 && registry_is_onnx(v))
         rc = registry_render(r->root, &s->alias, v, err);
     free(v);
     return rc < 0 ? rc : registry_db_rendered(r->db, s, err);
@@ -100,8 +95,10 @@ int registry_open(const char *root, bool create, struct registry **out, struct e
     bool is_new = create && access(path, F_OK) < 0;
     if (rc == 0)
         rc = registry_db_open(path, create, &r->db, err);
-    if (rc == 0 && is_new)
+    if (rc == 0 && is_new) {
         fs_share(path); /* who may not promote may look */
+        registry_inherit_group(root, path);
+    }
     if (rc < 0) {
         registry_close(r);
         return rc;
@@ -150,9 +147,56 @@ static int add_line(struct registry *r, const char *action, const char *model, c
     return registry_db_audit_add(r->db, &a, err);
 }
 
+int registry_note(struct registry *r, const char *action, const char *model, int64_t from,
+                  int64_t to, const char *text, struct err *err)
+{
+    char line[REGISTRY_REASON_MAX];
+    text_shorten(line, sizeof line, text);
+    TRY(registry_db_begin(r->db, err));
+    int rc = add_line(r, action, model, "", from, to, line, err);
+    if (rc == 0)
+        rc = registry_db_commit(r->db, err);
+    registry_db_abandon(r->db);
+    return rc;
+}
+
 /* ---- register ---- */
+static bool names_serve(const char *spec)
+{
+    struct err ignored = ERR_INIT;
+    void *text = NULL;
+    size_t size;
+    bool found = fs_read_file(&fs_real, spec, CARD_MAX, &text, &size, &ignored) == 0 &&
+                 strstr(text, "\nserve:");
+    free(text);
+    return found;
+}
+
+/* A run whose spec is gone has no settings. But limits must not get lost without a word. */
+static int read_settings(const char *run, struct registry_version *out, struct version_source *from,
+                         struct err *err)
+{
+    _Static_assert(REGISTRY_SERVE_MAX == JOB_SERVE_MAX, "a version holds the whole section");
+    char path[PATH_MAX];
+    struct err why = ERR_INIT;
+    TRY(path_in(run, "spec.yaml", path, err));
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    int rc = job_load(job, path, NULL, 0, false, &why);
+    if (rc == 0 && job->spec.serve) {
+        const char *labels = job->spec.serve_labels;
+        snprintf(out->serve, sizeof out->serve, "%s", job->spec.serve);
+        snprintf(from->labels, sizeof from->labels, "%s", labels ? labels : "");
+    }
+    job_fini(job);
+    free(job);
+    return rc < 0 && names_serve(path)
+               ? err_set(err, why.code, "cannot read the settings for servers: %s", why.text)
+               : 0;
+}
+
 static int read_run(const char *run, const char *model, struct registry_version *out,
-                    char file[PATH_MAX], struct err *err)
+                    struct version_source *from, struct err *err)
 {
     char path[PATH_MAX];
     void *text;
@@ -162,7 +206,7 @@ static int read_run(const char *run, const char *model, struct registry_version 
     if (fs_read_file(&fs_real, path, CARD_MAX, &text, &size, err) < 0)
         return err_wrap(err, "%s has no exported model; create one with `viaduct export %s`", run,
                         run);
-    int rc = registry_card_decode(text, size, out, err);
+    int rc = registry_card_decode(text, size, out, from, err);
     free(text);
     if (rc < 0)
         return err_wrap(err, "%s", path);
@@ -172,38 +216,34 @@ static int read_run(const char *run, const char *model, struct registry_version 
     if (!realpath(run, out->run))
         snprintf(out->run, sizeof out->run, "%s", run);
     time_text(out->created);
-    /* Above 2 GB the weights lie beside the graph, and a version is one file. */
-    if (snprintf(path, sizeof path, "%s/export/%s/model.onnx.data", run, out->kind) >=
-        (int)sizeof path)
-        return err_set(err, ERR_USAGE, "the path %s is too long", run);
-    if (access(path, F_OK) == 0)
-        return err_set(err, ERR_USAGE,
-                       "the model is larger than 2 GB, so its weights are in %s, which this "
-                       "version cannot register; serve the model from that folder",
-                       path);
-    snprintf(file, PATH_MAX, "%s/export/%s/model.onnx", run, out->kind);
-    return 0;
+    TRY(path_in(run, "export", path, err));
+    TRY(path_in(path, from->folder, from->model, err));
+    if (*out->evaluation_sha256)
+        TRY(path_in(path, "evaluation", from->evaluation, err));
+    return read_settings(run, out, from, err);
 }
 
 int registry_check_run(const char *run, const char *model, struct err *err)
 {
-    char file[PATH_MAX];
+    struct version_source from;
     struct registry_version *v = calloc(1, sizeof *v);
     CHECK(v != NULL);
-    int rc = read_run(run, model, v, file, err);
+    int rc = read_run(run, model, v, &from, err);
     free(v);
     return rc < 0 ? err_wrap(err, "registering %s", run) : 0;
 }
 
 /* That our own engine can open it is part of being registered. any_cpu: whether a server's CPU
  * changes its answers. */
-static int check_file(const char *file, const struct registry_version *v, bool *any_cpu,
+static int check_file(const char *dir, const struct registry_version *v, bool *any_cpu,
                       struct err *err)
 {
     struct exported_model m;
+    char file[PATH_MAX];
     *any_cpu = true;
-    if (*v->signature) /* of a script: its export has run it in ONNX Runtime */
+    if (*v->signature || !registry_is_onnx(v)) /* of a script: its export has run it */
         return 0;
+    TRY(path_in(dir, "model.onnx", file, err));
     TRY(exported_model_open(file, &m, err));
     const struct model_config *c = &m.config;
     bool same = c->channels == v->channels && c->height == v->height && c->width == v->width &&
@@ -224,7 +264,7 @@ static int check_signature(struct registry *r, const struct registry_version *v,
                    scratch->width == v->width && scratch->classes == v->classes &&
                    strcmp(scratch->signature, v->signature) == 0))
         return 0;
-    if (*scratch->signature || *v->signature)
+    if (!scratch->classes || !v->classes)
         return err_set(err, ERR_CONFLICT,
                        "model '%s' has different inputs or outputs, so clients would fail when an "
                        "alias moves; register this model under another name",
@@ -238,55 +278,81 @@ static int check_signature(struct registry *r, const struct registry_version *v,
                    (long long)v->height, (long long)v->width, (long long)v->classes);
 }
 
+struct registration {
+    struct registry_version v, scratch;
+    struct version_source from;
+    struct incoming copy;
+    bool known; /* then v is the registered version */
+};
+
+static int look_up(struct registry *r, struct registration *g, struct err *err)
+{
+    TRY(registry_db_same(r->db, &g->v, &g->scratch, &g->known, err));
+    if (!g->known)
+        return check_signature(r, &g->v, &g->scratch, err);
+    g->v = g->scratch;
+    return 0;
+}
+
 /* In a transaction: files first, then the row. A process that dies between leaves a folder under a
  * number that was never given. */
-static int enter(struct registry *r, struct registry_version *v, const char *file,
-                 struct registry_version *scratch, struct err *err)
+static int enter(struct registry *r, struct registration *g, struct err *err)
 {
+    struct registry_version *v = &g->v;
     struct standing champion;
-    struct err damaged = ERR_INIT; /* then it is replaced */
-    bool found;
-    TRY(registry_db_same(r->db, v, scratch, &found, err));
-    if (found) {
-        *v = *scratch;
-        return registry_store_verify(r->root, v, &damaged) < 0
-                   ? registry_store(r->root, v, file, err)
-                   : 0;
-    }
-    TRY(check_signature(r, v, scratch, err));
+    if (g->known)
+        return incoming_publish(r->root, &g->copy, v, true, err);
+    TRY(look_up(r, g, err));
+    if (g->known) /* by another process, while this one copied */
+        return 0;
     TRY(registry_db_next(r->db, v->model, &v->version, err));
     TRY(registry_db_standing(r->db, v->model, REGISTRY_CHAMPION, &champion, err));
     v->parent = champion.alias.version;
     TRY(registry_store_check(r->root, v, err));
-    TRY(registry_store(r->root, v, file, err));
+    TRY(incoming_publish(r->root, &g->copy, v, false, err));
     failpoint(FAIL_REGISTRY_STORED);
     TRY(registry_db_insert(r->db, v, err));
-    char what[80]; /* so that the log's chain covers every file */
-    snprintf(what, sizeof what, "sha256 %s", v->sha256);
+    char what[REGISTRY_REASON_MAX]; /* so that the log's chain covers every file */
+    snprintf(what, sizeof what, "sha256 %s files %s", v->sha256, v->files_sha256);
     return add_line(r, "register", v->model, "", 0, v->version, what, err);
+}
+
+static int store(struct registry *r, struct registration *g, struct err *err)
+{
+    struct err damaged = ERR_INIT; /* then it is replaced */
+    TRY(look_up(r, g, err));
+    if (g->known && version_verify(r->root, &g->v, &damaged) == 0)
+        return 0;
+    if (g->known && !*g->v.files_sha256)
+        *g->from.evaluation = *g->from.labels = '\0';
+    TRY(registry_db_begin(r->db, err));
+    TRY(incoming_open(r->root, &g->copy, err));
+    registry_db_abandon(r->db);
+    TRY(incoming_fill(r->root, &g->copy, &g->from, &g->v, err));
+    TRY(registry_db_begin(r->db, err));
+    TRY(enter(r, g, err));
+    return registry_db_commit(r->db, err);
 }
 
 int registry_register(struct registry *r, const char *run, const char *model,
                       struct registry_version *out, struct err *err)
 {
-    char file[PATH_MAX];
     bool any_cpu = true;
-    struct registry_version *v = calloc(2, sizeof *v);
-    CHECK(v != NULL);
-    int rc = read_run(run, model, &v[0], file, err);
+    struct registration *g = calloc(1, sizeof *g);
+    CHECK(g != NULL);
+    int rc = read_run(run, model, &g->v, &g->from, err);
     if (rc == 0)
-        rc = check_file(file, &v[0], &any_cpu, err);
+        rc = check_file(g->from.model, &g->v, &any_cpu, err);
     if (rc == 0)
-        rc = registry_db_begin(r->db, err);
+        rc = version_identify(&g->from, &g->v, err);
     if (rc == 0)
-        rc = enter(r, &v[0], file, &v[1], err);
-    if (rc == 0)
-        rc = registry_db_commit(r->db, err);
+        rc = store(r, g, err);
     registry_db_abandon(r->db);
-    v[0].needs_vnni = !any_cpu;
+    incoming_close(&g->copy);
+    g->v.needs_vnni = !any_cpu;
     if (rc == 0)
-        *out = v[0];
-    free(v);
+        *out = g->v;
+    free(g);
     return rc < 0 ? err_wrap(err, "registering %s", run) : 0;
 }
 
@@ -323,16 +389,39 @@ static int target_of(struct registry *r, const struct registry_move *m, const st
                          m->alias, m->model, (long long)was->alias.version);
 }
 
+int registry_get(struct registry *r, const char *model, int64_t version,
+                 struct registry_version *out, struct err *err)
+{
+    TRY(check_name("a model", model, err));
+    return registry_db_version(r->db, model, version, out, err);
+}
+
+int registry_champion(struct registry *r, const char *model, int64_t *version, struct err *err)
+{
+    struct standing s;
+    TRY(check_name("a model", model, err));
+    TRY(registry_db_standing(r->db, model, REGISTRY_CHAMPION, &s, err));
+    *version = s.alias.version;
+    return 0;
+}
+
+int registry_candidate(struct registry *r, const char *model, int64_t version,
+                       struct registry_version *out, struct err *err)
+{
+    TRY(registry_get(r, model, version, out, err));
+    return version_verify(r->root, out, err) == 0
+               ? 0
+               : err_wrap(err,
+                          "version %lld of '%s' is not promoted, because its copy is damaged; to "
+                          "repair it, register its run %.200s again",
+                          (long long)version, model, out->run);
+}
+
 static int verify_target(struct registry *r, const char *model, int64_t version, struct err *err)
 {
     struct registry_version *v = malloc(sizeof *v);
     CHECK(v != NULL);
-    int rc = registry_db_version(r->db, model, version, v, err);
-    if (rc == 0 && (rc = registry_store_verify(r->root, v, err)) < 0)
-        rc = err_wrap(err,
-                      "version %lld of '%s' is not promoted, because its copy is damaged; to "
-                      "repair it, register its run %.200s again",
-                      (long long)version, model, v->run);
+    int rc = registry_candidate(r, model, version, v, err);
     free(v);
     return rc;
 }
@@ -388,124 +477,4 @@ int registry_move(struct registry *r, const struct registry_move *m, int64_t *fr
                  "are updated yet; the next `viaduct models` command completes them",
                  m->alias, m->model, (long long)*to);
     return rc;
-}
-
-/* ---- looking ---- */
-int registry_versions(struct registry *r, const char *model,
-                      int (*visit)(void *arg, const struct registry_version *v, const char *aliases,
-                                   struct err *err),
-                      void *arg, struct err *err)
-{
-    return registry_db_versions(r->db, model, visit, arg, err);
-}
-
-struct alias_visit {
-    int (*visit)(void *arg, const struct registry_alias *a, struct err *err);
-    void *arg;
-};
-static int visit_alias(void *arg, const struct standing *s, struct err *err)
-{
-    const struct alias_visit *to = arg;
-    return to->visit(to->arg, &s->alias, err);
-}
-
-int registry_aliases(struct registry *r, const char *model,
-                     int (*visit)(void *arg, const struct registry_alias *a, struct err *err),
-                     void *arg, struct err *err)
-{
-    struct alias_visit to = {visit, arg};
-    return registry_db_standings(r->db, model, visit_alias, &to, err);
-}
-
-struct audit_visit {
-    const char *model;
-    int (*visit)(void *arg, const struct registry_audit *a, struct err *err);
-    void *arg;
-};
-static int visit_line(void *arg, const struct registry_audit *a, struct err *err)
-{
-    const struct audit_visit *to = arg;
-    return to->visit && (!to->model || strcmp(to->model, a->model) == 0)
-               ? to->visit(to->arg, a, err)
-               : 0;
-}
-
-int registry_audit(struct registry *r, const char *model,
-                   int (*visit)(void *arg, const struct registry_audit *a, struct err *err),
-                   void *arg, char head[SHA256_HEX], struct err *err)
-{
-    struct audit_visit to = {model, visit, arg};
-    return registry_db_audit(r->db, visit_line, &to, head, err);
-}
-
-/* ---- verify ---- */
-struct verify {
-    struct registry *r;
-    void (*wrong)(void *arg, const char *text);
-    void *arg;
-    unsigned *files, bad;
-};
-
-static void note(struct verify *v, int rc, const struct err *why)
-{
-    ++*v->files;
-    if (rc < 0) {
-        v->bad++;
-        v->wrong(v->arg, why->text);
-    }
-}
-
-static int verify_version(void *arg, const struct registry_version *v, const char *aliases,
-                          struct err *err)
-{
-    struct verify *to = arg;
-    struct err why = ERR_INIT;
-    (void)aliases, (void)err;
-    note(to, registry_store_verify(to->r->root, v, &why), &why);
-    return 0;
-}
-
-/* Wrong, unless it is moved or rendered meanwhile: then what it is now counts. */
-static int verify_alias(void *arg, const struct standing *s, struct err *err)
-{
-    struct verify *to = arg;
-    /* what cannot be rendered is told as what is wrong */
-    struct err why = ERR_INIT, late = ERR_INIT;
-    struct standing now = *s, before;
-    struct registry_version *v = malloc(sizeof *v);
-    CHECK(v != NULL);
-    int rc, looked;
-    do {
-        before = now;
-        rc = registry_db_version(to->r->db, before.alias.model, before.alias.version, v, err);
-        looked = rc < 0 ? 0 : registry_render_verify(to->r->root, &before.alias, v, &why);
-        if (looked < 0)
-            registry_complete(to->r, &late); /* and waits for who is just rendering */
-        if (looked < 0)
-            rc = registry_db_standing(to->r->db, before.alias.model, before.alias.name, &now, err);
-    } while (rc == 0 && looked < 0 &&
-             (now.moves != before.moves || now.rendered != before.rendered));
-    if (rc == 0)
-        note(to, looked, &why);
-    free(v);
-    return rc;
-}
-
-int registry_verify(struct registry *r, void (*wrong)(void *arg, const char *text), void *arg,
-                    unsigned *files, struct err *err)
-{
-    struct verify to = {r, wrong, arg, files, 0};
-    struct err why = ERR_INIT;
-    char head[SHA256_HEX];
-    *files = 0;
-    TRY(registry_versions(r, NULL, verify_version, &to, err));
-    TRY(registry_db_standings(r->db, NULL, verify_alias, &to, err));
-    if (registry_audit(r, NULL, NULL, NULL, head, &why) < 0) {
-        to.bad++;
-        wrong(arg, why.text);
-    }
-    return to.bad ? err_set(err, ERR_CORRUPT,
-                            "%u files or entries of the registry %s are damaged (see above)",
-                            to.bad, r->root)
-                  : 0;
 }

@@ -2,7 +2,8 @@
  * moved it, and what a server reads.
  *
  *   registry.db                       SQLite, the truth; synced before its files are rendered
- *   store/MODEL/VERSION/model.onnx    every version, never changed
+ *   store/MODEL/VERSION/              every version, never changed: see registry_folder.h
+ *   live/MODEL/                       what running servers report: python/viaduct/serve
  *   triton/MODEL/                     a model repository with the version of alias `champion`
  *   triton/MODEL.ALIAS/               the same for every other alias
  *   serving/MODEL/                    manifests and Dockerfile of the champion
@@ -16,6 +17,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "base/checksum.h"
 #include "base/err.h"
@@ -23,13 +25,14 @@
 #define REGISTRY_NAME_MAX 64
 #define REGISTRY_REASON_MAX 400
 #define REGISTRY_SIGNATURE_MAX 2048
+#define REGISTRY_SERVE_MAX 4096
 #define REGISTRY_CHAMPION "champion"
 
 struct registry_version {
     char model[REGISTRY_NAME_MAX];
     int64_t version;         /* from 1, never given twice */
     char kind[16];           /* "quantized" or "float" */
-    char sha256[SHA256_HEX]; /* of model.onnx */
+    char sha256[SHA256_HEX]; /* of the model's file; of several files: of their list */
     int64_t bytes;
     /* NAN: not measured; the last three: the gate */
     double accuracy, accuracy_float, drop, low95, max_drop;
@@ -43,6 +46,14 @@ struct registry_version {
         exported_sha256[SHA256_HEX];
     int64_t parent; /* where `champion` stood when it was registered; 0: nowhere */
     char created[32];
+    char format[24];      /* onnx, gguf, huggingface, compressed-tensors or safetensors */
+    char method[64];      /* of the quantization, as "Q8_0" */
+    char base_model[256]; /* the pretrained model that the run began with */
+    char metric[16];      /* of `score` */
+    double score;
+    char evaluation_sha256[SHA256_HEX]; /* "": the version has no evaluation data */
+    char serve[REGISTRY_SERVE_MAX];     /* job_spec.serve */
+    char files_sha256[SHA256_HEX];      /* of viaduct/SHA256SUMS; "": only a model.onnx is stored */
     /* Only from registry_register: 8-bit weights, with which a server's CPU changes the answers. */
     bool needs_vnni;
 };
@@ -50,7 +61,7 @@ struct registry_version {
 /* a line of the log: what was done, by whom; chained by hashes */
 struct registry_audit {
     int64_t position;        /* from 1 */
-    char at[32], action[16]; /* register, promote, rollback */
+    char at[32], action[16]; /* register, promote, rollback, or that of a note */
     char model[REGISTRY_NAME_MAX], alias[REGISTRY_NAME_MAX];
     int64_t from, to; /* versions; 0: none */
     int64_t uid;
@@ -98,6 +109,42 @@ struct registry_move {
 };
 int registry_move(struct registry *r, const struct registry_move *m, int64_t *from, int64_t *to,
                   struct err *err);
+
+/* As registry_get, but ERR_CORRUPT unless its files verify. */
+int registry_candidate(struct registry *r, const char *model, int64_t version,
+                       struct registry_version *out, struct err *err);
+int registry_get(struct registry *r, const char *model, int64_t version,
+                 struct registry_version *out, struct err *err);
+/* 0: there is none */
+int registry_champion(struct registry *r, const char *model, int64_t *version, struct err *err);
+static inline bool registry_is_onnx(const struct registry_version *v)
+{
+    return strcmp(v->format, "onnx") == 0;
+}
+/* A line of the log that moves no alias, such as the result of a comparison. */
+int registry_note(struct registry *r, const char *action, const char *model, int64_t from,
+                  int64_t to, const char *text, struct err *err);
+
+enum registry_outcome {
+    REGISTRY_PASSED,
+    REGISTRY_FAILED,
+    REGISTRY_UNKNOWN,    /* the measurement did not work */
+    REGISTRY_UNMEASURED, /* there is nothing to measure with */
+};
+struct registry_verdict {
+    enum registry_outcome outcome;
+    char text[REGISTRY_REASON_MAX];
+};
+/* Scores both versions on one stored evaluation. max_drop: as export.gate.max_drop. */
+void registry_compare(const char *root, const struct registry_version *v,
+                      const struct registry_version *champion, double max_drop,
+                      struct registry_verdict *out);
+
+/* Runs `python3 -m MODULE WORDS...` and gives the last line that it prints. */
+int registry_python(const char *module, const char *const *words, char *line, size_t line_size,
+                    struct err *err);
+/* This process becomes that program. Returns only after a failure. */
+int registry_python_exec(const char *module, const char *const *words, struct err *err);
 
 /* By model and version, of one model or, NULL, all. `aliases`: which stand at it, as
  * "canary,champion". A visitor's error ends the walk. */

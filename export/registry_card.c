@@ -55,31 +55,85 @@ static bool read_lineage(const json_t *l, struct registry_version *out)
            hash(l, "exported_sha256", out->exported_sha256);
 }
 
-static int read_card(const json_t *card, struct registry_version *out, struct err *err)
+static bool is_file_name(const char *name)
 {
-    const json_t *export = json_object_get(card, "export"), *gate = json_object_get(export, "gate");
+    return *name && *name != '.' && !strchr(name, '/');
+}
+
+/* The cards of releases have no `served`: their model is an ONNX file. */
+static bool read_earlier(const json_t *export, struct registry_version *out,
+                         struct version_source *from)
+{
+    const char *kind = json_is_object(json_object_get(export, "quantized")) ? "quantized" : "float";
+    const json_t *file = json_object_get(export, kind);
+    snprintf(out->kind, sizeof out->kind, "%s", kind);
+    snprintf(out->format, sizeof out->format, "onnx");
+    snprintf(from->folder, sizeof from->folder, "%s", kind);
+    snprintf(from->main_file, sizeof from->main_file, "model.onnx");
+    out->accuracy = real(file, "accuracy");
+    if (!hash(file, "sha256", out->sha256))
+        return false;
+    memcpy(from->main_sha256, out->sha256, SHA256_HEX);
+    return count(file, "bytes", &out->bytes);
+}
+
+static bool read_served(const json_t *export, struct registry_version *out,
+                        struct version_source *from)
+{
+    const json_t *served = json_object_get(export, "served"),
+                 *evaluation = json_object_get(export, "evaluation");
+    snprintf(out->kind, sizeof out->kind, "%s",
+             json_is_true(json_object_get(served, "quantized")) ? "quantized" : "float");
+    text(served, "method", out->method, sizeof out->method);
+    text(served, "base_model", out->base_model, sizeof out->base_model);
+    text(served, "metric", out->metric, sizeof out->metric);
+    out->score = real(served, "score");
+    if (!text(served, "format", out->format, sizeof out->format) ||
+        !text(served, "folder", from->folder, sizeof from->folder) ||
+        !text(served, "file", from->main_file, sizeof from->main_file))
+        return false;
+    const json_t *file = registry_is_onnx(out) ? json_object_get(export, from->folder) : NULL;
+    out->accuracy = strcmp(out->metric, "accuracy") == 0 ? out->score : real(file, "accuracy");
+    if (!hash(served, "sha256", from->main_sha256))
+        hash(file, "sha256", from->main_sha256);
+    return is_file_name(from->folder) && is_file_name(from->main_file) &&
+           (!json_is_object(evaluation) || hash(evaluation, "sha256", out->evaluation_sha256));
+}
+
+/* Language models have no tensors that a client must know. */
+static bool read_interface(const json_t *card, struct registry_version *out)
+{
     const json_t *in = json_object_get(json_object_get(card, "input"), "shape"),
                  *logits = json_object_get(json_object_get(card, "output"), "shape");
+    return !registry_is_onnx(out) ||
+           (dimension(in, 1, &out->channels) && dimension(in, 2, &out->height) &&
+            dimension(in, 3, &out->width) && dimension(logits, 1, &out->classes)) ||
+           text(card, "signature", out->signature, sizeof out->signature);
+}
+
+static int read_card(const json_t *card, struct registry_version *out, struct version_source *from,
+                     struct err *err)
+{
+    const json_t *export = json_object_get(card, "export"), *gate = json_object_get(export, "gate"),
+                 *served = json_object_get(export, "served");
     out->accuracy_float = real(json_object_get(export, "float"), "accuracy");
     out->drop = real(gate, "drop");
     out->low95 = real(gate, "low95");
     out->max_drop = real(gate, "max_drop");
-    if (json_is_object(gate) && !json_is_true(json_object_get(gate, "passed")))
+    if (!json_is_object(served) && json_is_object(gate) &&
+        !json_is_true(json_object_get(gate, "passed")))
         return err_set(
             err, ERR_JOB,
             "its gate failed: accuracy dropped by %.4f with a lower 95 %% bound of %+.4f, and "
             "export.gate.max_drop is %g; only models that pass the gate can be registered",
             out->drop, out->low95, out->max_drop);
-    const char *kind = json_is_object(json_object_get(export, "quantized")) ? "quantized" : "float";
-    const json_t *file = json_object_get(export, kind);
-    snprintf(out->kind, sizeof out->kind, "%s", kind);
-    out->accuracy = real(file, "accuracy");
-    bool images = dimension(in, 1, &out->channels) && dimension(in, 2, &out->height) &&
-                  dimension(in, 3, &out->width) && dimension(logits, 1, &out->classes);
-    if (!text(card, "name", out->model, sizeof out->model) || !hash(file, "sha256", out->sha256) ||
-        !count(file, "bytes", &out->bytes) ||
-        (!images && !text(card, "signature", out->signature, sizeof out->signature)) ||
-        !read_lineage(json_object_get(card, "lineage"), out))
+    if (json_is_null(served))
+        return err_set(err, ERR_JOB,
+                       "its gate failed, or export.to names no format that a server loads; only "
+                       "models that pass the gate can be registered");
+    if (!text(card, "name", out->model, sizeof out->model) ||
+        !(served ? read_served(export, out, from) : read_earlier(export, out, from)) ||
+        !read_interface(card, out) || !read_lineage(json_object_get(card, "lineage"), out))
         return err_set(err, ERR_CORRUPT,
                        "its model card is incomplete, perhaps because an earlier version of "
                        "viaduct wrote it; export the model again");
@@ -87,14 +141,34 @@ static int read_card(const json_t *card, struct registry_version *out, struct er
 }
 
 int registry_card_decode(const void *bytes, size_t size, struct registry_version *out,
-                         struct err *err)
+                         struct version_source *from, struct err *err)
 {
     json_error_t why;
     json_t *card = json_loadb(bytes, size, JSON_REJECT_DUPLICATES, &why);
     if (!card)
         return err_set(err, ERR_CORRUPT, "line %d is not valid JSON: %s", why.line, why.text);
-    *out = (struct registry_version){.drop = NAN, .low95 = NAN, .max_drop = NAN};
-    int rc = read_card(card, out, err);
+    *out = (struct registry_version){.drop = NAN, .low95 = NAN, .max_drop = NAN, .score = NAN};
+    *from = (struct version_source){0};
+    int rc = read_card(card, out, from, err);
     json_decref(card);
+    return rc;
+}
+
+int registry_comparison_decode(const void *bytes, size_t size, struct comparison *out,
+                               struct err *err)
+{
+    json_t *o = json_loadb(bytes, size, JSON_REJECT_DUPLICATES, NULL);
+    const char *error = json_string_value(json_object_get(o, "error"));
+    *out = (struct comparison){.candidate = real(o, "candidate"),
+                               .champion = real(o, "champion"),
+                               .gate = {json_is_true(json_object_get(o, "passed")), real(o, "drop"),
+                                        real(o, "low95"), real(o, "max_drop")}};
+    int rc = 0;
+    if (error)
+        rc = err_set(err, ERR_JOB, "%s", error);
+    else if (!text(o, "metric", out->metric, sizeof out->metric) ||
+             !count(o, "samples", &out->samples))
+        rc = err_set(err, ERR_CORRUPT, "the comparison printed no result");
+    json_decref(o);
     return rc;
 }

@@ -11,7 +11,7 @@
 #include "base/fsprobe.h"
 #include "export/registry_sql.h"
 
-#define SCHEMA_VERSION 2
+#define SCHEMA_VERSION 3
 #define BUSY_MS 30000
 
 /* ---- open ---- */
@@ -32,7 +32,15 @@ static const char tables[] =
     "stays'); END;"
     "CREATE TRIGGER version_stays BEFORE UPDATE ON version BEGIN SELECT RAISE(ABORT, 'a version "
     "stays'); END;"
-    "PRAGMA user_version=2;";
+    "PRAGMA user_version=3;";
+
+static int run_page(struct registry_db *d, struct page *p, const char *what, struct err *err)
+{
+    int rc = p->failed ? err_set(err, ERR_NO_MEMORY, "no memory for the registry")
+                       : sql_run(d, p->at, what, err);
+    page_free(p);
+    return rc;
+}
 
 static int create_tables(struct registry_db *d, struct err *err)
 {
@@ -42,10 +50,7 @@ static int create_tables(struct registry_db *d, struct err *err)
     page_add(&p, "); CREATE TABLE audit (");
     sql_columns(&p, audit_fields, AUDIT_FIELDS, true);
     page_add(&p, ", chain TEXT NOT NULL, PRIMARY KEY (position));%s", tables);
-    int rc = p.failed ? err_set(err, ERR_NO_MEMORY, "no memory for the registry")
-                      : sql_run(d, p.at, "create", err);
-    page_free(&p);
-    return rc;
+    return run_page(d, &p, "create", err);
 }
 
 static int schema(struct registry_db *d, int64_t *out, struct err *err)
@@ -58,28 +63,43 @@ static int schema(struct registry_db *d, int64_t *out, struct err *err)
     return rc;
 }
 
-/* Version 1 knew models of images only. Whoever may only read cannot add the column, and gets a
- * view that hides the table from this connection. */
-static int add_signature(struct registry_db *d, int64_t *have, struct err *err)
+/* Schemas 1 and 2 have only the first columns of a version, and only ONNX files. */
+static unsigned columns_of(int64_t schema_version)
 {
-    if (registry_db_read_only(d)) {
-        *have = SCHEMA_VERSION;
-        return sql_run(d,
-                       "PRAGMA temp_store=MEMORY; CREATE TEMP VIEW version AS SELECT *, NULL AS "
-                       "\"signature\" FROM main.version;",
-                       "open", err);
+    return schema_version == 1 ? 25 : 26;
+}
+
+static const char *earlier_value(const struct field *f)
+{
+    return strcmp(f->name, "format") == 0 ? "'onnx'" : "NULL";
+}
+
+/* An earlier schema stays as it is until a version is added. A view with all columns hides the
+ * table from this connection. */
+static int add_view(struct registry_db *d, int64_t have, struct err *err)
+{
+    struct page p = {0};
+    page_add(&p, "PRAGMA temp_store=MEMORY; CREATE TEMP VIEW version AS SELECT *");
+    for (unsigned i = columns_of(have); i < VERSION_FIELDS; i++)
+        page_add(&p, ", %s AS \"%s\"", earlier_value(&version_fields[i]), version_fields[i].name);
+    page_add(&p, " FROM main.version;");
+    return run_page(d, &p, "open", err);
+}
+
+/* In a transaction. Another process may have done it since this one opened the file. */
+static int upgrade(struct registry_db *d, struct err *err)
+{
+    struct page p = {0};
+    int64_t have;
+    TRY(schema(d, &have, err));
+    page_add(&p, "DROP VIEW IF EXISTS temp.version;");
+    for (unsigned i = columns_of(have); have < SCHEMA_VERSION && i < VERSION_FIELDS; i++) {
+        page_add(&p, "ALTER TABLE version ADD COLUMN ");
+        sql_columns(&p, &version_fields[i], 1, true);
+        page_add(&p, " DEFAULT %s; PRAGMA user_version=%d;", earlier_value(&version_fields[i]),
+                 SCHEMA_VERSION);
     }
-    TRY(registry_db_begin(d, err));
-    int rc = schema(d, have, err);
-    if (rc == 0 && *have == 1)
-        rc = sql_run(d, "ALTER TABLE version ADD COLUMN \"signature\" TEXT; PRAGMA user_version=2;",
-                     "update", err);
-    if (rc < 0) {
-        registry_db_abandon(d);
-        return rc;
-    }
-    *have = SCHEMA_VERSION;
-    return registry_db_commit(d, err);
+    return run_page(d, &p, "update", err);
 }
 
 static int set_up(struct registry_db *d, struct err *err)
@@ -98,8 +118,8 @@ static int set_up(struct registry_db *d, struct err *err)
         TRY(registry_db_commit(d, err));
         have = SCHEMA_VERSION;
     }
-    if (have == 1)
-        TRY(add_signature(d, &have, err));
+    if (have == 1 || have == 2)
+        return add_view(d, have, err);
     return have == SCHEMA_VERSION ? 0
                                   : err_set(err, ERR_CONFLICT,
                                             "the registry %s has version %lld, but this program "
@@ -232,6 +252,7 @@ int registry_db_version(struct registry_db *d, const char *model, int64_t versio
 
 int registry_db_insert(struct registry_db *d, const struct registry_version *v, struct err *err)
 {
+    TRY(upgrade(d, err));
     return sql_insert(d, "version", version_fields, VERSION_FIELDS, v, NULL, err);
 }
 
@@ -434,7 +455,8 @@ static int check_against_audit(struct registry_db *d, struct err *err)
         "SELECT 'version', model, \"to\", \"to\", reason FROM audit WHERE action = 'register'), "
         "found AS (SELECT 'stack', model, alias, depth, version FROM standing UNION SELECT "
         "'alias', model, name, depth, moves FROM alias UNION "
-        "SELECT 'version', model, version, version, 'sha256 ' || sha256 FROM version) "
+        "SELECT 'version', model, version, version, 'sha256 ' || sha256 || "
+        "coalesce(' files ' || files_sha256, '') FROM version) "
         "SELECT * FROM (SELECT * FROM wanted EXCEPT SELECT * FROM found) UNION SELECT * FROM "
         "(SELECT * FROM found EXCEPT SELECT * FROM wanted)";
     sqlite3_stmt *s;

@@ -3,7 +3,9 @@
 #define VIADUCT_EXPORT_REGISTRY_DB_H
 
 #include "export/page.h"
+#include "export/parts.h"
 #include "export/registry.h"
+#include "export/registry_folder.h"
 
 /* ---- rows: one table a struct drives the schema, reading, writing and JSON ---- */
 /* null are: "", 0 of an INTEGER (never of a NUMBER), NAN */
@@ -14,7 +16,9 @@ struct field {
     enum field_type type;
     size_t at, size;
 };
-#define VERSION_FIELDS 26
+#define VERSION_FIELDS 34
+/* Those of version.json. A repair must write the same bytes, so this number never changes. */
+#define VERSION_FIELDS_IN_FILE 33
 #define AUDIT_FIELDS 11
 extern const struct field version_fields[VERSION_FIELDS];
 /* all that the chain covers: without `chain` itself */
@@ -25,12 +29,27 @@ void row_json(const struct field *fields, unsigned count, const void *row, struc
 /* ---- a run's model card ---- */
 #define CARD_MAX (4u << 20)
 /* What the card says of the model that a server should get: everything but run, version, parent,
- * created. ERR_JOB when its gate failed. */
+ * created. ERR_JOB when its gate failed. from: gets the names of folder and main file. */
 int registry_card_decode(const void *text, size_t size, struct registry_version *out,
-                         struct err *err);
+                         struct version_source *from, struct err *err);
+
+/* ---- two versions on the same samples ---- */
+struct comparison {
+    char metric[16];
+    double candidate, champion;
+    int64_t samples;
+    struct gate gate;
+};
+/* The line of `python3 -m viaduct.compress compare`. ERR_JOB: it reports an error. */
+int registry_comparison_decode(const void *text, size_t size, struct comparison *out,
+                               struct err *err);
 
 /* ---- the database ---- */
 struct registry_db;
+struct registry {
+    struct registry_db *db;
+    char root[PATH_MAX];
+};
 int registry_db_open(const char *path, bool create, struct registry_db **out, struct err *err);
 void registry_db_close(struct registry_db *db);
 bool registry_db_read_only(const struct registry_db *db);

@@ -11,9 +11,9 @@
 
 #include "base/base.h"
 #include "export/parts.h"
+#include "export/registry_folder.h"
 #include "export/serving.h"
 
-#define MODEL_MAX ((size_t)8 << 30)
 #define TEXT_MAX (1u << 20)
 
 static int path_of(char out[PATH_MAX], struct err *err, const char *fmt, ...)
@@ -28,9 +28,9 @@ static int path_of(char out[PATH_MAX], struct err *err, const char *fmt, ...)
 }
 
 /* Whose own name is on the disk, too; servers look into it. */
-static int make_durable(const char *dir, struct err *err)
+static int make_durable(const char *root, const char *dir, struct err *err)
 {
-    TRY(fs_mkdirs(&fs_real, dir, err));
+    TRY(registry_mkdirs(root, dir, err));
     fs_share(dir);
     return fs_fsync_parent(&fs_real, dir, err);
 }
@@ -40,30 +40,7 @@ int registry_stage(const char *root, struct err *err)
     char staging[PATH_MAX];
     TRY(path_of(staging, err, "%s/staging", root));
     TRY(folder_remove(staging, err));
-    return fs_mkdirs(&fs_real, staging, err);
-}
-
-/* ---- the store ---- */
-static int verify_file(const char *path, const struct registry_version *v, struct err *err)
-{
-    char sha256[SHA256_HEX];
-    int64_t bytes;
-    TRY(file_sha256(path, sha256, &bytes, err));
-    return strcmp(sha256, v->sha256) == 0
-               ? 0
-               : err_set(err, ERR_CORRUPT,
-                         "%s is damaged: its sha256 is %.12s..., registered was %.12s...", path,
-                         sha256, v->sha256);
-}
-
-static int copy_file(const char *from, const char *to, struct err *err)
-{
-    void *bytes;
-    size_t size;
-    TRY(fs_read_file(&fs_real, from, MODEL_MAX, &bytes, &size, err));
-    int rc = fs_write_file(&fs_real, to, bytes, size, err);
-    free(bytes);
-    return rc;
+    return registry_mkdirs(root, staging, err);
 }
 
 /* Also after a failure: on a full disk it would be in the way. */
@@ -97,42 +74,6 @@ int registry_store_check(const char *root, const struct registry_version *v, str
     return rc;
 }
 
-static int store(const char *root, const struct registry_version *v, const char *file,
-                 struct err *err)
-{
-    char staging[PATH_MAX], folder[PATH_MAX], copy[PATH_MAX], stores[PATH_MAX], of_model[PATH_MAX],
-        number[24];
-    snprintf(number, sizeof number, "%lld", (long long)v->version);
-    TRY(registry_stage(root, err));
-    TRY(path_of(staging, err, "%s/staging", root));
-    TRY(path_of(folder, err, "%s/%s", staging, number));
-    TRY(path_of(copy, err, "%s/model.onnx", folder));
-    TRY(path_of(stores, err, "%s/store", root));
-    TRY(path_of(of_model, err, "%s/%s", stores, v->model));
-    TRY(make_durable(stores, err));
-    TRY(make_durable(of_model, err));
-    TRY(fs_mkdirs(&fs_real, folder, err));
-    TRY(copy_file(file, copy, err));
-    TRY(verify_file(copy, v, err));
-    return attempt_publish(of_model, staging, number, err);
-}
-
-int registry_store(const char *root, const struct registry_version *v, const char *file,
-                   struct err *err)
-{
-    return clear_stage(root, store(root, v, file, err), err);
-}
-
-int registry_store_verify(const char *root, const struct registry_version *v, struct err *err)
-{
-    char path[PATH_MAX];
-    TRY(path_of(path, err, "%s/store/%s/%lld/model.onnx", root, v->model, (long long)v->version));
-    int rc = verify_file(path, v, err);
-    if (rc == ERR_NOT_FOUND)
-        err->code = rc = ERR_CORRUPT;
-    return rc;
-}
-
 /* ---- what a server reads ---- */
 static bool is_champion(const struct registry_alias *a)
 {
@@ -162,18 +103,6 @@ static struct served served_of(const struct registry_version *v, const char *fol
                            .dockerfile = dockerfile};
 }
 
-/* The same bytes under another name, or a copy where there are no hard links, or where the store's
- * file is closed to servers and belongs to another user. */
-static int link_file(const char *from, const char *to, struct err *err)
-{
-    if (link(from, to) == 0) {
-        if (fs_share(to))
-            return 0;
-        unlink(to);
-    }
-    return copy_file(from, to, err);
-}
-
 struct place {
     char staging[PATH_MAX], made[PATH_MAX], triton[PATH_MAX], final[PATH_MAX],
         folder[2 * REGISTRY_NAME_MAX + 1], number[24];
@@ -196,14 +125,10 @@ static int place_of(const char *root, const struct registry_alias *a,
 static int make_folder(const char *root, const struct registry_version *v, const struct place *p,
                        struct err *err)
 {
-    char dir[PATH_MAX], from[PATH_MAX], to[PATH_MAX];
+    char dir[PATH_MAX];
     struct page config = {0}, labels = {0};
     TRY(path_of(dir, err, "%s/%s", p->made, p->number));
-    TRY(path_of(to, err, "%s/model.onnx", dir));
-    TRY(path_of(from, err, "%s/store/%s/%s/model.onnx", root, v->model, p->number));
-    TRY(fs_mkdirs(&fs_real, dir, err));
-    TRY(link_file(from, to, err));
-    TRY(fs_fsync_dir(&fs_real, dir, err));
+    TRY(version_link_model(root, v, dir, err));
     serving_labels(&p->served, &labels);
     TRY(page_publish(&labels, p->made, "labels.txt", err));
     serving_config(&p->served, &config);
@@ -222,13 +147,12 @@ static int take_turn(const struct registry_version *v, const struct place *p, st
 {
     /* which names the version: last */
     static const char *const text[] = {"labels.txt", "config.pbtxt"};
-    char folder[PATH_MAX], file[PATH_MAX], made[PATH_MAX], final[PATH_MAX];
+    char folder[PATH_MAX], made[PATH_MAX], final[PATH_MAX];
     struct err damaged = ERR_INIT; /* then it is replaced */
     int64_t newest = folder_newest(p->final);
     fs_share(p->final);
     TRY(path_of(folder, err, "%s/%s", p->final, p->number));
-    TRY(path_of(file, err, "%s/model.onnx", folder));
-    if (verify_file(file, v, &damaged) < 0 || !folder_is_shared(folder))
+    if (version_verify_model(folder, v, &damaged) < 0 || !folder_is_shared(folder))
         TRY(attempt_publish(p->final, p->made, p->number, err));
     failpoint(FAIL_REGISTRY_RENDER);
     for (unsigned i = 0; i < ARRAY_LEN(text); i++) {
@@ -263,7 +187,8 @@ static int render_manifests(const char *root, const struct place *p,
     TRY(path_of(serving, err, "%s/serving", root));
     TRY(path_of(staged, err, "%s/manifests", p->staging));
     TRY(path_of(dir, err, "%s/%s", staged, v->model));
-    TRY(make_durable(serving, err));
+    TRY(make_durable(root, serving, err));
+    TRY(registry_mkdirs(root, dir, err));
     TRY(serving_write(manifests_of(v, &m), dir, err));
     return attempt_publish(serving, staged, v->model, err);
 }
@@ -277,7 +202,7 @@ int registry_render(const char *root, const struct registry_alias *a,
     if (rc == 0)
         rc = registry_stage(root, err);
     if (rc == 0)
-        rc = make_durable(p->triton, err);
+        rc = make_durable(root, p->triton, err);
     if (rc == 0)
         rc = make_folder(root, v, p, err);
     if (rc == 0)
@@ -323,15 +248,21 @@ static int verify_manifests(const char *root, const struct registry_version *v, 
 {
     char dir[PATH_MAX];
     struct manifests m;
-    struct err why = ERR_INIT, why_first = ERR_INIT;
-    unsigned same, same_first;
+    struct err best = ERR_INIT;
+    unsigned most = 0;
     TRY(path_of(dir, err, "%s/serving/%s", root, v->model));
-    if (verify_edition(dir, manifests_of(v, &m), &same, &why) == 0)
-        return 0;
-    m.served.first_edition = true;
-    if (verify_edition(dir, &m.served, &same_first, &why_first) == 0)
-        return 0;
-    *err = same_first > same ? why_first : why;
+    manifests_of(v, &m);
+    for (m.served.edition = EDITION_NOW; m.served.edition <= EDITION_FIRST; m.served.edition++) {
+        struct err why = ERR_INIT;
+        unsigned same;
+        if (verify_edition(dir, &m.served, &same, &why) == 0)
+            return 0;
+        if (m.served.edition == EDITION_NOW || same > most) {
+            best = why;
+            most = same;
+        }
+    }
+    *err = best;
     return err->code;
 }
 
@@ -356,16 +287,21 @@ static int verify_rendered(const char *root, const struct registry_alias *a,
 {
     char folder[2 * REGISTRY_NAME_MAX + 1], dir[PATH_MAX], path[PATH_MAX];
     struct page config = {0}, labels = {0};
+    struct err newer = ERR_INIT;
     folder_of(a, folder);
     struct served served = served_of(v, folder, "");
     TRY(path_of(dir, err, "%s/triton/%s", root, folder));
-    TRY(path_of(path, err, "%s/%lld/model.onnx", dir, (long long)v->version));
-    TRY(verify_file(path, v, err));
+    TRY(path_of(path, err, "%s/%lld", dir, (long long)v->version));
+    TRY(version_verify_model(path, v, err));
     TRY(verify_modes(root, dir, err));
     serving_labels(&served, &labels);
     TRY(verify_text(dir, "labels.txt", &labels, err));
     serving_config(&served, &config);
-    TRY(verify_text(dir, "config.pbtxt", &config, err));
+    if (verify_text(dir, "config.pbtxt", &config, &newer) < 0) {
+        served.edition = EDITION_SECOND;
+        serving_config(&served, &config);
+        TRY(verify_text(dir, "config.pbtxt", &config, err));
+    }
     return is_champion(a) ? verify_manifests(root, v, err) : 0;
 }
 

@@ -50,6 +50,14 @@ const struct field version_fields[VERSION_FIELDS] = {
     INTEGER(V, parent),
     TEXT(V, created),
     TEXT(V, signature),
+    TEXT(V, format),
+    TEXT(V, method),
+    TEXT(V, base_model),
+    TEXT(V, metric),
+    REAL(V, score),
+    TEXT(V, evaluation_sha256),
+    TEXT(V, serve),
+    TEXT(V, files_sha256),
 };
 
 #define A registry_audit

@@ -24,6 +24,11 @@ int sql_fail(struct registry_db *d, const char *what, struct err *err)
             "cannot %s the registry %s: another process holds %s.lock; try again. If no process "
             "uses the registry, a process was killed; then remove that folder with rmdir",
             what, d->path, d->path);
+    if (rc == SQLITE_READONLY)
+        return err_set(err, code,
+                       "cannot %s the registry %s: %s; its owner can allow that to a group with "
+                       "chmod -R g+w on the registry's folder",
+                       what, d->path, sqlite3_errmsg(d->db));
     return err_set(err, code, "cannot %s the registry %s: %s%s", what, d->path,
                    rc == SQLITE_FULL ? strerror(ENOSPC) : sqlite3_errmsg(d->db),
                    code == ERR_TEMPORARY ? "; another process uses it, try again" : "");

@@ -12,6 +12,8 @@
 #define MAX_BATCH 64
 #define LABEL_MAX 63 /* of a DNS label, which names of services are */
 #define HASH_CHARS 8
+/* KServe's default, 23.05, has an ONNX Runtime that is too old for many files. */
+#define TRITON_TAG "25.01-py3"
 /* KServe makes the DNS label NAME-predictor-NAMESPACE. This leaves 25 letters to the namespace, as
  * in `kubeflow-user-example-com`. */
 #define KSERVE_NAME_MAX (LABEL_MAX - 11 - 25)
@@ -43,9 +45,9 @@ void serving_config(const struct served *s, struct page *p)
                  "500 }\n",
                  MAX_BATCH);
     page_add(p, "instance_group [ { kind: KIND_CPU count: 1 } ]\n");
-    /* Level 1 is ONNX Runtime's basic and extended optimizations: without them nothing is fused to
-     * integer operations. */
-    page_add(p, "optimization { graph { level: 1 } }\n");
+    /* Triton's default is all optimizations, as in the gate. Level 1 turns some of them off. */
+    if (s->edition != EDITION_NOW)
+        page_add(p, "optimization { graph { level: 1 } }\n");
     page_add(p, "parameters { key: \"intra_op_thread_count\" value: { string_value: \"1\" } }\n");
     if (images)
         page_add(
@@ -79,7 +81,7 @@ templates[] = {
      * and there is never one fewer than wanted: a roll-out drops no request. How many there are is
      * the autoscaler's alone, so no `replicas`. */
     {"deployment.yaml",
-     "# The image is what the Dockerfile beside this builds; with one of your registry: kustomize "
+     "# The image is what the Dockerfile beside this builds; in your overlay: kustomize "
      "edit set image @object@=HOST/@object@:@version@\n"
      "apiVersion: apps/v1\n"
      "kind: Deployment\n" METADATA "spec:\n"
@@ -150,6 +152,7 @@ templates[] = {
                      "      modelFormat: {name: onnx}\n"
                      "      protocolVersion: v2\n"
                      "      runtime: kserve-tritonserver\n"
+                     "      runtimeVersion: " TRITON_TAG "\n"
                      "      storageUri: \"pvc://models/triton\"\n"
                      "      args: [\"--model-control-mode=poll\", \"--repository-poll-secs=5\", "
                      "\"--exit-on-error=false\"]\n"
@@ -161,7 +164,7 @@ templates[] = {
                      "{drop: [ALL]}}\n"},
     {"Dockerfile",
      "# docker build -f @dockerfile@ -t @object@:@version@ .   in the folder that triton/ lies in\n"
-     "FROM nvcr.io/nvidia/tritonserver:25.01-py3\n"
+     "FROM nvcr.io/nvidia/tritonserver:" TRITON_TAG "\n"
      "LABEL org.opencontainers.image.title=\"@object@\" "
      "org.opencontainers.image.version=\"@version@\" viaduct.model.sha256=\"@sha256@\"\n"
      "COPY --chown=1000:1000 triton/@folder@/config.pbtxt triton/@folder@/labels.txt "
@@ -173,32 +176,42 @@ templates[] = {
      "\"http://localhost:8000/v2/models/@folder@/versions/@version@/ready\"]\n"
      "ENTRYPOINT [\"tritonserver\"]\n"
      "CMD [\"--model-repository=/models\"]\n"},
+    /* The last one, because earlier editions lack it. */
+    {"kustomization.yaml",
+     "# Viaduct writes this folder again at each promotion: keep changes in an overlay.\n"
+     "apiVersion: kustomize.config.k8s.io/v1beta1\n"
+     "kind: Kustomization\n"
+     "resources: [deployment.yaml, service.yaml, hpa.yaml, pdb.yaml]\n"},
 };
 
 /* Users' registries hold the texts of every release, and `models verify` compares them. So whoever
  * changes a template adds an edition: what stands there now, and what stood there. */
 static const struct {
+    enum serving_edition last; /* that had `was` */
     const char *file, *now, *was;
-} first_edition[] = {
-    {"inferenceservice.yaml",
+} changes[] = {
+    {EDITION_SECOND, "deployment.yaml", "in your overlay", "with one of your registry"},
+    {EDITION_FIRST, "inferenceservice.yaml",
      "contains triton/\n# KServe allows 63 letters for NAME-predictor-NAMESPACE.\n",
      "triton/ lies in\n"},
-    {"inferenceservice.yaml", "@kserve@", "@object@"},
-    {"inferenceservice.yaml", ", \"--exit-on-error=false\"", ""},
-    {"inferenceservice.yaml", "/v2/models/@folder@/ready", "/v2/health/ready"},
-    {"Dockerfile", "/v2/models/@folder@/versions/@version@/ready", "/v2/health/ready"},
+    {EDITION_FIRST, "inferenceservice.yaml", "@kserve@", "@object@"},
+    {EDITION_SECOND, "inferenceservice.yaml", "      runtimeVersion: " TRITON_TAG "\n", ""},
+    {EDITION_FIRST, "inferenceservice.yaml", ", \"--exit-on-error=false\"", ""},
+    {EDITION_FIRST, "inferenceservice.yaml", "/v2/models/@folder@/ready", "/v2/health/ready"},
+    {EDITION_FIRST, "Dockerfile", "/v2/models/@folder@/versions/@version@/ready",
+     "/v2/health/ready"},
 };
 
-static void first_template(const struct template *t, struct page *p)
+static void template_of(const struct template *t, enum serving_edition edition, struct page *p)
 {
     const char *rest = t->text;
-    for (unsigned i = 0; i < ARRAY_LEN(first_edition); i++) {
-        if (strcmp(first_edition[i].file, t->file) != 0)
+    for (unsigned i = 0; i < ARRAY_LEN(changes); i++) {
+        if (edition < changes[i].last || strcmp(changes[i].file, t->file) != 0)
             continue;
-        const char *at = strstr(rest, first_edition[i].now);
+        const char *at = strstr(rest, changes[i].now);
         CHECK(at != NULL);
-        page_add(p, "%.*s%s", (int)(at - rest), rest, first_edition[i].was);
-        rest = at + strlen(first_edition[i].now);
+        page_add(p, "%.*s%s", (int)(at - rest), rest, changes[i].was);
+        rest = at + strlen(changes[i].now);
     }
     page_add(p, "%s", rest);
 }
@@ -234,7 +247,7 @@ static void first_object_name(const char *model, char out[LABEL_MAX + 1])
 static void fill(const struct served *s, const char *template, struct page *p)
 {
     char object[LABEL_MAX + 1], kserve[LABEL_MAX + 1], version[24];
-    if (s->first_edition)
+    if (s->edition == EDITION_FIRST)
         first_object_name(s->model, object);
     else
         object_name(s->model, LABEL_MAX, object);
@@ -257,14 +270,13 @@ static void fill(const struct served *s, const char *template, struct page *p)
 
 const char *serving_manifest(const struct served *s, unsigned i, struct page *p)
 {
-    if (i == ARRAY_LEN(templates))
+    if (i == ARRAY_LEN(templates) - (s->edition != EDITION_NOW))
         return NULL;
-    struct page first = {0};
-    if (s->first_edition)
-        first_template(&templates[i], &first);
-    CHECK(!first.failed);
-    fill(s, s->first_edition ? first.at : templates[i].text, p);
-    page_free(&first);
+    struct page text = {0};
+    template_of(&templates[i], s->edition, &text);
+    CHECK(!text.failed);
+    fill(s, text.at, p);
+    page_free(&text);
     return templates[i].file;
 }
 

@@ -8,6 +8,9 @@
 #include "base/err.h"
 #include "export/page.h"
 
+/* The texts of each release, newest first: a registry keeps them until a promote. */
+enum serving_edition { EDITION_NOW, EDITION_SECOND, EDITION_FIRST };
+
 struct served {
     /* in the model repository, which is the name that clients ask for */
     const char *folder;
@@ -19,14 +22,13 @@ struct served {
     const char *sha256; /* of model.onnx */
     /* where it lies below its build context: "serving/Dockerfile" */
     const char *dockerfile;
-    /* The manifests as the first release wrote them: a registry keeps them until a promote. */
-    bool first_edition;
+    enum serving_edition edition;
 };
 
 void serving_config(const struct served *s, struct page *p); /* config.pbtxt */
 void serving_labels(const struct served *s, struct page *p); /* labels.txt */
-/* deployment.yaml, service.yaml, hpa.yaml, pdb.yaml, inferenceservice.yaml, Dockerfile: number i's
- * text and name; NULL past the last. */
+/* deployment.yaml, service.yaml, hpa.yaml, pdb.yaml, inferenceservice.yaml, Dockerfile,
+ * kustomization.yaml: number i's text and name; NULL past the last. */
 const char *serving_manifest(const struct served *s, unsigned i, struct page *p);
 /* All of them into dir, which is made. */
 int serving_write(const struct served *s, const char *dir, struct err *err);

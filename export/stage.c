@@ -300,8 +300,7 @@ static bool has_samples(const struct stage *s)
 }
 static bool has_registry(const struct stage *s)
 {
-    const struct verdict *served = verdicts_served(&s->verdicts);
-    return s->job.spec.registry && served && strcmp(served->format, "onnx") == 0;
+    return s->job.spec.registry && verdicts_served(&s->verdicts);
 }
 static bool has_quantize(const struct stage *s)
 {

@@ -75,7 +75,8 @@ tsan-programs: $(TSAN_UNITS) $(PROGRAM)
 # ---- the two tiers ----
 # Each script and pytest file in a folder of tests/ is a test, unless it is named here.
 NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
-    tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh tests/oracle/compress_tools.sh
+    tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh tests/oracle/compress_tools.sh \
+    tests/oracle/triton_install.sh
 FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
     $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
 TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
@@ -154,6 +155,7 @@ check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
+	    tests/long/test_serve_canaries.py \
 	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
 	@$(MAKE) --no-print-directory sim unit

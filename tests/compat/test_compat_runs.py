@@ -164,15 +164,20 @@ def test_token_and_joined_folder_still_admit(name, workspace):
 def test_registry_is_whole_and_goes_on(stored):
     old, folder = stored
     shown = old.json("models", "show", "small", "--audit", cwd=folder)
+    database = (folder / "models/registry.db").read_bytes()
     TODAY.call("models", "verify", cwd=folder)
+    assert (folder / "models/registry.db").read_bytes() == database
     now = TODAY.json("models", "show", "small", "--audit", cwd=folder)
     for version in now["versions"]:
-        assert not version.pop("signature", None)
+        assert version.pop("format") == "onnx"
+        assert not any([version.pop(key) for key in (
+            "signature", "method", "base_model", "metric", "score", "evaluation_sha256", "serve",
+            "files_sha256")])
     for version in shown["versions"]:
         version.pop("signature", None)
     assert now == shown
     TODAY.call("export", "run", "export.quantize=null", "export.gate=null", cwd=folder)
-    TODAY.call("models", "promote", "small", 2, "--expect", 1, cwd=folder)
+    TODAY.call("models", "promote", "small", 2, "--expect", 1, "--max-drop", 1, cwd=folder)
     TODAY.call("models", "verify", cwd=folder)
     TODAY.call("models", "rollback", "small", "--expect", 2, cwd=folder)
     TODAY.call("models", "verify", cwd=folder)

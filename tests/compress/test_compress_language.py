@@ -15,6 +15,7 @@ import torch
 import transformers
 from export_rig import answer_of, fit, published
 from safetensors.torch import load_file
+from serve_rig import Models, Served
 
 from viaduct import compress
 from viaduct.compress import evaluation, llama_cpp, pretrained
@@ -103,6 +104,25 @@ def test_another_tokenizer_is_noticed(run, tmp_path):
     text.tokens = [token + 1 for token in text.tokens]
     with pytest.raises(ExportError, match="tokenizer"):
         llama_cpp.Windows(export / "gguf/model.gguf", text)
+
+
+def test_the_registry_serves_the_gguf_and_keeps_it_against_a_wrong_tokenizer(run, workspace, tools):
+    tools("traefik")
+    models, wrong = Models(workspace / "models", "chat"), workspace / "wrong/export"
+    models("promote", "chat", models.register(run[0]))
+    shutil.copytree(run[0] / "export", wrong)
+    words = transformers.AutoTokenizer.from_pretrained(wrong / "huggingface")
+    words.add_tokens(["cat sees"])
+    words.save_pretrained(wrong / "huggingface")
+    card = json.loads((wrong / "card/model-card.json").read_text())
+    card["export"]["served"] = card["export"]["models"][1]
+    (wrong / "card/model-card.json").write_text(json.dumps(card))
+    assert "tokenizer" in models("promote", "chat", models.register(wrong.parent), code=3).stderr
+    assert [v["format"] for v in models.shown()["versions"]] == ["gguf", "huggingface"]
+    with Served(models, workspace / "work") as served:
+        status, version, text = served.request("/completion", {"prompt": "the", "n_predict": 2})
+        assert (status, version) == (200, 1) and json.loads(text)["tokens_predicted"]
+        assert served.status()["baseline"]["tokens"] > 50
 
 
 def test_the_command_for_the_registry_answers_in_one_line(run, tmp_path):

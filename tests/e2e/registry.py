@@ -195,8 +195,7 @@ def live(models, w):
     test("it follows also when the clock of an earlier promote was ahead", bool(late), log_text)
     result = models("verify")
     test("promotes and rollbacks cut short at any moment leave a registry that verifies and servers at its champion", result.returncode == 0 and models.served() == models.stands(), said(result))
-    while models.stands() != 1:
-        models("promote", "small", "1")
+    models("promote", "small", "1", "--force", "--reason", "the worse one, for the tests below")
     test(f"of {len(seen)} requests none was dropped", not failed and len(seen) > 6 * 20 * CLIENTS, failed[:5])
     test("and none was answered wrong", not wrong and set(counts) == {1, 2} and all(counts.values()), f"{wrong[:5]} {counts}")
     test("nobody saw an older version once a newer one had answered", order == [1, 2, 1, 2, 1, 2, 1], order)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of the tests that come from conda-forge, each group into a prefix of its
 # own, and links them into build/tools/bin. A program that cannot be installed is an error.
-# usage: tools.sh [llama|nginx|kubernetes]...
+# usage: tools.sh [llama|traefik|actionlint|kubernetes]...
 set -eu
 cd "$(dirname "$0")/../.."
 mkdir -p build/tools/bin
@@ -12,7 +12,8 @@ choose() {
         llama)
             packages=('llama.cpp=9222=cpu*')
             programs=(llama-server llama-quantize llama-perplexity llama-bench) ;;
-        nginx) packages=(nginx=1.31.1) programs=(nginx) ;;
+        traefik) packages=(traefik=3.7.1) programs=(traefik) ;;
+        actionlint) packages=(actionlint=1.7.12) programs=(actionlint) ;;
         kubernetes)
             packages=(etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-client=1.34.3)
             programs=(etcd kube-apiserver kubectl) ;;

@@ -3,16 +3,9 @@
 # package: a backend of 20 lines takes its place (triton_check.py). Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-. tests/pins.sh
 python=build/venv-oracle/bin/python triton=build/triton
 skip() { echo "ok 1 - triton # SKIP $1"; echo "1..1"; exit 0; }
-bash tests/oracle/venv.sh >&2 || exit 1
-if [ ! -d "$triton/pytriton" ]; then
-    mkdir -p "$triton"
-    timeout 600 "$python" -m pip download -q --no-deps --dest "$triton" nvidia-pytriton >&2 || exit 1
-    "$python" -m zipfile -e "$triton"/nvidia_pytriton-*.whl "$triton/new" && mv "$triton"/new/* "$triton" || exit 1
-    rm -f "$triton"/*.whl
-fi
+bash tests/oracle/triton_install.sh || exit 1
 stub=$triton/pytriton/tritonserver/python_backend_stubs/$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')/triton_python_backend_stub
 chmod +x "$triton/pytriton/tritonserver/bin/tritonserver" "$stub" 2>/dev/null || skip "nvidia-pytriton has no part for this Python"
 for program in "$stub" "$triton/pytriton/tritonserver/bin/tritonserver"; do

@@ -41,9 +41,10 @@ static void test_card(void **state)
                                             {"lineage", "exported_sha256"}};
     struct err e = ERR_INIT;
     static struct registry_version v;
+    static struct version_source from;
     size_t size;
     char *text = card_text(&size);
-    assert_ok(registry_card_decode(text, size, &v, &e));
+    assert_ok(registry_card_decode(text, size, &v, &from, &e));
     assert_string_equal(v.model, "small");
     assert_string_equal(v.kind, "quantized");
     assert_true(v.sha256[0] == 'b' && v.data_sha256[0] == 'c' && v.exported_sha256[0] == 'd' &&
@@ -60,14 +61,14 @@ static void test_card(void **state)
         assert_int_equal(
             i % 2 ? json_object_set_new(o, path[k], json_true()) : json_object_del(o, path[k]), 0);
         char *less = json_dumps(card, 0);
-        assert_int_equal(registry_card_decode(less, strlen(less), &v, &e), ERR_CORRUPT);
+        assert_int_equal(registry_card_decode(less, strlen(less), &v, &from, &e), ERR_CORRUPT);
         free(less);
         json_decref(card);
     }
     char *passed = strstr(text, "true");
     memcpy(passed, "null", 4);
-    assert_int_equal(registry_card_decode(text, size, &v, &e), ERR_JOB);
-    assert_int_equal(registry_card_decode(text, size / 2, &v, &e), ERR_CORRUPT);
+    assert_int_equal(registry_card_decode(text, size, &v, &from, &e), ERR_JOB);
+    assert_int_equal(registry_card_decode(text, size / 2, &v, &from, &e), ERR_CORRUPT);
     free(text);
 }
 

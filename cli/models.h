@@ -1,0 +1,30 @@
+/* Between the files of `viaduct models`. */
+#ifndef VIADUCT_CLI_MODELS_H
+#define VIADUCT_CLI_MODELS_H
+
+#include "cli/cli.h"
+#include "export/export.h"
+
+/* A command on an open registry. a->positional[1] is the model. */
+struct models_command {
+    const struct args *a;
+    const char *root;
+    struct registry *r;
+};
+
+int models_integer(const char *what, const char *text, int64_t least, int64_t *out,
+                   struct err *err);
+
+/* models_promote.c */
+int models_promote(const struct models_command *c, struct err *err);
+int models_rollout(const struct models_command *c, struct err *err);
+int models_rollback(const struct models_command *c, struct err *err);
+
+/* models_python.c: the verbs of python/viaduct/serve. These two return only after a failure. */
+int models_serve(const struct models_command *c, struct err *err);
+int models_deploy(const struct models_command *c, struct err *err);
+/* verb: "limits", "canary" or "loaded". */
+int models_ask(const struct models_command *c, const char *verb, int64_t version,
+               struct registry_verdict *out, struct err *err);
+
+#endif

@@ -1,0 +1,151 @@
+/* Is a version as good as the champion? Both answer the champion's evaluation: a damaged run would
+ * bring an evaluation that is damaged in the same way. */
+#include <math.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "export/parts.h"
+#include "export/registry_db.h"
+#include "export/registry_folder.h"
+
+#define ANSWER_BYTES 4096
+#define SEED 1
+
+/* ---- deciding ---- */
+static void say(struct registry_verdict *out, enum registry_outcome outcome, const char *text)
+{
+    out->outcome = outcome;
+    text_shorten(out->text, sizeof out->text, text);
+}
+
+static void judge_scores(const struct comparison *c, const struct registry_version *champion,
+                         const struct registry_version *owner, struct registry_verdict *out)
+{
+    char text[2 * REGISTRY_REASON_MAX];
+    /* On an evaluation with other labels the champion loses, although it is the right one. */
+    if (owner != champion && strcmp(c->metric, "accuracy") == 0 &&
+        c->champion < champion->accuracy / 2) {
+        snprintf(text, sizeof text,
+                 "the champion had accuracy %.4f, but has %.4f on the evaluation of version %lld, "
+                 "so their classes or data differ",
+                 champion->accuracy, c->champion, (long long)owner->version);
+        say(out, REGISTRY_UNKNOWN, text);
+        return;
+    }
+    snprintf(text, sizeof text,
+             "%s %.4f, champion %.4f, on %lld samples of version %lld: change %+.4f, lower 95 %% "
+             "bound %+.4f, allowed %+.4f",
+             c->metric, c->candidate, c->champion, (long long)c->samples, (long long)owner->version,
+             0 - c->gate.drop, c->gate.low95, 0 - c->gate.max_drop);
+    say(out, c->gate.passed ? REGISTRY_PASSED : REGISTRY_FAILED, text);
+}
+
+/* Higher is better. */
+static void judge_recorded(const char *metric, double candidate, double champion, double max_drop,
+                           struct registry_verdict *out)
+{
+    char text[REGISTRY_REASON_MAX];
+    snprintf(text, sizeof text, "recorded %s %.4f, champion %.4f: change %+.4f, allowed %+.4f",
+             metric, candidate, champion, candidate - champion, 0 - max_drop);
+    say(out, candidate - champion >= -max_drop ? REGISTRY_PASSED : REGISTRY_FAILED, text);
+}
+
+/* Only the script can compute its own metric. */
+static void judge_custom(const struct registry_version *v, const struct registry_version *champion,
+                         double max_drop, struct registry_verdict *out)
+{
+    if (strcmp(v->evaluation_sha256, champion->evaluation_sha256) == 0 &&
+        strcmp(v->metric, champion->metric) == 0 && !isnan(v->score - champion->score))
+        judge_recorded("score", v->score, champion->score, max_drop, out);
+    else
+        say(out, REGISTRY_UNKNOWN,
+            "the metric is the script's own, and the two versions were not scored on the same "
+            "samples");
+}
+
+/* ---- measuring ---- */
+static int predict(const char *dir, const struct dataset *data, uint8_t *predicted,
+                   double *accuracy, struct err *err)
+{
+    char file[PATH_MAX];
+    struct exported_model m;
+    struct evaluation result = {0};
+    TRY(path_in(dir, "model.onnx", file, err));
+    TRY(exported_model_open(file, &m, err));
+    int rc = exported_model_predict(&m, data, 0, predicted, &result, err);
+    exported_model_close(&m);
+    *accuracy = result.accuracy;
+    return rc;
+}
+
+struct folders {
+    char candidate[PATH_MAX], champion[PATH_MAX], evaluation[PATH_MAX];
+};
+
+static int measure_built_in(const struct folders *f, const struct registry_version *v,
+                            double max_drop, struct comparison *out, struct err *err)
+{
+    char images[PATH_MAX], labels[PATH_MAX];
+    struct dataset data;
+    TRY(path_in(f->evaluation, "images.idx", images, err));
+    TRY(path_in(f->evaluation, "labels.idx", labels, err));
+    TRY(dataset_open_idx(&data, images, labels, (uint32_t)v->channels, (uint32_t)v->height,
+                         (uint32_t)v->width, (uint32_t)v->classes, err));
+    uint8_t *by_champion = malloc(2 * data.count + 1), *by_candidate = by_champion + data.count;
+    CHECK(by_champion != NULL);
+    *out = (struct comparison){.metric = "accuracy", .samples = (int64_t)data.count};
+    int rc = predict(f->champion, &data, by_champion, &out->champion, err);
+    if (rc == 0)
+        rc = predict(f->candidate, &data, by_candidate, &out->candidate, err);
+    if (rc == 0)
+        out->gate = gate_decide(data.labels, by_champion, by_candidate, data.count, SEED, max_drop);
+    free(by_champion);
+    dataset_close(&data);
+    return rc;
+}
+
+static int measure_in_python(const struct folders *f, double max_drop, struct comparison *out,
+                             struct err *err)
+{
+    char limit[48], answer[ANSWER_BYTES];
+    snprintf(limit, sizeof limit, "--max-drop=%.17g", max_drop);
+    const char *const words[] = {"compare", f->candidate, f->champion, f->evaluation, limit, NULL};
+    TRY(registry_python("viaduct.compress", words, answer, sizeof answer, err));
+    return registry_comparison_decode(answer, strlen(answer), out, err);
+}
+
+static int measure(const char *root, const struct registry_version *v,
+                   const struct registry_version *champion, const struct registry_version *owner,
+                   double max_drop, struct comparison *out, struct err *err)
+{
+    struct folders f;
+    char dir[PATH_MAX];
+    TRY(version_verify(root, champion, err));
+    TRY(version_dir(root, v, f.candidate, err));
+    TRY(version_dir(root, champion, f.champion, err));
+    TRY(version_dir(root, owner, dir, err));
+    TRY(path_in(dir, VERSION_EVALUATION, f.evaluation, err));
+    return v->classes ? measure_built_in(&f, v, max_drop, out, err)
+                      : measure_in_python(&f, max_drop, out, err);
+}
+
+void registry_compare(const char *root, const struct registry_version *v,
+                      const struct registry_version *champion, double max_drop,
+                      struct registry_verdict *out)
+{
+    const struct registry_version *owner = *champion->evaluation_sha256 ? champion : v;
+    struct comparison c;
+    struct err why = ERR_INIT;
+    if (!*owner->evaluation_sha256 && isnan(v->accuracy - champion->accuracy))
+        say(out, REGISTRY_UNMEASURED, "neither version has stored evaluation data");
+    else if (!*owner->evaluation_sha256)
+        judge_recorded("accuracy", v->accuracy, champion->accuracy, max_drop, out);
+    else if (strcmp(owner->metric, "custom") == 0)
+        judge_custom(v, champion, max_drop, out);
+    else if (measure(root, v, champion, owner, max_drop, &c, &why) < 0)
+        say(out, REGISTRY_UNKNOWN, why.text);
+    else
+        judge_scores(&c, champion, owner, out);
+}

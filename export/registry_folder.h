@@ -1,0 +1,51 @@
+/* Between the registry's files: a version as a folder. The files of the model are at its top, as a
+ * server loads them. The registry's own are below viaduct/. */
+#ifndef VIADUCT_EXPORT_REGISTRY_FOLDER_H
+#define VIADUCT_EXPORT_REGISTRY_FOLDER_H
+
+#include "export/registry.h"
+
+#define VERSION_OWN "viaduct"
+#define VERSION_EVALUATION VERSION_OWN "/evaluation"
+
+/* Where the files of a new version come from. "": there is none. */
+struct version_source {
+    char model[PATH_MAX], evaluation[PATH_MAX], labels[PATH_MAX];
+    char main_file[REGISTRY_NAME_MAX], main_sha256[SHA256_HEX]; /* as the model card has them */
+    char folder[REGISTRY_NAME_MAX];                             /* `model`, below RUN/export */
+};
+
+/* Makes a folder below root. A group that may write root may write the new folders too. */
+int registry_mkdirs(const char *root, const char *dir, struct err *err);
+/* The same right for a file or folder that this process has made. */
+void registry_inherit_group(const char *root, const char *path);
+
+/* Reads the model's files, and sets v->sha256 and v->bytes. */
+int version_identify(const struct version_source *from, struct registry_version *v,
+                     struct err *err);
+
+/* A copy on its way into the store. Copying needs no lock, so a large model delays no rollback. */
+struct incoming {
+    char dir[PATH_MAX];
+    int lock_fd;
+    struct file_list *files;
+};
+/* Under the registry's lock. Removes the copies of processes that died. */
+int incoming_open(const char *root, struct incoming *in, struct err *err);
+int incoming_fill(const char *root, struct incoming *in, const struct version_source *from,
+                  const struct registry_version *v, struct err *err);
+/* Under the lock, once v has its number. Sets v->files_sha256, or for a repair checks it. */
+int incoming_publish(const char *root, struct incoming *in, struct registry_version *v,
+                     bool repairs, struct err *err);
+void incoming_close(struct incoming *in); /* also of a zeroed one */
+
+int version_dir(const char *root, const struct registry_version *v, char out[PATH_MAX],
+                struct err *err);
+/* ERR_CORRUPT unless the store holds exactly the version's files. */
+int version_verify(const char *root, const struct registry_version *v, struct err *err);
+/* The model's files under a second name, for a server; and the check of that folder. */
+int version_link_model(const char *root, const struct registry_version *v, const char *to,
+                       struct err *err);
+int version_verify_model(const char *dir, const struct registry_version *v, struct err *err);
+
+#endif

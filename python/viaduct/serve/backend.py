@@ -1,0 +1,117 @@
+"""One version in one model server, on ports of the loopback address."""
+from __future__ import annotations
+
+import shutil
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from . import servers
+from .errors import USAGE, ServeError
+from .processes import Process, connections_to, find
+from .replay import Replay, replay
+from .settings import Settings
+from .versions import OWN, Version, verify
+from .web import LOOPBACK, Client, free_port
+
+POLL_S = 0.1
+DRAIN_S = 600       # for the longest answer of a language model
+HUNG_S = 10
+
+
+def labels_of(version: Version, settings: Settings) -> str | None:
+    """The copy in the version, unless the settings name another file."""
+    if not settings.labels:
+        return None
+    stored = version.folder / OWN / "labels.txt"
+    own = settings.labels == version.settings.labels and stored.exists()
+    try:
+        labels = (stored if own else Path(settings.labels)).read_text(encoding="utf-8-sig")
+    except (OSError, ValueError) as why:
+        raise ServeError(f"cannot read serve.labels: {why}", USAGE) from None
+    servers.check_labels(version, labels)
+    return labels
+
+
+class Backend:
+    """`load` blocks, and `close` from another thread ends it."""
+
+    def __init__(self, version: Version, settings: Settings, work: Path | None = None) -> None:
+        self.version, self.settings = version, settings
+        self.server = servers.server_of(version)
+        self._program = find(self.server.program, self.server.install)
+        self.port = free_port()
+        self.metrics_port = free_port() if self.server is servers.TRITON else self.port
+        self.client = Client(f"http://{LOOPBACK}:{self.port}")
+        self.baseline = Replay()
+        self.stand_in = False
+        self.process: Process | None = None
+        self._folder = Path(tempfile.mkdtemp(prefix=f"viaduct-v{version.number}-", dir=work))
+        self._lock, self._closed = threading.Lock(), False
+
+    @property
+    def name(self) -> str:
+        return self.server.name + (" with a stand-in for its ONNX backend" if self.stand_in else "")
+
+    def _repository(self) -> Path:
+        """Triton wants MODEL/config.pbtxt beside MODEL/NUMBER/."""
+        model = self._folder / "models" / self.version.model
+        model.mkdir(parents=True)
+        (model / str(self.version.number)).symlink_to(self.version.folder.resolve())
+        labels = labels_of(self.version, self.settings)
+        if labels:
+            (model / "labels.txt").write_text(labels, encoding="utf-8")
+        (model / "config.pbtxt").write_text(
+            servers.triton_config(self.version, self.settings, bool(labels)), encoding="utf-8")
+        return model.parent
+
+    def _start(self) -> Process:
+        with self._lock:
+            if self._closed:
+                raise ServeError("the server was stopped")
+            folder = self._repository() if self.server is servers.TRITON else self.version.folder
+            at = servers.Place(str(folder), LOOPBACK, self.port, self.metrics_port)
+            self.process = Process(
+                [self._program, *servers.arguments(self.version, self.settings, at)],
+                self._folder / "server.log", servers.ENVIRONMENT)
+            return self.process
+
+    def load(self, timeout_s: float) -> None:
+        """Returns when the server has answered the evaluation, which also warms it up."""
+        if self.version.sha256:
+            verify(self.version)
+        process, deadline = self._start(), time.monotonic() + timeout_s
+        while not self._is_ready():
+            if not process.runs():
+                raise ServeError(f"{self.server.program} ended: {process.last_words()}")
+            if time.monotonic() > deadline:
+                raise ServeError(f"{self.server.program} was not ready after {timeout_s:g} s; for "
+                                 "a large model, raise --timeout")
+            time.sleep(POLL_S)
+        self.stand_in = self.server is servers.TRITON and not any(
+            "libtriton_onnxruntime" in text for text in process.read_all("maps"))
+        self.baseline = replay(self.client, self.version, self.version.evaluation)
+
+    def _is_ready(self) -> bool:
+        return Client(self.client.url, HUNG_S).answers(servers.ready_path(self.version))
+
+    def runs(self) -> bool:
+        return self.process is not None and self.process.runs()
+
+    def drain(self) -> None:
+        """Waits for the requests that the proxy has sent. It opens one connection for each."""
+        deadline = time.monotonic() + DRAIN_S
+        while self.runs() and time.monotonic() < deadline:
+            time.sleep(0.5)         # first, because a routed request may not have connected yet
+            if not connections_to(self.port):
+                return
+            if not self._is_ready():    # the proxy repeats a canary's requests once it is gone
+                self.close(patience_s=0)
+
+    def close(self, patience_s: float = HUNG_S) -> None:
+        with self._lock:
+            self._closed = True
+            if self.process:
+                self.process.stop(patience_s)
+            shutil.rmtree(self._folder, ignore_errors=True)

@@ -1,0 +1,152 @@
+"""`viaduct models rollout`: tries a version beside the champion, at each running server."""
+from __future__ import annotations
+
+import secrets
+import time
+from dataclasses import dataclass, replace
+
+from . import judge, live, routes
+from .errors import CONFLICT, NOT_FOUND, ServeError
+from .judge import Verdict
+from .replay import Replay, replay
+from .supervisor import say
+from .traffic import Traffic, traffic_of
+from .versions import Registry
+from .web import Client
+
+POLL_S = 0.1
+LOOK_S = 1
+ANSWER_S = 20           # a canary that takes longer for one sample hangs
+WITHDRAW_S = 30
+PROBE_PART = 1 / 64
+
+
+@dataclass(frozen=True)
+class Options:
+    share: float
+    watch_s: float
+    max_drop: float
+    max_slowdown: float
+    timeout_s: float
+
+
+class RejectedError(Exception):
+    """The canary has failed."""
+
+
+def _passed(verdict: Verdict) -> str:
+    if verdict.failed:
+        raise RejectedError(verdict.text)
+    return verdict.text
+
+
+class Trial:
+    def __init__(self, registry: Registry, number: int, options: Options) -> None:
+        self.registry, self.options = registry, options
+        snapshot = registry.read()
+        self.move = snapshot.move
+        self.champion, self.canary = snapshot.version(snapshot.champion), snapshot.version(number)
+        self.evaluation = self.champion.evaluation or self.canary.evaluation
+        self.names = list(live.statuses(registry.live))
+        if not self.names:
+            raise ServeError(f"no server of model '{registry.model}' is running; start one with "
+                             "`viaduct models serve`", NOT_FOUND)
+        self.lease = live.Lease(secrets.token_hex(8), self.move, number)
+
+    def _servers(self) -> list[live.Status]:
+        """Raises if the trial cannot continue."""
+        found, lease = live.statuses(self.registry.live), live.lease(self.registry.live)
+        if lease and lease.rollout != self.lease.rollout:
+            raise ServeError(f"a rollout of version {lease.canary} has begun too", CONFLICT)
+        for name in self.names:
+            if name not in found:
+                raise ServeError(f"the server {name} has stopped; start the rollout again")
+            if found[name].move > self.move:
+                raise ServeError("another command has moved the champion", CONFLICT)
+            why = found[name].failures.get(str(self.canary.number))
+            if why and found[name].rollout == self.lease.rollout:
+                raise RejectedError(why)
+        return [found[name] for name in self.names]
+
+    def _await_routes(self) -> list[live.Status]:
+        wanted = self.lease.rollout, self.canary.number, self.lease.share
+        deadline = time.monotonic() + self.options.timeout_s
+        while any((s.rollout, s.canary, s.share) != wanted for s in self._servers()):
+            if time.monotonic() > deadline:
+                raise RejectedError(f"it was not loaded after {self.options.timeout_s:g} s")
+            time.sleep(POLL_S)
+        return self._servers()
+
+    def _ask_canary(self, server: live.Status, part: float = 1) -> Replay:
+        client = Client(server.url, ANSWER_S, {routes.PIN_HEADER: str(self.canary.number)})
+        try:
+            return replay(client, self.canary, self.evaluation, part)
+        except ServeError as why:
+            self._servers()     # they may know the cause
+            raise RejectedError(f"the replay failed: {why}") from None
+
+    def _reference(self, server: live.Status) -> Replay:
+        """The server has replayed the champion's own evaluation before it had any traffic."""
+        if self.champion.evaluation:
+            return Replay(**server.baseline)
+        client = Client(server.url, headers={routes.PIN_HEADER: str(self.champion.number)})
+        return replay(client, self.champion, self.evaluation)
+
+    def _traffic(self, server: live.Status) -> list[Traffic]:
+        """Of the champion and of the canary."""
+        text = Client(server.url).request(routes.PROXY_METRICS)[0].decode()
+        return [traffic_of(text, routes.service_name(self.registry.model, version.number))
+                for version in (self.champion, self.canary)]
+
+    def _look(self, server: live.Status, start: list[Traffic]) -> list[str]:
+        old, new = (now.since(then) for now, then in zip(self._traffic(server), start))
+        return [_passed(judge.errors(old, new)),
+                _passed(judge.latency(old, new, self.options.max_slowdown))]
+
+    def _quality(self, server: live.Status, reference: Replay) -> str:
+        return _passed(judge.quality(reference, self._ask_canary(server), self.options.max_drop))
+
+    def run(self, beacon: live.Beacon) -> str:
+        servers = self._await_routes()
+        starts = [self._traffic(server) for server in servers]      # also: all are reachable
+        references = [self._reference(server) for server in servers]
+        for server, reference in zip(servers, references):
+            say(f"before any traffic: {self._quality(server, reference)}")
+        starts = [self._traffic(server) for server in servers]
+        self.lease = replace(self.lease, share=self.options.share)
+        beacon.set(self.lease)
+        self._await_routes()
+        say(f"version {self.canary.number} gets {self.options.share:g} % of the requests for "
+            f"{self.options.watch_s:g} s")
+        end = time.monotonic() + self.options.watch_s
+        while time.monotonic() < end:
+            time.sleep(LOOK_S)
+            for server, start in zip(self._servers(), starts):
+                self._look(server, start)
+                self._ask_canary(server, PROBE_PART)
+        found = [[self._quality(server, reference), *self._look(server, start)]
+                 for server, reference, start in zip(self._servers(), references, starts)]
+        return f"in {servers[0].server}: {'; '.join(found[0])}"
+
+    def await_withdrawal(self) -> None:
+        deadline = time.monotonic() + WITHDRAW_S
+        while time.monotonic() < deadline and any(
+                status.rollout == self.lease.rollout
+                for status in live.statuses(self.registry.live).values()):
+            time.sleep(POLL_S)
+
+
+def try_out(registry: Registry, number: int, options: Options) -> Verdict:
+    trial = Trial(registry, number, options)
+    beacon, passed = live.request(registry.live, trial.lease), False
+    try:
+        text, passed = trial.run(beacon), True
+        return Verdict("passed", text)
+    except RejectedError as why:
+        return Verdict("failed", str(why))
+    finally:
+        # After a success the lease stays, so that the promotion finds the version loaded.
+        lease = live.lease(registry.live)
+        beacon.close(remove=not passed and (not lease or lease.rollout == trial.lease.rollout))
+        if not passed:
+            trial.await_withdrawal()

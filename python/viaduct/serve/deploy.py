@@ -1,0 +1,41 @@
+"""`viaduct models deploy`: writes the files for Kubernetes, Prometheus and Grafana."""
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from . import kubernetes, monitoring
+from .backend import labels_of
+from .errors import CONFLICT, ServeError
+from .settings import Settings
+from .versions import Version, verify
+
+HEADER = "# Written by `viaduct models deploy`. Keep your changes in an overlay of your own.\n"
+
+
+def _is_ours(path: Path) -> bool:
+    return path.read_bytes().startswith(HEADER.encode())
+
+
+def write(version: Version, settings: Settings, out: Path) -> None:
+    texts = {**kubernetes.files(version, settings, labels_of(version, settings)),
+             **monitoring.files(version, settings)}
+    verify(version)
+    files = {out / name: text if name.endswith(".json") else HEADER + text
+             for name, text in texts.items()}
+    for path in files:
+        if path.suffix != ".json" and path.exists() and not _is_ours(path):
+            raise ServeError(f"{path} exists, and this command did not write it; choose another "
+                             "--out", CONFLICT)
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        new = path.with_name(f".{path.name}.new")
+        new.write_text(text, encoding="utf-8")
+        new.replace(path)
+    # The overlay of a cluster that the spec no longer has would mix two versions.
+    for path in [*out.glob("base/*.yaml"), *out.glob("overlays/*/*.yaml")]:
+        if path not in files and _is_ours(path):
+            path.unlink()
+    print(f"{version.model} version {version.number} is in {out}; apply it with:")
+    for cluster in settings.by_cluster():
+        print(f"kubectl apply -k {shlex.quote(str(out / 'overlays' / cluster))}")

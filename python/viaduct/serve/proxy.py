@@ -1,0 +1,87 @@
+"""The Traefik process that clients connect to."""
+from __future__ import annotations
+
+import json
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+
+from . import routes
+from .errors import CONFLICT, NOT_FOUND, USAGE, ServeError
+from .processes import Process, find
+from .web import LOOPBACK, Client
+
+INSTALL = "conda install -c conda-forge 'traefik>=3.7'"
+OLDEST = (3, 7)         # repeats a request at another service after an error status
+APPLY_S = 120
+EVERYWHERE = ("", "0.0.0.0", "[::]")
+
+
+def _find_traefik() -> str:
+    path = find("traefik", INSTALL)
+    told = subprocess.run([path, "version"], capture_output=True, text=True, check=False).stdout
+    found = re.search(r"Version:\s*v?(\d+)\.(\d+)", told)
+    if found and (int(found[1]), int(found[2])) < OLDEST:
+        raise ServeError(f"{path} has version {found[1]}.{found[2]}, which is too old; {INSTALL}",
+                         NOT_FOUND)
+    return path
+
+
+def _claim(listen: str) -> tuple[str, int]:
+    """Finds a taken port before a model is loaded. Port 0 becomes a free one."""
+    host, colon, port = listen.rpartition(":")
+    if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65535:
+        raise ServeError(f"--listen takes HOST:PORT, not '{listen}'", USAGE)
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+    try:
+        with socket.create_server((host.strip("[]"), int(port)), family=family) as probe:
+            return host, probe.getsockname()[1]
+    except OSError as why:
+        raise ServeError(f"cannot listen on {listen}: {why.strerror}; choose another address with "
+                         "--listen", CONFLICT) from None
+
+
+class Proxy:
+    """It listens from the first `apply` on, so an open port means a loaded model."""
+
+    def __init__(self, model: str, listen: str, work: Path) -> None:
+        self._program, self._model, self._work = _find_traefik(), model, work
+        host, port = _claim(listen)
+        self._listen = f"{host}:{port}"
+        self.url = f"http://{socket.gethostname() if host in EVERYWHERE else host}:{port}"
+        self._client = Client(f"http://{LOOPBACK if host in EVERYWHERE else host}:{port}", 10)
+        self._generation = 0
+        self.routes: routes.Routes | None = None
+        self.process: Process | None = None
+
+    def _start(self, folder: Path) -> Process:
+        # Traefik reads JSON only under the name of a YAML file.
+        file = self._work / "traefik.yml"
+        file.write_text(json.dumps(routes.static(self._listen, str(folder))))
+        return Process([self._program, f"--configFile={file}"], self._work / "traefik.log", {})
+
+    def apply(self, wanted: routes.Routes, own_port: int) -> None:
+        """Returns when new requests take these routes. Starts Traefik again if it has ended."""
+        if wanted == self.routes and self.process and self.process.runs():
+            return
+        self._generation += 1
+        folder, new = self._work / "routes", self._work / "routes.new"
+        folder.mkdir(exist_ok=True)
+        new.write_text(json.dumps(routes.dynamic(self._model, wanted, own_port, self._generation)))
+        new.replace(folder / "routes.yml")
+        if not self.process or not self.process.runs():
+            self.close()
+            self.process = self._start(folder)
+        deadline = time.monotonic() + APPLY_S
+        while not self._client.answers(routes.mark_path(self._generation)):
+            if not self.process.runs() or time.monotonic() > deadline:
+                raise ServeError(f"Traefik did not take its routes: {self.process.last_words()}")
+            time.sleep(0.05)
+        self.routes = wanted
+
+    def close(self) -> None:
+        """Traefik finishes open requests for 10 s."""
+        if self.process:
+            self.process.stop(patience_s=15)

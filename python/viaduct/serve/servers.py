@@ -1,0 +1,142 @@
+"""Which server loads a format, and its command line. No I/O: this machine and pods share it."""
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+
+from .errors import USAGE, ServeError
+from .settings import MIB, Settings
+from .versions import Version
+
+LLAMA_SLOTS = 4
+CONTEXT_TOKENS = 4096
+
+
+@dataclass(frozen=True)
+class Server:
+    name: str
+    program: str
+    install: str
+    image: str
+    gpu_image: str
+    path_in_image: str
+
+
+_TRITON_IMAGE = "nvcr.io/nvidia/tritonserver:25.01-py3"
+TRITON = Server("Triton", "tritonserver", f"run this command in the image {_TRITON_IMAGE}",
+                _TRITON_IMAGE, _TRITON_IMAGE, "tritonserver")
+LLAMA = Server("llama.cpp", "llama-server", "conda install -c conda-forge llama.cpp",
+               "ghcr.io/ggml-org/llama.cpp:server-b9222",
+               "ghcr.io/ggml-org/llama.cpp:server-cuda-b9222", "/app/llama-server")
+VLLM = Server("vLLM", "vllm", "pip install vllm, or add gguf to export.to for llama.cpp",
+              "vllm/vllm-openai:v0.11.0", "vllm/vllm-openai:v0.11.0", "vllm")
+BY_FORMAT = {"onnx": TRITON, "gguf": LLAMA, "huggingface": VLLM, "compressed-tensors": VLLM}
+
+# Telemetry, and downloads that a registered version never needs.
+ENVIRONMENT = {"ORT_DISABLE_TELEMETRY": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1",
+               "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+
+
+def server_of(version: Version) -> Server:
+    if version.format not in BY_FORMAT:
+        raise ServeError(f"no server loads the format {version.format} of version "
+                         f"{version.number}; add onnx, gguf or huggingface to export.to", USAGE)
+    return BY_FORMAT[version.format]
+
+
+def ready_path(version: Version) -> str:
+    if server_of(version) is TRITON:
+        return f"/v2/models/{version.model}/versions/{version.number}/ready"
+    return "/health"
+
+
+@dataclass(frozen=True)
+class Place:
+    """folder: the version, or for Triton its model repository. grpc_port 0: none."""
+
+    folder: str
+    host: str
+    port: int
+    metrics_port: int
+    grpc_port: int = 0
+
+
+def _triton(settings: Settings, at: Place) -> list[str]:
+    words = [f"--model-repository={at.folder}", "--model-control-mode=none",
+             f"--http-address={at.host}", f"--http-port={at.port}",
+             f"--metrics-address={at.host}", f"--metrics-port={at.metrics_port}",
+             "--metrics-config=summary_latencies=true",
+             f"--grpc-port={at.grpc_port}" if at.grpc_port else "--allow-grpc=false"]
+    if settings.cache_mib:
+        words.append(f"--cache-config=local,size={settings.cache_mib * MIB}")
+    return words
+
+
+def _llama(version: Version, settings: Settings, at: Place) -> list[str]:
+    slots = settings.instances or LLAMA_SLOTS
+    # The slots divide the context. llama.cpp limits each to what the model was trained with.
+    return ["--model", f"{at.folder}/model.gguf", "--alias", version.model, "--host", at.host,
+            "--port", str(at.port), "--threads", str(settings.cpus), "--parallel", str(slots),
+            "--ctx-size", str(slots * (settings.context or CONTEXT_TOKENS)),
+            "--gpu-layers", "999" if settings.gpus else "0", "--cache-ram", str(settings.cache_mib),
+            "--metrics", "--offline", "--no-webui", "--no-slots"]
+
+
+def _vllm(version: Version, settings: Settings, at: Place) -> list[str]:
+    words = ["serve", at.folder, f"--served-model-name={version.model}", f"--host={at.host}",
+             f"--port={at.port}", f"--tensor-parallel-size={max(settings.gpus, 1)}",
+             "--enable-prefix-caching" if settings.cache_mib else "--no-enable-prefix-caching"]
+    if settings.context:
+        words.append(f"--max-model-len={settings.context}")
+    if settings.instances:
+        words.append(f"--max-num-seqs={settings.instances}")
+    return words
+
+
+def arguments(version: Version, settings: Settings, at: Place) -> list[str]:
+    server = server_of(version)
+    if server is TRITON:
+        return _triton(settings, at)
+    return (_llama if server is LLAMA else _vllm)(version, settings, at)
+
+
+# ---- Triton's config.pbtxt ----
+_TENSOR = re.compile(r'name: ("(?:\\.|[^"\\])*") data_type: (\w+) dims: \[([^\]]*)\]')
+
+
+def _warmup(inputs: str) -> list[str]:
+    """Only for fixed shapes: a guessed length could keep a sound model from loading."""
+    tensors = _TENSOR.findall(inputs)
+    if not tensors or "reshape" in inputs or any("-1" in dims for _, _, dims in tensors):
+        return []
+    values = " ".join(f"inputs {{ key: {name} value: {{ data_type: {kind} dims: [{dims}] "
+                      "zero_data: true } }" for name, kind, dims in tensors)
+    return [f'model_warmup [ {{ name: "zeros" batch_size: 1 {values} }} ]']
+
+
+def check_labels(version: Version, labels: str) -> None:
+    """A list of another length belongs to another model, and would name wrong classes."""
+    outputs = _TENSOR.findall(version.signature.partition("\noutput ")[2])
+    classes = int(outputs[0][2].split(",")[-1]) if outputs else -1
+    if classes > 0 and len(labels.splitlines()) != classes:
+        raise ServeError(f"serve.labels has {len(labels.splitlines())} lines, but the model has "
+                         f"{classes} classes; write one name per line", USAGE)
+
+
+def triton_config(version: Version, settings: Settings, has_labels: bool) -> str:
+    batch, inputs, outputs = version.signature.strip().split("\n")
+    if has_labels:
+        outputs = _TENSOR.sub(r'\g<0> label_filename: "labels.txt"', outputs, count=1)
+    instances = settings.instances or 1
+    lines = [f"name: {json.dumps(version.model)}", 'backend: "onnxruntime"', batch, inputs, outputs,
+             f"version_policy {{ specific {{ versions: [ {version.number} ] }} }}",
+             f"instance_group [ {{ kind: KIND_{'GPU' if settings.gpus else 'CPU'} "
+             f"count: {instances} }} ]",
+             'parameters { key: "intra_op_thread_count" value: { string_value: '
+             f'"{max(settings.cpus // instances, 1)}" }} }}']
+    if batch != "max_batch_size: 0":
+        lines.append("dynamic_batching { max_queue_delay_microseconds: 500 }")
+    if settings.cache_mib:
+        lines.append("response_cache { enable: true }")
+    return "\n".join(lines + _warmup(inputs)) + "\n"

@@ -1,0 +1,113 @@
+"""Reads the registry through the `viaduct` command, which owns its database."""
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from .errors import NOT_FOUND, ServeError
+from .settings import Settings
+
+OWN = "viaduct"             # the registry's files inside a version's folder
+CHUNK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Version:
+    """signature: batch, inputs and outputs in the words of Triton's config.pbtxt."""
+
+    model: str
+    number: int
+    format: str
+    folder: Path
+    signature: str = ""
+    evaluation: Path | None = None
+    bytes: int = 0
+    sha256: str = ""
+    files_sha256: str = ""
+    settings: Settings = field(default_factory=Settings)
+
+
+def image_signature(channels: int, height: int, width: int, classes: int) -> str:
+    return ("max_batch_size: 64\n"
+            'input [ { name: "input" data_type: TYPE_FP32 '
+            f"dims: [ {channels}, {height}, {width} ] }} ]\n"
+            f'output [ {{ name: "logits" data_type: TYPE_FP32 dims: [ {classes} ] }} ]\n')
+
+
+def _version_of(root: Path, row: Mapping[str, Any]) -> Version:
+    folder = root / "store" / row["model"] / str(row["version"])
+    sizes = [row[key] for key in ("channels", "height", "width", "classes")]
+    return Version(row["model"], row["version"], row["format"], folder,
+                   image_signature(*sizes) if row["classes"] else row["signature"] or "",
+                   folder / OWN / "evaluation" if row["evaluation_sha256"] else None,
+                   row["bytes"], row["sha256"], row["files_sha256"] or "",
+                   Settings().changed(json.loads(row["serve"] or "{}")))
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """move: the line of the audit log that last moved the champion."""
+
+    champion: int
+    move: int
+    versions: Mapping[int, Version]
+
+    def version(self, number: int) -> Version:
+        if number not in self.versions:
+            raise ServeError(f"the registry has no version {number}", NOT_FOUND)
+        return self.versions[number]
+
+
+@dataclass(frozen=True)
+class Registry:
+    program: str
+    root: Path
+    model: str
+
+    @property
+    def live(self) -> Path:
+        return self.root / "live" / self.model
+
+    def stamp(self) -> tuple[int, int]:
+        """Changes with the database."""
+        status = (self.root / "registry.db").stat()
+        return status.st_mtime_ns, status.st_size
+
+    def read(self) -> Snapshot:
+        result = subprocess.run(
+            [self.program, "models", "show", self.model, "--json", f"--registry={self.root}"],
+            capture_output=True, text=True, errors="replace", check=False)
+        try:        # the output is complete also if some files for Triton could not be written
+            shown = json.loads(result.stdout)
+        except ValueError:
+            raise ServeError(f"cannot read the registry: {result.stderr.strip()}") from None
+        moves = [line["position"] for line in shown["audit"] if line["alias"] == "champion"]
+        return Snapshot(shown["aliases"].get("champion", {}).get("version", 0),
+                        max(moves, default=0),
+                        {row["version"]: _version_of(self.root, row) for row in shown["versions"]})
+
+
+def _check(path: Path, sha256: str) -> None:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            digest.update(chunk)
+    if digest.hexdigest() != sha256:
+        raise ServeError(f"{path} is damaged; register its run again")
+
+
+def verify(version: Version) -> None:
+    """A file can be damaged long after its promotion, and most servers would not notice."""
+    if not version.files_sha256:
+        _check(version.folder / "model.onnx", version.sha256)
+        return
+    sums = version.folder / OWN / "SHA256SUMS"
+    _check(sums, version.files_sha256)
+    for line in sums.read_bytes().splitlines():
+        sha256, name = line.decode(errors="surrogateescape").split("  ", 1)
+        _check(version.folder / name, sha256)
