@@ -330,7 +330,11 @@ static void attach_lines(struct job *job, const char *file, const char *text, si
             const char *stop = memchr(at, '\n', (size_t)(end - at));
             size_t bytes = (size_t)((stop ? stop : end) - at);
             uint32_t column;
-            show_line(job, p, at, bytes);
+            char *masked = calloc(1, bytes + 1); /* whole, because a part may be unrecognizable */
+            CHECK(masked != NULL);
+            private_mask_line(job, memcpy(masked, at, bytes), bytes);
+            show_line(job, p, masked, bytes);
+            free(masked);
             const char *cause = *p->path ? pasted_character(at, bytes, &column) : NULL;
             if (cause && column >= p->column && column <= p->column + p->length)
                 p->hint = cause;

@@ -238,16 +238,22 @@ static bool mask_assignments(char *text)
     return found;
 }
 
+void private_mask_line(const struct job *job, char *line, size_t size)
+{
+    secrets_mask(&job->secrets, line, size);
+    mask_assignments(line);
+}
+
 void private_mask_problems(struct job *job)
 {
     for (uint32_t i = 0; i < job->problems.count; i++) {
         struct problem *p = &job->problems.item[i];
-        const char **texts[] = {&p->path, &p->source_line, &p->text, &p->hint};
+        const char **texts[] = {&p->path, &p->text, &p->hint};
         for (unsigned k = 0; k < ARRAY_LEN(texts); k++) {
             if (!*texts[k])
                 continue;
             char *copy = secrets_mask_text(&job->secrets, job_text(job, "%s", *texts[k]));
-            char *users_words = k < 2 ? copy : strstr(copy, "found '");
+            char *users_words = k == 0 ? copy : strstr(copy, "found '");
             if (users_words)
                 mask_assignments(users_words);
             *texts[k] = copy;

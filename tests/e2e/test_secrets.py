@@ -190,6 +190,14 @@ def test_errors_of_a_spec_do_not_repeat_them(tmp_path, worker, overrides):
         assert viaduct("validate", spec, *json_flag, *overrides).returncode == 2
 
 
+def test_an_error_in_a_long_line_shows_no_end_of_a_secret(tmp_path):
+    spec = tmp_path / "job.yaml"
+    spec.write_text(f"{{worker: {{program: /bin/true, env: {{A: {'f3' * 200}}}}}, nmae: job}}")
+    done = viaduct("validate", spec)
+    assert "***}}, nmae" in done.stderr
+    assert "f3f3" not in done.stderr
+
+
 def test_validate_starts_python_with_no_value_on_a_command_line(workspace):
     """It asks the script's Python what the export lacks. These stand-ins record their arguments."""
     (workspace / "train.py").touch()
