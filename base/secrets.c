@@ -171,7 +171,10 @@ static bool looks_random(const char *word, size_t bytes)
 {
     bool base64 = bytes >= BASE64_BYTES_MIN && *word != '/' && !has_any(word, bytes, "_.~-") &&
                   has_any(word, bytes, CAPITALS);
-    return bytes >= RANDOM_BYTES_MIN && has_any(word, bytes, DIGITS) &&
+    /* Hugging Face's tokens have only letters. */
+    bool letters = bytes >= BASE64_BYTES_MIN && strspn(word + 3, LETTERS) >= bytes - 3 &&
+                   has_any(word, bytes, CAPITALS);
+    return bytes >= RANDOM_BYTES_MIN && (letters || has_any(word, bytes, DIGITS)) &&
            has_any(word, bytes, LETTERS) && (base64 || !has_any(word, bytes, "/"));
 }
 

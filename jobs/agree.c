@@ -224,9 +224,14 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     if (strcmp(before, after) != 0)
         fprintf(r.kept, "%ssync.between was %s and is %s now", r.kept_count++ ? ", " : "", before,
                 after);
-    if (private_renewed(was)) /* so both specs have its new value */
+    if (was->spec.worker.lost)
+        fprintf(
+            r.changed,
+            "%s  private values, such as worker.%s, may differ: a checkpoint does not have them",
+            r.changed_count++ ? "\n" : "", was->spec.worker.lost);
+    if (job_renewed_variable(was)) /* so both specs have its new value */
         fprintf(r.changed, "%s  ${%s} has a new value", r.changed_count++ ? "\n" : "",
-                private_renewed(was));
+                job_renewed_variable(was));
     int rc = compare_jobs(&(struct comparison){.differs = on_resume, .arg = &r}, was, now, err);
     CHECK(fclose(r.kept) == 0 && fclose(r.changed) == 0);
     if (rc == 0 && r.kept_count)

@@ -50,8 +50,7 @@ void private_note_variable(struct job *job, struct tree *t, const char *name, co
 /* Fills job->secrets from worker.env and worker.args. */
 void private_collect(struct job *job, const struct tree *root);
 bool private_is_hidden(const struct job *job, const char *key);
-const char *private_lost(const struct secrets *s);  /* a key without a value, or NULL */
-const char *private_renewed(const struct job *job); /* a variable with a new value, or NULL */
+const char *private_lost(const struct secrets *s); /* a key without a value, or NULL */
 void private_mask_line(const struct job *job, char *line, size_t size); /* a NUL follows it */
 void private_mask_problems(struct job *job);
 /* job->resolved_yaml from the filled spec. */

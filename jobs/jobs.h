@@ -277,6 +277,8 @@ int job_store(const struct job *job, const char *dir, const char *name, struct e
 void job_warn_of_secrets(const struct job *job, const char *verb, const char *const *overrides,
                          unsigned override_count);
 bool job_override_has_secret(const char *override);
+/* A variable of this process that has replaced its stored value, or NULL. */
+const char *job_renewed_variable(const struct job *job);
 
 const char *job_calibration_name(enum job_calibration c); /* "mse" */
 

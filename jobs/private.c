@@ -14,6 +14,7 @@
 #define RENEWED_BYTES_MIN 8 /* a shorter value may be part of another by chance */
 /* before the key of a value that the spec refers to, but which is not at hand */
 #define LOST "lost."
+#define LONG_BYTES_MIN 20 /* longer than the words that options take */
 #define RENEWED "renewed" /* the name of a variable that has replaced its stored value */
 
 /* ---- references ---- */
@@ -52,10 +53,27 @@ static void keep(struct job *job, struct tree *t, const char *text)
         problem_at(job, t, "worker", NULL, "the private values are too large");
 }
 
+/* A key in Base64 may begin with a slash too. */
+static bool is_path(const char *value)
+{
+    return *value == '/' && !strpbrk(value, "+= @") &&
+           (strpbrk(value, "._-") || !strpbrk(value, "ABCDEFGHIJKLMNOPQRSTUVWXYZ") ||
+            strlen(value) < LONG_BYTES_MIN);
+}
+
+/* SCHEME://SOMEONE@HOST */
+static bool has_login(const char *text)
+{
+    for (const char *at = text; (at = strstr(at, "://")); at += 3)
+        if (memchr(at + 3, '@', strcspn(at + 3, "/ ")))
+            return true;
+    return false;
+}
+
 void private_note_variable(struct job *job, struct tree *t, const char *name, const char *value)
 {
     bool named = secret_name(name, strlen(name)), masked = secrets_note(&job->secrets, name, value);
-    if (masked || named || !(secret_is_trivial(value) || *value == '/'))
+    if (masked || named || !(secret_is_trivial(value) || is_path(value)))
         t->secrecy = TREE_PRIVATE;
     if (named && masked && strlen(value) >= RENEWED_BYTES_MIN)
         add(&job->secrets, VARIABLE, name, value);
@@ -130,11 +148,13 @@ static void collect_variable(struct job *job, const char *name, const struct tre
 {
     char key[PRIVATE_KEY_BYTES];
     bool named = secret_name(name, strlen(name));
-    if (t->secrecy == TREE_PUBLIC && !named && (is_setting(name) || secret_is_trivial(t->text)))
+    bool setting = is_setting(name) && !has_login(t->text);
+    if (t->secrecy == TREE_PUBLIC && !named &&
+        (setting || secret_is_trivial(t->text) || is_path(t->text)))
         return;
     snprintf(key, sizeof key, "env.%s", name);
     hide(job, t, key);
-    if (t->secrecy != TREE_LOST && (named || !is_setting(name)))
+    if (t->secrecy != TREE_LOST && (named || !setting))
         secrets_note(&job->secrets, name, t->text);
 }
 
@@ -147,11 +167,13 @@ static bool note_argument(struct secrets *s, const char *before, const char *tex
     bool is_option = text[n] || (*before == '-' && !strchr(before, '=') && *text != '-');
     option += strspn(option, "-+");
     snprintf(name, sizeof name, "%.*s", is_option ? (int)strcspn(option, "=") : 0, option);
-    const char *url = strstr(text, "://");
-    if (url && memchr(url + 3, '@', strcspn(url + 3, "/")))
+    if (has_login(text))
         return secrets_note(s, name, text);
-    return secret_name(name, strlen(name)) && strpbrk(value, "0123456789") &&
-           !secret_is_trivial(value) && secrets_note(s, name, value);
+    bool no_word = strpbrk(value, "0123456789") || strlen(value) >= LONG_BYTES_MIN ||
+                   strcasestr(name, "passw") || strcasestr(name, "secret") ||
+                   strcasestr(name, "api");
+    return secret_name(name, strlen(name)) && no_word && !secret_is_trivial(value) &&
+           secrets_note(s, name, value);
 }
 
 void private_collect(struct job *job, const struct tree *root)
@@ -179,7 +201,7 @@ bool private_is_hidden(const struct job *job, const char *key)
     return secrets_get(&job->secrets, key) || get(&job->secrets, LOST, key);
 }
 
-const char *private_renewed(const struct job *job)
+const char *job_renewed_variable(const struct job *job)
 {
     return secrets_get(&job->secrets, RENEWED);
 }
@@ -266,24 +288,26 @@ bool job_override_has_secret(const char *override)
     struct secrets none = {0};
     char *copy = strdup(override);
     CHECK(copy != NULL);
-    const char *url = strstr(override, "://");
-    bool has =
-        strncmp(override, "worker", 6) == 0 && !strstr(override, "${") &&
-        ((mask_assignments(copy) && strstr(copy, "********")) ||
-         (url && memchr(url + 3, '@', strcspn(url + 3, "/")) && secrets_note(&none, "", override)));
+    bool has = strncmp(override, "worker", 6) == 0 && !strstr(override, "${") &&
+               ((mask_assignments(copy) && strstr(copy, "********")) ||
+                (has_login(override) && secrets_note(&none, "", override)));
     secrets_free(&none);
     free(copy);
     return has;
 }
 
 /* ---- what stays visible ---- */
-static bool has_mask(const struct job *job, const char *text)
+/* By more than its looks: the name of a model also mixes letters and digits. */
+static bool has_secret(const struct job *job, const char *text)
 {
-    char *copy = strdup(text);
-    CHECK(copy != NULL);
-    bool has = secrets_mask(&job->secrets, copy, strlen(copy));
-    free(copy);
-    return has;
+    for (unsigned i = 0; i < job->secrets.count; i++) {
+        const struct secret *pair = &job->secrets.item[i];
+        const char *name = behind(pair->key, SECRET_MASK);
+        if (name && strstr(text, pair->value) &&
+            (secret_name(name, strlen(name)) || has_login(text)))
+            return true;
+    }
+    return false;
 }
 
 void job_warn_of_secrets(const struct job *job, const char *verb, const char *const *overrides,
@@ -300,7 +324,7 @@ void job_warn_of_secrets(const struct job *job, const char *verb, const char *co
     for (uint32_t i = 0; i < w->arg_count; i++) {
         char key[PRIVATE_KEY_BYTES];
         snprintf(key, sizeof key, "args.%u", i);
-        if (private_is_hidden(job, key) && has_mask(job, w->args[i]))
+        if (private_is_hidden(job, key) && has_secret(job, w->args[i]))
             fprintf(stderr,
                     "viaduct %s: warning: worker.args[%u] may be a secret, and other users see a "
                     "script's arguments with `ps`. If it is one, pass it in worker.env\n",

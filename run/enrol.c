@@ -204,6 +204,11 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
     }
     if (rc == 0)
         rc = job_store(job, j->dir, "spec.yaml", err);
+    if (rc == 0 && job_renewed_variable(job))
+        fprintf(stderr,
+                "viaduct %s: warning: ${%s} has another value on this machine, which the script "
+                "gets here; to use the stored value, unset the variable\n",
+                j->q->verb, job_renewed_variable(job));
     if (rc == 0 && !j->q->job)
         job_warn_of_secrets(job, j->q->verb, j->q->overrides, j->q->override_count);
     j->own_loop = job->spec.own_loop;

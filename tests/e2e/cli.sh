@@ -64,7 +64,7 @@ else
 fi
 for spec in - /dev/stdin; do piped 0 "$spec: valid" "$spec" ./viaduct init; done
 piped 2 "<stdin>:1:1: error: nmae: unknown key" - echo "nmae: x"
-piped 3 "<stdin> has more than the" - head -c 20000000 /dev/zero
+piped 2 "<stdin> has more than the" - head -c 20000000 /dev/zero
 run 0 ": valid" bash -c './viaduct validate <(./viaduct init)'
 ./viaduct init | ./viaduct plan - >"$work/out" 2>&1; ok $? "plan - reads standard input"
 ! grep -qE '[0-9]e-?[0-9]|0000000' "$work/mine.yaml"; ok $? "its numbers are numbers for every YAML reader"

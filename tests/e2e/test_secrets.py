@@ -88,7 +88,7 @@ def test_a_run_and_its_resumes(workspace):
     done = viaduct("run", spec, "--dir", workspace / "other", "--resume", "train.steps=8",
                    "worker.env.MORE=y")
     assert done.returncode == 0, done.stderr
-    assert "private" not in done.stderr
+    assert "may differ: a checkpoint does not have them" in done.stderr
     shutil.copy(run / "spec.yaml", workspace / "copy.yaml")
     done = viaduct("run", workspace / "copy.yaml", "--dir", workspace / "third")
     assert done.returncode == 2
@@ -134,18 +134,20 @@ def test_a_machine_that_joins(workspace, program):
     joined = subprocess.Popen(
         [program, "join", "--site", "b", "--token", run / "state/tokens/b.token", "--dir", edge,
          f"worker.env.OWN_TOKEN={RENEWED}"],
-        cwd=workspace, env=harness.environment(), stderr=subprocess.PIPE, text=True)
+        cwd=workspace, env=harness.environment(WANDB_API_KEY=RENEWED),
+        stderr=subprocess.PIPE, text=True)
     try:
         assert harness.wait_for(lambda: harness.events(run, "site joined"))
         got = workspace / "seen-b"
         assert harness.wait_for(lambda: got.exists() and got.read_text())
-        assert got.read_text() == seen(KEY)
+        assert got.read_text() == seen(RENEWED)
     finally:
         joined.terminate()
         said = joined.communicate(timeout=60)[1]
         home.terminate()
         said += home.communicate(timeout=60)[1]
     assert "rejoin with" in said
+    assert "${WANDB_API_KEY} has another value on this machine" in said
     assert "worker.env.OWN_TOKEN seems to contain a secret" in said
     assert not [s for s in SECRETS if s in said]
     assert not leaks(run) + leaks(edge)
@@ -209,6 +211,22 @@ def test_validate_starts_python_with_no_value_on_a_command_line(workspace):
     assert done.returncode == 0, done.stderr
     assert (workspace / "python3.got").read_text() == f"{LITERAL}\n"
     assert not [path for path in leaks(workspace) if path.suffix == ".arguments"]
+
+
+def test_which_values_stay_in_the_stored_spec(workspace):
+    hidden = ["hf_" + "AbCdEfGhIjKlMnOpQ" * 2, "batterystaple", "https://u:pw4index@host"]
+    public = ["--text-key", "body", "/data/set-2012", "--tokenizer=gpt2"]
+    spec = write_spec(workspace, args=["--token", hidden[0], f"--password={hidden[1]}", *public[:2],
+                                       public[3], "${MODEL}"])
+    done = viaduct("run", spec, "--dir", workspace / "run", f"worker.env.PYTHON_INDEX={hidden[2]}",
+                   f"worker.env.DATA={public[2]}", f"worker.env.HUB={hidden[0][:-1]}x",
+                   MODEL="Llama-3.1-8B-Instruct")
+    assert done.returncode == 0, done.stderr
+    assert "worker.args[6]" not in done.stderr
+    stored = (workspace / "run/spec.yaml").read_text()
+    printed = (workspace / "run/log/worker-a-0.out").read_text()
+    assert [text for text in hidden + public if text in stored] == public
+    assert not [text for text in (hidden[0][:20], *hidden) if text in printed]
 
 
 def test_a_secret_in_another_key_gets_a_warning(workspace):
