@@ -181,8 +181,9 @@ static void tell(const struct ckpt_meta *m, const char *run_dir, const char *asi
                      (unsigned long long)m->trained_steps);
     if (moved)
         snprintf(text + n, sizeof text - (size_t)n,
-                 "; later checkpoints are now in ckpt/SITE/%s, and their metrics in %s", aside,
-                 aside);
+                 "; later checkpoints are now in ckpt/SITE/%s, and their metrics in %s. An earlier "
+                 "export stays in export/ until this run replaces it",
+                 aside, aside);
     fprintf(stderr, "viaduct run: %s\n", text);
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
     FILE *events = fopen(path, "ae");
