@@ -133,6 +133,12 @@ static const char *address_of(struct job_hosts all, const struct mpi_host *h,
     if (strcmp(h->wanted, "-") != 0 && !copied)
         return h->wanted;
     const char *found = address_in(all, h, network);
+    /* A VPN may give each host a network of its own. The nearest address is then the VPN's. */
+    struct mpi_interface wider = network ? *network : (struct mpi_interface){0};
+    while (!found && wider.prefix_bits > 0) {
+        wider.prefix_bits--;
+        found = address_in(all, h, &wider);
+    }
     found = found ? found : address_in(all, h, NULL);
     return found ? found : h->name;
 }

@@ -234,6 +234,12 @@ static int assign(const struct mpi_roll *roll, unsigned ranks, const struct mpi_
                   "viaduct run: the MPI job has %u hosts; the run listens for them at %s "
                   "(VIADUCT_HOST_ADDRESS sets another address)\n",
                   hosts, address);
+    for (unsigned r = 0, next = 1; r < ranks; r++)
+        if (place[r].host_index == next) {
+            (void)fprintf(stderr, "viaduct run: host %s uses %s\n", of_rank[r].name,
+                          place[r].address);
+            next++;
+        }
     return 0;
 }
 
