@@ -95,11 +95,14 @@ static int settle(const struct models_command *c, const struct promotion *p, con
     TRY(note(c, p, logged, v->text, err));
     if (refused && !p->force)
         return err_set(err, ERR_JOB,
-                       "version %lld of '%s' is not promoted, because %s: %s. To promote it "
+                       "version %lld of '%s' is not promoted, because %s: %s. %sTo promote it "
                        "anyway, add --force --reason TEXT",
                        (long long)p->move.version, p->move.model,
                        v->outcome == REGISTRY_FAILED ? what_failed : "it could not be checked",
-                       v->text);
+                       v->text,
+                       v->outcome == REGISTRY_FAILED && strcmp(action, "compare") == 0
+                           ? "Few samples widen the bound; --max-drop sets the limit. "
+                           : "");
     fprintf(stderr, "viaduct models: %s: %s\n",
             refused                             ? "warning: --force overrides this result"
             : v->outcome == REGISTRY_UNMEASURED ? "warning: not checked"

@@ -120,8 +120,7 @@ static int read_card(const json_t *card, struct registry_version *out, struct ve
     out->drop = real(gate, "drop");
     out->low95 = real(gate, "low95");
     out->max_drop = real(gate, "max_drop");
-    if (!json_is_object(served) && json_is_object(gate) &&
-        !json_is_true(json_object_get(gate, "passed")))
+    if (!served && json_is_object(gate) && !json_is_true(json_object_get(gate, "passed")))
         return err_set(
             err, ERR_JOB,
             "its gate failed: accuracy dropped by %.4f with a lower 95 %% bound of %+.4f, and "
@@ -129,8 +128,8 @@ static int read_card(const json_t *card, struct registry_version *out, struct ve
             out->drop, out->low95, out->max_drop);
     if (json_is_null(served))
         return err_set(err, ERR_JOB,
-                       "its gate failed, or export.to names no format that a server loads; only "
-                       "models that pass the gate can be registered");
+                       "its gate failed, or export.to names no format that a server loads; see "
+                       "model-card.md beside this file");
     if (!text(card, "name", out->model, sizeof out->model) ||
         !(served ? read_served(export, out, from) : read_earlier(export, out, from)) ||
         !read_interface(card, out) || !read_lineage(json_object_get(card, "lineage"), out))

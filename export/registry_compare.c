@@ -131,6 +131,25 @@ static int measure(const char *root, const struct registry_version *v,
                       : measure_in_python(&f, max_drop, out, err);
 }
 
+static int labels_sha256(const char *root, const struct registry_version *v, char out[SHA256_HEX])
+{
+    char dir[PATH_MAX], file[PATH_MAX];
+    struct err none = ERR_INIT;
+    int64_t bytes;
+    TRY(version_dir(root, v, dir, &none));
+    TRY(path_in(dir, VERSION_OWN "/labels.txt", file, &none));
+    return file_sha256(file, out, &bytes, &none);
+}
+
+/* Scores do not show class names in a wrong order. */
+static bool labels_differ(const char *root, const struct registry_version *a,
+                          const struct registry_version *b)
+{
+    char first[SHA256_HEX], second[SHA256_HEX];
+    return labels_sha256(root, a, first) == 0 && labels_sha256(root, b, second) == 0 &&
+           strcmp(first, second) != 0;
+}
+
 void registry_compare(const char *root, const struct registry_version *v,
                       const struct registry_version *champion, double max_drop,
                       struct registry_verdict *out)
@@ -138,8 +157,13 @@ void registry_compare(const char *root, const struct registry_version *v,
     const struct registry_version *owner = *champion->evaluation_sha256 ? champion : v;
     struct comparison c;
     struct err why = ERR_INIT;
-    if (!*owner->evaluation_sha256 && isnan(v->accuracy - champion->accuracy))
-        say(out, REGISTRY_UNMEASURED, "neither version has stored evaluation data");
+    if (labels_differ(root, v, champion))
+        say(out, REGISTRY_UNKNOWN, "its serve.labels differ from those of the champion");
+    else if (!*owner->evaluation_sha256 && isnan(v->accuracy - champion->accuracy))
+        say(out,
+            isnan(champion->accuracy) && strcmp(v->method, "pruned") != 0 ? REGISTRY_UNMEASURED
+                                                                          : REGISTRY_UNKNOWN,
+            "neither version has stored evaluation data");
     else if (!*owner->evaluation_sha256)
         judge_recorded("accuracy", v->accuracy, champion->accuracy, max_drop, out);
     else if (strcmp(owner->metric, "custom") == 0)

@@ -9,7 +9,7 @@ from test_serve_triton import BODY, INFER, checker, fault, models, top  # noqa: 
 def test_no_request_fails(top, models, workspace):  # noqa: F811
     rollout = ("rollout", "small", 2, "--share", 50, "--watch", 600)
     with Served(models, workspace / "work") as served, Load(
-            served, INFER, BODY, checker(models), pause_s=0.6) as load:
+            served, INFER, BODY, checker(models)) as load:
         fault(top, 2, "unloadable")
         assert "the champion is version 1 again" in models("promote", "small", 2, code=3).stderr
 

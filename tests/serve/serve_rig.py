@@ -268,7 +268,7 @@ class Served:
 class Load:
     """32 clients. Each keeps its connection, and never repeats a request."""
 
-    def __init__(self, served, path, body, check, pause_s=0.3):
+    def __init__(self, served, path, body, check, pause_s=0.6):
         self.answers, self.failures, self.over = Counter(), [], threading.Event()
         self.last = [0] * CLIENTS
 

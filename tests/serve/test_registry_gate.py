@@ -114,6 +114,23 @@ def test_a_champion_without_evaluation_is_not_beaten_by_other_labels(good, model
     shuffled = with_data(good, workspace / "classes", "labels", lambda label: (label + 3) % 10)
     assert "their classes or data differ" in models("promote", "small", models.register(shuffled),
                                                     code=3).stderr
+    shutil.copytree(shuffled / "export", workspace / "unjudged/export")
+    card = workspace / "unjudged/export/card/model-card.json"
+    told = json.loads(card.read_text())
+    told["export"]["served"]["score"] = told["export"]["evaluation"] = None
+    told["lineage"]["job"] = "unjudged"
+    card.write_text(json.dumps(told))
+    assert "neither version" in models("promote", "small", models.register(workspace / "unjudged"),
+                                       code=3).stderr
+
+
+def test_shuffled_class_names_need_the_override(models, workspace):
+    for name in "ab", "ba":
+        (workspace / f"{name}.txt").write_text("\n".join(name))
+        models.register(exported(workspace / name, "huggingface", FILES,
+                                 serve={"labels": str(workspace / f"{name}.txt")}))
+    models("promote", "small", 1)
+    assert "serve.labels differ" in models("promote", "small", 2, code=3).stderr
 
 
 # ---- folders ----

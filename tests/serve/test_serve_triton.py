@@ -70,7 +70,7 @@ def checker(models):
 def test_no_request_fails_in_promotions_rollbacks_and_a_bad_canary(top, models, workspace):
     rollout = ("rollout", "small", 2, "--share", 50, "--watch", 600)
     with Served(models, workspace / "work") as served, Load(
-            served, INFER, BODY, checker(models), pause_s=0.6) as load:
+            served, INFER, BODY, checker(models)) as load:
         assert "stand-in" in served.status()["server"]
         models("promote", "small", 2)
         load.all_get(2)
