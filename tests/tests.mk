@@ -127,6 +127,7 @@ quick-packages:
 	@bash tests/oracle/venv.sh pytest torch models
 all-packages:
 	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks
+	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint
 # Builds run one after another where they write the same files: all modes share build/cuda.
 lint-and-build: lint
 	@$(MAKE) --no-print-directory all test-programs
