@@ -62,6 +62,6 @@ def test_a_model_above_2_gb(tmp_path):
             layer.weight.mul_(0.1).add_(torch.eye(width))
     labels = torch.arange(16)
     data = torch.utils.data.TensorDataset(nn.functional.one_hot(labels, width).float(), labels)
-    files = published(answer_of(tmp_path, model, data, ["onnx"], {"scheme": "dynamic"}))
+    files = published(answer_of(tmp_path, model, data, ["onnx"], {"scheme": "weight-only"}))
     assert files["float"]["bytes"] > 2**31 > 3 * files["quantized"]["bytes"]
     assert compress.score(tmp_path / "quantized", tmp_path / "evaluation").value == 1

@@ -38,6 +38,12 @@ def counted(batches: Iterable[T], what: str, total: int | None = None) -> Iterat
         yield batch
 
 
+def release_memory() -> None:
+    """Returns to the system what earlier steps have left, before one that needs much."""
+    gc.collect()
+    getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)(0)
+
+
 def _last_lines(file: IO[bytes], count: int) -> list[str]:
     """By position, because the program shares the file's offset."""
     size = os.fstat(file.fileno()).st_size
@@ -47,10 +53,8 @@ def _last_lines(file: IO[bytes], count: int) -> list[str]:
 
 def run_tool(what: str, command: Sequence[str], answers_errors: bool = False) -> str:
     """Returns its standard output. answers_errors: that output explains a failure, if it exists."""
-    libc = ctypes.CDLL(None)
-    prctl = libc.prctl
-    gc.collect()        # the tool needs the memory that earlier steps have left
-    getattr(libc, "malloc_trim", lambda _: 0)(0)
+    prctl = ctypes.CDLL(None).prctl
+    release_memory()
     environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
                    if name not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as log:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .needs import ExportError
-from .progress import say
+from .progress import release_memory, say
 from .scores import Scores, decide
 
 MAIN_FILES = {"onnx": "model.onnx", "gguf": "model.gguf", "safetensors": "model.safetensors"}
@@ -75,7 +75,9 @@ class Gate:
             shutil.rmtree(trial, ignore_errors=True)
             trial.mkdir(parents=True)
             try:
+                release_memory()
                 way.write(trial)
+                release_memory()
                 if best and size_bytes(trial, format_) >= best["bytes"]:
                     continue
                 scores, references = measure(trial)
