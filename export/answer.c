@@ -1,23 +1,16 @@
-/* What a script answers to the stage (python/viaduct/compress/pipeline.py). A value of the wrong
- * kind counts as missing. */
-#include <jansson.h>
+/* What a script answers to the stage (python/viaduct/compress/pipeline.py). */
 #include <math.h>
 #include <stdio.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "export/json_read.h"
 #include "export/stage.h"
 
 static const char *string(const json_t *o, const char *key)
 {
     const char *s = json_string_value(json_object_get(o, key));
     return s ? s : "";
-}
-
-static double real(const json_t *o, const char *key)
-{
-    const json_t *v = json_object_get(o, key);
-    return json_is_number(v) ? json_number_value(v) : NAN;
 }
 
 static bool truth(const json_t *o, const char *key)

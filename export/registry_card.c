@@ -1,24 +1,17 @@
 /* JSON read back: a model card (card/model-card.json) as a registry keeps it. */
-#include <jansson.h>
 #include <math.h>
 #include <stdio.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "export/json_read.h"
 #include "export/registry_db.h"
 #include "export/stage.h"
 
-/* What is read from where; a value of the wrong kind counts as missing. */
 static bool text(const json_t *o, const char *key, char *out, size_t size)
 {
     const char *s = json_string_value(json_object_get(o, key));
     return s && snprintf(out, size, "%s", s) < (int)size;
-}
-
-static double real(const json_t *o, const char *key)
-{
-    const json_t *v = json_object_get(o, key);
-    return json_is_number(v) ? json_number_value(v) : NAN;
 }
 
 static bool hash(const json_t *o, const char *key, char out[SHA256_HEX])
