@@ -140,6 +140,25 @@ static void override_of(const struct key *k, const char *value, char out[400])
 }
 
 /* ---- the test ---- */
+/* As the processes of a run do. Private values are in a file beside the spec. */
+static bool load_again(struct job *again, const struct job *set)
+{
+    char dir[] = "/tmp/viaduct-keys-XXXXXX", path[100];
+    struct err e = ERR_INIT;
+    if (!set->secrets.count)
+        return load(again, set->resolved_yaml, NULL);
+    assert_non_null(mkdtemp(dir));
+    assert_int_equal(job_store(set, dir, "spec.yaml", &e), 0);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    bool loads = job_load(again, path, NULL, 0, false, &e) == 0;
+    static const char *const made[] = {"spec.yaml", SECRETS_FILE, "state", ""};
+    for (unsigned i = 0; i < ARRAY_LEN(made); i++) {
+        snprintf(path, sizeof path, "%s/%s", dir, made[i]);
+        assert_int_equal(remove(path), 0);
+    }
+    return loads;
+}
+
 /* Whether the value reaches the struct at all, in this spec. */
 static bool try_out(const struct job *plain, const char *spec, const char *override)
 {
@@ -147,7 +166,7 @@ static bool try_out(const struct job *plain, const char *spec, const char *overr
     bool changes = false;
     if (load(&set, spec, override)) {
         changes = !same_spec(plain, &set);
-        if (!load(&again, set.resolved_yaml, NULL))
+        if (!load_again(&again, &set))
             fail_msg("%s: the resolved text does not load:\n%s", override, set.resolved_yaml);
         if (!same_spec(&set, &again))
             fail_msg("%s is lost or changed in the resolved text:\n%s", override,
