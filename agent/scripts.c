@@ -52,9 +52,16 @@ static char *read_tail(const char *path, uint64_t from, uint64_t size)
 static const char *error_line(char *text)
 {
     const char *found = NULL, *last = "";
-    bool frames = false;
+    bool frames = false, boxed = false;
     for (char *line; (line = strsep(&text, "\n"));) {
         line[strcspn(line, "\r")] = '\0';
+        /* mpirun adds its own words between two rules */
+        bool rule = strncmp(line, "----------", 10) == 0, was_boxed = boxed;
+        if (rule)
+            boxed = !boxed && text &&
+                    (strncmp(text, "Primary job ", 12) == 0 || strncmp(text, "mpirun ", 7) == 0);
+        if (boxed || was_boxed)
+            continue;
         /* a DataLoader puts the traceback of its process into the message */
         const char *head = strncmp(line, "Original ", 9) == 0 ? line + 9 : line;
         if (strncmp(head, "Traceback (most recent call last)", 33) == 0) {

@@ -27,6 +27,9 @@ static const struct {
      "SyntaxError: invalid syntax"},
     {"usage: t.py [-h]\nt.py: error: unrecognized arguments: --dpth 4\n\n",
      "t.py: error: unrecognized arguments: --dpth 4"},
+    {"no data\n------------\nPrimary job  ended\n------------\n------------\nmpirun saw it\n"
+     "  Exit code: 1\n------------\n",
+     "no data"},
     {"", ""},
 };
 
