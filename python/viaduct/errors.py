@@ -70,8 +70,11 @@ def failure_code(value: Optional[BaseException], trace: Optional[TracebackType])
 
 
 def describe(kind: Type[BaseException], value: Optional[BaseException],
-             trace: Optional[TracebackType]) -> str:
-    """One line: the exception, and the innermost line of the script that it came from."""
+             trace: Optional[TracebackType], short: bool = False) -> str:
+    """One line: the exception, and the innermost line of the script that it came from.
+
+    short: a long text loses its middle, so that the line fits into a message to the coordinator.
+    """
     lines = traceback.format_exception_only(kind, value)
     # A syntax error begins with its place, and notes follow the message.
     text = "".join(itertools.dropwhile(lambda line: line.startswith(" "), lines))
@@ -84,7 +87,7 @@ def describe(kind: Type[BaseException], value: Optional[BaseException],
     text = " ".join(text.split())
     own = [place for place in places if "site-packages" not in place[0]
            and "dist-packages" not in place[0] and not _is_ours(place[0])]
-    if len(text) > TEXT_MAX and not (places and _is_ours(places[-1][0])):
+    if short and len(text) > TEXT_MAX and not (places and _is_ours(places[-1][0])):
         text = f"{text[:TEXT_MAX * 2 // 3]} ... {text[-TEXT_MAX // 3:]}"
     where = (own or places)[-1:]
     return f"{text} ({os.path.basename(where[0][0])}:{where[0][1]})" if where else text
@@ -156,7 +159,7 @@ class Reporter:
               trace: Optional[TracebackType]) -> None:
         if not self.told:
             self.told = True
-            self._fail(describe(kind, value, trace), failure_code(value, trace))
+            self._fail(describe(kind, value, trace, short=True), failure_code(value, trace))
 
     def _exit_if_passing(self, kind: Type[BaseException], value: Optional[BaseException],
                          trace: Optional[TracebackType]) -> None:
@@ -166,8 +169,9 @@ class Reporter:
             if (_gpu_failed(value) or isinstance(value, ViaductError)
                     or threading.current_thread() is not threading.main_thread()):
                 exit_now(EXIT_AGAIN)
-            self.told = True
-            ending.exit_soon(EXIT_AGAIN)
+            else:
+                self.told = True
+                ending.exit_soon(EXIT_AGAIN)
 
     def _on_exception(self, kind: Type[BaseException], value: BaseException,
                       trace: Optional[TracebackType]) -> None:

@@ -102,8 +102,8 @@ def test_a_hydra_interpolation_gets_its_escape_as_a_hint(workspace):
 def told(raises):
     with pytest.raises(Exception) as caught:
         raises()
-    return errors.describe(caught.type, caught.value, caught.tb), errors.failure_code(
-        caught.value, caught.tb)
+    return (errors.describe(caught.type, caught.value, caught.tb, short=True),
+            errors.failure_code(caught.value, caught.tb))
 
 
 def test_a_long_error_keeps_its_end_and_its_line():
