@@ -246,13 +246,6 @@ static enum state state_of(struct look *l, const struct err *why)
     return why->code == ERR_CONFLICT ? TOO_OLD : MISSING;
 }
 
-static int open_gpu(unsigned index, struct device **out, struct err *err)
-{
-    char name[16];
-    snprintf(name, sizeof name, "cuda:%u", index);
-    return device_open(name, out, err);
-}
-
 static enum state probe_gpu(struct look *l)
 {
     struct gpu_list list;
@@ -262,7 +255,7 @@ static enum state probe_gpu(struct look *l)
     /* A listed GPU may still refuse a context or our kernels. */
     for (unsigned i = 0; i < list.count; i++) {
         struct device *d;
-        if (open_gpu(i, &d, &why) < 0)
+        if (doctor_open_gpu(i, &d, &why) < 0)
             return FOUND(l, "%.239s", why.text), MISSING;
         device_close(d);
     }
@@ -488,54 +481,6 @@ static const struct check {
      "run them as root, in a container with --privileged"},
 };
 
-/* The GPUs whose memory this one can access directly: "1,2". */
-static void find_peers(unsigned index, unsigned count, char *out, size_t size)
-{
-    struct device *d, *peer;
-    struct err ignored = ERR_INIT; /* probe_gpu reports a GPU that does not open */
-    size_t n = 0;
-    *out = '\0';
-    if (open_gpu(index, &d, &ignored) < 0)
-        return;
-    for (unsigned i = 0; i < count && n < size; i++) {
-        if (i == index || open_gpu(i, &peer, &ignored) < 0)
-            continue;
-        if (device_enable_peer(d, peer, &ignored) == 0)
-            n += (size_t)snprintf(out + n, size - n, "%s%u", n ? "," : "", i);
-        device_close(peer);
-    }
-    device_close(d);
-}
-
-/* Each GPU with its peers, and the cores and the NIC that its rank would get. */
-static void print_gpus(bool json)
-{
-    struct gpu_list list;
-    struct gpu_neighbours near[GPUS_MAX];
-    struct err none = ERR_INIT;
-    if (device_list_gpus(&list, &none) < 0)
-        return;
-    machine_neighbours(&list, near);
-    for (unsigned i = 0; i < list.count; i++) {
-        const struct gpu_info *g = &list.gpu[i];
-        char cores[120], name[600], nic[400], peers[4 * GPUS_MAX];
-        find_peers(i, list.count, peers, sizeof peers);
-        cores_text(&near[i].cores, cores, sizeof cores);
-        json_quote(name, sizeof name, g->name);
-        json_quote(nic, sizeof nic, near[i].nic);
-        if (json)
-            printf("%s{\"name\":%s,\"memory_bytes\":%llu,\"capability\":%u,\"pci\":\"%s\","
-                   "\"cores\":\"%s\",\"nic\":%s,\"peers\":[%s]}",
-                   i ? "," : "", name, (unsigned long long)g->memory_bytes, g->capability, g->pci,
-                   cores, nic, peers);
-        else
-            printf("%26scuda:%u %s, %.0f GiB, capability %u.%u, cores %s, NIC %s, peers %s\n", "",
-                   i, g->name, (double)g->memory_bytes / MIB / 1024, g->capability / 10,
-                   g->capability % 10, *cores ? cores : "unknown",
-                   *near[i].nic ? near[i].nic : "none", *peers ? peers : "none");
-    }
-}
-
 static void print_json(const struct machine *m, const enum state *state, const struct look *look)
 {
     char text[3][1400];
@@ -557,7 +502,7 @@ static void print_json(const struct machine *m, const enum state *state, const s
                checks[i].needed ? "true" : "false", text[0], text[1], text[2]);
     }
     printf("],\"gpus\":[");
-    print_gpus(true);
+    doctor_list_gpus(true);
     printf("],\"failpoints\":[");
     for (unsigned f = 0; f < FAILPOINTS; f++)
         printf("%s\"%s\"", f ? "," : "", failpoint_name((enum failpoint)f));
@@ -569,7 +514,7 @@ static void print_table(const enum state *state, const struct look *look)
     for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
         printf("%-9s  %-13s  %s\n", state_names[state[i]], checks[i].name, look[i].found);
         if (checks[i].probe == probe_gpu)
-            print_gpus(false);
+            doctor_list_gpus(false);
         if (state[i] != OK)
             printf("%26s%s for: %s\n"
                    "%26sfix: %s\n",
