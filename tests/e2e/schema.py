@@ -73,7 +73,8 @@ def mutate(spec):
 
 # Rules over several keys are no matter of a schema; these words of the program's own texts mark them.
 cross = ("need at least", "needs at least", "need a batch", "need as many", "needs a limit", "this key is for", "may not read", "halve", "not both", "cannot open",
-         "is not an IDX", "has images", "the minimum is 2 minutes", "of limits: 1 to 4", "channels; allowed", "is also the name of", "nesterov needs", "there is no site", "cannot connect to", "HOST has at most", "has no gateway", "the site has none", "could connect to", "means any free port", "accepts no connections")
+         "is not an IDX", "has images", "the minimum is 2 minutes", "of limits: 1 to 4", "channels; allowed", "is also the name of", "nesterov needs", "there is no site", "cannot connect to", "HOST has at most", "has no gateway", "the site has none", "could connect to", "means any free port", "accepts no connections",
+         "has no effect")
 disagree = []
 with tempfile.TemporaryDirectory() as folder:
     for turn in range(count):
