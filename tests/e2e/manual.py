@@ -158,9 +158,13 @@ def as_spec(fragment, base):
 def specs_are_valid(work):
     """Each spec of README and manual, whole or merged into what `viaduct init` writes."""
     base, wrong, seen = viaduct("init").stdout, [], 0
+    (work / "train.py").touch()
+    of_script = f"viaduct: v1\nname: chat\nparallel: script\nworker: {{program: {json.dumps(str(work / 'train.py'))}}}\n"
     for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
+            if page.name == "language-models.md":       # no built-in model has these formats
+                text = of_script + "".join(own.values())
             if not own:
                 continue
             spec = work / "fragment.yaml"
