@@ -130,7 +130,9 @@ static void on_exported(struct shell *s, const char *who, const struct msg_exite
 {
     restarts_back(s->restarts, who, loop_now_ms(s->loop));
     if (!s->exported)
-        shell_event(s, "exported", who, core_round(s->core), "%s", m->text);
+        shell_event(
+            s, "exported", who, core_round(s->core), "%s",
+            s->job.spec.has_export ? m->text : "no files, because the spec has export: null");
     s->exported = true;
 }
 

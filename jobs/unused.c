@@ -149,8 +149,19 @@ static void warn_small_lanes(struct job *job, const struct tree *root)
                     : "use a larger train.batch, or model.norm=none"};
 }
 
+static void warn_gate(struct job *job, const struct tree *root)
+{
+    static const char path[] = "export.gate.max_drop";
+    const struct job_spec *s = &job->spec;
+    if (!s->quantize.on && !(s->export_to & EXPORT_GGUF) && !has_default(key_find(path), s) &&
+        job_max_total_drop(s) != s->quantize.max_drop)
+        warn(job, tree_at(root, path), path, "it judges a quantized model, and this run makes none",
+             "add export.quantize; for a pruned model, set export.gate.max_total_drop");
+}
+
 void warn_whole(struct job *job, const struct tree *root)
 {
+    warn_gate(job, root);
     warn_small_lanes(job, root);
     if (!job->spec.own_loop)
         warn_optimizer(job, root);

@@ -25,7 +25,9 @@ function tiles() {
   if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', is(R.samples) ? `${grouped(R.samples)} samples` : null);
   if (R.ledger) {
     const wrong = R.ledger.missing + R.ledger.duplicated;
-    tile('Sample ledger', wrong ? grouped(wrong) : 'exact', wrong ? 'wrong' : null,
+    // The ledger counts indices, not what they stand for.
+    if (!wrong && (R.notices || []).some((n) => n.kind === 'data_differ')) tile('Sample ledger', 'not reliable', null, 'the data differ; see the notices');
+    else tile('Sample ledger', wrong ? grouped(wrong) : 'exact', wrong ? 'wrong' : null,
       wrong ? `${grouped(R.ledger.missing)} missing, ${grouped(R.ledger.duplicated)} doubled`
       : `${plural(R.ledger.passes, 'pass', 'passes')}, each sample once`);
   }
@@ -246,7 +248,8 @@ function timeline(list) {
     kinds.filter(([name]) => list.some((e) => tone(e.event) === name)).map(([name, text]) => item(name, text))));
 }
 function events() {
-  const list = D.events, restarts = R.restarts || [], out = [];
+  const named = (e) => e.event === 'exported' && /^no files/.test(e.text) ? { ...e, event: 'measured' } : e;
+  const list = D.events.map(named), restarts = R.restarts || [], out = [];
   if (restarts.length) {
     const rows = restarts.map((r) => [h('span', { class: 'keep' }, r.who), grouped(r.at_step), r.cause, grouped(r.lost_steps || 0),
       is(r.seconds) ? span(r.seconds) : 'not yet']);
@@ -321,7 +324,7 @@ function lineage() {
   const l = R.lineage || {}, facts = [];
   const fact = (name, value) => has(value) && facts.push(h('dt', {}, name), h('dd', { class: 'mono' }, String(value)));
   fact('Weights sha256', R.weights_sha256);
-  fact('Running statistics sha256', R.state_sha256);
+  if (!/^e3b0c44298fc1c14/.test(R.state_sha256)) fact('Running statistics sha256', R.state_sha256);  // that of no bytes
   fact('Spec sha256', l.spec_sha256);
   fact('Training data sha256', l.data_sha256);
   fact('Commit', l.commit);

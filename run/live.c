@@ -439,6 +439,16 @@ static void print_file(FILE *out, const char *label, const char *run_dir, const 
                 *path == '/' ? "" : "/", path);
 }
 
+/* The ledger counts indices, not what they stand for. */
+static bool data_differ(const json_t *r)
+{
+    const json_t *notices = json_object_get(r, "notices");
+    for (size_t i = 0; i < json_array_size(notices); i++)
+        if (strcmp(string(json_array_get(notices, i), "kind"), "data_differ") == 0)
+            return true;
+    return false;
+}
+
 /* Whole epochs, or how many samples a run trained that ended within one. */
 static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
 {
@@ -450,8 +460,9 @@ static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
                 epochs);
     else
         fprintf(out, "  %-18s %.0f epoch%s", "ledger", passes, passes == 1 ? "" : "s");
-    fprintf(out, ", %.0f samples missing, %.0f duplicated\n", number(ledger, "missing"),
-            number(ledger, "duplicated"));
+    fprintf(out, ", %.0f samples missing, %.0f duplicated%s\n", number(ledger, "missing"),
+            number(ledger, "duplicated"),
+            data_differ(r) ? " (not reliable: the training data differ, see the notices)" : "");
 }
 
 static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)

@@ -1,4 +1,5 @@
 """The run page: whole, small, quick, quiet, readable, and nothing that a run is called or says becomes markup. In headless Chromium."""
+import hashlib
 import json
 import math
 import random
@@ -217,6 +218,17 @@ def poor_ones(b, w):
     test("a step alone is a dot in each curve, and a bar of its parts", b.value(
         "[document.querySelectorAll('circle.alone').length, [...document.querySelectorAll('.plot path')].filter((x) => x.getBBox().width > 10 && x.getBBox().height > 1).length > 0]")
         == [2, True])
+    unsure = w / "unsure"
+    long_run(unsure, 3)
+    (unsure / "report.json").write_text(json.dumps({
+        **report(unsure), "ledger": {"passes": 1, "missing": 0, "duplicated": 0}, "state_sha256": hashlib.sha256().hexdigest(),
+        "notices": [{"kind": "data_differ", "step": 0, "site": "b", "text": "other data"}]}))
+    (unsure / "events.jsonl").write_text('{"time":"2026-11-25T00:00:00.000Z","event":"exported","who":"export a/0","step":3,"text":"no files, because the spec has export: null"}\n')
+    viaduct("report", unsure)
+    b.open(unsure / "report.html")
+    text = b.value("document.getElementById('page').textContent")
+    test("a page claims no exact ledger with other data, no export without files, no hash of nothing", "not reliable" in text and "measured" in text
+         and not any(x in text for x in ("each sample once", "exported", "Running statistics")), text[:1500])
     result = viaduct("report", w)
     test("a folder that is no run: exit 4, no page", result.returncode == 4 and not (w / "report.html").exists(), (result.returncode, result.stderr))
 

@@ -38,6 +38,8 @@ def validate(folder, *overrides):
     (["checkpoint.ram_every=5", TWO], ["checkpoint.ram_every"]),
     (["checkpoint.ram_every=5", TWO, "sync.between.mode=local"], []),
     (["checkpoint.ram_every=5"], []),
+    (["export.gate.max_drop=0.01"], ["export.gate.max_drop"]),
+    (["export.gate.max_drop=0.01", "export.quantize={}"], []),
     (["coordinator.silence_seconds=20"], ["coordinator.silence_seconds"]),
 ])
 def test_a_key_without_effect_gets_a_warning(tmp_path, overrides, idle):

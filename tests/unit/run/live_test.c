@@ -122,6 +122,11 @@ static void a_part_of_an_epoch_is_no_pass(void **state)
                       dir);
     assert_non_null(strstr(text, " 2 epochs, 0 samples missing, 0 duplicated\n"));
     free(text);
+    text = summary_of("{\"epochs\":2.0,\"ledger\":{\"passes\":2,\"missing\":0,\"duplicated\":0},"
+                      "\"status\":\"completed\",\"notices\":[{\"kind\":\"data_differ\"}]}",
+                      dir);
+    assert_non_null(strstr(text, "0 duplicated (not reliable"));
+    free(text);
 }
 
 static void the_end_is_told_without_control_characters(void **state)
