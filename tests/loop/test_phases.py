@@ -82,7 +82,8 @@ def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path):
     assert plan["wan_bytes_per_step"] == pytest.approx(2 * 4 * TRAINED, rel=0.01)
     site = plan["sites"][1]
     assert site["measured_ranks"] == 2
-    assert 4 * TRAINED <= site["rank_memory_bytes"]["boxes"] <= 1.1 * 4 * TRAINED
+    # Two boxes of about half the sum. Either rank may be the one that needs more memory.
+    assert site["rank_memory_bytes"]["boxes"] == pytest.approx(4 * TRAINED, rel=0.01)
     assert site["shared_memory_bytes"] > 2 * 3 * 4 * TRAINED      # two seals with Adam's moments
     assert plan["link"]["synchronous"]["exchange_seconds"] > 4 * TRAINED / 125e3
     assert plan["link"]["proposed"]["every"] == 3       # an epoch
