@@ -264,12 +264,28 @@ void shell_sync(void *arg)
 }
 
 /* ---- actions ---- */
+/* `--resume --from` of this start named that step (run/origin_back.c): nothing is lost. */
+static bool was_asked_back(const struct shell *s, uint64_t step)
+{
+    char path[700];
+    struct err none = ERR_INIT;
+    void *text;
+    size_t size;
+    snprintf(path, sizeof path, "%s/state/went-back", s->run.path);
+    if (step != s->config.checkpoint.step ||
+        fs_read_file(&fs_real, path, 100, &text, &size, &none) < 0)
+        return false;
+    bool asked = strtoull(text, NULL, 10) + 1 == core_view(s->core)->generation;
+    free(text);
+    return asked;
+}
+
 static void on_own_committed(struct shell *s, const struct record *r)
 {
     int64_t moved = shell_metrics_step(s, r);
     if (moved > 0)
         shell_report_committed(s, r);
-    if (moved >= 0)
+    if (moved >= 0 || was_asked_back(s, r->totals.own.step))
         return;
     shell_event(s, "went back", "coordinator", 0,
                 "the sites repeat %" PRId64 " steps, because none of them has a newer state",

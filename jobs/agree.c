@@ -185,11 +185,13 @@ struct resume {
     unsigned kept_count, changed_count;
     const char *follows_ranks; /* a key that changes with the number of ranks, or "" */
     bool goes_back;
+    unsigned rate_count; /* of the kept ones */
 };
 
 static void on_resume(void *arg, const char *path, const char *was, const char *is)
 {
     struct resume *r = arg;
+    r->rate_count += must_stay(r->spec, path) && !r->goes_back && is_rate(path);
     if (must_stay(r->spec, path) && !(r->goes_back && is_rate(path)) &&
         strcmp(path, r->follows_ranks) != 0)
         fprintf(r->kept, "%s%s was %.100s and is %.100s now", r->kept_count++ ? ", " : "", path,
@@ -236,8 +238,11 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     CHECK(fclose(r.kept) == 0 && fclose(r.changed) == 0);
     if (rc == 0 && r.kept_count)
         rc = err_set(err, ERR_USAGE,
-                     "%.600s; a resume must keep %s; start the changed run in another --dir", kept,
-                     r.kept_count == 1 ? "it" : "them");
+                     "%.600s; a resume must keep %s; start the changed run in another --dir%s",
+                     kept, r.kept_count == 1 ? "it" : "them",
+                     r.rate_count == r.kept_count
+                         ? ", or add --from STEP to go on from that checkpoint with the change"
+                         : "");
     free(kept);
     if (rc < 0 || !r.changed_count) {
         free(*changes);

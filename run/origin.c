@@ -80,12 +80,43 @@ static int check_order_of_sites(const struct job_spec *spec, struct err *err)
     return 0;
 }
 
+static bool same_model(const struct job_model *a, const struct job_model *b)
+{
+    return a->family == b->family && a->classes == b->classes && a->batch_norm == b->batch_norm &&
+           a->channel_count == b->channel_count && a->hidden_count == b->hidden_count &&
+           memcmp(a->input, b->input, sizeof a->input) == 0 &&
+           memcmp(a->channels, b->channels, a->channel_count * sizeof a->channels[0]) == 0 &&
+           memcmp(a->hidden, b->hidden, a->hidden_count * sizeof a->hidden[0]) == 0;
+}
+
+/* Before the run directory is made. Of other programs, only the servers can compare the tensors. */
+static int check_model(const struct origin *o, const struct job_spec *spec, struct err *err)
+{
+    struct job_worker script;
+    struct err ignored = ERR_INIT;
+    const char *text = o->manifest.meta.spec_yaml;
+    if (!text || job_worker_of(spec, &script))
+        return 0;
+    struct job *was = calloc(1, sizeof *was);
+    CHECK(was != NULL);
+    bool differs =
+        job_load_text(was, "manifest.json", text, strlen(text), NULL, 0, false, &ignored) == 0 &&
+        !was->spec.worker.program && !same_model(&was->spec.model, &spec->model);
+    job_fini(was);
+    free(was);
+    return differs ? err_set(err, ERR_USAGE,
+                             "--from: the spec has another model than the checkpoint; `viaduct "
+                             "ckpt show %s` lists its tensors",
+                             o->dir)
+                   : 0;
+}
+
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
 {
     TRY(check_order_of_sites(spec, err));
     TRY(find(o, err));
     if (spec->own_loop == (o->manifest.meta.script_json != NULL))
-        return 0;
+        return check_model(o, spec, err);
     return err_set(err, ERR_USAGE,
                    "--from: the checkpoint was made %s `parallel: script`, and this spec is %s it. "
                    "A script can load the file that `viaduct ckpt convert` makes of the checkpoint",

@@ -31,6 +31,8 @@ bool origin_is_step(const struct origin *o, uint64_t *steps);
 int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err);
 /* Sets all later checkpoints aside, so that it is the newest. */
 int origin_go_back(const struct origin *o, const char *run_dir, struct err *err);
+/* Before any other resume: its end replaces an earlier export, or with export=null removes it. */
+int origin_keep_export(const char *run_dir, bool exports, struct err *err);
 /* The run went back, and its report is still that of the time before. */
 bool origin_outdates_report(const char *run_dir);
 

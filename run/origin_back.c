@@ -1,6 +1,7 @@
 /* `--resume --from`: later checkpoints move into ckpt/SITE/set-aside-N, where no resume looks and
  * nothing is pruned. The start that follows is an ordinary resume. Its generation voids what joined
  * machines still have of the later steps. */
+#include <dirent.h>
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,6 +15,7 @@
 
 #define LISTED_MAX 8192
 #define STEPS_NAMED 12
+#define EXPORT_DEPTH 16
 #define RECORD "state/went-back" /* python/viaduct/loop/origin.py reads it */
 
 struct listing { /* newest first */
@@ -150,6 +152,83 @@ static int keep_lines(const char *run_dir, const char *aside, const char *name, 
     return done ? 0 : err_errno(err, why, "cannot write %s", path);
 }
 
+/* Hard links cost no space, and an export replaces files instead of writing into them. */
+static bool link_tree(const char *from, const char *to, unsigned depth)
+{
+    char old[PATH_MAX], made[PATH_MAX];
+    struct stat st;
+    if (lstat(from, &st) < 0 || !S_ISDIR(st.st_mode))
+        return link(from, to) == 0;
+    DIR *d = depth > 0 && mkdir(to, st.st_mode & 0777) == 0 ? opendir(from) : NULL;
+    bool done = d != NULL;
+    for (struct dirent *e; done && (e = readdir(d));)
+        if (strcmp(e->d_name, ".") != 0 && strcmp(e->d_name, "..") != 0)
+            done = snprintf(old, sizeof old, "%s/%s", from, e->d_name) < (int)sizeof old &&
+                   snprintf(made, sizeof made, "%s/%s", to, e->d_name) < (int)sizeof made &&
+                   link_tree(old, made, depth - 1);
+    if (d)
+        closedir(d);
+    return done;
+}
+
+static bool is_folder_with_files(const char *path)
+{
+    DIR *d = opendir(path);
+    bool found = false;
+    for (struct dirent *e; d && !found && (e = readdir(d));)
+        found = e->d_name[0] != '.';
+    if (d)
+        closedir(d);
+    return found;
+}
+
+/* A finished export has its result, and folders with models beside it. */
+static bool has_exported_model(const char *run_dir)
+{
+    char path[PATH_MAX + NAME_MAX + 64];
+    bool found = false;
+    snprintf(path, sizeof path, "%s/export/result.json", run_dir);
+    if (access(path, F_OK) < 0)
+        return false;
+    snprintf(path, sizeof path, "%s/export", run_dir);
+    DIR *d = opendir(path);
+    for (struct dirent *e; d && !found && (e = readdir(d));) {
+        snprintf(path, sizeof path, "%s/export/%s", run_dir, e->d_name);
+        found = e->d_name[0] != '.' && is_folder_with_files(path);
+    }
+    if (d)
+        closedir(d);
+    return found;
+}
+
+static void keep_export(const char *run_dir, const char *aside)
+{
+    char from[PATH_MAX + 64], to[PATH_MAX + 64];
+    snprintf(from, sizeof from, "%s/export/.", run_dir);
+    snprintf(to, sizeof to, "%s/%s/export", run_dir, aside);
+    if (link_tree(from, to, EXPORT_DEPTH))
+        fprintf(stderr, "viaduct run: the earlier export is kept in %s\n", to);
+    else
+        fprintf(stderr,
+                "viaduct run: warning: cannot keep the earlier export in %s (%s). The end of this "
+                "run removes it from export/, so copy it now if you need it\n",
+                to, strerror(errno));
+}
+
+int origin_keep_export(const char *run_dir, bool exports, struct err *err)
+{
+    char aside[32];
+    if (!has_exported_model(run_dir))
+        return 0;
+    if (exports) {
+        fprintf(stderr, "viaduct run: the end of this run replaces the model in export/\n");
+        return 0;
+    }
+    TRY(make_folder(run_dir, aside, err));
+    keep_export(run_dir, aside);
+    return 0;
+}
+
 /* Inside the site's folder, which may be a mount of its own. */
 static int move_aside(const char *run_dir, const char *aside, const struct ckpt_found *f,
                       struct err *err)
@@ -181,9 +260,8 @@ static void tell(const struct ckpt_meta *m, const char *run_dir, const char *asi
                      (unsigned long long)m->trained_steps);
     if (moved)
         snprintf(text + n, sizeof text - (size_t)n,
-                 "; later checkpoints are now in ckpt/SITE/%s, and their metrics in %s. An earlier "
-                 "export stays in export/ until this run replaces it",
-                 aside, aside);
+                 "; later checkpoints are now in ckpt/SITE/%s, and their metrics in %s", aside,
+                 aside);
     fprintf(stderr, "viaduct run: %s\n", text);
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
     FILE *events = fopen(path, "ae");
@@ -200,6 +278,8 @@ static int set_aside(const struct ckpt_meta *m, const char *run_dir, const struc
     TRY(make_folder(run_dir, aside, err));
     TRY(keep_lines(run_dir, aside, "metrics.jsonl", m->trained_steps, err));
     TRY(keep_lines(run_dir, aside, "report.json", 0, err));
+    if (has_exported_model(run_dir))
+        keep_export(run_dir, aside);
     TRY(write_record(m, run_dir, err));
     for (uint32_t i = 0; i < l->count; i++)
         if (is_later(&l->found[i], m)) {

@@ -197,8 +197,10 @@ static int restore_id(const char *dir, struct err *err)
 static int check_resume(const char *dir, const struct job *job, struct origin *from,
                         struct err *err)
 {
-    if (!from->given || from->dir[0]) /* the run has only the checkpoint that was just copied */
-        return rundirs_check_resume(dir, job, NULL, err);
+    if (!from->given || from->dir[0]) { /* or it has only the checkpoint that was just copied */
+        TRY(rundirs_check_resume(dir, job, NULL, err));
+        return origin_keep_export(dir, job->spec.has_export, err);
+    }
     TRY(origin_find_in_run(from, dir, err));
     TRY(rundirs_check_resume(dir, job, &from->manifest.meta, err));
     return origin_go_back(from, dir, err);

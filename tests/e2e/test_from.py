@@ -59,6 +59,8 @@ def test_a_run_goes_back_with_another_rate_and_loses_nothing(workspace, run, fir
     assert report["weights_sha256"] != harness.report(first)["weights_sha256"]
     assert lines(run)[:4] == lines(first)[:4]
     assert [(step, rate) for step, _, rate in lines(run)[4:]] == [(n, 0.001) for n in range(5, 13)]
+    model = "export/float/model.onnx"
+    assert (run / "set-aside-1" / model).read_bytes() == (first / model).read_bytes()
     assert lines(run / "set-aside-1") == lines(first)[4:]
     for site in ("onprem", "cloud"):
         assert steps_in(run / "ckpt" / site / "set-aside-1") == [8, 12]
@@ -90,7 +92,7 @@ def test_a_refusal_moves_nothing(workspace, run):
             (2, "train.batch was", "--resume", "--from", "4", "train.batch=8"),
             (2, "train.optimizer.name was", "--resume", "--from", "4", "train.optimizer.name=sgd"),
             (2, "3", "--resume", "--from", "4", "train.steps=3"),
-            (2, "train.optimizer.lr was", "--resume", "train.optimizer.lr=1"),
+            (2, "add --from STEP", "--resume", "train.optimizer.lr=1"),
             (6, "--resume", "--from", "4")]:
         result = harness.run(job_of(workspace), run, *args)
         assert (result.returncode, text in result.stderr) == (code, True), (args, result.stderr)
@@ -120,10 +122,35 @@ def test_a_death_before_the_first_checkpoint_keeps_those_weights(workspace, run)
     assert lines(workspace / "new")[0][1] < lines(run)[0][1]
 
 
-def test_another_model_is_refused_by_its_tensor(workspace, run):
+def test_another_model_is_refused_before_the_directory_is_made(workspace, run):
     result = harness.run(job_of(workspace), workspace / "new", "--from", run, "model.hidden=[3]")
-    assert result.returncode == 2
+    assert (result.returncode, "another model" in result.stderr) == (2, True), result.stderr
+    assert not (workspace / "new").exists()
+
+
+def test_the_servers_name_a_tensor_that_differs(workspace, run):
+    """With --worker, only the ranks know the model."""
+    result = harness.run(job_of(workspace), workspace / "new", "--from", run, "model.hidden=[3]",
+                         "--worker", script_that_runs_the_built_in_worker(workspace))
+    assert result.returncode == 2, result.stderr
     assert "in the checkpoint and [" in " ".join(result.stderr.split())
+
+
+def script_that_runs_the_built_in_worker(folder):
+    script = folder / "worker.sh"
+    script.write_text(f'#!/bin/sh\nexec {harness.PROGRAM} worker --run "$VIADUCT_RUN" --site '
+                      '"$VIADUCT_SITE" --rank "$VIADUCT_RANK" --incarnation '
+                      '"$VIADUCT_INCARNATION"\n')
+    script.chmod(0o755)
+    return script
+
+
+@pytest.mark.parametrize("back", [[], ["--from", "4"]])
+def test_an_earlier_export_is_kept(workspace, run, back):
+    earlier = (run / "export/float/model.onnx").read_bytes()
+    completed(job_of(workspace), run, "--resume", "train.steps=14", "export=null", *back)
+    assert (run / "set-aside-1/export/float/model.onnx").read_bytes() == earlier
+    assert not (run / "export/float/model.onnx").exists()
 
 
 def test_checkpoints_by_time(workspace, first):

@@ -42,6 +42,7 @@ def test_a_run_goes_back_and_repeats_its_bits(workspace, first):
     assert harness.events(run, "resumed")[-1]["step"] == step
     assert steps_in(run / "ckpt/b/set-aside-1") == later
     assert losses(run) == losses(first)
+    assert not harness.events(run, "went back")
     for key in ("weights_sha256", "samples", "ledger", "final"):
         assert report[key] == harness.report(first)[key]
 
