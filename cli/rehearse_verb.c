@@ -1,7 +1,6 @@
 /* `viaduct rehearse`: runs a few steps of a spec with `viaduct run`, undisturbed and disturbed.
  * The ranks kill themselves and halt as VIADUCT_REHEARSAL says; a halted run gets SIGTERM. */
 #include <errno.h>
-#include <ftw.h>
 #include <limits.h>
 #include <signal.h>
 #include <stdlib.h>
@@ -117,20 +116,6 @@ static void path_of(const struct rehearsal *r, const struct leg *leg, const char
     snprintf(out, PATH_BYTES, "%s/%s/%s", r->folder, leg->name, file);
 }
 
-static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)
-{
-    (void)status;
-    (void)type;
-    (void)where;
-    remove(path);
-    return 0;
-}
-
-static void remove_folder(const char *path)
-{
-    nftw(path, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
-}
-
 static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, struct err *err)
 {
     char spec[PATH_BYTES], traces[PATH_BYTES], run[PATH_BYTES], said[PATH_BYTES];
@@ -144,7 +129,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     char output[PATH_BYTES];
     snprintf(output, sizeof output, "%s/output", r->folder);
     if (leg->life == LIFE_FIRST)
-        remove_folder(output);
+        scratch_remove(output);
     char *sites = assignment("sites", sites_of(r)),
          *orders = assignment("VIADUCT_REHEARSAL",
                               json_pack("{sssssisisi}", "folder", traces, "output", output, "life",
@@ -280,7 +265,7 @@ static int run_again(struct rehearsal *r, json_t **difference, struct err *err)
     fprintf(stderr, "some values differ; training undisturbed once more\n");
     bool moved = rename(output, aside) == 0; /* the resume may need these files */
     TRY(run_leg(r, &leg, err));
-    remove_folder(output);
+    scratch_remove(output);
     if (moved && rename(aside, output) < 0)
         return err_errno(err, errno, "cannot move %s", aside);
     json_t *again = read_leg(r, &leg);
@@ -394,7 +379,7 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
 {
     bool keeps = rc == 0 ? !is_same(r) : rc != ERR_USAGE && !interrupted;
     if (!keeps && *r->folder)
-        remove_folder(r->folder);
+        scratch_remove(r->folder);
     if (rc < 0) {
         int code = err_print("rehearse", err);
         if (keeps && *r->folder)

@@ -156,12 +156,17 @@ static int remove_entry(const char *path, const struct stat *status, int type, s
     return 0;
 }
 
+void scratch_remove(const char *folder)
+{
+    nftw(folder, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+}
+
 void scratch_close(struct scratch *s)
 {
     if (s->overlaid)
         scratch_unmount(&s->kept);
     if (*s->place)
-        nftw(s->place, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+        scratch_remove(s->place);
     keep_first(&s->kept, 0);
     *s = (struct scratch){0};
 }

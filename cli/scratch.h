@@ -26,6 +26,8 @@ struct scratch {
  * scratch_close in every case. */
 int scratch_open(struct scratch *s, struct job *job, struct err *err);
 void scratch_close(struct scratch *s);
+/* Removes a temporary folder with all that is in it. Follows no links. */
+void scratch_remove(const char *folder);
 
 bool path_is_within(const char *path, const char *folder);
 
