@@ -60,12 +60,26 @@ bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
     return true;
 }
 
+static bool alone_has_state(const struct core *c, unsigned site)
+{
+    bool elsewhere = false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        elsewhere = elsewhere || (i != site && c->own.with_state >> i & 1 && own_has_lane(c, i));
+    return c->own.trained && c->own.step > 0 && c->own.with_state >> site & 1 && !elsewhere;
+}
+
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
-    if (own_has_lane(c, site) && !own_closed(c))
-        core_event(c, out, "lane lost",
-                   (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
-                   "%s; the other sites go on without it, with a smaller global batch", why);
+    const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};
+    if (!own_has_lane(c, site) || own_closed(c))
+        return;
+    core_event(c, out, "lane lost", who,
+               "%s; the other sites go on without it, with a smaller global batch", why);
+    if (alone_has_state(c, site) && !visiting(c, site))
+        core_event(c, out, "steps lost", who,
+                   "no other site has step %llu; they repeat the steps since the newest state that "
+                   "they can read. With sync.between.wait: forever, they would wait instead",
+                   (unsigned long long)c->own.step);
 }
 
 bool own_awaits_servers(const struct core *c)

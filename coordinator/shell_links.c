@@ -132,7 +132,7 @@ static void on_exported(struct shell *s, const char *who, const struct msg_exite
     if (!s->exported)
         shell_event(
             s, "exported", who, core_round(s->core), "%s",
-            s->job.spec.has_export ? m->text : "no files, because the spec has export: null");
+            s->job.spec.has_export ? m->text : "no files, because the spec turns the export off");
     s->exported = true;
 }
 

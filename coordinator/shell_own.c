@@ -49,8 +49,8 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
 
 void shell_own_event(struct shell *s, const struct core_action *a)
 {
-    static const char *const kinds[] = {"lane lost", "few copies", "checkpoint failed", "not saved",
-                                        "site failed"};
+    static const char *const kinds[] = {"lane lost",         "steps lost", "few copies",
+                                        "checkpoint failed", "not saved",  "site failed"};
     struct process_id who = a->u.event.who;
     struct msg_notice m = {.step = core_step(s->core)};
     for (unsigned i = 0; i < ARRAY_LEN(kinds); i++) {

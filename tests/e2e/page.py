@@ -223,7 +223,7 @@ def poor_ones(b, w):
     (unsure / "report.json").write_text(json.dumps({
         **report(unsure), "ledger": {"passes": 1, "missing": 0, "duplicated": 0}, "state_sha256": hashlib.sha256().hexdigest(),
         "notices": [{"kind": "data_differ", "step": 0, "site": "b", "text": "other data"}]}))
-    (unsure / "events.jsonl").write_text('{"time":"2026-11-25T00:00:00.000Z","event":"exported","who":"export a/0","step":3,"text":"no files, because the spec has export: null"}\n')
+    (unsure / "events.jsonl").write_text('{"time":"2026-11-25T00:00:00.000Z","event":"exported","who":"export a/0","step":3,"text":"no files, because the spec turns the export off"}\n')
     viaduct("report", unsure)
     b.open(unsure / "report.html")
     text = b.value("document.getElementById('page').textContent")

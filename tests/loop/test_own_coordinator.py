@@ -110,7 +110,8 @@ def test_a_stop_saves_the_committed_step_and_a_completed_run_can_get_longer(work
         text = page.value("document.getElementById('page').innerText")
         assert page.complaints == []
     assert all(words in text for words in ("14 steps", "did not count the samples", "square"))
-    assert not any(word in text for word in ("NaN", "null", "lane", "undefined"))
+    assert not [line for line in text.splitlines()
+                if any(word in line for word in ("NaN", "null", "lane", "undefined"))]
 
 
 def test_a_failing_script_saves_first(workspace):

@@ -53,6 +53,19 @@ def test_a_stop_saves_the_committed_step_also_after_a_rollback():
     assert recovery.slot_to_save(slots, 1, 14, 6) is None
 
 
+def test_a_stop_saves_the_last_seal_unless_the_script_is_doing_that():
+    slots = [label(4, 10), label(5, 12, final=True)]
+    assert recovery.slot_to_save(slots, 1, 12, 5) == 1
+    assert recovery.slot_to_save(slots, 1, 12, 5, leaves=True) is None
+    assert recovery.slot_to_save(slots, 2, 12, 5, leaves=True) == 1
+
+
+def test_a_meeting_goes_back_over_all_local_steps_of_an_open_round():
+    committed, checkpoint, local = label(3, 4), label(4, 7), label(5, 7)
+    said = {"a": meets(committed, checkpoint, local), "b": meets(committed)}
+    assert recovery.choose(said) == (1, 4, 3)
+
+
 def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     s199, s200, s389, s390 = (label(step, step) for step in (199, 200, 389, 390))
     assert recovery.choose({"a": meets(s389, s390), "b": meets(s200, s389)}) == (1, 389, 389)

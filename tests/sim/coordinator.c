@@ -348,6 +348,8 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
 {
     struct core *c = p->coordinator.core;
     uint64_t now_ms = w->now_us / 1000;
+    if (w->proc[packet->from]->kind == ROLE_AGENT)
+        w->site[w->proc[packet->from]->site].script.heard_us = w->now_us;
     switch (packet->type) {
     case MSG_JOIN:
         if (w->proc[packet->from]->linked_to == p->pid)

@@ -32,6 +32,10 @@
 #define RULE_TOOLATE RULE(TOOLATE)
 /* MSG_KEEP saves the seal that the last commit named, not the newest */
 #define RULE_KEEPNAMED RULE(KEEPNAMED)
+/* a last seal that a meeting hands on does not tell the coordinator that the site has ended */
+#define RULE_ENDSHERE RULE(ENDSHERE)
+/* in a meeting, the states of a site that the same round follows count as one */
+#define RULE_ONEROUND RULE(ONEROUND)
 
 enum {
     SCRIPT_SITES = 3,
@@ -75,6 +79,7 @@ struct note {
     enum note_kind kind;
     /* who gave it, and to which round */
     uint32_t generation, attempt;
+    unsigned losses; /* of its site's memory until then */
     uint64_t round;
     struct totals totals;
     struct key named;   /* the newest seal of its site */
@@ -95,6 +100,8 @@ struct script_site {
         const struct node *journal[SCRIPT_JOURNAL];
     } memory;
     struct state checkpoint[SCRIPT_CHECKPOINTS]; /* newest first */
+    unsigned losses;                             /* of `memory` */
+    uint64_t heard_us;                           /* from its agent, by a coordinator */
 };
 
 typedef void script_next(struct world *w, struct proc *p);
@@ -120,6 +127,7 @@ struct script {
     uint64_t sealed_step;
     uint8_t exchange;
     bool begun;     /* it has passed a boundary */
+    bool leaves;    /* it has begun its last exchange */
     bool uncounted; /* no commit has the samples of the sealed step */
     struct note said;
     script_next *after_heard;
@@ -186,6 +194,7 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from); /*
 
 /* script_truth.c */
 bool script_is_permanent(const struct world *w, unsigned site);
+bool script_is_stranded(const struct world *w);
 void script_knobs(struct world *w);
 void script_configure(struct world *w, struct core_config *c);
 void script_lose_memory(struct world *w, unsigned site);

@@ -150,6 +150,7 @@ static void left(struct world *w, struct proc *p)
 
 static void say_last(struct world *w, struct proc *p)
 {
+    p->script.leaves = true;
     exchange(w, p, NOTE_LEAVE, left);
 }
 

@@ -34,13 +34,19 @@ static struct key newer(struct key a, struct key b)
 }
 
 /* ---- what follows from one round ---- */
-static struct key second_newest(const struct note *note)
+static bool same_round(struct key a, struct key b)
+{
+    return a.generation == b.generation && a.round == b.round &&
+           (RULE_ONEROUND || a.step == b.step);
+}
+
+static struct key before_newest_round(const struct note *note)
 {
     struct key first = {0}, second = {0};
     for (unsigned i = 0; i < note->hold_count; i++)
         first = newer(first, note->holds[i].key);
     for (unsigned i = 0; i < note->hold_count; i++)
-        if (!key_eq(note->holds[i].key, first))
+        if (!same_round(note->holds[i].key, first))
             second = newer(second, note->holds[i].key);
     return second;
 }
@@ -51,7 +57,7 @@ static struct key choose(const struct note *const *said, const uint8_t *site, un
     for (unsigned i = 0; i < count; i++) {
         if (said[i]->running.generation && RULE_RUNNING)
             return said[i]->running;
-        oldest = newer(oldest, second_newest(said[i]));
+        oldest = newer(oldest, before_newest_round(said[i]));
     }
     for (unsigned i = 0; i < count; i++)
         for (unsigned k = 0; k < said[i]->hold_count; k++) {
@@ -105,7 +111,8 @@ static void offer_piece(struct world *w, struct proc *p)
         seals_publish(w, p, &s->piece);
         script_tell(
             w, p,
-            (struct msg_saved){.step = s->piece.key.step, .final = s->piece.final, .ok = true});
+            (struct msg_saved){
+                .step = s->piece.key.step, .final = s->piece.final && !RULE_ENDSHERE, .ok = true});
     }
     if (p->alive)
         next_round(w, p);

@@ -172,8 +172,30 @@ void seals_saved(struct world *w, struct proc *p, uint64_t index)
 {
     const struct state *state = &p->script.saving[index];
     seals_publish(w, p, state);
-    script_tell(w, p,
-                (struct msg_saved){.step = state->key.step, .final = state->final, .ok = true});
+    script_tell(
+        w, p,
+        (struct msg_saved){
+            .step = state->key.step, .final = state->final && p->script.leaves, .ok = true});
+}
+
+/* The seal of the committed step, or else the first after it; -1: none. */
+static int slot_to_save(struct world *w, const struct proc *p)
+{
+    const struct state *slot = slots_of(w, p);
+    struct key open = {p->script.generation, p->keep.version, 0};
+    int best = -1;
+    if (!RULE_KEEPNAMED)
+        return newest_below(w, p, (struct key){p->script.generation, UINT64_MAX, 0});
+    for (int i = 0; i < SCRIPT_SLOTS; i++) {
+        struct key key = slot[i].key;
+        if (!is_whole(p, &slot[i]) || key.step < MAX(p->keep.step, (uint64_t)1) ||
+            (key_order(key, open) >= 0 && (!slot[i].final || p->script.leaves)))
+            continue;
+        if (best < 0 || key.step < slot[best].key.step ||
+            (key.step == slot[best].key.step && key_order(key, slot[best].key) > 0))
+            best = i;
+    }
+    return best;
 }
 
 /* The other thread: it waits only while a seal is being written. */
@@ -183,12 +205,13 @@ void seals_obey(struct world *w, struct proc *p)
     if (!s->generation || p->keep.generation != s->generation || s->obeyed || s->writing_slot >= 0)
         return;
     s->obeyed = true;
-    int slot = newest_below(
-        w, p, (struct key){s->generation, RULE_KEEPNAMED ? p->keep.version : UINT64_MAX, 0});
-    if (slot >= 0 && slots_of(w, p)[slot].key.step == p->keep.step && p->keep.step) {
+    int slot = slot_to_save(w, p);
+    if (slot >= 0 && (RULE_KEEPNAMED || slots_of(w, p)[slot].key.step == p->keep.step)) {
         seals_save(w, p, &slots_of(w, p)[slot]);
         return;
     }
+    if (s->leaves && s->state.key.step == p->keep.step) /* the script's thread saves that */
+        return;
     struct msg_saved m = {.step = p->keep.step};
     for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
         const struct key *key = &w->site[p->site].script.checkpoint[i].key;

@@ -198,7 +198,8 @@ struct node *script_sum(struct world *w, const struct record *r)
 }
 
 /* ---- what becomes visible ---- */
-static void check_steps(struct world *w, const struct note *note, uint8_t sites)
+/* with_seals: those of `sites` that have not lost their memory since they gave to the round */
+static void check_steps(struct world *w, const struct note *note, uint8_t sites, uint8_t with_seals)
 {
     struct script_truth *t = &w->script;
     uint64_t step = note->totals.own.step;
@@ -214,13 +215,13 @@ static void check_steps(struct world *w, const struct note *note, uint8_t sites)
         t->step_before = MIN(step, t->committed_step);
     t->committed_step = step;
     t->committed_at = sites;
-    t->lost_memory &= (uint8_t)~sites;
+    t->lost_memory &= (uint8_t)~with_seals;
 }
 
 void script_published(struct world *w, struct node *n, uint32_t generation)
 {
     const struct note *first = NULL;
-    uint8_t sites = 0;
+    uint8_t sites = 0, with_seals = 0;
     if (n->visible || n->record.cover_count == 0)
         return;
     for (const struct node *other = w->nodes; other; other = other->next)
@@ -238,6 +239,7 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
             continue;
         first = first ? first : note;
         sites |= (uint8_t)(1U << site);
+        with_seals |= note->losses == w->site[site].script.losses ? 1U << site : 0;
         if (!script_same_place(first, note))
             violate(w, "W1: in round %lu site %u has another state than the sites before it",
                     note->round, site);
@@ -249,7 +251,7 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
         violate(w, "W7: round %lu lacks the step of a site that never lost its lane or its seals",
                 first->round);
     w->script.fewer_sites = w->script.fewer_sites || sites + 1U != 1U << w->k.sites;
-    check_steps(w, first, sites);
+    check_steps(w, first, sites, with_seals);
 }
 
 void script_took_others(struct world *w, const struct proc *p)
@@ -266,6 +268,35 @@ void script_lose_memory(struct world *w, unsigned site)
     memset(&w->site[site].script.memory, 0, sizeof w->site[site].script.memory);
     w->script.lost_memory |= (uint8_t)(1U << site);
     w->script.any_lost_memory = true;
+    w->site[site].script.losses++;
+}
+
+/* Nobody can tell a site that is cut off from one that is gone for good. */
+static void check_given_up(struct world *w, unsigned site)
+{
+    uint64_t silent_ms = (w->now_us - w->site[site].script.heard_us) / 1000 + 1;
+    if (silent_ms < MAX(w->k.wait_ms, (uint64_t)w->k.relaunch_ms))
+        violate(w, "W3: the steps of site %u are given up after %lu ms of silence", site,
+                silent_ms);
+    w->script.committed_at &= (uint8_t) ~(1U << site);
+}
+
+/* The only site with the state is at one end of a path that never carries data again. */
+bool script_is_stranded(const struct world *w)
+{
+    uint8_t sites = w->script.committed_at;
+    return w->k.script && w->k.hole.on &&
+           (sites == 1U << w->k.hole.a || sites == 1U << w->k.hole.b);
+}
+
+static void check_stranded(struct world *w)
+{
+    bool saved = w->script.committed_step == 0;
+    for (uint64_t step = w->script.committed_step; step <= w->k.rounds; step++)
+        saved = saved || have_step(w, step);
+    if (!saved)
+        violate(w, "W8: the run gives up without a checkpoint of its committed step");
+    w->failed = w->gave_up = true;
 }
 
 /* A run that ends removes its seals. After a kill they stay, but serve only as many ranks. */
@@ -327,6 +358,12 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
         violate(w, "W9: step %lu is called durable, but no permanent site saved it",
                 a->u.checkpoint.step);
+    if (a->kind == CORE_EVENT && strcmp(a->u.event.kind, "steps lost") == 0)
+        check_given_up(w, a->u.event.who.site);
+    if (a->kind == CORE_FAIL && script_is_stranded(w) && strstr(a->u.text, "can continue alone")) {
+        check_stranded(w);
+        return true;
+    }
     if (a->kind != CORE_FAIL || !strstr(a->u.text, SCRIPT_FAILS))
         return false;
     w->finished = true; /* its person resumes it */

@@ -95,11 +95,13 @@ class Keeper:
         if self.timer:
             self.timer.reset()
         saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
-        if label["final"] and self.last_step is not None and not self._last_saving.done():
+        # A meeting may hand on the last seal of an earlier generation. That ends no run.
+        final = label["final"] and self.last_step is not None
+        if final and not self._last_saving.done():
             self._last_saving.set_result(saving)
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._link.saved(
-                label["step"], label["final"], str(done.exception() or "")))
+                label["step"], final, str(done.exception() or "")))
         return saving
 
     def _obey(self) -> None:
@@ -108,7 +110,8 @@ class Keeper:
             return
         version, step = order
         with self._lock:
-            slot = recovery.slot_to_save(self.slots, self._link.generation, version, step)
+            slot = recovery.slot_to_save(self.slots, self._link.generation, version, step,
+                                         leaves=self.last_step is not None)
             label = None if slot is None else self.slots[slot]
             saving = self.save(label) if label else None
         if not saving and step == self.last_step:       # the script's thread is saving that

@@ -56,15 +56,17 @@ def committed_slot(slots: Sequence[Label | None], generation: int, version: int
     return max(older)[1] if older else None
 
 
-def slot_to_save(slots: Sequence[Label | None], generation: int, version: int, step: int
-                 ) -> int | None:
+def slot_to_save(slots: Sequence[Label | None], generation: int, version: int, step: int,
+                 leaves: bool = False) -> int | None:
     """At a stop: the seal of the committed step, which all sites have, or else a later one.
 
-    After a rollback a later one may be all that is left.
+    After a rollback a later one may be all that is left. No round names the seal of run.leave().
+    leaves: the script is in that call, and saves that seal itself.
     """
     older = [(label["step"], -label["generation"], -label["round"], slot)
              for slot, label in enumerate(slots) if label and label["step"] >= max(step, 1)
-             and (label["generation"], label["round"]) < (generation, version)]
+             and ((label["generation"], label["round"]) < (generation, version)
+                  or (label["final"] and not leaves))]
     return min(older)[-1] if older else None
 
 
@@ -88,7 +90,8 @@ def choose(said: Said) -> Key | None:
     """The state that all sites go on from; None: the script's first.
 
     Sites that train decide. Otherwise a state that all its sites still hold keeps the bits of an
-    undisturbed run. It wins unless some site would lose more than its newest state by it.
+    undisturbed run. It wins unless some site would lose more by it than the states of its
+    newest round. Local steps make several of those, and none of them need be committed.
     """
     running = [_key(note["running"]) for note in said.values() if note["running"]]
     if running:
@@ -97,7 +100,8 @@ def choose(said: Said) -> Key | None:
     held = {site: sorted({(k[0], k[1], k[2]) for k, _, own in note["holds"] if own}, reverse=True)
             for site, note in said.items()}
     members = {(k[0], k[1], k[2]): names for note in said.values() for k, names, _ in note["holds"]}
-    oldest = max((keys[1] for keys in held.values() if len(keys) > 1), default=(0, 0, 0))
+    oldest = max((key for keys in held.values() for key in keys if key[:2] < keys[0][:2]),
+                 default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
     chosen = max(whole or members, default=None)

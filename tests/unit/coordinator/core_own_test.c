@@ -257,9 +257,22 @@ static void test_a_site_that_no_data_reaches_keeps_its_lane_for_the_wait(void **
     assert_non_null(strstr(events, "[lane lost]"));
 }
 
+static void test_the_only_site_with_the_state_is_given_up_late_and_aloud(void **state)
+{
+    (void)state;
+    trains(1);
+    assert_true(shards_hold(3, true, (struct totals){.with_state = 2, .own.step = 2}, 0));
+    silent = 2;
+    pass(GANG_MS);
+    assert_true(has_lane(1) && !strstr(events, "[steps lost]"));
+    pass(WAIT_MS + 2 * LEASE_MS);
+    assert_non_null(strstr(events, "[lane lost][steps lost]"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
         OWN_TEST(test_a_record_says_what_the_totals_say),
         OWN_TEST(test_a_cover_without_a_working_site_is_not_committed),
         OWN_TEST(test_shards_with_different_attempts_are_asked_for_one_cover),
