@@ -1,0 +1,25 @@
+"""What the keeper tells the coordinator, with stand-ins for the link, the seals and the disk."""
+import sys
+from concurrent.futures import Future
+from unittest import mock
+
+import harness
+
+sys.path.insert(0, str(harness.ROOT / "python"))
+from viaduct.loop import keeper  # noqa: E402
+
+
+def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_path):
+    label = {"generation": 1, "round": 9, "step": 6, "final": True, "summary": {}}
+    link, site = mock.Mock(**{"order.return_value": None}), mock.Mock(rank=0)
+    site.share.return_value = [[{"label": label}, None]]
+    written = Future()
+    written.set_result(None)
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    monkeypatch.setattr(keeper, "Seals", mock.Mock())
+    monkeypatch.setattr(keeper, "Checkpoints", lambda *_: mock.Mock(save=lambda *_: written))
+    kept = keeper.Keeper(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
+    kept.save(label)        # for a meeting
+    kept.last_step = 6
+    kept.save(label)
+    assert link.saved.call_args_list == [mock.call(6, False, ""), mock.call(6, True, "")]
