@@ -250,10 +250,23 @@ static void wrong(void *arg, const char *text)
     to->comma = ",";
 }
 
-static int verify(struct registry *r, const struct args *a, struct err *err)
+static int warn_of_hidden(void *root, const struct registry_version *v, const char *aliases,
+                          struct err *err)
+{
+    (void)aliases, (void)err;
+    if (registry_hides_samples(*(const char **)root, v))
+        fprintf(stderr,
+                "viaduct models: warning: you may not read the evaluation of version %lld of '%s', "
+                "so only its model is checked\n",
+                (long long)v->version, v->model);
+    return 0;
+}
+
+static int verify(struct registry *r, const char *root, const struct args *a, struct err *err)
 {
     unsigned files = 0;
     struct look to = {.json = args_value(a, "--json") != NULL, .comma = ""};
+    TRY(registry_versions(r, NULL, warn_of_hidden, (void *)&root, err));
     if (to.json)
         printf("{\"wrong\":[");
     int rc = registry_verify(r, wrong, &to, &files, err);
@@ -331,7 +344,7 @@ static int act(const struct args *a, struct job *job, struct err *err)
                                   args_value(a, "--json") != NULL, err)
              : n == SHOW     ? show(r, a, err)
              : n == REGISTER ? enter(r, a, model, err)
-             : n == VERIFY   ? verify(r, a, err)
+             : n == VERIFY   ? verify(r, root, a, err)
                              : nouns[n].run(&(struct models_command){a, root, r}, err);
     if (rc == 0 && !looks && registry_complete(r, &behind) < 0)
         fprintf(stderr,

@@ -12,6 +12,7 @@
 
 #include "base/base.h"
 #include "export/parts.h"
+#include "export/registry_folder.h"
 
 int path_in(const char *dir, const char *name, char out[PATH_MAX], struct err *err)
 {
@@ -99,9 +100,12 @@ int64_t folder_newest(const char *dir)
     return newest;
 }
 
-static void share(void *arg, const char *path, const struct stat *st)
+/* The samples of a version keep the readers that the registry gave them. */
+static void share(void *top_length, const char *path, const struct stat *st)
 {
-    (void)arg, (void)st, fs_share(path);
+    (void)st;
+    if (!is_between(path + *(size_t *)top_length, "/" VERSION_EVALUATION, ""))
+        fs_share(path);
 }
 
 /* Not a model's file that the registry's store holds, too. */
@@ -117,7 +121,7 @@ void folder_settle(const char *dir, int64_t after)
 {
     /* nanoseconds; some file systems keep no more than every second second */
     static const int64_t step[] = {1000, 2000000000};
-    walk(dir, DEPTH_MAX, share, NULL);
+    walk(dir, DEPTH_MAX, share, &(size_t){strlen(dir)});
     for (unsigned i = 0; i < ARRAY_LEN(step) && folder_newest(dir) <= after; i++) {
         struct timespec later = {.tv_sec = (after + step[i]) / 1000000000,
                                  .tv_nsec = (after + step[i]) % 1000000000};

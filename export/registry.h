@@ -166,6 +166,9 @@ int registry_audit(struct registry *r, const char *model,
 int registry_verify(struct registry *r, void (*wrong)(void *arg, const char *text), void *arg,
                     unsigned *files, struct err *err);
 
+/* Whether this user may not read the version's evaluation samples. */
+bool registry_hides_samples(const char *root, const struct registry_version *v);
+
 /* As JSON, without the braces: "model":"small","version":1,… */
 void registry_version_json(const struct registry_version *v, FILE *out);
 void registry_audit_json(const struct registry_audit *a, FILE *out);

@@ -227,7 +227,9 @@ int version_verify(const char *root, const struct registry_version *v, struct er
     char dir[PATH_MAX];
     TRY(version_dir(root, v, dir, err));
     struct file_list *list = file_list_new();
-    int rc = *v->files_sha256 ? verify_all(dir, v, list, err) : version_verify_model(dir, v, err);
+    int rc = *v->files_sha256 && !registry_hides_samples(root, v)
+                 ? verify_all(dir, v, list, err)
+                 : version_verify_model(dir, v, err);
     free(list);
     if (rc == ERR_NOT_FOUND)
         err->code = rc = ERR_CORRUPT;
@@ -304,7 +306,7 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
     if (*from->evaluation) {
         TRY(path_in(copy, VERSION_EVALUATION, to, err));
         TRY(file_list_read(in->files, from->evaluation, NULL, err));
-        TRY(transfer(root, in->files, from->evaluation, to, file_copy, err));
+        TRY(samples_copy(root, in->files, from->evaluation, to, err));
     }
     if (*from->labels) {
         TRY(path_in(copy, VERSION_OWN, to, err));

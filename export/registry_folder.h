@@ -20,6 +20,11 @@ int registry_mkdirs(const char *root, const char *dir, struct err *err);
 /* The same right for a file or folder that this process has made. */
 void registry_inherit_group(const char *root, const char *path);
 
+/* Copies the evaluation samples into the new folder `to`, which only their readers can open. */
+struct file_list;
+int samples_copy(const char *root, const struct file_list *list, const char *from, const char *to,
+                 struct err *err);
+
 /* Reads the model's files, and sets v->sha256 and v->bytes. */
 int version_identify(const struct version_source *from, struct registry_version *v,
                      struct err *err);
@@ -41,7 +46,8 @@ void incoming_close(struct incoming *in); /* also of a zeroed one */
 
 int version_dir(const char *root, const struct registry_version *v, char out[PATH_MAX],
                 struct err *err);
-/* ERR_CORRUPT unless the store holds exactly the version's files. */
+/* ERR_CORRUPT unless the store holds exactly the version's files. For a user who may not read the
+ * samples, only the model counts. */
 int version_verify(const char *root, const struct registry_version *v, struct err *err);
 /* The model's files under a second name, for a server; and the check of that folder. */
 int version_link_model(const char *root, const struct registry_version *v, const char *to,

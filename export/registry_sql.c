@@ -27,7 +27,7 @@ int sql_fail(struct registry_db *d, const char *what, struct err *err)
     if (rc == SQLITE_READONLY)
         return err_set(err, code,
                        "cannot %s the registry %s: %s; its owner can allow that to a group with "
-                       "chmod -R g+w on the registry's folder",
+                       "chmod -R g+rwX on the registry's folder",
                        what, d->path, sqlite3_errmsg(d->db));
     return err_set(err, code, "cannot %s the registry %s: %s%s", what, d->path,
                    rc == SQLITE_FULL ? strerror(ENOSPC) : sqlite3_errmsg(d->db),

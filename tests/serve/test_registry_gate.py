@@ -5,12 +5,17 @@ import os
 import shutil
 import sqlite3
 import subprocess
+import tempfile
 from pathlib import Path
 
 import harness
 import numpy
 import pytest
 from serve_rig import Models, exported, sha256, train, variant, with_tensors
+
+from viaduct.serve import ServeError
+from viaduct.serve.samples import pieces
+from viaduct.serve.versions import Registry, verify, without_hidden_samples
 
 FILES = {"config.json": b"{}", "model.safetensors": b"weights", "templates/chat.jinja": b"hello"}
 
@@ -24,6 +29,14 @@ def good(program):
 @pytest.fixture
 def models(workspace, program):
     return Models(workspace / "models")
+
+
+@pytest.fixture
+def open_folder(program):
+    """All users can reach it, which TMPDIR need not allow."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        os.chmod(folder, 0o755)
+        yield Path(folder)
 
 
 # ---- the champion stays ----
@@ -246,3 +259,47 @@ def test_each_member_of_a_group_can_promote(good, models, workspace, program, mo
     as_user(4002, "verify")
     for path in models.root / "registry.db", *filter(Path.is_dir, models.root.rglob("*")):
         assert path.stat().st_mode & 0o020 and path.stat().st_gid == group, path
+
+
+@pytest.mark.parametrize("above, source, registry, wanted", [
+    (0o755, 0o644, 0o755, 0o644), (0o755, 0o640, 0o755, 0o640), (0o755, 0o600, 0o755, 0o600),
+    (0o700, 0o644, 0o755, 0o600), (0o750, 0o644, 0o755, 0o640), (0o700, 0o600, 0o2775, 0o640)])
+def test_samples_have_the_readers_of_their_source_and_all_who_promote(
+        open_folder, above, source, registry, wanted):
+    run = exported(open_folder / "home/run", "gguf", {"model.gguf": b"GGUF"})
+    for path in run, *run.rglob("*"):
+        path.chmod(0o755 if path.is_dir() else source)
+    run.parent.chmod(above)
+    models = Models(open_folder / "models")
+    models.root.mkdir()
+    models.root.chmod(registry)
+    models.register(run)
+    version = models.root / "store/small/1"
+    assert (version / "viaduct/evaluation/text.txt").stat().st_mode & 0o777 == wanted
+    assert (version / "viaduct/evaluation").stat().st_mode & 0o044 == wanted & 0o044
+    assert (version / "model.gguf").stat().st_mode & 0o444 == 0o444
+
+
+def test_a_user_without_the_samples_can_verify_and_load_the_model(open_folder, program):
+    models = Models(open_folder / "models")
+    models.register(exported(open_folder / "run", "gguf", {"model.gguf": b"GGUF"}))
+    version = Registry(str(program), models.root, "small").read().version(1)
+    copy, own = shutil.copy(program, open_folder), os.geteuid()
+    os.chmod(copy, 0o755)
+    other = own or 4001     # only root can be another user
+    version.evaluation.chmod(0 if own else 0o700)
+    try:
+        for data, code in (b"GGUF", 0), (b"GGUG", 3):
+            (version.folder / "model.gguf").write_bytes(data)
+            result = subprocess.run([copy, *models.words("verify")[1:]], cwd="/", user=other,
+                                    capture_output=True, text=True)
+            assert result.returncode == code and "only its model is checked" in result.stderr
+        (version.folder / "model.gguf").write_bytes(b"GGUF")
+        os.seteuid(other)
+        assert without_hidden_samples(version).evaluation is None
+        verify(without_hidden_samples(version))
+        with pytest.raises(ServeError, match="may not read the evaluation"):
+            pieces(version.evaluation, 1)
+    finally:
+        os.seteuid(own)
+        version.evaluation.chmod(0o700)

@@ -8,7 +8,7 @@ from . import kubernetes, monitoring
 from .backend import labels_of
 from .errors import CONFLICT, ServeError
 from .settings import Settings
-from .versions import Version, verify
+from .versions import Version, verify, without_hidden_samples
 
 HEADER = "# Written by `viaduct models deploy`. Keep your changes in an overlay of your own.\n"
 
@@ -20,7 +20,7 @@ def _is_ours(path: Path) -> bool:
 def write(version: Version, settings: Settings, out: Path) -> None:
     texts = {**kubernetes.files(version, settings, labels_of(version, settings)),
              **monitoring.files(version, settings)}
-    verify(version)
+    verify(without_hidden_samples(version))
     files = {out / name: text if name.endswith(".json") else HEADER + text
              for name, text in texts.items()}
     for path in files:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from .errors import ServeError
+from .errors import DENIED, ServeError
 
 HEADER_BYTES = 64 << 20
 TEXT_BYTES = 4 << 20
@@ -91,6 +91,9 @@ def _tensors(folder: Path, told: dict[str, Any], wanted: int, whole: bool) -> It
 
 
 def _unreadable(folder: Path, why: Exception) -> ServeError:
+    if isinstance(why, PermissionError):
+        return ServeError(f"this user may not read the evaluation in {folder}; its owner can allow "
+                          "that with chmod", DENIED)
     return ServeError(f"cannot read the evaluation in {folder} ({type(why).__name__}: {why}); "
                       "`viaduct models verify` finds damaged files")
 
@@ -108,10 +111,13 @@ def samples(folder: Path, wanted: int, whole_batches: bool = False) -> Iterator[
 
 def pieces(folder: Path, wanted: int) -> list[str]:
     """Short parts of the text, which begin and end between words where the language has any."""
-    if not (folder / "text.txt").exists():
+    try:
+        with (folder / "text.txt").open("rb") as file:
+            text = file.read(TEXT_BYTES).decode(errors="ignore")
+    except FileNotFoundError:
         return []
-    with (folder / "text.txt").open("rb") as file:
-        text = file.read(TEXT_BYTES).decode(errors="ignore")
+    except OSError as why:
+        raise _unreadable(folder, why) from None
     parts = [text[i * PIECE_CHARS:(i + 1) * PIECE_CHARS]
              for i in spread(math.ceil(len(text) / PIECE_CHARS), wanted)]
     parts = [part[part.index(" ") + 1:part.rindex(" ")] if part.count(" ") > 4 else part

@@ -23,7 +23,7 @@ from .proxy import Proxy
 from .replay import replay
 from .routes import Routes, Target
 from .settings import Settings
-from .versions import Registry, Version
+from .versions import Registry, Version, without_hidden_samples
 
 TICK_S = 0.1
 REREAD_S = 10       # where a file's time is too coarse to show a change
@@ -44,7 +44,7 @@ def say(text: str) -> None:
         print(f"viaduct models: {text}", file=sys.stderr, flush=True)
 
 
-def _in_thread(work: Callable[..., Any], *words: Any) -> Future:
+def in_thread(work: Callable[..., Any], *words: Any) -> Future:
     future: Future = Future()
 
     def run() -> None:
@@ -137,13 +137,18 @@ class Supervisor:
 
     def _start(self, number: int) -> None:
         try:
-            version = self.snapshot.version(number)
+            stored = self.snapshot.version(number)
+            version = without_hidden_samples(stored)
             backend = Backend(version, self.options.settings_of(version), self.work)
         except (OSError, ServeError) as why:
             self._fail(number, why)
             return
-        say(f"loading version {number} into {backend.name}")
-        self.loading[number] = backend, _in_thread(backend.load, self.options.timeout_s)
+        if version != stored:
+            say(f"warning: this user may not read {stored.evaluation}, so the server does not "
+                "replay it")
+        say(f"loading version {number} into {backend.name}"
+            + (", which must then answer a part of its evaluation" if version.evaluation else ""))
+        self.loading[number] = backend, in_thread(backend.load, self.options.timeout_s)
 
     def _route(self, wanted: Plan) -> None:
         def target(number: int) -> Target:
@@ -170,10 +175,10 @@ class Supervisor:
             self._route(wanted)
         for number in set(self.ready) - wanted.run:
             backend = self.ready.pop(number)
-            self.retiring.append((backend, _in_thread(_retire, backend)))
+            self.retiring.append((backend, in_thread(_retire, backend)))
         for number in set(self.loading) - wanted.run:
             backend = self.loading.pop(number)[0]
-            self.retiring.append((backend, _in_thread(backend.close, 0)))
+            self.retiring.append((backend, in_thread(backend.close, 0)))
         for number in wanted.run - set(self.ready) - set(self.loading):
             if time.monotonic() >= self.retry_at.get(number, 0):
                 self._start(number)
@@ -196,8 +201,8 @@ class Supervisor:
                 say(f"warning: version {self.status.champion} fails its replay: {verdict.text}")
         elif not self.replaying and 0 < self.options.replay_every_s < (
                 time.monotonic() - self.replayed_at):
-            self.replaying = _in_thread(replay, backend.client, backend.version,
-                                        backend.version.evaluation)
+            self.replaying = in_thread(replay, backend.client, backend.version,
+                                       backend.version.evaluation)
 
     def _report(self) -> None:
         self.exporter.text = metrics_text(self.registry.model, {

@@ -3,9 +3,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import subprocess
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -110,4 +111,15 @@ def verify(version: Version) -> None:
     _check(sums, version.files_sha256)
     for line in sums.read_bytes().splitlines():
         sha256, name = line.decode(errors="surrogateescape").split("  ", 1)
-        _check(version.folder / name, sha256)
+        if version.evaluation or not name.startswith(f"{OWN}/evaluation/"):
+            _check(version.folder / name, sha256)
+
+
+def without_hidden_samples(version: Version) -> Version:
+    """The user of a server often may not read the samples. The model is open to all."""
+    try:
+        if version.evaluation:
+            os.listdir(version.evaluation)
+    except PermissionError:
+        return replace(version, evaluation=None)
+    return version
