@@ -57,6 +57,31 @@ def test_latency(champion, canary, outcome):
     assert judge.latency(champion, canary, 2).outcome == outcome
 
 
+def total(fast, slow=0, errors=0):
+    return Traffic(errors, {0.09: 0, 0.1: fast, 2: fast, 3: fast + slow, math.inf: fast + slow})
+
+
+@pytest.mark.parametrize("looks, at_once, at_the_end", [
+    ([total(0, 32), total(40, 32)], False, False),              # one stall
+    ([total(0, 32), total(0, 64)], True, True),
+    ([total(0, 32), total(10, 32)], False, True),               # too few requests since
+    ([total(568, 32), total(668, 32)], False, True),            # p99 needs 500 more
+    ([total(568, 32), total(1168, 32)], False, False),
+    ([total(568, 32), total(1136, 64)], True, True),
+    ([total(0, 32), total(40, 32), total(40, 132)], False, True),       # a new doubt
+    ([total(40, errors=9)], True, True)])
+def test_a_slow_canary_fails_when_later_requests_confirm_it(looks, at_once, at_the_end):
+    watch = judge.Watch(total(0), total(0), 2)
+    failed = [watch.look(total(1000 * i), canary).failed for i, canary in enumerate(looks, 1)]
+    assert failed == [False] * (len(looks) - 1) + [at_once]
+    assert watch.verdict().failed == at_the_end
+
+
+def test_a_canary_gets_more_time_in_a_busy_server():
+    assert judge.patience_s(Traffic()) == judge.patience_s(traffic(900)) == 20
+    assert judge.patience_s(traffic(900, seconds=30)) == pytest.approx(90, rel=0.01)
+
+
 def test_quality():
     def outcome(old, new, metric="accuracy"):
         return judge.quality(Replay(metric, old, 9), Replay(metric, new, 9), 0.02).outcome

@@ -24,6 +24,7 @@ from viaduct.serve import measure
 from viaduct.serve.samples import pieces
 
 CHAT = {"messages": [{"role": "user", "content": "the cat"}], "max_tokens": 4, "temperature": 0}
+ANY_SPEED = "--max-slowdown", 1e6      # the load of the machine must not decide
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         assert "replayed perplexity" in models("rollout", "small", tokenizer, code=3).stderr
         assert load.answers[tokenizer] == 0
 
-        rollout = models.start("rollout", "small", third, "--share", 50, "--watch", 600)
+        rollout = models.start("rollout", "small", third, "--share", 50, "--watch", 600, *ANY_SPEED)
         assert harness.wait_for(lambda: load.answers[third] > 10, 300)
         assert "is being rolled out" in models("rollout", "small", second, code=6).stderr
         served.signal_server(str(models.root / f"store/small/{third}/"), signal.SIGKILL)
@@ -86,7 +87,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         assert models.log(1)[0][0] == "withdraw"
         load.all_get(1)
 
-        models("rollout", "small", third, "--share", 50, "--watch", 2, "--max-slowdown", 1000)
+        models("rollout", "small", third, "--share", 50, "--watch", 2, *ANY_SPEED)
         assert [action for action, _ in models.log(5)] == [
             "compare", "rollout", "canary", "promote", "loaded"]
         load.all_get(third)

@@ -3,20 +3,20 @@ from __future__ import annotations
 
 import secrets
 import time
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
 from . import judge, live, routes
 from .errors import CONFLICT, NOT_FOUND, ServeError
 from .judge import Verdict
 from .replay import Replay, replay
-from .supervisor import say
+from .supervisor import in_thread, say
 from .traffic import Traffic, traffic_of
 from .versions import Registry
 from .web import Client
 
 POLL_S = 0.1
 LOOK_S = 1
-ANSWER_S = 20           # a canary that takes longer for one sample hangs
 WITHDRAW_S = 30
 PROBE_PART = 1 / 64
 
@@ -78,7 +78,8 @@ class Trial:
         return self._servers()
 
     def _ask_canary(self, server: live.Status, part: float = 1) -> Replay:
-        client = Client(server.url, ANSWER_S, {routes.PIN_HEADER: str(self.canary.number)})
+        patience_s = judge.patience_s(self._traffic(server)[0])
+        client = Client(server.url, patience_s, {routes.PIN_HEADER: str(self.canary.number)})
         try:
             return replay(client, self.canary, self.evaluation, part)
         except ServeError as why:
@@ -86,47 +87,65 @@ class Trial:
             raise RejectedError(f"the replay failed: {why}") from None
 
     def _reference(self, server: live.Status) -> Replay:
-        """The server has replayed the champion's own evaluation before it had any traffic."""
-        if self.champion.evaluation:
+        """The server has replayed the champion's own evaluation before it had any traffic.
+
+        That gave no scores if the server's user may not read the samples.
+        """
+        if self.champion.evaluation and server.baseline.get("values"):
             return Replay(**server.baseline)
         client = Client(server.url, headers={routes.PIN_HEADER: str(self.champion.number)})
         return replay(client, self.champion, self.evaluation)
 
-    def _traffic(self, server: live.Status) -> list[Traffic]:
+    def _traffic(self, server: live.Status) -> tuple[Traffic, Traffic]:
         """Of the champion and of the canary."""
         text = Client(server.url).request(routes.PROXY_METRICS)[0].decode()
-        return [traffic_of(text, routes.service_name(self.registry.model, version.number))
-                for version in (self.champion, self.canary)]
+        old, new = (traffic_of(text, routes.service_name(self.registry.model, version.number))
+                    for version in (self.champion, self.canary))
+        return old, new
 
-    def _look(self, server: live.Status, start: list[Traffic]) -> list[str]:
-        old, new = (now.since(then) for now, then in zip(self._traffic(server), start))
-        return [_passed(judge.errors(old, new)),
-                _passed(judge.latency(old, new, self.options.max_slowdown))]
+    def _look(self, watches: list[judge.Watch]) -> None:
+        for server, watch in zip(self._servers(), watches):
+            _passed(watch.look(*self._traffic(server)))
+
+    def _watch(self, watches: list[judge.Watch], only_in_doubt: bool = False) -> None:
+        """A probe waits in the queue of a slow canary, so it must not delay the next look."""
+        end = time.monotonic() + self.options.watch_s
+        probes: dict[str, Future] = {}
+        self._look(watches)
+        while time.monotonic() < end and (not only_in_doubt or any(w.doubt for w in watches)):
+            time.sleep(LOOK_S)
+            self._look(watches)
+            for server in self._servers():
+                if server.url in probes and probes[server.url].done():
+                    probes.pop(server.url).result()
+                if server.url not in probes:
+                    probes[server.url] = in_thread(self._ask_canary, server, PROBE_PART)
+        for probe in probes.values():
+            probe.result()
 
     def _quality(self, server: live.Status, reference: Replay) -> str:
         return _passed(judge.quality(reference, self._ask_canary(server), self.options.max_drop))
 
     def run(self, beacon: live.Beacon) -> str:
         servers = self._await_routes()
-        starts = [self._traffic(server) for server in servers]      # also: all are reachable
+        for server in servers:      # one that this machine cannot reach is no fault of the canary
+            self._traffic(server)
         references = [self._reference(server) for server in servers]
         for server, reference in zip(servers, references):
             say(f"before any traffic: {self._quality(server, reference)}")
-        starts = [self._traffic(server) for server in servers]
+        watches = [judge.Watch(*self._traffic(server), self.options.max_slowdown)
+                   for server in servers]
         self.lease = replace(self.lease, share=self.options.share)
         beacon.set(self.lease)
         self._await_routes()
         say(f"version {self.canary.number} gets {self.options.share:g} % of the requests for "
             f"{self.options.watch_s:g} s")
-        end = time.monotonic() + self.options.watch_s
-        while time.monotonic() < end:
-            time.sleep(LOOK_S)
-            for server, start in zip(self._servers(), starts):
-                self._look(server, start)
-                self._ask_canary(server, PROBE_PART)
-        found = [[self._quality(server, reference), *self._look(server, start)]
-                 for server, reference, start in zip(self._servers(), references, starts)]
-        return f"in {servers[0].server}: {'; '.join(found[0])}"
+        self._watch(watches)
+        found = [self._quality(server, reference)
+                 for server, reference in zip(self._servers(), references)]
+        self._watch(watches, only_in_doubt=True)
+        traffic = [_passed(watch.verdict()) for watch in watches]
+        return f"in {servers[0].server}: {found[0]}; {traffic[0]}"
 
     def await_withdrawal(self) -> None:
         deadline = time.monotonic() + WITHDRAW_S

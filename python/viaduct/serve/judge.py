@@ -12,6 +12,7 @@ from .traffic import Traffic
 
 ERROR_SHARE = 0.01
 NOISE_MS = 20
+ANSWER_S = 20
 # Quantile of the latency, and the requests that both versions need for it.
 QUANTILES = ((0.5, 30), (0.99, 500))
 
@@ -67,6 +68,52 @@ def latency(champion: Traffic, canary: Traffic, max_slowdown: float) -> Verdict:
             return Verdict("failed", text)
         verdict = Verdict("passed", text)
     return verdict
+
+
+class Watch:
+    """The traffic of one server during a rollout. All counts are the proxy's totals.
+
+    One stall of a busy machine delays all open requests of a server. So a slow canary fails only
+    when the requests after the first finding show it again.
+    """
+
+    def __init__(self, champion: Traffic, canary: Traffic, max_slowdown: float) -> None:
+        self._start = self._window = champion, canary
+        self._max_slowdown = max_slowdown
+        self._errors = errors(Traffic(), Traffic())
+        self._latency = latency(Traffic(), Traffic(), max_slowdown)
+        self._needed = 0        # requests of each version that settle the doubt
+
+    @property
+    def doubt(self) -> bool:
+        return self._latency.failed
+
+    def look(self, champion: Traffic, canary: Traffic) -> Verdict:
+        """Fails if the canary must go now."""
+        self._errors = errors(champion.since(self._start[0]), canary.since(self._start[1]))
+        if self._errors.failed:
+            return self._errors
+        old, new = champion.since(self._window[0]), canary.since(self._window[1])
+        found = latency(old, new, self._max_slowdown)
+        if found.failed and self.doubt:
+            return found
+        requests = min(old.successes, new.successes)
+        if found.failed:
+            self._window = champion, canary
+            self._needed = max(needed for _, needed in QUANTILES if needed <= requests)
+        if found.failed or requests >= self._needed:
+            self._latency = found
+        return self._errors
+
+    def verdict(self) -> Verdict:
+        """At the end. A doubt that no later traffic has settled counts against the canary."""
+        return self._latency if self.doubt else Verdict(
+            self._errors.outcome, f"{self._errors.text}; {self._latency.text}")
+
+
+def patience_s(champion: Traffic) -> float:
+    """A canary that takes longer for one sample hangs. In a busy server, each request waits."""
+    return max(ANSWER_S, 3 * champion.quantile_ms(0.99) / 1e3)
 
 
 def quantile(values: Sequence[float], share: float) -> float | None:

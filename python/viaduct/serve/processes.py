@@ -34,7 +34,10 @@ os.killpg(0, signal.SIGKILL)
 
 
 def find(program: str, install: str) -> str:
-    path = shutil.which(program)
+    """A build of llama.cpp comes first, as in the export."""
+    top = program.startswith("llama-") and os.environ.get("VIADUCT_LLAMA_CPP")
+    folders = [top, f"{top}/bin", f"{top}/build/bin"] if top else []
+    path = shutil.which(program, path=os.pathsep.join([*folders, *os.get_exec_path()]))
     if not path:
         raise ServeError(f"{program} is not on the PATH; {install}", NOT_FOUND)
     return path

@@ -44,7 +44,7 @@ def _claim(listen: str) -> tuple[str, int]:
 
 
 class Proxy:
-    """It listens from the first `apply` on, so an open port means a loaded model."""
+    """It listens from the first `apply` on. For a moment it has no routes, and answers 404."""
 
     def __init__(self, model: str, listen: str, work: Path) -> None:
         self._program, self._model, self._work = _find_traefik(), model, work
