@@ -245,7 +245,8 @@ static int promote(const struct models_command *c, struct promotion *p, bool as_
     if (as_canary && !has_servers(c))
         return err_set(err, ERR_NOT_FOUND,
                        "no server of model '%.70s' is running; start one with `viaduct models "
-                       "serve`, or use `viaduct models promote`",
+                       "serve`, or use `viaduct models promote`. `rollout` does not control pods: "
+                       "for Kubernetes, see \"A new version\" in docs/manual/deploy.md",
                        p->move.model);
     TRY(check(c, p, &is_new, err));
     if (as_canary && is_new)

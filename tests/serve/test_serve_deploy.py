@@ -4,6 +4,7 @@ No pod runs: the API server validates and stores the objects.
 """
 import json
 import secrets
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -128,6 +129,38 @@ def test_each_cluster_gets_what_the_spec_says(top, kubectl, model):
             assert volume["configMap"]["name"] == config["metadata"]["name"]
             assert ("KIND_GPU" in config["data"]["config.pbtxt"]) == bool(gpus)
             assert config["data"]["labels.txt"] == (top / "names.txt").read_text()
+
+
+def test_the_manual_takes_a_new_version_to_the_pods_and_back(top, kubectl, workspace, root):
+    models, out = Models(workspace / "models", "chat"), workspace / "deploy"
+    for i in 1, 2:
+        models.register(exported(workspace / str(i), "gguf", {"model.gguf": b"GGUF%d" % i},
+                                 serve=SERVE))
+    (patch,) = (shlex.split(line)[1:] for line in (root / "docs/manual/deploy.md").open()
+                if line.startswith("    kubectl patch"))
+
+    def deployed():
+        """The folder that each cluster mounts, and the share of KServe's canary."""
+        models("deploy", "chat", "--out", out)
+        onprem, cloud = (apply(kubectl, name, out / "overlays" / name)
+                         for name in ("onprem", "cloud"))
+        assert onprem["Deployment"]["metadata"]["name"] == "chat"
+        predictor = cloud["InferenceService"]["spec"]["predictor"]
+        (folder,) = {pod["containers"][0]["volumeMounts"][0]["subPath"]
+                     for pod in (onprem["Deployment"]["spec"]["template"]["spec"], predictor)}
+        assert not manifests.check_typed(manifests.kserve_types(), "V1beta1PredictorSpec",
+                                         predictor)
+        return folder, predictor.get("canaryTrafficPercent")
+
+    models("promote", "chat", 1)
+    assert deployed() == ("store/chat/1", None)
+    assert "does not control pods" in models("rollout", "chat", 2, code=4).stderr
+    models("promote", "chat", 2)
+    kubectl("-n", "cloud", *patch)
+    assert deployed() == ("store/chat/2", 10)
+    models("rollback", "chat")
+    kubectl("-n", "cloud", *patch[:-1], patch[-1].replace("10", "null"))
+    assert deployed() == ("store/chat/1", None)
 
 
 def test_the_registry_has_a_base_too_and_a_mistake_is_refused(top, kubectl):
