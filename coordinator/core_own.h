@@ -79,6 +79,8 @@ void own_restarted(struct core *c); /* this coordinator continues a start */
 void own_saved(struct core *c, struct core_out *out, unsigned site, const struct msg_saved *m);
 void own_rank_joined(struct core *c, struct core_out *out, struct process_id who);
 bool own_awaits(const struct core *c, unsigned site); /* closed, and its SAVED is missing */
+/* No permanent site can save the last step. In a new generation, they make it again. */
+bool own_lost_last(const struct core *c);
 bool own_needs_servers(const struct core *c);
 /* True: the sites save first, and own_end_progress ends the run. */
 bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code, const char *text);

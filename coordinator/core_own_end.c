@@ -165,7 +165,7 @@ static void refused(struct core *c, struct core_out *out, unsigned site, const s
     const struct own_copies *k = &c->own.copies[index_of(&c->own, m->step)];
     core_event(c, out, "checkpoint failed",
                (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, "step %llu: %s",
-               (unsigned long long)m->step, m->text);
+               (unsigned long long)(m->final && m->step == 0 ? c->own.step : m->step), m->text);
     if (!own_closed(c) && !permanent(c, k->saved) && !(permanent(c, lane_sites(c)) & ~k->refused))
         core_give_up(c, out, "no site could save the checkpoint of step %llu: %s",
                      (unsigned long long)m->step, m->text);
@@ -263,6 +263,17 @@ bool own_needs_servers(const struct core *c)
     return !c->own.keeps && !(c->own.last && is_safe(c));
 }
 
+/* A site says step 0 if it has no last state, and the step if its disk has refused that. */
+bool own_lost_last(const struct core *c)
+{
+    const struct own *own = &c->own;
+    bool lost = false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        lost = lost || (permanent(c, own->final) >> i & 1 && own->final_step[i] < own->step);
+    return lost && own->last && !own->keeps && !c->stopping && !is_safe(c) && RULE_OWNREDO &&
+           !permanent(c, own->asked & own->with_state & lane_sites(c) & ~own->answered);
+}
+
 bool own_awaits(const struct core *c, unsigned site)
 {
     const struct own *own = &c->own;
@@ -284,7 +295,8 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
     if (gang_whole(c, site) && (own->keeps || !view_copies_lost(c))) {
         if (fails)
             return FAILURE_LEASES * config->lease_ms;
-        if (!own->keeps && own->last_meets && is_safe(c)) /* it may never have got the state */
+        /* It may never have got the state, and without a lane it does not get the last sum. */
+        if (!own->keeps && (own->last_meets || !own_has_lane(c, site)) && is_safe(c))
             return MEETING_LEASES * config->lease_ms;
         return hurries || is_safe(c) ? SAVE_LEASES * config->lease_ms : WAIT_FOREVER_MS;
     }

@@ -558,7 +558,7 @@ void view_settle(struct core *c, struct core_out *out)
     bool nothing_to_lose = c->plan.own
                                ? !own_needs_servers(c)
                                : c->phase == CORE_FINISHING && ckpt_durable_at(c, c->plan.rounds);
-    if (!c->plan.embedded && !nothing_to_lose && view_copies_lost(c))
+    if (!c->plan.embedded && !nothing_to_lose && (view_copies_lost(c) || own_lost_last(c)))
         roll_back(c, out);
     if (c->plan.embedded && c->wants_ram_base &&
         (gang_whole(c, 0) || c->now_ms - c->gang[0].since_ms > gang_ms(c)))

@@ -101,7 +101,7 @@ struct script_site {
     } memory;
     struct state checkpoint[SCRIPT_CHECKPOINTS]; /* newest first */
     unsigned losses;                             /* of `memory` */
-    uint64_t heard_us;                           /* from its agent, by a coordinator */
+    uint64_t heard_us;                           /* from its agent, by the coordinator */
 };
 
 typedef void script_next(struct world *w, struct proc *p);
