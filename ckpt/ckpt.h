@@ -73,6 +73,9 @@ struct ckpt_meta {
      * sequence, and of equal ones the first site's counts, because it has rank 0's buffers. */
     uint64_t sequence;
     uint32_t site_index;
+    /* Not NULL: an average of other checkpoints, which this JSON list names. It has only the
+     * model's tensors, so no run can resume from it. */
+    const char *merged_json;
 };
 
 struct ckpt_manifest { /* decoded manifest.json; owned, ckpt_manifest_fini frees */
@@ -187,6 +190,25 @@ int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct 
 int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
                     void *out, struct err *err);
 void ckpt_reader_close(struct ckpt_reader *r);
+
+/* ---- averages ---- */
+#define CKPT_SOURCES_MAX 32
+struct ckpt_source {
+    const char *dir; /* that ckpt_verify has passed */
+    const struct ckpt_manifest *manifest;
+    double weight; /* greater than 0; the sum need not be 1 */
+};
+struct ckpt_merged {
+    uint32_t averaged, copied;          /* tensors; copied: integers that differ, from the first */
+    char first_copied[TENSOR_NAME_MAX]; /* "": none */
+    /* of the weight matrices of each source with those of the first; NAN: there are none */
+    double cosine[CKPT_SOURCES_MAX];
+};
+/* Writes the weighted mean as a checkpoint with `meta`, block by block. ERR_USAGE names a tensor
+ * that cannot be averaged. */
+int ckpt_merge(const struct fs *fs, const char *dir, const struct ckpt_source *source,
+               unsigned count, const struct ckpt_meta *meta, struct ckpt_merged *out,
+               struct err *err);
 
 /* ---- folders: ROOT/<site>/step-NNNNNNNN/ ---- */
 struct ckpt_found {

@@ -73,7 +73,12 @@ static void add_meta(struct text *t, const struct ckpt_meta *m)
         add(t, ",\"limited_pruning\":true");
     if (pace_is_local(m->pace))
         add_pace(t, m);
-    add(t, ",\"log_position\":%" PRIu64 ",\"model\":", m->log_position);
+    add(t, ",\"log_position\":%" PRIu64, m->log_position);
+    if (m->merged_json) {
+        add(t, ",\"merged_from\":");
+        add_quoted(t, m->merged_json);
+    }
+    add(t, ",\"model\":");
     add_quoted(t, m->model_json ? m->model_json : "");
     add(t, ",\"optimizer\":");
     add_quoted(t, m->optimizer);
@@ -283,6 +288,7 @@ static void read_meta(struct source *s, struct arena *a, const json_t *o, struct
             (struct ckpt_past){.skipped = number(s, past, "skipped", INT64_MAX),
                                .norm = json_number_value(json_object_get(past, "norm")),
                                .last_skipped = json_is_true(json_object_get(past, "last_skipped"))};
+    m->merged_json = json_object_get(o, "merged_from") ? text_in(s, a, o, "merged_from") : NULL;
     m->model_json = text_in(s, a, o, "model");
     m->spec_yaml = text_in(s, a, o, "spec");
     m->slot_count = (uint32_t)json_array_size(slots);

@@ -1,4 +1,4 @@
-/* `viaduct ckpt ls|show|verify|convert`. */
+/* `viaduct ckpt ls|show|verify|convert|merge`. */
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "ckpt/ckpt.h"
+#include "cli/ckpt_merge.h"
 #include "cli/cli.h"
 #include "export/export.h"
 
@@ -96,6 +97,10 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
 {
     const struct layout *l = &m->layout;
     show_position(dir, m);
+    char sources[4096];
+    text_shorten(sources, sizeof sources, m->meta.merged_json ? m->meta.merged_json : "");
+    if (*sources)
+        printf("\n  without training state; the average of %s", text_plain(sources));
     printf("\n  %u tensors in %u blocks, %u parts\n", l->tensor_count, l->block_count,
            m->part_count);
     for (uint32_t t = 0; t < l->tensor_count + m->empty_count; t++) {
@@ -213,12 +218,11 @@ static int verify(const char *path, bool json, struct err *err)
 static void passed_over(void *arg, const char *text)
 {
     (void)arg;
-    fprintf(stderr, "viaduct ckpt convert: skipped: %s\n", text);
+    fprintf(stderr, "viaduct ckpt: skipped: %s\n", text);
 }
 
-/* A checkpoint's folder, or the newest of a run that verifies. */
-static int open_verified(const char *path, char dir[PATH_MAX], struct ckpt_manifest *m,
-                         struct err *err)
+int cli_open_verified(const char *path, char dir[PATH_MAX], struct ckpt_manifest *m,
+                      struct err *err)
 {
     char root[PATH_MAX];
     struct ckpt_found found;
@@ -244,7 +248,7 @@ static int convert(const struct args *a, bool json, struct err *err)
     char dir[PATH_MAX], file[PATH_MAX + 16], quoted[2 * PATH_MAX], from[2 * PATH_MAX];
     TRY(conversion_parse(a->positional[2], args_value(a, "--dtype"), args_value(a, "--split"), &how,
                          err));
-    TRY(open_verified(a->positional[1], dir, &m, err));
+    TRY(cli_open_verified(a->positional[1], dir, &m, err));
     int rc = checkpoint_convert(dir, &m, &how, &done, err);
     unsigned long long step = m.meta.trained_steps, bytes = done.bytes;
     ckpt_manifest_fini(&m);
@@ -281,7 +285,9 @@ int verb_ckpt(int argc, char **argv)
     int rc = args_parse(&a, argc, argv, &err);
     const char *noun = a.positional_count ? a.positional[0] : "";
     bool json = args_value(&a, "--json") != NULL;
-    if (rc == 0 && a.positional_count != (strcmp(noun, "convert") == 0 ? 3 : 2))
+    if (rc == 0 && strcmp(noun, "merge") == 0)
+        rc = cli_ckpt_merge(&a, &err);
+    else if (rc == 0 && a.positional_count != (strcmp(noun, "convert") == 0 ? 3 : 2))
         rc = args_usage(&a, &err);
     else if (rc == 0 && strcmp(noun, "ls") == 0)
         rc = ls(a.positional[1], json, &err);
@@ -292,8 +298,8 @@ int verb_ckpt(int argc, char **argv)
     else if (rc == 0 && strcmp(noun, "convert") == 0)
         rc = convert(&a, json, &err);
     else if (rc == 0)
-        rc = err_set(&err, ERR_USAGE, "unknown command 'ckpt %s'; use ls, show, verify or convert",
-                     noun);
+        rc = err_set(&err, ERR_USAGE,
+                     "unknown command 'ckpt %s'; use ls, show, verify, convert or merge", noun);
     advise(&err);
     return rc < 0 ? err_print("ckpt", &err) : 0;
 }

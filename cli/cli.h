@@ -82,7 +82,7 @@ int verb_help(int argc, char **argv);
 /* ---- shared by the verbs ---- */
 /* Command line of a verb as its row of the table has it: options, positionals, key.path=value
  * overrides. */
-#define CLI_POSITIONALS_MAX 8
+#define CLI_POSITIONALS_MAX 33 /* `ckpt merge` and its sources */
 #define CLI_OVERRIDES_MAX 64
 struct args {
     const struct verb *verb;

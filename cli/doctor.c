@@ -373,12 +373,12 @@ static enum state probe_cluster(struct look *l)
 }
 
 /* ---- the export of scripts ---- */
-static enum state probe_format(struct look *l, const char *format)
+static enum state probe_needs(struct look *l, __typeof__(export_needs) *needs, const char *what)
 {
     char lacks[2048];
     struct err err = ERR_INIT;
     const struct job_worker any = {.program = "train.py"};
-    if (export_needs(&any, format, lacks, sizeof lacks, &err) < 0)
+    if (needs(&any, what, lacks, sizeof lacks, &err) < 0)
         return FOUND(l, "no python3 with the package viaduct on the PATH"), MISSING;
     if (!lacks[0])
         return FOUND(l, "found"), OK;
@@ -389,17 +389,27 @@ static enum state probe_format(struct look *l, const char *format)
 
 static enum state probe_onnx(struct look *l)
 {
-    return probe_format(l, "onnx");
+    return probe_needs(l, export_needs, "onnx");
 }
 
 static enum state probe_gguf(struct look *l)
 {
-    return probe_format(l, "gguf");
+    return probe_needs(l, export_needs, "gguf");
 }
 
 static enum state probe_compressor(struct look *l)
 {
-    return probe_format(l, "compressed-tensors");
+    return probe_needs(l, export_needs, "compressed-tensors");
+}
+
+static enum state probe_pruning(struct look *l)
+{
+    return probe_needs(l, recovery_needs, "{\"shrink\": {\"channels\": 0.5}}");
+}
+
+static enum state probe_aware(struct look *l)
+{
+    return probe_needs(l, recovery_needs, "{\"quantize\": {\"aware\": true}}");
 }
 
 static enum state probe_proxy(struct look *l)
@@ -474,6 +484,8 @@ static const struct check {
     {"vLLM export", probe_compressor, false, "export.to: [compressed-tensors]",
      "pip install llmcompressor, best in its own environment; set VIADUCT_LLMCOMPRESSOR_PYTHON to "
      "that Python"},
+    {"Torch-Pruning", probe_pruning, false, "export.shrink.channels", "pip install torch-pruning"},
+    {"torchao", probe_aware, false, "export.quantize.aware", "pip install torchao"},
     {"Traefik", probe_proxy, false, "viaduct models serve and rollout",
      "conda install -c conda-forge 'traefik>=3.7'"},
     {"namespaces", probe_netns, false,

@@ -9,6 +9,20 @@
 
 #define ANSWER_MS 20000 /* a Python on a network file system starts slowly */
 
+int recovery_needs(const struct job_worker *script, const char *request, char *out, size_t size,
+                   struct err *err)
+{
+    struct worker_command c;
+    char *variable = NULL;
+    TRY(worker_command(script, &c, err));
+    CHECK(asprintf(&variable, "VIADUCT_SHRINK=%s", request) >= 0);
+    const char *const argv[] = {"env", variable, c.program, "-m", "viaduct.shrink", "needs", NULL};
+    int rc = command_run_with(argv, c.env, PROGRAM_ASKS, ANSWER_MS, out, size, err);
+    free(variable);
+    worker_command_free(&c);
+    return rc;
+}
+
 int export_needs(const struct job_worker *script, const char *formats, char *out, size_t size,
                  struct err *err)
 {
@@ -20,15 +34,25 @@ int export_needs(const struct job_worker *script, const char *formats, char *out
     return rc;
 }
 
+static void warn(char *lacks)
+{
+    char *rest = NULL;
+    for (char *line = strtok_r(lacks, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest))
+        fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(line));
+}
+
 void export_needs_warn(const struct job_spec *spec)
 {
-    char lacks[2048], *rest = NULL;
+    char lacks[2048];
     struct err ignored = ERR_INIT; /* the run asks again before its first step */
     const char *program = spec->worker.program, *formats = job_worker_exports(spec, 0),
                *end = program ? strrchr(program, '.') : NULL;
-    if (!end || strcmp(end, ".py") != 0 || !formats ||
-        export_needs(&spec->worker, formats, lacks, sizeof lacks, &ignored) < 0)
+    if (!end || strcmp(end, ".py") != 0)
         return;
-    for (char *line = strtok_r(lacks, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest))
-        fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(line));
+    if (formats && export_needs(&spec->worker, formats, lacks, sizeof lacks, &ignored) == 0)
+        warn(lacks);
+    char *request = job_recovers(spec) ? job_recovery_json(spec, false) : NULL;
+    if (request && recovery_needs(&spec->worker, request, lacks, sizeof lacks, &ignored) == 0)
+        warn(lacks);
+    free(request);
 }

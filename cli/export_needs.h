@@ -10,4 +10,8 @@ int export_needs(const struct job_worker *script, const char *formats, char *out
 /* Only a warning, because the spec may be meant for another machine. */
 void export_needs_warn(const struct job_spec *spec);
 
+/* The same as export_needs for a recovery run; request: as VIADUCT_SHRINK. */
+int recovery_needs(const struct job_worker *script, const char *request, char *out, size_t size,
+                   struct err *err);
+
 #endif

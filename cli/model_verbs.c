@@ -164,13 +164,10 @@ static int print_files(const char *model, const char *dir, bool json, struct err
 
 /* A run by its own spec: everything that the run itself would have made, in its place; its report
  * is renewed. */
-static int export_whole(const char *run, const struct args *a, struct err *err)
+static int export_again(const char *run, const struct args *a, struct err *err)
 {
-    char dir[PATH_MAX];
     uint64_t step = 0;
     int lock;
-    if (snprintf(dir, sizeof dir, "%s/export", run) >= (int)sizeof dir)
-        return err_set(err, ERR_USAGE, "the path %s is too long", run);
     TRY(rundirs_hold(run, &lock, err));
     int rc = export_run(run, a->override, a->override_count, &step, err);
     struct err why = ERR_INIT;
@@ -179,7 +176,106 @@ static int export_whole(const char *run, const struct args *a, struct err *err)
     rundirs_let_go(lock);
     if (rc == 0 && renewed < 0)
         return *err = why, err->code;
-    return rc < 0 ? rc : print_files(run, dir, args_value(a, "--json") != NULL, err);
+    return rc;
+}
+
+static int print_export(const char *run, const struct args *a, struct err *err)
+{
+    char dir[PATH_MAX];
+    if (snprintf(dir, sizeof dir, "%s/export", run) >= (int)sizeof dir)
+        return err_set(err, ERR_USAGE, "the path %s is too long", run);
+    return print_files(run, dir, args_value(a, "--json") != NULL, err);
+}
+
+static int export_whole(const char *run, const struct args *a, struct err *err)
+{
+    TRY(export_again(run, a, err));
+    return print_export(run, a, err);
+}
+
+/* ---- with a recovery run ---- */
+/* NULL: the spec asks for none, or the stage will say what is wrong with it. Else malloc. */
+static struct job *job_with_recovery(const char *run, const struct args *a)
+{
+    char spec[PATH_MAX + 16];
+    struct err none = ERR_INIT;
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(spec, sizeof spec, "%s/spec.yaml", run);
+    if (job_load(job, spec, a->override, a->override_count, false, &none) == 0 &&
+        job_starts_recovery(&job->spec))
+        return job;
+    job_fini(job);
+    free(job);
+    return NULL;
+}
+
+/* The section `export` of the first run's spec and the command line, for the second run. */
+static int export_recovered(const char *second, struct job *job, const struct args *a,
+                            struct err *err)
+{
+    char spec[PATH_MAX + 16], *section = NULL;
+    struct job *stored = calloc(1, sizeof *stored);
+    CHECK(stored != NULL);
+    snprintf(spec, sizeof spec, "%s/spec.yaml", second);
+    int rc = job_load(stored, spec, NULL, 0, false, err);
+    if (rc == 0 && !stored->spec.recovery.teacher)
+        rc = err_set(err, ERR_CORRUPT, "%s has no export.recover.teacher", spec);
+    if (rc == 0) {
+        struct args whole = *a;
+        job_make_recovery(job, stored->spec.recovery.teacher);
+        whole.override[0] = section = job_export_override(job);
+        whole.override_count = 1;
+        rc = export_whole(second, &whole, err);
+    }
+    free(section);
+    job_fini(stored);
+    free(stored);
+    return rc;
+}
+
+static int check_start(const char *run, const struct job *job, const struct args *a,
+                       struct err *err)
+{
+    TRY(export_check_overrides(a->override, a->override_count, err));
+    for (uint32_t i = 0; i < job->spec.site_count; i++)
+        if (job->spec.sites[i].via == VIA_SLURM)
+            return err_set(err, ERR_USAGE,
+                           "the recovery run needs the Slurm job of site '%s'; submit it with the "
+                           "same keys: viaduct submit %s/spec.yaml --dir %s KEY=VALUE",
+                           job->spec.sites[i].name, run, run);
+    return recovery_check_idle(run, err);
+}
+
+static bool is_completed(const char *run)
+{
+    char status[32];
+    rundirs_status(run, status, sizeof status);
+    return strcmp(status, "completed") == 0;
+}
+
+/* Takes over `job`. Returns the exit code. */
+static int export_with_recovery(const char *run, struct job *job, const struct args *a)
+{
+    char second[PATH_MAX];
+    struct err err = ERR_INIT;
+    recovery_find(run, second);
+    bool matches = recovery_matches(run, &job->spec),
+         trained = matches && !recovery_is_due(run, &job->spec);
+    int rc = trained ? export_check_overrides(a->override, a->override_count, &err)
+                     : check_start(run, job, a, &err);
+    if (rc == 0 && trained)
+        rc = export_recovered(second, job, a, &err);
+    else if (rc == 0 && !matches)
+        rc = export_again(run, a, &err);
+    if (rc < 0 || trained) {
+        job_fini(job);
+        return rc < 0 ? err_print("export", &err) : 0;
+    }
+    int code = run_recovery(run, job);
+    if (code == 0 && !is_completed(second)) /* it was stopped, and has said so */
+        return err_exit_code(ERR_TEMPORARY);
+    return code == 0 && print_export(second, a, &err) < 0 ? err_print("export", &err) : code;
 }
 
 static int export_files(const char *path, const char *dir, bool json, struct err *err)
@@ -215,6 +311,12 @@ int verb_export(int argc, char **argv)
         rc = err_set(&err, ERR_USAGE,
                      "give one model: viaduct export RUN [key.path=value ...] [--json], or "
                      "viaduct export RUN|CKPT [--out DIR] [--json]");
+    struct job *job = rc == 0 && whole ? job_with_recovery(a.positional[0], &a) : NULL;
+    if (job) {
+        int code = export_with_recovery(a.positional[0], job, &a);
+        free(job);
+        return code;
+    }
     if (rc == 0)
         rc = whole ? export_whole(a.positional[0], &a, &err)
                    : export_files(a.positional[0], out ? out : "exported",

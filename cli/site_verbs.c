@@ -33,6 +33,7 @@ static int with_site(const char *verb, int argc, char **argv,
     struct args a;
     struct err err = ERR_INIT;
     struct rundir run;
+    char second[PATH_MAX];
     unsigned site = 0;
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
@@ -40,7 +41,7 @@ static int with_site(const char *verb, int argc, char **argv,
     if (rc == 0 && (a.positional_count != 1 || !args_value(&a, "--site")))
         rc = args_usage(&a, &err);
     if (rc == 0)
-        rc = rundir_look(&run, a.positional[0], &err);
+        rc = rundir_look(&run, recovery_follow(a.positional[0], second), &err);
     if (rc == 0)
         rc = find_site(run.path, args_value(&a, "--site"), job, &site, &err);
     if (rc == 0)

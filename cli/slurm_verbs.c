@@ -353,6 +353,7 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
     TRY(slurm_find("sbatch", path, sizeof path, err));
     TRY(run_path(job, args_value(a, "--dir"), s->dir, sizeof s->dir, err));
     TRY(rundirs_completed(s->dir, job, &s->completed, err));
+    s->completed = s->completed && !recovery_is_due(s->dir, &job->spec);
     if (s->completed)
         return 0;
     snprintf(path, sizeof path, "%s/slurm", s->dir);

@@ -188,12 +188,13 @@ int verb_top(int argc, char **argv)
     struct args a;
     struct err err = ERR_INIT;
     struct rundir run;
+    char second[PATH_MAX];
     struct top_state *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0)
         rc = a.positional_count == 1
-                 ? rundir_look(&run, a.positional[0], &err)
+                 ? rundir_look(&run, recovery_follow(a.positional[0], second), &err)
                  : err_set(&err, ERR_USAGE, "give one run directory: viaduct top RUN");
     if (rc == 0 && args_value(&a, "--json"))
         rc = json_lines(&run, args_value(&a, "--once") != NULL, &err);

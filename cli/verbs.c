@@ -309,15 +309,19 @@ const struct verb verbs[] = {
                   "viaduct bench allreduce --ranks 2 --mib 64"},
      .main = verb_bench},
 
-    {"ckpt", "ls RUN | show CKPT | verify CKPT|RUN | convert CKPT|RUN OUT.safetensors",
-     "lists, shows, verifies and converts checkpoints", .nouns = "ls|show|verify|convert",
-     .takes = TAKES_CKPT,
+    {"ckpt",
+     "ls RUN | show CKPT | verify CKPT|RUN | convert CKPT|RUN OUT.safetensors | "
+     "merge CKPT|RUN CKPT|RUN...",
+     "lists, shows, verifies, converts and averages checkpoints",
+     .nouns = "ls|show|verify|convert|merge", .takes = TAKES_CKPT,
      .more = "CKPT is a folder like RUN/ckpt/SITE/step-00000200. `ls` lists the checkpoints of a "
              "run, newest first. `show` prints step, position in the data, optimizer, tensors and "
              "files of a checkpoint. `verify` reads every byte and compares it with the manifest; "
              "with RUN it verifies all published checkpoints. `convert` writes all weights and "
              "buffers into one file for `model.load_state_dict(safetensors.torch.load_file(OUT))`; "
-             "with RUN it converts the newest valid checkpoint. To copy a checkpoint, copy the "
+             "with RUN it converts the newest valid checkpoint. `merge` averages the weights of 2 "
+             "to 32 checkpoints of one model. It writes a run directory, which `convert`, `viaduct "
+             "export` and `viaduct run --from` accept. To copy a checkpoint, copy the "
              "whole folder: model.h5 reads the weights from the files beside it.",
      .options = {{"--dtype", "TYPE", "convert: type of the weights, default: as in the model",
                   .choices = "fp32|fp16|bf16"},
@@ -325,12 +329,17 @@ const struct verb verbs[] = {
                   "convert: writes several files of at most SIZE, like 5GB, and an index, in the "
                   "format of Hugging Face",
                   TAKES_TEXT},
+                 {"--out", "DIR", "merge: the folder to create", TAKES_DIR},
+                 {"--weights", "LIST",
+                  "merge: a weight for each source, like 2,1,1; default: equal", TAKES_TEXT},
                  JSON_OPTION("ls: one list; show: the manifest; verify: one object per line; "
-                             "convert: {bytes, checkpoint, file, files, step, tensors}")},
+                             "convert: {bytes, checkpoint, file, files, step, tensors}; merge: "
+                             "{averaged, checkpoint, copied, run, sources}")},
      .exits = "3 a part is damaged; the command names it|4 no such checkpoint",
      .examples = {"viaduct ckpt ls runs/fashion-mnist",
                   "viaduct ckpt verify runs/fashion-mnist/ckpt/onprem/step-00000200",
-                  "viaduct ckpt convert runs/fashion-mnist model.safetensors"},
+                  "viaduct ckpt convert runs/fashion-mnist model.safetensors",
+                  "viaduct ckpt merge runs/first runs/second --out runs/average"},
      .main = verb_ckpt},
 
     {"models",

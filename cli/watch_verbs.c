@@ -14,9 +14,12 @@
 #define STOP_WAIT_MS 30000
 #define BEAT_MS 3000
 
-static int open_run(const char *verb, const struct args *a, struct rundir *run)
+/* After the training, a->positional[0] becomes `second`, the folder of the recovery run. */
+static int open_run(const char *verb, struct args *a, struct rundir *run, char second[PATH_MAX])
 {
     struct err err = ERR_INIT;
+    if (a->positional_count == 1)
+        a->positional[0] = recovery_follow(a->positional[0], second);
     int rc = a->positional_count == 1
                  ? rundir_look(run, a->positional[0], &err)
                  : err_set(&err, ERR_USAGE, "give one run directory: viaduct %s RUN", verb);
@@ -51,6 +54,21 @@ static bool runs_elsewhere(const char *dir, struct holder *owner)
            lease_owner_lives(dir, &me, BEAT_MS);
 }
 
+/* Of a run that ended between the training and its recovery run. */
+static bool lacks_recovery(const char *dir)
+{
+    char path[PATH_MAX];
+    struct err none = ERR_INIT;
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    bool lacks = job_load(job, path, NULL, 0, false, &none) == 0 &&
+                 job_starts_recovery(&job->spec) && !recovery_find(dir, path);
+    job_fini(job);
+    free(job);
+    return lacks;
+}
+
 int cli_status_of_ended(const char *dir, bool json, struct err *err)
 {
     char status[32], who[200], resume[RESUME_COMMAND_BYTES];
@@ -66,12 +84,17 @@ int cli_status_of_ended(const char *dir, bool json, struct err *err)
     rundirs_end_status(dir, status, sizeof status);
     bool completed = strcmp(status, "completed") == 0;
     rundirs_resume_command(dir, resume, sizeof resume);
+    bool waits = completed && lacks_recovery(dir);
+    if (json && waits)
+        return live_summary_json(dir, "interrupted", resume, stdout, err);
     if (json)
         return live_summary_json(dir, status, completed || rundirs_diverged(dir) ? NULL : resume,
                                  stdout, err);
     live_summary(dir, stdout);
     if (!completed)
         rundirs_print_resume(dir, stdout);
+    if (waits)
+        printf("the recovery run has not started; start it with: %s\n", resume);
     return 0;
 }
 
@@ -110,10 +133,14 @@ int verb_status(int argc, char **argv)
     struct rundir run;
     if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("status", &err);
-    int rc = open_run("status", &a, &run);
+    char second[PATH_MAX];
+    int rc = open_run("status", &a, &run, second);
     if (rc < 0)
         return err_exit_code(rc);
     const char *dir = a.positional[0];
+    if (dir == second)
+        fprintf(args_value(&a, "--json") ? stderr : stdout,
+                "the training is over; this is its recovery run, in %s\n", dir);
     char *json = NULL, line[512];
     struct holder owner;
     rc = reach(&run, dir, &json, &err);
@@ -196,7 +223,8 @@ int verb_stop(int argc, char **argv)
     struct rundir run;
     if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("stop", &err);
-    int rc = open_run("stop", &a, &run);
+    char second[PATH_MAX];
+    int rc = open_run("stop", &a, &run, second);
     if (rc < 0)
         return err_exit_code(rc);
     wake(a.positional[0]);

@@ -130,6 +130,10 @@ static int only_damaged(const struct finding *f, int code, struct err *err)
 
 int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *m, struct err *err)
 {
+    if (m->merged_json)
+        return err_set(err, ERR_USAGE,
+                       "the checkpoint is an average, and has no optimizer state to resume; start "
+                       "a new run from it, with --from and without --resume");
     if (spec->own_loop != (m->script_json != NULL))
         return err_set(err, ERR_USAGE,
                        "the checkpoint was made %s `parallel: script`, and a resume cannot change "

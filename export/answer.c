@@ -132,6 +132,10 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
         text_shorten(error, sizeof error, string(o, "error"));
         return err_set(err, ERR_JOB, "%s", error);
     }
+    if (s->job.spec.recovery.teacher && !json_is_object(json_object_get(o, "shrink")))
+        return err_set(err, ERR_JOB,
+                       "the script did not make a recovery run, so nothing is published; use the "
+                       "Python package of this version of viaduct");
     const json_t *eval = json_object_get(o, "eval"), *trained = json_object_get(o, "trained");
     TRY(read_verdicts(o, s, err));
     s->evaluated = json_is_object(eval);
@@ -143,6 +147,8 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
     s->script.trained_pretrained = truth(o, "trained_pretrained");
     s->script.difference = real(json_object_get(o, "float"), "difference");
     snprintf(s->script.signature, sizeof s->script.signature, "%s", string(o, "signature"));
+    if (json_is_object(json_object_get(o, "shrink")))
+        s->script.shrink = json_dumps(json_object_get(o, "shrink"), JSON_COMPACT);
     if (json_is_object(json_object_get(o, "tensors")))
         s->script.tensors = json_dumps(json_object_get(o, "tensors"), JSON_COMPACT);
     return 0;

@@ -62,9 +62,11 @@ static void add_lineage(const struct stage *s, struct page *p)
         snprintf(batch, sizeof batch, "%u", s->job.spec.batch);
         snprintf(lanes, sizeof lanes, "%u", s->job.spec.lanes);
     }
+    page_add(p, "{");
+    lineage_members(s, p);
     page_add(
         p,
-        "{\"batch\":%s,\"commit\":" COMMIT
+        "\"batch\":%s,\"commit\":" COMMIT
         ",\"data_sha256\":%s%s%s,\"eval_sha256\":%s%s%s,\"exported_sha256\":\"%s\",\"generation\":%"
         "u,\"job\":\"%s\",\"lanes\":%s,\"seed\":%llu,\"spec_sha256\":\"%s\",\"state_sha256\":\"%"
         "s\",\"step\":%llu,"
@@ -231,6 +233,10 @@ void card_markdown(const struct stage *s, struct page *p)
              "spec_sha256 `%s`, viaduct " VIADUCT_VERSION ".\n",
              (unsigned long long)s->trained_steps, s->generation,
              (unsigned long long)s->job.spec.seed, s->weights_sha256, s->spec_sha256);
+    char sources[LINEAGE_TEXT_BYTES];
+    lineage_text(s, sources);
+    if (*sources)
+        page_add(p, "\n%s\n", sources);
 }
 
 /* ---- files ---- */

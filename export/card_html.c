@@ -159,6 +159,13 @@ static void lineage(const struct stage *s, struct page *p)
              "<br>spec_sha256 <code>%s</code></p>",
              (unsigned long long)s->trained_steps, s->generation,
              (unsigned long long)s->job.spec.seed, batch, s->weights_sha256, s->spec_sha256);
+    char sources[LINEAGE_TEXT_BYTES];
+    lineage_text(s, sources);
+    if (*sources) {
+        page_add(p, "<p>");
+        page_escape(p, sources);
+        page_add(p, "</p>");
+    }
     if (s->script.on) {
         page_add(p, "<h2>Use</h2><p>Inputs and outputs, in the format of Triton:</p><pre>");
         page_escape(p, s->script.signature);

@@ -94,16 +94,22 @@ static bool names(const char *override, const char *key)
 
 /* What was trained, and how, is over: card and report would say what never was. Where the data lies
  * may change. */
+int export_check_overrides(const char *const *overrides, unsigned count, struct err *err)
+{
+    for (unsigned i = 0; i < count; i++)
+        if (!names(overrides[i], "export") && !names(overrides[i], "data"))
+            return err_set(
+                err, ERR_USAGE,
+                "%.100s: the training is over, so only export.* and data.* can be changed here",
+                overrides[i]);
+    return 0;
+}
+
 static int check_overrides(const struct stage *s, struct err *err)
 {
     char spec[PATH_MAX];
     struct err ignored = ERR_INIT; /* the stage says what is wrong with its spec */
-    for (unsigned i = 0; i < s->override_count; i++)
-        if (!names(s->overrides[i], "export") && !names(s->overrides[i], "data"))
-            return err_set(
-                err, ERR_USAGE,
-                "%.100s: the training is over, so only export.* and data.* can be changed here",
-                s->overrides[i]);
+    TRY(export_check_overrides(s->overrides, s->override_count, err));
     TRY(path_in(s->run, "spec.yaml", spec, err));
     struct job *job = calloc(2, sizeof *job);
     CHECK(job != NULL);
@@ -111,9 +117,15 @@ static int check_overrides(const struct stage *s, struct err *err)
                   job_load(&job[1], spec, s->overrides, s->override_count, false, &ignored) == 0;
     bool same = job[0].spec.prune.sparsity == job[1].spec.prune.sparsity &&
                 job[0].spec.prune.epochs == job[1].spec.prune.epochs;
+    char *changes = NULL;
+    int rc = loaded && (job[0].spec.recovery.teacher || job[1].spec.recovery.teacher)
+                 ? job_resume_check(&job[0], &job[1], &changes, err)
+                 : 0;
+    free(changes);
     job_fini(&job[0]);
     job_fini(&job[1]);
     free(job);
+    TRY(rc);
     return same || !loaded ? 0
                            : err_set(err, ERR_USAGE,
                                      "export.prune belongs to the training and cannot be changed "

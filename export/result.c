@@ -102,6 +102,8 @@ void result_export(const struct stage *s, struct page *p)
     } else {
         page_add(p, "null");
     }
+    if (s->script.shrink)
+        page_add(p, ",\"shrink\":%s", s->script.shrink);
     if (s->registered) {
         page_add(p, ",\"registered\":{\"model\":\"%s\",\"registry\":", s->job.spec.registry_model);
         page_quote(p, s->job.spec.registry);
@@ -122,10 +124,12 @@ static void add_decided(const struct stage *s, struct page *p)
 int result_publish(const struct stage *s, struct err *err)
 {
     struct page p = {0};
+    /* of this run's own weights: in a recovery run, `trained` is the teacher */
+    const struct evaluation *own = s->job.spec.recovery.teacher ? &s->eval : &s->trained_eval;
     page_add(&p, "{\"eval_accuracy\":");
-    page_number(&p, s->evaluated, s->trained_eval.accuracy);
+    page_number(&p, s->evaluated, own->accuracy);
     page_add(&p, ",\"eval_loss\":");
-    page_number(&p, s->evaluated, s->trained_eval.loss);
+    page_number(&p, s->evaluated, own->loss);
     page_add(&p, ",\"export\":");
     if (s->verdicts.count)
         result_export(s, &p);

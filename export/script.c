@@ -102,7 +102,7 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
 /* What only the script can write. */
 static bool needs_script(const struct job_spec *spec)
 {
-    return spec->export_to != EXPORT_SAFETENSORS || spec->quantize.on;
+    return spec->export_to != EXPORT_SAFETENSORS || spec->quantize.on || spec->recovery.teacher;
 }
 
 /* The uncompressed model is always kept, in one format at least. */

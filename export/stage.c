@@ -31,6 +31,11 @@ static int load_spec(struct stage *s, struct err *err)
         s->job.spec.has_export = true;
         s->job.spec.export_to = EXPORT_ONNX | EXPORT_SAFETENSORS;
     }
+    if (job_starts_recovery(&s->job.spec)) { /* the second run makes the files that are served */
+        s->job.spec.export_to = EXPORT_SAFETENSORS;
+        s->job.spec.quantize.on = false;
+        s->job.spec.registry = NULL;
+    }
     sha256_of(s->job.resolved_yaml, strlen(s->job.resolved_yaml), sha256);
     hex_of(sha256, sizeof sha256, s->spec_sha256);
     random_bytes(&own, sizeof own);
@@ -280,6 +285,7 @@ static int finish(struct stage *s, struct err *err)
     char kept[PATH_MAX];
     TRY(attempt_sweep(s->export_dir, err)); /* the files that were replaced */
     TRY(path_in(s->export_dir, stage_pruned(s) ? "trained" : "float", kept, err));
+    lineage_original(s, kept);
     TRY(verdicts_check(&s->verdicts, kept, err));
     log_info(&s->log, "step %llu evaluated and published", (unsigned long long)s->trained_steps);
     return 0;
@@ -363,6 +369,7 @@ void stage_close(struct stage *s)
     exported_model_close(&s->trained);
     dataset_close(&s->eval_data);
     free(s->script.tensors);
+    free(s->script.shrink);
     free(s->with_float);
     free(s->with_trained);
     job_fini(&s->job);

@@ -34,6 +34,7 @@ struct script_model {
     bool trained_pretrained;                /* likewise in the folder `trained` */
     char signature[REGISTRY_SIGNATURE_MAX]; /* as in struct served */
     char *tensors;     /* JSON: {"inputs":[...],"outputs":[...]}; malloc, or NULL */
+    char *shrink;      /* JSON: what a recovery run has removed; malloc, or NULL */
     double difference; /* largest one of ONNX Runtime to PyTorch, see the card */
 };
 
@@ -142,6 +143,14 @@ double result_sparsity(const struct stage *s);
  * model-card.{json,md,html}. */
 int triton_write(const struct stage *s, struct err *err);
 int card_write(const struct stage *s, struct err *err);
+
+/* lineage.c: the runs that this model was made from. Members of a JSON object, each with a comma
+ * after it; and the same for people, "" if there is none. */
+void lineage_members(const struct stage *s, struct page *p);
+#define LINEAGE_TEXT_BYTES 4096
+void lineage_text(const struct stage *s, char out[LINEAGE_TEXT_BYTES]);
+/* Of a recovery run: where the model as trained is. Else `out` stays. */
+void lineage_original(const struct stage *s, char out[PATH_MAX]);
 
 /* What the card's three forms share. */
 struct confusion {

@@ -201,6 +201,23 @@ static void on_resume(void *arg, const char *path, const char *was, const char *
                 path, was, is);
 }
 
+/* A first run may change what its second one will do. */
+static int check_same_recovery(const struct job_spec *was, const struct job_spec *now,
+                               struct err *err)
+{
+    if (!was->recovery.teacher && !now->recovery.teacher)
+        return 0;
+    char *before = job_recovery_json(was, true), *after = job_recovery_json(now, true);
+    bool same = !was->recovery.teacher == !now->recovery.teacher && strcmp(before, after) == 0;
+    free(before);
+    free(after);
+    return same ? 0
+                : err_set(err, ERR_USAGE,
+                          "a recovery run must keep export.shrink, prune, recover and what it "
+                          "trains for in quantize. Resume it with its own spec.yaml, or start "
+                          "another one: viaduct export FIRST_RUN KEY=VALUE");
+}
+
 int job_resume_check(const struct job *was, const struct job *now, char **changes, struct err *err)
 {
     char *kept;
@@ -212,6 +229,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
                        "do not load into the other; resume it as it was, or start the changed run "
                        "in another --dir",
                        was->spec.own_loop ? "with" : "without");
+    TRY(check_same_recovery(&was->spec, &now->spec, err));
     struct resume r = {.spec = &now->spec,
                        .kept = open_memstream(&kept, &size),
                        .changed = open_memstream(changes, &changed_size),

@@ -30,14 +30,14 @@ static const char *text_at(const struct tree *root, const char *path)
     return t && t->kind == TREE_SCALAR ? t->text : key_find(path)->fallback;
 }
 
-static uint32_t ints_of(const struct tree *t, uint32_t *out, uint32_t max)
+static uint32_t ints_of(const struct tree *t, double least, uint32_t *out, uint32_t max)
 {
     double v;
     const struct tree *const *items =
         t && t->kind == TREE_LIST ? (const struct tree *const *)t->item : &t;
     uint32_t count = !t ? 0 : t->kind == TREE_LIST ? t->count : 1, n = 0;
     for (uint32_t i = 0; i < count && n < max; i++)
-        if (scalar_number(items[i], &v) && v >= 1 && v <= 65536)
+        if (scalar_number(items[i], &v) && v >= least && v <= 65536)
             out[n++] = (uint32_t)v;
     return n;
 }
@@ -92,7 +92,7 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
     if (k->type == KEY_MAP)
         v = t != NULL;
     else if (k->type == KEY_BOOL)
-        v = t && scalar_bool(t, &truth) ? truth : strcmp(k->fallback, "true") == 0;
+        v = t && scalar_bool(t, &truth) ? truth : k->fallback && strcmp(k->fallback, "true") == 0;
     switch (k->field) {
     case FIELD_U32: *(uint32_t *)to = (uint32_t)v; break;
     case FIELD_U64: *(uint64_t *)to = (uint64_t)v; break;
@@ -102,7 +102,8 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
     case FIELD_BOOL: *(bool *)to = k->type == KEY_ENUM ? v == 0 : v != 0; break;
     case FIELD_TEXT: *(const char **)to = text_of(k, t); break;
     case FIELD_INTS:
-        *(uint32_t *)((char *)into + k->count_at) = ints_of(t, to, (uint32_t)k->max);
+        *(uint32_t *)((char *)into + k->count_at) =
+            ints_of(t, k->type == KEY_LIST ? 0 : 1, to, (uint32_t)k->max);
         break;
     case FIELD_TEXTS:
         *(uint32_t *)((char *)into + k->count_at) = texts_of(t, to, (uint32_t)k->max);
@@ -469,6 +470,7 @@ static void read_export(struct job *job, const struct tree *root)
                    line_of(job, tree_at(root, "export.registry")), line_of(job, to));
     if (!tree_at(root, "export.prune"))
         s->prune.sparsity = s->prune.epochs = 0;
+    check_recovery(job, root);
     if (quantize && !s->worker.program && !tree_at(root, "data.eval"))
         problem_at(job, quantize, "export.quantize", NULL,
                    "quantization (%s) needs data.eval to check the accuracy",

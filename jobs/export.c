@@ -15,7 +15,7 @@ double job_max_total_drop(const struct job_spec *s)
     if (s->quantize.max_total_drop != TOTAL_DROP_UNSET)
         return s->quantize.max_total_drop;
     /* Without pruning, both limits are about the same loss, and the user has allowed that one. */
-    bool allowed = s->prune.sparsity == 0 && s->quantize.max_drop > TOTAL_DROP;
+    bool allowed = s->prune.sparsity == 0 && !job_recovers(s) && s->quantize.max_drop > TOTAL_DROP;
     return allowed ? s->quantize.max_drop : TOTAL_DROP;
 }
 

@@ -167,6 +167,22 @@ struct job_quantize {
     const char *layers[LAYER_PATTERNS_MAX], *skip[LAYER_PATTERNS_MAX];
 };
 
+#define SHRINK_LAYERS_MAX 256
+/* What a second run does to the model of an own loop. 0 and NULL: not given. */
+struct job_recovery {
+    bool shrinks, student; /* export.shrink */
+    uint32_t layers, number_count, layer_numbers[SHRINK_LAYERS_MAX];
+    double heads, channels;
+    double sparsity, prune_epochs; /* export.prune; job_spec.prune is then zero */
+    bool aware;                    /* export.quantize.aware */
+    bool given;                    /* export.recover */
+    uint64_t steps;
+    double epochs, lr, distill, temperature;
+    uint32_t batch, precision, freeze_count;
+    const char *freeze[LAYER_PATTERNS_MAX];
+    const char *teacher; /* not NULL: this is the second run */
+};
+
 struct job_spec {
     const char *name;
     struct job_model model; /* model, train, eval: only without worker.program */
@@ -216,6 +232,7 @@ struct job_spec {
     bool has_export;
     unsigned export_to; /* enum job_export bits */
     struct job_quantize quantize;
+    struct job_recovery recovery;
     const char *registry;       /* folder, or NULL: what is exported is not registered */
     const char *registry_model; /* its name there */
     const char *serve;          /* that section as JSON, without defaults; or NULL */
@@ -352,6 +369,21 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out);
 const char *job_worker_exports(const struct job_spec *spec, uint32_t site);
 bool job_exports_onnx(const struct job_spec *spec); /* of a script */
 double job_max_total_drop(const struct job_spec *spec);
+/* True in the specs of both runs. */
+static inline bool job_recovers(const struct job_spec *s)
+{
+    return s->recovery.shrinks || s->recovery.sparsity > 0 || s->recovery.aware;
+}
+static inline bool job_starts_recovery(const struct job_spec *s)
+{
+    return job_recovers(s) && !s->recovery.teacher;
+}
+/* VIADUCT_SHRINK; malloc. only_training: without what only changes the export after it. */
+char *job_recovery_json(const struct job_spec *spec, bool only_training);
+/* "export={...}": the whole section as an override; malloc. */
+char *job_export_override(const struct job *job);
+/* Turns the first run's job into the second's. teacher: the value of export.recover.teacher. */
+void job_make_recovery(struct job *job, const char *teacher);
 
 /* Whether the program or an argument is a .py file or a Python interpreter, or the program is a
  * script (#!) that mentions one. */

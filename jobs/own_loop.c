@@ -21,8 +21,6 @@ static const struct {
     {"sync.between.span_epochs", "rounds of local steps do not end with an epoch", "remove it"},
     {"coordinator.silence_seconds", "sync.between.wait says how long the others wait for a site",
      "remove it"},
-    {"export.prune", "Viaduct cannot run the script's loop again to fine-tune",
-     "remove it; prune in the script, for example with torch.nn.utils.prune"},
 };
 
 /* launch/torchrun.c sets these. */

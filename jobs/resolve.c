@@ -125,7 +125,7 @@ static bool has_value(const struct key *k, const void *from)
     case FIELD_BOOL: break;
     }
     v = number_of(k, from);
-    if (k->type == KEY_MAP)
+    if (k->type == KEY_MAP || (k->type == KEY_BOOL && !k->fallback))
         return v != 0;
     if (k->word)
         return v != KEY_UNSET;
@@ -352,9 +352,30 @@ static void add_serve(struct text *t, const char *json)
     add(t, "\n");
 }
 
+static struct job_spec as_written(const struct job *job)
+{
+    struct job_spec s = job->spec;
+    if (s.own_loop) {
+        s.prune.sparsity = s.recovery.sparsity;
+        s.prune.epochs = s.recovery.prune_epochs;
+    }
+    return s;
+}
+
+char *job_export_override(const struct job *job)
+{
+    struct job_spec spec = as_written(job);
+    struct text t = {malloc(4096), 4096, 0};
+    CHECK(t.at != NULL);
+    add(&t, "export={");
+    add_keys(&t, "export", &spec, ", ");
+    add(&t, "}");
+    return t.at;
+}
+
 void resolve_text(struct job *job)
 {
-    struct job_spec spec = job->spec, *s = &spec;
+    struct job_spec spec = as_written(job), *s = &spec;
     struct text t = {malloc(4096), 4096, 0};
     CHECK(t.at != NULL);
     /* what stands for nothing */

@@ -63,6 +63,7 @@ struct launch_variables {
     const char *exports;       /* what an export will ask the script for: "onnx,quantize" */
     const char *library;       /* path of libviaduct.so */
     const char *path;          /* PATH of the agent, in front of which mpirun puts its own folder */
+    const char *shrink;        /* what its recovery run does, as JSON */
     const char *loop;          /* the settings of a script with its own loop, as JSON */
 };
 /* Those of this process. Texts live as long as its environment. */
@@ -104,7 +105,7 @@ struct worker_command {
     const char **argv, **env;
     const char *folder;
     struct launch_variables tell; /* the caller adds which process of which run it is */
-    char *text[7];                /* which the members above point to */
+    char *text[8];                /* which the members above point to */
     /* of a script with its own loop: the end of `env`, and its texts; else NULL */
     const char **torchrun;
     char *torchrun_text;

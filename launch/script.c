@@ -13,7 +13,7 @@
 #include "launch/variables.h"
 
 /* texts of a command */
-enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, PYTHONPATH, THREADS, HASH_SEED };
+enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, SHRINK, PYTHONPATH, THREADS, HASH_SEED };
 
 static char *text_of(const char *fmt, ...) __attribute__((format(printf, 1, 2)));
 static char *text_of(const char *fmt, ...)
@@ -100,6 +100,8 @@ static void add_variables(const struct job_worker *w, struct worker_command *c)
     if (!w->own_loop)
         return;
     c->tell.loop = c->text[LOOP] = loop_settings(w->own_loop);
+    if (job_recovers(w->own_loop))
+        c->tell.shrink = c->text[SHRINK] = job_recovery_json(w->own_loop, false);
     c->torchrun = c->env + n;
     worker_command_place(c, w,
                          &(struct torchrun_place){.run_id = w->own_loop->name,

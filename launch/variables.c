@@ -46,6 +46,7 @@ const struct launch_variable launch_variable_table[] = {
     TEXT(exports, "VIADUCT_EXPORT"),
     TEXT(library, "VIADUCT_LIBRARY"),
     TEXT(path, "VIADUCT_PATH"),
+    TEXT(shrink, "VIADUCT_SHRINK"),
     TEXT(loop, "VIADUCT_LOOP"),
 };
 const unsigned launch_variable_count = ARRAY_LEN(launch_variable_table);

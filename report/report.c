@@ -451,7 +451,7 @@ static void add_stopped_by(const char *run_dir, json_t *all)
         json_object_set_new(all, "stopped_by", stopped ? text_of(who) : json_null());
 }
 
-/* Of a run that began with another one's weights. */
+/* Of a run that began with the weights of others. */
 static void add_from(const char *run_dir, json_t *all)
 {
     char path[700];
@@ -459,6 +459,8 @@ static void add_from(const char *run_dir, json_t *all)
     json_t *from = json_load_file(path, 0, NULL);
     if (from)
         json_object_set_new(json_object_get(all, "lineage"), "from", from);
+    snprintf(path, sizeof path, "%s/" REPORT_LINEAGE_FILE, run_dir);
+    json_object_update_new(json_object_get(all, "lineage"), json_load_file(path, 0, NULL));
 }
 
 /* Takes `all`. */
@@ -562,6 +564,23 @@ int report_renew(const char *run_dir, struct err *err)
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "export", export_of(result));
     json_decref(result);
+    return write_whole(run_dir, all, err);
+}
+
+int report_link_recovery(const char *run_dir, struct err *err)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/report.json", run_dir);
+    json_t *all = json_load_file(path, 0, NULL);
+    if (!all)
+        return err_set(err, ERR_CORRUPT, "cannot read %s", path);
+    snprintf(path, sizeof path, "%s/" REPORT_RECOVERY_DIR "/report.json", run_dir);
+    json_t *second = json_load_file(path, 0, NULL);
+    json_object_set_new(
+        all, "recovery",
+        json_pack("{s:s, s:o, s:o}", "dir", REPORT_RECOVERY_DIR, "status",
+                  from_result(second, "status"), "error", from_result(second, "error")));
+    json_decref(second);
     return write_whole(run_dir, all, err);
 }
 

@@ -44,6 +44,12 @@ struct report { /* plain values; whoever fills them owns what they point to */
     unsigned checkpoint_replicas; /* copies that the spec asks for */
 };
 
+/* Beside a report: a JSON object whose members are added to the lineage of report and card. */
+#define REPORT_LINEAGE_FILE "lineage.json"
+#define REPORT_RECOVERY_DIR "recovery" /* the second run, in the folder of the first */
+/* Sets `recovery` in the report of a first run from the report of its second. */
+int report_link_recovery(const char *run_dir, struct err *err);
+
 /* What the script of an own-loop run had counted when it wrote a checkpoint. */
 struct summary {
     bool have, have_ledger;

@@ -93,6 +93,25 @@ static void print_gpu_advice(const struct job_spec *spec)
         fprintf(stderr, "%s\n", advice);
 }
 
+/* A wish to stop may have come too late for the training. It then holds for the second run. */
+static void decide_on_recovery(struct supervisor *s, bool script_failed)
+{
+    char who[200], command[RESUME_COMMAND_BYTES];
+    s->goes_on =
+        !s->signo && !s->cause && !script_failed && !rundir_stop_asked(s->dir.run.path, who);
+    rundirs_resume_command(s->dir_name, command, sizeof command);
+    if (!s->goes_on)
+        fprintf(stderr, "the recovery run has not started; start it with: %s\n", command);
+}
+
+/* Slurm must start a job again that still has its recovery run before it. */
+static void status_of_both(const struct supervisor *s, const char *dir, char *status, size_t size)
+{
+    rundirs_status(dir, status, size);
+    if (strcmp(status, "completed") == 0 && job_starts_recovery(&s->job.spec) && !s->goes_on)
+        snprintf(status, size, "stopped");
+}
+
 int supervisor_end(struct supervisor *s)
 {
     char status[32], reason[800] = "";
@@ -107,9 +126,17 @@ int supervisor_end(struct supervisor *s)
     if (!over && !rundirs_diverged(s->dir_name))
         print_gpu_advice(&s->job.spec);
     live_summary(s->dir.run.path, stderr);
+    if (s->recovery && !over)
+        fprintf(stderr, "the model as trained is in %s/export/float\n", s->recovery->first);
     if (strcmp(status, "completed") != 0)
         print_resume(s, s->cause ? s->cause->code : 0);
-    print_path(s->dir.run.path);
+    else if (job_starts_recovery(&s->job.spec))
+        decide_on_recovery(s, script_failed);
+    if (s->goes_on)
+        return 0;
+    if (!s->recovery || s->follows_run) /* else `viaduct export` prints its files */
+        print_path(s->dir.run.path);
+    status_of_both(s, s->dir.run.path, status, sizeof status);
     if (slurm_run_signalled(s->slurm) && s->signo == SIGUSR1 && strcmp(status, "stopped") == 0)
         return 0; /* as planned */
     if (s->wishes.again || (s->signo && strcmp(status, "completed") != 0))
@@ -123,7 +150,7 @@ int supervisor_end(struct supervisor *s)
 int supervisor_end_slurm_job(struct supervisor *s, const char *run_dir, int code)
 {
     char status[32];
-    rundirs_status(run_dir, status, sizeof status);
+    status_of_both(s, run_dir, status, sizeof status);
     if (!s->lost.code)
         code = slurm_run_end(s->slurm, status, code);
     slurm_run_free(s->slurm);

@@ -4,6 +4,7 @@
  * for that line: a file of an earlier start never starts a worker. */
 #include "run/mpi_world.h"
 
+#include <dirent.h>
 #include <fcntl.h>
 #include <poll.h>
 #include <signal.h>
@@ -33,6 +34,7 @@ struct world {
     unsigned site_index;
     char dir[600];
     pid_t supervisor; /* rank 0 only */
+    bool second;      /* `dir` is that of the recovery run */
 };
 
 static bool is_spread(const struct world *w)
@@ -154,8 +156,15 @@ static int start_supervisor(struct world *w, struct err *err)
     snprintf(external, sizeof external, "--external-gang=%s", w->site);
     snprintf(world_process, sizeof world_process, "%d %llu", (int)getpid(),
              (unsigned long long)process_start_ticks(getpid()));
-    for (int i = 0; i < w->run->argc && n < ARRAY_LEN(args) - 3; i++)
-        args[n++] = w->run->argv[i];
+    for (int i = 0; i < w->run->argc && n < ARRAY_LEN(args) - 4; i++) {
+        const char *word = w->run->argv[i];
+        if (w->second && strncmp(word, "--from", 6) == 0)
+            i += !word[6];
+        else
+            args[n++] = word;
+    }
+    if (w->second && !w->run->resume)
+        args[n++] = "--resume"; /* which finds the training complete */
     args[n++] = sites;
     args[n++] = external;
     args[n] = NULL;
@@ -267,10 +276,8 @@ static bool has_servers(const struct world *w)
     return !spec->own_loop && (spec->site_count > 1 || spec->sites[0].ps_shards > 0);
 }
 
-static int take_part(struct world *w, int *code, struct err *err)
+static int take_part(struct world *w, bool completed, int *code, struct err *err)
 {
-    bool completed = false;
-    TRY(set_up(w, err));
     struct job_worker script;
     bool own = job_worker_of(&w->job.spec, &script);
     struct mpi_rank r = {.dir = w->dir,
@@ -282,8 +289,6 @@ static int take_part(struct world *w, int *code, struct err *err)
                          .visiting = w->run->coordinator != NULL,
                          .spread = is_spread(w),
                          .saves = !is_spread(w) || has_servers(w)};
-    if (w->run->resume)
-        TRY(rundirs_completed(w->dir, &w->job, &completed, err));
     *code = 0;
     if (completed && w->mpi.rank != 0)
         return 0;
@@ -300,6 +305,36 @@ static int take_part(struct world *w, int *code, struct err *err)
         *code = mpi_rank_run(&r);
     clean_host(w, *code);
     return 0;
+}
+
+/* As the supervisor decides. Another host may have the report of a moment ago. */
+static bool has_trained(const struct world *w)
+{
+    char status[32], who[200];
+    DIR *fresh = opendir(w->dir);
+    if (fresh)
+        closedir(fresh);
+    rundirs_status(w->dir, status, sizeof status);
+    return strcmp(status, "completed") == 0 && !rundir_stop_asked(w->dir, who);
+}
+
+static int take_part_in_both(struct world *w, int *code, struct err *err)
+{
+    char second[PATH_MAX];
+    bool completed = false, recovers = job_starts_recovery(&w->job.spec) && !w->run->coordinator;
+    TRY(set_up(w, err));
+    if (w->run->resume)
+        TRY(rundirs_completed(w->dir, &w->job, &completed, err));
+    if (!recovers || !completed || w->run->from) {
+        TRY(take_part(w, completed && !recovers, code, err));
+        if (!recovers || *code != 0 || !has_trained(w))
+            return 0;
+    }
+    completed = !recovery_is_due(w->dir, &w->job.spec);
+    recovery_find(w->dir, second);
+    snprintf(w->dir, sizeof w->dir, "%.599s", second);
+    w->second = true;
+    return take_part(w, completed, code, err);
 }
 
 /* What all ranks find, rank 0 tells, and mpirun then ends the others. But another host has other
@@ -332,7 +367,8 @@ int mpi_world_run(struct mpi_environment mpi, const struct run_request *run)
             job_load_or_print(&w->job, "run", run->spec, run->overrides, run->override_count, true);
     else
         rc = job_load(&w->job, run->spec, run->overrides, run->override_count, false, &err);
-    if (rc == 0 && (rc = take_part(w, &code, &err)) < 0 && (mpi.rank == 0 || rc == ERR_TEMPORARY))
+    if (rc == 0 && (rc = take_part_in_both(w, &code, &err)) < 0 &&
+        (mpi.rank == 0 || rc == ERR_TEMPORARY))
         err_print("run", &err);
     else if (rc < 0 && mpi.rank > 0)
         tell_own_problem(w, &err);

@@ -41,7 +41,7 @@ static bool meta_of(const char *dir, struct ckpt_meta *out)
     if (ckpt_open(&fs_real, dir, &m, &ignored) < 0)
         return false;
     *out = m.meta;
-    out->model_json = out->spec_yaml = out->script_json = NULL;
+    out->model_json = out->spec_yaml = out->script_json = out->merged_json = NULL;
     ckpt_manifest_fini(&m);
     return true;
 }

@@ -324,7 +324,7 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     if (rc == 0 && job->spec.own_loop)
         same = same && same_arguments(&old->spec.worker, &job->spec.worker);
     *completed = rc == 0 && same && report_is_of(dir, old);
-    if (*completed && changes)
+    if (*completed && changes && !job_starts_recovery(&job->spec)) /* else the second takes them */
         fprintf(
             stderr,
             "viaduct run: warning: the run is complete, so these changes have no effect:\n%s\n%s",

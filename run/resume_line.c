@@ -139,6 +139,14 @@ int rundirs_keep_command(const char *dir, const char *before, int argc, char **a
     return rc;
 }
 
+int rundirs_keep_command_of(const char *dir, const char *first, struct err *err)
+{
+    char real[PATH_MAX], command[RESUME_COMMAND_BYTES], text[RESUME_COMMAND_BYTES + 16];
+    rundirs_resume_command(realpath(first, real) ? real : first, command, sizeof command);
+    snprintf(text, sizeof text, "%s\n\n%s\n", rundirs_had_world(first) ? "mpirun" : "", command);
+    return write_words(dir, text, err);
+}
+
 /* `viaduct submit` has no --from. */
 static void print_way_back(const char *dir, FILE *out)
 {
@@ -165,15 +173,21 @@ static void print_anew(const char *dir, FILE *out)
     CHECK(job != NULL);
     bool own_program =
         job_load(job, path, NULL, 0, false, &none) == 0 && job_worker_of(&job->spec, &script);
-    fprintf(
-        out,
-        "a resume would fail in the same way, because it keeps the learning rate; %sstart a new "
-        "run: %s run %s --dir ANOTHER%s\n",
-        !own_program ? ""
-        : job->spec.own_loop || job_worker_is_python(&script)
-            ? "lower it in the script or in worker.args, and "
-            : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
-        program, spec, own_program ? "" : " train.optimizer.lr=SMALLER");
+    if (job->spec.recovery.teacher)
+        fprintf(out,
+                "a resume would fail in the same way; start another recovery run: %s export "
+                "FIRST_RUN export.recover.lr=SMALLER\n",
+                program);
+    else
+        fprintf(out,
+                "a resume would fail in the same way, because it keeps the learning rate; %sstart "
+                "a new "
+                "run: %s run %s --dir ANOTHER%s\n",
+                !own_program ? ""
+                : job->spec.own_loop || job_worker_is_python(&script)
+                    ? "lower it in the script or in worker.args, and "
+                    : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
+                program, spec, own_program ? "" : " train.optimizer.lr=SMALLER");
     if (!own_program)
         print_way_back(dir, out);
     job_fini(job);

@@ -4,6 +4,7 @@
 #ifndef VIADUCT_RUN_RUN_H
 #define VIADUCT_RUN_RUN_H
 
+#include <limits.h>
 #include <stdio.h>
 #include <sys/types.h>
 #include "base/rundir.h"
@@ -41,6 +42,29 @@ struct run_request {
 };
 /* Returns the exit code. */
 int run_start(const struct run_request *q);
+
+/* ---- the recovery run: a second run in RUN/recovery, which learns from the first ---- */
+/* Whether DIR has one, begun or over, of the weights that DIR has now; *out: its folder. */
+bool recovery_find(const char *dir, char out[PATH_MAX]);
+/* The run that a command about DIR means: that folder once the training is over, else DIR. */
+const char *recovery_follow(const char *dir, char out[PATH_MAX]);
+/* Whether it exists and does what `spec` asks for. */
+bool recovery_matches(const char *dir, const struct job_spec *spec);
+/* Whether `spec` asks for one that has not completed. */
+bool recovery_is_due(const char *dir, const struct job_spec *spec);
+/* ERR_CONFLICT while it runs: it reads the checkpoints of DIR. */
+int recovery_check_idle(const char *dir, struct err *err);
+/* If DIR is a recovery run, the report of its first run gets its status. */
+void recovery_link(const char *dir);
+/* Starts or resumes it for the exported run in DIR, and takes over `job`. Returns the exit code. */
+int run_recovery(const char *dir, struct job *job);
+
+/* ---- `viaduct ckpt merge` ---- */
+struct ckpt_source;
+struct ckpt_merged;
+/* Makes a completed run directory whose only checkpoint is the average; *checkpoint: its folder. */
+int merged_run_make(const char *dir, const struct ckpt_source *source, unsigned count,
+                    struct ckpt_merged *done, char checkpoint[PATH_MAX], struct err *err);
 
 struct join_request {
     const char *verb;

@@ -40,6 +40,8 @@ int rundirs_keep_words(const struct rundir *run, const char *before, const char 
  * with. */
 int rundirs_keep_command(const char *dir, const char *before, int argc, char **argv,
                          struct err *err);
+/* The line of the run in `first` goes on with this one too. */
+int rundirs_keep_command_of(const char *dir, const char *first, struct err *err);
 /* Whether the ranks of the last start were an MPI world, which `viaduct run` may outlive for a
  * while. */
 bool rundirs_had_world(const char *dir);

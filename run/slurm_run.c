@@ -26,6 +26,7 @@ struct slurm_run {
     struct slurm_environment env;
     struct slurm_book book; /* before this start was written into it */
     char path[600], run_dir[512], job[24], program[PATH_MAX], srun[PATH_MAX];
+    char job_dir[PATH_MAX]; /* of the run that the job was submitted for */
     char who[100], cause[160], ago[24], address[128], go_on[640];
     const char *ended[5];
     int64_t started_s, planned_end_s;
@@ -319,6 +320,13 @@ static int begin(struct slurm_run *r, struct err *err)
     return read_book(r, err);
 }
 
+void slurm_run_submitted_for(struct slurm_run *r, const char *first)
+{
+    if (!realpath(first, r->job_dir))
+        snprintf(r->job_dir, sizeof r->job_dir, "%s", first);
+    snprintf(r->go_on, sizeof r->go_on, "viaduct submit SPEC --dir %.512s", r->job_dir);
+}
+
 int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *run,
                    struct slurm_run **out, struct err *err)
 {
@@ -336,9 +344,9 @@ int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *r
     snprintf(r->run_dir, sizeof r->run_dir, "%s", run->path);
     snprintf(r->job, sizeof r->job, "%llu", (unsigned long long)r->env.job);
     snprintf(r->who, sizeof r->who, "slurm %.80s/0", spec->sites[site].name);
-    snprintf(r->go_on, sizeof r->go_on,
-             joins ? "sbatch, and the script of this job" : "viaduct submit SPEC --dir %s",
-             r->run_dir);
+    slurm_run_submitted_for(r, run->path);
+    if (joins)
+        snprintf(r->go_on, sizeof r->go_on, "sbatch, and the script of this job");
     int rc = begin(r, err);
     if (rc < 0) {
         free(r);
@@ -456,14 +464,14 @@ static int resubmit(const struct slurm_run *r, struct err *err)
 {
     char script[600], after[60], folder[600], *answer;
     snprintf(script, sizeof script, "%s/state/slurm-script", r->run_dir);
-    snprintf(folder, sizeof folder, "%s/slurm", r->run_dir);
+    snprintf(folder, sizeof folder, "%.512s/slurm", r->job_dir);
     snprintf(after, sizeof after, "--dependency=afterany:%s", r->job);
     TRY(fs_mkdirs(&fs_real, folder, err));
     const char *const fetch[] = {"scontrol", "write", "batch_script", r->job, script, NULL};
     unlink(script);
     TRY(slurm_ask(fetch, r->until_ms, NULL, &answer, err));
     free(answer);
-    struct slurm_submission next = {.run_dir = r->run_dir,
+    struct slurm_submission next = {.run_dir = r->job_dir,
                                     .script = script,
                                     .dependency = after,
                                     .after = r->env.job,

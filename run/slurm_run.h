@@ -18,6 +18,8 @@ int slurm_run_check(const struct job_spec *spec, struct err *err);
  * retry budget is used up. */
 int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *run,
                    struct slurm_run **out, struct err *err);
+/* Of a recovery run: the job belongs to the first run, and so does one that replaces it. */
+void slurm_run_submitted_for(struct slurm_run *r, const char *first);
 void slurm_run_free(struct slurm_run *r);
 /* Arguments for the coordinator about the start before this one: "--ended", who, cause,
  * milliseconds ago; NULL-terminated; empty at the first start. */

@@ -174,6 +174,8 @@ static int keep_words(struct supervisor *s, const struct run_request *q, struct 
 {
     char before[200] = "", after[PATH_MAX + 200] = "";
     const char *site = q->external_gang;
+    if (s->follows_run)
+        return rundirs_keep_command_of(s->dir.run.path, s->recovery->first, err);
     for (unsigned i = 0; site && i < s->job.spec.site_count; i++)
         if (strcmp(s->job.spec.sites[i].name, site) == 0)
             mpirun_words(s->job.spec.sites[i].ranks, before, sizeof before);
@@ -202,13 +204,16 @@ static void check_registry(const struct job_spec *spec)
                 why.text);
 }
 
-static int tell_completed(const struct supervisor *s, int *code)
+static int tell_completed(struct supervisor *s, int *code)
 {
-    if (s->job.spec.own_loop)
+    *code = 0;
+    s->goes_on = job_starts_recovery(&s->job.spec);
+    if (s->goes_on)
+        return 0;
+    if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");
     supervisor_print_report(s->dir_name);
-    *code = 0;
     return 0;
 }
 
@@ -230,9 +235,12 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     if (completed)
         return tell_completed(s, code);
     TRY(check_gpus(&s->job.spec, err));
+    TRY(recovery_check_idle(dir, err));
     s->job.goes_back = resume && q->from;
     TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, q->from, err));
     s->opened = true;
+    if (s->recovery)
+        TRY(recovery_record(s->recovery, err));
     /* the lock may have been waited for while another `run` completed it */
     if (resume && !q->from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
@@ -243,6 +251,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     run_warn_of_file_limit("run");
     TRY(keep_words(s, q, err));
     TRY(slurm_run_open(&s->job.spec, slurm_first_site(&s->job.spec), &s->dir.run, &s->slurm, err));
+    if (s->slurm && s->follows_run)
+        slurm_run_submitted_for(s->slurm, s->recovery->first);
     return rundirs_identities(&s->dir.run, &s->job.spec, err);
 }
 
@@ -256,6 +266,7 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     log_open(&s->log, path, "run", s->dir.run.job);
     TRY(find_shared_memory(s, err));
     show_plan(s);
+    recovery_link(s->dir.run.path);
     TRY(supervisor_start(s, q->external_gang, err));
     loop_run(s->loop);
     live_close(s->live);
@@ -275,6 +286,69 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     return 0;
 }
 
+static struct supervisor *supervisor_new(void)
+{
+    struct supervisor *s = calloc(1, sizeof *s);
+    CHECK(s != NULL);
+    s->parent_pipe[0] = s->parent_pipe[1] = -1;
+    return s;
+}
+
+/* Of s->job, which stays. Returns the exit code. */
+static int run_one(struct supervisor *s, const struct run_request *q)
+{
+    struct err err = ERR_INIT;
+    int code = 0;
+    if (supervise(s, q, &code, &err) < 0)
+        code = err_print("run", &err);
+    if (s->opened && !s->lost.code)
+        recovery_link(s->dir.run.path);
+    if (s->opened)
+        rundirs_close(&s->dir);
+    if (s->script.program && s->loop)
+        orphans_end();
+    live_close(s->live);
+    if (s->loop)
+        loop_free(s->loop);
+    log_close(&s->log);
+    if (s->slurm)
+        code = supervisor_end_slurm_job(s, s->dir.run.path, code);
+    for (unsigned i = 0; i < s->minder_count; i++)
+        free(s->minder[i].step);
+    for (unsigned i = 0; i < ARRAY_LEN(s->parent_pipe); i++)
+        if (s->parent_pipe[i] >= 0)
+            close(s->parent_pipe[i]);
+    return code;
+}
+
+/* first: the command line of `viaduct run`, or NULL. */
+static int run_second(const char *dir, struct job *job, const struct run_request *first)
+{
+    struct err err = ERR_INIT;
+    struct recovery r = {0};
+    struct supervisor *s = supervisor_new();
+    s->job = *job;
+    s->recovery = &r;
+    s->follows_run = first != NULL;
+    int code = recovery_prepare(&r, dir, &s->job, &err) < 0 ? err_print("run", &err) : 0;
+    const struct run_request q = {
+        .dir = r.dir, .resume = r.resume, .external_gang = first ? first->external_gang : NULL};
+    if (code == 0) {
+        fprintf(stderr, "viaduct run: the training is complete; its recovery run is in %s\n",
+                r.dir);
+        code = run_one(s, &q);
+    }
+    job_fini(&s->job);
+    free(r.lineage);
+    free(s);
+    return code;
+}
+
+int run_recovery(const char *dir, struct job *job)
+{
+    return run_second(dir, job, NULL);
+}
+
 int run_start(const struct run_request *q)
 {
     struct err err = ERR_INIT;
@@ -288,27 +362,14 @@ int run_start(const struct run_request *q)
     mpi_world_keep_terminal();
     if (q->coordinator)
         return join_run(q);
-    struct supervisor *s = calloc(1, sizeof *s);
-    CHECK(s != NULL);
-    int code = 0,
-        rc = job_load_or_print(&s->job, "run", q->spec, q->overrides, q->override_count, true);
-    if (rc == 0 && (rc = supervise(s, q, &code, &err)) < 0)
-        err_print("run", &err);
-    if (rc < 0)
-        code = err_exit_code(rc);
-    if (s->opened)
-        rundirs_close(&s->dir);
-    if (s->script.program && s->loop)
-        orphans_end();
-    live_close(s->live);
-    if (s->loop)
-        loop_free(s->loop);
-    log_close(&s->log);
-    if (s->slurm)
-        code = supervisor_end_slurm_job(s, s->dir.run.path, code);
-    for (unsigned i = 0; i < s->minder_count; i++)
-        free(s->minder[i].step);
-    job_fini(&s->job);
+    struct supervisor *s = supervisor_new();
+    int rc = job_load_or_print(&s->job, "run", q->spec, q->overrides, q->override_count, true);
+    int code = rc < 0 ? err_exit_code(rc) : run_one(s, q);
+    /* The ranks of an MPI world start a supervisor for each run. */
+    if (code == 0 && s->goes_on && !(q->external_gang && s->opened))
+        code = run_second(s->dir_name, &s->job, q);
+    else
+        job_fini(&s->job);
     free(s);
     return code;
 }

@@ -5,6 +5,7 @@
 #include "base/base.h"
 #include "device/device.h"
 #include "run/live.h"
+#include "run/recovery.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
 
@@ -54,6 +55,9 @@ struct supervisor {
     struct job_worker script; /* that the ranks run; program NULL: the built-in worker */
     /* the first that ended for good with a code, if that ended the run */
     struct minder *cause;
+    const struct recovery *recovery; /* if this run is the second one of the command; else NULL */
+    bool follows_run;                /* that command is `viaduct run`, so it resumes both */
+    bool goes_on;                    /* at the end: the recovery run comes next */
 };
 
 /* Starts coordinator and agents, which the loop then watches. external_site: its agent launches no

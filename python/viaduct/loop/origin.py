@@ -50,6 +50,12 @@ def load_weights(site: Site) -> bool:
     return True
 
 
+def fill(model: torch.nn.Module, folder: Path) -> None:
+    """Parameters and buffers of a whole model, from a verified checkpoint."""
+    with contextlib.closing(hdf5.Reader(folder)) as reader:
+        _fill(model, reader)
+
+
 def _fill(model: torch.nn.Module, reader: hdf5.Reader) -> list[str]:
     """This rank's part of each tensor. Returns their names."""
     inventory = Inventory(model, {})

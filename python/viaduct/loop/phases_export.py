@@ -20,7 +20,7 @@ from ..compress.batches import is_indexed
 from ..compress.pipeline import JUDGED
 from ..errors import describe, exit_now
 from ..export import ExportError
-from . import hdf5
+from . import hdf5, origin
 from .boxes import canonical_name, local, unwrap
 from .checkpoints import Checkpoints
 from .inventory import Inventory
@@ -137,12 +137,26 @@ class ExportRun(ShortRun):
 
     def _write(self) -> dict[str, Any]:
         others = _other_modules(self.model, self.state)
-        if others or self.runs_model or hasattr(unwrap(self.model), "save_pretrained"):
+        if not hdf5.files_of(self.request["folder"]):
+            self._load_average(others)
+            others = {}
+        elif others or self.runs_model or hasattr(unwrap(self.model), "save_pretrained"):
             self._restore()
         work = _Work(self, list(others.values()))
         for name, module in others.items() if self.request["safetensors"] else ():
             _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
         return work.run_all() if self.runs_model else work.run_without_samples()
+
+    def _load_average(self, others: Mapping[str, torch.nn.Module]) -> None:
+        """A checkpoint of `viaduct ckpt merge` has only the model."""
+        module = self.options.get("module")
+        lacking = {id(p) for other in others.values() for p in other.parameters()}
+        lacking -= {id(p) for p in self.model.parameters()}
+        if module is not None and any(id(p) in lacking for p in module.parameters()):
+            raise ExportError("a merged checkpoint has only the joined model, and run.export("
+                              "module=...) needs a module of state=. Export the joined model")
+        check_whole(self.model, Path(self.request["folder"]))
+        origin.fill(self.model, Path(self.request["folder"]))
 
     def _restore(self) -> None:
         """The modules only: the state of optimizers would take twice their memory."""

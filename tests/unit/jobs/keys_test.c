@@ -26,6 +26,7 @@ static const char *const specs[] = {
                                                     "one, ranks: 4}]\n",
     "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
     "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local}}\n",
+    "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\nexport: {prune: {}}\n",
 };
 
 static bool load(struct job *job, const char *text, const char *override)

@@ -19,10 +19,14 @@ static void expect_refused(const char *text, const char *override, const char *p
 static void keys_without_effect_are_refused(void **state)
 {
     (void)state;
-    static const char *const overrides[] = {
-        "train.lanes=4",        "train.optimizer={lr: 0.1}", "train.loss=cross_entropy",
-        "train.precision=fp32", "train.deterministic=true",  "sync.inside=allreduce",
-        "export.prune={}",      "worker.env.MASTER_PORT=1",  "worker.env.RANK=0"};
+    static const char *const overrides[] = {"train.lanes=4",
+                                            "train.optimizer={lr: 0.1}",
+                                            "train.loss=cross_entropy",
+                                            "train.precision=fp32",
+                                            "train.deterministic=true",
+                                            "sync.inside=allreduce",
+                                            "worker.env.MASTER_PORT=1",
+                                            "worker.env.RANK=0"};
     for (unsigned i = 0; i < ARRAY_LEN(overrides); i++) {
         char path[80];
         snprintf(path, sizeof path, "%.*s", (int)strcspn(overrides[i], "="), overrides[i]);
@@ -33,6 +37,59 @@ static void keys_without_effect_are_refused(void **state)
     expect_refused(own, "sites=[{name: a, ps_shards: 0}]", "sites[0].ps_shards", "single site");
     expect_refused(own, "sites=[{name: a}, {name: b, ps_shards: 0}]", "sites[1].ps_shards",
                    "at least one");
+}
+
+static void recovery_keys_are_checked(void **state)
+{
+    (void)state;
+    static const char lanes[] = "viaduct: v1\nname: job\nworker: {program: /bin/sh}\n";
+    static const char *const cases[][3] = {
+        {"export.shrink={}", "export.shrink", "set one of"},
+        {"export.shrink={student: false}", "export.shrink", "set one of"},
+        {"export.shrink={layers: 1, layer_numbers: [0]}", "export.shrink.layer_numbers",
+         "not both"},
+        {"export.shrink={heads: 0.5, student: true}", "export.shrink.student", "not both"},
+        {"export.shrink.layer_numbers=[0, 3, 0]", "export.shrink.layer_numbers", "listed twice"},
+        {"export={prune: {}, recover: {steps: 1, epochs: 1}}", "export.recover.epochs", "not both"},
+        {"export.recover.steps=5", "export.recover", "needs export.shrink"},
+        {"export={shrink: {student: true}, recover: {distill: 0}}", "export.recover.distill",
+         "learn nothing"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++)
+        expect_refused(own, cases[i][0], cases[i][1], cases[i][2]);
+    expect_refused(lanes, "export.shrink.layers=1", "export.shrink", "`parallel: script`");
+    expect_refused(lanes, "export.quantize.aware=true", "export.quantize.aware",
+                   "`parallel: script`");
+}
+
+static void a_recovery_run_has_its_own_length_and_keeps_its_work(void **state)
+{
+    (void)state;
+    const char *given[] = {"train.steps=9",
+                           "export={prune: {sparsity: 0.5}, shrink: {layer_numbers: [0, 2]}}",
+                           "export.recover.distill=0", "export.prune.sparsity=0.6"};
+    struct err e = ERR_INIT;
+    char *changes = NULL;
+    assert_int_equal(job_load_text(&a, "spec.yaml", own, strlen(own), given, 3, false, &e), 0);
+    assert_true(job_starts_recovery(&a.spec) && job_prune_steps(&a.spec, 100) == 0);
+    job_make_recovery(&a, "../ckpt/{site}/step-00000009");
+    assert_true(!job_starts_recovery(&a.spec) && !strstr(a.resolved_yaml, "steps: 9"));
+    char *told = job_recovery_json(&a.spec, false);
+    assert_string_equal(
+        told,
+        "{\"shrink\": {\"layer_numbers\": [0, 2], \"student\": false}, \"prune\": {\"sparsity\": "
+        "0.5, "
+        "\"epochs\": 1}, \"formats\": [], \"recover\": {\"temperature\": 1, \"distill\": 0, "
+        "\"precision\": \"auto\", \"freeze\": []}, \"teacher\": \"../ckpt/{site}/step-00000009\"}");
+    free(told);
+    for (unsigned changed = 0; changed < 2; changed++) {
+        assert_int_equal(job_load_text(&b, "spec.yaml", a.resolved_yaml, strlen(a.resolved_yaml),
+                                       given + 3, changed, false, &e),
+                         0);
+        assert_int_equal(job_resume_check(&a, &b, &changes, &e), changed ? ERR_USAGE : 0);
+        assert_null(changes);
+        job_fini(&b);
+    }
+    job_fini(&a);
 }
 
 static void wrong_words_are_explained(void **state)
@@ -137,6 +194,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
+        cmocka_unit_test(recovery_keys_are_checked),
+        cmocka_unit_test(a_recovery_run_has_its_own_length_and_keeps_its_work),
         cmocka_unit_test(wrong_words_are_explained),
         cmocka_unit_test(only_what_the_user_wrote_is_kept),
         cmocka_unit_test(a_resume_keeps_interface_seed_and_pace),
