@@ -118,6 +118,16 @@ static void offer_piece(struct world *w, struct proc *p)
         next_round(w, p);
 }
 
+/* No round follows that of run.leave(). */
+static void answer_if_over(struct world *w, struct proc *p)
+{
+    const struct state *last = &w->site[p->site].script.checkpoint[0];
+    bool ok = last->final && last->key.generation == p->script.generation;
+    if (p->script.newest->record.flags & RECORD_LAST && RULE_TOOLATE)
+        script_tell(w, p,
+                    (struct msg_saved){.step = ok ? last->key.step : 0, .final = true, .ok = ok});
+}
+
 static void round_is_over(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
@@ -128,6 +138,11 @@ static void round_is_over(struct world *w, struct proc *p)
     s->kept_slot = s->newest_slot;
     s->piece = (struct state){0};
     script_drop_journal(w, p, s->round);
+    const struct note *given = script_note(w, s->sum, p->site);
+    if (given && given->kind == NOTE_LEAVE) /* before the restart */
+        answer_if_over(w, p);
+    if (!p->alive)
+        return;
     if (a.over) {
         s->met = a.sites;
         s->chosen = a.chosen;
@@ -194,16 +209,6 @@ static bool finds_conclusion(struct world *w, struct proc *p, bool took_part)
     s->round = round + 1;
     s->needed_from = round;
     return true;
-}
-
-/* No round follows that of run.leave(). */
-static void answer_if_over(struct world *w, struct proc *p)
-{
-    const struct state *last = &w->site[p->site].script.checkpoint[0];
-    bool ok = last->final && last->key.generation == p->script.generation;
-    if (p->script.newest->record.flags & RECORD_LAST && RULE_TOOLATE)
-        script_tell(w, p,
-                    (struct msg_saved){.step = ok ? last->key.step : 0, .final = true, .ok = ok});
 }
 
 void meeting_after_start(struct world *w, struct proc *p)

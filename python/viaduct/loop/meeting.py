@@ -138,6 +138,8 @@ class Meeting:
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
                 "back": back, "piece": piece, "spec": spec}, data), totals)
             _check_one_spec(result, spec)
+            if result.notes[self._settings.site].kind == LEAVE:     # given before the restart
+                self._answer_if_over(result)
             self._keeper.committed()
             exchanges.journal.drop_below(exchanges.round)
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
