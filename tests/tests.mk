@@ -126,7 +126,7 @@ test-gpu: test-builds
 quick-packages:
 	@bash tests/oracle/venv.sh pytest torch models
 all-packages:
-	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks
+	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks shrink
 	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint
 # Builds run one after another where they write the same files: all modes share build/cuda.
 lint-and-build: lint

@@ -37,6 +37,10 @@ __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "TrainerCallback
 
 if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
     _listen_for_end()
+    if os.environ.get("VIADUCT_SHRINK"):
+        from .shrink.wishes import mark_phase as _mark_phase
+
+        _mark_phase()
 if os.environ.get("VIADUCT_LOOP"):
     from .loop.seeds import seed_alike
 

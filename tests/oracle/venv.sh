@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|pytest|torch|models|frameworks|rare_frameworks|tools]...
+# usage: venv.sh [lint|pytest|torch|models|frameworks|shrink|rare_frameworks|tools]...
 # Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
@@ -59,6 +59,14 @@ group_frameworks() {
     install --no-warn-conflicts datasets webdataset pillow requests lightning-utilities
     install --no-deps lightning torchmetrics trl timm torchvision torchdata    # as accelerate
     imports 'datasets, webdataset, lightning, trl, timm, torchdata.stateful_dataloader'
+}
+
+# transformers imports torchao wherever it finds it, which would slow every test. So it has a folder.
+group_shrink() {
+    need frameworks
+    install --no-deps torch-pruning
+    install --no-deps --upgrade --target "$venv/torchao" torchao
+    imports torch_pruning
 }
 
 # For tests/long. torchtitan asks for older versions of datasets and pyarrow, but works with ours.

@@ -233,8 +233,8 @@ class Pipeline:
                               "run.leave(tokenizer=tokenizer)")
         llama_cpp.convert(source, path)
         windows, names = llama_cpp.Windows(path, text), forward_names(self.inner)[:1]
-        references = self._both(functools.partial(
-            windows.score_model, pretrained.as_function(self.inner, names), names))
+        references = self._both(lambda what: windows.score_model(
+            pretrained.as_function(self.inner, names), names, what))
         modules = [name for name, each in self.inner.named_modules() if hasattr(each, "weight")]
         ways = llama_cpp.ways(path, self.wants.get("scheme"), self.wants.get("bits", 0), modules,
                               self.layers)

@@ -63,6 +63,11 @@ class Order:
         self._passes: dict[int, list[Any]] = {}
         self._begun, self._number = 0, 0
 
+    @property
+    def undealt(self) -> Any:
+        """The script's batch sampler, for a loop that is not Accelerate's."""
+        return self._batches
+
     def _shard(self, size: int, rank: int, planned: bool = False) -> Any:
         batches, splits = self._batches, self._config.split_batches
         if splits and not planned and self.batch_size:      # a rank keeps its batch size

@@ -26,6 +26,13 @@ def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
         raise ValueError("viaduct.join(model, state=...) needs the line `parallel: script` in the "
                          "spec, which makes each site one torch.distributed job. Add it.")
     check_torch(torch.__version__, on_gpu=torch.cuda.is_initialized())
+    wishes = None
+    if os.environ.get("VIADUCT_SHRINK"):
+        from ..shrink.wishes import from_environment
+        wishes = from_environment()
+    if wishes and wishes.teacher:
+        from ..shrink import runs
+        return runs.join(model, state, options)
     if phase:
         from . import phases
         return (phases.export if phase == "export" else phases.probe)(model, state, options)
@@ -37,4 +44,7 @@ def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
         check_packages()
     _joined = True
     allocator.keep_freed_memory()
+    if wishes:
+        from ..shrink.runs import FirstRun
+        return FirstRun(model, state, settings=settings.from_environment(), **options)
     return Run(model, state, settings=settings.from_environment(), **options)

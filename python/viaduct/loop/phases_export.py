@@ -27,14 +27,18 @@ from .inventory import Inventory
 from .loader import Loader
 from .phases import ShortRun
 from .phases_call import Call
+from .site import Site
 from .state import State
 from .tensor_file import SAFETENSORS, memory_of, row_major
 
 
-class _OneReader:
+class OneReader:
     """The host of a loader outside the loop."""
 
-    reader, readers, seed = "export", ["export"], 0
+    reader, readers = "export", ["export"]
+
+    def __init__(self, seed: int = 0) -> None:
+        self.seed = seed
 
     def settle(self) -> None: ...
 
@@ -46,7 +50,7 @@ class _OneReader:
         return {self.reader: value}
 
 
-def _set_stance(stance: str) -> None:
+def set_stance(stance: str) -> None:
     """One step is not worth compiling, and a compiled model would trace the hook."""
     if "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance"):
         torch.compiler.set_stance(stance)
@@ -77,7 +81,7 @@ class ExportRun(ShortRun):
     def loader(self, data: Any, *args: Any, **options: Any) -> Loader:
         loader = super().loader(data, *args, **options)
         if self.source is None:
-            self.source = Loader(_OneReader(), data, *args, **options)
+            self.source = Loader(OneReader(), data, *args, **options)
             self.batch_size = loader.batch_size or 1
             self.collate = loader.collate_fn if loader.batch_size else None
             if loader.batch_size and is_indexed(loader.dataset):
@@ -101,7 +105,7 @@ class ExportRun(ShortRun):
     def step_begins(self) -> None:
         if not self.runs_model or (self.options.get("inputs") and self.source is not None):
             self.finish()
-        _set_stance("force_eager")
+        set_stance("force_eager")
         self._hook = unwrap(self.model).register_forward_pre_hook(self._called, prepend=True,
                                                                   with_kwargs=True)
 
@@ -115,7 +119,7 @@ class ExportRun(ShortRun):
     def finish(self) -> None:
         if self._hook:
             self._hook.remove()
-            _set_stance("default")
+            set_stance("default")
         try:
             with torch.autocast("cpu", enabled=False):
                 answer = self._write()
@@ -136,36 +140,43 @@ class ExportRun(ShortRun):
             "first step, as the only rank of its site")})
 
     def _write(self) -> dict[str, Any]:
-        others = _other_modules(self.model, self.state)
-        if not hdf5.files_of(self.request["folder"]):
-            self._load_average(others)
-            others = {}
-        elif others or self.runs_model or hasattr(unwrap(self.model), "save_pretrained"):
-            self._restore()
-        work = _Work(self, list(others.values()))
+        others, folder = other_modules(self.model, self.state), Path(self.request["folder"])
+        is_average = not hdf5.files_of(folder)
+        if is_average or others or self.runs_model or hasattr(unwrap(self.model),
+                                                              "save_pretrained"):
+            others = restore_modules(self._steps.site, self.model, self.state,
+                                     self.options.get("module"), folder)
+        work = OwnWork(self, list(others.values()))
         for name, module in others.items() if self.request["safetensors"] else ():
             _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
         return work.run_all() if self.runs_model else work.run_without_samples()
 
-    def _load_average(self, others: Mapping[str, torch.nn.Module]) -> None:
-        """A checkpoint of `viaduct ckpt merge` has only the model."""
-        module = self.options.get("module")
-        lacking = {id(p) for other in others.values() for p in other.parameters()}
-        lacking -= {id(p) for p in self.model.parameters()}
-        if module is not None and any(id(p) in lacking for p in module.parameters()):
-            raise ExportError("a merged checkpoint has only the joined model, and run.export("
-                              "module=...) needs a module of state=. Export the joined model")
-        check_whole(self.model, Path(self.request["folder"]))
-        origin.fill(self.model, Path(self.request["folder"]))
 
-    def _restore(self) -> None:
-        """The modules only: the state of optimizers would take twice their memory."""
-        site, folder = self._steps.site, Path(self.request["folder"])
-        check_whole(self.model, folder)
-        named = {key: value for key, value in self.state.items()
-                 if _other_modules(self.model, {key: value})}
-        source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
-        State(site, self.model, named).restore(source, 0, early=True)
+def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, Any],
+                    module: torch.nn.Module | None, folder: Path) -> dict[str, torch.nn.Module]:
+    """The modules only: the state of optimizers would take twice their memory.
+
+    module: that of run.export. Returns the modules of the state that the checkpoint has.
+    """
+    check_whole(model, folder)
+    others = other_modules(model, state)
+    if hdf5.files_of(folder):
+        restore(site, model, {key: value for key, value in state.items()
+                              if other_modules(model, {key: value})}, folder)
+        return others
+    # A checkpoint of `viaduct ckpt merge` has only the model.
+    lacking = {id(p) for other in others.values() for p in other.parameters()}
+    lacking -= {id(p) for p in model.parameters()}
+    if module is not None and any(id(p) in lacking for p in module.parameters()):
+        raise ExportError("a merged checkpoint has only the joined model, and run.export("
+                          "module=...) needs a module of state=. Export the joined model")
+    origin.fill(model, folder)
+    return {}
+
+
+def restore(site: Site, model: torch.nn.Module, named: dict[str, Any], folder: Path) -> None:
+    source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
+    State(site, model, named).restore(source, 0, early=True)
 
 
 def check_whole(model: torch.nn.Module, folder: Path) -> None:
@@ -181,7 +192,7 @@ def check_whole(model: torch.nn.Module, folder: Path) -> None:
                               "model. Or export without: export.to=[safetensors]")
 
 
-def _other_modules(model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
+def other_modules(model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
     """By names that can be part of a file's, and differ."""
     found = {}
     for prefix, module in Inventory(model, state).modules.items():
@@ -218,7 +229,7 @@ def _save(module: torch.nn.Module, path: Path) -> None:
                 out.write(memory_of(part))
 
 
-class _Work(files.Work):
+class OwnWork(files.Work):
     """others: the modules of the state, which are restored like the model."""
 
     def __init__(self, run: ExportRun, others: list[torch.nn.Module]) -> None:

@@ -289,7 +289,8 @@ class Run:
 
     # ---- the end ----
     def export(self, *, eval: Any = None, metric: Any = None, inputs: Any = None,
-               module: torch.nn.Module | None = None, tokenizer: Any = None) -> None:
+               module: torch.nn.Module | None = None, tokenizer: Any = None, loss: Any = None,
+               student: Any = None) -> None:
         """Options for the export, which starts the script once more. Call it before the loop.
 
         eval       a data set, or batches: measures the model, and decides the gate of int8
@@ -297,6 +298,8 @@ class Run:
         inputs     batch -> the tuple or dict that the model is called with
         module     goes into the ONNX file instead of the model
         tokenizer  is saved beside a model of transformers
+        loss       (output, batch) -> the loss of the task, for the recovery of a smaller model
+        student    for export.shrink.student: a module, or a function that makes one
         """
         if self._steps.begun:
             raise RuntimeError("run.export(...) was called after the first step, but the export "

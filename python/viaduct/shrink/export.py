@@ -1,0 +1,87 @@
+"""The export of a recovery run: the usual formats of the student, judged against the teacher."""
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ..compress import pretrained
+from ..compress.batches import Inputs
+from ..compress.pipeline import Pipeline
+from ..compress.scores import Scores
+from ..compress.search import References
+from ..loop.phases_export import ExportRun, OwnWork, restore, set_stance
+from . import wishes
+from .channels import size_of
+from .recover import Lesson
+from .script import Script
+from .task import Task
+
+
+class _Work(OwnWork):
+    """The student has its weights already."""
+
+    def __init__(self, run: ExportRun, task: Task, student: torch.nn.Module) -> None:
+        super().__init__(run, [])
+        self.model = self.trained = student
+        self.inputs, self.constants = task.inputs, task.constants
+
+    def load(self, path: str) -> None: ...
+
+    def example(self) -> Inputs:
+        self.run.options = {**self.run.options, "inputs": self.inputs}
+        return super().example()
+
+
+class _Pipeline(Pipeline):
+    """The model as trained is another module here, not other weights of the same."""
+
+    def __init__(self, work: _Work, teacher: torch.nn.Module) -> None:
+        super().__init__(work)
+        self._teacher, self.request = teacher, {**self.request, "trained": "the teacher"}
+
+    def _keep_weights(self) -> None:
+        """The first run's export has the teacher."""
+        if self.request["safetensors"]:
+            self.answer["pretrained"] = self.work.save_pretrained()
+
+    def _both(self, score: Callable[[str], Scores]) -> References:
+        outputs = self.work.outputs
+        kept = outputs.model, self.inner
+        outputs.model, self.inner = self._teacher, pretrained.find(self._teacher) or self._teacher
+        try:
+            trained = score("the trained model")
+        finally:
+            outputs.model, self.inner = kept
+        return References(trained, score("the recovered model"))
+
+
+class StudentExport(Script, ExportRun):
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
+                 options: Mapping[str, Any]) -> None:
+        self.begin_notes(model, wishes.from_environment())
+        ExportRun.__init__(self, model, state, options)
+
+    def step_begins(self) -> None:
+        set_stance("force_eager")
+        self.watch()
+
+    def _write(self) -> dict[str, Any]:
+        self.stop_watching()
+        set_stance("default")
+        self.load_teacher()
+        dtype = getattr(pretrained.find(self.module), "dtype", torch.float32)
+        task = self.task(self.module.cpu())
+        lesson, made = Lesson(task, self.wishes), {"summary": ""}
+        student = lesson.student.eval()
+        restore(self._steps.site, student, {"shrink": made}, Path(self.request["folder"]))
+        sparsity = lesson.sparsity.measured()
+        student.eval().zero_grad(set_to_none=True)
+        for parameter in student.parameters():      # it trained in float32
+            if parameter.is_floating_point():
+                parameter.data = parameter.data.to(dtype)
+        told = {"parameters_before": size_of(task.teacher), "parameters_after": size_of(student),
+                "sparsity": sparsity, "summary": made["summary"]}
+        return {**_Pipeline(_Work(self, task, student), task.teacher).run(), "shrink": told}
