@@ -10,14 +10,11 @@
 #include "ckpt/ckpt.h"
 #include "launch/launch.h"
 
-#define ASKS_MAX 16
-#define FETCH_MS 5000 /* another site publishes its own copy first */
-#define FETCH_AGAIN_MS 100
+#define DIR_BYTES 1024
 
-struct ask {
-    struct msg_manifest m;
-    char *manifest;
+struct manifest {
     size_t size;
+    char text[];
 };
 
 struct publisher {
@@ -31,8 +28,8 @@ struct publisher {
     pthread_t thread;
     pthread_mutex_t lock;
     pthread_cond_t wake;
-    struct ask ask[ASKS_MAX];
-    unsigned head, count, waiting;
+    struct publish_queue queue;
+    unsigned waiting;
     bool stop;
 };
 
@@ -51,137 +48,110 @@ static void deliver(void *arg)
     free(a);
 }
 
-static void dir_of(const struct publisher *p, const char *site, const struct msg_manifest *m,
-                   char *out, size_t size)
+static void dir_of(const struct publisher *p, const char *site, uint64_t step, char out[DIR_BYTES])
 {
-    snprintf(out, size, "%s/ckpt/%s/step-%08llu", p->run_dir, site, (unsigned long long)m->step);
+    snprintf(out, DIR_BYTES, "%s/ckpt/%s/step-%08llu", p->run_dir, site, (unsigned long long)step);
 }
 
-/* From the first site whose folder is readable here and whole. ERR_TEMPORARY: none is yet; tried:
- * sites whose copy is not to be had. */
-static int fetch_once(struct publisher *p, const struct ask *ask, const char *to, uint64_t *tried,
-                      struct err *bad, struct err *err)
+static int look(const char *dir, uint32_t *generation, struct err *err)
 {
-    char from[1024];
-    for (unsigned s = 0; s < p->spec->site_count; s++) {
-        if (!(ask->m.site_mask & ~*tried & 1ull << s))
-            continue;
-        struct ckpt_manifest found;
-        struct err why = ERR_INIT;
-        dir_of(p, p->spec->sites[s].name, &ask->m, from, sizeof from);
-        if (ckpt_open(&fs_real, from, &found, &why) < 0)
-            continue;
-        bool same = found.meta.generation == ask->m.generation;
-        ckpt_manifest_fini(&found);
-        if (!same)
-            continue;
-        int rc = ckpt_copy(&fs_real, from, to, err);
-        if (rc == 0 || rc == ERR_CONFLICT)
-            return rc;
-        log_warn(p->log, "cannot copy the checkpoint from site %s, trying other sites: %s",
-                 p->spec->sites[s].name, err->text);
-        *tried |= 1ull << s;
-        *bad = *err;
-    }
-    if (bad->code && (ask->m.site_mask & ~*tried) == 0)
-        *err = *bad;
-    else
-        err_set(err, ERR_TEMPORARY,
-                "this host cannot read the checkpoint folder of any other site that has this "
-                "checkpoint%s%.300s",
-                bad->code ? "; reading one failed: " : "", bad->text);
-    return err->code;
-}
-
-static int fetch(struct publisher *p, const struct ask *ask, const char *to, struct err *err)
-{
-    int rc;
-    struct err bad = ERR_INIT;
-    uint64_t until = clock_now_ms() + FETCH_MS, tried = 1ull << p->site_index;
-    while ((rc = fetch_once(p, ask, to, &tried, &bad, err)) == ERR_TEMPORARY &&
-           clock_now_ms() < until)
-        nanosleep(&(struct timespec){0, FETCH_AGAIN_MS * 1000000l}, NULL);
-    return rc;
-}
-
-/* The manifest of an earlier checkpoint of this step makes room when it is damaged, or void because
- * a rollback went below it. */
-static bool makes_room(const char *dir, uint32_t generation)
-{
-    struct ckpt_manifest there;
-    struct err err = ERR_INIT;
-    int rc = ckpt_open(&fs_real, dir, &there, &err);
-    bool useless = rc == ERR_CORRUPT;
-    if (rc == 0) {
-        useless = there.meta.generation < generation;
-        ckpt_manifest_fini(&there);
-    }
-    return useless && ckpt_withdraw(&fs_real, dir) == 0;
-}
-
-static int publish(struct publisher *p, const struct ask *ask, struct err *err)
-{
-    char dir[1024], site_dir[1024];
-    dir_of(p, p->site, &ask->m, dir, sizeof dir);
-    log_info(p->log, "checkpoint step-%08llu: verifying and publishing it",
-             (unsigned long long)ask->m.step);
-    failpoint(FAIL_AGENT_PUBLISH);
-    if (!(ask->m.site_mask >> p->site_index & 1)) {
-        /* it shares no folder with other sites, and nobody counts on its copy */
-        if (launch_variables_read().visiting.set)
-            return err_set(err, ERR_NOT_FOUND, "this site had no complete copy of that version");
-        int fetched = fetch(p, ask, dir, err);
-        if (fetched == ERR_CONFLICT && makes_room(dir, ask->m.generation))
-            fetched = fetch(p, ask, dir, err);
-        if (fetched < 0)
-            return fetched;
-    }
     struct ckpt_manifest m;
-    TRY(ckpt_manifest_decode(ask->manifest, ask->size, &m, err));
-    int rc = ckpt_publish(&fs_real, dir, &m, err);
-    if (rc == ERR_CONFLICT && makes_room(dir, m.meta.generation))
-        rc = ckpt_publish(&fs_real, dir, &m, err);
-    /* what phase train ends with: the report tells of it */
-    uint64_t trained = job_phases(p->spec, m.meta.samples_per_pass, m.meta.pace).at[0].end;
+    TRY(ckpt_open(&fs_real, dir, &m, err));
+    *generation = m.meta.generation;
     ckpt_manifest_fini(&m);
-    if (rc < 0)
-        return rc;
-    snprintf(site_dir, sizeof site_dir, "%s/ckpt/%s", p->run_dir, p->site);
-    struct err why = ERR_INIT;
-    if (p->spec->checkpoint_keep &&
-        ckpt_prune(&fs_real, site_dir, p->spec->checkpoint_keep, trained, &why) < 0)
-        log_warn(p->log, "cannot delete old checkpoints: %s", why.text);
     return 0;
 }
 
-/* Locked, and count > 0. */
-static struct ask take_oldest(struct publisher *p)
+static int copy(const struct publisher *p, const char *site, const char *from, const char *to,
+                struct err *err)
 {
-    struct ask ask = p->ask[p->head];
-    p->head = (p->head + 1) % ASKS_MAX;
-    p->count--;
-    return ask;
+    int rc = ckpt_copy(&fs_real, from, to, err);
+    if (rc < 0 && rc != ERR_CONFLICT)
+        log_warn(p->log, "cannot copy the checkpoint from site %s, trying other sites: %s", site,
+                 err->text);
+    return rc;
+}
+
+static int prune(const struct publisher *p, const struct ckpt_meta *meta, struct err *err)
+{
+    char site_dir[DIR_BYTES];
+    /* what phase train ends with stays: the report tells of it */
+    struct ckpt_keep keep = {
+        .count = p->spec->checkpoint_keep,
+        .always = job_phases(p->spec, meta->samples_per_pass, meta->pace).at[0].end,
+        .step = meta->step,
+        .generation = meta->generation};
+    snprintf(site_dir, sizeof site_dir, "%s/ckpt/%s", p->run_dir, p->site);
+    int rc = keep.count ? ckpt_prune(&fs_real, site_dir, keep, err) : 0;
+    if (rc < 0)
+        log_warn(p->log, "cannot delete old checkpoints: %s", err->text);
+    return rc;
+}
+
+static int execute(const struct publisher *p, const struct publish_core *c,
+                   const struct ckpt_manifest *m, uint32_t *generation, struct err *err)
+{
+    char own[DIR_BYTES], there[DIR_BYTES];
+    const char *site = c->at < p->spec->site_count ? p->spec->sites[c->at].name : p->site;
+    int rc = 0;
+    dir_of(p, p->site, c->ask.step, own);
+    dir_of(p, site, c->ask.step, there);
+    switch (c->op) {
+    case PUBLISH_LOOK: return look(there, generation, err);
+    case PUBLISH_COPY: return copy(p, site, there, own, err);
+    case PUBLISH_WRITE: return ckpt_publish(&fs_real, own, m, err);
+    case PUBLISH_PRUNE: return prune(p, &m->meta, err);
+    case PUBLISH_WITHDRAW: rc = ckpt_withdraw(&fs_real, own); break;
+    case PUBLISH_PAUSE: nanosleep(&(struct timespec){0, PUBLISH_PAUSE_MS * 1000000L}, NULL); break;
+    case PUBLISH_ANSWER: break;
+    }
+    return rc < 0 ? err_errno(err, -rc, "cannot remove the manifest of %s", own) : 0;
+}
+
+static int publish(struct publisher *p, struct publish_ask ask, struct err *err)
+{
+    const struct manifest *given = ask.manifest;
+    struct publish_site site = {p->site_index, p->spec->site_count,
+                                launch_variables_read().visiting.set};
+    struct publish_core c;
+    struct ckpt_manifest m;
+    log_info(p->log, "checkpoint step-%08llu: verifying and publishing it",
+             (unsigned long long)ask.step);
+    failpoint(FAIL_AGENT_PUBLISH);
+    TRY(ckpt_manifest_decode(given->text, given->size, &m, err));
+    for (publish_begin(&c, site, ask, clock_now_ms()); c.op != PUBLISH_ANSWER;) {
+        struct err outcome = ERR_INIT;
+        uint32_t generation = 0;
+        outcome.code = execute(p, &c, &m, &generation, &outcome);
+        pthread_mutex_lock(&p->lock);
+        publish_hurry(&c, &p->queue);
+        pthread_mutex_unlock(&p->lock);
+        publish_done(&c, clock_now_ms(), &outcome, generation);
+    }
+    ckpt_manifest_fini(&m);
+    *err = c.result;
+    return err->code;
 }
 
 static void *serve(void *arg)
 {
     struct publisher *p = arg;
     pthread_mutex_lock(&p->lock);
-    while (!p->stop || p->count > 0) {
-        if (p->count == 0) {
+    while (!p->stop || p->queue.count > 0) {
+        struct publish_ask ask;
+        if (!publish_pop(&p->queue, &ask)) {
             pthread_cond_wait(&p->wake, &p->lock);
             continue;
         }
-        struct ask ask = take_oldest(p);
         pthread_mutex_unlock(&p->lock);
         struct err err = ERR_INIT;
         struct answer *a = calloc(1, sizeof *a);
         CHECK(a != NULL);
         a->p = p;
         a->m = (struct msg_published){.site = p->site_index,
-                                      .generation = ask.m.generation,
-                                      .step = ask.m.step,
-                                      .ok = publish(p, &ask, &err) == 0};
+                                      .generation = ask.generation,
+                                      .step = ask.step,
+                                      .ok = publish(p, ask, &err) == 0};
         snprintf(a->m.text, sizeof a->m.text, "%.*s", (int)sizeof a->m.text - 1,
                  a->m.ok ? "" : err.text);
         free(ask.manifest);
@@ -245,26 +215,21 @@ unsigned publisher_waiting(struct publisher *p)
 void publisher_ask(struct publisher *p, const struct msg_manifest *m, const void *manifest,
                    size_t size)
 {
-    char *copy = malloc(size + 1);
-    CHECK(copy != NULL);
-    memcpy(copy, manifest, size);
-    copy[size] = '\0';
+    struct manifest *kept = malloc(sizeof *kept + size + 1);
+    CHECK(kept != NULL);
+    kept->size = size;
+    memcpy(kept->text, manifest, size);
+    kept->text[size] = '\0';
+    struct publish_ask ask = {m->step, m->generation, m->site_mask, kept}, skipped = {0};
     pthread_mutex_lock(&p->lock);
-    /* A rollback may need the newest checkpoint, so the oldest makes room. */
-    struct ask skipped = {0};
-    if (p->count == ASKS_MAX) {
-        skipped = take_oldest(p);
-        p->waiting--;
-    }
-    p->ask[(p->head + p->count++) % ASKS_MAX] =
-        (struct ask){.m = *m, .manifest = copy, .size = size};
-    p->waiting++;
+    if (!publish_push(&p->queue, ask, &skipped))
+        p->waiting++;
     pthread_cond_signal(&p->wake);
     pthread_mutex_unlock(&p->lock);
     if (skipped.manifest)
         log_warn(
             p->log,
             "checkpoint step-%08llu: skipped, because too many checkpoints wait to be published",
-            (unsigned long long)skipped.m.step);
+            (unsigned long long)skipped.step);
     free(skipped.manifest);
 }

@@ -1,6 +1,5 @@
-/* Publishing this site's copy of a decided checkpoint, in a thread of its own: parts are hashed,
- * the manifest is linked in place, older checkpoints go. Asks are served in order; a site that
- * lacks the parts fetches them from another folder that has them. */
+/* Publishing this site's copy of a decided checkpoint, in a thread of its own. ckpt/core_publish.c
+ * decides each step; this is its shell. */
 #ifndef VIADUCT_AGENT_PUBLISH_H
 #define VIADUCT_AGENT_PUBLISH_H
 

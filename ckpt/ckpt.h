@@ -12,6 +12,7 @@
 #include "base/fs.h"
 #include "base/layout.h"
 #include "base/pace.h"
+#include "ckpt/core.h"
 
 #define CKPT_PARTS_MAX 64
 #define CKPT_SLOTS_MAX 4
@@ -211,15 +212,6 @@ int ckpt_merge(const struct fs *fs, const char *dir, const struct ckpt_source *s
                struct err *err);
 
 /* ---- folders: ROOT/<site>/step-NNNNNNNN/ ---- */
-struct ckpt_found {
-    char site[64];
-    uint64_t step;
-    uint32_t generation;
-    uint64_t sequence; /* these two as in ckpt_meta */
-    uint32_t site_index;
-    char dir[1024];
-    bool published;
-};
 /* All checkpoints under every site's folder of root (published ones, and leftovers with
  * published=false), newest first; of more than `max` the newest. A site's folder that cannot be
  * looked into is an error, but *count is of all others then. */
@@ -240,11 +232,10 @@ int ckpt_newest_present(const struct fs *fs, const char *root, struct ckpt_found
                         struct ckpt_manifest *manifest,
                         bool (*is_void)(void *arg, const struct ckpt_found *found),
                         void (*damaged)(void *arg, const char *text), void *arg, struct err *err);
-/* Removes all but the newest `keep` published checkpoints of one site's folder, and leftovers of
- * older steps; never the last one, nor that of step `always`. Void ones, that a newer generation
- * went back below, do not count: they stay until that generation has a checkpoint of their step. */
-int ckpt_prune(const struct fs *fs, const char *site_dir, uint32_t keep, uint64_t always,
-               struct err *err);
+/* Removes all but the newest published checkpoints of one site's folder, and leftovers of older
+ * steps; never the last one. Void ones, that a newer generation went back below, do not count: they
+ * stay until that generation has a checkpoint of their step. */
+int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep, struct err *err);
 /* Copies a verified checkpoint folder to another site's folder, resumably, by hash; publishes
  * last. */
 int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, struct err *err);

@@ -14,6 +14,7 @@
  * sha256 NULL: the name without a hash, as earlier versions wrote it. */
 void part_name(uint32_t generation, uint64_t step, uint32_t index, const uint8_t *sha256,
                char out[PART_NAME_BYTES]);
+uint32_t part_generation(const char *name); /* 0: no name of a part */
 /* Names of tensors are labels, not paths: what HDF5 would take for one is written as ~XX, and so is
  * '%', which virtual datasets read as a format. */
 void link_name(const char *name, char out[3 * TENSOR_NAME_MAX + 1]);

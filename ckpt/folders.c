@@ -21,20 +21,6 @@ static bool step_of(const char *name, uint64_t *step)
     return *end == '\0';
 }
 
-static int newest_first(const void *a, const void *b)
-{
-    const struct ckpt_found *x = a, *y = b;
-    if (x->step != y->step)
-        return x->step > y->step ? -1 : 1;
-    if (x->generation != y->generation)
-        return x->generation > y->generation ? -1 : 1;
-    if (x->sequence != y->sequence)
-        return x->sequence > y->sequence ? -1 : 1;
-    if (x->site_index != y->site_index)
-        return x->site_index < y->site_index ? -1 : 1;
-    return strcmp(x->site, y->site);
-}
-
 struct list {
     struct ckpt_found *out;
     uint32_t max, *count;
@@ -83,6 +69,8 @@ static void list_site(const char *dir, const char *site, struct list *l)
             f.sequence = m.meta.sequence;
             f.site_index = m.meta.site_index;
             ckpt_manifest_fini(&m);
+        } else {
+            f.damaged = f.published;
         }
         *at = f;
     }
@@ -102,7 +90,7 @@ static int list_all(const char *root, struct list *l, struct err *err)
             list_site(dir, e->d_name, l);
     }
     closedir(d);
-    qsort(l->out, *l->count, sizeof *l->out, newest_first);
+    ckpt_sort(l->out, *l->count);
     return 0;
 }
 
@@ -120,19 +108,6 @@ int ckpt_list_step(const char *root, uint64_t step, struct ckpt_found *out, uint
     struct list l = {.out = out, .max = max, .count = count, .only = &step};
     TRY(list_all(root, &l, err));
     return l.unreadable.code ? *err = l.unreadable, err->code : 0;
-}
-
-/* A rollback that went below it took it back: there are ones of a newer generation, all of them
- * below. */
-static bool superseded(const struct ckpt_found *f, const struct ckpt_found *all, uint32_t count)
-{
-    const struct ckpt_found *newest = f;
-    for (uint32_t i = 0; i < count; i++)
-        if (all[i].published &&
-            (all[i].generation > newest->generation ||
-             (all[i].generation == newest->generation && all[i].step > newest->step)))
-            newest = &all[i];
-    return newest->generation > f->generation && newest->step < f->step;
 }
 
 /* which checkpoint is looked for, and who is told what is passed over */
@@ -164,7 +139,7 @@ static int newest(const struct fs *fs, const char *root, const struct wanted *w,
         int opened = ckpt_open(fs, all[i].dir, &m, &why);
         /* a damaged manifest does not tell its generation, so it cannot be void */
         if (opened == 0 &&
-            (w->is_void ? w->is_void(w->arg, &all[i]) : superseded(&all[i], all, count))) {
+            (w->is_void ? w->is_void(w->arg, &all[i]) : ckpt_superseded(&all[i], all, count))) {
             ckpt_manifest_fini(&m);
             continue;
         }
@@ -237,31 +212,36 @@ static int remove_folder(const struct fs *fs, const char *dir, struct err *err)
     return rc < 0 && rc != -ENOENT ? err_errno(err, -rc, "cannot remove %s", dir) : 0;
 }
 
-int ckpt_prune(const struct fs *fs, const char *site_dir, uint32_t keep, uint64_t always,
-               struct err *err)
+/* Also of a part that is still being written. 0: the folder has none. */
+static uint32_t newest_part_generation(const char *dir)
 {
-    uint32_t count = 0, kept = 0;
-    uint64_t oldest_kept = UINT64_MAX;
+    uint32_t newest = 0;
+    DIR *d = opendir(dir);
+    if (!d)
+        return 0;
+    for (struct dirent *e; (e = readdir(d));) {
+        uint32_t generation = part_generation(e->d_name);
+        newest = generation > newest ? generation : newest;
+    }
+    closedir(d);
+    return newest;
+}
+
+int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep, struct err *err)
+{
+    uint32_t count = 0;
     struct ckpt_found *all = calloc(FOUND_MAX, sizeof *all);
     if (!all)
         return err_set(err, ERR_NO_MEMORY, "no memory to list checkpoints");
     struct list l = {.out = all, .max = FOUND_MAX, .count = &count};
     list_site(site_dir, "", &l);
-    qsort(all, count, sizeof *all, newest_first);
-    for (uint32_t i = 0; i < count && kept < (keep ? keep : 1); i++)
-        if (all[i].published && !superseded(&all[i], all, count)) {
-            struct err none = ERR_INIT;
-            struct ckpt_manifest m;
-            if (ckpt_open(fs, all[i].dir, &m, &none) < 0)
-                continue; /* a damaged one is no reason to lose a good one */
-            ckpt_manifest_fini(&m);
-            kept++;
-            oldest_kept = all[i].step;
-        }
+    for (uint32_t i = 0; i < count; i++)
+        all[i].part_generation = newest_part_generation(all[i].dir);
+    ckpt_sort(all, count);
+    uint32_t doomed = ckpt_to_prune(all, count, keep);
     int rc = 0;
-    for (uint32_t i = 0; i < count && rc == 0 && kept; i++)
-        if (all[i].step < oldest_kept && all[i].step != always)
-            rc = remove_folder(fs, all[i].dir, err);
+    for (uint32_t i = 0; i < doomed && rc == 0; i++)
+        rc = remove_folder(fs, all[i].dir, err);
     free(all);
     return rc;
 }

@@ -21,6 +21,11 @@ void part_name(uint32_t generation, uint64_t step, uint32_t index, const uint8_t
              (unsigned long long)step, index, sha256 ? "-" : "", hex);
 }
 
+uint32_t part_generation(const char *name)
+{
+    return strncmp(name, "part-", 5) == 0 ? (uint32_t)strtoul(name + 5, NULL, 10) : 0;
+}
+
 void link_name(const char *name, char out[3 * TENSOR_NAME_MAX + 1])
 {
     size_t n = 0;

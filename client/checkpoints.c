@@ -123,7 +123,8 @@ int viaduct_ckpt_withdraw(const char *dir, struct viaduct_error *error)
 int viaduct_ckpt_prune(const char *site_dir, uint32_t keep, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
-    return answer(ckpt_prune(&fs_real, site_dir, keep, UINT64_MAX, &err), &err, error);
+    struct ckpt_keep newest = {.count = keep, .always = UINT64_MAX};
+    return answer(ckpt_prune(&fs_real, site_dir, newest, &err), &err, error);
 }
 
 /* ---- reading ---- */

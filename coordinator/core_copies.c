@@ -80,12 +80,17 @@ void ckpt_start_from(struct core *c, uint64_t step, uint32_t generation)
 
 void ckpt_forget_above(struct core *c, uint64_t base)
 {
+    uint64_t pruned = 0; /* sites that may have deleted older ones for a void one */
     while (c->saves.decided_count > 0 && newest(c)->entry.step > base) {
+        pruned |= RULE_CKPRUNED ? newest(c)->entry.site_mask : 0;
         c->saves.decided_count--;
         struct decided *d = newest(c);
         if (d) /* durable again when the sites say so */
             *d = (struct decided){.entry = d->entry, .since_ms = c->now_ms, .counted = true};
     }
+    for (unsigned i = 0; i < c->saves.decided_count; i++)
+        if (c->saves.decided[i].entry.part_count > 0)
+            c->saves.decided[i].entry.site_mask &= ~pruned;
 }
 
 bool ckpt_durable_at(const struct core *c, uint64_t step)
@@ -103,12 +108,16 @@ static bool site_answers(const struct core *c, uint64_t site_mask)
     return false;
 }
 
-/* The newest that a site which answers has; when none answers, the newest. */
+/* The newest that a permanent site which answers has; when none answers, the newest. Only a site's
+ * newest one is sure to be there. The log does not say who has the one that a start began with, so
+ * that may be gone once there is another; the weights of --from stay. */
 const struct checkpoint_entry *ckpt_for_rollback(const struct core *c)
 {
     for (unsigned back = 1; back <= c->saves.decided_count && back <= ROLLBACK_DEPTH; back++) {
         const struct checkpoint_entry *e = &c->saves.decided[c->saves.decided_count - back].entry;
-        if (site_answers(c, e->site_mask))
+        if (e->part_count == 0 && e->step > 0 && RULE_CKSTART)
+            break;
+        if (site_answers(c, RULE_CKSTAYS ? permanent(c, e->site_mask) : e->site_mask))
             return e;
     }
     return ckpt_latest(c);
@@ -171,7 +180,7 @@ static void add_holder(struct core *c, struct core_out *out, struct decided *d, 
                     true);
 }
 
-/* It has copied this one or a newer one from another site's folder, and pruned its own. */
+/* It has copied this one or a newer one from another site's folder, and prunes its own. */
 static bool has_published_since(const struct core *c, const struct decided *d, unsigned site)
 {
     for (; d < c->saves.decided + c->saves.decided_count; d++)
@@ -296,6 +305,15 @@ static void take_refusal(struct core *c, struct core_out *out, struct decided *d
                      step_of(c, m->step), m->text);
 }
 
+/* The site has copied another's folder. It deletes its older checkpoints when it is asked as one
+ * that has this one, or a newer one. */
+static void take_copied(struct core *c, struct core_out *out, struct decided *d, unsigned site)
+{
+    add_holder(c, out, d, site);
+    if (newest_at(c, site) == d)
+        send_to_site(out, d, site);
+}
+
 void ckpt_published(struct core *c, struct core_out *out, const struct msg_published *m)
 {
     struct decided *d = find(c, m->step, m->generation);
@@ -306,8 +324,8 @@ void ckpt_published(struct core *c, struct core_out *out, const struct msg_publi
         silence_moved(c, false);
         d->published |= 1ULL << m->site;
         d->refused &= ~(1ULL << m->site);
-        if (is_current(c, d) && !(d->entry.site_mask >> m->site & 1)) /* it copied a folder */
-            add_holder(c, out, d, m->site);
+        if (is_current(c, d) && !(d->entry.site_mask >> m->site & 1))
+            take_copied(c, out, d, m->site);
     } else {
         take_refusal(c, out, d, m);
     }

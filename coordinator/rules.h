@@ -65,6 +65,11 @@
 #define RULE_CKROOM RULE(CKROOM)   /* a whole checkpoint is decided before it makes room */
 #define RULE_CKLAST RULE(CKLAST)   /* the run ends only when no copy of its last one is under way */
 #define RULE_CKFEW RULE(CKFEW)     /* people are told of a checkpoint with too few copies */
+#define RULE_CKSTAYS RULE(CKSTAYS) /* a visitor's copy is no reason to roll back to an older one */
+/* nor is the checkpoint that a start began with: any site may have pruned it */
+#define RULE_CKSTART RULE(CKSTART)
+/* a site that had a checkpoint above a rollback's base no longer counts for the older ones */
+#define RULE_CKPRUNED RULE(CKPRUNED)
 
 /* ---- own-loop runs ---- */
 #define RULE_OWNCOVER RULE(OWNCOVER) /* a cover has the lanes of the view, and no others */

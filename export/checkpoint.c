@@ -37,20 +37,19 @@ static int open_found(struct stage *s, const struct ckpt_found *f, uint64_t step
     return rc;
 }
 
-/* Own site first: its copy is near. A damaged copy is passed over and named. */
+/* It is durable, so there is no manifest to wait for. A damaged copy is passed over and named. */
 static int open_any(struct stage *s, const struct ckpt_found *all, uint32_t count, uint64_t step,
                     uint32_t generation, struct exported_model *out, struct err *err)
 {
+    struct load_core copies;
     err_set(err, ERR_NOT_FOUND, "no site has a checkpoint");
-    for (unsigned turn = 0; turn < 2; turn++)
-        for (uint32_t i = 0; i < count; i++) {
-            bool own = strcmp(all[i].site, s->site) == 0;
-            if (!all[i].published || all[i].step != step || own != (turn == 0))
-                continue;
-            if (open_found(s, &all[i], step, generation, out, err) == 0)
-                return 0;
-            log_warn(&s->log, "%s", err->text);
-        }
+    load_init(&copies, s->site, step, generation, 0);
+    load_listed(&copies, all, count, 0);
+    for (const struct ckpt_found *f; (f = load_next(&copies));) {
+        if (open_found(s, f, step, generation, out, err) == 0)
+            return 0;
+        log_warn(&s->log, "%s", err->text);
+    }
     return err_wrap(err, "no checkpoint of step %llu, generation %u, in %s/ckpt can be read",
                     (unsigned long long)step, generation, s->run);
 }

@@ -11,23 +11,17 @@
 #define SNAPSHOTS_BYTES ((size_t)256 << 20)
 /* of one step: one a site, and sites that the spec had before */
 #define FOLDERS_MAX 256
-/* A rollback may name a checkpoint that has no manifest yet, because an agent still verifies its
- * parts. A network file system may hide the new file for another minute. */
-#define MANIFEST_WAIT_MS 120000
-#define VERIFY_BYTES_PER_MS 10000 /* a slow disk */
 
 /* ---- bases ---- */
 struct load {
     struct ps_host *host;
     uint64_t version;
-    uint32_t generation, base_generation;
+    uint32_t generation;
+    struct load_core core;
     char root[600];
     float *weights, *slots;
     struct ckpt_past past;
-    bool unpublished;  /* the step has a folder, but no manifest of this checkpoint */
-    bool waited;       /* and logged it */
-    uint64_t until_ms; /* of the wait for that manifest */
-    int rc;
+    bool waited; /* for a manifest, and logged it */
     struct err err;
 };
 
@@ -42,7 +36,7 @@ static ssize_t read_and_tell(void *host, int fd, void *p, size_t n, off_t at)
 
 static bool is_of_another_run(const struct load *l)
 {
-    return l->version == 0 && l->base_generation == 0;
+    return l->version == 0 && l->core.generation == 0;
 }
 
 static int read_from(struct load *l, const char *dir, struct err *err)
@@ -65,7 +59,7 @@ static int read_from(struct load *l, const char *dir, struct err *err)
     }
     if (rc == 0 && is_of_another_run(l))
         rc = ckpt_read_weights(&fs, dir, &m, h->layout, h->block_first, n, w, err);
-    else if (rc == 0 && (m.meta.generation != l->base_generation ||
+    else if (rc == 0 && (!load_accepts(&l->core, m.meta.generation) ||
                          layout_hash(&m.layout) != layout_hash(h->layout)))
         rc = err_set(err, ERR_NOT_FOUND, "%s belongs to another generation or model", dir);
     else if (rc == 0 && n > 0)
@@ -78,42 +72,29 @@ static int read_from(struct load *l, const char *dir, struct err *err)
     return rc;
 }
 
-/* The own site's folder first, then any other that can be read here. */
 static void load_work(void *arg)
 {
     struct load *l = arg;
-    if (is_of_another_run(l)) {
-        l->rc = read_from(l, l->root, &l->err);
+    uint32_t count = 0;
+    if (is_of_another_run(l)) { /* one folder, which was whole before the run began */
+        load_listed(&l->core, NULL, 0, 0);
+        load_read(&l->core, read_from(l, l->root, &l->err));
         return;
     }
     struct ckpt_found *found = calloc(FOLDERS_MAX, sizeof *found);
-    const char *own = l->host->config.plan->site_name[l->host->config.site];
-    uint32_t count = 0;
-    l->unpublished = false;
-    if (!found) {
-        l->rc = err_set(&l->err, ERR_NO_MEMORY, "no memory to look for checkpoints");
-        return;
-    }
-    l->rc = ckpt_list_step(l->root, l->version, found, FOLDERS_MAX, &count, &l->err);
-    if (l->rc == 0)
-        l->rc = err_set(&l->err, ERR_NOT_FOUND,
-                        "the checkpoint of step %llu, generation %u is not in any folder of %s",
-                        (unsigned long long)plan_steps(l->host->config.plan, l->version),
-                        l->base_generation, l->root);
-    for (uint32_t k = 0; k < 2 * count && l->rc < 0; k++) {
+    int rc = found ? ckpt_list_step(l->root, l->version, found, FOLDERS_MAX, &count, &l->err)
+                   : err_set(&l->err, ERR_NO_MEMORY, "no memory to look for checkpoints");
+    if (rc == 0)
+        err_set(&l->err, ERR_NOT_FOUND,
+                "the checkpoint of step %llu, generation %u is not in any folder of %s",
+                (unsigned long long)plan_steps(l->host->config.plan, l->version),
+                l->core.generation, l->root);
+    load_listed(&l->core, found, count, rc);
+    for (const struct ckpt_found *f; (f = load_next(&l->core));) {
         struct err why = ERR_INIT;
-        uint32_t i = k % count;
-        if (!found[i].published || (strcmp(found[i].site, own) == 0) != (k < count))
-            continue;
-        int rc = read_from(l, found[i].dir, &why);
-        if (rc == 0 || rc != ERR_NOT_FOUND) {
-            l->rc = rc;
+        if (load_read(&l->core, read_from(l, f->dir, &why)))
             l->err = why;
-        }
     }
-    l->unpublished = count > 0 && l->rc == ERR_NOT_FOUND;
-    for (uint32_t i = 0; i < count && l->rc < 0; i++) /* another site's copy may be damaged */
-        l->unpublished |= !found[i].published && strcmp(found[i].site, own) == 0;
     free(found);
 }
 
@@ -142,7 +123,8 @@ static void load_done(void *arg)
 {
     struct load *l = arg;
     struct ps_host *h = l->host;
-    if (load_is_wanted(l) && l->unpublished && now(h) < l->until_ms) {
+    enum load_verdict verdict = load_verdict(&l->core, now(h));
+    if (load_is_wanted(l) && verdict == LOAD_AGAIN) {
         if (!l->waited)
             log_info(h->config.log, "waits for the manifest of the checkpoint of step %llu",
                      (unsigned long long)plan_steps(h->config.plan, l->version));
@@ -152,8 +134,8 @@ static void load_done(void *arg)
         return;
     }
     if (load_is_wanted(l)) {
-        if (l->rc < 0) {
-            host_fail(h, l->rc, l->err.text);
+        if (verdict == LOAD_FAILED) {
+            host_fail(h, l->core.rc, l->err.text);
         } else {
             float *weights = h->weights, *slots = h->slots;
             h->weights = l->weights;
@@ -196,12 +178,9 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
         return;
     }
     uint64_t checkpoint_bytes = bytes_of(h->layout->elems * (1 + h->slot_count));
-    *l = (struct load){
-        .host = h,
-        .until_ms = now(h) + MANIFEST_WAIT_MS + checkpoint_bytes / VERIFY_BYTES_PER_MS,
-        .version = version,
-        .generation = shard_generation(h->core),
-        .base_generation = h->view.base_generation};
+    *l = (struct load){.host = h, .version = version, .generation = shard_generation(h->core)};
+    load_init(&l->core, h->config.plan->site_name[h->config.site], version, h->view.base_generation,
+              now(h) + load_wait_ms(checkpoint_bytes));
     snprintf(l->root, sizeof l->root, "%s/%s", h->config.run_dir,
              is_of_another_run(l) ? CKPT_FROM_DIR : "ckpt");
     l->weights = pages_alloc(bytes_of(h->floats + 16), &err);
@@ -316,14 +295,11 @@ static bool is_overtaken(const struct snapshot *s)
     struct err none = ERR_INIT;
     char root[600];
     uint32_t count = 0;
-    bool newer = false;
     snprintf(root, sizeof root, "%s/ckpt", c->run_dir);
     if (found)
         (void)ckpt_list(root, found, FOLDERS_MAX, &count, &none); /* those that can be found */
-    for (uint32_t i = 0; i < count; i++)
-        newer |= found[i].published && found[i].step > s->part.step &&
-                 found[i].generation == s->part.generation &&
-                 strcmp(found[i].site, c->plan->site_name[c->site]) == 0;
+    bool newer =
+        ckpt_overtaken(found, count, c->plan->site_name[c->site], s->part.step, s->part.generation);
     free(found);
     return newer;
 }

@@ -92,7 +92,7 @@ while read -r hit; do say "banned call: $hit"; done < <(grep -nE '\b(strcpy|strc
 while read -r hit; do say "exit() outside cli/: $hit"; done < <(grep -nE '[^_a-z]exit\(' $(ls $sources | grep -v '^cli/') | grep -vE '_exit\(|//|\*')
 while read -r hit; do say "unfinished: $hit"; done < <(grep -nE '\b(TODO|FIXME|XXX)\b' $sources)
 while read -r hit; do say "an error's text decides, not its code: $hit"; done < <(grep -nE '\bstr(n?(case)?cmp|(case)?str)\([^;]*\b(e|err|why|end|failure)(\.|->)text\b' $sources)
-while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c plan/first_view.c plan/placement.c client/core*.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
+while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c ckpt/core*.c plan/first_view.c plan/placement.c client/core*.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
 
 # libviaduct.so runs inside other people's programs: there a call without memory returns an error.
 library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)

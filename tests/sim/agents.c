@@ -1,6 +1,6 @@
 /* What every process does with its link to the coordinator, and what an agent does: it launches
- * each instance once, tells every death until the view names another instance, publishes
- * checkpoints, runs the export. */
+ * each instance once, tells every death until the view names another instance, and runs the
+ * export. */
 #include "tests/sim/sim.h"
 
 #include <string.h>
@@ -195,62 +195,6 @@ void agent_child_died(struct world *w, const struct proc *child)
     }
 }
 
-static bool has_part(const struct site *s, const struct msg_part *m)
-{
-    for (unsigned i = 0; i < SIM_PARTS; i++)
-        if (s->disk[i].used && s->disk[i].part.step == m->step &&
-            s->disk[i].part.generation == m->generation && s->disk[i].part.shard == m->shard)
-            return true;
-    return false;
-}
-
-/* A site without the parts copies another's folder, if it can read one. */
-static bool gets_parts(struct world *w, unsigned site, const struct checkpoint_entry *e, bool own)
-{
-    struct site *s = &w->site[site];
-    bool last = site + 1 == w->k.sites;
-    if (!own && last && (w->k.visiting || w->k.slow_disk_us))
-        return false;
-    for (unsigned sh = 0; sh < e->part_count; sh++) {
-        if (has_part(s, &e->part[sh]))
-            continue;
-        if (own)
-            violate(w, "I1: site %u is said to hold all parts of checkpoint %lu but lacks shard %u",
-                    site, e->step, sh);
-        s->disk[s->disk_next++ % SIM_PARTS] = (struct disk_part){.used = true, .part = e->part[sh]};
-    }
-    return !(last && w->k.failing_disk);
-}
-
-void agent_publish(struct world *w, struct proc *p, uint64_t step, uint32_t generation,
-                   uint64_t mask)
-{
-    struct site *s = &w->site[p->site];
-    struct msg_published m = {.site = p->site, .generation = generation, .step = step};
-    const struct checkpoint_entry *e = NULL;
-    for (size_t i = 0; i < w->log.count; i++)
-        if (w->log.entry[i].kind == LOG_CHECKPOINT && w->log.entry[i].u.checkpoint.step == step &&
-            w->log.entry[i].u.checkpoint.generation == generation)
-            e = &w->log.entry[i].u.checkpoint;
-    m.ok = !e || gets_parts(w, p->site, e, mask >> p->site & 1);
-    if (!m.ok) {
-        if (p->linked_to)
-            send_to(w, p, 0, 0, p->linked_to, MSG_PUBLISHED, &m, NULL);
-        return;
-    }
-    s->published[step] = true;
-    if (!s->manifest.have || s->manifest.step < step || s->manifest.generation < generation) {
-        s->before = s->manifest;
-        s->manifest.have = true;
-        s->manifest.step = step;
-        s->manifest.generation = generation;
-        s->manifest.view = p->view.number;
-    }
-    w->kept[step] = true;
-    if (p->linked_to)
-        send_to(w, p, 0, 0, p->linked_to, MSG_PUBLISHED, &m, NULL);
-}
-
 void agent_export(struct world *w, struct proc *p, uint32_t attempt)
 {
     struct site *s = &w->site[p->site];
@@ -309,8 +253,7 @@ void client_packet(struct world *w, struct proc *p, const struct packet *packet,
         break;
     case MSG_MANIFEST:
         if (p->kind == ROLE_AGENT)
-            at(w, 1000 + chance(w, 100000), EV_PUBLISH, p->pid, m->u.manifest.step,
-               m->u.manifest.generation, m->u.manifest.site_mask);
+            publisher_ask(w, p, &m->u.manifest);
         break;
     case MSG_LAUNCH:
         if (p->kind == ROLE_AGENT)

@@ -16,30 +16,6 @@ static float rate(const void *arg, const struct phases *phases, uint64_t round)
     return 1.0f / (float)(round + 1);
 }
 
-static bool annulled(const struct world *w, uint32_t generation, uint64_t step)
-{
-    for (size_t i = 0; i < w->log.count; i++)
-        if (w->log.entry[i].kind == LOG_VIEW &&
-            core_annuls(w->log.entry[i].u.view.generation, w->log.entry[i].u.view.base, generation,
-                        step))
-            return true;
-    return false;
-}
-
-/* To the checkpoint before the first site's newest. Parts of later ones stay on the disks. */
-void coordinator_go_back(struct world *w)
-{
-    const struct site *first = &w->site[0];
-    if (!first->before.have || annulled(w, first->before.generation, first->before.step))
-        return;
-    trace(w, "going back to the checkpoint of step %lu", first->before.step);
-    for (unsigned i = w->k.sites; i-- > 0;) {
-        w->site[i].manifest = first->before;
-        w->site[i].manifest.have = i == 0;
-        w->site[i].before.have = false;
-    }
-}
-
 static void configure(struct world *w, struct core_config *c, bool fresh)
 {
     const struct knobs *k = &w->k;
@@ -81,20 +57,7 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
     c->relaunch_ms = k->relaunch_ms;
     c->fresh = fresh;
     c->lr = rate;
-    for (unsigned i = 0; i < k->sites; i++) {
-        const struct site *s = &w->site[i];
-        if (!s->manifest.have || annulled(w, s->manifest.generation, s->manifest.step))
-            continue;
-        if (!c->checkpoint.have || s->manifest.generation > c->checkpoint.generation ||
-            (s->manifest.generation == c->checkpoint.generation &&
-             s->manifest.step > c->checkpoint.step)) {
-            c->checkpoint.have = true;
-            c->checkpoint.pace = k->pace;
-            c->checkpoint.step = s->manifest.step;
-            c->checkpoint.generation = s->manifest.generation;
-            c->checkpoint.view = s->manifest.view;
-        }
-    }
+    disks_find_base(w, c);
     /* `--from`: the first weights are a checkpoint of step 0 and generation 0 */
     c->checkpoint.have = c->checkpoint.have || hash2(w->seed, 3050) % 11 == 0;
     if (k->script)
@@ -135,6 +98,14 @@ void log_lose_tail(struct world *w)
     l->count = keep;
     l->durable = keep;
     l->owner++;
+}
+
+const struct view *log_newest_view(const struct world *w)
+{
+    for (size_t i = w->log.count; i-- > 0;)
+        if (w->log.entry[i].kind == LOG_VIEW)
+            return &w->log.entry[i].u.view;
+    return NULL;
 }
 
 /* ---- actions ---- */
@@ -198,6 +169,20 @@ static void check_interval(struct world *w, struct proc *p, const struct record 
         violate(w, "C4: round %lu has no checkpoint, although one is due", r->round);
 }
 
+static void job_failed(struct world *w, const char *text)
+{
+    trace(w, "job failed: %s", text);
+    if (strstr(text, "no site could publish")) {
+        disks_fail_job(w, w->refused.step, w->refused.generation, false);
+        return;
+    }
+    w->failed = true;
+    if (strstr(text, "without progress between"))
+        w->gave_up = true;
+    else
+        violate(w, "the job failed: %s", text);
+}
+
 static bool act(struct world *w, struct proc *p, const struct core_action *a)
 {
     struct proc *q;
@@ -214,9 +199,13 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
             const struct view *v = &a->u.entry.u.view;
             trace(w, "view %u generation %u base %lu", v->number, v->generation, v->base);
             truth_view(w, v);
+            disks_check_base(w);
+            if (v->number == 1)
+                disks_plant_void(w);
         }
         if (a->u.entry.kind == LOG_CHECKPOINT) {
-            trace(w, "checkpoint of step %lu", a->u.entry.u.checkpoint.step);
+            trace(w, "checkpoint of step %lu at sites %lx", a->u.entry.u.checkpoint.step,
+                  a->u.entry.u.checkpoint.site_mask);
             truth_checkpoint(w, &a->u.entry.u.checkpoint);
         }
         break;
@@ -264,14 +253,7 @@ static bool act(struct world *w, struct proc *p, const struct core_action *a)
             proc_kill(w, q, "disowned");
         }
         break;
-    case CORE_FAIL:
-        trace(w, "job failed: %s", a->u.text);
-        w->failed = true;
-        if (strstr(a->u.text, "without progress between"))
-            w->gave_up = true;
-        else
-            violate(w, "the job failed: %s", a->u.text);
-        break;
+    case CORE_FAIL: job_failed(w, a->u.text); break;
     case CORE_SEND_KEEP:
     case CORE_SEND_SAVED: script_to_ranks(w, p, a); break;
     case CORE_DONE_RUN:
@@ -372,7 +354,11 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
     }
     case MSG_SAVED: core_on_saved(c, now_ms, packet->from_id, &m->u.saved, w->core_out); break;
     case MSG_PART: core_on_part(c, now_ms, &m->u.part, w->core_out); break;
-    case MSG_PUBLISHED: core_on_published(c, now_ms, &m->u.published, w->core_out); break;
+    case MSG_PUBLISHED:
+        if (!m->u.published.ok && core_phase(c) != CORE_FAILED)
+            w->refused = m->u.published;
+        core_on_published(c, now_ms, &m->u.published, w->core_out);
+        break;
     default: return;
     }
     run(w, p);

@@ -159,7 +159,8 @@ static void cut(struct world *w, struct proc *p, struct host *h)
      * then. */
     m->record_round |= 1ull << 63;
     uint64_t slower_us = p->site + 1U == w->k.sites ? w->k.slow_disk_us : 0;
-    at(w, 1000 + chance(w, 200000) + slower_us, EV_PART, p->pid, p->part_count++, 0, 0);
+    at(w, 1000 + chance(w, 200000) + slower_us, EV_PART, p->pid, p->part_count++,
+       disk_part_begins(w, m), 0);
 }
 
 static void snapshot(struct world *w, struct proc *p, struct host *h)
@@ -186,18 +187,16 @@ static void save(struct world *w, struct proc *p, struct host *h)
     cut(w, p, h);
 }
 
-void host_part(struct world *w, struct proc *p, uint64_t index)
+void host_part(struct world *w, struct proc *p, uint64_t index, uint32_t token)
 {
     struct msg_part *m = &p->part[index];
     if (w->k.deadly_parts) {
         proc_kill(w, p, "while it writes a checkpoint");
         return;
     }
+    if (!disk_part_ends(w, m, token))
+        return;
     m->record_round &= ~(1ull << 63);
-    struct site *s = &w->site[p->site];
-    struct disk_part *d = &s->disk[s->disk_next++ % SIM_PARTS];
-    d->used = true;
-    d->part = *m;
     if (p->linked_to)
         send_to(w, p, 0, (uint8_t)p->index, p->linked_to, MSG_PART, m, NULL);
 }
@@ -206,7 +205,15 @@ static void load_base(struct world *w, struct proc *p, unsigned index, uint64_t 
 {
     if (p->view.base_from == BASE_SEED)
         return;
-    at(w, 1000 + chance(w, 100000), EV_LOADED, p->pid, index, version, p->view.number);
+    struct host *h = p->host[index];
+    uint64_t delay_us = 1000 + chance(w, 100000);
+    h->loader.active = false;
+    /* the weights of --from are in no site's folder */
+    if (p->view.base_from == BASE_CHECKPOINT && version > 0) {
+        loader_begin(w, p, h, version);
+        delay_us += disk_delay_us(w, p->site, index);
+    }
+    at(w, delay_us, EV_LOADED, p->pid, index, version, shard_generation(h->core));
 }
 
 /* What a copy says about an optimizer of the gangs' own. */
@@ -387,18 +394,17 @@ void hosts_link(struct world *w, struct proc *p, uint8_t slot)
     }
 }
 
-void host_loaded(struct world *w, struct proc *p, unsigned index, uint64_t version, uint64_t view)
+void host_loaded(struct world *w, struct proc *p, unsigned index, uint64_t version,
+                 uint64_t generation)
 {
     if (index >= p->host_count)
         return;
     struct host *h = p->host[index];
-    uint32_t generation = shard_generation(h->core);
-    if (shard_state(h->core) != SHARD_LOADING)
+    if (shard_state(h->core) != SHARD_LOADING || shard_generation(h->core) != generation)
         return;
-    (void)view;
-    struct node *n = truth_base(w, generation);
-    if (!n || n->version != version)
-        return; /* a base of an older generation */
+    struct node *n = truth_base(w, (uint32_t)generation);
+    if (!n || n->version != version || (h->loader.active && !loader_try(w, p, index)))
+        return;
     h->node = n;
     take_past(h, n);
     memcpy(h->w, n->w + block_first(w, h), block_count(w, h) * sizeof h->w[0]);

@@ -5,21 +5,22 @@
 cd "$(dirname "$0")/../.." || exit 1
 B=${B:-build/release}
 SEEDS=${SEEDS:-60000}
-sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO"
+sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
 script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED ENDSHERE ONEROUND WORKING OWNSTATE OWNREDO"    # own-loop runs
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
 host_own="WORKING SITELANE SUMWHOLE"
 core="GENREC DIFFER AHEAD FINITE NEWVIEW SETTINGS"
-core_copies="CKLATE CKSAME CKHOLD CKOLDER CKROOM CKLAST CKFEW"
+core_copies="CKLATE CKSAME CKHOLD CKOLDER CKROOM CKLAST CKFEW CKSTAYS CKSTART CKPRUNED"
+ckpt_core="PUBGEN PUBROOM PUBOWN PUBKNOWN KEEPASKED KEEPPARTS LOADEND LOADNEXT"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
 core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=3821 [EPMSG]=3141 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=440 [SNAPGEN]=906 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [OWNREDO]=52985 [ENDSHERE]=24043 [ONEROUND]=11895)
+declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [OWNREDO]=52985 [ENDSHERE]=24043 [ONEROUND]=11895)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
 simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
@@ -38,7 +39,7 @@ for kind in sim script; do
         report "without $rule" "$noticed"
     done
 done
-for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end rank; do
+for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end ckpt_core rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -50,12 +51,12 @@ for program in shard shard_copies host host_own core core_copies core_deaths cor
 done
 # A rule that nobody takes out, or a name that is none. Two folders may have one of the same name, with a unit test in each.
 rules_of() { grep -rhoE '\bRULE\([A-Z0-9]+\)' --include='*.[ch]' "$@" | sed 's/RULE(//; s/)//' | sort; }
-mapfile -t named < <(rules_of base ps coordinator client tests/sim)
+mapfile -t named < <(rules_of base ps coordinator client ckpt tests/sim)
 for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

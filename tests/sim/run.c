@@ -127,6 +127,8 @@ static void choose(struct world *w)
     }
     if (k->script)
         script_knobs(w);
+    else
+        disks_choose(w, span_us);
     lay_out(w);
     /* Last, and by a chance of its own: seeds of before this phase stay the runs that they were. */
     uint64_t own = hash2(w->seed, 4242);
@@ -209,7 +211,7 @@ void world_restart(struct world *w)
     if (w->k.script)
         script_restart(w);
     else if (hash2(w->seed, 3040) % 2 == 0)
-        coordinator_go_back(w);
+        disks_go_back(w);
     for (unsigned i = 0; i < w->k.sites && !w->k.script; i++)
         w->k.ranks[i] = (unsigned)between(w, 1, SIM_RANKS);
     if (w->k.embedded) {
@@ -265,6 +267,11 @@ void fault_strike(struct world *w, unsigned i)
         }
         break;
     case FAULT_AGENT: {
+        if (!w->k.script && !w->fuse && hash2(w->seed, 2740 + i) % 3 == 0) {
+            w->fuse = (uint32_t)(1 + hash2(w->seed, 2750 + i) % 6);
+            w->fuse_kind = f->kind;
+            break;
+        }
         struct proc *p = any_of(w, ROLE_AGENT), *gang = p && p->index > 0 && odds(w, 500)
                                                             ? any_at(w, ROLE_WORKER, p->site)
                                                             : NULL;
@@ -429,12 +436,12 @@ static void handle(struct world *w, const struct event *e)
     case EV_LOADED: host_loaded(w, p, (unsigned)e->a, e->b, e->c); break;
     case EV_COMPUTED: gang_computed(w, p, e->a, e->b); break;
     case EV_LOCAL_STEP: local_step(w, p, e->a); break;
-    case EV_PART: host_part(w, p, e->a); break;
+    case EV_PART: host_part(w, p, e->a, (uint32_t)e->b); break;
     case EV_VIEW: gang_rank_view(w, p, (unsigned)e->a); break;
     case EV_SCRIPT: script_event(w, p, e); break;
     case EV_START: start_process(w, e); break;
     case EV_FAULT: fault_strike(w, (unsigned)e->a); break;
-    case EV_PUBLISH: agent_publish(w, p, e->a, (uint32_t)e->b, e->c); break;
+    case EV_PUBLISH: publisher_step(w, p); break;
     case EV_EXPORT: agent_export(w, p, (uint32_t)e->a); break;
     case EV_COORDINATOR: start_coordinator(w, e); break;
     case EV_RESET: on_reset(w, p, e); break;

@@ -22,6 +22,7 @@
 #include "coordinator/core.h"
 #include "net/msg.h"
 #include "ps/shard.h"
+#include "tests/sim/disks.h"
 #include "tests/sim/script.h"
 
 enum {
@@ -34,6 +35,7 @@ enum {
     SIM_GENERATIONS = 64,
     SIM_PULLS = 32,
     SIM_PARTS = 64,
+    SIM_FOLDERS = SIM_SITES * (SIM_ROUNDS + 1),
     SIM_TRACE = 60,
 };
 
@@ -74,13 +76,7 @@ struct host { /* one shard copy in a process */
     uint64_t skipped; /* up to the version that it began with */
     bool last_skipped;
     struct pull pull[SIM_PULLS];
-};
-
-struct disk_part {
-    bool used;
-    struct msg_part part;
-    struct node *node;
-    uint64_t w[SIM_BLOCKS];
+    struct loader loader;
 };
 
 struct gang {
@@ -128,6 +124,7 @@ struct proc {
     struct script script; /* of an own-loop run */
     struct msg_keep keep;
     struct coordinator coordinator;
+    struct publisher publisher;
     uint32_t part_count;
     struct msg_part part[SIM_PARTS]; /* written, told again at every join */
     bool killed_by_agent;
@@ -152,14 +149,7 @@ struct site {
     bool starting_slot[SLOTS_LIMIT], starting_gang;
     uint32_t export_attempt, export_code;
     bool export_ended;
-    struct disk_part disk[SIM_PARTS];
-    unsigned disk_next;
-    bool published[SIM_ROUNDS + 1]; /* by step */
-    struct {
-        bool have;
-        uint64_t step;
-        uint32_t generation, view;
-    } manifest, before; /* the newest, and the one that it followed */
+    struct folder folder[SIM_ROUNDS + 1]; /* by step */
     struct {
         bool have;
         uint64_t version;
@@ -254,6 +244,7 @@ struct knobs {
      * be read there; failing: nor can it publish. */
     uint64_t slow_disk_us;
     bool failing_disk;
+    struct disk_knobs disk;
     bool own;    /* the gangs have an optimizer of their own */
     bool script; /* an own-loop run: `rounds` counts its steps */
     unsigned seal_every;
@@ -302,8 +293,10 @@ struct world {
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
     struct record told[SIM_GENERATIONS][SIM_ROUNDS + 1];
     bool was_told[SIM_GENERATIONS][SIM_ROUNDS + 1];
-    bool told_few;             /* that a checkpoint has too few copies */
-    bool kept[SIM_ROUNDS + 1]; /* some site published the checkpoint of that step */
+    uint8_t part_count[FOLDER_GENERATIONS]; /* of its checkpoints */
+    struct msg_published refused;           /* the last that a coordinator heard of */
+    bool told_few;                          /* that a checkpoint has too few copies */
+    bool kept[SIM_ROUNDS + 1];              /* some site published the checkpoint of that step */
     struct {
         uint32_t generation;
         uint64_t base;
@@ -400,8 +393,9 @@ uint32_t hosts_needs(const struct proc *p);
 void hosts_link(struct world *w, struct proc *p, uint8_t slot);
 void host_packet(struct world *w, struct proc *p, const struct packet *packet,
                  const struct msg_any *m);
-void host_loaded(struct world *w, struct proc *p, unsigned host, uint64_t version, uint64_t view);
-void host_part(struct world *w, struct proc *p, uint64_t index);
+void host_loaded(struct world *w, struct proc *p, unsigned host, uint64_t version,
+                 uint64_t generation);
+void host_part(struct world *w, struct proc *p, uint64_t index, uint32_t token);
 void host_free(struct host *h);
 
 /* gang.c */
@@ -422,8 +416,6 @@ void gang_computed(struct world *w, struct proc *p, uint64_t token, bool wants_n
 void agent_view(struct world *w, struct proc *p);
 void agent_joined(struct world *w, struct proc *p);
 void agent_child_died(struct world *w, const struct proc *child);
-void agent_publish(struct world *w, struct proc *p, uint64_t step, uint32_t generation,
-                   uint64_t mask);
 void agent_export(struct world *w, struct proc *p, uint32_t attempt);
 void client_packet(struct world *w, struct proc *p, const struct packet *packet, struct msg_any *m);
 void proc_tick(struct world *w, struct proc *p);
@@ -438,6 +430,7 @@ void coordinator_stop(struct world *w, struct proc *p);
 void coordinator_drain(struct world *w, struct proc *p); /* the visiting site */
 void coordinator_gone(struct world *w, struct proc *p, const struct proc *who);
 void log_lose_tail(struct world *w);
+const struct view *log_newest_view(const struct world *w); /* NULL: none yet */
 
 /* truth.c */
 void truth_init(struct world *w);
@@ -468,8 +461,6 @@ void truth_view(struct world *w, const struct view *view);
 void truth_checkpoint(struct world *w, const struct checkpoint_entry *e);
 struct node *truth_base(struct world *w, uint32_t generation);
 void truth_end(struct world *w);
-
-void coordinator_go_back(struct world *w); /* `--resume --from`, while nothing runs */
 
 /* run.c */
 struct sim_result {

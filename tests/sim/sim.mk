@@ -1,9 +1,9 @@
-# The simulator: the cores of ps/ and coordinator/ behind simulated shells. $B/tests/sim/sim is the real thing; $B/tests/sim/rules/ holds the same
+# The simulator: the cores of ps/, coordinator/ and ckpt/ behind simulated shells. $B/tests/sim/sim is the real thing; $B/tests/sim/rules/ holds the same
 # sources, and unit tests of the cores, in a build whose rules tests/sim/rules.sh can take out one at a time (base/rule.h).
 
 SIM_SRC := $(wildcard tests/sim/*.c) $(wildcard ps/shard*.c) $(wildcard client/core*.c) \
     client/offers.c client/snapshot_core.c $(wildcard coordinator/core*.c) \
-    coordinator/digest_core.c coordinator/log_entry.c
+    coordinator/digest_core.c coordinator/log_entry.c $(wildcard ckpt/core*.c)
 SIM_LIBS := $B/lib/plan.a $B/lib/net.a $B/lib/base.a
 
 $B/tests/sim/sim: $(SIM_SRC:%.c=$B/%.o) $(SIM_LIBS)
@@ -27,6 +27,7 @@ $(foreach t,shard shard_copies,$(eval $(call RULES_PROGRAM,$t,tests/unit/ps/$t_t
 $(eval $(call RULES_PROGRAM,host,tests/unit/ps/host_test.c ps/host.c,$(CLOSURE_ps)))
 $(eval $(call RULES_PROGRAM,host_own,tests/unit/ps/host_own_test.c $(wildcard ps/shard*.c),$(CLOSURE_ps)))
 $(foreach t,core core_copies core_deaths core_rules core_own core_own_end,$(eval $(call RULES_PROGRAM,$t,tests/unit/coordinator/$t_test.c $(SIM_CORE),plan net base)))
+$(eval $(call RULES_PROGRAM,ckpt_core,tests/unit/ckpt/core_test.c $(wildcard ckpt/core*.c),base))
 $(eval $(call RULES_PROGRAM,rank,tests/unit/client/core_test.c $(wildcard client/core*.c) client/offers.c,base))
 
 # The same protocol as an explicit-state model: every order of events within a bound.

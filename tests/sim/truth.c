@@ -359,6 +359,7 @@ void truth_checkpoint(struct world *w, const struct checkpoint_entry *e)
     const struct record *history[SIM_ROUNDS];
     uint64_t rounds;
     struct node *n = visible_at(w, e->generation, e->step);
+    w->part_count[e->generation] = (uint8_t)e->part_count;
     if (!history_of(w, w->log.durable, history, &rounds) || rounds < e->step) {
         violate(w, "I2: checkpoint of step %lu is decided, but the synced log ends at %lu", e->step,
                 rounds);
@@ -481,7 +482,7 @@ void truth_durable(struct world *w, const struct checkpoint_entry *e)
 {
     trace(w, "durable: step %lu", e->step);
     for (unsigned i = 0; i < w->k.sites && !w->k.script; i++)
-        if (e->site_mask >> i & 1 && !w->site[i].published[e->step])
+        if (e->site_mask >> i & 1 && !(w->site[i].folder[e->step].ever >> e->generation & 1))
             violate(w, "C1: checkpoint %lu counts at site %u, which has not published it", e->step,
                     i);
 }
@@ -494,8 +495,8 @@ static void check_copies(struct world *w)
     if (k->fault_count || k->loss || k->hole.on || k->script)
         return;
     for (unsigned i = 0; i < k->sites; i++)
-        copies += w->site[i].published[k->rounds];
-    if (copies < 2 && k->sites > 1 && k->copies == k->sites && !k->visiting)
+        copies += w->site[i].folder[k->rounds].ever != 0;
+    if (copies < 2 && k->sites > 1 && k->copies == k->sites && !k->visiting && !k->disk.fault)
         violate(w, "C2: the last checkpoint has one copy, though all disks work");
     if (copies < 2 && !w->told_few)
         violate(w, "C3: the last checkpoint has one copy, and nobody was told");

@@ -205,15 +205,16 @@ static void test_prune_and_copy(void **state)
     snprintf(site, sizeof site, "%s/onprem", root);
     struct ckpt_found found[16];
     uint32_t count;
-    assert_ok(ckpt_prune(&fs_real, site, 2, 100, &e)); /* one that the report will need */
+    /* and one that the report will need */
+    assert_ok(ckpt_prune(&fs_real, site, (struct ckpt_keep){.count = 2, .always = 100}, &e));
     assert_ok(ckpt_list(root, found, 16, &count, &e));
     assert_true(count == 4 && found[2].step == 300 && found[3].step == 100);
-    assert_ok(ckpt_prune(&fs_real, site, 2, 0, &e));
+    assert_ok(ckpt_prune(&fs_real, site, (struct ckpt_keep){.count = 2}, &e));
     assert_ok(ckpt_list(root, found, 16, &count, &e));
     assert_int_equal(count, 3);
     assert_true(found[0].step == 500 && !found[0].published && found[1].step == 400 &&
                 found[2].step == 300);
-    assert_ok(ckpt_prune(&fs_real, site, 0, 0, &e)); /* never the last one */
+    assert_ok(ckpt_prune(&fs_real, site, (struct ckpt_keep){0}, &e)); /* never the last one */
     assert_ok(ckpt_list(root, found, 16, &count, &e));
     assert_true(count == 2 && found[1].step == 400);
     snprintf(dir, sizeof dir, "%s/onprem/step-00000400", root);
@@ -254,7 +255,7 @@ static void test_prune_follows_no_link(void **state)
           root, root, root, root);
     snprintf(site, sizeof site, "%s/onprem", root);
     snprintf(kept, sizeof kept, "%s/other/file", root);
-    ckpt_prune(&fs, site, 1, 0, &e);
+    ckpt_prune(&fs, site, (struct ckpt_keep){.count = 1}, &e);
     assert_int_equal(access(kept, F_OK), 0);
 }
 
@@ -282,13 +283,20 @@ static void test_void_ones_are_neither_newest_nor_kept(void **state)
     assert_ok(ckpt_newest(&fs_real, root, &newest, &m, NULL, NULL, NULL, &e));
     assert_int_equal(newest.step, 200);
     ckpt_manifest_fini(&m);
-    assert_ok(ckpt_prune(&fs_real, site, 2, 0, &e));
+    assert_ok(ckpt_prune(&fs_real, site, (struct ckpt_keep){.count = 2}, &e));
     assert_ok(ckpt_list(root, found, 8, &count, &e));
     /* parts of the new generation may lie beside a void manifest */
     assert_true(count == 5 && found[3].step == 200 && found[3].published && found[4].step == 100);
-    assert_ok(ckpt_prune(&fs_real, site, 1, 0, &e));
+    assert_ok(ckpt_prune(&fs_real, site, (struct ckpt_keep){.count = 1}, &e));
     assert_ok(ckpt_list(root, found, 8, &count, &e));
     assert_true(count == 4 && found[3].step == 200);
+    /* a slow agent publishes a void one while those parts wait for their manifest */
+    snprintf(dir, sizeof dir, "%s/onprem/step-00000200", root);
+    assert_ok(ckpt_withdraw(&fs_real, dir));
+    struct ckpt_keep late = {.count = 1, .step = 500, .generation = 1};
+    assert_ok(ckpt_prune(&fs_real, site, late, &e));
+    assert_ok(ckpt_list(root, found, 8, &count, &e));
+    assert_true(count == 2 && found[0].step == 500 && found[1].step == 200);
 }
 
 static void count_damaged(void *arg, const char *text)

@@ -162,12 +162,79 @@ static void test_and_to_a_folder_that_a_site_has_copied(void **state)
     writes(c, 10, 0, 4);
     time_passes(c, 10, LATE_MS);
     answers(c, LATE_MS, 0, 4, true);
-    answers(c, LATE_MS, 1, 4, true); /* and has pruned step 2 */
+    answers(c, LATE_MS, 1, 4, true);
     assert_int_equal(find(CORE_APPEND_SYNC)->u.entry.u.checkpoint.site_mask, 3);
+    expect_asked(1, 4); /* now it may prune step 2 */
+    answers(c, LATE_MS, 1, 4, true);
+    assert_null(find(CORE_SEND_MANIFEST));
     core_on_gone(c, LATE_MS, (struct process_id){.role = ROLE_AGENT}, out);
     dies(c, LATE_MS, ROLE_PS, 0, 0, 1);
     dies(c, LATE_MS, ROLE_PS, 1, 1, 1);
     assert_int_equal(core_view(c)->base, 4);
+}
+
+static void site_alone_writes(struct core *c, uint64_t from, uint8_t site, uint64_t step)
+{
+    uint32_t generation = core_view(c)->generation;
+    for (uint8_t shard = 0; shard < 2; shard++) {
+        struct msg_part m = {.site = site, .shard = shard, .generation = generation, .step = step};
+        core_on_part(c, from, &m, out);
+        keep_log();
+    }
+    time_passes(c, from, from + 5500);
+}
+
+/* Returns the base of the rollback that follows. */
+static uint64_t servers_die_without(struct core *c, uint64_t now, uint8_t site)
+{
+    uint32_t generation = core_view(c)->generation;
+    core_on_gone(c, now, (struct process_id){.role = ROLE_AGENT, .site = site}, out);
+    keep_log();
+    for (uint8_t slot = 0; slot < 2 && core_view(c)->generation == generation; slot++)
+        dies(c, now, ROLE_PS, slot, slot, core_view(c)->slot[slot].instance);
+    assert_int_equal(core_view(c)->generation, generation + 1);
+    return core_view(c)->base;
+}
+
+/* No server can read a visitor's folder, and the first site has pruned its own. */
+static void test_no_rollback_goes_to_a_visitors_older_copy(void **state)
+{
+    (void)state;
+    config.placement.visiting = 2;
+    struct core *c = trained(4, 8);
+    publish(c, 5, 1, 2);
+    site_alone_writes(c, 10, 0, 4);
+    assert_int_equal(servers_die_without(c, LATE_MS, 0), 4);
+}
+
+/* The site that is away may have had the only copy, and pruned it. */
+static void test_nor_to_the_checkpoint_of_a_resume(void **state)
+{
+    (void)state;
+    config.checkpoint.have = true;
+    config.checkpoint.step = 2;
+    config.checkpoint.generation = 1;
+    struct core *c = trained(0, 8);
+    commit_round(c, 2, 2);
+    commit_round(c, 2, 3);
+    site_alone_writes(c, 10, 0, 4);
+    assert_int_equal(servers_die_without(c, LATE_MS, 0), 4);
+}
+
+static void test_nor_to_one_that_a_site_pruned_for_a_void_one(void **state)
+{
+    (void)state;
+    struct core *c = trained(4, 8);
+    publish(c, 5, 1, 2);
+    site_alone_writes(c, 10, 0, 4);
+    assert_int_equal(servers_die_without(c, LATE_MS, 0), 2);
+    join(c, LATE_MS, ROLE_AGENT, 0, 0, 0);
+    for (uint8_t slot = 0; slot < 2; slot++)
+        join(c, LATE_MS, ROLE_PS, slot, slot, core_view(c)->slot[slot].instance);
+    commit_round(c, LATE_MS, 2);
+    commit_round(c, LATE_MS, 3);
+    site_alone_writes(c, LATE_MS, 1, 4);
+    assert_int_equal(servers_die_without(c, 13000, 1), 4);
 }
 
 static void test_a_slow_publisher_makes_older_checkpoints_durable(void **state)
@@ -301,6 +368,9 @@ int main(void)
         TEST(test_the_next_coordinator_asks_a_late_site_again),
         TEST(test_a_rollback_goes_to_a_late_copy),
         TEST(test_and_to_a_folder_that_a_site_has_copied),
+        TEST(test_no_rollback_goes_to_a_visitors_older_copy),
+        TEST(test_nor_to_the_checkpoint_of_a_resume),
+        TEST(test_nor_to_one_that_a_site_pruned_for_a_void_one),
         TEST(test_a_slow_publisher_makes_older_checkpoints_durable),
         TEST(test_a_slow_site_does_not_keep_frequent_checkpoints_undecided),
         TEST(test_a_copy_that_never_comes_is_named_once),
