@@ -58,6 +58,13 @@ static struct latency latency_of(const json_t *o)
                               : (struct latency){0, 0};
 }
 
+static struct speed speed_of(const json_t *o)
+{
+    struct speed s = {.ms = real(o, "ms"), .per_token = strcmp(string(o, "per"), "token") == 0};
+    text_shorten(s.engine, sizeof s.engine, string(o, "engine"));
+    return s;
+}
+
 static struct gate gate_of(const json_t *o)
 {
     return (struct gate){truth(o, "passed"), real(o, "drop"), real(o, "low95"),
@@ -73,7 +80,8 @@ static bool read_verdict(const json_t *o, struct verdict *v)
                           .score = real(o, "value"),
                           .trained_score = real(o, "trained_value"),
                           .total = gate_of(json_object_get(o, "total")),
-                          .own = gate_of(json_object_get(o, "gate"))};
+                          .own = gate_of(json_object_get(o, "gate")),
+                          .speed = speed_of(json_object_get(o, "speed"))};
     text_shorten(v->method, sizeof v->method, string(o, "method"));
     ONE_OF(o, "metric", v->metric, "accuracy", "perplexity", "loss", "custom");
     return ONE_OF(o, "folder", v->folder, "float", "quantized", "huggingface", "gguf",
@@ -88,7 +96,8 @@ static bool read_verdict(const json_t *o, struct verdict *v)
 static void add_rung(const json_t *o, const struct verdict *v, struct ladder *l)
 {
     struct rung *r = &l->rung[l->count];
-    *r = (struct rung){.eval = scores_of(o), .gate = v->own, .total = v->total};
+    *r = (struct rung){.eval = scores_of(o), .gate = v->own, .total = v->total, .bytes = v->bytes};
+    r->latency.p50 = v->speed.ms;
     memcpy(r->name, v->method, sizeof r->name);
     r->gate.passed = v->passed;
     const struct gate *best = &l->rung[l->chosen].gate;
@@ -118,6 +127,9 @@ static int read_verdicts(const json_t *o, struct stage *s, struct err *err)
     s->quantized = s->ladder.count > 0;
     text_shorten(all->base_model, sizeof all->base_model, string(o, "base_model"));
     text_shorten(all->failure, sizeof all->failure, string(o, "failure"));
+    text_shorten(all->unjudged, sizeof all->unjudged, string(o, "unjudged"));
+    all->on_training_samples = truth(o, "on_training_samples");
+    all->trained_speed = speed_of(json_object_get(o, "trained_speed"));
     if (hex_read(string(stored, "sha256"), digest, sizeof digest) == 0) {
         hex_of(digest, sizeof digest, all->evaluation_sha256);
         all->evaluation_samples = (uint64_t)count(stored, "samples");
@@ -162,6 +174,29 @@ int script_answer_decode(const void *text, size_t size, struct stage *s, struct 
         json_is_object(o)
             ? read_answer(o, s, err)
             : err_set(err, ERR_CORRUPT, "the answer of the script is not valid JSON: %s", why.text);
+    json_decref(o);
+    return rc;
+}
+
+int server_answer_decode(const void *text, size_t size, struct in_server *out, struct err *err)
+{
+    json_t *o = json_loadb(text, size, JSON_REJECT_DUPLICATES, NULL);
+    const char *outcome = string(o, "outcome");
+    *out = (struct in_server){.outcome = strcmp(outcome, "passed") == 0   ? REGISTRY_PASSED
+                                         : strcmp(outcome, "failed") == 0 ? REGISTRY_FAILED
+                                                                          : REGISTRY_UNKNOWN,
+                              .stand_in = truth(o, "stand_in"),
+                              .score = real(o, "score"),
+                              .p50_ms = real(o, "p50_ms"),
+                              .p99_ms = real(o, "p99_ms"),
+                              .samples = count(o, "samples"),
+                              .memory_bytes = count(o, "memory_bytes")};
+    text_shorten(out->text, sizeof out->text, string(o, "text"));
+    text_shorten(out->name, sizeof out->name, string(o, "server"));
+    ONE_OF(o, "metric", out->metric, "accuracy", "perplexity");
+    int rc = out->text[0] ? 0
+                          : err_set(err, ERR_FAILED, "%s",
+                                    *string(o, "error") ? string(o, "error") : "no valid answer");
     json_decref(o);
     return rc;
 }

@@ -122,6 +122,17 @@ static void add_interface(const struct stage *s, struct page *p)
              config, labels, c->channels, c->height, c->width, c->classes);
 }
 
+/* The version takes the limits that its gate had, and RUN/spec.yaml may have others. */
+static void add_changed_settings(const struct stage *s, struct page *p)
+{
+    for (unsigned i = 0; i < s->override_count; i++)
+        if (strncmp(s->overrides[i], "serve.", 6) == 0) {
+            page_add(p, ",\"changed_serve\":");
+            page_quote(p, s->job.spec.serve ? s->job.spec.serve : "{}");
+            return;
+        }
+}
+
 void card_json(const struct stage *s, struct page *p)
 {
     struct machine machine;
@@ -132,6 +143,7 @@ void card_json(const struct stage *s, struct page *p)
     add_interface(s, p);
     page_add(p, ",\"export\":");
     result_export(s, p);
+    add_changed_settings(s, p);
     page_add(p, ",\"eval_samples\":");
     page_number(p, s->evaluated, (double)s->eval.samples);
     page_add(p, ",\"per_class_accuracy\":");

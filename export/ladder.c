@@ -55,6 +55,16 @@ static uint64_t layers_on(const struct quantized_model *m)
     return on;
 }
 
+static int measure_rung(const struct exported_model *m, struct rung *r, struct err *err)
+{
+    void *file;
+    size_t size;
+    TRY(onnx_write_quantized(m->quantized, &file, &size, err));
+    free(file);
+    r->bytes = (int64_t)size;
+    return measure_latency(m, &r->latency, err);
+}
+
 /* One rung; better ones are remembered. */
 static int rung(struct climb *c, enum job_calibration how, bool many, uint64_t layers, bool *passed,
                 struct err *err)
@@ -73,6 +83,7 @@ static int rung(struct climb *c, enum job_calibration how, bool many, uint64_t l
                        "remove export.quantize",
                        QUANT_DEPTH_MAX);
     TRY(exported_model_predict(&candidate, in->eval, 0, c->predicted, &r->eval, err));
+    TRY(measure_rung(&candidate, r, err));
     r->gate = gate_decide(in->eval->labels, in->with_float, c->predicted, in->eval->count,
                           in->spec->seed, in->spec->quantize.max_drop);
     r->total = gate_decide(in->eval->labels, in->with_trained, c->predicted, in->eval->count,

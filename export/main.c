@@ -97,11 +97,12 @@ static bool names(const char *override, const char *key)
 int export_check_overrides(const char *const *overrides, unsigned count, struct err *err)
 {
     for (unsigned i = 0; i < count; i++)
-        if (!names(overrides[i], "export") && !names(overrides[i], "data"))
-            return err_set(
-                err, ERR_USAGE,
-                "%.100s: the training is over, so only export.* and data.* can be changed here",
-                overrides[i]);
+        if (!names(overrides[i], "export") && !names(overrides[i], "data") &&
+            !names(overrides[i], "serve.limits"))
+            return err_set(err, ERR_USAGE,
+                           "%.100s: the training is over, so only export.*, data.* and "
+                           "serve.limits can be changed here",
+                           overrides[i]);
     return 0;
 }
 

@@ -84,6 +84,8 @@ struct rung {
     struct gate gate;  /* against the float model; it has passed only if `total` has, too */
     struct gate total; /* against the model as trained */
     uint64_t layers;
+    int64_t bytes; /* of its ONNX file */
+    struct latency latency;
 };
 struct ladder {
     /* of the rung that was chosen: the first that passed, else the one with the highest bound */

@@ -185,7 +185,8 @@ static int read_settings(const char *run, struct registry_version *out, struct v
     int rc = job_load(job, path, NULL, 0, false, &why);
     if (rc == 0 && job->spec.serve) {
         const char *labels = job->spec.serve_labels;
-        snprintf(out->serve, sizeof out->serve, "%s", job->spec.serve);
+        if (!*out->serve) /* else the card has them */
+            snprintf(out->serve, sizeof out->serve, "%s", job->spec.serve);
         snprintf(from->labels, sizeof from->labels, "%s", labels ? labels : "");
     }
     job_fini(job);
@@ -210,6 +211,8 @@ static int read_run(const char *run, const char *model, struct registry_version 
     free(text);
     if (rc < 0)
         return err_wrap(err, "%s", path);
+    if (from->pruned_by_release)
+        TRY(version_check_pruned(run, out, err));
     if (model)
         snprintf(out->model, sizeof out->model, "%s", model);
     TRY(check_name("a model", model ? model : out->model, err));
@@ -314,7 +317,9 @@ static int enter(struct registry *r, struct registration *g, struct err *err)
     TRY(registry_db_insert(r->db, v, err));
     char what[REGISTRY_REASON_MAX]; /* so that the log's chain covers every file */
     snprintf(what, sizeof what, "sha256 %s files %s", v->sha256, v->files_sha256);
-    return add_line(r, "register", v->model, "", 0, v->version, what, err);
+    TRY(add_line(r, "register", v->model, "", 0, v->version, what, err));
+    const char *measured = g->from.measured;
+    return *measured ? add_line(r, "gate", v->model, "", 0, v->version, measured, err) : 0;
 }
 
 static int store(struct registry *r, struct registration *g, struct err *err)

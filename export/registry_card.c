@@ -1,12 +1,16 @@
 /* JSON read back: a model card (card/model-card.json) as a registry keeps it. */
 #include <math.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
 #include "export/json_read.h"
 #include "export/registry_db.h"
 #include "export/stage.h"
+
+#define RESULT_BYTES ((size_t)1 << 20)
+#define TOTAL_DROP 0.02
 
 static bool text(const json_t *o, const char *key, char *out, size_t size)
 {
@@ -64,6 +68,7 @@ static bool read_earlier(const json_t *export, struct registry_version *out,
     snprintf(from->folder, sizeof from->folder, "%s", kind);
     snprintf(from->main_file, sizeof from->main_file, "model.onnx");
     out->accuracy = real(file, "accuracy");
+    from->pruned_by_release = real(json_object_get(export, "float"), "sparsity") > 0;
     if (!hash(file, "sha256", out->sha256))
         return false;
     memcpy(from->main_sha256, out->sha256, SHA256_HEX);
@@ -81,6 +86,7 @@ static bool read_served(const json_t *export, struct registry_version *out,
     text(served, "base_model", out->base_model, sizeof out->base_model);
     text(served, "metric", out->metric, sizeof out->metric);
     out->score = real(served, "score");
+    text(json_object_get(served, "server"), "text", from->measured, sizeof from->measured);
     if (!text(served, "format", out->format, sizeof out->format) ||
         !text(served, "folder", from->folder, sizeof from->folder) ||
         !text(served, "file", from->main_file, sizeof from->main_file))
@@ -110,6 +116,7 @@ static int read_card(const json_t *card, struct registry_version *out, struct ve
     const json_t *export = json_object_get(card, "export"), *gate = json_object_get(export, "gate"),
                  *served = json_object_get(export, "served");
     out->accuracy_float = real(json_object_get(export, "float"), "accuracy");
+    text(card, "changed_serve", out->serve, sizeof out->serve);
     out->drop = real(gate, "drop");
     out->low95 = real(gate, "low95");
     out->max_drop = real(gate, "max_drop");
@@ -121,8 +128,8 @@ static int read_card(const json_t *card, struct registry_version *out, struct ve
             out->drop, out->low95, out->max_drop);
     if (json_is_null(served))
         return err_set(err, ERR_JOB,
-                       "its gate failed, or export.to names no format that a server loads; see "
-                       "model-card.md beside this file");
+                       "its gate failed or could not judge it, or export.to names no format that a "
+                       "server loads; see model-card.md beside this file");
     if (!text(card, "name", out->model, sizeof out->model) ||
         !(served ? read_served(export, out, from) : read_earlier(export, out, from)) ||
         !read_interface(card, out) || !read_lineage(json_object_get(card, "lineage"), out))
@@ -144,6 +151,27 @@ int registry_card_decode(const void *bytes, size_t size, struct registry_version
     int rc = read_card(card, out, from, err);
     json_decref(card);
     return rc;
+}
+
+int version_check_pruned(const char *run, const struct registry_version *v, struct err *err)
+{
+    char path[PATH_MAX];
+    void *bytes;
+    size_t size;
+    TRY(path_in(run, "export/result.json", path, err));
+    TRY(fs_read_file(&fs_real, path, RESULT_BYTES, &bytes, &size, err));
+    json_t *result = json_loadb(bytes, size, 0, NULL);
+    double trained = real(result, "eval_accuracy");
+    json_decref(result);
+    free(bytes);
+    if (trained - v->accuracy <= TOTAL_DROP)
+        return 0;
+    return err_set(err, ERR_JOB,
+                   "an earlier version of viaduct pruned this model, and %s. Let the gate judge it "
+                   "with `viaduct export %s`",
+                   isnan(trained - v->accuracy) ? "did not evaluate it"
+                                                : "it lost more than 2 points of accuracy",
+                   run);
 }
 
 int registry_comparison_decode(const void *bytes, size_t size, struct comparison *out,

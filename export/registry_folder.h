@@ -13,7 +13,12 @@ struct version_source {
     char model[PATH_MAX], evaluation[PATH_MAX], labels[PATH_MAX];
     char main_file[REGISTRY_NAME_MAX], main_sha256[SHA256_HEX]; /* as the model card has them */
     char folder[REGISTRY_NAME_MAX];                             /* `model`, below RUN/export */
+    char measured[REGISTRY_REASON_MAX]; /* what its server showed during the export */
+    bool pruned_by_release;             /* whose gate did not look at the model before pruning */
 };
+
+/* For a model that a release has pruned: compares the accuracies that its export has recorded. */
+int version_check_pruned(const char *run, const struct registry_version *v, struct err *err);
 
 /* Makes a folder below root. A group that may write root may write the new folders too. */
 int registry_mkdirs(const char *root, const char *dir, struct err *err);

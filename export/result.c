@@ -46,6 +46,10 @@ static void add_gate(const struct stage *s, struct page *p)
         page_number(p, true, r->eval.accuracy);
         page_add(p, ",\"name\":");
         page_quote(p, r->name);
+        page_add(p, ",\"bytes\":");
+        page_number(p, r->bytes > 0, (double)r->bytes);
+        page_add(p, ",\"p50_ms\":");
+        page_number(p, r->latency.p50 > 0, r->latency.p50);
         page_add(p, ",");
         add_bounds(&r->gate, p);
         page_add(p, "}");
@@ -136,7 +140,7 @@ int result_publish(const struct stage *s, struct err *err)
     else
         page_add(&p, "null");
     page_add(&p, ",");
-    if (s->quantized && !stage_passed(s)) {
+    if (s->quantized && !stage_passed(s) && !verdicts_missed_limits(&s->verdicts)) {
         add_decided(s, &p);
         page_add(&p, ",");
     }

@@ -248,6 +248,7 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     int rc = script_answer_decode(text, size, s, err);
     secrets_mask_of_run(s->run, s->verdicts.failure);
     secrets_mask_of_run(s->run, s->verdicts.base_model);
+    secrets_mask_of_run(s->run, s->verdicts.unjudged);
     if (rc < 0)
         secrets_mask_of_run(s->run, err->text);
     free(text);

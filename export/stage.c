@@ -174,7 +174,9 @@ static int write_model(struct stage *s, const struct exported_model *m, const ch
     unsigned to = s->job.spec.export_to;
     if (s->script.on)
         return script_files(s, name, out, err);
-    if (m->graph || m->quantized)
+    if (m->quantized)
+        out->latency = stage_rung(s)->latency;
+    else if (m->graph)
         TRY(measure_latency(m, &out->latency, err));
     TRY(path_in(s->attempt_dir, name, dir, err));
     TRY(exported_model_write(m, dir, to, err));
@@ -287,6 +289,7 @@ static int finish(struct stage *s, struct err *err)
     TRY(path_in(s->export_dir, stage_pruned(s) ? "trained" : "float", kept, err));
     lineage_original(s, kept);
     TRY(verdicts_check(&s->verdicts, kept, err));
+    TRY(judge_check_registry(s, err));
     log_info(&s->log, "step %llu evaluated and published", (unsigned long long)s->trained_steps);
     return 0;
 }
@@ -333,6 +336,8 @@ static const struct step {
     {"quantized files", stage_passed, write_quantized},
     {"evaluation", has_samples, judge_store_evaluation},
     {"hashes", has_files, seal},
+    {"sizes and speeds", has_files, judge_complete},
+    {"server", server_wanted, server_measure},
     {"triton", has_triton, write_triton},
     {"card", has_export, write_card},
     {"publish", always, publish},

@@ -94,6 +94,16 @@ static inline const uint8_t *stage_with_trained(const struct stage *s)
 void judge_float(struct stage *s); /* unless a script has */
 void judge_quantized(struct stage *s);
 int judge_store_evaluation(struct stage *s, struct err *err);
+/* Fills in what is known once the files are written: sizes and speeds. */
+int judge_complete(struct stage *s, struct err *err);
+/* ERR_JOB if the spec wants a model registered that the gate could not judge. */
+int judge_check_registry(const struct stage *s, struct err *err);
+
+/* ---- server.c ---- */
+bool server_wanted(const struct stage *s);
+/* A model that misses a limit fails the gate. A server that does not start only warns. */
+int server_measure(struct stage *s, struct err *err);
+int server_answer_decode(const void *text, size_t size, struct in_server *out, struct err *err);
 
 /* ---- a model of a user's program: script.c ---- */
 bool script_trained(const struct ckpt_manifest *m);

@@ -14,9 +14,33 @@ const struct verdict *verdicts_published(const struct verdicts *all, const char 
     return NULL;
 }
 
+/* NULL: the server was not asked. */
+static const struct verdict *measured(const struct verdicts *all)
+{
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->server.text[0])
+            return v;
+    return NULL;
+}
+
+bool verdicts_missed_limits(const struct verdicts *all)
+{
+    return measured(all) && measured(all)->server.outcome == REGISTRY_FAILED;
+}
+
+bool verdicts_unjudged(const struct verdicts *all)
+{
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (!v->metric[0] && (v->quantized || strcmp(v->method, "float") != 0))
+            return true;
+    return false;
+}
+
 const struct verdict *verdicts_failed(const struct verdicts *all)
 {
     const struct verdict *best = NULL;
+    if (verdicts_missed_limits(all))
+        return measured(all);
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         const struct verdict *chosen = verdicts_published(all, v->folder);
         if (v->passed || (chosen && chosen->passed))
@@ -41,7 +65,7 @@ static unsigned preference(const struct verdict *v)
 const struct verdict *verdicts_served(const struct verdicts *all)
 {
     const struct verdict *best = NULL;
-    if (all->failure[0] || verdicts_failed(all))
+    if (all->failure[0] || verdicts_failed(all) || verdicts_unjudged(all))
         return NULL;
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
         if (preference(v) > (best ? preference(best) : 0))
@@ -64,8 +88,9 @@ void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
         snprintf(out, VERDICT_TEXT_BYTES, "not judged, because it was not evaluated");
         return;
     }
-    size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g, as trained %.4g; %s", name,
-                                v->score, v->trained_score, against);
+    size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g%s, as trained %.4g; %s", name,
+                                v->score, strcmp(v->format, "gguf") == 0 ? " on plain text" : "",
+                                v->trained_score, against);
     if (strcmp(v->metric, "perplexity") == 0 || strcmp(v->metric, "loss") == 0)
         snprintf(out + n, VERDICT_TEXT_BYTES - n,
                  "loss %+.2f %%, upper 95 %% bound %+.2f %%, allowed %+.2f %%", 100 * g->drop,
@@ -84,6 +109,12 @@ int verdicts_check(const struct verdicts *all, const char *kept, struct err *err
         return all->failure[0] ? err_set(err, ERR_JOB, "%s. The uncompressed model is in %s",
                                          all->failure, kept)
                                : 0;
+    if (verdicts_missed_limits(all))
+        return err_set(err, ERR_JOB,
+                       "the gate failed: %s (%.80s) misses serve.limits %s. The uncompressed model "
+                       "is in %s. Change serve.limits or export.quantize with `viaduct export RUN "
+                       "KEY=VALUE`",
+                       v->format, v->method, v->server.text, kept);
     verdict_text(v, text);
     return err_set(
         err, ERR_JOB,
@@ -99,37 +130,72 @@ int verdicts_check(const struct verdicts *all, const char *kept, struct err *err
 
 static const char *outcome(const struct verdict *v)
 {
+    if (v->server.text[0] && v->server.outcome == REGISTRY_FAILED)
+        return "misses serve.limits";
     return !v->passed ? "failed" : v->published ? "published" : "passed, but larger";
+}
+
+static const char *speed_text(const struct speed *s, char out[VERDICT_TEXT_BYTES])
+{
+    snprintf(out, VERDICT_TEXT_BYTES, "%.3g ms per %s in %s", s->ms,
+             s->per_token ? "token" : "sample", s->engine);
+    return s->ms > 0 ? out : "";
+}
+
+static const char *remark(const struct verdicts *all)
+{
+    if (verdicts_unjudged(all))
+        return "The gate could not judge the compressed model, so it cannot be registered. ";
+    return all->on_training_samples ? "Without evaluation data, the gate used training samples. "
+                                    : "";
 }
 
 void verdicts_markdown(const struct verdicts *all, struct page *p)
 {
-    char text[VERDICT_TEXT_BYTES];
-    page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | quality | result "
-                "|\n| --- | --- | --- | --- | --- |\n");
+    char text[VERDICT_TEXT_BYTES], speed[VERDICT_TEXT_BYTES];
+    page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
+                "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         verdict_text(v, text);
-        page_add(p, "| %s | %s | %lld | %s | %s |\n", v->format, v->method, (long long)v->bytes,
-                 text, outcome(v));
+        page_add(p, "| %s | %s | %lld | %s | %s | %s |\n", v->format, v->method,
+                 (long long)v->bytes, speed_text(&v->speed, speed), text, outcome(v));
     }
+    if (*remark(all))
+        page_add(p, "\n%s%s\n", remark(all), all->unjudged);
     if (all->base_model[0])
         page_add(p, "\nBase model: `%s`.\n", all->base_model);
+    const struct verdict *v = measured(all);
+    if (v)
+        page_add(p, "\n## In the server\n\n%s (%s), %s.\n", v->format, v->method, v->server.text);
 }
 
 void verdicts_html(const struct verdicts *all, struct page *p)
 {
     char text[VERDICT_TEXT_BYTES];
     page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
-                "<th>bytes</th><th>quality</th><th>result</th></tr>");
+                "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
-        verdict_text(v, text);
         page_add(p, "<tr><td>%s</td><td>", v->format);
         page_escape(p, v->method);
         page_add(p, "</td><td>%lld</td><td>", (long long)v->bytes);
+        page_escape(p, speed_text(&v->speed, text));
+        page_add(p, "</td><td>");
+        verdict_text(v, text);
         page_escape(p, text);
         page_add(p, "</td><td>%s</td></tr>", outcome(v));
     }
     page_add(p, "</table>");
+    if (*remark(all)) {
+        page_add(p, "<p>%s", remark(all));
+        page_escape(p, all->unjudged);
+        page_add(p, "</p>");
+    }
+    const struct verdict *v = measured(all);
+    if (v) {
+        page_add(p, "<h2>In the server</h2><p>%s, ", v->format);
+        page_escape(p, v->server.text);
+        page_add(p, ".</p>");
+    }
 }
 
 /* ---- JSON ---- */
@@ -146,6 +212,42 @@ static void add_number(struct page *p, const char *key, bool have, double value)
 {
     page_add(p, ",\"%s\":", key);
     page_number(p, have, value);
+}
+
+static void add_speed(struct page *p, const char *key, const struct speed *s)
+{
+    page_add(p, ",\"%s\":", key);
+    if (!(s->ms > 0)) {
+        page_add(p, "null");
+        return;
+    }
+    page_add(p, "{\"per\":\"%s\"", s->per_token ? "token" : "sample");
+    add_number(p, "ms", true, s->ms);
+    add_text(p, "engine", s->engine);
+    page_add(p, "}");
+}
+
+static void add_server(const struct in_server *m, struct page *p)
+{
+    bool figures = m->name[0];
+    if (!m->text[0]) {
+        page_add(p, ",\"server\":null");
+        return;
+    }
+    page_add(p, ",\"server\":{\"passed\":%s,\"stand_in\":%s",
+             m->outcome == REGISTRY_PASSED   ? "true"
+             : m->outcome == REGISTRY_FAILED ? "false"
+                                             : "null",
+             m->stand_in ? "true" : "false");
+    add_text(p, "name", m->name);
+    add_text(p, "metric", m->metric);
+    add_number(p, "score", figures, m->score);
+    add_number(p, "requests", figures, (double)m->samples);
+    add_number(p, "p50_ms", figures, m->p50_ms);
+    add_number(p, "p99_ms", figures, m->p99_ms);
+    add_number(p, "memory_bytes", figures, (double)m->memory_bytes);
+    add_text(p, "text", m->text);
+    page_add(p, "}");
 }
 
 static void add_verdict(const struct verdicts *all, const struct verdict *v, struct page *p)
@@ -171,6 +273,8 @@ static void add_verdict(const struct verdicts *all, const struct verdict *v, str
     add_number(p, "low95", judged && v->quantized, v->own.low95);
     add_number(p, "max_drop", judged && v->quantized, v->own.max_drop);
     add_text(p, "text", text);
+    add_speed(p, "speed", &v->speed);
+    add_server(&v->server, p);
     page_add(p, "}");
 }
 
@@ -197,6 +301,9 @@ void verdicts_json(const struct verdicts *all, struct page *p)
                  (unsigned long long)all->evaluation_samples, all->evaluation_sha256);
     else
         page_add(p, "\"evaluation\":null");
+    page_add(p, ",\"on_training_samples\":%s", all->on_training_samples ? "true" : "false");
+    add_number(p, "trained_bytes", all->trained_bytes > 0, (double)all->trained_bytes);
+    add_speed(p, "trained_speed", &all->trained_speed);
     add_list(all, "models", true, p);
     add_list(all, "rejected", false, p);
     page_add(p, ",\"served\":");

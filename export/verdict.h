@@ -3,9 +3,27 @@
 #define VIADUCT_EXPORT_VERDICT_H
 
 #include "export/parts.h"
+#include "export/registry.h"
 
 #define VERDICTS_MAX 32
 #define VERDICT_TEXT_BYTES 600
+
+/* The median time on one thread. */
+struct speed {
+    double ms;       /* 0: not measured */
+    bool per_token;  /* else per sample */
+    char engine[40]; /* "ONNX Runtime" */
+};
+
+/* What the real server has shown of a model, against serve.limits. */
+struct in_server {
+    char text[REGISTRY_REASON_MAX]; /* "": it was not asked */
+    enum registry_outcome outcome;
+    char name[80], metric[16]; /* name "": it gave no figures */
+    bool stand_in;             /* for Triton's ONNX backend */
+    double score, p50_ms, p99_ms;
+    int64_t samples, memory_bytes;
+};
 
 struct verdict {
     char folder[24], format[24], file[24]; /* in RUN/export; the folder's main file */
@@ -17,6 +35,8 @@ struct verdict {
     double score, trained_score;
     struct gate total; /* against the model as trained */
     struct gate own;   /* if quantized: against the model that it was quantized from */
+    struct speed speed;
+    struct in_server server;
 };
 
 struct verdicts {
@@ -26,6 +46,10 @@ struct verdicts {
     char failure[520];           /* why a format could not be written; "": all could */
     uint64_t evaluation_samples; /* in the folder `evaluation`; 0: there is none */
     char evaluation_sha256[SHA256_HEX];
+    bool on_training_samples; /* the gate had no others */
+    char unjudged[400];       /* why the float model has no metric; may be "" */
+    int64_t trained_bytes;    /* of the model as trained, if the float model is another one */
+    struct speed trained_speed;
 };
 
 /* NULL: no model of that folder is published. */
@@ -33,8 +57,12 @@ const struct verdict *verdicts_published(const struct verdicts *all, const char 
 /* The best model of the first folder in which none passed; NULL: there is no such folder. */
 const struct verdict *verdicts_failed(const struct verdicts *all);
 /* A quantized model, else another one that a server loads. NULL if the export has
- * failed in any part, because the spec then asked for something else. */
+ * failed in any part, because the spec then asked for something else, or if it is unjudged. */
 const struct verdict *verdicts_served(const struct verdicts *all);
+/* Whether a compressed model has not been compared with the model as trained. */
+bool verdicts_unjudged(const struct verdicts *all);
+/* Whether a model has missed serve.limits. */
+bool verdicts_missed_limits(const struct verdicts *all);
 
 /* "perplexity 10.06, as trained 9.99; loss +0.30 % ...", with the limit that decided. */
 void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES]);

@@ -456,7 +456,8 @@ const struct key keys[] = {
             "vLLM caches prefixes"},
     {"serve.labels", KEY_PATH, .doc = "text file with one class name per line, for Triton"},
     {"serve.limits", KEY_MAP,
-     .doc = "limits that `promote` and `rollout` measure in the real server; default: none"},
+     .doc = "limits that the export, `promote` and `rollout` check in the real server; "
+            "default: none"},
     {"serve.limits.p50_ms", KEY_NUMBER, 0, 1e7, .exclusive_min = true,
      .doc = "median latency of one sample, or of one token"},
     {"serve.limits.p99_ms", KEY_NUMBER, 0, 1e7, .exclusive_min = true,

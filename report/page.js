@@ -50,8 +50,8 @@ const notices = () => (R.notices || []).length ? section('Notices', h('div', { c
 function learning() {
   if (!X.length) return section('Learning', h('div', { class: 'card soft' }, 'No step was finished, so there is nothing to draw.'));
   const f = R.final || {};
-  const loss = S.loss && curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: (v) => number(v, 3).replace(/\.?0+$/,
-    '') || '0', level: f.eval_loss,
+  const loss = S.loss && curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: tick,
+    level: f.eval_loss,
     levelName: 'evaluation', range: (e) => [Math.min(e[0], 0), e[1]], more: (i) => S.lr ? [[null, 'learning rate', number(S.lr[i], 3)]] : [] });
   const accuracy = S.accuracy && curve({ key: 'accuracy', title: 'Accuracy', name: 'on each step\u2019s samples', colour: 'inside', show: (v) => percent(v),
     text: (v) => `${Math.round(v * 100)} %`,
@@ -59,7 +59,7 @@ function learning() {
   const own = Object.entries(S.values || {}).map(([name, v], i) => {
     const key = `value${i}`;                // what the program measured itself
     S[key] = v;
-    return v.some(is) ? curve({ key, title: name, name, colour: 'between', show: (x) => number(x), text: (x) => number(x, 3).replace(/\.?0+$/, '') || '0',
+    return v.some(is) ? curve({ key, title: name, name, colour: 'between', show: (x) => number(x), text: tick,
       height: 200, range: (e) => e }) : null;
   });
   if (!loss && !accuracy && !own.some(Boolean))
@@ -283,6 +283,57 @@ function events() {
 }
 
 /* ---- results, lineage ---- */
+const judged = (e) => [...(e.models || []), ...(e.rejected || [])];
+const small = (...text) => h('p', { class: 'soft', style: 'margin-top:8px;font-size:12.5px' }, ...text);
+function gatePill(e) {
+  const all = judged(e), published = (folder) => (e.models || []).some((m) => m.folder === folder && m.passed);
+  const failed = all.some((m) => !published(m.folder)) || (e.gate && !e.gate.passed);
+  const compressed = all.filter((m) => m.method !== 'float');
+  if (!failed && !e.gate && !compressed.length) return null;
+  const [kind, text] = failed ? ['bad', 'gate failed'] : compressed.some((m) => !m.metric) ? ['warn', 'not judged'] : ['good', 'gate passed'];
+  return h('span', { class: `pill ${kind}` }, text);
+}
+/* Each model that the export tried, the largest first. */
+function candidateList(e) {
+  const all = judged(e), first = all.find((m) => m.folder === 'float');
+  if (!first) return [];
+  const result = (m) => m.server && m.server.passed === false ? 'misses serve.limits' : !m.passed ? 'failed' : !e.models.includes(m) ? 'passed, but larger'
+    : e.served && e.served.folder === m.folder ? 'to serve' : 'published';
+  // Of a built-in model, only the best way to quantize has a verdict.
+  const ways = ((e.gate || {}).rungs || []).filter((r) => !all.some((m) => m.method === r.name)).map((r) => ({ format: 'onnx', method: r.name, bytes: r.bytes,
+    speed: is(r.p50_ms) ? { ...first.speed, ms: r.p50_ms } : null, metric: first.metric, score: r.accuracy, trained_score: first.trained_score, result: 'failed' }));
+  const trained = e.trained ? [{ method: 'as trained', bytes: e.trained_bytes, speed: e.trained_speed, metric: first.metric, score: first.trained_score, result: 'kept' }] : [];
+  return [...trained, ...[...all.map((m) => ({ ...m, result: result(m) })), ...ways].sort((a, b) => (b.folder === 'float') - (a.folder === 'float') || b.bytes - a.bytes)];
+}
+function candidates(e) {
+  const all = candidateList(e);
+  if (all.length < 2) return null;
+  const most = (of) => Math.max(...all.map(of).filter(is)), ms = (m) => (m.speed || {}).ms;
+  const meter = (v, top) => h('span', { class: 'meter', 'aria-hidden': 'true' }, h('i', { style: `width:${(100 * v / top).toFixed(1)}%` }));
+  const under = (text) => h('span', { class: 'below' }, text);
+  const change = (m) => !is(m.trained_score) || m.score === m.trained_score ? '' : m.metric === 'accuracy' ? `${points(m.score - m.trained_score)} points from ${percent(m.trained_score)}`
+    : m.metric === 'custom' || !m.trained_score ? `from ${number(m.trained_score)}` : `${points(m.score / m.trained_score - 1)} % from ${number(m.trained_score)}`;
+  const kind = { 'to serve': ' good', failed: ' bad', 'misses serve.limits': ' bad' };
+  const rows = all.map((m) => [[m.method, under(m.format || '')],
+    m.bytes > 0 ? [bytes(m.bytes), meter(m.bytes, most((x) => x.bytes))] : '–',
+    is(ms(m)) ? [`${number(ms(m), 3)} ms per ${m.speed.per}`, meter(ms(m), most(ms)), under(m.speed.engine || '')] : '–',
+    !m.metric ? 'not judged' : !is(m.score) ? 'no finite score' : [`${m.metric === 'custom' ? 'score' : m.metric} ${m.metric === 'accuracy' ? percent(m.score) : number(m.score)}`, under(`${change(m)}${m.format === 'gguf' ? ', on plain text' : ''}`.replace(/^, /, ''))],
+    h('span', { class: `pill${kind[m.result] || ''}` }, m.result)]);
+  const told = all.filter((m) => m.text && m.method !== 'float');
+  return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Candidates'), e.float || e.quantized ? null : gatePill(e)),
+    table([wide('Model'), right('Size'), right('Time'), right('Quality'), 'Result'], rows.map((row) => row.map((c) => h('span', {}, c))), 'Candidates', 'scroll rows'),
+    small('Median times on one thread of the machine that exported. Quality is compared with the model as trained',
+      e.on_training_samples ? ', on training samples.' : ', on the same samples.'),
+    told.length ? h('details', {}, h('summary', {}, 'What the gate decided on'),
+      table([wide('Model'), wide('Verdict')], told.map((m) => [`${m.format}, ${m.method}`, m.text]), 'Verdicts of the gate')) : null);
+}
+function inServer(e) {
+  const m = judged(e).find((x) => x.server);
+  if (!m) return null;
+  const [kind, word] = m.server.passed ? ['good', 'within serve.limits'] : m.server.passed === false ? ['bad', 'misses serve.limits'] : ['warn', 'not checked'];
+  return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'In the server'), h('span', { class: `pill ${kind}` }, word)),
+    h('p', { style: 'overflow-wrap:anywhere' }, `${m.format} (${m.method}), ${m.server.text}.`));
+}
 function results() {
   const e = R.export || {}, made = [['float', 'Float'], ['quantized', 'Quantized']].filter(([key]) => e[key]), out = [];
   if (made.length) {
@@ -293,7 +344,7 @@ function results() {
     });
     const l = (e[made[0][0]].latency_ms) || {};
     out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Exported model'),
-      e.gate ? h('span', { class: `pill ${e.gate.passed ? 'good' : 'bad'}` }, e.gate.passed ? 'gate passed' : 'gate failed') : null),
+      gatePill(e)),
     table(['Kind', right('Accuracy'), right('Size'), right('Latency p50'), right('p99'), wide('File')], rows, 'Exported models'),
     h('p', { class: 'soft', style: 'margin-top:8px;font-size:12.5px' },
       [is(l.batch) ? `Latency at batch ${l.batch} on ${plural(l.threads || 1, 'thread')}.` : '',
@@ -301,13 +352,7 @@ function results() {
       e.gate && is(e.gate.drop) && (e.gate.metric || 'accuracy') === 'accuracy' ? `Quantized against float: accuracy ${points(-e.gate.drop)} points${is(e.gate.low95) ? `, lower 95 % bound ${points(e.gate.low95)}`
         : ''}${is(e.gate.max_drop) ? `, allowed ${points(-e.gate.max_drop)}` : ''}.` : ''].filter(Boolean).join(' '))));
   }
-  const judged = [...(e.models || []), ...(e.rejected || [])];
-  if (judged.some(m => m.folder !== 'float' || m.method !== 'float')) {
-    const outcome = m => !m.passed ? 'failed' : !e.models.includes(m) ? 'passed, but larger' : e.served && e.served.folder === m.folder ? 'to serve' : 'published';
-    out.push(h('div', { class: 'card' }, h('h3', {}, 'Against the model as trained'),
-      table(['Format', 'Method', right('Size'), wide('Quality'), 'Result'],
-        judged.map(m => [m.format, m.method, m.bytes ? bytes(m.bytes) : '–', m.text, outcome(m)]), 'Models that the gate judged')));
-  }
+  out.push(...[candidates(e), inServer(e)].filter(Boolean));
   const facts = [], fact = (name, ...value) => facts.push(h('dt', {}, name), h('dd', {}, ...value));
   const l = R.ledger;
   if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled`);

@@ -27,6 +27,7 @@ const colour = (name) => `var(--${name})`;
 const grouped = (v) => Math.round(v).toLocaleString('en-US');
 const plural = (n, one, many) => `${grouped(n)} ${n === 1 ? one : many || one + 's'}`;
 const number = (v, digits = 4) => !is(v) ? '–' : v !== 0 && (Math.abs(v) < 1e-3 || Math.abs(v) >= 1e6) ? v.toExponential(2) : v.toPrecision(digits);
+const tick = (v) => number(v, 4).replace(/(\.\d*?)0*(e|$)/, '$1$2').replace(/\.(e|$)/, '$1');    // without zeros after the point
 const points = (v) => `${v < 0 ? '\u2212' : '+'}${(Math.abs(v) * 100).toFixed(2)}`;
 const percent = (v, digits = 2) => is(v) ? `${(v * 100).toFixed(digits)} %` : '–';
 function bytes(v) {
@@ -223,6 +224,7 @@ function chart(c) {
 const item = (name, text) => h('li', {}, swatch(name), text);
 const ruled = (text) => h('li', {}, h('span', { class: 'swatch rule', 'aria-hidden': 'true' }), text);
 
+const EDGE = 4;                      // a point on the border of the plot is drawn whole
 function curve(o) {
   const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], soft = smooth(values), noisy = X.length > 60;
   return chart({
@@ -231,7 +233,8 @@ function curve(o) {
     dots: (i) => [[o.colour, noisy ? soft[i] : values[i]]],
     draw: (x, y, g, box) => {
       const clip = `clip-${o.key}`;
-      g.append(s('clipPath', { id: clip }, s('rect', { x: box.left, y: box.top - 4, width: box.right - box.left, height: box.bottom - box.top + 4 })));
+      g.append(s('clipPath', { id: clip }, s('rect', { x: box.left - EDGE, y: box.top - EDGE, width: box.right - box.left + 2 * EDGE,
+        height: box.bottom - box.top + 2 * EDGE })));
       const inside = s('g', { 'clip-path': `url(#${clip})` });
       if (low && high && S.lines > X.length) inside.append(s('path', { d: band(low, high, x, y), fill: colour(o.colour), 'fill-opacity': 0.16 }));
       if (noisy) inside.append(s('path', { d: line(values, x, y), fill: 'none', stroke: colour(o.colour), 'stroke-opacity': 0.32, 'stroke-width': 1 }));

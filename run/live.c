@@ -9,6 +9,7 @@
 
 #include "base/base.h"
 #include "report/report.h"
+#include "run/export_progress.h"
 
 #define METRICS_TAIL_BYTES 8192
 #define PLAIN_EVERY_MS 10000 /* without a terminal: a line this often */
@@ -23,6 +24,7 @@ struct live {
     uint64_t next_plain_ms;
     char last[512], printed[512]; /* newest line; the one last printed without a terminal */
     long notices;                 /* offset in events.jsonl up to which they are shown */
+    time_t began;
 };
 
 /* ---- text ---- */
@@ -227,12 +229,18 @@ static void show(struct live *l, const char *json)
 {
     uint64_t now = loop_now_ms(l->loop);
     live_line(json, 0, l->last, sizeof l->last);
+    bool exports = strncmp(l->last, "finishing", 9) == 0 &&
+                   export_progress(l->run->path, l->began, l->last, sizeof l->last);
     if (l->terminal) {
         char line[512];
         struct winsize w;
         bool sized = ioctl(STDERR_FILENO, TIOCGWINSZ, &w) == 0 && w.ws_col > 1;
         /* the last column would wrap */
-        live_line(json, sized ? w.ws_col - 1u : 79u, line, sizeof line);
+        unsigned width = sized ? w.ws_col - 1u : 79u;
+        if (exports)
+            snprintf(line, sizeof line, "%.*s", (int)width, l->last);
+        else
+            live_line(json, width, line, sizeof line);
         fprintf(stderr, "\r\033[K%s", line);
         l->shown = true;
     } else if (now >= l->next_plain_ms) {
@@ -282,6 +290,7 @@ int live_open(struct loop *loop, const struct rundir *run, struct live **out, st
                        .run = run,
                        .terminal = process_has_screen(STDERR_FILENO) && !getenv("NO_LIVE")};
     l->notices = notices_end(run->path);
+    l->began = time(NULL);
     *out = l;
     return 0;
 }
@@ -493,6 +502,9 @@ static void print_gate(FILE *out, const char *run_dir, const json_t *export)
         json_array_foreach(json_object_get(export, lists[k]), i, m)
         {
             bool passed = json_is_true(json_object_get(m, "passed"));
+            const char *server = string(json_object_get(m, "server"), "text");
+            if (*server)
+                fprintf(out, "  %-18s %s, %s\n", "serve.limits", string(m, "format"), server);
             if (passed && strcmp(string(m, "folder"), "float") == 0 &&
                 strcmp(string(m, "method"), "float") == 0)
                 continue;

@@ -47,7 +47,8 @@ def run(base, program):
             "worker": {"program": tiny_llama.__file__, "args": [str(base)]},
             "sites": [{"name": "a", "via": "local", "ranks": 1, "threads": 1}],
             "export": {"to": ["huggingface", "gguf"], "quantize": {"scheme": "auto"},
-                       "gate": {"max_drop": 0.1}}}))
+                       "gate": {"max_drop": 0.1}},
+            "serve": {"limits": {"p99_ms": 1e6, "memory_mib": 100_000}}}))
         done = harness.run(spec, Path(top) / "run", timeout=300)
         assert done.returncode == 0, done.stderr + harness.logs(Path(top) / "run")
         yield Path(top) / "run", done.stdout + done.stderr
@@ -67,6 +68,36 @@ def test_the_smallest_gguf_that_passes_is_to_be_served(run, base):
     assert "perplexity" in (folder / "export/card/model-card.md").read_text()
     assert {path.name for path in (folder / "export").iterdir()} == {
         "float", "huggingface", "gguf", "evaluation", "card", "result.json"}
+
+
+def test_each_candidate_has_a_speed(run):
+    told = harness.report(run[0])["export"]
+    speeds = [m["speed"] for m in told["models"] + told["rejected"]]
+    assert [s["engine"].split()[0] for s in speeds] == ["PyTorch"] * 2 + ["llama.cpp"] * 2
+    assert all(s["per"] == "token" and s["ms"] > 0 for s in speeds)
+
+
+def test_a_build_without_the_instructions_of_the_cpu_is_noticed():
+    line = "system_info: n_threads = 1 / 2 | CPU : SSE3 = 1 | {}OPENMP = 1 |"
+    assert llama_cpp.wastes_avx2(line.format(""), "flags : avx avx2")
+    assert not llama_cpp.wastes_avx2(line.format("AVX2 = 1 | "), "flags : avx avx2")
+    assert not llama_cpp.wastes_avx2(line.format(""), "Features : fp asimd")
+    assert not llama_cpp.wastes_avx2("", "flags : avx avx2")
+
+
+def test_the_figures_of_the_server_reach_the_card_and_the_audit_log(run, workspace):
+    card = run[0] / "export/card"
+    server = json.loads((card / "model-card.json").read_text())["export"]["served"]["server"]
+    assert (server["name"], server["metric"], server["passed"]) == ("llama.cpp", "perplexity", True)
+    assert 0 < server["p50_ms"] <= server["p99_ms"] and server["score"] > 1
+    assert server["memory_bytes"] > 1 << 20 and "(within 100000)" in server["text"]
+    for text in ((card / "model-card.md").read_text(), (card / "model-card.html").read_text(),
+                 run[1]):
+        assert server["text"] in text
+    models = Models(workspace / "models", "chat")
+    models.register(run[0])
+    assert models.log(1) == [("gate", server["text"])]
+    models("verify")
 
 
 def test_the_merged_folder_computes_what_the_adapters_do(run, base):

@@ -13,7 +13,7 @@ from export_rig import answer_of, fit, published
 from torch import nn
 
 from viaduct import compress
-from viaduct.compress import evaluation, onnx_file, onnx_quantize, pipeline
+from viaduct.compress import evaluation, memory, onnx_file, onnx_parts, onnx_quantize, pipeline
 from viaduct.compress.batches import Data, Outputs, default_inputs
 from viaduct.compress.layers import Layers
 from viaduct.compress.needs import ExportError, missing
@@ -77,6 +77,8 @@ def test_auto_publishes_the_smallest_that_passes(exported):
     again = compress.score(folder / "quantized", folder / "evaluation")
     assert (again.metric, again.value) == ("accuracy", best["value"])
     assert best["value"] > 0.95
+    assert all(m["speed"]["engine"] == "ONNX Runtime" and m["speed"]["ms"] > 0
+               for m in answer["models"])
 
 
 def test_the_float_file_suits_old_servers_and_sends_no_events(exported):
@@ -123,6 +125,66 @@ def test_weights_in_a_second_file_and_calibration_in_pieces(encoder, tmp_path, m
         next(quantizer_of(tmp_path, encoder[1]).ways(scheme, 8, "minmax")).write(tmp_path / scheme)
         assert (tmp_path / scheme / "model.onnx.data").exists()
         assert compress.score(tmp_path / scheme, tmp_path / "evaluation").value > 0.9
+
+
+class Tied(Encoder):
+    """Has weights that two nodes read, a Gemm, and an input that two products share."""
+
+    def forward(self, tokens):
+        x = self.words(tokens)
+        x = self.blocks[0](x) * self.blocks[1](x).sigmoid()
+        return self.head(x[:, 0]) + nn.functional.linear(x[:, 1], self.words.weight)[:, :4]
+
+
+def test_a_large_model_is_quantized_in_parts_to_the_same_answers(encoder, tmp_path, monkeypatch):
+    torch.manual_seed(1)
+    model, data, tokens = Tied().eval(), encoder[1], encoder[1].tensors[0]
+    before = model(tokens)
+    answer_of(tmp_path / "whole", model, data, ["onnx"])
+    ways = [("dynamic", 8), ("weight-only", 8), ("weight-only", 4)]
+
+    def answers(folder):
+        for scheme, bits in ways:
+            out = folder / f"{scheme}{bits}"
+            out.mkdir()
+            next(quantizer_of(folder, data, skip=("blocks.1",)).ways(scheme, bits,
+                                                                     "minmax")).write(out)
+            assert os.listdir(out) == ["model.onnx"]
+            path = out / "model.onnx"
+            yield onnx_file.Session(str(path))(tokens)[0], path.stat().st_size
+
+    wanted = list(answers(tmp_path / "whole"))
+    monkeypatch.setattr(memory, "LARGE_BYTES", 0)
+    monkeypatch.setattr(onnx_parts, "PART_BYTES", 1)
+    answer_of(tmp_path / "parts", model, data, ["onnx"])
+    for (got, size), (want, want_size) in zip(answers(tmp_path / "parts"), wanted):
+        torch.testing.assert_close(got, want, rtol=1e-4, atol=1e-4)
+        assert size == pytest.approx(want_size, rel=0.1)
+    nodes = onnx.load(tmp_path / "parts/dynamic8/model.onnx").graph.node
+    assert len({node.name.partition(".")[0] for node in nodes if node.name.startswith("part")}) > 2
+    # The weights are in a file by now, and survive being dropped from memory after a change.
+    assert torch.equal(model(tokens), before)
+    with torch.no_grad():
+        model.head.bias += 1
+    memory.release_memory()
+    torch.testing.assert_close(model(tokens), before + 1)
+
+
+def test_a_large_file_is_calibrated_with_its_weights_apart(exported, encoder, tmp_path,
+                                                           monkeypatch):
+    monkeypatch.setattr(memory, "LARGE_BYTES", 0)
+    next(quantizer_of(exported[0], encoder[1]).ways("static", 8, "minmax")).write(tmp_path)
+    assert os.listdir(tmp_path) == ["model.onnx"]
+    assert compress.score(tmp_path, exported[0] / "evaluation").value > 0.9
+
+
+def test_a_pruned_model_without_a_metric_stays_unjudged(tmp_path):
+    model = nn.Linear(4, 2)
+    data = torch.utils.data.TensorDataset(torch.ones(8, 4), torch.ones(8, 2))
+    answer = answer_of(tmp_path, model, data, [], trained=model.state_dict(), eval=None)
+    (record,) = answer["models"]
+    assert record["method"] == "pruned" and "metric" not in record
+    assert "metric=" in answer["unjudged"]
 
 
 def test_a_model_that_pruning_ruined_fails_before_it_is_quantized(exported, encoder, tmp_path):

@@ -399,6 +399,8 @@ def export_again(w, wanted):
     after = report(run_dir)
     for r in (before, after):
         r["export"]["float"].pop("latency_ms")
+        for model in (*r["export"]["models"], r["export"]["served"]):
+            model.pop("speed")
     test("export RUN evaluates and renews report.json", again.returncode == 0 and after == before, f"{again.stderr}\n{before}\n{after}")
     result = json.loads((run_dir / "export" / "result.json").read_text())
     test("and result.json and the files", result["weights_sha256"] == wanted and files == {f.name: f.read_bytes() for f in (run_dir / "export" / "float").iterdir()}

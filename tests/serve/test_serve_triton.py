@@ -204,3 +204,22 @@ def test_a_script_with_two_inputs_is_measured(top, workspace):
         '{ name: "sign" data_type: TYPE_FP32 dims: [ 1 ] reshape: { shape: [ ] } } ]\n'
         'output [ { name: "logits" data_type: TYPE_FP32 dims: [ 3 ] } ]\n'))
     assert (found["score"], found["samples"], found["stand_in"]) == (0.75, 4, True)
+
+
+def test_a_model_that_misses_a_limit_in_the_server_fails_the_gate_of_its_export(top, workspace):
+    run = train(workspace / "a", export={"to": ["onnx", "triton"], "quantize": {"images": 16},
+                                         "gate": {"max_drop": 0.1}})
+    wish = f"export.registry={workspace / 'models'}"
+    done = harness.viaduct("export", run, wish, "serve.limits.memory_mib=1")
+    assert done.returncode == 3 and "(misses 1)" in done.stderr, done.stderr
+    told = harness.report(run)["export"]
+    assert told["served"] is None and told["quantized"] is None and not told["gate"]["passed"]
+    assert not (run / "export/quantized").exists() and not (workspace / "models/store").exists()
+    assert (run / "export/float/model.onnx").exists()
+    assert "stand-in" in (run / "export/card/model-card.md").read_text()
+
+    done = harness.viaduct("export", run, wish, "serve.limits.min_accuracy=0.5")
+    assert done.returncode == 0, done.stderr
+    served = harness.report(run)["export"]["served"]
+    assert served["server"]["score"] == pytest.approx(served["score"], abs=0.1)
+    assert Models(workspace / "models").log(1) == [("gate", served["server"]["text"])]

@@ -14,6 +14,9 @@ from .needs import ExportError, missing, without_nan
 def _answer(given: argparse.Namespace) -> dict[str, Any]:
     if given.verb == "compare":
         return compare(given.candidate, given.champion, given.evaluation, given.max_drop)
+    if given.verb == "in-server":
+        from . import in_server
+        return in_server.measure(json.loads(given.request))
     from . import llm_compressor
     return llm_compressor.serve(json.loads(given.request))
 
@@ -23,6 +26,7 @@ def main() -> int:
     verbs = parser.add_subparsers(dest="verb", required=True)
     verbs.add_parser("needs", help="prints what is missing").add_argument("formats")
     verbs.add_parser("llm-compressor").add_argument("request")
+    verbs.add_parser("in-server").add_argument("request")
     pair = verbs.add_parser("compare", help="judges one published folder against another")
     for name in ("candidate", "champion", "evaluation"):
         pair.add_argument(name)

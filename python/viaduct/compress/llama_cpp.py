@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -16,12 +17,14 @@ from .batches import Model
 from .evaluation import Text
 from .layers import Layers
 from .needs import CONVERTER, ExportError, llama
-from .progress import run_tool
+from .progress import run_tool, say
 from .scores import IGNORED, Metric, Question, Scores, evaluate
 from .search import Way
+from .speed import speed
 
 # In the order of `auto`: the likely one, the smallest, then those between.
 BITS = {"Q8_0": 8.5, "Q4_K_M": 4.9, "Q5_K_M": 5.7, "Q6_K": 6.6}
+SLOW_BUILD = "llama.cpp without AVX2"
 SAME_TOKENS = 0.95      # two tokenizers of one model differ in rare characters only
 
 
@@ -71,6 +74,12 @@ def ways(source: Path, scheme: str | None, bits: int, modules: Sequence[str],
         yield Way(kind, BITS[kind], functools.partial(write, kind))
 
 
+def wastes_avx2(log: str, cpu_info: str) -> bool:
+    """Whether the program that wrote this log was built without instructions that the CPU has."""
+    told = re.search(r"system_info:.*CPU :.*", log)
+    return told is not None and "AVX2 = 1" not in told[0] and "avx2" in cpu_info.split()
+
+
 class Windows:
     """A text as llama-perplexity cuts it: windows of tokens, whose second half is scored.
 
@@ -84,7 +93,7 @@ class Windows:
         listed = run_tool("llama-tokenize", [llama("llama-tokenize"), "-m", str(path), "-f",
                                              str(text.path), "--ids", "--no-escape",
                                              "--no-parse-special", "--log-disable"])
-        self.path, self.text = path, text
+        self.path, self.text, self.engine = path, text, "llama.cpp"
         self.tokens = json.loads(listed[listed.rindex("["):])
         shared = sum((Counter(self.tokens) & Counter(text.tokens)).values())
         if shared + 1 < SAME_TOKENS * max(len(self.tokens), len(text.tokens)):
@@ -94,12 +103,29 @@ class Windows:
             raise ExportError(f"the evaluation has {len(self.tokens)} tokens of text, and "
                               f"llama.cpp needs {2 * max(text.window, 4)}; give more samples")
 
+    def _notice_slow_build(self, log: str) -> None:
+        if self.engine != SLOW_BUILD and wastes_avx2(log, Path("/proc/cpuinfo").read_text()):
+            self.engine = SLOW_BUILD
+            say("this llama.cpp was built without AVX2, which makes it several times slower. In "
+                "$VIADUCT_LLAMA_CPP, run: cmake -B build && cmake --build build -j")
+
+    def speed_of(self, path: Path) -> dict[str, Any] | None:
+        """Of generating a token on one thread. The file is no worse if llama-bench is missing."""
+        try:
+            (told,) = json.loads(run_tool("llama-bench", [
+                llama("llama-bench"), "-m", str(path), "-p", "0", "-n", "8", "-r", "3", "-t", "1",
+                "-ngl", "0", "-o", "json"]))
+            return speed(self.engine, "token", 1e3 / sorted(told["samples_ts"])[1])
+        except (ExportError, ValueError, LookupError, ZeroDivisionError) as why:
+            say(f"the speed of {path.name} is not measured: {why}")
+            return None
+
     def score_file(self, path: Path) -> Scores:
         window = str(self.text.window)
         table = run_tool("llama-perplexity", [
             llama("llama-perplexity"), "-m", str(path), "-f", str(self.text.path), "-c", window,
             "-b", window, "--no-escape", "--ppl-output-type", "1", "--no-warmup",
-            "-t", str(torch.get_num_threads())])
+            "-t", str(torch.get_num_threads())], read_log=self._notice_slow_build)
         # A line for each window: its start, then perplexity, mean loss and error up to its end.
         rows = re.findall(r"(?m)(?:^|\s)\d+ +\S+ +(-?(?:\d+\.\d{6}|nan|inf)) +\S+$", table)
         count = len(self.tokens) // self.text.window
@@ -123,4 +149,5 @@ class Windows:
         targets[:, :window // 2 + 1] = IGNORED
         questions = [Question(tuple(others.get(name, row) for name in names), target)
                      for row, target in zip(rows.split(1), targets.split(1))]
-        return evaluate(model, questions, Metric("perplexity", shifted=True), what)
+        return evaluate(model, questions, Metric("perplexity", shifted=True),
+                        f"{what} on plain text")

@@ -4,19 +4,22 @@ from __future__ import annotations
 import json
 import logging
 import math
+import tempfile
 import textwrap
-import time
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import torch
 
+from . import memory, onnx_parts, speed
 from .batches import Outputs, Tensors
 from .needs import ExportError, check_packages
 
 BOUND = 1e-4             # of ONNX Runtime's output to PyTorch's, as a share of the largest value
 OPSET, IR_VERSION = 18, 8       # the oldest that the exporter writes; ONNX Runtime 1.14 reads them
 ONE_FILE_BYTES = 1_900_000_000  # protobuf ends at 2 GB; larger weights go into model.onnx.data
+PIECE = 1 << 20
 
 
 class Session:
@@ -79,14 +82,7 @@ def latency_ms(path: str, example: Tensors) -> dict[str, float]:
     """Milliseconds of one sample on one thread, median and 99th percentile."""
     session = Session(path, threads=1)
     feed = session.feed(t[:1] for t in example)
-    times: list[float] = []
-    end = time.perf_counter() + 1
-    while len(times) < 20 or (len(times) < 500 and time.perf_counter() < end):
-        begin = time.perf_counter()
-        session.session.run(None, feed)
-        times.append(1e3 * (time.perf_counter() - begin))
-    times = sorted(times[3:])        # the first ones prepare memory
-    return {"p50": times[len(times) // 2], "p99": times[len(times) * 99 // 100]}
+    return speed.latency_ms(lambda: session.session.run(None, feed))
 
 
 def difference(got: Tensors, want: Tensors) -> float:
@@ -96,8 +92,11 @@ def difference(got: Tensors, want: Tensors) -> float:
         if a.shape != b.shape:
             return math.inf
         if a.numel():
-            b = b.double()
-            gap = float((a.double() - b).abs().max()) / max(1.0, float(b.abs().max()))
+            # In pieces: the logits of a batch, with 64 bits, can be larger than the model.
+            pieces = zip(a.reshape(-1).split(PIECE), b.reshape(-1).split(PIECE))
+            apart, largest = torch.tensor([((x.double() - y.double()).abs().max(),
+                                            y.double().abs().max()) for x, y in pieces]).amax(0)
+            gap = float(apart) / max(1.0, float(largest))
             worst = max(worst, math.inf if math.isnan(gap) else gap)
     return worst
 
@@ -116,6 +115,23 @@ def cause_of(error: BaseException) -> str:
     return textwrap.shorten(f"{type(error).__name__}: {line}", 300, placeholder=" ...").rstrip(".")
 
 
+def _export(module: Outputs, example: Tensors, shapes: Any, path: str, size_bytes: int) -> None:
+    import onnx
+    program: Any = torch.onnx.export(module, example, input_names=module.input_names,
+                                     output_names=module.output_names, dynamic_shapes=(shapes,),
+                                     dynamo=True, verbose=False, opset_version=OPSET)
+    program.model.ir_version = IR_VERSION
+    if not memory.LARGE_BYTES < size_bytes <= ONE_FILE_BYTES:
+        program.save(path, external_data=size_bytes > ONE_FILE_BYTES)
+        return
+    # One file takes three copies of the weights to write, so the exporter's must go first.
+    with tempfile.TemporaryDirectory(dir=Path(path).parent) as folder:
+        program.save(f"{folder}/model.onnx", external_data=True)
+        del program
+        memory.release_memory()
+        onnx_parts.save(onnx.load(f"{folder}/model.onnx"), Path(path), external=False)
+
+
 def write_onnx(module: Outputs, example: Tensors, path: str) -> float:
     """Writes the graph with a dynamic batch, and for tokens a dynamic length if the model allows.
 
@@ -126,22 +142,22 @@ def write_onnx(module: Outputs, example: Tensors, path: str) -> float:
     import onnx
     logging.getLogger("torch").setLevel(logging.ERROR)     # it tells which packages it did not find
     tokens = all(not t.is_floating_point() and t.dim() == 2 and t.shape[1] > 2 for t in example)
-    large = sum(p.numel() for p in module.state_dict().values()) * 4 > ONE_FILE_BYTES
+    size_bytes = sum(p.numel() for p in module.state_dict().values()) * 4
     reasons = []
     for axes in (["batch", "length"], ["batch"]) if tokens else (["batch"],):
         shapes = tuple({i: torch.export.Dim(name) for i, name in enumerate(axes)} for _ in example)
         try:
-            program = torch.onnx.export(module, example, input_names=module.input_names,
-                                        output_names=module.output_names, dynamic_shapes=(shapes,),
-                                        dynamo=True, verbose=False, opset_version=OPSET)
-            program.model.ir_version = IR_VERSION
-            program.save(path, external_data=large)
-            del program
+            _export(module, example, shapes, path, size_bytes)
+            memory.release_memory()
             onnx.checker.check_model(path)
+            memory.release_memory()
             session = Session(path)
             with torch.no_grad():
                 gap = max(difference(session(*given), module(*given))
                           for given in (example, *(shorter(example, i) for i in range(len(axes)))))
+            del session
+        except OSError:     # a full disk is not the model's fault
+            raise
         except Exception as e:       # every stage of the exporter raises classes of its own
             reasons.append(cause_of(e))
             continue

@@ -13,14 +13,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from . import memory, onnx_parts
 from .batches import Tensors
 from .layers import Layers
 from .needs import ExportError
+from .onnx_parts import PRODUCTS
 from .progress import counted, say
 from .search import Way
 
 CALIBRATIONS = {"percentile": "Percentile", "minmax": "MinMax", "entropy": "Entropy"}
-PRODUCTS = ["Conv", "ConvTranspose", "Gemm", "MatMul"]
 INTEGER_NODES = {"DequantizeLinear", "MatMulInteger", "ConvInteger", "MatMulNBits",
                  "GatherBlockQuantized"}
 BLOCK = 32      # weights that share a scale
@@ -45,6 +46,16 @@ def _untie(model: Any) -> None:
             array = numpy_helper.to_array(weights[node.input[0]]).transpose(order)
             model.graph.initializer.append(numpy_helper.from_array(array, node.output[0]))
             model.graph.node.remove(node)
+
+
+def _prepared(model: Any, untie: bool) -> Any:
+    if untie:
+        _untie(model)
+    # The quantizer transposes the weights of a Gemm, and would trip over their old shapes.
+    weights = {tensor.name for tensor in model.graph.initializer}
+    for value in [value for value in model.graph.value_info if value.name in weights]:
+        model.graph.value_info.remove(value)
+    return model
 
 
 @contextlib.contextmanager
@@ -89,7 +100,8 @@ class Quantizer:
                  layers: Layers) -> None:
         import onnx
         self._source, self._samples = source, samples
-        self._large = os.path.exists(f"{source}.data")
+        self._two_files = os.path.exists(f"{source}.data")
+        self._large = self._two_files or source.stat().st_size > memory.LARGE_BYTES
         graph = onnx.load(source, load_external_data=False).graph
         weights = {tensor.name for tensor in graph.initializer}
         matrices = {tensor.name for tensor in graph.initializer if len(tensor.dims) == 2}
@@ -141,7 +153,7 @@ class Quantizer:
 
     def _write(self, write: Callable[..., None], more: tuple[Any, ...], folder: Path) -> None:
         import onnx
-        out = str(folder / "model.onnx")
+        out = folder / "model.onnx"
         with _quietly(folder.parent):
             write(out, *more)
         nodes = onnx.load(out, load_external_data=False).graph.node
@@ -152,44 +164,72 @@ class Quantizer:
         """Weights have 7 bits: CPUs without VNNI add products in 16 bits, where 8 overflow."""
         from onnxruntime import quantization
         return {"per_channel": True, "reduce_range": True, "op_types_to_quantize": operators,
-                "weight_type": quantization.QuantType.QInt8, "nodes_to_exclude": self._excluded(),
-                "use_external_data_format": self._large}
+                "weight_type": quantization.QuantType.QInt8, "nodes_to_exclude": self._excluded()}
 
     def _excluded(self) -> list[str]:
         """With the names that ONNX Runtime gives to the two halves of a Gemm."""
         return [name + end for name in self._floats for end in ("", "_MatMul", "_Add")]
 
-    def _load(self, untie: bool) -> Any:
+    @contextlib.contextmanager
+    def _with_weights_apart(self) -> Iterator[Path]:
+        """The source in a form whose weights are read and written one at a time."""
         import onnx
-        model = onnx.load(self._source)
-        if untie:
-            _untie(model)
-        # The quantizer transposes the weights of a Gemm, and would trip over their old shapes.
-        weights = {tensor.name for tensor in model.graph.initializer}
-        for value in [value for value in model.graph.value_info if value.name in weights]:
-            model.graph.value_info.remove(value)
-        return model
+        if self._two_files:
+            yield self._source
+            return
+        with tempfile.TemporaryDirectory() as folder:
+            onnx_parts.save(onnx.load(self._source), Path(folder, "model.onnx"), external=True)
+            memory.release_memory()
+            yield Path(folder, "model.onnx")
 
-    def _static(self, out: str, calibration: str, operators: list[str] | None) -> None:
+    def _static(self, out: Path, calibration: str, operators: list[str] | None) -> None:
+        import onnx
         from onnxruntime import quantization as q
-        q.quantize_static(str(self._source), out, _Reader(self._inputs, self._samples),
-                          quant_format=q.QuantFormat.QDQ, activation_type=q.QuantType.QUInt8,
-                          calibrate_method=getattr(q.CalibrationMethod, CALIBRATIONS[calibration]),
-                          extra_options={"CalibStridedMinMax": 1}, **self._options(operators))
 
-    def _dynamic(self, out: str, operators: list[str]) -> None:
+        def write(source: Path, to: Path) -> None:
+            q.quantize_static(
+                str(source), str(to), _Reader(self._inputs, self._samples),
+                quant_format=q.QuantFormat.QDQ, activation_type=q.QuantType.QUInt8,
+                calibrate_method=getattr(q.CalibrationMethod, CALIBRATIONS[calibration]),
+                extra_options={"CalibStridedMinMax": 1}, use_external_data_format=self._large,
+                **self._options(operators))
+
+        if self._two_files or not self._large:
+            write(self._source, out)
+            return
+        with self._with_weights_apart() as source:
+            write(source, source.with_name("quantized.onnx"))
+            onnx_parts.save(onnx.load(source.with_name("quantized.onnx")), out, external=False)
+
+    def _node_by_node(self, out: Path, write: Callable[[Callable[[], Any], Path], None]) -> None:
         import onnx
-        from onnxruntime import quantization
-        with tempfile.TemporaryDirectory() as folder:       # a path, so that one copy is in memory
-            onnx.save(self._load("Gather" in operators), f"{folder}/model.onnx",
-                      save_as_external_data=self._large, location="model.onnx.data")
-            quantization.quantize_dynamic(f"{folder}/model.onnx", out, **self._options(operators))
+        if not self._large:
+            write(functools.partial(onnx.load, self._source), out)
+            return
+        with self._with_weights_apart() as source:
+            onnx_parts.save(onnx_parts.quantize(source, write), out, self._two_files)
 
-    def _weights(self, out: str, bits: int, operators: tuple[str, ...]) -> None:
+    def _dynamic(self, out: Path, operators: list[str]) -> None:
+        from onnxruntime import quantization
+
+        def write(load: Callable[[], Any], to: Path) -> None:
+            with tempfile.TemporaryDirectory() as folder:       # a path saves it a copy
+                path = Path(folder, "model.onnx")
+                onnx_parts.save(_prepared(load(), "Gather" in operators), path, self._large)
+                quantization.quantize_dynamic(path, to, use_external_data_format=self._large,
+                                              **self._options(operators))
+
+        self._node_by_node(out, write)
+
+    def _weights(self, out: Path, bits: int, operators: tuple[str, ...]) -> None:
         from onnxruntime.quantization.matmul_nbits_quantizer import MatMulNBitsQuantizer
-        quantizer = MatMulNBitsQuantizer(self._load("Gather" in operators), bits=bits,
-                                         block_size=BLOCK, nodes_to_exclude=self._excluded(),
-                                         op_types_to_quantize=operators)
-        quantizer.model.replace_gemm_with_matmul()
-        quantizer.process()
-        quantizer.model.save_model_to_file(out, self._large)
+
+        def write(load: Callable[[], Any], to: Path) -> None:
+            quantizer = MatMulNBitsQuantizer(_prepared(load(), "Gather" in operators), bits=bits,
+                                             block_size=BLOCK, nodes_to_exclude=self._excluded(),
+                                             op_types_to_quantize=operators)
+            quantizer.model.replace_gemm_with_matmul()
+            quantizer.process()
+            quantizer.model.save_model_to_file(str(to), self._large)
+
+        self._node_by_node(out, write)

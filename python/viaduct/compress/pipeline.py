@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import evaluation, llama_cpp, pretrained
+from . import evaluation, llama_cpp, memory, pretrained, speed
 from .batches import FirstBatches, Model, Tensors, forward_names, to_cpu, values_of
 from .layers import Layers
 from .llm_compressor import Compressor
@@ -43,6 +43,7 @@ class Pipeline:
                                        "base_model": pretrained.base_model(work.model)}
         self.questions: Questions | None = None
         self.references: References | None = None
+        self.speeds: list[dict[str, Any] | None] = []       # in PyTorch; as trained first
 
     def run(self) -> dict[str, Any]:
         work, formats = self.work, self.request["formats"]
@@ -53,10 +54,14 @@ class Pipeline:
         self._keep_weights()
         work.model.float()           # ONNX Runtime computes bf16 on few machines
         self._score_references()
+        if formats:
+            self._merge()
+            memory.move_to_file(work.model, self.top)
         if self._write_float():
             steps = {"onnx": self._quantize_onnx, "huggingface": self._huggingface,
                      "gguf": self._gguf, "compressed-tensors": self._compressed_tensors}
             for format_ in formats:
+                memory.release_memory()
                 try:
                     steps[format_]()
                 except ExportError as why:      # the other folders are still worth publishing
@@ -87,6 +92,18 @@ class Pipeline:
         assert self.questions
         return evaluate(model, self.questions, self.questions.metric, what)
 
+    def _speed(self, model: Model) -> dict[str, Any] | None:
+        """ONNX graphs have no cache, so beside them a language model is timed by samples too."""
+        language = self.questions is not None and self.questions.metric.name == "perplexity"
+        return speed.in_pytorch(model, self.example,
+                                language and "onnx" not in self.request["formats"])
+
+    def _measure_reference(self, model: Model, what: str) -> Scores:
+        formats = self.request["formats"]
+        if self.request["trained"] or (formats and "onnx" not in formats):
+            self.speeds.append(self._speed(model))
+        return self._measure(model, what)
+
     def _score_references(self) -> None:
         work, seed = self.work, self.request["seed"]
         needed = work.eval or self.wants or "gguf" in self.request["formats"]
@@ -100,11 +117,11 @@ class Pipeline:
                 work.call, work.metric,
                 type(self.inner or work.model).__name__.endswith(("LMHeadModel", "ForCausalLM"))
                 and (self.inner is None or hasattr(work.model, "save_pretrained")), seed)
-            self.references = self._both(functools.partial(self._measure, work.call))
+            self.references = self._both(functools.partial(self._measure_reference, work.call))
         except ExportError as why:
             if needed:
                 raise
-            say(f"the pruned model is not judged: {why}")
+            self.answer["unjudged"] = str(why)
             work.load(self.request["checkpoint"])
             self.questions = None
             return
@@ -117,6 +134,7 @@ class Pipeline:
         if work.eval:       # training samples are not published
             self.answer.update(trained=trained.summary(), eval=floats.summary(),
                                evaluation=self.stored)
+        self.answer["on_training_samples"] = not work.eval
 
     def _merge(self) -> None:
         before = self.work.call(*self.example)
@@ -130,13 +148,13 @@ class Pipeline:
         """Returns whether the model is good enough to compress it further."""
         folder, onnx = Path(self.work.folder("float")), "onnx" in self.request["formats"]
         scores = self.references.floats if self.references else None
-        if self.request["formats"]:
-            self._merge()
         if onnx:
             say("onnx, float: writing")
             path = str(folder / "model.onnx")
-            self.answer["float"] = {"difference": write_onnx(self.work.outputs, self.example, path),
-                                    "latency_ms": latency_ms(path, self.example)}
+            self.answer["float"]["difference"] = write_onnx(self.work.outputs, self.example, path)
+            memory.release_memory()
+            self.speeds.append(told := self._onnx_speed(folder))
+            self.answer["float"]["latency_ms"] = told["latency_ms"]
             session = Session(path)
             tensors = self.answer["tensors"] = session.describe()
             self.answer["signature"] = signature(**tensors)
@@ -145,6 +163,8 @@ class Pipeline:
         record = self.gate.judge(folder, "onnx" if onnx else "safetensors",
                                  "pruned" if pruned else "float", scores, self.references)
         record["published"] = record["passed"] or not pruned
+        record["speed"] = self.speeds[-1] if self.speeds else None
+        self.answer["trained_speed"] = self.speeds[0] if pruned and self.references else None
         return bool(record["passed"])
 
     # ---- calibration ----
@@ -173,6 +193,7 @@ class Pipeline:
         finally:
             for hook in hooks:
                 hook.remove()
+        memory.release_memory()
         return sum(sizes) / sum(t.numel() for t in self.example)
 
     # ---- formats ----
@@ -183,10 +204,14 @@ class Pipeline:
         quantizer = Quantizer(self.top / "float/model.onnx", self._samples, self.layers)
         ways = quantizer.ways(self.wants["scheme"], self.wants["bits"], self.wants["calibration"])
         self.gate.search(folder, "onnx", ways, lambda trial: self._with_references(
-            self._measure(Session(str(trial / "model.onnx")), "the quantized file")))
-        if folder.exists():
-            self.answer["quantized"] = {"latency_ms": latency_ms(str(folder / "model.onnx"),
-                                                                 self.example)}
+            self._measure(Session(str(trial / "model.onnx")), "the quantized file")),
+            self._onnx_speed)
+        self.answer["quantized"] = next((each["speed"] for each in self.gate.records
+                                         if each["published"] and each["quantized"]), None)
+
+    def _onnx_speed(self, folder: Path) -> dict[str, Any]:
+        times = latency_ms(str(folder / "model.onnx"), self.example)
+        return {**speed.speed("ONNX Runtime", "sample", times["p50"]), "latency_ms": times}
 
     def _with_references(self, scores: Scores) -> tuple[Scores, References]:
         assert self.references
@@ -205,6 +230,7 @@ class Pipeline:
         say("huggingface: writing")
         folder = Path(self.work.folder("huggingface"))
         pretrained.save(self.inner, self.work.tokenizer, self.dtype, folder)
+        memory.release_memory()
         return folder
 
     def _huggingface(self) -> None:
@@ -212,8 +238,9 @@ class Pipeline:
         model = pretrained.as_function(pretrained.load(folder), self.work.outputs.input_names)
         if self.questions:
             scores = self._measure(model, "the merged folder")
-        record = self.gate.judge(folder, "huggingface", "float", scores, self.references)
-        record["published"] = record["passed"]
+        record = self.gate.judge(folder, "huggingface", self.gate.records[0]["method"], scores,
+                                 self.references)
+        record.update(published=record["passed"], speed=self._speed(model))
 
     def _check_whole(self) -> None:
         """Formats that are scored outside the script see only the model of transformers."""
@@ -239,7 +266,8 @@ class Pipeline:
         ways = llama_cpp.ways(path, self.wants.get("scheme"), self.wants.get("bits", 0), modules,
                               self.layers)
         self.gate.search(self.top / "gguf", "gguf", ways,
-                         lambda trial: (windows.score_file(trial / "model.gguf"), references))
+                         lambda trial: (windows.score_file(trial / "model.gguf"), references),
+                         lambda trial: windows.speed_of(trial / "model.gguf"))
         path.unlink(missing_ok=True)
 
     def _compressed_tensors(self) -> None:

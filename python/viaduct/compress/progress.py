@@ -2,19 +2,20 @@
 from __future__ import annotations
 
 import ctypes
-import gc
 import os
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, TypeVar
 
+from .memory import release_memory
 from .needs import ExportError
 
 EVERY_S = 10
+LOG_BYTES = 1 << 20
 PR_SET_PDEATHSIG = 1
 # The tools get local folders, so they have no reason to reach a network.
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1",
@@ -26,22 +27,17 @@ def say(text: str) -> None:
     print(f"viaduct export: {text}", file=sys.stderr, flush=True)
 
 
-def counted(batches: Iterable[T], what: str, total: int | None = None) -> Iterator[T]:
+def counted(batches: Iterable[T], what: str, total: int | None = None,
+            unit: str = "batches") -> Iterator[T]:
     began = said = time.monotonic()
     for done, batch in enumerate(batches):
         now = time.monotonic()
         if now - said >= EVERY_S:
             left = f" of {total}, {(now - began) / max(done, 1) * (total - done):.0f} s left" \
                 if total else ""
-            say(f"{what}: {done} batches{left}")
+            say(f"{what}: {done} {unit}{left}")
             said = now
         yield batch
-
-
-def release_memory() -> None:
-    """Returns to the system what earlier steps have left, before one that needs much."""
-    gc.collect()
-    getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)(0)
 
 
 def _last_lines(file: IO[bytes], count: int) -> list[str]:
@@ -51,8 +47,12 @@ def _last_lines(file: IO[bytes], count: int) -> list[str]:
     return [line.strip() for line in text.splitlines() if line.strip()][-count:]
 
 
-def run_tool(what: str, command: Sequence[str], answers_errors: bool = False) -> str:
-    """Returns its standard output. answers_errors: that output explains a failure, if it exists."""
+def run_tool(what: str, command: Sequence[str], answers_errors: bool = False,
+             read_log: Callable[[str], None] = lambda _: None) -> str:
+    """Returns its standard output. answers_errors: that output explains a failure, if it exists.
+
+    read_log: gets the beginning of its standard error.
+    """
     prctl = ctypes.CDLL(None).prctl
     release_memory()
     environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
@@ -69,6 +69,7 @@ def run_tool(what: str, command: Sequence[str], answers_errors: bool = False) ->
             except subprocess.TimeoutExpired:
                 last = "".join(_last_lines(out, 1) or _last_lines(log, 1))
                 say(f"{what}: {time.monotonic() - began:.0f} s: {last[-80:]}")
+        read_log(os.pread(log.fileno(), LOG_BYTES, 0).decode(errors="replace"))
         out.seek(0)
         text = out.read().decode(errors="replace")
         if tool.returncode == 0 or (answers_errors and tool.returncode == 1 and text):

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .memory import release_memory
 from .needs import ExportError
-from .progress import release_memory, say
+from .progress import say
 from .scores import Scores, decide
 
 MAIN_FILES = {"onnx": "model.onnx", "gguf": "model.gguf", "safetensors": "model.safetensors"}
@@ -46,7 +47,7 @@ class Gate:
 
     def judge(self, folder: Path, format_: str, method: str, scores: Scores | None,
               references: References | None, quantized: bool = False) -> dict[str, Any]:
-        """Without scores the model passes unjudged, and its record shows that."""
+        """Without scores the record has no metric. If it is compressed, it is then not served."""
         record = {"folder": folder.name, "format": format_, "method": method, "passed": True,
                   "file": MAIN_FILES.get(format_, "config.json"), "quantized": quantized,
                   "bytes": size_bytes(folder, format_), "published": False}
@@ -63,7 +64,8 @@ class Gate:
         return record
 
     def search(self, folder: Path, format_: str, ways: Iterable[Way],
-               measure: Callable[[Path], tuple[Scores, References]]) -> None:
+               measure: Callable[[Path], tuple[Scores, References]],
+               speed: Callable[[Path], dict[str, Any] | None] = lambda _: None) -> None:
         """ways: the cheap and likely ones first. `folder` exists afterwards only if one passed."""
         best: dict[str, Any] | None = None
         best_bits, judged, error = float("inf"), False, "it has no layer that they can quantize"
@@ -81,6 +83,8 @@ class Gate:
                 if best and size_bytes(trial, format_) >= best["bytes"]:
                     continue
                 scores, references = measure(trial)
+                release_memory()
+                how_fast = speed(trial)
             except OSError:         # a full disk is no reason to prefer another way
                 raise
             except Exception as why:        # a mask of -inf has no range, say; the next way may do
@@ -89,6 +93,7 @@ class Gate:
                 continue
             judged = True
             record = self.judge(trial, format_, way.method, scores, references, way.bits < 16)
+            record["speed"] = how_fast
             if record["passed"]:
                 shutil.rmtree(folder, ignore_errors=True)
                 trial.rename(folder)

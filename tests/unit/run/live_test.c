@@ -1,8 +1,10 @@
 /* The live line: what stands in it, and what goes first when the terminal is narrow. */
 #include "tests/unit/unit.h"
 
+#include <sys/stat.h>
 #include <unistd.h>
 
+#include "run/export_progress.h"
 #include "run/live.h"
 
 static const char running[] =
@@ -141,6 +143,27 @@ static void the_end_is_told_without_control_characters(void **state)
     free(text);
 }
 
+static void an_export_shows_its_newest_whole_line(void **state)
+{
+    (void)state;
+    char dir[] = "/tmp/viaduct-live-XXXXXX", logs[40], path[80], line[80] = "finishing";
+    assert_non_null(mkdtemp(dir));
+    snprintf(logs, sizeof logs, "%s/log", dir);
+    snprintf(path, sizeof path, "%s/export-a-0.out", logs);
+    assert_false(export_progress(dir, 0, line, sizeof line));
+    assert_int_equal(mkdir(logs, 0700), 0);
+    FILE *log = fopen(path, "w");
+    assert_non_null(log);
+    fputs("viaduct export: first\nviaduct export: gguf\033: writing\nnoise\nviaduct export: ha",
+          log);
+    fclose(log);
+    assert_false(export_progress(dir, time(NULL) + 1000, line, sizeof line)); /* of a run before */
+    assert_string_equal(line, "finishing");
+    assert_true(export_progress(dir, 0, line, sizeof line));
+    assert_string_equal(line, "exporting  gguf?: writing");
+    assert_int_equal(unlink(path) | rmdir(logs) | rmdir(dir), 0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -151,6 +174,7 @@ int main(void)
         cmocka_unit_test(paths_of_the_summary_can_be_opened),
         cmocka_unit_test(a_part_of_an_epoch_is_no_pass),
         cmocka_unit_test(the_end_is_told_without_control_characters),
+        cmocka_unit_test(an_export_shows_its_newest_whole_line),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
