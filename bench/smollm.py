@@ -1,8 +1,11 @@
-"""See gguf.sh, which starts this."""
+"""SmolLM2-135M as GGUF, by Viaduct and by hand. gguf.sh starts this."""
 from __future__ import annotations
 
+import argparse
 import contextlib
+import hashlib
 import json
+import math
 import os
 import re
 import socket
@@ -12,96 +15,143 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
+from export_peak import call, export, train
 
-ROOT = Path(__file__).resolve().parents[1]
 FP32_BYTES = 4 * 134_515_008
 KINDS = {8: "Q8_0", 4: "Q4_K_M"}
-THREADS = os.environ.get("OMP_NUM_THREADS") or str(len(os.sched_getaffinity(0)))
+THREADS = os.environ["OMP_NUM_THREADS"]
+WINDOW, SCORED = 512, 255
+GATE_WINDOWS = 2
+ROUNDS = 9
+LICENCES, TRAINED_ON = Path("/usr/share/common-licenses"), "Artistic"
+Ask = Callable[[str, Any], Any]
 
 
-def call(*words: Any) -> str:
-    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        sys.exit(f"{words[0]} failed:\n{done.stderr[-3000:]}")
-    return done.stdout + done.stderr
+def make_files(work: Path, _: argparse.Namespace) -> None:
+    run = train(work, "smollm_script.py", GATE_WINDOWS)
+    for bits in KINDS:
+        to = "[gguf]" if bits == 8 else "[gguf, huggingface]"
+        export(run, f"{{to: {to}, quantize: {{bits: {bits}}}, gate: {{max_drop: 0.1}}}}",
+               FP32_BYTES)
+        (run / "export/gguf/model.gguf").rename(work / f"Viaduct-{bits}.gguf")
+    for kind in "f16", "f32":
+        call(sys.executable, Path(os.environ["VIADUCT_LLAMA_CPP"], "convert_hf_to_gguf.py"),
+             run / "export/huggingface", "--outtype", kind, "--outfile", work / f"{kind}.gguf")
+    for bits, kind in KINDS.items():
+        call("llama-quantize", work / "f16.gguf", work / f"hand-{bits}.gguf", kind, THREADS)
 
 
-def peak_bytes(*words: Any) -> int:
-    """The largest sum of the resident memory of a command and its children, sampled at 20 Hz."""
-    process, peak = psutil.Popen(list(map(str, words)), stdout=subprocess.DEVNULL), 0
-    while process.poll() is None:
-        with contextlib.suppress(psutil.Error):
-            family = [process, *process.children(recursive=True)]
-            peak = max(peak, sum(each.memory_info().rss for each in family))
-        time.sleep(0.05)
-    if process.returncode != 0:
-        sys.exit("the export failed")
-    return peak
+def files_of(work: Path) -> list[Path]:
+    return [work / f"{who}-{bits}.gguf" for bits in KINDS for who in ("Viaduct", "hand")]
 
 
-def perplexity(model: Path, text: Path) -> float:
-    said = call("llama-perplexity", "-m", model, "-f", text, "-c", 512, "-b", 512, "--no-escape",
-                "-t", THREADS)
-    return float(re.findall(r"PPL = (\S+)", said)[0])
-
-
-def tokens_per_s(model: Path) -> float:
-    """Of one answer of 64 tokens in llama-server."""
+@contextlib.contextmanager
+def served(model: Path) -> Iterator[Ask]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     server = subprocess.Popen(["llama-server", "-m", str(model), "--host", "127.0.0.1", "--port",
-                               str(port), "-t", THREADS, "-c", "512", "--offline"],
-                              stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    question = json.dumps({"prompt": "A licence is", "n_predict": 64, "ignore_eos": True}).encode()
+                               str(port), "-t", THREADS, "-c", str(2 * WINDOW), "-np", "1",
+                               "--offline"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def ask(path: str, body: Any) -> Any:
+        with direct.open(f"http://127.0.0.1:{port}{path}", json.dumps(body).encode()) as answer:
+            return json.load(answer)
+
     try:
         while server.poll() is None:
-            with contextlib.suppress(OSError), \
-                    direct.open(f"http://127.0.0.1:{port}/completion", question) as answer:
-                return float(json.load(answer)["timings"]["predicted_per_second"])
+            with contextlib.suppress(OSError):
+                ask("/tokenize", {"content": "ready"})
+                break
             time.sleep(0.2)
-        sys.exit("llama-server ended")
+        yield ask
     finally:
         server.kill()
         server.wait()
 
 
-def main(work: Path, windows: int) -> None:
-    run, export, viaduct = work / "run", work / "run/export", ROOT / "viaduct"
-    (work / "job.yaml").write_text(json.dumps({
-        "viaduct": "v1", "name": "smollm", "parallel": "script", "export": None,
-        "worker": {"program": str(ROOT / "bench/smollm_script.py"), "args": [str(windows)]},
-        "sites": [{"name": "a", "via": "local", "ranks": 1}]}))
-    call(viaduct, "run", work / "job.yaml", "--dir", run)
-    peaks, scores = {}, {}
-    for bits in KINDS:
-        to = "[gguf]" if bits == 8 else "[gguf, huggingface]"
-        peaks[bits] = peak_bytes(viaduct, "export", run, f"export={{to: {to}, quantize: {{bits: "
-                                 f"{bits}}}, gate: {{max_drop: 0.1}}}}")
-        scores[bits] = json.loads((export / "result.json").read_text())["export"]["served"]
-        (export / "gguf/model.gguf").rename(work / f"ours-{bits}.gguf")
-    call(sys.executable, Path(os.environ["VIADUCT_LLAMA_CPP"], "convert_hf_to_gguf.py"),
-         export / "huggingface", "--outtype", "f16", "--outfile", work / "f16.gguf")
-    print(f"{255 * windows} scored tokens; as trained: perplexity {scores[8]['trained_score']:.3f}")
-    print("| bits | by | bytes | perplexity | change | tokens/s |\n" + "| --- " * 6 + "|")
-    for bits, kind in KINDS.items():
-        ours, theirs = work / f"ours-{bits}.gguf", work / f"theirs-{bits}.gguf"
-        call("llama-quantize", work / "f16.gguf", theirs, kind, THREADS)
-        speeds = zip(*[(tokens_per_s(ours), tokens_per_s(theirs)) for _ in range(3)])
-        values = scores[bits]["score"], perplexity(theirs, export / "evaluation/text.txt")
-        for who, path, value, speed in zip(("Viaduct", "hand"), (ours, theirs), values, speeds):
-            change = 100 * (value / scores[bits]["trained_score"] - 1)
-            print(f"| {bits} | {who} | {path.stat().st_size:,} | {value:.3f} | {change:+.2f} % | "
-                  f"{statistics.median(speed):.1f} |", flush=True)
-    print(f"peak memory: {peaks[8] / 1e9:.2f} GB, and {peaks[4] / 1e9:.2f} GB with the folder "
-          f"huggingface; three times the model plus 1.5 GB is {3 * FP32_BYTES / 1e9 + 1.5:.2f} GB")
+def perplexities(model: Path, text: Path, windows: int) -> list[float]:
+    """Up to the end of each window."""
+    said = call("llama-perplexity", "-m", model, "-f", text, "-c", WINDOW, "-b", WINDOW,
+                "--chunks", windows, "--no-escape", "-t", THREADS)
+    values = [float(value) for value in re.findall(r"\[\d+\](\d+\.\d+),", said)]
+    if len(values) != windows:
+        sys.exit(f"llama-perplexity scored {len(values)} of {windows} windows")
+    return values
+
+
+def perplexity_in_server(model: Path, text: Path, windows: int) -> float:
+    """The server tells the probability only of a token that it generates: a request for each."""
+    with served(model) as ask:
+        tokens, total = ask("/tokenize", {"content": text.read_text()})["tokens"], 0.0
+        for start in range(0, windows * WINDOW, WINDOW):
+            for at in range(start + WINDOW - SCORED, start + WINDOW):
+                total += ask("/completion", {
+                    "prompt": tokens[start:at], "n_predict": 1, "n_probs": 1, "temperature": 0,
+                    "logit_bias": [[tokens[at], 1000]]})["completion_probabilities"][0]["logprob"]
+    return math.exp(-total / (windows * SCORED))
+
+
+def tensors_sha256(path: Path) -> str:
+    sys.path.append(str(Path(os.environ["VIADUCT_LLAMA_CPP"], "gguf-py")))
+    import gguf
+    digest = hashlib.sha256()
+    for tensor in gguf.GGUFReader(path).tensors:
+        digest.update(f"{tensor.name} {tensor.tensor_type}".encode() + tensor.data.tobytes())
+    return digest.hexdigest()
+
+
+def quality(work: Path, given: argparse.Namespace) -> None:
+    text = work / "held-back.txt"
+    known: dict[str, str] = {}
+    others = [path for path in sorted(LICENCES.iterdir())
+              if path.name != TRAINED_ON and not path.is_symlink()]
+    text.write_text(" ".join(word for path in others for word in path.read_text().split()))
+    trained = perplexities(work / "f32.gguf", text, given.windows)[-1]
+    print(f"{SCORED * given.windows} scored tokens; as trained, in fp32: perplexity {trained:.4f}")
+    for path in files_of(work):
+        tensors = tensors_sha256(path)
+        if tensors in known:
+            print(f"{path.stem}: {path.stat().st_size:,} bytes; the tensors of {known[tensors]}")
+            continue
+        known[tensors], values = path.stem, perplexities(path, text, given.windows)
+        print(f"{path.stem}: {path.stat().st_size:,} bytes; perplexity {values[-1]:.4f}, "
+              f"{100 * (values[-1] / trained - 1):+.2f} %; on the first {SCORED * given.in_server} "
+              f"tokens {values[given.in_server - 1]:.4f}, and in llama-server "
+              f"{perplexity_in_server(path, text, given.in_server):.4f}", flush=True)
+
+
+def speed(work: Path, _: argparse.Namespace) -> None:
+    """In turns, so that all files meet the same load. The first round warms up."""
+    question = {"prompt": "A licence is", "n_predict": 64, "ignore_eos": True, "temperature": 0}
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(served(path)) for path in files_of(work)]
+        rounds = [[ask("/completion", question)["timings"]["predicted_per_second"]
+                   for ask in servers] for _ in range(1 + ROUNDS)]
+    for path, rates in zip(files_of(work), zip(*rounds[1:])):
+        print(f"{path.stem}: {statistics.median(rates):.1f} tokens/s ({min(rates):.1f} to "
+              f"{max(rates):.1f})")
+
+
+def main() -> None:
+    steps = {"files": make_files, "quality": quality, "speed": speed}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--windows", type=int, default=80, help=f"of {SCORED} scored tokens")
+    parser.add_argument("--in-server", type=int, default=2, help="windows that the server scores")
+    parser.add_argument("--dir", type=Path, help="keeps the files")
+    parser.add_argument("--steps", nargs="+", choices=steps, default=list(steps))
+    given = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        work = (given.dir or Path(folder)).resolve()
+        work.mkdir(exist_ok=True)
+        for step in given.steps:
+            steps[step](work, given)
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        main(Path(folder), int(sys.argv[1]))
+    main()
