@@ -129,6 +129,7 @@ static int read_verdicts(const json_t *o, struct stage *s, struct err *err)
     text_shorten(all->failure, sizeof all->failure, string(o, "failure"));
     text_shorten(all->unjudged, sizeof all->unjudged, string(o, "unjudged"));
     all->on_training_samples = truth(o, "on_training_samples");
+    all->trained_bytes = count(o, "trained_bytes");
     all->trained_speed = speed_of(json_object_get(o, "trained_speed"));
     if (hex_read(string(stored, "sha256"), digest, sizeof digest) == 0) {
         hex_of(digest, sizeof digest, all->evaluation_sha256);

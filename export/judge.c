@@ -140,7 +140,8 @@ int judge_complete(struct stage *s, struct err *err)
     struct verdicts *all = &s->verdicts;
     struct latency latency = s->floats.latency;
     TRY(path_in(s->attempt_dir, "trained", dir, err));
-    all->trained_bytes = weights_bytes(dir);
+    if (stage_pruned(s))
+        all->trained_bytes = weights_bytes(dir);
     if (!s->model.graph)
         return 0;
     /* Zeros change neither size nor speed. */

@@ -40,7 +40,7 @@ static void withdraw(struct stage *s, struct verdict *v)
 {
     bool is_float = v == s->verdicts.at;
     v->passed = false;
-    v->published = is_float && !stage_pruned(s); /* the uncompressed model is always kept */
+    v->published = is_float && strcmp(v->method, "float") == 0; /* that one is always kept */
     if (!v->published)
         v->sha256[0] = '\0';
     if (is_float)

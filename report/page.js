@@ -302,7 +302,7 @@ function candidateList(e) {
   // Of a built-in model, only the best way to quantize has a verdict.
   const ways = ((e.gate || {}).rungs || []).filter((r) => !all.some((m) => m.method === r.name)).map((r) => ({ format: 'onnx', method: r.name, bytes: r.bytes,
     speed: is(r.p50_ms) ? { ...first.speed, ms: r.p50_ms } : null, metric: first.metric, score: r.accuracy, trained_score: first.trained_score, result: 'failed' }));
-  const trained = e.trained ? [{ method: 'as trained', bytes: e.trained_bytes, speed: e.trained_speed, metric: first.metric, score: first.trained_score, result: 'kept' }] : [];
+  const trained = first.method !== 'float' ? [{ method: 'as trained', bytes: e.trained_bytes, speed: e.trained_speed, metric: first.metric, score: first.trained_score, result: 'kept' }] : [];
   return [...trained, ...[...all.map((m) => ({ ...m, result: result(m) })), ...ways].sort((a, b) => (b.folder === 'float') - (a.folder === 'float') || b.bytes - a.bytes)];
 }
 function candidates(e) {
@@ -354,6 +354,8 @@ function results() {
   }
   out.push(...[candidates(e), inServer(e)].filter(Boolean));
   const facts = [], fact = (name, ...value) => facts.push(h('dt', {}, name), h('dd', {}, ...value));
+  if (e.shrink && e.shrink.summary) fact('Made smaller', e.shrink.summary);
+  if (R.recovery) fact('Recovery run', h('a', { href: 'recovery/report.html' }, 'its page has the candidates'), R.recovery.status ? ` (${R.recovery.status})` : '');
   const l = R.ledger;
   if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled`);
   if (R.checkpoint) {
@@ -370,6 +372,8 @@ function lineage() {
   const fact = (name, value) => has(value) && facts.push(h('dt', {}, name), h('dd', { class: 'mono' }, String(value)));
   fact('Weights sha256', R.weights_sha256);
   if (!/^e3b0c44298fc1c14/.test(R.state_sha256)) fact('Running statistics sha256', R.state_sha256);  // that of no bytes
+  if (l.recovers) fact('Recovers', `step ${l.recovers.step} of job ${l.recovers.job}`);
+  if (Array.isArray(l.merged_from)) fact('Average of', l.merged_from.map((x) => `step ${x.step} of job ${x.job}`).join(', '));
   fact('Spec sha256', l.spec_sha256);
   fact('Training data sha256', l.data_sha256);
   fact('Commit', l.commit);

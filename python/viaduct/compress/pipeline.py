@@ -100,6 +100,9 @@ class Pipeline:
 
     def _measure_reference(self, model: Model, what: str) -> Scores:
         formats = self.request["formats"]
+        if self.request["trained"]:
+            self.answer.setdefault("trained_bytes", sum(
+                each.nbytes for each in self.work.outputs.model.parameters()))
         if self.request["trained"] or (formats and "onnx" not in formats):
             self.speeds.append(self._speed(model))
         return self._measure(model, what)
