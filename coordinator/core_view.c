@@ -206,7 +206,9 @@ static void roll_back(struct core *c, struct core_out *out)
     begin_generation(c);
     if (skips_newest) /* an agent that was away at that decision has not published it */
         ckpt_send(c, out);
-    core_event(c, out, "rollback", (struct process_id){0}, "to step %llu, generation %u",
+    core_event(c, out, "rollback", (struct process_id){0},
+               c->plan.own ? "after step %llu, generation %u: the sites go on from their own states"
+                           : "to step %llu, generation %u",
                step_of(c, v->base), v->generation);
     c->dirty = true;
 }

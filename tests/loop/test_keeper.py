@@ -20,6 +20,5 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     monkeypatch.setattr(keeper, "Checkpoints", lambda *_: mock.Mock(save=lambda *_: written))
     kept = keeper.Keeper(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
     kept.save(label)        # for a meeting
-    kept.last_step = 6
-    kept.save(label)
+    kept.save(label, final=True)
     assert link.saved.call_args_list == [mock.call(6, False, ""), mock.call(6, True, "")]

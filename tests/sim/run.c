@@ -482,7 +482,8 @@ static void loop(struct world *w)
         if (w->cut.on && w->now_us >= w->cut.until_us)
             w->cut.on = false;
         /* A run that cannot go on waits for 180 leases before it fails. */
-        if (w->now_us > w->k.limit_us + (script_is_stranded(w) ? 180000ULL * w->k.lease_ms : 0)) {
+        if (w->now_us > w->k.limit_us &&
+            (w->now_us > w->k.limit_us + 180000ULL * w->k.lease_ms || !script_is_stranded(w))) {
             free(e.packet);
             violate(w, "L1/I13: not finished %.0f s after the faults ended",
                     (double)(w->k.limit_us - w->k.faults_end_us) / 1e6);

@@ -120,6 +120,7 @@ struct script {
     uint64_t needed_from; /* the newest seal does not contain this round */
     int newest_slot, kept_slot, writing_slot;
     struct state writing, saving[SCRIPT_LETTERS];
+    bool saving_final[SCRIPT_LETTERS];
     unsigned saving_count;
     bool obeyed; /* MSG_KEEP */
     /* the loop */
@@ -178,7 +179,7 @@ int seals_slot_of(struct world *w, const struct proc *p, struct key key);
 void seals_go_on_from(struct world *w, struct proc *p, int slot);
 void seals_write(struct world *w, struct proc *p, script_next *then);
 void seals_written(struct world *w, struct proc *p);
-void seals_save(struct world *w, struct proc *p, const struct state *state);
+void seals_save(struct world *w, struct proc *p, const struct state *state, bool final);
 void seals_saved(struct world *w, struct proc *p, uint64_t index);
 void seals_publish(struct world *w, struct proc *p, const struct state *state);
 void seals_obey(struct world *w, struct proc *p);

@@ -107,7 +107,7 @@ static void after_seal(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
     if (saves(w, &s->state) && newest_seal(w, p)) {
-        seals_save(w, p, newest_seal(w, p));
+        seals_save(w, p, newest_seal(w, p), false);
         s->state.saved_step = s->state.key.step;
     }
     if (s->state.welcomes)
@@ -139,7 +139,7 @@ static void boundary(struct world *w, struct proc *p)
 /* ---- the end ---- */
 static void save_last(struct world *w, struct proc *p)
 {
-    seals_save(w, p, RULE_SEALFIRST ? newest_seal(w, p) : &p->script.state);
+    seals_save(w, p, RULE_SEALFIRST ? newest_seal(w, p) : &p->script.state, true);
 }
 
 static void left(struct world *w, struct proc *p)

@@ -142,10 +142,11 @@ void seals_written(struct world *w, struct proc *p)
 }
 
 /* ---- checkpoints ---- */
-void seals_save(struct world *w, struct proc *p, const struct state *state)
+void seals_save(struct world *w, struct proc *p, const struct state *state, bool final)
 {
     unsigned index = p->script.saving_count++ % SCRIPT_LETTERS;
     p->script.saving[index] = *state;
+    p->script.saving_final[index] = final;
     at(w, 1000 + chance(w, 200000), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
 }
 
@@ -172,10 +173,9 @@ void seals_saved(struct world *w, struct proc *p, uint64_t index)
 {
     const struct state *state = &p->script.saving[index];
     seals_publish(w, p, state);
-    script_tell(
-        w, p,
-        (struct msg_saved){
-            .step = state->key.step, .final = state->final && p->script.leaves, .ok = true});
+    script_tell(w, p,
+                (struct msg_saved){
+                    .step = state->key.step, .final = p->script.saving_final[index], .ok = true});
 }
 
 /* The seal of the committed step, or else the first after it; -1: none. */
@@ -207,7 +207,7 @@ void seals_obey(struct world *w, struct proc *p)
     s->obeyed = true;
     int slot = slot_to_save(w, p);
     if (slot >= 0 && (RULE_KEEPNAMED || slots_of(w, p)[slot].key.step == p->keep.step)) {
-        seals_save(w, p, &slots_of(w, p)[slot]);
+        seals_save(w, p, &slots_of(w, p)[slot], false);
         return;
     }
     if (s->leaves && s->state.key.step == p->keep.step) /* the script's thread saves that */

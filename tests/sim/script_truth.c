@@ -281,12 +281,23 @@ static void check_given_up(struct world *w, unsigned site)
     w->script.committed_at &= (uint8_t) ~(1U << site);
 }
 
-/* The only site with the state is at one end of a path that never carries data again. */
+/* No data passes any more between the only site with the state and the first replica of a shard,
+ * and that shard has none at the site. */
 bool script_is_stranded(const struct world *w)
 {
     uint8_t sites = w->script.committed_at;
-    return w->k.script && w->k.hole.on &&
-           (sites == 1U << w->k.hole.a || sites == 1U << w->k.hole.b);
+    if (!w->k.script || __builtin_popcount(sites) != 1)
+        return false;
+    const struct view *v = core_view(w->proc[w->coordinator_pid]->coordinator.core);
+    unsigned site = (unsigned)__builtin_ctz(sites);
+    for (unsigned s = 0; s < v->shard_count; s++) {
+        bool at_home = false;
+        for (unsigned i = 0; i < v->shard[s].copy_count; i++)
+            at_home = at_home || v->slot[v->shard[s].copy[i].slot].site == site;
+        if (!at_home && hole_between(w, site, v->slot[v->shard[s].copy[0].slot].site))
+            return true;
+    }
+    return false;
 }
 
 static void check_stranded(struct world *w)

@@ -88,16 +88,17 @@ class Keeper:
         slot = self.slot_of(key_of(label))
         return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
 
-    def save(self, label: Label) -> Future[None]:
-        """Writes a seal as a checkpoint in the background, and tells the coordinator."""
+    def save(self, label: Label, final: bool = False) -> Future[None]:
+        """Writes a seal as a checkpoint in the background, and tells the coordinator.
+
+        final: the script leaves. A last seal that a meeting hands on, or a stop saves, ends no run.
+        """
         slot = self.slot_of(key_of(label))
         assert slot is not None
         if self.timer:
             self.timer.reset()
         saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
-        # A meeting may hand on the last seal of an earlier generation. That ends no run.
-        final = label["final"] and self.last_step is not None
-        if final and not self._last_saving.done():
+        if final:
             self._last_saving.set_result(saving)
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._link.saved(

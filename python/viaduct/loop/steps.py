@@ -375,7 +375,7 @@ class Steps:
         self.exchange(LEAVE, {}, b"", {}, True)
         self._seal(final=True)
         assert self.keeper.newest
-        failure = self.keeper.save(self.keeper.newest).exception()
+        failure = self.keeper.save(self.keeper.newest, True).exception()
         if failure and self.site.rank:      # rank 0 has told the coordinator of its own
             raise failure
         waiting(self.team.exchanges.link.finish)

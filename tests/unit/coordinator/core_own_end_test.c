@@ -236,9 +236,38 @@ static void test_a_visitor_that_fails_is_away_and_ends_nothing(void **state)
     assert_true(!core_view(core)->gang[1].wanted && exchange(5, 0));
 }
 
+static void both_leave_after(uint64_t steps)
+{
+    trains(steps - 1);
+    assert_true(shards_hold(
+        3, true, (struct totals){.with_state = 3, .own = {.step = steps, .flags = OWN_LAST}}, 0));
+}
+
+static void test_a_last_step_that_all_have_lost_is_made_again(void **state)
+{
+    (void)state;
+    both_leave_after(5);
+    saves(0, 0, true, false);
+    assert_int_equal(core_view(core)->generation, 1);
+    saves(1, 0, true, false);
+    assert_int_equal(core_view(core)->generation, 2);
+    assert_int_equal(core_phase(core), CORE_RUNNING);
+}
+
+static void test_a_last_step_that_all_disks_refuse_is_not_made_again(void **state)
+{
+    (void)state;
+    both_leave_after(5);
+    saves(0, 5, true, false);
+    saves(1, 5, true, false);
+    assert_ended(STOP_FAILED, "disk full");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_last_step_that_all_have_lost_is_made_again),
+        OWN_TEST(test_a_last_step_that_all_disks_refuse_is_not_made_again),
         OWN_TEST(test_a_checkpoint_with_few_copies_is_named_and_a_late_copy_counts),
         OWN_TEST(test_copies_of_a_visitor_alone_are_not_durable),
         OWN_TEST(test_a_checkpoint_that_no_permanent_site_can_write_ends_the_job),
