@@ -1,4 +1,4 @@
-/* One line of metrics.jsonl, both ways; the event of an anomaly. What was not measured is null in
+/* One line of metrics.jsonl, both ways; the lines of events. What was not measured is null in
  * the file and NAN in the struct. */
 #include "report/report.h"
 
@@ -167,4 +167,18 @@ void metric_values_renew(struct metric_values *of, const struct metric_values *n
         of->at[k] = newer->at[i];
         of->count = MAX(of->count, k + 1);
     }
+}
+
+void report_event(FILE *f, const char *kind, const char *who, uint64_t step, const char *text)
+{
+    char stamp[32], k[100], w[300], t[3000];
+    if (!f)
+        return;
+    time_text(stamp);
+    json_quote(k, sizeof k, kind);
+    json_quote(w, sizeof w, who);
+    json_quote(t, sizeof t, text);
+    fprintf(f, "{\"time\":\"%s\",\"event\":%s,\"who\":%s,\"step\":%llu,\"text\":%s}\n", stamp, k, w,
+            (unsigned long long)step, t);
+    fflush(f);
 }

@@ -524,7 +524,8 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
     const char *told = json_string_value(json_object_get(all, "status"));
     /* it was stopped because something gave up */
     bool fell = told && strcmp(told, "stopped") == 0 && strcmp(status, "failed") == 0;
-    if (told && strcmp(told, "running") != 0 && !fell) {
+    bool adds = told && error && strcmp(told, "completed") == 0 && strcmp(status, told) == 0;
+    if (told && strcmp(told, "running") != 0 && !fell && !adds) {
         json_decref(all);
         return 0;
     }
@@ -582,19 +583,4 @@ int report_link_recovery(const char *run_dir, struct err *err)
                   from_result(second, "status"), "error", from_result(second, "error")));
     json_decref(second);
     return write_whole(run_dir, all, err);
-}
-
-/* ---- lines ---- */
-void report_event(FILE *f, const char *kind, const char *who, uint64_t step, const char *text)
-{
-    char stamp[32], k[100], w[300], t[3000];
-    if (!f)
-        return;
-    time_text(stamp);
-    json_quote(k, sizeof k, kind);
-    json_quote(w, sizeof w, who);
-    json_quote(t, sizeof t, text);
-    fprintf(f, "{\"time\":\"%s\",\"event\":%s,\"who\":%s,\"step\":%llu,\"text\":%s}\n", stamp, k, w,
-            (unsigned long long)step, t);
-    fflush(f);
 }

@@ -109,7 +109,7 @@ int report_write(const char *run_dir, const struct report *r, const struct resta
 /* A text of RUN/report.json: "status", "checkpoint.path". Empty: it has none there. */
 void report_text(const char *run_dir, const char *key, char *out, size_t size);
 /* For a run whose coordinator ended without a word: a report that says "running", or none, gets
- * that status and error (NULL: none). */
+ * that status and error (NULL: none). One that says "completed" gets an error with that status. */
 int report_close(const char *run_dir, const char *name, const char *status, const char *error,
                  struct err *err);
 

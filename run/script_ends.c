@@ -96,7 +96,18 @@ static const struct script_end *cause_of(const char *run_dir, const struct scrip
     return found;
 }
 
-static void add_event(const char *run_dir, const struct script_end *e)
+/* The run stays completed, because its model is safe. */
+static void add_error(const char *run_dir, const char *who, const char *text)
+{
+    char status[32], error[400];
+    struct err ignored = ERR_INIT; /* the terminal and the exit code tell it too */
+    report_text(run_dir, "status", status, sizeof status);
+    snprintf(error, sizeof error, "%s %s; the checkpoint is complete", who, text);
+    if (strcmp(status, "completed") == 0)
+        report_close(run_dir, "", status, error, &ignored);
+}
+
+static void add_event(const char *run_dir, const struct script_end *e, bool first)
 {
     char path[PATH_MAX + 40], who[100], text[200];
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
@@ -110,6 +121,8 @@ static void add_event(const char *run_dir, const struct script_end *e)
     report_event(f, "script failed", who, 0, text);
     if (f)
         fclose(f);
+    if (first)
+        add_error(run_dir, who, text);
 }
 
 void script_ends_forget(const char *run_dir)
@@ -130,7 +143,7 @@ bool script_ends_tell(const char *run_dir, bool run_over, FILE *out)
     for (unsigned i = 0; run_over && i < count; i++) {
         if (ends[i].when == SCRIPT_TRAINS)
             continue; /* another was started in its place */
-        add_event(run_dir, &ends[i]);
+        add_event(run_dir, &ends[i], failed == 0);
         if (failed++ == 0)
             print_end(run_dir, &ends[i], out);
     }

@@ -91,6 +91,7 @@ open('{saved}', 'w').write('saved')""")
              and f"worker {who} ended with code 1, after its training loop" in result.stderr and "cannot save the model" in result.stderr, result.stderr[-1200:])
         test("... and the run is complete, and the other script had its time", report(run_dir).get("status") == "completed" and not report(run_dir)["restarts"] and saved.exists(),
              f"{report(run_dir)}\n{logs(run_dir)}")
+        test("... and the report names the failure", f"worker {who} ended with code 1" in (report(run_dir).get("error") or ""), report(run_dir))
 
 
 def grace(w):
