@@ -12,7 +12,7 @@ from pathlib import Path
 from export_peak import export, train
 
 FP32_BYTES = {"base": 4 * 278_045_186, "large": 4 * 559_892_482}
-WAYS = ["{scheme: dynamic}", "{scheme: weight-only, bits: 4}", "{scheme: static, images: 8}"]
+WAYS = ["{scheme: dynamic}", "{scheme: weight-only, bits: 4}", "{scheme: static, images: 16}"]
 
 if __name__ == "__main__":
     size, work = sys.argv[1], Path(sys.argv[2]).resolve()

@@ -16,7 +16,8 @@ build_for_this_cpu() {
     cmake -S "$1" -B "$1/build" -DCMAKE_BUILD_TYPE=Release -DLLAMA_BUILD_TESTS=OFF \
         -DLLAMA_BUILD_EXAMPLES=OFF -DLLAMA_BUILD_APP=OFF -DLLAMA_USE_PREBUILT_UI=OFF \
         -DLLAMA_OPENSSL=OFF
-    cmake --build "$1/build" -j "$(nproc)" --target llama-{bench,perplexity,quantize,tokenize,server}
+    cmake --build "$1/build" -j "$(nproc)" \
+        --target llama-{bench,perplexity,quantize,tokenize,server}
 }
 [ -x "$VIADUCT_LLAMA_CPP/build/bin/llama-server" ] || build_for_this_cpu "$VIADUCT_LLAMA_CPP" >&2
 PATH=$VIADUCT_LLAMA_CPP/build/bin:$PATH exec python3 bench/smollm.py "$@"
