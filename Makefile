@@ -210,6 +210,14 @@ demo-gpt:
 	    sed -n '/^---/,$$p' $$run/log/worker-onprem-0.out | fold -s -w 100 && echo "report: $$run/report.html"
 .PHONY: demo-gpt
 
+#: walk-chat      fine-tunes a chat model over two sites, quantizes it, serves it and asks it; installs its tools into build/
+#: walk-images    the same for an image classifier, with 32 clients through a promotion and a rollback
+walk-chat walk-images: walk-%:
+	@bash tests/deps.sh walk
+	@$(MAKE) --no-print-directory all
+	@bash jobs/examples/walk.sh $*
+.PHONY: walk-chat walk-images
+
 #: bench          speed of training against PyTorch, of all-reduce against memory, of int8 files against ONNX Runtime's; interleaved in one run
 bench: viaduct $B/tests/oracle/int8_driver
 	@bash bench/train.sh 1

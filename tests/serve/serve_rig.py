@@ -9,8 +9,6 @@ import shutil
 import signal
 import struct
 import subprocess
-import sys
-import sysconfig
 import threading
 import time
 from array import array
@@ -179,28 +177,6 @@ def bigram_gguf(smoothing=0.1, letters=LETTERS):
 
 
 # ---- servers ----
-def install_triton(folder):
-    """Returns a folder with a `tritonserver` whose ONNX backend is serve_stand_in.py."""
-    subprocess.run(["bash", "tests/oracle/triton_install.sh"], cwd=harness.ROOT, check=True)
-    top = Path(harness.ROOT, "build/triton")
-    server, backends = top / "pytriton/tritonserver", folder / "backends"
-    shutil.copytree(server / "backends/python", backends / "python")
-    stub = server / f"python_backend_stubs/3.{sys.version_info[1]}/triton_python_backend_stub"
-    for program in shutil.copy(stub, backends / "python"), server / "bin/tritonserver":
-        os.chmod(program, 0o755)
-    (backends / "onnxruntime").mkdir()
-    shutil.copy(Path(__file__).with_name("serve_stand_in.py"), backends / "onnxruntime/model.py")
-    wrapper = folder / "tritonserver"
-    wrapper.write_text(
-        f"#!/bin/sh\nexport LD_LIBRARY_PATH='{top}/nvidia_pytriton.libs' FAULTS='{folder}'\n"
-        f"export PYTHONPATH='{sysconfig.get_path('purelib')}'\n"
-        f"exec '{server}/bin/tritonserver' '--backend-directory={backends}' "
-        f"'--cache-directory={server}/caches' "
-        '--backend-config=python,shm-default-byte-size=4194304 "$@"\n')
-    wrapper.chmod(0o755)
-    return folder
-
-
 def processes_with(text):
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -258,6 +234,11 @@ class Served:
         if not connection:
             own.close()
         return result
+
+    def proxy_peak_mib(self):
+        texts = (Path(f"/proc/{pid}/status").read_text()
+                 for pid in processes_with(f"--configFile={self.work}/"))
+        return max(int(text.split("VmHWM:")[1].split()[0]) for text in texts) >> 10
 
     def signal_server(self, text, signo):
         """To the process group of the one server whose command line has this text."""

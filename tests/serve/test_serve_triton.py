@@ -15,7 +15,8 @@ import onnxruntime
 import pytest
 import yaml
 from safetensors.numpy import save_file
-from serve_rig import Load, Models, Served, install_triton, train, variant, with_tensors
+from serve_rig import Load, Models, Served, train, variant, with_tensors
+from serve_triton_setup import install_triton
 
 from viaduct.serve import measure, monitoring
 from viaduct.serve.web import Client, ServeError, free_port
@@ -84,6 +85,8 @@ def test_no_request_fails_in_promotions_rollbacks_and_a_bad_canary(top, models, 
         action, why = models.log(1)[0]
         assert action == "withdraw" and " errors in " in why
         load.all_get(1)
+        # It keeps a copy of each request to the canary, which must not have the size of a limit.
+        assert served.proxy_peak_mib() < 500
     assert models.champion() == 1
 
 
