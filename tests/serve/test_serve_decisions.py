@@ -80,6 +80,7 @@ def test_a_slow_canary_fails_when_later_requests_confirm_it(looks, at_once, at_t
 def test_a_canary_gets_more_time_in_a_busy_server():
     assert judge.patience_s(Traffic()) == judge.patience_s(traffic(900)) == 20
     assert judge.patience_s(traffic(900, seconds=30)) == pytest.approx(90, rel=0.01)
+    assert judge.patience_s(Traffic(), [40_000]) == 120        # a large model, and no traffic
 
 
 def test_quality():

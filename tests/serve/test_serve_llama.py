@@ -64,6 +64,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
     with Served(models, workspace / "work") as served, Load(
             served, "/v1/chat/completions", CHAT, is_chat) as load:
         load.all_get(1)
+        assert b"\nllamacpp:tokens_predicted_total " in served.request("/metrics")[2]   # dashboard
         assert "is loaded at" in models("promote", "small", second).stderr
         assert served.request("/health")[1] == second
         load.all_get(second)

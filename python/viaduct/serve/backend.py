@@ -91,7 +91,11 @@ class Backend:
             time.sleep(POLL_S)
         self.stand_in = self.server is servers.TRITON and not any(
             "libtriton_onnxruntime" in text for text in process.read_all("maps"))
-        self.baseline = replay(self.client, self.version, self.version.evaluation)
+        # A large model on CPUs can need minutes for one sample.
+        patient = Client(self.client.url, max(self.client.timeout_s, timeout_s))
+        self.baseline = replay(patient, self.version, self.version.evaluation)
+        slowest_s = max(self.baseline.latencies_ms, default=0) / 1e3
+        self.client = Client(self.client.url, max(self.client.timeout_s, 3 * slowest_s))
 
     def _is_ready(self) -> bool:
         return Client(self.client.url, HUNG_S).answers(servers.ready_path(self.version))

@@ -78,7 +78,8 @@ class Trial:
         return self._servers()
 
     def _ask_canary(self, server: live.Status, part: float = 1) -> Replay:
-        patience_s = judge.patience_s(self._traffic(server)[0])
+        patience_s = judge.patience_s(self._traffic(server)[0],
+                                      server.baseline.get("latencies_ms", []))
         client = Client(server.url, patience_s, {routes.PIN_HEADER: str(self.canary.number)})
         try:
             return replay(client, self.canary, self.evaluation, part)

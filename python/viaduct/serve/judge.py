@@ -111,9 +111,9 @@ class Watch:
             self._errors.outcome, f"{self._errors.text}; {self._latency.text}")
 
 
-def patience_s(champion: Traffic) -> float:
+def patience_s(champion: Traffic, replayed_ms: Sequence[float] = ()) -> float:
     """A canary that takes longer for one sample hangs. In a busy server, each request waits."""
-    return max(ANSWER_S, 3 * champion.quantile_ms(0.99) / 1e3)
+    return max(ANSWER_S, 3 * max([champion.quantile_ms(0.99), *replayed_ms]) / 1e3)
 
 
 def quantile(values: Sequence[float], share: float) -> float | None:

@@ -73,7 +73,7 @@ class Process:
         with self.log.open("rb") as file:
             file.seek(max(self.log.stat().st_size - LOG_TAIL_BYTES, 0))
             lines = file.read().decode(errors="replace").splitlines()
-        errors = [line for line in lines if re.search(r"error|fail", line, re.IGNORECASE)]
+        errors = [line for line in lines if re.search(r"error|fail|panic", line, re.IGNORECASE)]
         return " ".join(" ".join(errors[:1] + lines[-1:]).split())[:240]
 
     def trim_log(self) -> None:

@@ -11,7 +11,8 @@ from .web import LOOPBACK
 PIN_HEADER = "Viaduct-Version"
 PROXY_METRICS = "/viaduct/proxy/metrics"
 OWN_METRICS = "/viaduct/metrics"
-REPEATED_BODY_BYTES = 256 << 20
+# With a limit, Traefik allocates the whole limit for each request of a canary.
+REPEATED_BODY_BYTES = -1
 BUCKETS_S = [round(0.001 * 2 ** (i / 2), 4) for i in range(35)]      # 1 ms to 2 minutes
 
 

@@ -157,6 +157,8 @@ class Supervisor:
         routes = Routes(target(wanted.champion), target(wanted.canary) if wanted.canary else None,
                         wanted.share)
         before = self.proxy.routes
+        if self.proxy.process and not self.proxy.process.runs():
+            say(f"warning: Traefik ended, and starts again: {self.proxy.process.last_words()}")
         self.proxy.apply(routes, self.exporter.port)
         if routes == before:
             return
@@ -164,7 +166,8 @@ class Supervisor:
         status.champion, status.canary, status.share = wanted[1:]
         if not before or before.champion != routes.champion:
             status.server = champion.name
-            status.baseline = asdict(replace(champion.baseline, latencies_ms=[]))
+            slowest = sorted(champion.baseline.latencies_ms)[-1:]
+            status.baseline = asdict(replace(champion.baseline, latencies_ms=slowest))
             self.replaying, self.replayed_at = None, time.monotonic()
             self.replay_passed, self.replay_score = True, champion.baseline.score
         canary = f"; version {wanted.canary} gets {wanted.share:g} %" if wanted.canary else ""
