@@ -31,6 +31,16 @@ from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
 from .tensors import unwrap
 
+# isort: split
+# Released scripts may import these from here.
+from .compress.batches import TARGETS, FirstBatches, forward_names, target_of  # noqa: F401
+from .compress.needs import PACKAGES, check_packages  # noqa: F401
+from .compress.onnx_file import (BOUND, TRITON, Session, cause_of, difference,  # noqa: F401
+                                 latency_ms, shorter, signature, write_onnx)
+from .compress.tensor_file import DTYPES  # noqa: F401
+from .export_released import (CALIBRATIONS, IGNORED, JUDGED, PRODUCTS, RESAMPLES,  # noqa: F401
+                              Scores, classify, decide, evaluate, quantize, ways_to_quantize)
+
 
 def load_checkpoint(model: torch.nn.Module, path: str, ignored: Iterable[str] = ()) -> None:
     """Puts the tensors of a file into the model's parameters and buffers, by name.

@@ -1,5 +1,7 @@
 """Python scripts of each release train with today's package."""
 import ast
+import importlib.util
+import inspect
 import shutil
 
 import harness
@@ -71,3 +73,37 @@ def test_functions_keep_their_arguments(name):
         assert set(before) <= set(after), function
         for arg, default in after.items():
             assert (before[arg] in (None, default)) if arg in before else default, (function, arg)
+
+
+def test_the_export_module_offers_all_that_it_did(name, monkeypatch):
+    monkeypatch.syspath_prepend(TODAY.tree / "python")
+    new = importlib.import_module("viaduct.export")
+    source = release(name).tree / "python/viaduct/export.py"
+    spec = importlib.util.spec_from_file_location("viaduct.export_then", source)
+    old = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(old)
+    body = ast.parse(source.read_text()).body
+    names = [node.name for node in body if isinstance(node, (ast.FunctionDef, ast.ClassDef))]
+    names += [node.targets[0].id for node in body if isinstance(node, ast.Assign)]
+    for offered in filter(public, names):
+        was, now = getattr(old, offered), getattr(new, offered)
+        pairs = [(was, now)] if inspect.isfunction(was) else []
+        if inspect.isclass(was):
+            assert {key for key in vars(was) if key[0] != "_"} <= set(dir(now)), offered
+            pairs = [(value, getattr(now, key)) for key, value in vars(was).items()
+                     if public(key) and inspect.isfunction(value)]
+        for before, after in pairs:
+            words = list(inspect.signature(before).parameters)
+            assert list(inspect.signature(after).parameters)[:len(words)] == words, before
+            added = list(inspect.signature(after).parameters.values())[len(words):]
+            assert all(p.default is not p.empty or p.kind is p.VAR_KEYWORD for p in added), before
+
+    torch = old.torch
+    data = [(torch.linspace(-2, 2, 24).reshape(8, 3).sin(), torch.arange(8) % 3)]
+
+    def judged(module):
+        scores = [module.evaluate(lambda x, sign=sign: (sign * x,), data, lambda batch: batch[:1])
+                  for sign in (1, -1)]
+        return scores[0].summary(), module.decide(*scores, 0.1, 1)
+
+    assert judged(new) == judged(old)
