@@ -52,13 +52,15 @@ static void describe_data(const struct known *k, const struct teller *t,
 {
     char now[NAME_BYTES + 8], then[NAME_BYTES + 32], how[80];
     name_both(k, t, now, then);
-    if (strcmp(d->key, "length") == 0)
+    /* A loader of the script's own has its name before the key. */
+    const char *key = strrchr(d->key, '/') ? strrchr(d->key, '/') + 1 : d->key;
+    if (strcmp(key, "length") == 0)
         snprintf(how, sizeof how, "%.20s samples instead of %.20s", d->told, d->known);
     else
         snprintf(how, sizeof how, "%s",
-                 strcmp(d->key, "batch") == 0 ? "collate_fn makes another batch of equal samples"
-                 : strstr(d->key, "shards") != NULL ? "a shard begins with another row"
-                                                    : "the same index gives another sample");
+                 strcmp(key, "batch") == 0       ? "collate_fn makes another batch of equal samples"
+                 : strstr(key, "shards") != NULL ? "a shard begins with another row"
+                                                 : "the same index gives another sample");
     snprintf(out->kind, sizeof out->kind, "data_differ");
     snprintf(out->text, sizeof out->text,
              "%.80s has different training data than %.100s: %s. So an epoch may miss some samples "

@@ -103,3 +103,28 @@ def test_a_c_trainer_that_ignores_keys_is_told_of(workspace):
     assert result.returncode == 0, result.stderr
     assert "train.optimizer of the spec has no effect" in result.stderr
     assert "sync.between.every of the spec is 50, and has no effect" in result.stderr
+
+
+def test_a_resume_says_which_changes_have_no_effect(workspace):
+    job = harness.tiny_spec(workspace, images=256, evaluate=64, train=TRAIN,
+                            sites=harness.one_site(1), export={"to": ["onnx"], "quantize": None})
+    run = workspace / "run"
+    assert not harness.complete(run, harness.run(job, run))
+    said = harness.run(job, run, "--resume", "export.to=[safetensors]").stderr
+    assert "these changes have no effect" in said
+    advice = said.partition("to export again: viaduct ")[2].splitlines()[0]
+    assert advice == "export RUN export.KEY=VALUE"
+    assert harness.viaduct("export", run, "export.to=[safetensors]").returncode == 0
+    assert list((run / "export").rglob("*.safetensors"))
+    said = harness.run(job, run, "--resume", "train.steps=9").stderr
+    assert "the end of this run replaces the model in export/" in said
+
+
+def test_a_trainer_without_local_steps_is_told_of_ram_every(workspace):
+    job = harness.tiny_spec(workspace, model=None, data=None, export=None, train=TRAIN,
+                            sites=[{"name": "a", "ranks": 1, "ps_shards": 1}],
+                            worker={"program": str(harness.driver("own_trainer"))},
+                            checkpoint={"ram_every": 3})
+    result = harness.run(job, workspace / "run")
+    assert result.returncode == 0, result.stderr
+    assert "checkpoint.ram_every of the spec has no effect" in result.stderr

@@ -12,11 +12,13 @@ import own_runs
 import pytest
 import torch
 from readers import Host
+from torch.utils.data import DataLoader, DistributedSampler
 
 import viaduct
 from viaduct import aside, data_survey, first_values
 from viaduct.check_same import SameData
 from viaduct.errors import ViaductError
+from viaduct.loop import own_data
 from viaduct.loop.loader import Loader
 from viaduct.metric_names import MetricNames
 
@@ -123,6 +125,36 @@ def test_other_data_in_each_epoch_are_no_mistake():
         assert told[1:] == ["varies=1"] * varies
 
 
+def told_of(loader, world_size=2, **named):
+    told = {}
+    own_data.tell(told.__setitem__, "loader", loader, {"loader": loader, **named}, world_size)
+    return told
+
+
+def test_the_data_of_an_own_loader_is_compared_or_the_user_is_told():
+    def divided(data):
+        return DataLoader(data, 2, sampler=DistributedSampler(data, 2, 0))
+
+    data, other = Data(lambda _, i: i), Data(lambda _, i: -i)
+    assert list(told_of(divided(data))) == ["same/data9"]
+    assert told_of(divided(data)) == told_of(DataLoader(data), 1) != told_of(divided(other))
+    for why, told in {
+            "no DataLoader": told_of([1, 2]),
+            "a stream": told_of(DataLoader(torch.utils.data.ChainDataset([]))),
+            "changes": told_of(divided(data), data=data),
+            "its whole data set": told_of(DataLoader(data, shuffle=True)),
+            "only the length": told_of(divided(Data(lambda *_: os.urandom(8))))}.items():
+        assert why in told["data_not_compared"]
+
+
+def test_a_generator_that_the_run_cannot_seed_gets_a_notice():
+    for survey, text in ((data_survey.Survey({}, "dataset.own"), "generator dataset.own"),
+                         (data_survey.Survey({}, "", False), "other values for the same index")):
+        told = {}
+        data_survey.tell(told.__setitem__, 0, survey)
+        assert text in told["own_generator"]
+
+
 # ---- settings ----
 def test_worker_init_fn_reaches_the_scripts_data_set():
     def double(_):
@@ -206,6 +238,19 @@ def test_sites_that_differ_are_named(workspace):
     assert "2.4.99" in told["versions_differ"]
     assert "training data" in harness.viaduct("logs", workspace / "run", "--level", "warn").stdout
     assert '"acc_1":0.5' in (workspace / "run/metrics.jsonl").read_text()
+
+
+def test_own_loaders_that_differ_and_idle_settings_are_named(workspace):
+    spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "own", "idle", ranks=[1, 1],
+                               train={"seed": 5})
+    report = own_runs.completed(spec)
+    told = notices(spec)
+    assert sorted(told) == ["data_differ", "script_seed_counts", "scripts_differ", "unused_option"]
+    assert "samples instead of" in told["data_differ"]
+    assert "another version of helper.py" in told["scripts_differ"]
+    assert "train.seed is 5" in told["script_seed_counts"]
+    for text in ("lookahead of run.loader", "one worker process instead of 2"):
+        assert any(text in each["text"] for each in report["notices"])
 
 
 @pytest.mark.parametrize("own_loop", [True, False])

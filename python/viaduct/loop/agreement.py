@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import torch
 from torch.utils.data import default_convert
 
 from .. import data_survey, facts, first_values
 from ..metric_names import MetricNames
-from . import seeds
+from . import own_data, seeds
 from .link import Link
 from .recipe import LOOKAHEAD, Recipe
 from .steps import Steps
@@ -26,6 +27,7 @@ class Agreement:
         self._steps, self._link = steps, link
         self.metrics = MetricNames(self._notice)
         self._surveyed = 0
+        self._own: set[str] = set()
         self._first: first_values.FirstValues | None = None
         self._looped = False
         facts.tell_program(self._notice)
@@ -65,6 +67,13 @@ class Agreement:
         if id(recipe.dataset) in named or id(recipe.collate) in named:
             survey = data_survey.Survey(survey.facts)
         data_survey.tell(self._notice, number, survey)
+
+    def own_loader(self, loader: Any, world_size: int) -> None:
+        """At each run.batches(loader)."""
+        name = own_data.name_of(loader, self._steps.named)
+        if name and name not in self._own and data_survey.is_wanted():
+            self._own.add(name)
+            own_data.tell(self._notice, name, loader, self._steps.named, world_size)
 
     def _check_options(self, recipe: Recipe) -> None:
         if not recipe.shards and recipe.lookahead != LOOKAHEAD:

@@ -113,6 +113,8 @@ class Run:
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Iterates over a loader of the script's own. It, or its sampler, must be in `state`."""
+        if self._agreement:
+            self._agreement.own_loader(loader, self.world_size)
         return self._feeds.own(loader)
 
     # ---- the loop ----
