@@ -118,8 +118,8 @@ int secrets_write(const struct secrets *s, const char *dir, struct err *err)
 /* ---- what may be a secret ---- */
 static bool is_secret_word(const char *word, size_t bytes)
 {
-    static const char *const whole[] = {"key", "pass", "auth",   "authorization", "pat",
-                                        "jwt", "dsn",  "cookie", "webhook"};
+    static const char *const whole[] = {"key", "pass", "auth", "authorization", "pat",
+                                        "jwt", "dsn",  "pw",   "cookie",        "webhook"};
     /* PGPASSWORD, accessToken */
     static const char *const ends[] = {"token",      "secret",      "password", "passwd",
                                        "passphrase", "credentials", "apikey",   "accesskey"};

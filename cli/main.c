@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "base/err.h"
@@ -23,9 +24,21 @@ static int after_print(const char *name, int code)
     return err_exit_code(ERR_IO);
 }
 
+/* What we start gets the soft limit that we found, which must not be too low for that. */
+static void raise_low_file_limit(void)
+{
+    const rlim_t usual = 1024; /* select() takes no more */
+    struct rlimit files;
+    if (getrlimit(RLIMIT_NOFILE, &files) < 0 || files.rlim_cur >= usual)
+        return;
+    files.rlim_cur = files.rlim_max < usual ? files.rlim_max : usual;
+    (void)setrlimit(RLIMIT_NOFILE, &files);
+}
+
 int main(int argc, char **argv)
 {
     const struct verb *v = argc > 1 ? verb_find(argv[1]) : NULL;
+    raise_low_file_limit();
     /* processes of a run inherit its lock, and pass it on */
     process_begin((!v || !v->role) && !launch_variables_read().agent_socket);
     if (argc < 2) {

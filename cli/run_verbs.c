@@ -21,6 +21,7 @@ int verb_run(int argc, char **argv)
                                   .worker = args_value(&a, "--worker"),
                                   .resume = args_value(&a, "--resume") != NULL,
                                   .from = args_value(&a, "--from"),
+                                  .once = args_value(&a, "--once"),
                                   .coordinator = args_value(&a, "--coordinator"),
                                   .token = args_value(&a, "--token"),
                                   .external_gang = args_value(&a, "--external-gang"),

@@ -85,7 +85,64 @@ static int find_site(const struct job_spec *spec, const char *name, const struct
         name, nearest ? "; did you mean '" : "", nearest ? nearest : "", nearest ? "'?" : "");
 }
 
+#define ID_BYTES 8
+
+static void new_id(char out[2 * ID_BYTES + 1])
+{
+    uint8_t bytes[ID_BYTES];
+    random_bytes(bytes, sizeof bytes);
+    hex_of(bytes, sizeof bytes, out);
+}
+
+struct from_text {
+    char path[PATH_MAX], once[2 * ID_BYTES + 1];
+};
+
+/* `what` then points into `text`. */
+static int take_from(const struct args *a, struct from_text *text, struct slurm_script *what,
+                     struct err *err)
+{
+    const char *from = args_value(a, "--from");
+    if (!from)
+        return 0;
+    bool is_step = !from[strspn(from, "0123456789")];
+    TRY(whole_path(from, text->path, sizeof text->path, err));
+    new_id(text->once);
+    what->resume = args_value(a, "--resume") != NULL;
+    what->from = is_step && what->resume ? from : text->path;
+    what->once = text->once;
+    return 0;
+}
+
 /* ---- render ---- */
+/* A batch script is printed, and Slurm keeps a copy. So it only refers to a secret.
+ * kept[i]: what stands for overrides[i] now, if anything; malloc. */
+static int put_secrets_aside(const struct job *job, const char *run_dir, const char *overrides[],
+                             unsigned count, char *kept[], struct err *err)
+{
+    for (unsigned i = 0; i < count; i++) {
+        char id[2 * ID_BYTES + 1], dir[PATH_MAX + 64];
+        int key_bytes = (int)strcspn(overrides[i], "=");
+        if (!job_override_is_private(job, overrides[i]))
+            continue;
+        new_id(id);
+        snprintf(dir, sizeof dir, "%s/slurm/value-%s", run_dir, id);
+        if (fs_mkdirs_shared(run_dir, err) < 0 ||
+            job_store_override(overrides[i], dir, &kept[i], err) < 0)
+            return err_wrap(err,
+                            "%.*s may be a secret; write '${VARIABLE}' in single quotes and export "
+                            "the variable before sbatch, because the value cannot be stored",
+                            key_bytes, overrides[i]);
+        fprintf(stderr,
+                "viaduct slurm render: %.*s may be a secret, so the script reads it from %s. If "
+                "the job cannot see that folder, write '${VARIABLE}' in single quotes, and export "
+                "the variable before sbatch\n",
+                key_bytes, overrides[i], dir);
+        overrides[i] = kept[i];
+    }
+    return 0;
+}
+
 /* Of the overrides the joining machine gets those of its data: what others say of sites and
  * coordinator stands in the script, and nothing else is its own. */
 static int overrides_of_visitor(const struct args *a, const char *out[], unsigned *count,
@@ -103,12 +160,17 @@ static int overrides_of_visitor(const struct args *a, const char *out[], unsigne
 }
 
 static int render_join(const struct job *job, const struct job_site *site, const struct args *a,
-                       struct err *err)
+                       char *kept[], struct err *err)
 {
     char program[PATH_MAX], dir[PATH_MAX], token[PATH_MAX], fallback[160];
     const char *in = args_value(a, "--dir"), *token_file = args_value(a, "--token"),
                *overrides[ARRAY_LEN(a->override)];
     unsigned count;
+    if (args_value(a, "--from"))
+        return err_set(err, ERR_USAGE,
+                       "--from: site '%s' joins the run, and gets the weights from it; give --from "
+                       "where the run starts",
+                       site->name);
     if (!token_file)
         return err_set(err, ERR_USAGE,
                        "site '%s' joins the run: give --token FILE, the path of its token on its "
@@ -119,6 +181,7 @@ static int render_join(const struct job *job, const struct job_site *site, const
     TRY(whole_path(in ? in : fallback, dir, sizeof dir, err));
     TRY(choose_program(a, dir, program, err));
     TRY(whole_path(token_file, token, sizeof token, err));
+    TRY(put_secrets_aside(job, dir, overrides, count, kept, err));
     struct slurm_script what = {.program = program,
                                 .spec = "",
                                 .run_dir = dir,
@@ -148,20 +211,16 @@ static void warn_of_inherited(const struct job_spec *spec)
                     spec->sites[i].name, options);
 }
 
-static int render(const struct job *job, const char *spec_path, const struct args *a,
+static int render(const struct job *job, const char *spec_path, const struct args *a, char *kept[],
                   struct err *err)
 {
     char program[PATH_MAX], spec[PATH_MAX], dir[PATH_MAX];
+    const char *overrides[ARRAY_LEN(a->override)];
     const struct job_site *joins;
-    for (unsigned i = 0; i < a->override_count; i++)
-        if (job_override_has_secret(a->override[i]))
-            return err_set(err, ERR_USAGE,
-                           "the value of %.*s would be in the batch script; write '${VARIABLE}' "
-                           "in single quotes, and export the variable before sbatch",
-                           (int)strcspn(a->override[i], "="), a->override[i]);
+    struct from_text from;
     TRY(find_site(&job->spec, args_value(a, "--site"), &joins, err));
     if (joins)
-        return render_join(job, joins, a, err);
+        return render_join(job, joins, a, kept, err);
     TRY(need_slurm_site(&job->spec, err));
     TRY(run_path(job, args_value(a, "--dir"), dir, sizeof dir, err));
     TRY(choose_program(a, dir, program, err));
@@ -171,8 +230,11 @@ static int render(const struct job *job, const char *spec_path, const struct arg
                                 .wrapped = args_value(a, "--program") != NULL,
                                 .spec = spec,
                                 .run_dir = dir,
-                                .overrides = a->override,
+                                .overrides = overrides,
                                 .override_count = a->override_count};
+    memcpy(overrides, a->override, sizeof overrides);
+    TRY(take_from(a, &from, &what, err));
+    TRY(put_secrets_aside(job, dir, overrides, a->override_count, kept, err));
     warn_of_inherited(&job->spec);
     return slurm_render(&job->spec, &what, stdout, err);
 }
@@ -188,9 +250,12 @@ int verb_slurm(int argc, char **argv)
         args_usage(&a, &err);
         return err_print("slurm", &err);
     }
+    char *kept[ARRAY_LEN(a.override)] = {0};
     int rc = cli_load_spec("slurm render", &job, a.positional[1], &a, false);
-    if (rc == 0 && (rc = render(&job, a.positional[1], &a, &err)) < 0)
+    if (rc == 0 && (rc = render(&job, a.positional[1], &a, kept, &err)) < 0)
         err_print("slurm render", &err);
+    for (unsigned i = 0; i < a.override_count; i++)
+        free(kept[i]);
     job_fini(&job);
     return rc < 0 ? err_exit_code(rc) : 0;
 }
@@ -211,12 +276,14 @@ static int write_script(const struct job *job, const struct args *a, const struc
     snprintf(spec, sizeof spec, "%s/slurm", s->dir);
     TRY(job_store(job, spec, "job.yaml", err));
     snprintf(spec, sizeof spec, "%s/slurm/job.yaml", s->dir);
-    FILE *f = open_memstream(&text, &size);
-    CHECK(f != NULL);
+    struct from_text from;
     struct slurm_script what = {.program = program,
                                 .wrapped = args_value(a, "--program") != NULL,
                                 .spec = spec,
                                 .run_dir = s->dir};
+    TRY(take_from(a, &from, &what, err));
+    FILE *f = open_memstream(&text, &size);
+    CHECK(f != NULL);
     int rc = slurm_render(&job->spec, &what, f, err);
     CHECK(fclose(f) == 0);
     if (rc == 0)
@@ -352,7 +419,9 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
     TRY(need_slurm_site(&job->spec, err));
     TRY(slurm_find("sbatch", path, sizeof path, err));
     TRY(run_path(job, args_value(a, "--dir"), s->dir, sizeof s->dir, err));
-    TRY(rundirs_completed(s->dir, job, &s->completed, err));
+    const char *from = args_value(a, "--from");
+    if (!from)
+        TRY(rundirs_completed(s->dir, job, &s->completed, err));
     s->completed = s->completed && !recovery_is_due(s->dir, &job->spec);
     if (s->completed)
         return 0;
@@ -367,6 +436,8 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
         TRY(lock_submission(path, err));
     if (rc == 0)
         rc = check_not_queued(s, used, err);
+    if (rc == 0 && from) /* now, and not after hours in the queue */
+        rc = rundirs_check_from(s->dir, job, args_value(a, "--resume") != NULL, from, err);
     if (rc == 0)
         rc = write_script(job, a, s, err);
     prefer_spec(&job->spec);
@@ -428,6 +499,7 @@ int verb_submit(int argc, char **argv)
     struct submitted *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
     int rc = cli_load_spec("submit", &job, a.positional[0], &a, false);
+    job.goes_back = args_value(&a, "--from") && args_value(&a, "--resume");
     if (rc == 0 && (rc = submit(&job, &a, s, &err)) < 0)
         err_print("submit", &err);
     if (rc == 0) {

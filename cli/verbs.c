@@ -116,6 +116,8 @@ const struct verb verbs[] = {
            "single-use token of the site, from that run or `viaduct token`; not needed again with "
            "the same --dir",
            TAKES_FILE},
+          {"--once", "ID", "if a start with this ID has used --from, resumes instead",
+           .hidden = true},
           {"--external-gang", "NAME", "mpirun started the workers of this site", .hidden = true},
           {"--ranks", "N", "number of workers of a site that joins", .hidden = true},
           {"--worker", "PROGRAM",
@@ -131,14 +133,20 @@ const struct verb verbs[] = {
 
     {"submit", "SPEC", "submits the sites with `via: slurm` as a Slurm job", .takes = TAKES_SPEC,
      .overrides = true,
-     .options = {{"--dir", "RUN",
-                  "run directory on a file system that all nodes share, default runs/NAME",
-                  TAKES_RUN},
-                 {"--program", "PATH",
-                  "path of `viaduct` on the nodes, if it differs from this one: inside a "
-                  "container, or a script that starts one",
-                  TAKES_FILE},
-                 JSON_OPTION("job ID, script and run directory")},
+     .options =
+         {{"--dir", "RUN", "run directory on a file system that all nodes share, default runs/NAME",
+           TAKES_RUN},
+          {"--from", "CHECKPOINT",
+           "the job's first start begins a new run from the weights of this checkpoint; with "
+           "--resume, it goes back to this checkpoint or step",
+           TAKES_CKPT},
+          {"--resume",
+           .help = "with --from: goes back; without --from, a job always resumes the run in --dir"},
+          {"--program", "PATH",
+           "path of `viaduct` on the nodes, if it differs from this one: inside a "
+           "container, or a script that starts one",
+           TAKES_FILE},
+          JSON_OPTION("job ID, script and run directory")},
      .exits =
          "2 invalid spec|4 sbatch is not installed|6 the run is active|75 Slurm does not answer",
      .examples = {"viaduct submit job.yaml", "viaduct submit job.yaml --dir runs/first --json"},
@@ -146,18 +154,23 @@ const struct verb verbs[] = {
 
     {"slurm", "render SPEC", "prints the batch script that `viaduct submit` would submit",
      .nouns = "render", .takes = TAKES_SPEC, .overrides = true,
-     .options = {{"--site", "NAME",
-                  "prints the script for a site with `via: join`, to submit on another cluster",
-                  TAKES_SITE},
-                 {"--dir", "RUN",
-                  "run directory, default runs/NAME; with --site: default runs/join-SITE",
-                  TAKES_RUN},
-                 {"--token", "FILE", "with --site: path of the token file on that cluster",
-                  TAKES_FILE},
-                 {"--program", "PATH",
-                  "path of `viaduct` on the nodes, if it differs from this one: inside a "
-                  "container, or a script that starts one",
-                  TAKES_FILE}},
+     .options =
+         {{"--site", "NAME",
+           "prints the script for a site with `via: join`, to submit on another cluster",
+           TAKES_SITE},
+          {"--dir", "RUN", "run directory, default runs/NAME; with --site: default runs/join-SITE",
+           TAKES_RUN},
+          {"--from", "CHECKPOINT",
+           "the job's first start begins a new run from the weights of this checkpoint; with "
+           "--resume, it goes back to this checkpoint or step",
+           TAKES_CKPT},
+          {"--resume",
+           .help = "with --from: goes back; without --from, a job always resumes the run in --dir"},
+          {"--token", "FILE", "with --site: path of the token file on that cluster", TAKES_FILE},
+          {"--program", "PATH",
+           "path of `viaduct` on the nodes, if it differs from this one: inside a "
+           "container, or a script that starts one",
+           TAKES_FILE}},
      .exits = "2 invalid spec",
      .examples = {"viaduct slurm render job.yaml > job.sh && sbatch --test-only job.sh",
                   "viaduct slurm render job.yaml --site cloud --token cloud.token --dir "

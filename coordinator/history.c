@@ -51,6 +51,8 @@ void history_begin_at(struct history *h, uint64_t base)
         h->first = base;
     h->count = base;
     h->samples.known = false;
+    if (base <= h->loss_from)
+        h->loss_from = 0;
     /* a rollback voids them */
     if (base <= h->samples.first_fault)
         h->samples = (struct sample_count){0};
@@ -112,6 +114,8 @@ static void advance_mark(struct history *h, const struct record *r, const struct
                                      .last_skipped = !!(r->flags & RECORD_SKIPPED)};
     if (h->plan.phases.count && r->round >= h->plan.phases.at[0].end)
         return;
+    if (m->weight == 0 || r->pass != m->pass)
+        h->loss_from = m->weight == 0 && r->first > 0 ? r->round : 0;
     if (r->pass != m->pass)
         m->loss_sum = m->weight = 0;
     m->pass = r->pass;

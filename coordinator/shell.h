@@ -60,6 +60,7 @@ struct history {
     struct sample_count samples;
     struct mark now, mark[HISTORY_MARKS]; /* of `count`; of checkpoints, oldest first */
     unsigned mark_count;
+    uint64_t loss_from; /* the loss of `now` lacks the rounds of its pass below this; 0: none */
     /* decided checkpoints of this line with their log positions, newest last */
     struct {
         uint64_t step, position;
@@ -147,6 +148,7 @@ struct steps {     /* zeroed: none yet */
     unsigned first, count;
     struct metric newest, written; /* step 0: none */
     struct metric_sums sums;       /* of the written lines */
+    uint64_t loss_from;            /* their loss lacks the steps of its epoch up to this; 0: none */
 };
 /* By how many steps the record moves. Forwards: a line is due, and of more than STEPS_DUE the
  * oldest is dropped. Backwards: the file must be cut. */

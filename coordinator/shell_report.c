@@ -507,6 +507,21 @@ static bool topology_is_due(const struct shell *s, bool running)
             loop_now_ms(s->loop) - s->report->topology.at_ms >= TOPOLOGY_MS);
 }
 
+/* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */
+static void tell_partial_loss(struct shell *s)
+{
+    char text[200];
+    const struct history *h = &s->history;
+    uint64_t after = h->own ? shell_metrics_steps(s)->loss_from : history_steps(h, h->loss_from);
+    const struct notice notice = {"partial_loss", NULL, text, after};
+    snprintf(text, sizeof text,
+             "the train loss is the mean of the steps after step %llu only, because this run "
+             "directory has no earlier losses",
+             (unsigned long long)after);
+    if (after && isfinite(s->report->values.train_loss) && notices_add(s->restarts, &notice))
+        report_notice(s->events, "coordinator", &notice);
+}
+
 void shell_report_soon(struct shell *s)
 {
     s->report->due = true;
@@ -522,6 +537,8 @@ void shell_report(struct shell *s, const char *status)
     if (topology_is_due(s, running))
         write_topology(s);
     fill(s, status);
+    if (s->core && !running)
+        tell_partial_loss(s);
     if (s->core && !running && !s->history.own)
         fill_ledger(s);
     if (report_write(s->run.path, &s->report->values, s->restarts, &err) < 0)

@@ -57,6 +57,8 @@ void steps_next(struct steps *st)
 
 void steps_written(struct steps *st, const struct metric *m)
 {
+    if (st->sums.epoch && m->epoch != st->sums.epoch)
+        st->loss_from = 0;
     metric_sums_add(&st->sums, m);
     st->written = *m;
 }
@@ -65,6 +67,8 @@ int steps_cut(struct steps *st, const char *run_dir, struct metric_values *newes
 {
     TRY(metrics_cut(run_dir, st->known ? st->step : UINT64_MAX, &st->written, newest, err));
     st->sums = metrics_sums(run_dir);
+    if (!st->written.step && st->base)
+        st->loss_from = st->base;
     while (st->count > 0 && steps_due(st)->metric.step <= st->written.step)
         steps_next(st);
     st->step = MAX(st->step, st->written.step);

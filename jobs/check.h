@@ -40,11 +40,19 @@ void check_data_files(struct job *job, const struct tree *root);
 /* The keys of `worker`, and whether its script can be started on this host. */
 void read_worker(struct job *job, const struct tree *worker);
 void check_worker_file(struct job *job, const struct tree *worker);
-/* private.c. A key is "env.NAME" or "args.N"; a reference is "${private:KEY}". */
+/* references.c. A key is "env.NAME" or "args.N". */
 #define PRIVATE_KEY_BYTES 1100 /* YAML has no longer keys */
 bool private_key_in(const char *reference, char *key, size_t size);
-/* If t is a reference, it gets its value from `stored`. Returns whether it is one. */
-bool private_take(struct job *job, const struct secrets *stored, struct tree *t);
+/* Its value, or NULL. It lies in `stored`, which the caller frees. beside: the spec's folder, or "". */
+const char *private_find(const char *reference, const char *beside, struct secrets *stored);
+/* In place of a value that is gone. Only a key, because that does not choose the result. */
+const char *private_from_environment(const char *name);
+/* The value of path=text: what job_store_override has put aside, or else `text`. NULL: it is gone. */
+const char *private_override(struct job *job, const char *path, const char *text);
+
+/* private.c */
+/* If t is a reference, it gets its value, unless `beside` is NULL. Returns whether it is one. */
+bool private_take(struct job *job, const char *beside, struct tree *t);
 /* t is about to get the value of that environment variable. */
 void private_note_variable(struct job *job, struct tree *t, const char *name, const char *value);
 /* Fills job->secrets from worker.env and worker.args. */

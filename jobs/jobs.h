@@ -294,6 +294,10 @@ int job_store(const struct job *job, const char *dir, const char *name, struct e
 void job_warn_of_secrets(const struct job *job, const char *verb, const char *const *overrides,
                          unsigned override_count);
 bool job_override_has_secret(const char *override);
+/* The same, or it has a text that `job`, loaded with it, masks. */
+bool job_override_is_private(const struct job *job, const char *override);
+/* Puts its value into DIR/state/private. *out: an override that refers to it; malloc. */
+int job_store_override(const char *override, const char *dir, char **out, struct err *err);
 /* A variable of this process that has replaced its stored value, or NULL. */
 const char *job_renewed_variable(const struct job *job);
 

@@ -59,9 +59,9 @@ static void expand_home(struct job *job, struct tree *t, const char *path)
 }
 
 struct expansion {
-    const struct secrets *stored; /* beside the spec */
-    size_t bytes;                 /* of all values with variables */
-    char *value;                  /* ARGUMENT_BYTES_MAX + 2 */
+    const char *beside; /* the folder of the spec; "": none; NULL: it is no file of the user */
+    size_t bytes;       /* of all values with variables */
+    char *value;        /* ARGUMENT_BYTES_MAX + 2 */
 };
 
 static bool is_for_script(const char *path)
@@ -176,7 +176,7 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
             snprintf(below, sizeof below, "%.150s[%u]", path, i);
         expand(job, e, t->item[i], below);
     }
-    if (t->kind != TREE_SCALAR || (is_for_script(path) && private_take(job, e->stored, t)))
+    if (t->kind != TREE_SCALAR || (is_for_script(path) && private_take(job, e->beside, t)))
         return;
     expand_home(job, t, path);
     expand_variables(job, e, t, path);
@@ -229,7 +229,16 @@ static void override_one(struct job *job, struct tree *root, const char *text)
         return;
     }
     uint32_t before = job->problems.count;
-    struct tree *value = tree_parse(job, "command line", eq + 1, strlen(eq + 1), false);
+    char path[256], *rest = path;
+    snprintf(path, sizeof path, "%.*s", (int)(eq - text), text);
+    const char *given = private_override(job, path, eq + 1);
+    if (!given) {
+        problem_at(job, &at, job_text(job, "%s", path), NULL,
+                   "the file with this private value is gone or unreadable. Render the script "
+                   "again, with '${VARIABLE}' as the value, and export the variable before sbatch");
+        return;
+    }
+    struct tree *value = tree_parse(job, "command line", given, strlen(given), false);
     /* of which one, a text without lines cannot say */
     for (uint32_t i = before; i < job->problems.count; i++)
         job->problems.item[i].path = text_plain(job_text(job, "%s", text));
@@ -241,8 +250,6 @@ static void override_one(struct job *job, struct tree *root, const char *text)
         *value =
             (struct tree){.kind = TREE_SCALAR, .plain = true, .text = "", .file = "command line"};
     }
-    char path[256], *rest = path;
-    snprintf(path, sizeof path, "%.*s", (int)(eq - text), text);
     struct tree *here = root;
     for (char *part; (part = strsep(&rest, "."));) {
         bool last = !rest;
@@ -357,7 +364,7 @@ static int first_problem(const struct job *job, const char *name, struct err *er
 }
 
 static int load(struct job *job, const char *file, const char *text, size_t size,
-                const struct secrets *stored, const char *const *overrides, unsigned override_count,
+                const char *beside, const char *const *overrides, unsigned override_count,
                 bool check_files, struct err *err)
 {
     memset(job, 0, sizeof *job);
@@ -372,7 +379,7 @@ static int load(struct job *job, const char *file, const char *text, size_t size
     if (root && root->kind == TREE_MAP) { /* a key that stands twice stops no other check */
         for (unsigned i = 0; i < override_count; i++)
             override_one(job, root, overrides[i]);
-        struct expansion e = {.stored = stored, .value = malloc(ARGUMENT_BYTES_MAX + 2)};
+        struct expansion e = {.beside = beside, .value = malloc(ARGUMENT_BYTES_MAX + 2)};
         CHECK(e.value != NULL);
         expand(job, &e, root, "");
         free(e.value);
@@ -395,19 +402,7 @@ int job_load_text(struct job *job, const char *file, const char *text, size_t si
                   const char *const *overrides, unsigned override_count, bool check_files,
                   struct err *err)
 {
-    return load(job, file, text, size, &(struct secrets){0}, overrides, override_count, check_files,
-                err);
-}
-
-/* Other users may read the spec of a run without them; only the script needs them. */
-static void read_stored(const char *file, struct secrets *stored)
-{
-    char real[PATH_MAX];
-    if (!realpath(file, real))
-        return;
-    *strrchr(real, '/') = '\0';
-    if (secrets_read(stored, real, NULL) < 0)
-        secrets_free(stored);
+    return load(job, file, text, size, NULL, overrides, override_count, check_files, err);
 }
 
 /* "-" is standard input; a pipe (/dev/stdin, <(command)) has no size before its end. */
@@ -442,12 +437,10 @@ int job_load(struct job *job, const char *file, const char *const *overrides,
     if (rc == ERR_CORRUPT) /* too large: a mistake of the spec, like any other */
         rc = err->code = ERR_USAGE;
     TRY(rc);
-    struct secrets stored = {0};
-    if (memmem(text, size, "${private:", 10))
-        read_stored(file, &stored);
-    rc = load(job, strcmp(file, "-") == 0 ? "<stdin>" : file, text, size, &stored, overrides,
+    char beside[PATH_MAX];
+    *(realpath(file, beside) ? strrchr(beside, '/') : beside) = '\0';
+    rc = load(job, strcmp(file, "-") == 0 ? "<stdin>" : file, text, size, beside, overrides,
               override_count, check_files, err);
-    secrets_free(&stored);
     free(text);
     return rc;
 }

@@ -1,32 +1,22 @@
 /* Values of worker.env and worker.args that may be secrets. The resolved spec, which checkpoints
  * and reports repeat, has "${private:KEY}" in their place, and job->secrets has the values. */
 #include <ctype.h>
-#include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
 #include "jobs/check.h"
 
-#define OPENING "${private:"
 /* before the name of a variable that held a secret when the spec was loaded */
 #define VARIABLE "variable."
 #define RENEWED_BYTES_MIN 8 /* a shorter value may be part of another by chance */
 /* before the key of a value that the spec refers to, but which is not at hand */
 #define LOST "lost."
-#define LONG_BYTES_MIN 20 /* longer than the words that options take */
-#define RENEWED "renewed" /* the name of a variable that has replaced its stored value */
+#define LONG_BYTES_MIN 20  /* longer than the words that options take */
+#define WORD_LETTERS_MAX 5 /* too few for a password */
+#define RENEWED "renewed"  /* the name of a variable that has replaced its stored value */
 
-/* ---- references ---- */
-bool private_key_in(const char *text, char *key, size_t size)
-{
-    size_t n = strlen(text), opening = strlen(OPENING);
-    if (strncmp(text, OPENING, opening) != 0 || strchr(text, '}') != text + n - 1)
-        return false;
-    snprintf(key, size, "%.*s", (int)(n - opening - 1), text + opening);
-    return true;
-}
-
+/* ---- values ---- */
 static const char *get(const struct secrets *s, const char *prefix, const char *key)
 {
     char whole[PRIVATE_KEY_BYTES + 8];
@@ -70,10 +60,35 @@ static bool has_login(const char *text)
     return false;
 }
 
+/* "fast", or "offline" in WANDB_MODE. A word under another name may be a password. */
+static bool is_choice(const char *name, const char *value)
+{
+    static const char *const ends[] = {"MODE",   "LEVEL",     "VERBOSITY", "BACKEND", "DEVICE",
+                                       "DTYPE",  "PRECISION", "FORMAT",    "PROJECT", "GROUP",
+                                       "NAME",   "MODEL",     "DATASET",   "SPLIT",   "DIR",
+                                       "REGION", "LANG",      "TZ"};
+    const char *last = strrchr(name, '_') ? strrchr(name, '_') + 1 : name;
+    size_t n = 0, letters = 0;
+    for (; isalnum((unsigned char)value[n]) || (value[n] && strchr("._-/:", value[n])); n++)
+        letters += isalpha((unsigned char)value[n]) != 0;
+    bool known = letters == n && n <= WORD_LETTERS_MAX;
+    for (unsigned i = 0; i < ARRAY_LEN(ends); i++)
+        known = known || strcmp(last, ends[i]) == 0;
+    struct secrets masks = {0};
+    known = known && !value[n] && n < LONG_BYTES_MIN && !secrets_note(&masks, name, value);
+    secrets_free(&masks);
+    return known;
+}
+
+static bool is_harmless(const char *name, const char *value)
+{
+    return secret_is_trivial(value) || is_path(value) || is_choice(name, value);
+}
+
 void private_note_variable(struct job *job, struct tree *t, const char *name, const char *value)
 {
     bool named = secret_name(name, strlen(name)), masked = secrets_note(&job->secrets, name, value);
-    if (masked || named || !(secret_is_trivial(value) || is_path(value)))
+    if (masked || named || !is_harmless(name, value))
         t->secrecy = TREE_PRIVATE;
     if (named && masked && strlen(value) >= RENEWED_BYTES_MIN)
         add(&job->secrets, VARIABLE, name, value);
@@ -105,15 +120,9 @@ static const char *behind(const char *key, const char *prefix)
     return strncmp(key, prefix, strlen(prefix)) == 0 ? key + strlen(prefix) : NULL;
 }
 
-bool private_take(struct job *job, const struct secrets *stored, struct tree *t)
+static void take_stored(struct job *job, const struct secrets *stored, struct tree *t,
+                        const char *value)
 {
-    char key[PRIVATE_KEY_BYTES];
-    if (!private_key_in(t->text, key, sizeof key))
-        return false;
-    const char *value = secrets_get(stored, key);
-    t->secrecy = value ? TREE_PRIVATE : TREE_LOST;
-    if (!value)
-        return true;
     keep(job, t, value);
     for (unsigned i = 0; i < stored->count; i++) {
         const struct secret *pair = &stored->item[i];
@@ -124,6 +133,26 @@ bool private_take(struct job *job, const struct secrets *stored, struct tree *t)
         else if (behind(pair->key, VARIABLE))
             renew(job, t, behind(pair->key, VARIABLE), pair->value);
     }
+}
+
+bool private_take(struct job *job, const char *beside, struct tree *t)
+{
+    char key[PRIVATE_KEY_BYTES];
+    struct secrets stored = {0};
+    if (!private_key_in(t->text, key, sizeof key))
+        return false;
+    const char *value = beside ? private_find(t->text, beside, &stored) : NULL,
+               *name = beside ? behind(key, "env.") : NULL;
+    t->secrecy = TREE_PRIVATE;
+    if (value) {
+        take_stored(job, &stored, t, value);
+    } else if (name && (value = private_from_environment(name))) {
+        keep(job, t, value);
+        private_note_variable(job, t, name, value);
+    } else {
+        t->secrecy = TREE_LOST;
+    }
+    secrets_free(&stored);
     return true;
 }
 
@@ -149,8 +178,7 @@ static void collect_variable(struct job *job, const char *name, const struct tre
     char key[PRIVATE_KEY_BYTES];
     bool named = secret_name(name, strlen(name));
     bool setting = is_setting(name) && !has_login(t->text);
-    if (t->secrecy == TREE_PUBLIC && !named &&
-        (setting || secret_is_trivial(t->text) || is_path(t->text)))
+    if (t->secrecy == TREE_PUBLIC && !named && (setting || is_harmless(name, t->text)))
         return;
     snprintf(key, sizeof key, "env.%s", name);
     hide(job, t, key);
@@ -218,19 +246,11 @@ int job_worker_is_whole(const struct job_worker *w, struct err *err)
 {
     return w->lost ? err_set(err, ERR_USAGE,
                              "the value of worker.%.100s is private, and " SECRETS_FILE
-                             " beside this spec is missing or unreadable. Use your original spec, "
-                             "or set the value: 'worker.%.100s=${VARIABLE}'",
+                             " of the run that wrote this spec is gone or unreadable, or has "
+                             "another value now. Use your original spec, or set the value: "
+                             "'worker.%.100s=${VARIABLE}'",
                              w->lost, w->lost)
                    : 0;
-}
-
-int job_store(const struct job *job, const char *dir, const char *name, struct err *err)
-{
-    char path[PATH_MAX + 64];
-    snprintf(path, sizeof path, "%s/%s", dir, name);
-    TRY(job_worker_is_whole(&job->spec.worker, err));
-    TRY(secrets_write(&job->secrets, dir, err));
-    return fs_publish_file(&fs_real, path, job->resolved_yaml, strlen(job->resolved_yaml), err);
 }
 
 /* ---- texts that are no valid spec ---- */
@@ -294,6 +314,16 @@ bool job_override_has_secret(const char *override)
     secrets_free(&none);
     free(copy);
     return has;
+}
+
+bool job_override_is_private(const struct job *job, const char *override)
+{
+    bool found = job_override_has_secret(override);
+    for (unsigned i = 0; i < job->secrets.count && strncmp(override, "worker", 6) == 0; i++) {
+        const struct secret *pair = &job->secrets.item[i];
+        found = found || (behind(pair->key, SECRET_MASK) && strstr(override, pair->value));
+    }
+    return found;
 }
 
 /* ---- what stays visible ---- */

@@ -1,11 +1,14 @@
 /* What commands print when they fail. */
 #include <stdio.h>
+#include <string.h>
 #include <sys/resource.h>
 
 #include "base/base.h"
 #include "run/run.h"
 
-#define OPEN_FILES_FEW 128
+#define OPEN_FILES_FEW 128 /* a script needs some too */
+#define OWN_FILES 32       /* logs, listeners, and a checkpoint that is being written */
+#define FILES_PER_PROCESS 2
 
 int err_print(const char *verb, const struct err *err)
 {
@@ -29,18 +32,37 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
     return rc;
 }
 
-void run_warn_of_file_limit(const char *verb)
+/* The coordinator needs most: it has links to all. At a joined site, its agent or a server does. */
+static unsigned files_needed(const struct job_spec *spec, const char *joined)
 {
-    struct rlimit files;
+    unsigned processes = 0;
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (!joined || strcmp(s->name, joined) == 0)
+            processes += s->ranks + s->ps_shards + MAX(s->nodes, 1U);
+    return OWN_FILES + FILES_PER_PROCESS * processes;
+}
+
+/* The soft limit was raised at the start, as far as the hard one allows. */
+int run_check_file_limits(const char *verb, const struct job_spec *spec, const char *joined,
+                          struct err *err)
+{
+    struct rlimit files = {RLIM_INFINITY, RLIM_INFINITY};
     uint64_t bytes = process_file_limit_bytes();
-    if (getrlimit(RLIMIT_NOFILE, &files) == 0 && files.rlim_cur < OPEN_FILES_FEW)
+    unsigned needed = files_needed(spec, joined);
+    if (getrlimit(RLIMIT_NOFILE, &files) == 0 && files.rlim_cur < needed)
+        return err_set(err, ERR_USAGE,
+                       "`ulimit -n` allows only %llu open files, and this run needs at least %u; "
+                       "raise the hard limit (`ulimit -Hn`) to %u",
+                       (unsigned long long)files.rlim_cur, needed, MAX(2 * needed, 1024U));
+    if (files.rlim_cur < OPEN_FILES_FEW)
         fprintf(stderr,
-                "viaduct %s: warning: `ulimit -n` allows only %llu open files, so the processes "
-                "of the run may never connect; raise it to 1024\n",
+                "viaduct %s: warning: `ulimit -n` allows only %llu open files, which may be too "
+                "few for a script or a GPU; raise it to 1024\n",
                 verb, (unsigned long long)files.rlim_cur);
     if (bytes != UINT64_MAX)
         fprintf(stderr,
                 "viaduct %s: warning: `ulimit -f` limits each file to %.1f MB, also checkpoints, "
                 "logs and shared memory; a larger one can end the run\n",
                 verb, (double)bytes / 1e6);
+    return 0;
 }

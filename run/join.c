@@ -320,6 +320,18 @@ static int check_site(const struct join_request *q, struct err *err)
                          q->site, job_via_word(q->job->spec.sites[index].via));
 }
 
+static int check_file_limits(const struct joining *j, struct err *err)
+{
+    char path[PATH_MAX + 16];
+    struct job job = {0};
+    snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
+    int rc = job_load(&job, path, NULL, 0, false, err);
+    if (rc == 0)
+        rc = run_check_file_limits(j->q->verb, &job.spec, j->site, err);
+    job_fini(&job);
+    return rc;
+}
+
 /* All that the agent finds in the site's folder. */
 static int settle_in(struct joining *j, struct err *err)
 {
@@ -335,7 +347,7 @@ static int settle_in(struct joining *j, struct err *err)
     TRY(joining_enrol(j, err));
     script_ends_forget(j->dir);
     TRY(joining_take_spec(j, err));
-    run_warn_of_file_limit(q->verb);
+    TRY(check_file_limits(j, err));
     mpirun_words(q->ranks, before, sizeof before);
     TRY(rundirs_keep_command(j->dir, q->ranks ? before : "", q->argc, q->argv, err));
     TRY(rundir_open(&j->run.run, j->dir, err));

@@ -123,11 +123,19 @@ int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
                    spec->own_loop ? "without" : "with", spec->own_loop ? "with" : "without");
 }
 
+static bool is_at(const struct origin *o, const char *path)
+{
+    char real[PATH_MAX];
+    return realpath(path, real) && strcmp(real, o->dir) == 0;
+}
+
 int origin_give_weights(const struct origin *o, const char *run_dir, struct err *err)
 {
     char path[PATH_MAX + 64], dir[2 * PATH_MAX], job[128], text[2 * PATH_MAX + 256];
     unsigned long long steps = o->manifest.meta.trained_steps;
     snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, run_dir);
+    if (is_at(o, path) && has(run_dir, CKPT_FROM_RECORD))
+        return 0;
     TRY(ckpt_copy(&fs_real, o->dir, path, err));
     json_quote(dir, sizeof dir, o->dir);
     json_quote(job, sizeof job, o->manifest.meta.job_id);
@@ -140,6 +148,43 @@ int origin_give_weights(const struct origin *o, const char *run_dir, struct err 
             "schedule begin anew\n",
             o->dir, steps);
     return 0;
+}
+
+int origin_drop_weights(const struct origin *o, const char *run_dir, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, run_dir);
+    DIR *d = is_at(o, path) ? NULL : opendir(path);
+    if (!d)
+        return 0;
+    for (struct dirent *e; (e = readdir(d));)
+        (void)unlinkat(dirfd(d), e->d_name, 0);
+    closedir(d);
+    if (rmdir(path) < 0)
+        return err_errno(err, errno, "cannot remove %s", path);
+    snprintf(path, sizeof path, "%s/" CKPT_FROM_RECORD, run_dir);
+    return unlink(path) == 0 || errno == ENOENT ? 0
+                                                : err_errno(err, errno, "cannot remove %s", path);
+}
+
+static void used_path(const char *run_dir, const char *once, char out[PATH_MAX + 64])
+{
+    snprintf(out, PATH_MAX + 64, "%s/state/from-%.*s", run_dir,
+             (int)MIN(strcspn(once, "/"), (size_t)40), once);
+}
+
+bool origin_is_used(const char *run_dir, const char *once)
+{
+    char path[PATH_MAX + 64];
+    used_path(run_dir, once, path);
+    return access(path, F_OK) == 0;
+}
+
+int origin_mark_used(const char *run_dir, const char *once, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    used_path(run_dir, once, path);
+    return fs_publish_file(&fs_real, path, "", 0, err);
 }
 
 /* What the run knows of a script's data (state/same-*), if the checkpoint still lies in it. */

@@ -19,6 +19,11 @@ void origin_close(struct origin *o);
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err);
 /* For a new run from its weights. */
 int origin_give_weights(const struct origin *o, const char *run_dir, struct err *err);
+/* Removes those of an earlier start that never trained, unless they are this start's too. */
+int origin_drop_weights(const struct origin *o, const char *run_dir, struct err *err);
+/* --once ID: whether that start has used its --from, and the record of it. */
+bool origin_is_used(const char *run_dir, const char *once);
+int origin_mark_used(const char *run_dir, const char *once, struct err *err);
 /* For its own run, which goes on in another directory. */
 int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, const char *run_dir,
                            struct err *err);

@@ -9,6 +9,7 @@
 
 #include "base/base.h"
 #include "run/rundirs.h"
+#include "slurm/slurm.h"
 #include "coordinator/coordinator.h"
 
 /* Two lines, words before and after `viaduct run ...`; or a third, which is the whole command. */
@@ -147,7 +148,7 @@ int rundirs_keep_command_of(const char *dir, const char *first, struct err *err)
     return write_words(dir, text, err);
 }
 
-/* `viaduct submit` has no --from. */
+/* A joined site has neither command. */
 static void print_way_back(const char *dir, FILE *out)
 {
     char command[RESUME_COMMAND_BYTES];
@@ -155,9 +156,11 @@ static void print_way_back(const char *dir, FILE *out)
     struct ckpt_found found;
     uint64_t steps;
     rundirs_resume_command(dir, command, sizeof command);
-    if (strstr(command, " --resume ") && coordinator_base(dir, &found, &steps, &none) == 0)
-        fprintf(out, "or go back to a checkpoint: %s --from %llu train.optimizer.lr=SMALLER\n",
-                command, (unsigned long long)steps);
+    bool resumes = strstr(command, " --resume ") != NULL;
+    if ((resumes || strstr(command, " submit ")) &&
+        coordinator_base(dir, &found, &steps, &none) == 0)
+        fprintf(out, "or go back to a checkpoint: %s%s --from %llu train.optimizer.lr=SMALLER\n",
+                command, resumes ? "" : " --resume", (unsigned long long)steps);
 }
 
 static void print_anew(const char *dir, FILE *out)
@@ -182,12 +185,13 @@ static void print_anew(const char *dir, FILE *out)
         fprintf(out,
                 "a resume would fail in the same way, because it keeps the learning rate; %sstart "
                 "a new "
-                "run: %s run %s --dir ANOTHER%s\n",
+                "run: %s %s %s --dir ANOTHER%s\n",
                 !own_program ? ""
                 : job->spec.own_loop || job_worker_is_python(&script)
                     ? "lower it in the script or in worker.args, and "
                     : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
-                program, spec, own_program ? "" : " train.optimizer.lr=SMALLER");
+                program, slurm_first_site(&job->spec) < 0 ? "run" : "submit", spec,
+                own_program ? "" : " train.optimizer.lr=SMALLER");
     if (!own_program)
         print_way_back(dir, out);
     job_fini(job);

@@ -16,8 +16,11 @@ int err_print(const char *verb, const struct err *err);
 /* job_load for the command `verb`, with problems or the error printed to stderr. */
 int job_load_or_print(struct job *job, const char *verb, const char *file,
                       const char *const *overrides, unsigned override_count, bool check_files);
-/* A process that writes beyond `ulimit -f` may die without a word. */
-void run_warn_of_file_limit(const char *verb);
+/* ERR_USAGE: with so few open files, the processes of this spec would never connect.
+ * joined: the site of this machine, or NULL where the run starts.
+ * Warns of `ulimit -f`, because a process that writes beyond it may die without a word. */
+int run_check_file_limits(const char *verb, const struct job_spec *spec, const char *joined,
+                          struct err *err);
 /* Prints what the failed scripts of a run printed.
  * run_over: the run itself completed or was stopped in good order; then only the code behind the
  * training loops can have failed, and true says that it did. Else the script that ended the run is
@@ -33,6 +36,7 @@ struct run_request {
     const char *dir, *site, *worker;
     bool resume;
     const char *from; /* a checkpoint */
+    const char *once; /* of a batch script, which uses `from` at its first start only */
     /* the run has another supervisor, and this machine joins it as `site` */
     const char *coordinator, *token;
     /* between our own processes: the site whose workers mpirun started, and how many these are */
@@ -107,6 +111,9 @@ void rundirs_status(const char *dir, char *status, size_t size);
 void rundirs_end_status(const char *dir, char *status, size_t size);
 /* Whether a resume of DIR with `job` has nothing left to do; refuses what a resume refuses. */
 int rundirs_completed(const char *dir, const struct job *job, bool *completed, struct err *err);
+/* Whether a start in DIR could use this --from. It changes nothing. */
+int rundirs_check_from(const char *dir, const struct job *job, bool resume, const char *from,
+                       struct err *err);
 /* Whether a process of the run in DIR lives. */
 bool rundirs_lives(const char *dir);
 /* Keeps a run that is over from being resumed meanwhile; ERR_CONFLICT while a process of it

@@ -206,13 +206,27 @@ static int check_resume(const char *dir, const struct job *job, struct origin *f
     return origin_go_back(from, dir, err);
 }
 
+/* An earlier start that never trained may have left its weights, facts about its data, and a log
+ * and a report of another model. */
+static int begin_anew(const char *dir, const struct origin *from, struct err *err)
+{
+    static const char *const stale[] = {"log/decisions.db-wal", "log/decisions.db-shm",
+                                        "log/decisions.db", "report.json"};
+    char path[PATH_MAX + 64];
+    for (unsigned i = 0; i < ARRAY_LEN(stale); i++) {
+        snprintf(path, sizeof path, "%s/%s", dir, stale[i]);
+        if (unlink(path) < 0 && errno != ENOENT)
+            return err_errno(err, errno, "cannot remove %s", path);
+    }
+    resume_forget_facts(dir);
+    TRY(origin_drop_weights(from, dir, err));
+    return from->given ? origin_give_weights(from, dir, err) : 0;
+}
+
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
                 struct err *err)
 {
-    if (o->resumed)
-        TRY(check_resume(dir, job, from, err));
-    else if (from->given)
-        TRY(origin_give_weights(from, dir, err));
+    TRY(o->resumed ? check_resume(dir, job, from, err) : begin_anew(dir, from, err));
     bool empty, has_id = false; /* of a start that never trained; its certificates name the ID */
     TRY(look_into(dir, &empty, &has_id, err));
     TRY(o->resumed || has_id ? restore_id(dir, err) : new_id(dir, "state/job", err));
@@ -230,8 +244,8 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
 }
 
 /* A start that was ended before its first step has left nothing that a new run could destroy. But
- * one with `--from` has left weights, which the new run would begin with. */
-static bool never_trained(const char *dir)
+ * one with `--from` has left weights. They give way if that start failed, or to others. */
+static bool never_trained(const char *dir, bool has_origin)
 {
     char path[PATH_MAX + 64], status[32];
     struct stat st;
@@ -240,10 +254,12 @@ static bool never_trained(const char *dir)
     snprintf(path, sizeof path, "%s/state/tls", dir);
     bool ours = access(path, F_OK) == 0 && rundirs_check_not_joined(dir, &ignored) == 0;
     snprintf(path, sizeof path, "%s/" CKPT_FROM_DIR, dir);
-    bool has_weights = access(path, F_OK) == 0 || rundirs_has_checkpoint(dir);
+    bool ended = strcmp(status, "stopped") == 0 || strcmp(status, "interrupted") == 0;
+    if (access(path, F_OK) == 0)
+        ended = (ended && has_origin) || strcmp(status, "failed") == 0;
     snprintf(path, sizeof path, "%s/metrics.jsonl", dir);
-    return ours && !has_weights && (stat(path, &st) < 0 || st.st_size == 0) &&
-           (strcmp(status, "stopped") == 0 || strcmp(status, "interrupted") == 0);
+    return ours && ended && !rundirs_has_checkpoint(dir) &&
+           (stat(path, &st) < 0 || st.st_size == 0);
 }
 
 /* Whether the command fits to what is in DIR. *resumed: that is a run, or its checkpoints. */
@@ -254,7 +270,7 @@ static int check_contents(const char *dir, bool resume, bool has_origin, const s
     if (strlen(dir) > DIR_MAX)
         return err_set(err, ERR_USAGE, "--dir is longer than %d bytes", DIR_MAX);
     TRY(look_into(dir, &empty, resumed, err));
-    if (!empty && !resume && never_trained(dir)) {
+    if (!empty && !resume && never_trained(dir, has_origin)) {
         *resumed = false;
         return rundirs_check_idle(dir, resume, me, err);
     }
@@ -309,6 +325,38 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
     if (made.me.beat && !lease_is_lost(real, &made.me))
         lease_give_back(real);
     rundirs_give_back(&made);
+    return rc;
+}
+
+/* What a resume refuses of a changed spec. */
+static int check_changes(const char *dir, const struct job *job, struct err *err)
+{
+    char path[PATH_MAX + 64], *changes = NULL;
+    struct job *old = calloc(1, sizeof *old);
+    struct err ignored = ERR_INIT;
+    CHECK(old != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    int rc = job_load(old, path, NULL, 0, false, &ignored) == 0
+                 ? job_resume_check(old, job, &changes, err)
+                 : 0;
+    free(changes);
+    job_fini(old);
+    free(old);
+    return rc;
+}
+
+int rundirs_check_from(const char *dir, const struct job *job, bool resume, const char *from,
+                       struct err *err)
+{
+    struct origin origin = {.given = from};
+    struct holder me = holder_self();
+    bool resumed = false;
+    TRY(check_contents(dir, resume, true, &me, &resumed, err));
+    if (resumed)
+        TRY(check_changes(dir, job, err));
+    int rc =
+        resumed ? origin_find_in_run(&origin, dir, err) : origin_open(&origin, &job->spec, err);
+    origin_close(&origin);
     return rc;
 }
 

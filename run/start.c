@@ -13,6 +13,7 @@
 #include "launch/launch.h"
 #include "run/join.h"
 #include "run/mpi_world.h"
+#include "run/origin.h"
 #include "run/orphans.h"
 #include "run/supervisor.h"
 
@@ -220,9 +221,11 @@ static int tell_completed(struct supervisor *s, int *code)
 /* *code: of a run that needs no supervision, or -1. */
 static int prepare(struct supervisor *s, const struct run_request *q, int *code, struct err *err)
 {
-    bool completed = false, resume = q->resume;
     snprintf(s->fallback_dir, sizeof s->fallback_dir, "runs/%s", s->job.spec.name);
     const char *dir = s->dir_name = q->dir ? q->dir : s->fallback_dir;
+    bool completed = false, again = q->once && origin_is_used(dir, q->once),
+         resume = q->resume || again;
+    const char *from = again ? NULL : q->from;
     *code = -1;
     /* else the supervisor of an MPI world, which has used --site */
     if (!q->external_gang)
@@ -230,25 +233,27 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(check_sites(&s->job.spec, q, err));
     TRY(slurm_run_check(&s->job.spec, err));
     TRY(run_use_worker(&s->job.spec, q->worker, err));
-    if (resume && !q->from)
+    if (resume && !from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
     TRY(check_gpus(&s->job.spec, err));
     TRY(recovery_check_idle(dir, err));
-    s->job.goes_back = resume && q->from;
-    TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, q->from, err));
+    s->job.goes_back = resume && from;
+    TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
+    TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));
     s->opened = true;
+    if (from && q->once)
+        TRY(origin_mark_used(dir, q->once, err));
     if (s->recovery)
         TRY(recovery_record(s->recovery, err));
     /* the lock may have been waited for while another `run` completed it */
-    if (resume && !q->from)
+    if (resume && !from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
-    run_warn_of_file_limit("run");
     TRY(keep_words(s, q, err));
     TRY(slurm_run_open(&s->job.spec, slurm_first_site(&s->job.spec), &s->dir.run, &s->slurm, err));
     if (s->slurm && s->follows_run)

@@ -224,10 +224,18 @@ static void print_body(FILE *out, const struct slurm_script *what)
                      "with this path\n");
     print_path(out, "spec", what->spec);
     print_path(out, "run", what->run_dir);
-    fprintf(
-        out,
-        "\n# The second start, after a requeue or a new submission, resumes what the first began.\n"
-        "if [ -e \"$run/state/job\" ]; then set -- --resume; else set --; fi\n");
+    if (what->from) {
+        print_path(out, "from", what->from);
+        fprintf(out,
+                "\n# With --once, a later start ignores --from, and resumes what the first began.\n"
+                "set --%s --from \"$from\" --once %s\n",
+                what->resume ? " --resume" : "", what->once);
+    } else {
+        fprintf(out,
+                "\n# The second start, after a requeue or a new submission, resumes what the first "
+                "began.\n"
+                "if [ -e \"$run/state/job\" ]; then set -- --resume; else set --; fi\n");
+    }
     print_leave(out, overrides_are_quoted(what));
     fprintf(out, "exec \"$viaduct\" run \"$spec\" --dir \"$run\" \"$@\"");
     print_overrides(out, what);
@@ -239,6 +247,7 @@ static int check_texts(const struct slurm_script *what, struct err *err)
     TRY(check_text("the spec's path", what->spec, err));
     TRY(check_text("the run directory's path", what->run_dir, err));
     TRY(check_text("the token's path", what->token ? what->token : "", err));
+    TRY(check_text("--from", what->from ? what->from : "", err));
     for (unsigned i = 0; i < what->override_count; i++)
         TRY(check_text("an override", what->overrides[i], err));
     return 0;

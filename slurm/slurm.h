@@ -24,6 +24,9 @@ struct slurm_script {
     const char *token; /* of a site that joins */
     /* a person named the program: steps start it under that name too */
     bool wrapped;
+    /* --from of the first start, or NULL; `once` tells later starts that it is done */
+    const char *from, *once;
+    bool resume;
 };
 /* The batch script of all Slurm sites of a spec: one job, a heterogeneous one when there are
  * several. ERR_USAGE: a path that no script can hold. */

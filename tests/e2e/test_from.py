@@ -2,6 +2,7 @@
 import json
 import shlex
 import shutil
+import subprocess
 from pathlib import Path
 
 import harness
@@ -70,6 +71,17 @@ def test_a_run_goes_back_with_another_rate_and_loses_nothing(workspace, run, fir
     assert (refused.returncode, "empty --dir" in refused.stderr) == (2, True), refused.stderr
     report = completed(job, workspace / "again", "--resume", "--from", aside)
     assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
+    # An epoch has 8 steps, so this run knows all losses of its last.
+    assert (report["final"]["train_loss"], report["notices"]) == (
+        harness.report(first)["final"]["train_loss"], [])
+
+
+def test_a_loss_of_fewer_steps_says_so(workspace, run):
+    result = harness.run(job_of(workspace), workspace / "new", "--resume", "--from",
+                         run / "ckpt/cloud/step-00000004", "train.steps=7")
+    assert "mean of the steps after step 4 only" in " ".join(result.stderr.split())
+    assert [each["kind"] for each in harness.report(workspace / "new")["notices"]] == [
+        "partial_loss"]
 
 
 def test_a_divergence_names_the_way_back(workspace, run):
@@ -134,6 +146,60 @@ def test_the_servers_name_a_tensor_that_differs(workspace, run):
                          "--worker", script_that_runs_the_built_in_worker(workspace))
     assert result.returncode == 2, result.stderr
     assert "in the checkpoint and [" in " ".join(result.stderr.split())
+
+    shutil.copytree(workspace / "new", workspace / "plain")
+    job = job_of(workspace)
+    completed(job, workspace / "new", "--from", workspace / "new/from")
+    assert lines(workspace / "new")[0][1] < lines(run)[0][1]
+    assert harness.report(workspace / "new")["lineage"]["from"]["step"] == 12
+    report = completed(job, workspace / "plain")
+    assert report["weights_sha256"] == harness.report(run)["weights_sha256"]
+    assert not report["lineage"].get("from")
+
+
+def submit(workspace, job, run, *args):
+    """Returns the result, and a function that does what the job would do, on this host."""
+    sbatch, wrapper = workspace / "bin/sbatch", workspace / "bin/here"
+    sbatch.parent.mkdir(exist_ok=True)
+    sbatch.write_text("#!/bin/sh\necho 4711\n")
+    sbatch.with_name("squeue").write_text("#!/bin/sh\n")
+    wrapper.write_text(f'#!/bin/sh\nexec {shlex.quote(str(harness.PROGRAM))} "$@" $MORE '
+                       'sites.0.via=local sites.0.slurm=null sites.0.time=null\n')
+    for path in sbatch.parent.iterdir():
+        path.chmod(0o755)
+    env = harness.environment(PATH=f"{sbatch.parent}:{harness.environment()['PATH']}")
+
+    def start(more=""):
+        result = subprocess.run(["bash", run / "slurm/job.sh"], env={**env, "MORE": more},
+                                capture_output=True, text=True, check=False, timeout=120)
+        assert not harness.complete(run, result), result.stderr
+
+    return harness.viaduct("submit", job, "--dir", run, "--program", wrapper, "sites.0.via=slurm",
+                           *args, env=env), start
+
+
+def test_a_job_uses_from_at_its_first_start_only(workspace, run):
+    job, new = job_of(workspace), workspace / "new"
+    for code, text, where, *args in [
+            (4, "neither a checkpoint", new, "--from", "nowhere"),
+            (2, "another model", new, "--from", run, "model.hidden=[3]"),
+            (6, "already contains a run", run, "--from", run),
+            (4, "it has: 12, 8, 4", run, "--resume", "--from", "5"),
+            (2, "train.batch was", run, "--resume", "--from", "4", "train.batch=8")]:
+        result, _ = submit(workspace, job, where, *args)
+        assert (result.returncode, text in result.stderr) == (code, True), (args, result.stderr)
+    assert not new.exists()
+
+    for where, *args in [(new, "--from", run),
+                         (run, "--resume", "--from", "4", "train.optimizer.lr=0.001")]:
+        result, start = submit(workspace, job, where, *args)
+        assert result.returncode == 0, result.stderr
+        start()
+        start("train.steps=14")
+        assert harness.events(where, "resumed")[-1]["step"] == 12
+    assert harness.report(new)["lineage"]["from"]["step"] == 12
+    assert [rate for _, _, rate in lines(run)[3:5]] == [0.01, 0.001]
+    assert len(harness.events(run, "rewound")) == 1
 
 
 def script_that_runs_the_built_in_worker(folder):

@@ -134,6 +134,24 @@ def test_limits_on_open_files_and_processes_are_named(workspace, program):
     assert "`ulimit -u`" in done.stderr
 
 
+def test_too_few_open_files_are_refused_with_a_number_that_is_enough(workspace, program):
+    spec = harness.tiny_spec(workspace, images=256, export=None,
+                             train={"steps": 4, "batch": 32, "lanes": 8},
+                             sites=[{"name": name, "ranks": 4} for name in "ab"])
+
+    def start(files):
+        return subprocess.run(
+            [program, "run", spec, "--dir", workspace / "run"], env=harness.environment(),
+            capture_output=True, text=True, check=False, timeout=120,
+            preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (16, files)))
+
+    refused = start(30)
+    assert (refused.returncode, (workspace / "run").exists()) == (2, False), refused.stderr
+    needed = int(refused.stderr.partition("needs at least ")[2].partition(";")[0])
+    assert not harness.complete(workspace / "run", start(needed))
+    assert harness.report(workspace / "run")["restarts"] == []
+
+
 def test_two_members_of_a_group_start_runs_in_its_folder(workspace, program):
     """Needs root. The users have no entry in /etc/passwd, and no HOME."""
     spec = script_spec(workspace)

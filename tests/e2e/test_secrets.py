@@ -1,6 +1,7 @@
 """No secret of a spec reaches a checkpoint, a log, a report, the terminal, or a file outside of
 `state`. The trainer is a shell script around a C program; tests/loop has the PyTorch scripts."""
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -75,7 +76,7 @@ def test_a_run_and_its_resumes(workspace):
     assert (workspace / "seen-a").read_text() == seen(RENEWED)
 
     done = viaduct("run", spec, "--dir", run, "--resume", "train.steps=7",
-                   "worker.env.MORE=x")
+                   "worker.env.MORE=a phrase")
     assert done.returncode == 0, done.stderr
     assert "${WANDB_API_KEY} has a new value" in done.stderr
     assert "worker.env.MORE was not said and is a private value now" in done.stderr
@@ -86,13 +87,28 @@ def test_a_run_and_its_resumes(workspace):
     # Checkpoints alone are enough for the user's spec, and never start a script without its values.
     shutil.copytree(run / "ckpt", workspace / "other/ckpt")
     done = viaduct("run", spec, "--dir", workspace / "other", "--resume", "train.steps=8",
-                   "worker.env.MORE=y")
+                   "worker.env.MORE=another phrase")
     assert done.returncode == 0, done.stderr
     assert "may differ: a checkpoint does not have them" in done.stderr
-    shutil.copy(run / "spec.yaml", workspace / "copy.yaml")
-    done = viaduct("run", workspace / "copy.yaml", "--dir", workspace / "third")
-    assert done.returncode == 2
-    assert "Use your original spec" in done.stderr
+
+
+def test_a_copy_of_the_stored_spec_gets_its_own_values_or_none(workspace):
+    spec, run, copy = write_spec(workspace), workspace / "r%41 ${n}é", workspace / "copy.yaml"
+    assert viaduct("run", spec, "--dir", run).returncode == 0
+    shutil.copy(run / "spec.yaml", copy)
+    assert viaduct("run", spec, "--dir", run, "--resume", "train.steps=5").returncode == 0
+    (workspace / "seen-a").unlink()
+    done = viaduct("run", copy, "--dir", workspace / "second", key=None)
+    assert done.returncode == 0, done.stderr
+    assert (workspace / "seen-a").read_text() == seen(KEY)
+
+    # Another run takes the folder, with the same keys. The second has its own values by now.
+    shutil.rmtree(run)
+    assert viaduct("run", spec, "--dir", run, key=RENEWED).returncode == 0
+    done = viaduct("run", copy, "--dir", workspace / "third", key=None)
+    assert (done.returncode, "Use your original spec" in done.stderr) == (2, True), done.stderr
+    assert viaduct("validate", workspace / "second/spec.yaml", key=None).returncode == 0
+    assert not leaks(run) + leaks(workspace / "second")
 
 
 def test_a_run_whose_spec_file_has_the_values_still_resumes(workspace):
@@ -102,7 +118,7 @@ def test_a_run_whose_spec_file_has_the_values_still_resumes(workspace):
     text = (run / "spec.yaml").read_text()
     for pair in (run / "state/private").read_text().split("\0")[:-1]:
         key, value = pair.split("=", 1)
-        text = text.replace(f"${{private:{key}}}", value)
+        text = re.sub(rf"\$\{{private:{key}:[^}}]*\}}", value, text)
     (run / "spec.yaml").write_text(text)
     (run / "state/private").unlink()
     done = viaduct("run", run / "spec.yaml", "--dir", run, "--resume", "train.steps=5", key=None)
@@ -170,8 +186,11 @@ def test_slurm_files(workspace):
     assert done.returncode == 0, done.stderr
     assert (workspace / "seen-a").read_text() == seen(KEY)
     assert viaduct("slurm", "render", spec).returncode == 0
-    done = viaduct("slurm", "render", spec, f"worker.env.HF_TOKEN={RENEWED}")
-    assert (done.returncode, done.stdout) == (2, "")
+    for override in (f"worker.env.HF_TOKEN={RENEWED}", f"worker.args=[--token, {RENEWED}]",
+                     f"worker.env.HUB={RENEWED}"):
+        done = viaduct("slurm", "render", spec, "--dir", run, override)
+        assert (done.returncode, "${private:override:" in done.stdout) == (0, True), done.stderr
+    assert not leaks(run)
 
 
 @pytest.mark.parametrize(("worker", "overrides"), [
@@ -227,6 +246,18 @@ def test_which_values_stay_in_the_stored_spec(workspace):
     printed = (workspace / "run/log/worker-a-0.out").read_text()
     assert [text for text in hidden + public if text in stored] == public
     assert not [text for text in (hidden[0][:20], *hidden) if text in printed]
+
+
+def test_which_words_are_plain(workspace):
+    plain = {"STAGE": "dev", "WANDB_MODE": "offline", "WANDB_PROJECT": "my-project"}
+    private = {"LOGIN": "swordfish", "DB_PW": "abcd", "CODE": "a1b2", "KEY_NAME": "first",
+               "RUN_NAME": "f3a9c71d2e77b1", "OTHER_MODE": "u:p@host"}
+    done = viaduct("run", write_spec(workspace), "--dir", workspace / "run",
+                   f"worker.env={json.dumps({**plain, **private})}")
+    assert done.returncode == 0, done.stderr
+    stored = (workspace / "run/spec.yaml").read_text()
+    assert [name for name, value in {**plain, **private}.items()
+            if f'{name}: "{value}"' in stored] == list(plain)
 
 
 def test_a_secret_in_another_key_gets_a_warning(workspace):

@@ -51,9 +51,17 @@ def test_one_checkpoint_is_enough_to_go_on_elsewhere(workspace, first):
     checkpoint = min(first.glob("ckpt/b/step-*"))
     report = own_runs.completed(spec_of(workspace), "--resume", "--from", checkpoint)
     assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
+    # The last epoch begins after step 8.
+    assert ("partial_loss" in [each["kind"] for each in report["notices"]]) == (
+        8 <= int(checkpoint.name[5:]) < 12)
 
 
-def test_a_new_run_begins_with_the_weights(workspace, first):
+def test_a_new_run_begins_with_the_weights_also_after_a_refusal(workspace, first):
+    wider = workspace / "wider.py"
+    wider.write_text((own_runs.HERE / "origin_job.py").read_text().replace("(4, 2)", "(4, 3)"))
+    refused = own_runs.run(spec_of(workspace), "--from", first, f"worker.program={wider}",
+                           "sites=[{name: a, ranks: 1}]")
+    assert "needs the model of that checkpoint" in " ".join(refused.stderr.split())
     report = own_runs.completed(spec_of(workspace, steps=4, seed=2, rate=0), "--from", first)
     assert (report["steps"], report["lineage"]["from"]["step"]) == (4, 12)
     assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
