@@ -245,7 +245,8 @@ def test_own_loaders_that_differ_and_idle_settings_are_named(workspace):
                                train={"seed": 5})
     report = own_runs.completed(spec)
     told = notices(spec)
-    assert sorted(told) == ["data_differ", "script_seed_counts", "scripts_differ", "unused_option"]
+    assert sorted(told) == ["data_differ", "samples_not_counted", "script_seed_counts",
+                            "scripts_differ", "unused_option"]
     assert "samples instead of" in told["data_differ"]
     assert "another version of helper.py" in told["scripts_differ"]
     assert "train.seed is 5" in told["script_seed_counts"]
