@@ -31,15 +31,22 @@ from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
 from .tensors import unwrap
 
-# isort: split
 # Released scripts may import these from here.
-from .compress.batches import TARGETS, FirstBatches, forward_names, target_of  # noqa: F401
-from .compress.needs import PACKAGES, check_packages  # noqa: F401
-from .compress.onnx_file import (BOUND, TRITON, Session, cause_of, difference,  # noqa: F401
+from .compress.batches import TARGETS, FirstBatches, forward_names, target_of
+from .compress.needs import PACKAGES, check_packages
+from .compress.onnx_file import (BOUND, TRITON, Session, cause_of, difference,
                                  latency_ms, shorter, signature, write_onnx)
-from .compress.tensor_file import DTYPES  # noqa: F401
-from .export_released import (CALIBRATIONS, IGNORED, JUDGED, PRODUCTS, RESAMPLES,  # noqa: F401
+from .compress.tensor_file import DTYPES
+from .export_released import (CALIBRATIONS, IGNORED, JUDGED, PRODUCTS, RESAMPLES,
                               Scores, classify, decide, evaluate, quantize, ways_to_quantize)
+
+__all__ = ["BOUND", "Batch", "CALIBRATIONS", "DTYPES", "Data", "Export", "ExportError",
+           "FirstBatches", "IGNORED", "Inputs", "JUDGED", "NoBatches", "Outputs", "PACKAGES",
+           "PRODUCTS", "RESAMPLES", "Scores", "Session", "TARGETS", "TRITON", "cause_of",
+           "check_packages", "classify", "decide", "default_inputs", "difference", "evaluate",
+           "forward_names", "join", "latency_ms", "load_checkpoint", "load_file", "quantize",
+           "shorter", "signature", "target_of", "to_cpu", "values_of", "ways_to_quantize",
+           "write_onnx"]
 
 
 def load_checkpoint(model: torch.nn.Module, path: str, ignored: Iterable[str] = ()) -> None:
