@@ -43,11 +43,11 @@ void check_worker_file(struct job *job, const struct tree *worker);
 /* references.c. A key is "env.NAME" or "args.N". */
 #define PRIVATE_KEY_BYTES 1100 /* YAML has no longer keys */
 bool private_key_in(const char *reference, char *key, size_t size);
-/* Its value, or NULL. It lies in `stored`, which the caller frees. beside: the spec's folder, or "". */
+/* Its value, or NULL. It lies in `stored`; the caller frees that. beside: the spec's folder. */
 const char *private_find(const char *reference, const char *beside, struct secrets *stored);
 /* In place of a value that is gone. Only a key, because that does not choose the result. */
 const char *private_from_environment(const char *name);
-/* The value of path=text: what job_store_override has put aside, or else `text`. NULL: it is gone. */
+/* The value of path=text: what job_store_override put aside, or else `text`. NULL: it is gone. */
 const char *private_override(struct job *job, const char *path, const char *text);
 
 /* private.c */

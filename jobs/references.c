@@ -157,7 +157,7 @@ static int write_spec(const char *text, const struct secrets *s, const char *fol
 
 int job_store(const struct job *job, const char *dir, const char *name, struct err *err)
 {
-    char real[PATH_MAX];
+    char real[PATH_MAX] = "";
     struct secrets s = {0};
     TRY(job_worker_is_whole(&job->spec.worker, err));
     for (unsigned i = 0; i < job->secrets.count; i++) {
@@ -173,7 +173,7 @@ int job_store(const struct job *job, const char *dir, const char *name, struct e
 
 int job_store_override(const char *override, const char *dir, char **out, struct err *err)
 {
-    char real[PATH_MAX];
+    char real[PATH_MAX] = "";
     struct secrets s = {0};
     size_t size = 0;
     const char *value = strchr(override, '=') + 1;

@@ -1,4 +1,4 @@
-"""Helpers that `viaduct.export` has offered since a release, and that compress/ has in another form.
+"""Helpers that `viaduct.export` offers since a release, and that compress/ has in another form.
 
 Viaduct's own export does not use them. They stay as they are, for scripts that import them.
 """
