@@ -4,6 +4,7 @@
 #include "agent/scripts.h"
 #include "report/report.h"
 #include "slurm/slurm.h"
+#include "base/patience.h"
 
 #include <signal.h>
 #include <stdio.h>
@@ -373,9 +374,11 @@ void agent_tick(void *arg)
     if (!a->link)
         dial(a);
     uint64_t lost = a->lost_since_ms ? loop_now_ms(a->loop) - a->lost_since_ms : 0;
-    if (lost <= (a->orphan || a->drain ? ORPHAN_MS : LOST_MS))
+    if (lost <= (a->orphan || a->drain ? ORPHAN_MS : patience_at_least_ms(LOST_MS)))
         return;
-    log_error(&a->log, "no connection to the coordinator for %llu s; this site stops%s%s",
+    log_error(&a->log,
+              "no connection to the coordinator for %llu s; this site stops%s%s"
+              " (coordinator.silence_seconds sets a longer time)",
               (unsigned long long)(lost / 1000), a->lost_why[0] ? "; last: " : "", a->lost_why);
     agent_give_up(a, err_exit_code(ERR_TEMPORARY));
 }

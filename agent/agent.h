@@ -10,6 +10,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <sys/types.h>
 
 int agent_main(int argc, char **argv);
 
@@ -29,5 +30,21 @@ struct script_end {
 };
 /* False: no line is left. */
 bool script_end_read(FILE *f, struct script_end *out);
+
+/* ---- also for the ranks of `mpirun viaduct run`, which no agent starts ---- */
+struct script_rank {
+    const char *run_dir, *site;
+    unsigned rank;
+    uint32_t incarnation;
+};
+/* Whether it has said that it only cleans up. */
+bool script_cleans_up(struct script_rank who);
+/* How long that may delay a restart. grace_s: worker.grace. */
+uint64_t script_clean_up_ms(pid_t pid, uint32_t grace_s);
+#define SCRIPT_CUT_SHORT                                                                      \
+    "was killed in its clean-up before a restart; if its atexit handlers need longer, raise " \
+    "worker.grace"
+/* Signals the processes that it has started. Returns their number; signo 0 only counts. */
+unsigned script_signal_offspring(struct script_rank who, int signo);
 
 #endif

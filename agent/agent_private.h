@@ -93,6 +93,7 @@ int agent_own_host(const struct agent *a);
 /* ---- endings.c ---- */
 /* The run is over: ends who has not noticed it. A script behind its loop has its own work to do. */
 void endings_interrupt(void *arg);
+void endings_cut_short(void *arg, struct process_id who); /* tells the user */
 void endings_rank_ended(struct agent *a, const struct msg_exited *m, bool killed);
 uint64_t endings_pause_ms(struct agent *a); /* until the next gang may be launched; 0: it is now */
 bool endings_scripts_work(struct agent *a); /* computed or printed since the last call */

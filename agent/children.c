@@ -14,8 +14,7 @@
 #include "launch/launch.h"
 
 #define WORDS_BYTES 8192
-#define CLEAN_UP_MS 10000 /* before a restart; the run waits meanwhile */
-#define WORLD_MS 5000     /* mpirun ends its ranks within 2 s */
+#define WORLD_MS 5000 /* mpirun ends its ranks within 2 s */
 
 static const char *role_word(uint8_t role)
 {
@@ -177,7 +176,8 @@ bool children_has_finished(const struct child *k)
 
 bool children_cleans_up(const struct child *k)
 {
-    return is_script(k) && script_cleans_up(k->owner->run_dir, k->owner->site, k->who);
+    struct script_rank who = {k->owner->run_dir, k->owner->site, k->who.index, k->who.instance};
+    return is_script(k) && script_cleans_up(who);
 }
 
 static void time_output(struct child *k)
@@ -263,7 +263,8 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     if (by_kernel && oom_explains(&c->oom, loop_now_ms(c->loop), m.text, sizeof m.text))
         ;
     else if (signo > 0)
-        snprintf(m.text, sizeof m.text, "killed by signal %d", signo);
+        snprintf(m.text, sizeof m.text, "killed by signal %d%s", signo,
+                 process_signal_words(signo));
     else if (is_world(k))
         last_words_of_world(path, m.text, sizeof m.text);
     if (signo <= 0 && !m.text[0] && is_script(k))
@@ -560,6 +561,13 @@ void children_kill(struct child *child)
         child->patience = timer_start(child->owner->loop, WORLD_MS, 0, kill_hard, child);
 }
 
+static void cut_clean_up(void *arg)
+{
+    struct child *k = arg;
+    kill_hard(k);
+    k->owner->cut_short(k->owner->arg, k->who);
+}
+
 void children_dismiss(struct child *child)
 {
     if (is_world(child) || !child->watch || !children_cleans_up(child)) {
@@ -567,7 +575,8 @@ void children_dismiss(struct child *child)
         return;
     }
     child->killed = true;
-    child->patience = timer_start(child->owner->loop, CLEAN_UP_MS, 0, kill_hard, child);
+    uint64_t limit_ms = script_clean_up_ms(child->pid, child->owner->grace_s);
+    child->patience = timer_start(child->owner->loop, limit_ms, 0, cut_clean_up, child);
 }
 
 unsigned children_count(const struct children *c)

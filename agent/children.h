@@ -41,8 +41,10 @@ struct children {
     /* the run has failed: only scripts that have trained all steps are behind their loops for good
      * reason */
     bool run_failed;
-    unsigned ranks;      /* of the whole site */
-    unsigned first_rank; /* of this host */
+    uint32_t grace_s;                                    /* worker.grace */
+    void (*cut_short)(void *arg, struct process_id who); /* its clean-up took too long */
+    unsigned ranks;                                      /* of the whole site */
+    unsigned first_rank;                                 /* of this host */
     struct node_gpus gpus;
     /* where mpirun lies, when it starts the ranks: a gang is one process here, index 0; NULL: ranks
      * are processes */

@@ -2,19 +2,21 @@
  * fails again and again is launched less often. */
 #include <signal.h>
 
+#include "agent/agent.h"
 #include "agent/agent_private.h"
 #include "agent/offspring.h"
 
-/* python/viaduct/ending.py turns it into SystemExit. A program without a handler dies of it. */
-#define END_SIGNAL (SIGRTMIN + 6)
-#define ANSWER_MS 3000   /* for that signal, besides the time of a step */
+#define ANSWER_MS 3000   /* for PROCESS_END_SIGNAL, besides the time of a step */
 #define LEFTOVER_MS 2000 /* from SIGTERM to SIGKILL */
 #define LOOK_MS 50
+#define MPIRUN_LOOK_MS 500
 #define PAUSE_MS 500ULL /* before the first launch after a failure; it doubles */
 #define PAUSE_MAX_MS 60000ULL
 #define AWAITED_PAUSE_MAX_MS 8000ULL /* while the run waits for this site */
 #define HEALTHY_MS 120000            /* a gang that lived so long begins a new count */
 #define ACTIVE_CPU_MS 100            /* in a second; one that waits needs far less */
+
+static void release_mpirun(void *arg);
 
 /* ---- the run is over ---- */
 static bool is_in_the_way(const struct child *k)
@@ -42,9 +44,20 @@ void endings_interrupt(void *arg)
             continue;
         }
         k->killed = true;
-        process_signal(k->watch, END_SIGNAL);
+        process_signal(k->watch, PROCESS_END_SIGNAL);
     }
     timer_start(a->loop, ANSWER_MS + a->step_patience_ms, 0, kill_unfinished, a);
+    if (a->children.mpirun)
+        timer_start(a->loop, 0, MPIRUN_LOOK_MS, release_mpirun, a);
+}
+
+void endings_cut_short(void *arg, struct process_id who)
+{
+    struct agent *a = arg;
+    struct msg_notice m = {.kind = "clean_up_cut"};
+    snprintf(m.text, sizeof m.text, "worker %s/%u " SCRIPT_CUT_SHORT, a->site, who.index);
+    log_warn(&a->log, "%s", m.text);
+    agent_tell(a, MSG_NOTICE, &m);
 }
 
 /* ---- what scripts leave behind ---- */
@@ -78,6 +91,17 @@ static void end_leftovers(struct agent *a, uint32_t incarnation)
     e->sweep = signal_leftovers(a, SIGTERM) > 0
                    ? timer_start(a->loop, LOOK_MS, 0, look_at_leftovers, a)
                    : NULL;
+}
+
+/* mpirun outlives its ranks while a process that they started holds their output open. */
+static void release_mpirun(void *arg)
+{
+    struct agent *a = arg;
+    for (unsigned i = 0; i < CHILDREN_MAX; i++) {
+        const struct child *k = &a->children.child[i];
+        if (k->used && k->who.role == ROLE_WORKER && !a->endings.sweep && !offspring_exists(k->pid))
+            end_leftovers(a, k->who.instance);
+    }
 }
 
 /* ---- pauses between launches ---- */

@@ -186,8 +186,13 @@ static int follow_world(struct agent *a, const struct view_gang *gang, struct er
     struct process_id earlier = {.role = ROLE_WORKER, .instance = gang->incarnation};
     if (!gang->wanted || gang->incarnation <= invited || a->goes_without_world)
         return 0;
-    if (invited || world_is_gone(a->world))
+    /* The scripts of an own loop do not use MPI, so the MPI job can start them again. */
+    if ((invited && !a->job.spec.own_loop) || world_is_gone(a->world))
         return end_without_world(a, gang->ranks, err);
+    if (invited && world_is_ending(a->world))
+        return 0;
+    if (invited)
+        segments_end_gang(a->run.job, a->site, agent_own_host(a), invited);
     /* an earlier world, which nobody saw end */
     if (gang->incarnation <= a->children.gang_launched) {
         if (!children_death(&a->children, earlier))

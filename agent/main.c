@@ -15,6 +15,7 @@
 #include "base/fsprobe.h"
 #include "plan/plan.h"
 #include "slurm/slurm.h"
+#include "base/patience.h"
 
 #define RETRY_MS 200
 #define HEARTBEAT_MS 1000
@@ -51,6 +52,7 @@ static int read_spec(struct agent *a, struct err *err)
     CHECK(placed != NULL);
     snprintf(path, sizeof path, "%s/spec.yaml", a->run.path);
     int rc = job_load(&a->job, path, NULL, 0, false, err);
+    patience_set(rc == 0 ? a->job.spec.silence_s : 0);
     unsigned i = 0;
     while (rc == 0 && i < a->job.spec.site_count && strcmp(a->job.spec.sites[i].name, a->site) != 0)
         i++;
@@ -175,6 +177,8 @@ static int take_over(struct agent *a, struct err *err)
                            .ranks = site->ranks,
                            .host = a->node,
                            .hosts = a->nodes,
+                           .grace_s = a->script.grace_s,
+                           .cut_short = endings_cut_short,
                            .ended = agent_child_ended,
                            .arg = a};
     if (site->via == VIA_MPIRUN && !a->external_gang) {

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "launch/launch.h"
 
 enum {
     TREE_MAX = 1024,
@@ -110,6 +111,21 @@ static unsigned add_children(pid_t pid, pid_t tree[TREE_MAX], unsigned count)
     }
     closedir(threads);
     return count;
+}
+
+bool offspring_exists(pid_t pid)
+{
+    char name[32];
+    bool found = false;
+    DIR *all = opendir("/proc");
+    if (!all)
+        return true;
+    for (const struct dirent *e; !found && (e = readdir(all));) {
+        pid_t other = (pid_t)strtol(e->d_name, NULL, 10);
+        found = other > 0 && process_parent(other, name) == pid;
+    }
+    closedir(all);
+    return found;
 }
 
 uint64_t offspring_cpu_ms(pid_t pid)

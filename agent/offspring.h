@@ -2,6 +2,7 @@
 #ifndef VIADUCT_AGENT_OFFSPRING_H
 #define VIADUCT_AGENT_OFFSPRING_H
 
+#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 
@@ -15,6 +16,8 @@ struct lineage {
 /* Signals each process that has inherited the variables of these ranks, also in another session.
  * Returns their number; signo 0 only counts. */
 unsigned offspring_signal(const struct lineage *of, int signo);
+
+bool offspring_exists(pid_t pid); /* whether that process has a child */
 
 /* CPU time of a process and of all below it. */
 uint64_t offspring_cpu_ms(pid_t pid);

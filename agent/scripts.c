@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "report/report.h"
+#include "agent/offspring.h"
 
 #define TAIL_BYTES 65536
 #define LATE_OUTPUT_BYTES ((uint64_t)1 << 20)
@@ -125,12 +126,12 @@ bool script_end_read(FILE *f, struct script_end *out)
     return true;
 }
 
-bool script_cleans_up(const char *run_dir, const char *site, struct process_id who)
+bool script_cleans_up(struct script_rank who)
 {
     char path[700];
-    snprintf(path, sizeof path, "%s/state/finished-cleans-%s-%u", run_dir, site, who.index);
+    snprintf(path, sizeof path, "%s/state/finished-cleans-%s-%u", who.run_dir, who.site, who.rank);
     char *text = read_tail(path, 0, 16);
-    bool cleans = *text && strtoul(text, NULL, 10) == who.instance;
+    bool cleans = *text && strtoul(text, NULL, 10) == who.incarnation;
     free(text);
     return cleans;
 }
@@ -152,4 +153,28 @@ uint64_t script_step_patience_ms(const char *run_dir)
     }
     free(text);
     return (uint64_t)(3e3 * seconds);
+}
+
+/* The run waits meanwhile, and a clean-up may itself wait in vain for ranks that were killed. So it
+ * gets only a part of worker.grace, and the time to write its memory to a slow disk. */
+uint64_t script_clean_up_ms(pid_t pid, uint32_t grace_s)
+{
+    enum { LEAST_MS = 10000, BYTES_PER_MS = 50000 };
+    char path[64], line[200] = "", *resident;
+    snprintf(path, sizeof path, "/proc/%d/statm", (int)pid);
+    FILE *f = fopen(path, "re");
+    if (f && !fgets(line, sizeof line, f))
+        line[0] = '\0';
+    if (f)
+        fclose(f);
+    (void)strtoull(line, &resident, 10);
+    uint64_t bytes = strtoull(resident, NULL, 10) * (uint64_t)sysconf(_SC_PAGESIZE);
+    uint64_t grace_ms = grace_s * 1000ULL;
+    return MIN(grace_ms, MAX(grace_ms / 10, (uint64_t)LEAST_MS) + bytes / BYTES_PER_MS);
+}
+
+unsigned script_signal_offspring(struct script_rank who, int signo)
+{
+    const struct lineage of = {who.run_dir, who.site, who.incarnation, who.rank, who.rank + 1};
+    return offspring_signal(&of, signo);
 }

@@ -21,7 +21,4 @@ uint64_t script_output_size(const char *path);
 /* Before a start: masks what the helpers of the last start have printed after its end. */
 void script_output_prepare(const char *path, const struct secrets *masks, bool only_for_owner);
 
-/* Whether that rank has said that it only cleans up. */
-bool script_cleans_up(const char *run_dir, const char *site, struct process_id who);
-
 #endif

@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "launch/launch.h"
@@ -94,6 +95,11 @@ bool world_is_gone(const struct world *w)
     return w->gone;
 }
 
+bool world_is_ending(const struct world *w)
+{
+    return access(w->told, F_OK) == 0;
+}
+
 int world_invite(struct world *w, uint32_t incarnation, struct err *err)
 {
     char line[200];
@@ -123,6 +129,7 @@ bool world_last_words(const struct world *w, struct msg_exited *m)
         snprintf(m->text, sizeof m->text,
                  "ended with code %d; its last output is above, printed by mpirun", code);
     else
-        snprintf(m->text, sizeof m->text, "killed by signal %d", signo);
+        snprintf(m->text, sizeof m->text, "killed by signal %d%s", signo,
+                 process_signal_words(signo));
     return false;
 }

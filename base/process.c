@@ -201,7 +201,37 @@ void process_outlive_signals(void)
             sigaction(asking[i], &outlive, NULL);
 }
 
+/* fflush() is not safe in a handler, and may block on a lock. But otherwise the last output of the
+ * program would be lost, and the agent kills one that blocks. */
+static void on_end_signal(int signo)
+{
+    (void)fflush(NULL);
+    (void)raise(signo);
+}
+
+void process_flush_at_end_signal(void)
+{
+    struct sigaction now, leave = {.sa_handler = on_end_signal, .sa_flags = (int)SA_RESETHAND};
+    if (sigaction(PROCESS_END_SIGNAL, NULL, &now) == 0 && now.sa_handler == SIG_DFL)
+        sigaction(PROCESS_END_SIGNAL, &leave, NULL);
+}
+
 /* ---- how children ended ---- */
+const char *process_signal_words(int signo)
+{
+    switch (signo) {
+    case SIGSEGV: return " (segmentation fault)";
+    case SIGABRT: return " (abort, as after a failed assertion)";
+    case SIGFPE: return " (arithmetic error, such as an integer division by zero)";
+    case SIGILL: return " (illegal instruction; it may be built for another CPU)";
+    case SIGBUS: return " (bus error; /dev/shm or a disk may be full, or a mapped file has shrunk)";
+    case SIGXCPU: return " (it reached the limit of CPU time, ulimit -t)";
+    case SIGXFSZ: return " (it reached the limit of file size, ulimit -f)";
+    case SIGPIPE: return " (it wrote to a closed pipe or connection)";
+    default: return "";
+    }
+}
+
 static enum process_state look(pid_t child, int flags, struct process_end *end)
 {
     siginfo_t info = {0};

@@ -39,6 +39,15 @@ bool process_ignores(int signo);
  * has handlers of its own. What it starts gets the default. */
 void process_outlive_signals(void);
 
+/* An agent sends it to a script that has not noticed the end of the run. python/viaduct/ending.py
+ * turns it into SystemExit. */
+#define PROCESS_END_SIGNAL (SIGRTMIN + 6)
+/* That signal flushes all streams before it kills, unless the program has a handler of its own. */
+void process_flush_at_end_signal(void);
+
+/* What follows "killed by signal N" for a person: "" or " (WORDS)". */
+const char *process_signal_words(int signo);
+
 /* How a child ended: signo 0: by itself, with `code`; else code is -1. */
 struct process_end {
     int code, signo;

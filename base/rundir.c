@@ -242,6 +242,23 @@ int rundir_forget_stop(const char *run_path, struct err *err)
                                                 : err_errno(err, errno, "cannot remove %s", file);
 }
 
+int rundir_set_failing(const char *run_path, bool failing, struct err *err)
+{
+    char file[700];
+    snprintf(file, sizeof file, "%s/state/failing", run_path);
+    if (failing)
+        return fs_publish_file(&fs_real, file, "", 0, err);
+    return unlink(file) == 0 || errno == ENOENT ? 0
+                                                : err_errno(err, errno, "cannot remove %s", file);
+}
+
+bool rundir_is_failing(const char *run_path)
+{
+    char file[700];
+    snprintf(file, sizeof file, "%s/state/failing", run_path);
+    return access(file, F_OK) == 0;
+}
+
 static void finished_path(const char *run_path, const char *site, unsigned rank, char out[700])
 {
     snprintf(out, 700, "%s/state/finished-%s-%u", run_path, site, rank);

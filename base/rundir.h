@@ -51,6 +51,9 @@ void rundir_door_socket(const struct rundir *r, unsigned site_index, char *out);
 int rundir_ask_stop(const char *run_path, const char *who, struct err *err);
 bool rundir_stop_asked(const char *run_path, char who[200]);
 int rundir_forget_stop(const char *run_path, struct err *err);
+/* RUN/state/failing is there while the run only saves its last step, and will then fail. */
+int rundir_set_failing(const char *run_path, bool failing, struct err *err);
+bool rundir_is_failing(const char *run_path);
 /* RUN/state/finished-SITE-RANK: the training loop of that rank is over, and what its process still
  * does is the user's. incarnation: of its gang. whole: after the last step, not because the run
  * stopped or failed before. */

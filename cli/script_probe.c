@@ -16,7 +16,8 @@
 #include "launch/launch.h"
 
 /* torch takes up to a minute to import on a busy machine */
-#define PROBE_MS 300000
+#define START_S 600       /* as the coordinator's default for a script */
+#define STEPS_S 300       /* for the steps of an own loop */
 #define GUEST_RANKS_MAX 4 /* of a site on another machine, that are started here */
 
 /* ---- what the script told ---- */
@@ -138,7 +139,13 @@ struct trial {
     unsigned started;
     unsigned last; /* the rank whose end ended the trial */
     struct process_end end;
+    bool late;
 };
+
+static uint32_t limit_s(const struct job_spec *spec)
+{
+    return (spec->start_s ? spec->start_s : START_S) + (spec->own_loop ? STEPS_S : 0);
+}
 
 static int start_rank(struct trial *t, unsigned rank, struct err *err)
 {
@@ -189,6 +196,7 @@ static void wait_for_end(struct trial *t, uint64_t patience_ms)
             t->last = runs ? 0 : r;
         }
     }
+    t->late = runs;
     for (unsigned r = 0; r < t->started; r++) {
         struct process_end killed;
         kill(-t->pid[r], SIGKILL);
@@ -207,6 +215,12 @@ static int read_answer(const struct trial *t, struct script_probe *out, struct e
         json_decref(told);
         return rc;
     }
+    const char *goal = out->loop ? "had made its first steps" : "called viaduct.join()";
+    if (t->late)
+        return err_set(err, ERR_TEMPORARY,
+                       "%u s passed before it %s; if it needs longer, raise "
+                       "coordinator.start_seconds",
+                       limit_s(t->spec), goal);
     snprintf(path, sizeof path, "%s/said-%u", t->folder, t->last);
     last_line_of(path, last, sizeof last);
     if (last[0])
@@ -214,8 +228,7 @@ static int read_answer(const struct trial *t, struct script_probe *out, struct e
     return err_set(
         err, ERR_FAILED,
         t->end.signo ? "signal %d ended it before it %s" : "it ended with code %d before it %s",
-        t->end.signo ? t->end.signo : t->end.code,
-        out->loop ? "had made its first steps" : "called viaduct.join()");
+        t->end.signo ? t->end.signo : t->end.code, goal);
 }
 
 static void remove_folder(const char *folder)
@@ -245,7 +258,7 @@ static int try_ranks(const struct job_spec *spec, unsigned site, unsigned ranks,
     int rc = ranks > 1 ? store_reserve(&t.port, &reserved, err) : 0;
     for (unsigned r = 0; r < ranks && rc == 0; r++)
         rc = start_rank(&t, r, err);
-    wait_for_end(&t, rc == 0 ? PROBE_MS : 0);
+    wait_for_end(&t, rc == 0 ? limit_s(spec) * 1000ULL : 0);
     if (rc == 0)
         rc = read_answer(&t, out, err);
     if (reserved >= 0)

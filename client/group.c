@@ -7,6 +7,7 @@
 
 #include "client/gpu_proofs.h"
 #include "launch/launch.h"
+#include "base/patience.h"
 
 struct group {
     struct group_config config; /* without its texts */
@@ -193,7 +194,8 @@ static uint64_t open_timeout_ms(const struct group *g)
      * Over several hosts, all ranks have joined by now. */
     if (!g->port && !g->was_open && launch_variables_read().ranks.set)
         return SCRIPT_MS;
-    return LEAST_MS + g->config.layout->elems * sizeof(float) * MS_PER_GB / 1000000000;
+    return patience_at_least_ms(LEAST_MS) +
+           g->config.layout->elems * sizeof(float) * MS_PER_GB / 1000000000;
 }
 
 /* Sets g->coll. */

@@ -93,6 +93,7 @@ static int join_as(enum caller caller, const struct viaduct_config *config, stru
         /* the coordinator decides when the run ends, and this process may hold what is to be
          * saved */
         process_outlive_signals();
+    process_flush_at_end_signal();
     int rc = join(v, &c, &err);
     if (rc < 0) {
         viaduct_leave(v);

@@ -126,20 +126,31 @@ void membership_tell_failure(struct membership *m, int code, uint64_t step, cons
     tell_failure(m, m->is.plan.embedded ? ROLE_PS : ROLE_WORKER, code, step, text);
 }
 
-/* A new start ends an MPI job, and nobody may be there to begin another one. */
-static int code_to_report(int code)
+/* An MPI job cannot take new processes, and only an agent can begin another job. An own loop does
+ * not use MPI itself. */
+static int code_to_report(struct membership *m, int code, uint64_t step)
 {
-    const char *transport = launch_variables_read().transport;
+    const struct launch_variables told = launch_variables_read();
     bool asks_for_start = code == ERR_TEMPORARY || code == ERR_ABORTED;
-    return code >= 0 || (asks_for_start && transport && strcmp(transport, "mpi") == 0) ? ERR_JOB
-                                                                                       : code;
+    bool once =
+        told.transport && strcmp(told.transport, "mpi") == 0 && !told.agent_socket && !told.loop;
+    if (!asks_for_start || !once)
+        return code >= 0 ? ERR_JOB : code;
+    membership_notice(
+        m, "no_second_try", step,
+        "an error that may pass is not tried again, because an MPI job cannot replace "
+        "its ranks. Go on with the mpirun command that is printed at the end. For "
+        "automatic restarts on one host, use `viaduct run` without mpirun, and "
+        "`via: mpirun`",
+        &(struct err)ERR_INIT);
+    return ERR_JOB;
 }
 
 void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
                      uint64_t patience_ms)
 {
     struct timespec until;
-    tell_failure(m, ROLE_WORKER, code_to_report(code), step,
+    tell_failure(m, ROLE_WORKER, code_to_report(m, code, step), step,
                  text ? text : "the training program reported a failure without a reason");
     clock_gettime(CLOCK_MONOTONIC, &until);
     uint64_t ns = (uint64_t)until.tv_nsec + patience_ms * 1000000;

@@ -203,10 +203,23 @@ static int begin_step(struct viaduct *v, struct err *err)
     return 0;
 }
 
+/* These ranks were started only to save their shards. The program would crash in its first step
+ * again, before they have. */
+static int stay_if_failing(struct viaduct *v, struct err *err)
+{
+    while (v->is->plan.embedded && rundir_is_failing(v->is->run.path)) {
+        if (!membership_goes_on(v->member))
+            return err_set(err, ERR_ABORTED, "the run fails");
+        membership_wait(v->member);
+    }
+    return 0;
+}
+
 static int next(struct viaduct *v, struct viaduct_step *out, struct err *err)
 {
     enum rank_accord accord;
-    if (!group_coll(v->group)) {
+    bool first = !group_coll(v->group);
+    if (first) {
         rounds_configure(v);
         TRY(open_gang(v, (struct lane_range){0, 0}, err));
     }
@@ -232,6 +245,8 @@ static int next(struct viaduct *v, struct viaduct_step *out, struct err *err)
                                                    .finished = v->step.finished});
     if (v->step.finished)
         stay_if_embedded(v);
+    else if (first)
+        TRY(stay_if_failing(v, err));
     *out = v->step;
     return 0;
 }

@@ -10,7 +10,7 @@
 #include "base/lanes.h"
 #include "device/device.h"
 
-#define COPY_TIMEOUT_MS 60000 /* of one copy into or out of a device */
+#define COPY_TIMEOUT_MS device_patience_ms(60000) /* of one copy into or out of a device */
 
 #define WATCH_MS 50 /* between checks for an abort, during a wait for the trainer's GPU work */
 

@@ -8,8 +8,9 @@
 #include <time.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 
-#define TIMEOUT_S 30
+#define TIMEOUT_MS 30000
 #define POLL_MS 10
 #define YIELD_POLLS 200
 #define CAUSE_MS 300   /* NCCL may report a broken link before the host transport names the rank */
@@ -100,7 +101,8 @@ int coll_gpu_timeout(uint64_t *out_ms, struct err *err)
 {
     const char *limit = getenv("VIADUCT_NCCL_TIMEOUT");
     char *end = NULL;
-    long seconds = limit && *limit ? strtol(limit, &end, 10) : TIMEOUT_S;
+    long seconds =
+        limit && *limit ? strtol(limit, &end, 10) : (long)(patience_at_least_ms(TIMEOUT_MS) / 1000);
     if ((end && *end) || seconds < 1 || seconds > 86400)
         return err_set(
             err, ERR_USAGE,
@@ -312,7 +314,7 @@ static int compare_states(const struct coll_gpu *g, struct coll *control, const 
     err_set(err, ERR_ABORTED,
             "rank %u: NCCL did not finish a transfer within %llu ms (%u of %u ranks wait, all are "
             "alive); check the links between the GPUs with NCCL_DEBUG=INFO, or raise "
-            "VIADUCT_NCCL_TIMEOUT",
+            "VIADUCT_NCCL_TIMEOUT or coordinator.silence_seconds",
             first, (unsigned long long)timeout_ms, stalled, control->cfg.ranks);
     gpu_count_failure(g);
     control->ops->abort(control, err->text);

@@ -15,6 +15,7 @@
 
 #include "base/shm.h"
 #include "collectives/transport.h"
+#include "base/patience.h"
 
 #define MAGIC 0x6c6c6f6361697600ull
 /* about the time a wake takes; more would fight for the cores when ranks outnumber them */
@@ -143,7 +144,8 @@ static void give_up_waiting(struct segment *s, unsigned phase, uint64_t timeout_
         snprintf(why, sizeof why, "%.200s: exceeded the time limit of %llu ms", who,
                  (unsigned long long)timeout_ms);
     else
-        snprintf(why, sizeof why, "only %u of %u ranks of this host started within %llu ms", came,
+        snprintf(why, sizeof why,
+                 "only %u of %u ranks of this host started within %llu ms; " PATIENCE_ADVICE, came,
                  h->members, (unsigned long long)timeout_ms);
     segment_abort(s, why, r < LANES_MAX);
 }
@@ -188,7 +190,7 @@ int segment_barrier(struct segment *s, uint64_t timeout_ms, struct err *err)
 static int reserve(int fd, size_t size_bytes)
 {
     enum { LEAST_MS = 3000, BYTES_PER_MS = 1000000 };
-    uint64_t until = clock_now_ms() + LEAST_MS + size_bytes / BYTES_PER_MS;
+    uint64_t until = clock_now_ms() + patience_at_least_ms(LEAST_MS) + size_bytes / BYTES_PER_MS;
     int why;
     while ((why = shm_reserve(fd, size_bytes, NULL, NULL)) == ENOSPC && clock_now_ms() < until)
         nanosleep(&(struct timespec){0, SEGMENT_LOOK_MS * 1000000}, NULL);

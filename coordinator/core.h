@@ -154,14 +154,14 @@ struct core_config {
     uint32_t growth;     /* of rounds with local steps; see base/pace.h */
     bool span_epochs;    /* likewise */
     bool has_export;
-    uint64_t lease_ms; /* 10000: silence that is death */
+    uint64_t lease_ms; /* 10000: the unit of most deadlines */
     /* 30000: lanes of a gang that is not back by then move to the others */
     uint64_t relaunch_ms;
     /* the same for workers that take long to start, such as Python scripts; 0: relaunch_ms */
     uint64_t gang_ms;
     bool gang_ms_is_set; /* by the user; else it grows with the model */
-    /* silence that is death at a visiting site; 0: lease_ms, and more for a large model */
-    uint64_t visitor_lease_ms;
+    /* silence that is death; 0: lease_ms, and more for a large model */
+    uint64_t silence_ms;
     /* for the workers of a site to contribute; or WAIT_FOREVER_MS; 0: see core_hangs.c */
     uint64_t step_ms;
     uint64_t wait_ms; /* own loop: for a site that is away; or WAIT_FOREVER_MS */

@@ -218,7 +218,7 @@ static bool copy_may_come(const struct core *c, const struct decided *d)
              coming = ((holders | permanent(c, ~0ULL)) & ~d->refused) |
                       (ckpt_expected_sites(c) & ~holders);
     for (unsigned i = 0; i < c->plan.site_count; i++) {
-        bool there = c->now_ms - c->agent[i].heard_ms <= site_lease_ms(c, i) &&
+        bool there = c->now_ms - c->agent[i].heard_ms <= silence_ms(c) &&
                      (!visiting(c, i) || c->view.gang[i].wanted);
         if ((coming & ~d->published) >> i & 1 && there)
             return true;

@@ -40,10 +40,10 @@ enum {
     COPY_ROUND_MS = 1000,
     /* between two ticks: this process was stopped or starved */
     ASLEEP_MS = 1000,
-    /* A silent visitor is waited for as long as 1 Gbit/s would take to fill its replicas again. But
+    /* A silent process is waited for as long as 1 Gbit/s would take to fill its replicas again. But
      * after a minute without a coordinator its processes end by themselves. */
     REFILL_BYTES_PER_S = 125000000,
-    VISITOR_LEASE_MAX_MS = 60000,
+    SILENCE_MAX_MS = 60000,
     LOAD_BYTES_PER_S = 50000000, /* a worker builds or reads its model before it joins */
 };
 
@@ -462,15 +462,13 @@ static inline uint64_t gang_ms(const struct core *c)
     return (c->config.gang_ms ? c->config.gang_ms : c->config.relaunch_ms) + load_ms;
 }
 
-/* Silence that is death, for the processes of that site. */
-static inline uint64_t site_lease_ms(const struct core *c, unsigned site)
+/* Silence that is death. */
+static inline uint64_t silence_ms(const struct core *c)
 {
     uint64_t refill_ms = c->state_bytes / REFILL_BYTES_PER_S * 1000;
-    if (!visiting(c, site))
-        return c->config.lease_ms;
-    if (c->config.visitor_lease_ms)
-        return c->config.visitor_lease_ms;
-    refill_ms = refill_ms < VISITOR_LEASE_MAX_MS ? refill_ms : VISITOR_LEASE_MAX_MS;
+    if (c->config.silence_ms)
+        return c->config.silence_ms;
+    refill_ms = refill_ms < SILENCE_MAX_MS ? refill_ms : SILENCE_MAX_MS;
     return refill_ms > c->config.lease_ms ? refill_ms : c->config.lease_ms;
 }
 

@@ -28,7 +28,7 @@ static uint64_t name_ms(const struct core *c)
 }
 static uint64_t aside_ms(const struct core *c)
 {
-    return 4ull * c->config.lease_ms;
+    return MAX(4ull * c->config.lease_ms, silence_ms(c));
 }
 
 /* ---- what processes report ---- */
@@ -322,7 +322,7 @@ static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)
     if (late && !any && !core_over(c))
         core_give_up(c, out,
                      "step %llu did not finish within %llu s, and no process reported a reason; "
-                     "see `viaduct logs`",
+                     "see `viaduct logs`, or raise coordinator.step_timeout",
                      step_of(c, core_round(c)) + 1, (unsigned long long)waited / 1000);
     if (late)
         c->silence.waits_ms = c->now_ms;
@@ -339,8 +339,6 @@ static bool judge_gap(struct core *c, struct core_out *out, int site, const stru
     snprintf(why, sizeof why, "no data between %s and %s", one, other);
     bool awaited = c->plan.own && RULE_OWNWAIT && (site < 0 || own_has_lane(c, (unsigned)site));
     uint64_t limit_ms = awaited ? MAX(aside_ms(c), c->config.wait_ms) : aside_ms(c);
-    if (site >= 0)
-        limit_ms = MAX(limit_ms, site_lease_ms(c, (unsigned)site));
     if (site >= 0 && g->ms >= limit_ms && waited >= limit_ms)
         set_aside(c, out, (unsigned)site, g);
     else if (site < 0 && g->ms >= limit_ms && too_long(c, waited))
@@ -377,7 +375,7 @@ static void judge_checkpoint(struct core *c, struct core_out *out)
     if (waited >= hangs_stall_ms(c))
         core_give_up(c, out,
                      "the checkpoint of step %llu was not written within %llu s; check the disks "
-                     "and `viaduct logs`, then resume",
+                     "and `viaduct logs`, or raise coordinator.step_timeout, then resume",
                      step_of(c, core_round(c)), (unsigned long long)waited / 1000);
     else if (waited >= NAME_LEASES * c->config.lease_ms && !c->silence.named)
         core_event(c, out, "waiting", coordinator,

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 
 bool view_in_sync(uint8_t role)
 {
@@ -153,7 +154,8 @@ void view_again(struct core *c)
     }
     for (unsigned i = 0; i < c->next.site_count; i++) {
         c->gang[i].since_ms = c->now_ms;
-        c->gang[i].patience_ms = c->config.lease_ms;
+        /* below gang_ms, which marks a gang that starts */
+        c->gang[i].patience_ms = MAX(c->config.lease_ms, MIN(silence_ms(c), gang_ms(c) - 1));
         c->gang[i].parked = c->next.gang[i].wanted &&
                             c->next.gang[i].lanes.lo == c->next.gang[i].lanes.hi &&
                             (c->plan.own || c->config.placement.gang[i].lanes.lo !=
@@ -435,6 +437,8 @@ void view_promote(struct core *c, unsigned shard, uint8_t complete_mask)
 }
 
 /* ---- silence ---- */
+#define SILENT "no heartbeat in time; " PATIENCE_ADVICE
+
 static bool has_role(const struct core *c, unsigned slot)
 {
     for (unsigned s = 0; s < c->next.shard_count; s++)
@@ -447,12 +451,13 @@ static bool has_role(const struct core *c, unsigned slot)
 static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
 {
     struct slot_state *s = &c->slot[slot];
-    if (s->joined && c->now_ms - s->heard_ms > site_lease_ms(c, c->next.slot[slot].site))
-        slot_died(c, out, slot, true, "no heartbeat in time");
+    if (s->joined && c->now_ms - s->heard_ms > silence_ms(c))
+        slot_died(c, out, slot, true, SILENT);
     else if (!s->joined && own_awaits_servers(c))
         s->deadline_ms = c->now_ms + c->config.relaunch_ms;
-    else if (!s->joined && c->now_ms > s->deadline_ms && (s->offered || has_role(c, slot)))
-        slot_died(c, out, slot, false, "did not join in time");
+    else if (!s->joined && c->now_ms > s->deadline_ms + silence_ms(c) - c->config.lease_ms &&
+             (s->offered || has_role(c, slot)))
+        slot_died(c, out, slot, false, "did not join in time; " PATIENCE_ADVICE);
 }
 
 static bool another_gang_works(const struct core *c, unsigned site)
@@ -469,8 +474,8 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
     if (!c->next.gang[site].wanted || !gang_needed(c, site))
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
-        if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > site_lease_ms(c, site)) {
-            gang_died(c, out, site, true, "no heartbeat in time");
+        if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > silence_ms(c)) {
+            gang_died(c, out, site, true, SILENT);
             return;
         }
     uint64_t age = c->now_ms - g->since_ms;
@@ -514,11 +519,11 @@ void view_slept(struct core *c, uint64_t ms)
 void view_leases(struct core *c, struct core_out *out)
 {
     for (unsigned i = 0; i < c->next.site_count; i++) {
-        if (c->now_ms - c->agent[i].heard_ms <= site_lease_ms(c, i))
+        if (c->now_ms - c->agent[i].heard_ms <= silence_ms(c))
             continue;
         c->agent[i].joined = false;
         if (!own_has_lane(c, i) || !RULE_OWNWAIT)
-            site_left(c, out, i, "no heartbeat in time");
+            site_left(c, out, i, SILENT);
     }
     for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded && !core_over(c); s++)
         slot_lease(c, out, s);

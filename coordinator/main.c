@@ -121,7 +121,7 @@ static int open_log(struct shell *s, struct err *err)
         s->config.gang_ms = spec->start_s * 1000ULL;
     s->config.step_ms =
         spec->step_timeout_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->step_timeout_s * 1000ULL;
-    s->config.visitor_lease_ms = spec->silence_s * 1000ULL;
+    s->config.silence_ms = spec->silence_s * 1000ULL;
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.lr = learning_rate;
@@ -139,6 +139,7 @@ static int open_log(struct shell *s, struct err *err)
     uint64_t base = s->config.checkpoint.have ? s->config.checkpoint.step : 0;
     if (s->history.own) {
         s->history.own_step = s->fresh ? base : core_step(s->core);
+        shell_size_deadlines(s);
         return 0;
     }
     s->ended.lost_steps = s->history.count > base ? history_steps(&s->history, s->history.count) -
@@ -452,6 +453,7 @@ static int set_up(struct shell *s, struct err *err)
     TRY(open_files(s, err));
     TRY(listen_all(s, err));
     keep_room(s);
+    TRY(rundir_set_failing(s->run.path, false, err)); /* only the one before us knew why */
     TRY(begin_fresh(s, err));
     TRY(open_log(s, err));
     failpoint(FAIL_COORDINATOR_START);

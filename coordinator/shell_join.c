@@ -50,8 +50,9 @@ void shell_size_deadlines(struct shell *s)
     struct optim_config optim = s->config.placement.plan.optim;
     optim_declare(&optim, &s->declaration.optimizer);
     uint64_t elems = s->declaration_bytes ? s->declaration.layout.elems : s->base.elems;
-    if (!s->history.own)
-        core_set_state_bytes(s->core, elems * sizeof(float) * (1 + optim_slots(&optim)));
+    /* The optimizer of an own loop is unknown, so it counts as Adam. */
+    uint64_t copies = s->history.own ? 3 : 1 + optim_slots(&optim);
+    core_set_state_bytes(s->core, elems * sizeof(float) * copies);
 }
 
 /* The first declaration of a rank at a site that stays is everyone's; those of the others must

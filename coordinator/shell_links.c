@@ -140,7 +140,8 @@ static void on_exited(struct shell *s, struct msg_exited *m)
 {
     char who[120];
     if (m->signal > 0 && !m->text[0])
-        snprintf(m->text, sizeof m->text, "killed by signal %d", m->signal);
+        snprintf(m->text, sizeof m->text, "killed by signal %d%s", m->signal,
+                 process_signal_words(m->signal));
     else if (!m->text[0] && m->code >= 0)
         snprintf(m->text, sizeof m->text, "ended with code %d", m->code);
     else if (!m->text[0])

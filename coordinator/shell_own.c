@@ -37,6 +37,9 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
 void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who)
 {
     struct msg_notice m = {.kind = "dead", .step = core_step(s->core)};
+    struct err err = ERR_INIT;
+    if (strcmp(a->u.event.kind, "failing") == 0 && rundir_set_failing(s->run.path, true, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
     if (strcmp(a->u.event.kind, "waiting") == 0)
         snprintf(s->last_wait, sizeof s->last_wait, "%s", a->u.event.text);
     if (!a->u.event.died)

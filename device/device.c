@@ -1,10 +1,12 @@
 /* The public calls: find the row, check the arguments, go through the table. */
 #include "device/device_ops.h"
 
+#include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 
 static int find_row(const char *kind, struct device *d, struct err *err)
 {
@@ -75,15 +77,33 @@ const struct gpu_info *device_gpu(const struct device *d)
     return d->gpu;
 }
 
+static atomic_llong gpu_bytes; /* of this process; they stand for the size of the model */
+
+static int count(const struct device *d, int64_t bytes, int rc)
+{
+    if (rc == 0 && d->gpu)
+        atomic_fetch_add(&gpu_bytes, bytes);
+    return rc;
+}
+
+uint64_t device_patience_ms(uint64_t least_ms)
+{
+    enum { SLOWEST_BYTES_PER_MS = 200000 }; /* many GPUs may share one PCIe link */
+    int64_t bytes = atomic_load(&gpu_bytes);
+    return patience_at_least_ms(least_ms) + (uint64_t)MAX(bytes, (int64_t)0) / SLOWEST_BYTES_PER_MS;
+}
+
 int device_alloc(struct device *d, size_t size_bytes, void **out, struct err *err)
 {
-    return d->ops->alloc(d, size_bytes ? size_bytes : 1, out, err);
+    return count(d, (int64_t)size_bytes, d->ops->alloc(d, size_bytes ? size_bytes : 1, out, err));
 }
 
 void device_free(struct device *d, void *p, size_t size_bytes)
 {
-    if (p)
-        d->ops->free(d, p, size_bytes ? size_bytes : 1);
+    if (!p)
+        return;
+    count(d, -(int64_t)size_bytes, 0);
+    d->ops->free(d, p, size_bytes ? size_bytes : 1);
 }
 
 int device_available_bytes(struct device *d, uint64_t *out, struct err *err)
@@ -95,16 +115,19 @@ int device_available_bytes(struct device *d, uint64_t *out, struct err *err)
 int device_alloc_pinned(struct device *d, size_t size_bytes, void **out, struct err *err)
 {
     if (d->ops->alloc_pinned)
-        return d->ops->alloc_pinned(d, size_bytes ? size_bytes : 1, out, err);
+        return count(d, (int64_t)size_bytes,
+                     d->ops->alloc_pinned(d, size_bytes ? size_bytes : 1, out, err));
     return device_cpu.alloc(d, size_bytes, out, err);
 }
 
 void device_free_pinned(struct device *d, void *p, size_t size_bytes)
 {
-    if (p && d->ops->free_pinned)
+    if (p && d->ops->free_pinned) {
+        count(d, -(int64_t)size_bytes, 0);
         d->ops->free_pinned(d, p);
-    else
+    } else {
         device_cpu.free(d, p, size_bytes);
+    }
 }
 
 int device_pin(struct device *d, void *p, size_t size_bytes, struct err *err)

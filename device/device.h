@@ -147,6 +147,9 @@ bool handle_done(struct handle h);
 /* ERR_ABORTED when the deadline passes (timeout_ms; UINT64_MAX: none) or the stream was aborted.
  * The stream stays usable after a deadline. */
 int handle_wait(struct handle h, uint64_t timeout_ms, struct err *err);
+/* A deadline for work on a GPU: least_ms or coordinator.silence_seconds, and more for each GB that
+ * this process has allocated on GPUs or pinned for them. */
+uint64_t device_patience_ms(uint64_t least_ms);
 /* All waits and later calls return ERR_ABORTED. A GPU still runs the queued calls, so their memory
  * must stay until stream_close. Other devices drop them. */
 void stream_abort(struct stream *s);

@@ -7,11 +7,12 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 #include "base/magnitude.h"
 #include "device/device.h"
 
 #define TIMEOUT_VARIABLE "VIADUCT_GPU_PROOF_TIMEOUT"
-#define TIMEOUT_S 60
+#define TIMEOUT_MS 60000
 #define REPEAT_MS 600000
 #define COPY_WORDS (1u << 19) /* 2 MiB: drivers take other paths for small copies */
 #define CHECK_HARDWARE "check the GPU and its driver with `viaduct doctor` and nvidia-smi"
@@ -20,7 +21,8 @@ int proof_wait(struct stream *s, const char *what, struct err *err)
 {
     const char *text = getenv(TIMEOUT_VARIABLE);
     char *end = NULL;
-    long seconds = text && *text ? strtol(text, &end, 10) : TIMEOUT_S;
+    long seconds =
+        text && *text ? strtol(text, &end, 10) : (long)(patience_at_least_ms(TIMEOUT_MS) / 1000);
     struct handle done;
     TRY(stream_mark(s, &done, err));
     if ((end && *end) || seconds < 1 || seconds > 86400)
@@ -34,8 +36,9 @@ int proof_wait(struct stream *s, const char *what, struct err *err)
     device_abandon(stream_device(s));
     return err_set(err, rc,
                    "cuda:%u did not finish the test of %s within %ld s; " CHECK_HARDWARE
-                   ", or raise " TIMEOUT_VARIABLE,
-                   device_index(stream_device(s)), what, seconds);
+                   ", or raise %s",
+                   device_index(stream_device(s)), what, seconds,
+                   end ? TIMEOUT_VARIABLE : "coordinator.silence_seconds");
 }
 
 struct rig {

@@ -14,7 +14,7 @@
  * the CPU has; VIADUCT_KERNELS names a lower one. */
 const char *engine_kernels(void);
 
-#define ENGINE_TIMEOUT_MS 600000 /* of each wait for a device */
+#define ENGINE_TIMEOUT_MS device_patience_ms(600000) /* of each wait for a device */
 
 struct engine; /* compiled model for one rank: one lane arena per thread */
 

@@ -239,7 +239,8 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     if (fs_read_file(&fs_real, path, ANSWER_MAX, &text, &size, &none) < 0)
         return end->signo
                    ? err_set(err, ERR_TEMPORARY,
-                             "the script was killed by signal %d during the export", end->signo)
+                             "the script was killed by signal %d%s during the export", end->signo,
+                             process_signal_words(end->signo))
                    : err_set(err, ERR_JOB,
                              "the script ended with exit code %d before %s, which "
                              "writes the export; RUN/log/export-%s-0.out has its output",

@@ -89,7 +89,9 @@ const struct key keys[] = {
     {"worker.folder", KEY_PATH,
      .doc = "working directory of the script, default: the folder in which you start the run"},
     {"worker.grace", KEY_DURATION, .fallback = "10m",
-     .doc = "time limit for the code after the training loop, counted from the end of the run"},
+     .doc =
+         "time limit for the code after the training loop, counted from the end of the run. "
+         "Before a restart, a script's clean-up gets a tenth of it, plus 20s per GB of its memory"},
 
     {"train", KEY_MAP, .doc = "training settings"},
     {"train.epochs", KEY_NUMBER, 0, 1e6, .exclusive_min = true, SPEC(epochs),
@@ -155,13 +157,14 @@ const struct key keys[] = {
     {"coordinator.metrics", KEY_ADDRESS, SPEC(metrics),
      .doc = "HOST:PORT of the Prometheus metrics, default: none; port 0: any free port; plain HTTP "
             "on loopback, else TLS with the run's certificates"},
-    {"coordinator.silence_seconds", KEY_INT, 10, 60, SPEC(silence_s),
-     .doc =
-         "silence after which a joined site loses its "
-         "lanes and replicas; default 8 for each GB of weights and optimizer state, from 10 to 60"},
+    {"coordinator.silence_seconds", KEY_INT, 10, 86400, SPEC(silence_s),
+     .doc = "silence after which a process counts as dead; default 8 for each GB of weights and "
+            "optimizer state, from 10 to 60. Deadlines for the coordinator, a host or a GPU are at "
+            "least as long"},
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long workers may take from their start until they join; default 30, or 600 for "
-            "scripts and GPUs, plus 20 for each GB of weights and optimizer state"},
+            "scripts and GPUs, plus 20 for each GB of weights and optimizer state. It also limits "
+            "`viaduct plan`, and the wait for the hosts of an MPI job"},
     {"coordinator.step_timeout", KEY_DURATION, .word = "forever",
      .doc = "time limit for one step with its evaluation, 15s or more; the site's workers then "
             "restart. Default: 30m in which a script neither computes nor prints, more for large "

@@ -19,8 +19,6 @@ static const struct {
      "remove it; see torch.use_deterministic_algorithms"},
     {"sync.inside", "PyTorch adds up the gradients inside a site", "remove it"},
     {"sync.between.span_epochs", "rounds of local steps do not end with an epoch", "remove it"},
-    {"coordinator.silence_seconds", "sync.between.wait says how long the others wait for a site",
-     "remove it"},
 };
 
 /* launch/torchrun.c sets these. */

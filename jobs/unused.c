@@ -88,15 +88,9 @@ static void warn_optimizer(struct job *job, const struct tree *root)
 static void warn_sites(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
-    bool joins = false;
-    for (uint32_t i = 0; i < s->site_count; i++)
-        joins = joins || s->sites[i].via == VIA_JOIN;
     if (s->site_count == 1 && s->codec != ENCODING_FLOAT32)
         warn(job, tree_at(root, "sync.between.codec"), "sync.between.codec",
              "it compresses what goes between sites, and this run has one site", NULL);
-    if (!joins && s->silence_s)
-        warn(job, tree_at(root, "coordinator.silence_seconds"), "coordinator.silence_seconds",
-             "it is for sites with `via: join`, and this run has none", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */
     if (!s->worker.program && s->ram_every > 1 && !job_every(s) && s->sites[0].ps_shards)
         warn(job, tree_at(root, "checkpoint.ram_every"), "checkpoint.ram_every",

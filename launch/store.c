@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 #include "jobs/jobs.h"
 #include "launch/launch.h"
 
@@ -112,13 +113,14 @@ bool store_find(const struct store_board *b, unsigned writer, struct store_addre
 static int wait_for(const struct store_board *b, unsigned rank, struct store_address *out,
                     struct err *err)
 {
-    for (uint64_t until_ms = clock_now_ms() + MEET_MS; !store_find(b, rank, out);
+    uint64_t limit_ms = patience_at_least_ms(MEET_MS);
+    for (uint64_t until_ms = clock_now_ms() + limit_ms; !store_find(b, rank, out);
          nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL))
         if (clock_now_ms() > until_ms)
             return err_set(err, ERR_TEMPORARY,
                            "rank %u of this MPI job is not ready after %d s; all its hosts must "
-                           "see the run directory %s",
-                           rank, MEET_MS / 1000, b->run_dir);
+                           "see the run directory %s; " PATIENCE_ADVICE,
+                           rank, (int)(limit_ms / 1000), b->run_dir);
     return 0;
 }
 

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "ps/host_private.h"
+#include "base/patience.h"
 
 #define PIECE_FLOATS ((uint64_t)32 * BLOCK_ELEMS) /* of one copy over the bus: 8 MiB */
 #define WAIT_MS 200                               /* between heartbeats */
@@ -56,13 +57,15 @@ static int finish(struct ps_host *h)
     struct handle end;
     struct err why = ERR_INIT;
     int rc = ERR_ABORTED;
+    uint64_t limit_ms = device_patience_ms(TIMEOUT_MS);
     TRY(stream_mark(h->resident->stream, &end, &h->fault));
-    for (unsigned i = 0; rc == ERR_ABORTED && i < TIMEOUT_MS / WAIT_MS; i++) {
+    for (uint64_t i = 0; rc == ERR_ABORTED && i < limit_ms / WAIT_MS; i++) {
         host_works(h);
         rc = handle_wait(end, WAIT_MS, &why);
     }
     if (rc == ERR_ABORTED)
-        return err_set(&h->fault, rc, "the GPU did not finish within %u s", TIMEOUT_MS / 1000);
+        return err_set(&h->fault, rc, "the GPU did not finish within %u s; " PATIENCE_ADVICE,
+                       (unsigned)(limit_ms / 1000));
     return rc < 0 ? (h->fault = why, rc) : 0;
 }
 

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
 #include "ps/pulse.h"
@@ -156,19 +157,21 @@ static void on_retry(void *arg)
         return;
     if (!m->link)
         dial(m);
-    if (m->link_lost_ms && now - m->link_lost_ms > COORDINATOR_LOST_MS) {
+    if (m->link_lost_ms && now - m->link_lost_ms > patience_at_least_ms(COORDINATOR_LOST_MS)) {
         err_set(&err, ERR_TEMPORARY,
                 "the coordinator did not answer for %d s (%s); resume the run when the coordinator "
-                "is reachable again",
-                COORDINATOR_LOST_MS / 1000, m->lost_why);
+                "is reachable again; " PATIENCE_ADVICE,
+                (int)(patience_at_least_ms(COORDINATOR_LOST_MS) / 1000), m->lost_why);
         end(m, &err);
         return;
     }
     if (m->agent_socket && !m->agent_there)
         knock(m);
-    if (m->agent_socket && !m->agent_there && now - m->agent_lost_ms > AGENT_LOST_MS) {
-        err_set(&err, ERR_TEMPORARY, "the agent of this site has been missing for %d s",
-                AGENT_LOST_MS / 1000);
+    if (m->agent_socket && !m->agent_there &&
+        now - m->agent_lost_ms > patience_at_least_ms(AGENT_LOST_MS)) {
+        err_set(&err, ERR_TEMPORARY,
+                "the agent of this site has been missing for %d s; " PATIENCE_ADVICE,
+                (int)(patience_at_least_ms(AGENT_LOST_MS) / 1000));
         end(m, &err);
     }
 }

@@ -351,7 +351,8 @@ static int settle_in(struct joining *j, struct err *err)
     mpirun_words(q->ranks, before, sizeof before);
     TRY(rundirs_keep_command(j->dir, q->ranks ? before : "", q->argc, q->argv, err));
     TRY(rundir_open(&j->run.run, j->dir, err));
-    TRY(mpi_hosts_call(j->dir, q->ranks ? j->site : NULL, q->ranks, address, err));
+    TRY(mpi_hosts_call(j->dir, q->ranks ? j->site : NULL, q->ranks,
+                       q->job ? q->job->spec.start_s : 0, address, err));
     if (address[0])
         TRY(launch_variables_keep(&(struct launch_variables){.host_address = address}, err));
     return open_slurm(j, err);

@@ -1,5 +1,5 @@
-/* The files are RUN/state/gang-SITE.call, .host.RANK and .place.RANK. Each begins with the name of
- * its MPI job, so that those of an earlier job never count. */
+/* The files are RUN/state/gang-SITE.call, .host.RANK, .place.RANK and .ended.RANK. Each begins with
+ * the name of its MPI job, so that those of an earlier job never count. */
 #include "run/mpi_hosts.h"
 
 #include <arpa/inet.h>
@@ -18,7 +18,7 @@
 #include "base/base.h"
 #include "launch/launch.h"
 
-#define ANSWER_MS 60000
+#define ANSWER_S 120 /* NFS may cache for 60 s that a file is missing */
 #define LOOK_MS 20
 #define LINE_BYTES 2048
 
@@ -187,6 +187,20 @@ int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place
     return 0;
 }
 
+int mpi_hosts_say_ended(const struct mpi_roll *roll, unsigned rank, unsigned incarnation,
+                        struct err *err)
+{
+    char line[16];
+    snprintf(line, sizeof line, "%u\n", incarnation);
+    return write_line(roll, "ended", rank, line, err);
+}
+
+unsigned mpi_hosts_ended(const struct mpi_roll *roll, unsigned rank)
+{
+    char line[LINE_BYTES];
+    return read_line(roll, "ended", rank, line) ? (unsigned)strtoul(line, NULL, 10) : 0;
+}
+
 /* ---- the supervisor ---- */
 /* Rank 0 has started the supervisor, which outlives it. */
 static bool world_lives(void)
@@ -195,11 +209,11 @@ static bool world_lives(void)
     return process && strtol(process, NULL, 10) == getppid();
 }
 
-static int collect(const struct mpi_roll *roll, unsigned ranks, struct mpi_host *of_rank,
-                   struct err *err)
+static int collect(const struct mpi_roll *roll, unsigned ranks, uint32_t limit_s,
+                   struct mpi_host *of_rank, struct err *err)
 {
     char line[LINE_BYTES];
-    uint64_t until_ms = clock_now_ms() + ANSWER_MS;
+    uint64_t until_ms = clock_now_ms() + limit_s * 1000ULL;
     TRY(write_line(roll, "call", 0, "describe your host\n", err));
     for (unsigned r = 0; r < ranks;) {
         mpi_hosts_refresh(roll->dir);
@@ -210,11 +224,11 @@ static int collect(const struct mpi_roll *roll, unsigned ranks, struct mpi_host 
         else if (clock_now_ms() < until_ms)
             nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL);
         else
-            return err_set(err, ERR_USAGE,
-                           "rank %u of this MPI job has not found the run directory within %d s; "
+            return err_set(err, ERR_TEMPORARY,
+                           "rank %u of this MPI job has not found the run directory within %u s; "
                            "all hosts must see %s under this path, so choose a --dir on a shared "
-                           "file system",
-                           r, ANSWER_MS / 1000, roll->dir);
+                           "file system; if the host is only slow, raise coordinator.start_seconds",
+                           r, limit_s, roll->dir);
     }
     return 0;
 }
@@ -243,8 +257,8 @@ static int assign(const struct mpi_roll *roll, unsigned ranks, const struct mpi_
     return 0;
 }
 
-int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, char address[MPI_HOST_BYTES],
-                   struct err *err)
+int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, uint32_t start_s,
+                   char address[MPI_HOST_BYTES], struct err *err)
 {
     const struct launch_variables told = launch_variables_read();
     const struct mpi_roll roll = {dir, site, told.mpi_world};
@@ -255,7 +269,7 @@ int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, char addre
         return err_set(err, ERR_USAGE, "an MPI job can have at most %d ranks", RANKS_MAX);
     struct mpi_host *of_rank = calloc(ranks, sizeof *of_rank);
     CHECK(of_rank != NULL);
-    int rc = collect(&roll, ranks, of_rank, err);
+    int rc = collect(&roll, ranks, start_s ? start_s : ANSWER_S, of_rank, err);
     if (rc == 0)
         rc = assign(&roll, ranks, of_rank, address, err);
     free(of_rank);

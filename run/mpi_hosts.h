@@ -15,9 +15,9 @@ struct mpi_roll {
 /* ERR_USAGE: the spec has an address that other hosts cannot reach. */
 int mpi_hosts_check(const struct job_spec *spec, struct err *err);
 /* For the supervisor. address: of this host; empty unless it is the supervisor of an MPI job over
- * several hosts. */
-int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, char address[MPI_HOST_BYTES],
-                   struct err *err);
+ * several hosts. start_s: coordinator.start_seconds, or 0. */
+int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, uint32_t start_s,
+                   char address[MPI_HOST_BYTES], struct err *err);
 /* For a rank, again and again until *answered. */
 int mpi_hosts_answer(const struct mpi_roll *roll, unsigned rank, bool *answered, struct err *err);
 /* For a rank whose gang may begin. */
@@ -25,5 +25,10 @@ int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place
                     struct err *err);
 /* Makes a network file system forget which files of RUN/state it has not found. */
 void mpi_hosts_refresh(const char *dir);
+
+/* The newest start of a rank's script that has ended; 0: none. */
+int mpi_hosts_say_ended(const struct mpi_roll *roll, unsigned rank, unsigned incarnation,
+                        struct err *err);
+unsigned mpi_hosts_ended(const struct mpi_roll *roll, unsigned rank);
 
 #endif

@@ -9,6 +9,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "agent/agent.h"
 #include "base/base.h"
 #include "run/mpi_hosts.h"
 #include "run/rundirs.h"
@@ -21,13 +22,18 @@
 #define FINISH_MS 10000
 /* mpirun kills the ranks this long after its SIGTERM; Open MPI 5 after 250 ms */
 #define TERM_MS 1000
+#define INVITATION_MS 500 /* between two looks for another start */
+#define NOTICE_MS 1500    /* for a script to notice that the run has failed */
+#define LEFTOVER_MS 2000  /* from SIGTERM to SIGKILL */
 
 struct life {
-    const struct mpi_rank *r;
+    struct mpi_rank *r;
     pid_t worker;                     /* 0: ended */
     int worker_code, supervisor_code; /* -1: runs */
     bool leaving;
     uint64_t until_ms; /* 0: no end is due */
+    unsigned next;     /* the start that the agent wants instead of this one; 0: none */
+    uint64_t look_ms, dismiss_ms, failed_ms;
 };
 
 /* ---- what ranks of a world tell each other and their agent: files that name the world ---- */
@@ -44,6 +50,20 @@ void mpi_rank_clear(const struct mpi_rank *r)
         path_of(r, names[i], path);
         unlink(path);
     }
+}
+
+bool mpi_rank_is_invited(const struct mpi_rank *r, unsigned *incarnation)
+{
+    char path[700], name[160] = "";
+    void *bytes = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    snprintf(path, sizeof path, "%s/state/gang-%s", r->dir, r->site);
+    if (fs_read_file(&fs_real, path, 1024, &bytes, &size, &none) < 0)
+        return false;
+    bool mine = sscanf(bytes, "%u %159s", incarnation, name) == 2 && strcmp(name, r->world) == 0;
+    free(bytes);
+    return mine;
 }
 
 bool mpi_rank_is_over(const struct mpi_rank *r, int *code)
@@ -143,9 +163,10 @@ static bool gave_up(int code)
 
 static int fell(const struct mpi_rank *r, int code, int signo)
 {
-    char why[120];
+    char why[200];
     if (signo)
-        snprintf(why, sizeof why, "because rank %u was killed by signal %d", r->rank, signo);
+        snprintf(why, sizeof why, "because rank %u was killed by signal %d%s", r->rank, signo,
+                 process_signal_words(signo));
     else
         snprintf(why, sizeof why, "because rank %u ended early", r->rank);
     /* other codes: the worker has said why, and nothing is to be gone on with */
@@ -154,13 +175,97 @@ static int fell(const struct mpi_rank *r, int code, int signo)
     return signo ? err_exit_code(ERR_TEMPORARY) : code;
 }
 
+/* ---- its script ---- */
+static struct script_rank script_of(const struct mpi_rank *r, unsigned rank)
+{
+    return (struct script_rank){r->dir, r->site, rank, r->incarnation};
+}
+
+static void say_ended(const struct mpi_rank *r)
+{
+    struct err err = ERR_INIT;
+    if (r->script && mpi_hosts_say_ended(&(struct mpi_roll){r->dir, r->site, r->world}, r->rank,
+                                         r->incarnation, &err) < 0)
+        fprintf(stderr, "viaduct run: %s\n", err.text);
+}
+
+/* Whether the script of any rank still runs; if `cleaning`, only those that clean up count. */
+static bool scripts_run(const struct mpi_rank *r, bool cleaning)
+{
+    const struct mpi_roll roll = {r->dir, r->site, r->world};
+    if (r->spread)
+        mpi_hosts_refresh(r->dir);
+    for (unsigned rank = 0; r->script && rank < r->ranks; rank++)
+        if (mpi_hosts_ended(&roll, rank) < r->incarnation &&
+            (!cleaning || script_cleans_up(script_of(r, rank))))
+            return true;
+    return false;
+}
+
+static void end_offspring(const struct mpi_rank *r, uint64_t patience_ms)
+{
+    const struct script_rank who = script_of(r, r->rank);
+    uint64_t until_ms = clock_now_ms() + patience_ms;
+    if (!r->script || script_signal_offspring(who, SIGTERM) == 0)
+        return;
+    while (clock_now_ms() < until_ms && script_signal_offspring(who, 0) > 0)
+        nanosleep(&(struct timespec){0, TURN_MS * 1000000L}, NULL);
+    script_signal_offspring(who, SIGKILL);
+}
+
+static void look_for_next_start(struct life *l)
+{
+    const struct mpi_rank *r = l->r;
+    unsigned wanted;
+    l->look_ms = clock_now_ms() + INVITATION_MS;
+    if (r->spread)
+        mpi_hosts_refresh(r->dir);
+    if (!mpi_rank_is_invited(r, &wanted) || wanted <= MAX(r->incarnation, l->next))
+        return;
+    bool cleans = l->worker && script_cleans_up(script_of(r, r->rank));
+    l->next = wanted;
+    l->until_ms = 0;
+    l->dismiss_ms = clock_now_ms() + (cleans ? script_clean_up_ms(l->worker, r->grace_s) : 0);
+}
+
+/* As an agent does: new scripts start only when all old ones are gone, whose memory they open. */
+static int follow_agent(struct life *l, struct err *err)
+{
+    struct mpi_rank *r = l->r;
+    if (!r->restarts || l->leaving || l->supervisor_code >= 0)
+        return 0;
+    if (clock_now_ms() >= l->look_ms)
+        look_for_next_start(l);
+    if (l->next && l->worker && clock_now_ms() >= l->dismiss_ms) {
+        if (script_cleans_up(script_of(r, r->rank)))
+            fprintf(stderr, "viaduct run: worker %s/%u " SCRIPT_CUT_SHORT "\n", r->site, r->rank);
+        kill(l->worker, SIGKILL);
+        l->dismiss_ms = UINT64_MAX;
+    }
+    if (!l->next || l->worker || scripts_run(r, false))
+        return 0;
+    end_offspring(r, LEFTOVER_MS);
+    r->incarnation = l->next;
+    l->next = 0;
+    l->worker_code = -1;
+    return launch_worker(l, err);
+}
+
 static bool worker_ended(struct life *l, struct process_end end, int *code)
 {
+    const struct mpi_rank *r = l->r;
     l->worker = 0;
     l->worker_code = process_exit_code(end);
-    if (l->leaving || l->supervisor_code >= 0 || l->worker_code == 0)
+    say_ended(r);
+    if (l->leaving || l->next || l->supervisor_code >= 0 || l->worker_code == 0)
         return false;
-    l->until_ms = gave_up(l->worker_code) ? clock_now_ms() + VERDICT_MS : 0;
+    /* It has reported its error. The coordinator decides, and the others may have to clean up. */
+    bool reported =
+        !end.signo && !gave_up(l->worker_code) && script_cleans_up(script_of(r, r->rank));
+    if (reported || gave_up(l->worker_code))
+        l->until_ms = clock_now_ms() + VERDICT_MS + (reported ? r->grace_s * 1000ULL : 0);
+    else
+        l->until_ms = 0;
     if (!l->until_ms)
         *code = fell(l->r, end.code, end.signo);
     return !l->until_ms;
@@ -206,11 +311,20 @@ static void supervisor_ended(struct life *l, struct process_end end)
     l->supervisor_code = process_exit_code(end);
     bool killed = end.signo != 0; /* its children finish the round, save and end */
     if (l->worker && (killed || l->supervisor_code == 0))
-        l->until_ms = clock_now_ms() + (killed ? VERDICT_MS : FINISH_MS + l->r->grace_ms);
+        l->until_ms = clock_now_ms() + (killed ? VERDICT_MS : FINISH_MS + l->r->grace_s * 1000ULL);
     else
         l->until_ms = 1;
+    l->failed_ms = !killed && l->supervisor_code != 0 ? clock_now_ms() : 0;
     if (killed)
         l->supervisor_code = err_exit_code(ERR_TEMPORARY);
+}
+
+/* mpirun ends all ranks as soon as rank 0 exits with the code of a failed run. */
+static bool scripts_clean_up(const struct life *l)
+{
+    uint64_t since_ms = clock_now_ms() - l->failed_ms;
+    return l->failed_ms && since_ms < l->r->grace_s * 1000ULL &&
+           scripts_run(l->r, since_ms > NOTICE_MS);
 }
 
 /* Rank 0 ends as the supervisor did; the others follow it, or mpirun ends them. */
@@ -220,6 +334,8 @@ static bool is_over(struct life *l, int *code)
     bool late = l->until_ms && clock_now_ms() >= l->until_ms;
     if (!l->leaving && was_told(r, code))
         return true;
+    if (scripts_clean_up(l))
+        return false;
     if (r->supervisor && l->supervisor_code >= 0 && (late || !l->worker)) {
         *code = l->supervisor_code;
         mpi_rank_say_over(r, *code);
@@ -250,17 +366,13 @@ int mpi_rank_wait(long ms)
     return sigtimedwait(&set, NULL, &(struct timespec){ms / 1000, ms % 1000 * 1000000});
 }
 
-int mpi_rank_run(const struct mpi_rank *r)
+static int live(struct mpi_rank *r)
 {
     struct life l = {.r = r, .worker_code = -1, .supervisor_code = -1};
     struct err err = ERR_INIT;
     struct process_end end;
     int code;
-    if (launch_worker(&l, &err) < 0) {
-        fprintf(stderr, "viaduct run: %s\n", err.text);
-        return err_exit_code(err.code);
-    }
-    for (;;) {
+    for (int rc = launch_worker(&l, &err); rc == 0; rc = follow_agent(&l, &err)) {
         int signo = mpi_rank_wait(TURN_MS);
         if (signo == SIGTERM && terminated(&l, &code))
             return code;
@@ -276,4 +388,14 @@ int mpi_rank_run(const struct mpi_rank *r)
         if (is_over(&l, &code))
             return code;
     }
+    fprintf(stderr, "viaduct run: %s\n", err.text);
+    return err_exit_code(err.code);
+}
+
+int mpi_rank_run(struct mpi_rank *r)
+{
+    int code = live(r);
+    /* After a failure, mpirun may kill this process at any moment. */
+    end_offspring(r, code == 0 ? LEFTOVER_MS : TURN_MS);
+    return code;
 }

@@ -14,9 +14,11 @@ struct mpi_rank {
     const char *dir, *site;
     const char *world; /* name of this MPI job */
     unsigned rank, incarnation;
-    unsigned threads;  /* that compute, of each rank */
-    pid_t supervisor;  /* child of rank 0; others: 0 */
-    uint64_t grace_ms; /* of a script, for the code behind its training loop */
+    unsigned threads; /* that compute, of each rank */
+    pid_t supervisor; /* child of rank 0; others: 0 */
+    unsigned ranks;
+    bool script, restarts; /* restarts: its script does not use MPI, and can start again */
+    uint32_t grace_s;      /* of a script, for the code behind its training loop */
     /* the run lives elsewhere: this world leaves it in good order when mpirun is told to end */
     bool visiting;
     bool spread; /* over several hosts */
@@ -35,6 +37,8 @@ void mpi_rank_clear(const struct mpi_rank *r);
 bool mpi_rank_is_over(const struct mpi_rank *r, int *code);
 void mpi_rank_say_over(const struct mpi_rank *r, int code);
 /* Returns the exit code of this process. */
-int mpi_rank_run(const struct mpi_rank *r);
+int mpi_rank_run(struct mpi_rank *r);
+/* Whether the agent wants workers of this MPI job, and which start. */
+bool mpi_rank_is_invited(const struct mpi_rank *r, unsigned *incarnation);
 
 #endif

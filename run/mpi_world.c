@@ -21,8 +21,6 @@
 #include "run/rundirs.h"
 #include "run/supervisor.h"
 
-/* a resume may wait for the processes of the start before it */
-#define GANG_WAIT_MS 90000
 #define FIRST_WORD_MS 5000 /* rank 0 has this long to tell a problem that all ranks have */
 
 struct world {
@@ -212,34 +210,19 @@ int mpi_world_check(const char *verb, struct err *err)
     return err_print(verb, err), err->code;
 }
 
-static bool invited(const struct world *w, unsigned *incarnation)
-{
-    char path[700], name[160] = "";
-    void *bytes = NULL;
-    size_t size = 0;
-    struct err none = ERR_INIT;
-    snprintf(path, sizeof path, "%s/state/gang-%s", w->dir, w->site);
-    if (fs_read_file(&fs_real, path, 1024, &bytes, &size, &none) < 0)
-        return false;
-    bool mine = sscanf(bytes, "%u %159s", incarnation, name) == 2 && strcmp(name, w->name) == 0;
-    free(bytes);
-    return mine;
-}
-
-/* *code: of a run that ended before the gang could begin, else -1. */
+/* *code: of a run that ended before the gang could begin, else -1. A resume may verify a large
+ * checkpoint first, so only the supervisor has deadlines. If it fails, mpirun ends all ranks. */
 static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, struct err *err)
 {
     const struct mpi_roll roll = {w->dir, w->site, w->name};
     struct process_end end;
     bool answered = !r->spread;
-    int signo = -1;
     *code = -1;
-    for (uint64_t until = clock_now_ms() + GANG_WAIT_MS; clock_now_ms() < until && signo != SIGTERM;
-         signo = mpi_rank_wait(20)) {
+    for (int signo = -1; signo != SIGTERM; signo = mpi_rank_wait(20)) {
         if (mpi_rank_is_over(r, code))
             return 0;
         TRY(mpi_hosts_answer(&roll, r->rank, &answered, err));
-        if (invited(w, &r->incarnation))
+        if (mpi_rank_is_invited(r, &r->incarnation))
             return r->spread ? mpi_hosts_place(&roll, r->rank, &r->place, err) : 0;
         if (w->supervisor > 0 && process_look(w->supervisor, &end) != PROCESS_RUNS) {
             *code = process_exit_code(end); /* it said why */
@@ -249,12 +232,8 @@ static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, s
     }
     if (w->supervisor > 0)
         kill(w->supervisor, SIGINT);
-    if (signo == SIGTERM)
-        return err_set(err, ERR_TEMPORARY,
-                       "mpirun received a signal, or a rank died, before site '%s' was ready",
-                       w->site);
-    return err_set(err, ERR_TEMPORARY, "site '%s' was not ready within %d s; see %s/log", w->site,
-                   GANG_WAIT_MS / 1000, w->dir);
+    return err_set(err, ERR_TEMPORARY,
+                   "mpirun received a signal, or a rank died, before site '%s' was ready", w->site);
 }
 
 /* No agent runs on the other hosts of a world. A site that joins may come back for its seals. */
@@ -285,7 +264,10 @@ static int take_part(struct world *w, bool completed, int *code, struct err *err
                          .world = w->name,
                          .rank = w->mpi.rank,
                          .threads = w->job.spec.sites[w->site_index].threads,
-                         .grace_ms = own ? 1000ull * script.grace_s : 0,
+                         .ranks = w->mpi.ranks,
+                         .script = own,
+                         .restarts = w->job.spec.own_loop,
+                         .grace_s = own ? script.grace_s : 0,
                          .visiting = w->run->coordinator != NULL,
                          .spread = is_spread(w),
                          .saves = !is_spread(w) || has_servers(w)};

@@ -56,9 +56,9 @@ static void print_end(const char *run_dir, const struct script_end *e, FILE *out
                 "code after the training loop needs longer, increase worker.grace\n",
                 e->site, e->rank);
     else if (e->signo)
-        fprintf(out, "worker %s/%u was killed by signal %d%s; its last output (%s):\n", e->site,
-                e->rank, e->signo, e->when == SCRIPT_AFTER ? ", after its training loop" : "",
-                path);
+        fprintf(out, "worker %s/%u was killed by signal %d%s%s; its last output (%s):\n", e->site,
+                e->rank, e->signo, process_signal_words(e->signo),
+                e->when == SCRIPT_AFTER ? ", after its training loop" : "", path);
     else
         fprintf(out, "worker %s/%u ended with code %d%s; its last output (%s):\n", e->site, e->rank,
                 e->code, e->when == SCRIPT_AFTER ? ", after its training loop" : "", path);

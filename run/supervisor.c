@@ -16,6 +16,7 @@
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/mpi_hosts.h"
+#include "base/patience.h"
 
 /* of one process; a run that needs more has another problem */
 #define RESTARTS_MAX 50
@@ -173,7 +174,8 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     m->killed[0] = '\0';
     if (signo > 0 && (signo != SIGKILL ||
                       !oom_explains(&s->oom, loop_now_ms(s->loop), m->killed, sizeof m->killed)))
-        snprintf(m->killed, sizeof m->killed, "killed by signal %d", signo);
+        snprintf(m->killed, sizeof m->killed, "killed by signal %d%s", signo,
+                 process_signal_words(signo));
     m->quick = loop_now_ms(s->loop) - m->started_ms < QUICK_MS ? m->quick + 1 : 0;
     if (!crashed || s->farewell || m->restarts >= RESTARTS_MAX || m->quick >= QUICK_MAX) {
         process_over(m, signo > 0 ? 128 + signo : code);
@@ -198,12 +200,17 @@ static bool is_minded(void *arg, pid_t child)
     return false;
 }
 
+static uint64_t at_least_ms(const struct supervisor *s, uint64_t usual_ms)
+{
+    return MAX(usual_ms, s->job.spec.silence_s * 1000ULL);
+}
+
 /* Whoever sent a signal may not be there to send another one. */
 static bool waits_in_vain(const struct supervisor *s)
 {
     uint64_t heard = live_heard_ms(s->live), since = MAX(heard, s->wishes.first_ms);
     return s->wishes.first_ms && !s->farewell &&
-           clock_now_ms() - since > (heard ? SILENT_MS : NO_START_MS);
+           clock_now_ms() - since > (heard ? at_least_ms(s, SILENT_MS) : NO_START_MS);
 }
 
 /* A coordinator that is stopped or stuck keeps its connections, so nobody else would ever notice.
@@ -214,7 +221,7 @@ static void replace_hung_coordinator(struct supervisor *s)
     uint64_t heard = live_heard_ms(s->live);
     s->unanswered = heard == s->heard_ms ? s->unanswered + 1 : 0;
     s->heard_ms = heard;
-    if (!heard || s->farewell || s->unanswered < HUNG_MS / TICK_MS)
+    if (!heard || s->farewell || s->unanswered < at_least_ms(s, HUNG_MS) / TICK_MS)
         return;
     s->unanswered = 0;
     for (unsigned i = 0; i < s->minder_count; i++) {
@@ -223,8 +230,9 @@ static void replace_hung_coordinator(struct supervisor *s)
         if (!m->is_coordinator || !m->watch || begins)
             continue;
         live_clear(s->live);
-        log_warn(&s->log, "the coordinator has not answered for %d s; restarting it",
-                 HUNG_MS / 1000);
+        log_warn(&s->log,
+                 "the coordinator has not answered for %d s; restarting it; " PATIENCE_ADVICE,
+                 (int)(at_least_ms(s, HUNG_MS) / 1000));
         process_signal(m->watch, SIGKILL);
     }
 }
@@ -377,7 +385,8 @@ static int expect_mpi_hosts(struct supervisor *s, const char *site, struct err *
     const struct job_spec *spec = &s->job.spec;
     for (unsigned i = 0; site && i < spec->site_count; i++)
         if (strcmp(spec->sites[i].name, site) == 0)
-            TRY(mpi_hosts_call(s->dir.run.path, site, spec->sites[i].ranks, s->mpi_address, err));
+            TRY(mpi_hosts_call(s->dir.run.path, site, spec->sites[i].ranks, spec->start_s,
+                               s->mpi_address, err));
     if (!s->mpi_address[0] || launch_variables_read().host_address)
         return 0;
     return launch_variables_keep(&(struct launch_variables){.host_address = s->mpi_address}, err);

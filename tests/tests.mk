@@ -35,7 +35,7 @@ E2E_DRIVERS := $B/tests/e2e/coll_driver $B/tests/e2e/impostor $B/tests/e2e/trace
 $(E2E_DRIVERS): $B/%: $B/%.o $(foreach f,$(CLOSURE_collectives),$B/lib/$f.a)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,--start-group $(filter %.a,$^) -Wl,--end-group $(LIBS)
 
-TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/large_trainer $B/tests/e2e/frozen_trainer $B/tests/e2e/split_trainer
+TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/large_trainer $B/tests/e2e/frozen_trainer $B/tests/e2e/split_trainer $B/tests/e2e/ending_trainer
 $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
@@ -156,6 +156,7 @@ check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
+	    tests/long/test_more_endings.py tests/long/test_long_waits.py \
 	    tests/long/test_serve_canaries.py \
 	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large

@@ -6,6 +6,7 @@
 #include <time.h>
 
 #include "device/cuda/plugin.h"
+#include "base/patience.h"
 
 #define EVENTS_FIRST 16u
 #define SPIN_NS 1000000u /* a step of a small model is shorter */
@@ -201,7 +202,8 @@ static int poll_until(struct handle h, uint64_t timeout_ms, bool abortable, stru
         if (abortable && atomic_load(&c->aborted))
             return aborted(err);
         if (waited_ns / 1000000 >= timeout_ms)
-            return err_set(err, ERR_ABORTED, "a call on cuda:%u took longer than %" PRIu64 " ms",
+            return err_set(err, ERR_ABORTED,
+                           "a call on cuda:%u took longer than %" PRIu64 " ms; " PATIENCE_ADVICE,
                            h.stream->device->index, timeout_ms);
         if (waited_ns < SPIN_NS)
             sched_yield();

@@ -65,8 +65,13 @@ def _end_stragglers(code: int) -> None:
     main.join()
     time.sleep(LINGER_S)
     processes = sys.modules.get("multiprocessing")
-    for process in processes.active_children() if processes else ():
+    # Daemons end by themselves. A killed loader process would raise an error in the main thread.
+    killed = [process for process in (processes.active_children() if processes else ())
+              if not process.daemon]
+    for process in killed:
         process.kill()
+    if killed:
+        time.sleep(1)  # a thread may only have waited for them
     names = [t.name for t in threading.enumerate() if t is not main and not t.daemon]
     if names:
         print(f"viaduct: ends without waiting for the threads {', '.join(names)}", flush=True)

@@ -40,7 +40,7 @@ def validate(folder, *overrides):
     (["checkpoint.ram_every=5"], []),
     (["export.gate.max_drop=0.01"], ["export.gate.max_drop"]),
     (["export.gate.max_drop=0.01", "export.quantize={}"], []),
-    (["coordinator.silence_seconds=20"], ["coordinator.silence_seconds"]),
+    (["coordinator.silence_seconds=20"], []),
 ])
 def test_a_key_without_effect_gets_a_warning(tmp_path, overrides, idle):
     assert validate(tmp_path, *overrides) == idle

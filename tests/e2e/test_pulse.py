@@ -20,4 +20,5 @@ def test_a_busy_loop_is_no_death(workspace, place):
 
 
 def test_a_loop_that_hangs_is_one(workspace):
-    assert deaths(workspace, "worker-contribute:hang:10") == ["no heartbeat in time"]
+    assert deaths(workspace, "worker-contribute:hang:10") == [
+        "no heartbeat in time; if it is only slow, raise coordinator.silence_seconds"]

@@ -431,3 +431,22 @@ def test_trainer(stops, options, wanted, tmp_path, monkeypatch):
             train_dataset=[{"x": x, "labels": y} for x, y in DATA],
             callbacks=[stopper(), callback()]).train()
     assert (served.step, list(served.notices)) == (8, wanted)
+
+
+@pytest.mark.parametrize("every", ["steps", "epoch"])
+def test_early_stopping_is_ignored_and_the_script_ends_as_usual(every, tmp_path, monkeypatch):
+    transformers = importlib.import_module("transformers")
+    callback = importlib.import_module("viaduct.huggingface").TrainerCallback
+    monkeypatch.setenv("VIADUCT_RUN", "in this process")
+    fake.serve(served := servers())
+    rows = [{"x": x, "labels": y} for x, y in DATA]
+    trainer = transformers.Trainer(
+        Classifier(8, 4), transformers.TrainingArguments(
+            tmp_path, max_steps=8, per_device_train_batch_size=BATCH, use_cpu=True, report_to=[],
+            disable_tqdm=True, eval_strategy=every, eval_steps=1, save_strategy="no",
+            metric_for_best_model="loss"),
+        train_dataset=rows, eval_dataset=rows[:4],
+        callbacks=[transformers.EarlyStoppingCallback(0), callback()])
+    trainer.train()
+    assert served.step == trainer.state.global_step == 8 and not served.failure
+    assert list(served.notices) == ["ignored_stop"]

@@ -30,6 +30,46 @@ def test_a_crash_that_returns_saves_first(workspace, kind):
     ending_runs.assert_no_helpers(workspace)
 
 
+@pytest.mark.parametrize(("kind", "tries"), [("own", "xx"), ("earlier", "x")])
+def test_an_mpi_job_that_fails_saves_and_cleans_up_at_all_ranks(workspace, kind, tries):
+    spec = ending_runs.spec_of(workspace, kind, "raise", ranks=(2,))
+    result = ending_runs.under_mpirun(spec)
+    assert result.returncode == 3 and "resume with: mpirun" in result.stderr, result.stderr
+    assert (workspace / "faults-a1").read_text() == tries
+    assert "the labels are" in ending_runs.assert_saved(workspace, "failed")["error"]
+    ending_runs.assert_cleaned_up(workspace, "a0", "a1")
+
+
+def test_a_second_try_under_mpirun_keeps_the_weights(workspace):
+    plain = own_runs.completed(ending_runs.spec_of(workspace / "plain", "own", "nothing", (2,)))
+    spec = ending_runs.spec_of(workspace / "users", "own", "once", (2,))
+    wrong = harness.complete(spec.parent / "run", ending_runs.under_mpirun(spec),
+                             plain["weights_sha256"])
+    assert plain["weights_sha256"] and not wrong, wrong
+    spec = ending_runs.spec_of(workspace / "agents", "own", "once", (2,),
+                               sites=[{"name": "a", "via": "mpirun", "ranks": 2}])
+    assert own_runs.completed(spec)["weights_sha256"] == plain["weights_sha256"]
+    assert (spec.parent / "finally-a1").read_text() == "xx"
+
+
+def test_a_thread_that_never_ends_does_not_hold_up_a_restart(workspace):
+    report = own_runs.completed(ending_runs.spec_of(workspace, "own", "once", (1,)))
+    assert len(report["restarts"]) == 1 and (workspace / "atexit-a0").read_text() == "xx"
+
+
+def test_a_clean_up_that_takes_too_long_names_its_key(workspace):
+    spec = ending_runs.spec_of(workspace, "own", "lingers", (1,))
+    result = own_runs.run(spec, "worker.grace=20s")
+    assert result.returncode == 0 and "raise worker.grace" in " ".join(result.stderr.split())
+
+
+def test_a_chained_error_in_other_letters_arrives_whole(workspace):
+    words = "ValueError: Größe passt nicht: 第二行"
+    assert words in own_runs.failed(ending_runs.spec_of(workspace, "own", "chained", (1,)))
+    assert words in harness.report(workspace / "run")["error"]
+    assert words in harness.viaduct("status", workspace / "run").stdout
+
+
 def test_a_killed_loader_process_costs_one_restart(workspace):
     report = own_runs.completed(ending_runs.spec_of(workspace, "own", "loader", ranks=(1,)))
     assert len(report["restarts"]) == 1 and "DataLoader worker" in json.dumps(report["restarts"])

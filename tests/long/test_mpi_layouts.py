@@ -60,7 +60,9 @@ def test_mpirun_is_on_a_host_without_ranks_and_paths_are_relative(hosts, workspa
 
 
 def test_a_run_directory_that_only_the_first_host_sees(hosts, workspace):
-    hosts.ends(hosts.mpirun([1, 1], spec_of(workspace, TWO), "--dir", "/dev/shm/run"), 2)
+    hosts.ends(hosts.mpirun([1, 1], spec_of(workspace, TWO), "--dir", "/dev/shm/run",
+                            "coordinator.start_seconds=30"), 75)
+    assert "raise coordinator.start_seconds" in hosts.output.read_text()
     assert "choose a --dir on a shared file system" in hosts.output.read_text()
 
 

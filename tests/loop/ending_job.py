@@ -47,6 +47,14 @@ def fault():
     if what in ("raise", "caught", "hook"):
         note("faults")
         raise ValueError("the labels are\nnot what I expected")
+    if what == "once" and first_time():
+        threading.Thread(target=time.sleep, args=[1000]).start()
+        raise OSError(5, "Input/output error")
+    if what == "chained":
+        raise ValueError("Größe passt nicht:\n第二行") from KeyError("width")
+    if what == "lingers" and first_time():
+        atexit.register(time.sleep, 1000)
+        raise OSError(5, "Input/output error")
     if what == "exit":
         sys.exit("enough")
     if what == "crash":

@@ -4,6 +4,7 @@ import os
 import signal
 
 import harness
+import trainer_runs
 from loop import own_runs
 
 KINDS = ("own", "earlier")
@@ -24,6 +25,11 @@ def start_until_due(spec):
     assert harness.wait_for(lambda: (spec.parent / "due").exists() or process.poll() is not None,
                             own_runs.TIMEOUT_S)
     return process
+
+
+def under_mpirun(spec, ranks=2):
+    """The finished `mpirun viaduct run`."""
+    return trainer_runs.run(spec, mpi_ranks=ranks)
 
 
 def terminal(process):

@@ -44,6 +44,15 @@ def test_sigterm_to_all_processes_stops_a_run_with_loader_processes(workspace, k
     ending_runs.assert_cleaned_up(workspace, "a0")
 
 
+def test_a_users_mpi_job_tries_an_own_loop_again(workspace):
+    spec = ending_runs.spec_of(workspace, "own", "once", ranks=(2,))
+    result = ending_runs.under_mpirun(spec)
+    assert not harness.complete(workspace / "run", result), own_runs.explain(spec, result)
+    assert "OSError: [Errno 5] Input/output error (ending_job.py:" in result.stderr
+    assert (workspace / "atexit-a1").read_text() == (workspace / "finally-a1").read_text() == "xx"
+    ending_runs.assert_no_helpers(workspace)
+
+
 def test_a_stop_ends_a_script_that_hangs(workspace):
     process = ending_runs.start_until_due(
         ending_runs.spec_of(workspace, "earlier", "thread", ranks=(1,)))

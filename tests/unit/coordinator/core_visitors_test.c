@@ -133,7 +133,7 @@ static void test_a_silent_visitor_is_waited_for_as_the_model_or_the_spec_says(vo
     config.lease_ms = 10000;
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         log_count = 0;
-        config.visitor_lease_ms = cases[i].set_ms;
+        config.silence_ms = cases[i].set_ms;
         struct core *c = a_visitor_arrives();
         core_set_state_bytes(c, cases[i].bytes);
         assert_int_equal(silence_that_costs_a_replica(c), cases[i].waits_ms + 500);

@@ -1,0 +1,22 @@
+#include "base/patience.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "base/base.h"
+
+#define VARIABLE "VIADUCT_SILENCE_SECONDS"
+
+void patience_set(uint32_t seconds)
+{
+    char text[16];
+    snprintf(text, sizeof text, "%u", seconds);
+    CHECK((seconds ? setenv(VARIABLE, text, 1) : unsetenv(VARIABLE)) == 0);
+}
+
+uint64_t patience_at_least_ms(uint64_t usual_ms)
+{
+    const char *text = getenv(VARIABLE);
+    uint64_t seconds = text ? strtoull(text, NULL, 10) : 0;
+    return seconds <= UINT32_MAX ? MAX(usual_ms, seconds * 1000) : usual_ms;
+}

@@ -1,0 +1,16 @@
+/* coordinator.silence_seconds for code that cannot read the spec. Each deadline for a process, a
+ * host or a GPU that does not answer is at least that long. */
+#ifndef VIADUCT_BASE_PATIENCE_H
+#define VIADUCT_BASE_PATIENCE_H
+
+#include <stdint.h>
+
+#define PATIENCE_ADVICE "if it is only slow, raise coordinator.silence_seconds"
+
+/* For this process and all that it starts, through the environment. Call it before any thread
+ * starts. 0: the spec has no such key. */
+void patience_set(uint32_t seconds);
+/* usual_ms, or the key's value if that is more. */
+uint64_t patience_at_least_ms(uint64_t usual_ms);
+
+#endif
