@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "ps/host_private.h"
+#include "base/patience.h"
 
 #define SNAPSHOTS_WAITING 4
 /* fewer wait when they are larger together, but always the newest */
@@ -86,7 +87,8 @@ static void load_work(void *arg)
                    : err_set(&l->err, ERR_NO_MEMORY, "no memory to look for checkpoints");
     if (rc == 0)
         err_set(&l->err, ERR_NOT_FOUND,
-                "the checkpoint of step %llu, generation %u is not in any folder of %s",
+                "the checkpoint of step %llu, generation %u is not in any folder of %s; if a disk "
+                "is only slow, raise coordinator.silence_seconds",
                 (unsigned long long)plan_steps(l->host->config.plan, l->version),
                 l->core.generation, l->root);
     load_listed(&l->core, found, count, rc);
@@ -180,7 +182,7 @@ static void load_checkpoint(struct ps_host *h, uint64_t version)
     uint64_t checkpoint_bytes = bytes_of(h->layout->elems * (1 + h->slot_count));
     *l = (struct load){.host = h, .version = version, .generation = shard_generation(h->core)};
     load_init(&l->core, h->config.plan->site_name[h->config.site], version, h->view.base_generation,
-              now(h) + load_wait_ms(checkpoint_bytes));
+              now(h) + patience_at_least_ms(load_wait_ms(checkpoint_bytes)));
     snprintf(l->root, sizeof l->root, "%s/%s", h->config.run_dir,
              is_of_another_run(l) ? CKPT_FROM_DIR : "ckpt");
     l->weights = pages_alloc(bytes_of(h->floats + 16), &err);
