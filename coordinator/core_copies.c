@@ -333,9 +333,31 @@ void ckpt_published(struct core *c, struct core_out *out, const struct msg_publi
         settle_copies(c, out, d);
 }
 
+/* The run waits for it, some sites have refused it, and the others that have it are gone. */
+static bool is_hopeless(const struct core *c, const struct decided *d)
+{
+    uint64_t holders = permanent(c, d->entry.site_mask);
+    bool awaited = d->entry.step == c->plan.rounds || !ckpt_phase_saved(c);
+    if (!awaited || d->entry.step != core_round(c) || permanent(c, d->published) ||
+        !(holders & d->refused))
+        return false;
+    for (unsigned i = 0; i < c->plan.site_count; i++)
+        if ((holders & ~d->refused) >> i & 1 &&
+            c->now_ms - c->agent[i].heard_ms <= MAX(silence_ms(c), gang_ms(c)))
+            return false;
+    return true;
+}
+
 void ckpt_tick(struct core *c, struct core_out *out)
 {
     ckpt_decide(c, out);
+    if (newest(c) && !core_over(c) && is_hopeless(c, newest(c))) {
+        core_give_up(c, out,
+                     "no site could publish the checkpoint of step %llu: it failed at some sites, "
+                     "and the others do not answer; `viaduct logs` has the cause",
+                     step_of(c, newest(c)->entry.step));
+        return;
+    }
     for (unsigned i = 0; i < c->saves.decided_count; i++)
         if (&c->saves.decided[i] == newest(c) || is_current(c, &c->saves.decided[i]))
             settle_copies(c, out, &c->saves.decided[i]);
