@@ -2,6 +2,7 @@
  * thread, except publishing (publish.c). */
 #include "agent/agent_private.h"
 #include "agent/scripts.h"
+#include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "slurm/slurm.h"
 #include "base/patience.h"
@@ -263,6 +264,16 @@ static void on_view(struct agent *a, const struct msg_view *m)
     agent_follow_view(a);
 }
 
+/* `viaduct join` may then follow into the recovery run. */
+static void note_completed(struct agent *a)
+{
+    struct err err = ERR_INIT;
+    char path[700];
+    snprintf(path, sizeof path, "%s/" ENROL_COMPLETED_FILE, a->run.path);
+    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
+        log_warn(&a->log, "%s", err.text);
+}
+
 /* How the run ended, the coordinator's own exit says; but a visitor is its own. It waits for the
  * next start of a stopped run where that is the usual course: when the run, or the visitor itself,
  * is a Slurm job. */
@@ -270,6 +281,8 @@ static void stop_asked(struct agent *a, enum stop_why why)
 {
     bool waits = agent_is_visiting() && why == STOP_REQUESTED &&
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
+    if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
+        note_completed(a);
     a->told_to_stop = true;
     a->sent_away = agent_is_visiting() && why == STOP_FAILED;
     waits = waits || a->goes_without_world;

@@ -244,7 +244,8 @@ static int check_start(const char *run, const struct job *job, const struct args
                            "the recovery run needs the Slurm job of site '%s'; submit it with the "
                            "same keys: viaduct submit %s/spec.yaml --dir %s KEY=VALUE",
                            job->spec.sites[i].name, run, run);
-    return recovery_check_idle(run, err);
+    /* A resume waits by itself for what a killed start has left. */
+    return recovery_matches(run, &job->spec) ? 0 : recovery_check_idle(run, err);
 }
 
 static bool is_completed(const char *run)

@@ -227,14 +227,14 @@ static void say(struct relay *r, const char *line)
 }
 
 /* "tls:HOST:PORT/NAME", first line of what the coordinator tells. */
-static void find_target(struct relay *r, char out[ADDRESS_BYTES])
+static void find_target(const char *dir, char out[ADDRESS_BYTES])
 {
     char path[PATH_MAX + 32];
     void *bytes = NULL;
     size_t size = 0;
     struct err none = ERR_INIT;
     out[0] = '\0';
-    snprintf(path, sizeof path, "%s/state/coordinator.addr", r->dir);
+    snprintf(path, sizeof path, "%s/state/coordinator.addr", dir);
     if (fs_read_file(&fs_real, path, 4096, &bytes, &size, &none) == 0 &&
         strncmp(bytes, "tls:", 4) == 0)
         snprintf(out, ADDRESS_BYTES, "%.*s", (int)strcspn((char *)bytes + 4, "/\n"),
@@ -257,10 +257,13 @@ static void say_who_joins(const struct relay *r)
 static bool look(struct relay *r)
 {
     char status[32], target[ADDRESS_BYTES], line[1200];
-    rundirs_status(r->dir, status, sizeof status);
-    find_target(r, target);
+    char second[PATH_MAX];
+    const char *dir = recovery_follow(r->dir, second);
+    rundirs_status(dir, status, sizeof status);
+    find_target(dir, target);
     bool runs = strcmp(status, "running") == 0 && *target, was = r->target[0] != '\0';
-    if (strcmp(status, "completed") == 0) {
+    if (strcmp(status, "completed") == 0 &&
+        (dir == second || !job_starts_recovery(&r->job->spec))) {
         say(r, "the run is completed");
         return false;
     }
@@ -277,7 +280,7 @@ static bool look(struct relay *r)
             : *status ? "the run has stopped; waiting for its next start"
                       : "waiting for the run to start; see squeue --me");
     say(r, line);
-    if (runs && !was && strstr(r->told, target))
+    if (runs && !was && dir != second && strstr(r->told, target))
         say_who_joins(r);
     return true;
 }

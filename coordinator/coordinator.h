@@ -36,6 +36,11 @@ struct enrol_token {
  * on the way with it. */
 int enrol_make_token(const char *run_dir, const char *job, const struct job_spec *spec,
                      unsigned site, bool another, char path[700], struct err *err);
+/* A run that a recovery run will follow prepares that one's job ID, authority and tokens, in a
+ * folder that is laid out as a run directory. A machine gets its token with its first files. */
+#define ENROL_NEXT_DIR "state/next"
+#define ENROL_NEXT_TOKEN_FILE "state/next.token" /* on that machine */
+#define ENROL_COMPLETED_FILE "state/completed"   /* there, once its own loop is complete */
 /* ERR_DENIED when it is not the newest one of the site or was used; else it is used now. */
 int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err);
 /* What a token says, without using it. */

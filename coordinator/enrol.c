@@ -141,8 +141,8 @@ static int new_secret(const char *run_dir, const char *site, char secret[2 * SEC
     return 0;
 }
 
-int enrol_make_token(const char *run_dir, const char *job, const struct job_spec *spec,
-                     unsigned site, bool another, char path[700], struct err *err)
+static int make_token(const char *run_dir, const char *job, const struct job_spec *spec,
+                      unsigned site, bool another, char path[700], struct err *err)
 {
     const char *name = spec->sites[site].name;
     char tls[700], file[700], secret[2 * SECRET_BYTES + 1], hash[SHA256_HEX], *text = NULL;
@@ -163,6 +163,41 @@ int enrol_make_token(const char *run_dir, const char *job, const struct job_spec
     hash_of(secret, hash);
     TRY(path_in(file, run_dir, "state/tokens/%s.sha256", name, err));
     return fs_publish_secret(&fs_real, file, hash, strlen(hash), err);
+}
+
+static int open_next(const char *dir, struct rundir *next, struct err *err)
+{
+    char path[700], text[20];
+    uint8_t id[8];
+    TRY(path_in(path, dir, "state/tls", "", err));
+    TRY(fs_mkdirs(&fs_real, path, err));
+    TRY(path_in(path, dir, "state/job", "", err));
+    random_bytes(id, sizeof id);
+    hex_of(id, sizeof id, text);
+    text[2 * sizeof id] = '\n';
+    if (access(path, F_OK) < 0)
+        TRY(fs_publish_file(&fs_real, path, text, 2 * sizeof id + 1, err));
+    TRY(rundir_look(next, dir, err));
+    TRY(path_in(path, dir, "state", "", err));
+    TRY(fs_make_private(path, NULL, err));
+    TRY(path_in(path, dir, "state/tls", "", err));
+    return identity_make_ca(path, next->job, err);
+}
+
+int enrol_make_token(const char *run_dir, const char *job, const struct job_spec *spec,
+                     unsigned site, bool another, char path[700], struct err *err)
+{
+    char dir[700];
+    struct rundir next;
+    TRY(path_in(dir, run_dir, ENROL_NEXT_DIR, "", err));
+    if (job_starts_recovery(spec)) {
+        TRY(open_next(dir, &next, err));
+        TRY(make_token(dir, next.job, spec, site, another, path, err));
+    } else { /* a resume has taken the recovery out of the spec */
+        TRY(path_in(path, dir, "state/tokens/%s.token", spec->sites[site].name, err));
+        unlink(path);
+    }
+    return make_token(run_dir, job, spec, site, another, path, err);
 }
 
 int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err)
@@ -266,31 +301,49 @@ static int pack_files(struct writer *w, const char *run_dir, const char *site, s
                   : 0;
 }
 
+/* *bytes stays NULL without the file. */
+static int read_if_there(const char *dir, const char *name, const char *site, size_t most,
+                         void **bytes, size_t *size, struct err *err)
+{
+    char path[700];
+    TRY(path_in(path, dir, name, site, err));
+    return access(path, F_OK) == 0 ? fs_read_file(&fs_real, path, most, bytes, size, err) : 0;
+}
+
 int enrol_pack(const char *run_dir, const char *site, const char *program, void **out, size_t *size,
                struct err *err)
 {
     size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = 0, secrets_size = 0;
-    void *script = NULL, *secrets = NULL;
-    char path[700];
-    TRY(path_in(path, run_dir, SECRETS_FILE, site, err));
-    if (access(path, F_OK) == 0)
-        TRY(fs_read_file(&fs_real, path, SECRETS_BYTES_MAX, &secrets, &secrets_size, err));
-    if (program && worker_pack(program, &script, &script_size, err) < 0) {
+    size_t token_size = 0;
+    void *script = NULL, *secrets = NULL, *token = NULL;
+    TRY(read_if_there(run_dir, SECRETS_FILE, site, SECRETS_BYTES_MAX, &secrets, &secrets_size,
+                      err));
+    if (read_if_there(run_dir, ENROL_NEXT_DIR "/state/tokens/%s.token", site, FILE_MAX, &token,
+                      &token_size, err) < 0 ||
+        (program && worker_pack(program, &script, &script_size, err) < 0)) {
         free(secrets);
+        free(token);
         return err->code;
     }
-    uint8_t *image = malloc(most + 2 * sizeof(uint32_t) + script_size + secrets_size);
+    size_t more = 3 * sizeof(uint32_t) + script_size + secrets_size + token_size;
+    uint8_t *image = malloc(most + more);
     CHECK(image != NULL);
     struct writer w = writer_over(image, most);
     int rc = pack_files(&w, run_dir, site, err);
-    w.size += 2 * sizeof(uint32_t) + script_size + secrets_size;
+    w.size += more;
     put_u32(&w, (uint32_t)script_size);
     if (script_size)
         put_bytes(&w, script, script_size);
-    if (secrets_size) { /* only a spec with private values has this part */
+    /* Only a spec with private values, or with a recovery run, has these parts. */
+    if (secrets_size || token_size)
         put_u32(&w, (uint32_t)secrets_size);
+    if (secrets_size)
         put_bytes(&w, secrets, secrets_size);
+    if (token_size) {
+        put_u32(&w, (uint32_t)token_size);
+        put_bytes(&w, token, token_size);
     }
+    free(token);
     free(script);
     free(secrets);
     if (rc < 0) {
@@ -321,13 +374,13 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
         if (!file[i].data || r.bad)
             return err_set(err, ERR_CORRUPT, "the coordinator's answer is incomplete");
     }
-    struct bytes secrets = {0};
-    bool has_secrets = !reader_done(&r);
-    if (has_secrets) {
-        secrets.size = get_count(&r, SECRETS_BYTES_MAX);
-        secrets.data = get_bytes(&r, secrets.size);
+    struct bytes secrets = {0}, token = {0}, *last = NULL;
+    for (unsigned i = 0; i < 2 && !r.bad && !reader_done(&r); i++) {
+        last = i ? &token : &secrets;
+        last->size = get_count(&r, i ? FILE_MAX : SECRETS_BYTES_MAX);
+        last->data = get_bytes(&r, last->size);
     }
-    if (!reader_done(&r) || (has_secrets && (r.bad || !secrets.size)))
+    if (!reader_done(&r) || (last && (r.bad || !last->size)))
         return err_set(err, ERR_CORRUPT,
                        "the coordinator's answer is longer than this program expects; install the "
                        "same version on all machines");
@@ -336,8 +389,11 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
     if (script->size)
         TRY(fs_publish_secret(&fs_real, path, script->data, script->size, err));
     TRY(path_in(path, dir, SECRETS_FILE, site, err));
-    if (has_secrets)
+    if (secrets.size)
         TRY(fs_publish_secret(&fs_real, path, secrets.data, secrets.size, err));
+    TRY(path_in(path, dir, ENROL_NEXT_TOKEN_FILE, site, err));
+    if (token.size)
+        TRY(fs_publish_secret(&fs_real, path, token.data, token.size, err));
     for (unsigned i = 0; i < ARRAY_LEN(files); i++)
         if (i != LAST)
             TRY(write_one(dir, site, i, file[i], err));

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "report/report.h"
 #include "base/fsprobe.h"
 #include "export/export.h"
 #include "export/registry_db.h"
@@ -223,6 +224,9 @@ static int read_run(const char *run, const char *model, struct registry_version 
     TRY(path_in(path, from->folder, from->model, err));
     if (*out->evaluation_sha256)
         TRY(path_in(path, "evaluation", from->evaluation, err));
+    TRY(path_in(run, REPORT_LINEAGE_FILE, from->lineage, err));
+    if (fs_real.size(fs_real.state, from->lineage) < 0)
+        from->lineage[0] = '\0';
     return read_settings(run, out, from, err);
 }
 

@@ -315,6 +315,12 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
         if (file_copy(from->labels, to, err) < 0)
             return err_wrap(err, "serve.labels");
     }
+    if (*from->lineage) {
+        TRY(path_in(copy, VERSION_OWN, to, err));
+        TRY(registry_mkdirs(root, to, err));
+        TRY(path_in(copy, VERSION_OWN "/lineage.json", to, err));
+        TRY(file_copy(from->lineage, to, err));
+    }
     TRY(file_list_read(in->files, copy, NULL, err));
     TRY(file_list_hash(in->files, copy, err));
     return check_model(from->model, in->files, v, err);

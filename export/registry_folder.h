@@ -10,7 +10,7 @@
 
 /* Where the files of a new version come from. "": there is none. */
 struct version_source {
-    char model[PATH_MAX], evaluation[PATH_MAX], labels[PATH_MAX];
+    char model[PATH_MAX], evaluation[PATH_MAX], labels[PATH_MAX], lineage[PATH_MAX];
     char main_file[REGISTRY_NAME_MAX], main_sha256[SHA256_HEX]; /* as the model card has them */
     char folder[REGISTRY_NAME_MAX];                             /* `model`, below RUN/export */
     char measured[REGISTRY_REASON_MAX]; /* what its server showed during the export */

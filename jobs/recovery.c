@@ -57,16 +57,6 @@ static void check_shrink(struct job *job, const struct tree *root)
             }
 }
 
-static void check_sites(struct job *job, const struct tree *root)
-{
-    const struct job_spec *s = &job->spec;
-    for (uint32_t i = 0; job_starts_recovery(s) && i < s->site_count; i++)
-        if (s->sites[i].via == VIA_JOIN)
-            problem_at(job, tree_at(root, "export"), "export", "train without that site",
-                       "site '%s' joins, and cannot follow into the recovery run",
-                       s->sites[i].name);
-}
-
 void check_recovery(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
@@ -79,7 +69,6 @@ void check_recovery(struct job *job, const struct tree *root)
     r->prune_epochs = s->prune.epochs;
     s->prune.sparsity = s->prune.epochs = 0;
     check_shrink(job, root);
-    check_sites(job, root);
     refuse_both(job, root, "export.recover.steps", "export.recover.epochs");
     if (r->given && !job_recovers(s))
         problem_at(job, tree_at(root, "export.recover"), "export.recover",

@@ -14,6 +14,8 @@
 #define DIALS_MAX 3     /* over a path that drops large packets: each time with smaller ones */
 #define EARLY_MS 3000   /* a run writes its tokens a moment before its coordinator listens */
 #define REDIAL_MS 200
+#define FIRST_MS 30000   /* until the run before a recovery run has ended */
+#define SECOND_MS 600000 /* until a recovery run starts */
 #define OVERRIDES_MAX 80 /* more than a command line has */
 
 static int dial(struct joining *j, struct err *err);
@@ -65,6 +67,11 @@ static void on_redial(void *arg)
         loop_stop(j->loop);
 }
 
+static uint64_t early_ms(const struct joining *j)
+{
+    return j->second ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
+}
+
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct joining *j = arg;
@@ -74,7 +81,10 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
             loop_stop(j->loop);
         return;
     }
-    if (!j->opened && why->code == ERR_TEMPORARY && loop_now_ms(j->loop) - j->asked_ms < EARLY_MS) {
+    /* The first run's coordinator may still have the port. */
+    bool early =
+        why->code == ERR_TEMPORARY || (j->second && loop_now_ms(j->loop) - j->asked_ms < FIRST_MS);
+    if (!j->opened && early && loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) {
         timer_start(j->loop, REDIAL_MS, 0, on_redial, j);
         return;
     }
@@ -128,8 +138,7 @@ int join_check_override(const char *override, struct err *err)
                    override);
 }
 
-/* "key='path'", as YAML has it. */
-static void write_path(char out[PATH_MAX + 40], const char *key, const char *path)
+void joining_path_override(char out[PATH_MAX + 40], const char *key, const char *path)
 {
     size_t n = (size_t)snprintf(out, PATH_MAX + 40, "%s='", key);
     for (; *path && n + 4 < PATH_MAX + 40; path++) {
@@ -153,7 +162,7 @@ static void add_own(struct own_places *o, const char *key, const char *path)
 {
     if (!path)
         return;
-    write_path(o->text[o->used], key, path);
+    joining_path_override(o->text[o->used], key, path);
     o->override[o->override_count++] = o->text[o->used++];
 }
 

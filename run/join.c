@@ -372,12 +372,13 @@ static int tell_end(const struct joining *j)
     return script_failed ? err_exit_code(ERR_JOB) : 0;
 }
 
-int join_site(const struct join_request *q)
+int joining_visit(const struct join_request *q, bool second, bool *interrupted)
 {
     struct err err = ERR_INIT;
     struct joining j = {.q = q,
                         .address = q->address,
                         .site = q->site,
+                        .second = second,
                         .parent_pipe = {-1, -1},
                         .patience.longest_ms = q->patience_ms};
     snprintf(j.tls_address, sizeof j.tls_address, "tls:%.363s", j.address);
@@ -388,10 +389,12 @@ int join_site(const struct join_request *q)
     orphans_end();
     if (!rundirs_is_lost(&j.run))
         lease_give_back(j.dir);
+    rundirs_give_back(&j.run);
     if (rc < 0)
         return err_print(q->verb, &err);
     mpi_world_take_terminal();
     int code = tell_end(&j);
+    *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
     if (j.slurm)
         code = slurm_run_end(j.slurm, code == 0 && !slurm_run_signalled(j.slurm) ? "completed" : "",
                              code);

@@ -17,6 +17,8 @@ struct join_patience {
     uint64_t alone_since_ms, longest_ms;
 };
 bool join_again(struct join_patience *p, uint64_t lived_ms, uint64_t now_ms, bool alone);
+/* Whether the run that DIR has joined is complete, and a token for its recovery run is at hand. */
+bool join_second_is_next(const char *dir, const char *token_file);
 void join_default_dir(const char *site, const char *dir, char *out, size_t size);
 
 #endif

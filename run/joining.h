@@ -20,7 +20,8 @@ struct joining {
     unsigned dials;
     uint64_t asked_ms;
     bool opened, answered;
-    bool made; /* the folder: it was not there before */
+    bool second; /* it follows into a recovery run, which may not have started yet */
+    bool made;   /* the folder: it was not there before */
     char job_name[128];
     bool own_loop; /* of the run's spec */
     struct err err;
@@ -41,6 +42,10 @@ struct joining {
     uint64_t drain_ms;
 };
 
+/* One run, until the site has left. Returns the exit code. *interrupted: a signal made it leave. */
+int joining_visit(const struct join_request *q, bool second, bool *interrupted);
+/* "key='path'", as YAML has it. */
+void joining_path_override(char out[PATH_MAX + 40], const char *key, const char *path);
 /* The site's own folder. */
 int joining_make_folders(struct joining *j, struct err *err);
 /* Fills it with what the coordinator answers to the token, unless an earlier start did. */

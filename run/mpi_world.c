@@ -300,11 +300,27 @@ static bool has_trained(const struct world *w)
     return strcmp(status, "completed") == 0 && !rundir_stop_asked(w->dir, who);
 }
 
+static int visit_both(struct world *w, int *code, struct err *err)
+{
+    char second[PATH_MAX];
+    if (!join_second_is_next(w->dir, w->run->token)) {
+        TRY(take_part(w, false, code, err));
+        mpi_hosts_refresh(w->dir);
+        if (*code != 0 || !join_second_is_next(w->dir, w->run->token))
+            return 0;
+    }
+    recovery_find(w->dir, second);
+    snprintf(w->dir, sizeof w->dir, "%.599s", second);
+    return take_part(w, false, code, err);
+}
+
 static int take_part_in_both(struct world *w, int *code, struct err *err)
 {
     char second[PATH_MAX];
-    bool completed = false, recovers = job_starts_recovery(&w->job.spec) && !w->run->coordinator;
+    bool completed = false, recovers = job_starts_recovery(&w->job.spec);
     TRY(set_up(w, err));
+    if (w->run->coordinator)
+        return visit_both(w, code, err);
     if (w->run->resume)
         TRY(rundirs_completed(w->dir, &w->job, &completed, err));
     if (!recovers || !completed || w->run->from) {

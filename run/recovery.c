@@ -155,6 +155,20 @@ static int set_aside(const struct recovery *r, struct err *err)
     return fs_fsync_parent(&fs_real, to, err);
 }
 
+/* Joined machines have tokens for the identity that the first run has prepared. */
+static void take_identity(const struct recovery *r)
+{
+    char from[PATH_MAX + 32], to[PATH_MAX + 32];
+    struct err none = ERR_INIT;
+    snprintf(from, sizeof from, "%s/" ENROL_NEXT_DIR "/state", r->first);
+    snprintf(to, sizeof to, "%s/state", r->dir);
+    if (access(from, F_OK) == 0 && (fs_mkdirs_shared(r->dir, &none) < 0 || rename(from, to) < 0))
+        fprintf(stderr,
+                "viaduct run: warning: cannot move %s to %s (%s), so joined machines need the "
+                "new tokens of the recovery run\n",
+                from, to, strerror(errno));
+}
+
 int recovery_prepare(struct recovery *r, const char *first, struct job *job, struct err *err)
 {
     char head[HEAD_BYTES], teacher[64];
@@ -171,8 +185,10 @@ int recovery_prepare(struct recovery *r, const char *first, struct job *job, str
         return err_wrap(err, "the recovery run needs the last checkpoint of %s as its teacher",
                         first);
     r->resume = recovery_matches(first, &job->spec);
-    if (!r->resume)
+    if (!r->resume) {
         TRY(set_aside(r, err));
+        take_identity(r);
+    }
     char *request = job_recovery_json(&job->spec, true);
     CHECK(asprintf(&r->lineage, "%s\"step\": %llu, " REQUEST "%s}}\n", head,
                    (unsigned long long)steps, request) >= 0);

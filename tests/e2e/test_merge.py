@@ -96,6 +96,9 @@ def test_the_average_converts_exports_registers_and_starts_a_run(workspace, run)
     assert card["lineage"]["merged_from"] == sources
     assert harness.report(out)["lineage"]["merged_from"] == sources
     assert harness.report(out)["export"]["registered"]["version"] == 1
+    stored = next((workspace / "models/store").rglob("lineage.json"))
+    assert json.loads(stored.read_text()) == {"merged_from": sources}
+    ok("models", "verify", "--registry", workspace / "models")
     exported = load_file(out / "export/float/model.safetensors")
     assert all(np.array_equal(exported[name], merged[name]) for name in merged)
 
