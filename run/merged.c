@@ -161,9 +161,23 @@ static int make(const char *dir, const struct ckpt_source *source, unsigned coun
     return rc;
 }
 
+/* The export takes an average for a model as trained, so the gate would miss what pruning cost. */
+static int check_unpruned(const struct ckpt_source *source, unsigned count, struct err *err)
+{
+    for (unsigned i = 0; i < count; i++)
+        if (strcmp(source[i].manifest->meta.phase, phase_name(PHASE_PRUNE)) == 0)
+            return err_set(err, ERR_USAGE,
+                           "%s is pruned, and the gate could not compare an average with the model "
+                           "as trained; merge checkpoints from before the pruning, which `viaduct "
+                           "ckpt ls RUN` lists",
+                           source[i].dir);
+    return 0;
+}
+
 int merged_run_make(const char *dir, const struct ckpt_source *source, unsigned count,
                     struct ckpt_merged *done, char checkpoint[PATH_MAX], struct err *err)
 {
+    TRY(check_unpruned(source, count, err));
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     int rc = load_spec(&source[0], job, err);

@@ -117,12 +117,14 @@ def test_unrelated_weights_get_a_warning(workspace, run):
 
 def test_what_cannot_be_merged_leaves_nothing(workspace, run):
     wider = train(workspace / "wider", "model.hidden=[9]", "train.steps=1")
+    pruned = train(workspace / "pruned", "export.prune.epochs=0.25", "export.gate.max_total_drop=1")
     damaged = shutil.copytree(run / "ckpt/cloud/step-00000004", workspace / "damaged")
     part = next(damaged.glob("part-*"))
     part.write_bytes(part.read_bytes()[:-1] + b"x")
     before, out = sorted(workspace.iterdir()), ["--out", workspace / "out"]
     for args, code, words in (
             ([run, wider, *out], 2, "only checkpoints of one model"),
+            ([run, pruned, *out], 2, "from before the pruning"),
             ([run, damaged, *out], 3, "is damaged"),
             ([run, workspace / "none", *out], 4, "none"),
             ([run, *out], 2, "at least two"),
