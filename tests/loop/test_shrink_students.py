@@ -3,6 +3,7 @@ import json
 import random
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,9 +12,10 @@ from torch import nn
 from torch.nn import functional
 
 from viaduct.compress import pretrained
-from viaduct.compress.batches import default_inputs
+from viaduct.compress.batches import Outputs, default_inputs
 from viaduct.compress.needs import ExportError
-from viaduct.shrink import aware, wishes
+from viaduct.compress.scores import Metric, Question, evaluate
+from viaduct.shrink import aware, export, wishes
 from viaduct.shrink.recover import Lesson, lr_at
 from viaduct.shrink.task import Task, plain
 from viaduct.shrink.wishes import Aware, Wishes
@@ -200,6 +202,23 @@ def test_a_named_student_needs_the_teachers_output():
                                                                        nn.Linear(36, 4)))
     with pytest.raises(ExportError, match=r"returns \[\[8, 4\]\], and the teacher \[\[8, 3\]\]"):
         Lesson(task, Wishes(student=True))
+
+
+def test_a_metric_that_scores_only_the_teacher_is_refused():
+    (x, _), teacher, student = images(), Residual().eval(), Residual()
+    work = SimpleNamespace(model=student, outputs=Outputs(student, (x,)), request=dict.fromkeys(
+        ("dir", "quantize", "max_drop", "max_total_drop", "seed"), ""))
+    pipeline = export._Pipeline(work, teacher)
+    pipeline.inner = None
+
+    def both(metric):
+        return pipeline._both(lambda what: evaluate(work.outputs, [Question((x,), None, x)],
+                                                    Metric("custom", function=metric), what))
+
+    trained, recovered = both(lambda output, batch: -(output - teacher(batch)).abs().sum(1))
+    assert recovered.value < trained.value - 0.01
+    with pytest.raises(ExportError, match="cannot judge the student"):
+        both(lambda _, batch: teacher(batch).detach()[:, 0].round(decimals=2))
 
 
 def assert_gradients(lesson, batch, loss_of):

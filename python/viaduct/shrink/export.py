@@ -9,6 +9,7 @@ import torch
 
 from ..compress import pretrained
 from ..compress.batches import Inputs
+from ..compress.needs import ExportError
 from ..compress.pipeline import Pipeline
 from ..compress.scores import Scores
 from ..compress.search import References
@@ -55,7 +56,21 @@ class _Pipeline(Pipeline):
             trained = score("the trained model")
         finally:
             outputs.model, self.inner = kept
-        return References(trained, score("the recovered model"))
+        # The script's own variable `model` is the teacher here, and its metric= may call that.
+        called: set[int] = set()
+        hooks = [each.register_forward_pre_hook(lambda module, _: called.add(id(module)))
+                 for each in self._teacher.modules()
+                 if not isinstance(each, torch.jit.ScriptModule)]
+        try:
+            recovered = score("the recovered model")
+        finally:
+            for hook in hooks:
+                hook.remove()
+        if called and torch.equal(trained.values, recovered.values):
+            raise ExportError("run.export(metric=...) calls the script's model, which is the "
+                              "teacher, so the gate cannot judge the student. Compute the score "
+                              "from the metric's first argument, the output")
+        return References(trained, recovered)
 
 
 class StudentExport(Script, ExportRun):
