@@ -186,16 +186,26 @@ void process_before_exec(bool ours)
     sigprocmask(SIG_SETMASK, &none, NULL);
 }
 
-static void on_signal(int signo)
+static volatile sig_atomic_t outliving_pid;
+
+/* A forked child inherits this. Its parent must still be able to end it, as Python's
+ * multiprocessing does with daemons before it waits for them. */
+static void on_signal(int signo, siginfo_t *info, void *context)
 {
-    (void)signo;
+    (void)context;
+    if (signo == SIGTERM && info->si_pid == outliving_pid && getpid() != outliving_pid) {
+        (void)signal(signo, SIG_DFL);
+        (void)raise(signo);
+    }
 }
 
 void process_outlive_signals(void)
 {
     static const int asking[] = {SIGINT, SIGTERM, SIGHUP};
     /* a handler, not SIG_IGN: exec resets it */
-    struct sigaction now, outlive = {.sa_handler = on_signal, .sa_flags = SA_RESTART};
+    struct sigaction now,
+        outlive = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO | SA_RESTART};
+    outliving_pid = getpid();
     for (unsigned i = 0; i < sizeof asking / sizeof *asking; i++)
         if (sigaction(asking[i], NULL, &now) == 0 && now.sa_handler == SIG_DFL)
             sigaction(asking[i], &outlive, NULL);

@@ -113,6 +113,20 @@ static int outlives(void)
     return process_ignores(SIGTERM); /* by a handler, which exec does not pass on */
 }
 
+static int ends_its_fork(void)
+{
+    struct process_end end;
+    process_outlive_signals();
+    pid_t child = fork();
+    if (child == 0) {
+        alarm(60);
+        for (;;)
+            pause();
+    }
+    kill(child, SIGTERM);
+    return process_wait(child, &end) != PROCESS_ENDED || end.signo != SIGTERM;
+}
+
 static void in_a_child(int (*work)(void))
 {
     struct process_end end;
@@ -138,6 +152,7 @@ static void test_outlives_signals(void **state)
 {
     (void)state;
     in_a_child(outlives);
+    in_a_child(ends_its_fork);
 }
 
 static void test_says_how_a_child_ended(void **state)
