@@ -242,7 +242,15 @@ static int follow_agent(struct life *l, struct err *err)
         kill(l->worker, SIGKILL);
         l->dismiss_ms = UINT64_MAX;
     }
-    if (!l->next || l->worker || scripts_run(r, false))
+    if (!l->next || l->worker)
+        return 0;
+    /* Another rank may have made a start that this one has missed, and would wait for its end. */
+    if (r->incarnation + 1 < l->next) {
+        end_offspring(r, LEFTOVER_MS);
+        r->incarnation = l->next - 1;
+        say_ended(r);
+    }
+    if (scripts_run(r, false))
         return 0;
     end_offspring(r, LEFTOVER_MS);
     r->incarnation = l->next;
