@@ -114,8 +114,10 @@ static void advance_mark(struct history *h, const struct record *r, const struct
                                      .last_skipped = !!(r->flags & RECORD_SKIPPED)};
     if (h->plan.phases.count && r->round >= h->plan.phases.at[0].end)
         return;
-    if (m->weight == 0 || r->pass != m->pass)
-        h->loss_from = m->weight == 0 && r->first > 0 ? r->round : 0;
+    /* The weight is also 0 after known steps whose loss was not finite. */
+    bool blank = m->weight == 0 && r->round == h->first;
+    if (blank || r->pass != m->pass)
+        h->loss_from = blank && r->first > 0 ? r->round : 0;
     if (r->pass != m->pass)
         m->loss_sum = m->weight = 0;
     m->pass = r->pass;
