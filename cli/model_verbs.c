@@ -210,7 +210,7 @@ static struct job *job_with_recovery(const char *run, const struct args *a)
     return NULL;
 }
 
-/* The section `export` of the first run's spec and the command line, for the second run. */
+/* The second run gets the first one's section `export`, and the keys of the command line. */
 static int export_recovered(const char *second, struct job *job, const struct args *a,
                             struct err *err)
 {
@@ -226,6 +226,9 @@ static int export_recovered(const char *second, struct job *job, const struct ar
         job_make_recovery(job, stored->spec.recovery.teacher);
         whole.override[0] = section = job_export_override(job);
         whole.override_count = 1;
+        for (unsigned i = 0; i < a->override_count && whole.override_count < CLI_OVERRIDES_MAX; i++)
+            if (strncmp(a->override[i], "serve.", 6) == 0)
+                whole.override[whole.override_count++] = a->override[i];
         rc = export_whole(second, &whole, err);
     }
     free(section);

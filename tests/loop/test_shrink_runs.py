@@ -60,6 +60,13 @@ def test_a_student_has_fewer_channels_and_keeps_its_zeros(cnn):
     assert not (cnn.parent / "cleaned-up").exists()
 
 
+def test_limits_on_the_command_line_reach_the_export_of_the_student(cnn):
+    done = harness.viaduct("export", cnn, "serve.limits.p50_ms=1e6", "export.quantize.images=16",
+                           timeout=own_runs.TIMEOUT_S)
+    assert done.returncode == 0, done.stderr
+    assert harness.report(cnn / "recovery")["export"]["served"]["server"]["text"]
+
+
 def test_kills_and_a_stop_change_no_bit(socket, cnn, workspace):
     spec = spec_of(socket, workspace, "cnn", "a/0:1", "b/0:4", "a/1:9:hold", ranks=(2, 1),
                    export=taught_by(cnn, CNN))
