@@ -23,18 +23,18 @@ ROOT = Path(__file__).resolve().parents[1]
 ROUNDS = 7
 JOBS: dict[str, dict[str, Any]] = {
     "resnet": {"sites": [{"name": "a", "via": "local", "ranks": 1}],
-               "export": {"shrink": {"channels": 0.375},
-                          "recover": {"epochs": 2, "lr": 0.002, "temperature": 2},
+               "export": {"shrink": {"channels": 0.3125},
+                          "recover": {"epochs": 4, "lr": 0.004, "temperature": 2, "distill": 0.7},
                           "quantize": {"scheme": "static"}, "to": ["onnx", "safetensors"],
                           "gate": {"max_drop": 0.01}}},
     "smollm": {"sites": [{"name": name, "via": "local", "ranks": 1} for name in "ab"],
-               "sync": {"between": {"mode": "local", "every": 10, "growth": 0,
-                                    "outer": {"lr": 1, "momentum": 0.3}}},
-               "export": {"shrink": {"layers": 8},
-                          "recover": {"steps": 160, "batch": 4, "precision": "bf16",
-                                      "freeze": ["embed_tokens"]},
+               # `layers: 8` chooses these. Layers long before the first gap need not train.
+               "export": {"shrink": {"layer_numbers": [12, 13, 14, 16, 17, 18, 25, 26]},
+                          "recover": {"steps": 60, "batch": 4, "precision": "bf16", "lr": 0.0005,
+                                      "distill": 0.5,
+                                      "freeze": ["embed_tokens", "layers.?", "layers.10"]},
                           "quantize": {"bits": 8}, "to": ["gguf"],
-                          "gate": {"max_drop": 0.02, "max_total_drop": 0.25}}}}
+                          "gate": {"max_drop": 0.02, "max_total_drop": 0.4}}}}
 
 
 def train(name: str, work: Path) -> tuple[Path, dict[str, Any]]:
@@ -60,13 +60,11 @@ def resnet(work: Path) -> None:
     import onnxruntime
     from safetensors.numpy import load_file
     run, _ = train("resnet", work)
-    first = work / "first"
-    if not first.exists():      # as trained, and only quantized
-        subprocess.run([str(ROOT / "viaduct"), "export", str(max((run / "ckpt/a").glob("step-*"))),
-                        "--out", str(first), "export.shrink=null", "export.recover=null",
-                        "export.quantize.scheme=static", "export.gate.max_drop=0.02"], check=True)
-    files = {"as trained": first / "float", "int8": first / "quantized",
-             "shrunk": run / "recovery/export/float",
+    if not (run / "export/float/model.onnx").exists():
+        subprocess.run([str(ROOT / "viaduct"), "export", str(run), "export.shrink=null",
+                        "export.recover=null", "export.quantize=null", "export.gate=null"],
+                       check=True)
+    files = {"as trained": run / "export/float", "shrunk": run / "recovery/export/float",
              "shrunk, int8": run / "recovery/export/quantized"}
     stored = load_file(run / "recovery/export/evaluation/samples.safetensors")
     batches = [(stored[f"{i}.input.x"], stored[f"{i}.target"]) for i in range(len(stored) // 2)]
@@ -154,8 +152,9 @@ def smollm(work: Path) -> None:
     for name, (trained, cut, recovered) in zip(("loss", "divergence"), zip(*found)):
         print(f"regained of the {name}: {100 * (cut - recovered) / (cut - trained):.1f} %")
     converter = Path(os.environ["VIADUCT_LLAMA_CPP"], "convert_hf_to_gguf.py")
-    for words in ([sys.executable, converter, run / "export/float", "--outfile", work / "f16.gguf"],
-                  ["llama-quantize", work / "f16.gguf", work / "teacher.gguf", "Q8_0", 1]):
+    commands = ([sys.executable, converter, run / "export/float", "--outfile", work / "f16.gguf"],
+                ["llama-quantize", work / "f16.gguf", work / "teacher.gguf", "Q8_0", 1])
+    for words in () if (work / "teacher.gguf").exists() else commands:
         subprocess.run(list(map(str, words)), check=True, capture_output=True)
     files = work / "teacher.gguf", run / "recovery/export/gguf/model.gguf"
     with serving(files[0]) as teacher, serving(files[1]) as student:

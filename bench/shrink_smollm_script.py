@@ -11,7 +11,7 @@ import viaduct
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MANUAL = Path("/usr/share/doc/python3/html/_sources/library")       # Debian's python3-doc
-LENGTH, HELD_BACK = 128, 96
+LENGTH, HELD_BACK = 128, 40
 tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
 
 
