@@ -167,6 +167,15 @@ def test_channels_of_any_module_go_and_its_classes_stay():
     torch.testing.assert_close(task.answer(student), task.answer(model))
 
 
+def test_a_narrow_layer_keeps_one_channel_and_the_summary_says_what_went():
+    lesson, choices = chosen(task_of(Residual(), images()), channels=0.98)
+    assert lesson.student.block.weight.shape == (1, 1, 3, 3)
+    share = 100 * sum(p.numel() for p in lesson.student.parameters()) / sum(
+        p.numel() for p in Residual().parameters())
+    assert lesson.maker.describe(choices) == [
+        f"channels removed from 3 of 3 layers, which leaves {share:.3g} % of the parameters"]
+
+
 class Fixed(Residual):
     def forward(self, x):
         return self.head(self.stem(x).view(-1, 32, 16).mean(2))

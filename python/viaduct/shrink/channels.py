@@ -46,14 +46,19 @@ def cut(task: Task, share: float) -> torch.nn.Module:
     import torch_pruning
     model = clone(task.teacher).requires_grad_()
     last, function = last_layers(model, task), task.function(model)
-    widths = [len(each.weight) for each in model.modules() if has_matrix(each) and each not in last]
+    inner = [each for each in model.modules() if has_matrix(each) and each not in last]
+    widths = [len(each.weight) for each in inner]
+    # torch-pruning leaves a layer whole if none of its channels would stay.
+    narrow = {each: max(1 - 1.5 / width, 0) for each, width in zip(inner, widths)
+              if width * (1 - share) < 1}
     try:
         with torch.enable_grad(), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             torch_pruning.pruner.BasePruner(
                 model, task.tensors(task.samples[0]),
                 torch_pruning.importance.GroupMagnitudeImportance(p=2), pruning_ratio=share,
-                ignored_layers=last, forward_fn=lambda _, given: function(*given),
+                pruning_ratio_dict=narrow, ignored_layers=last,
+                forward_fn=lambda _, given: function(*given),
                 round_to=MULTIPLE if min(widths, default=0) * (1 - share) >= 2 * MULTIPLE else None,
             ).step()
         task.answer(model)
@@ -63,6 +68,15 @@ def cut(task: Task, share: float) -> torch.nn.Module:
     if size_of(model) == size_of(task.teacher):
         raise rebuild.refusal(model, "channels", "it has no channels that can go")
     return model
+
+
+def describe(teacher: torch.nn.Module, student: torch.nn.Module) -> str:
+    """Rounding, and layers that cannot be cut, make that differ from the share in the spec."""
+    pairs = [(after.weight.shape, teacher.get_submodule(name).weight.shape)
+             for name, after in student.named_modules() if has_matrix(after)]
+    return (f"channels removed from {sum(after != before for after, before in pairs)} of "
+            f"{len(pairs)} layers, which leaves {100 * size_of(student) / size_of(teacher):.3g} % "
+            "of the parameters")
 
 
 def size_of(model: torch.nn.Module) -> int:

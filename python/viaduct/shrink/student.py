@@ -48,6 +48,7 @@ class Maker:
     def __init__(self, task: Task, wishes: Wishes) -> None:
         self._task, self._wishes = task, wishes
         self._cuts = cuts_of(task.teacher, wishes, task.student)
+        self._cut_channels: list[str] = []
 
     def build(self) -> torch.nn.Module:
         """With the weights of any choice. It shares no tensor with the teacher."""
@@ -61,6 +62,7 @@ class Maker:
             student = plain(clone(made)).to(task.device)
         elif wishes.channels and not self._cuts:
             student = channels.cut(task, wishes.channels)
+            self._cut_channels = [channels.describe(task.teacher, student)]
         else:
             student = clone(self._apply([each.placeholder for each in self._cuts]))
         _freeze(student, wishes.freeze)
@@ -91,8 +93,7 @@ class Maker:
     def describe(self, choices: Sequence[Any]) -> list[str]:
         wishes = self._wishes
         words = [each.describe(choice) for each, choice in zip(self._cuts, choices)]
-        if wishes.channels and not self._cuts:
-            words.append(f"{100 * wishes.channels:g} % of the channels removed")
+        words += self._cut_channels
         words += ["a student of the script's"] * wishes.student
         words += [f"pruned to {100 * wishes.sparsity:g} % zeros"] * bool(wishes.sparsity)
         return words + ["trained for its quantization"] * bool(wishes.aware)
