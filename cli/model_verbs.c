@@ -194,6 +194,61 @@ static int export_whole(const char *run, const struct args *a, struct err *err)
 }
 
 /* ---- with a recovery run ---- */
+/* The section `export` of `job`, with what the recovery run in `second` trained by. NULL: its spec
+ * cannot be read. Else malloc. */
+static char *section_as_recovered(const char *second, const struct job *job)
+{
+    char spec[PATH_MAX + 16], *section = NULL;
+    struct err none = ERR_INIT;
+    struct job *stored = calloc(1, sizeof *stored), *mixed = malloc(sizeof *mixed);
+    CHECK(stored != NULL && mixed != NULL);
+    snprintf(spec, sizeof spec, "%s/spec.yaml", second);
+    if (job_load(stored, spec, NULL, 0, false, &none) == 0) {
+        *mixed = *job; /* owns nothing */
+        mixed->spec.recovery = stored->spec.recovery;
+        mixed->spec.recovery.teacher = NULL;
+        if (stored->spec.recovery.aware) {
+            mixed->spec.quantize = stored->spec.quantize;
+            mixed->spec.export_to = stored->spec.export_to;
+        }
+        section = job_export_override(mixed);
+    }
+    job_fini(stored);
+    free(stored);
+    free(mixed);
+    return section;
+}
+
+/* The keys that started a recovery run are not in the first run's spec. They hold unless the
+ * command line says otherwise. Takes over `job`. */
+static struct job *keep_recovery(const char *run, const char *spec, struct job *job,
+                                 const struct args *a)
+{
+    char second[PATH_MAX], *section = NULL;
+    const char *keys[CLI_OVERRIDES_MAX + 1];
+    struct err none = ERR_INIT;
+    if (recovery_find(run, second) && !recovery_matches(run, &job->spec))
+        section = section_as_recovered(second, job);
+    if (!section)
+        return job;
+    keys[0] = section;
+    memcpy(keys + 1, a->override, a->override_count * sizeof keys[0]);
+    struct job *kept = calloc(1, sizeof *kept);
+    CHECK(kept != NULL);
+    bool keeps = job_load(kept, spec, keys, a->override_count + 1, false, &none) == 0 &&
+                 recovery_matches(run, &kept->spec);
+    if (keeps)
+        fprintf(stderr,
+                "viaduct export: keeps the recovery run with the settings in %s/spec.yaml; to "
+                "start another, give the keys that should differ\n",
+                second);
+    struct job *unused = keeps ? job : kept;
+    job_fini(unused);
+    free(unused);
+    free(section);
+    return keeps ? kept : job;
+}
+
 /* NULL: the spec asks for none, or the stage will say what is wrong with it. Else malloc. */
 static struct job *job_with_recovery(const char *run, const struct args *a)
 {
@@ -204,7 +259,7 @@ static struct job *job_with_recovery(const char *run, const struct args *a)
     snprintf(spec, sizeof spec, "%s/spec.yaml", run);
     if (job_load(job, spec, a->override, a->override_count, false, &none) == 0 &&
         job_starts_recovery(&job->spec))
-        return job;
+        return keep_recovery(run, spec, job, a);
     job_fini(job);
     free(job);
     return NULL;

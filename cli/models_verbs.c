@@ -13,6 +13,7 @@ struct look {
     unsigned count;
     int64_t version;
     const char *comma;
+    char total[REGISTRY_REASON_MAX]; /* of that version, from the log */
 };
 
 int models_integer(const char *what, const char *text, int64_t least, int64_t *out, struct err *err)
@@ -145,6 +146,15 @@ static int show_line(void *arg, const struct registry_audit *a, struct err *err)
     return 0;
 }
 
+static int find_total(void *arg, const struct registry_audit *a, struct err *err)
+{
+    struct look *to = arg;
+    (void)err;
+    if (a->to == to->version && strcmp(a->action, "total") == 0)
+        snprintf(to->total, sizeof to->total, "%s", a->reason);
+    return 0;
+}
+
 /* A version of one model, as `key value` lines. */
 static int show_version(void *arg, const struct registry_version *v, const char *aliases,
                         struct err *err)
@@ -164,6 +174,8 @@ static int show_version(void *arg, const struct registry_version *v, const char 
            "float %s\n  gate        %s\n",
            v->model, (long long)v->version, *aliases ? aliases : "-", v->kind, (long long)v->bytes,
            accuracy, floats, gate);
+    if (*to->total)
+        printf("  in total    %s\n", to->total);
     printf("  format      %s%s%s\n  base model  %s\n  evaluation  %s\n", v->format,
            *v->method ? ", " : "", v->method, *v->base_model ? v->base_model : "-",
            *v->evaluation_sha256 ? v->evaluation_sha256 : "not stored");
@@ -195,8 +207,11 @@ static int show(struct registry *r, const struct args *a, struct err *err)
     if (a->positional_count == 3)
         TRY(models_integer("version", a->positional[2], 1, &to.version, err));
     TRY(check_there(r, model, to.version, err));
-    if (json) /* half of it would be none */
+    struct err later = ERR_INIT; /* the log is read again below */
+    if (json)                    /* half of it would be none */
         TRY(registry_audit(r, NULL, NULL, NULL, head, err));
+    else if (to.version)
+        (void)registry_audit(r, model, find_total, &to, head, &later);
     if (json)
         printf("{\"aliases\":{");
     TRY(registry_aliases(r, model, show_alias, &to, err));
@@ -325,7 +340,9 @@ static int act(const struct args *a, struct job *job, struct err *err)
         a->positional_count > nouns[n].most)
         return err_set(err, ERR_USAGE, "use: viaduct models %s [--registry DIR] [--json]",
                        nouns[n].use);
-    const struct job_spec *spec = n == REGISTER ? spec_of(a->positional[1], job) : NULL;
+    char second[PATH_MAX];
+    const char *run = n == REGISTER ? recovery_follow(a->positional[1], second) : NULL;
+    const struct job_spec *spec = run ? spec_of(run, job) : NULL;
     const char *model = args_value(a, "--model") ? args_value(a, "--model")
                         : spec                   ? spec->registry_model
                                                  : NULL;
@@ -335,7 +352,7 @@ static int act(const struct args *a, struct job *job, struct err *err)
     if (bad)
         return err_set(err, ERR_USAGE, "%s", bad);
     if (n == REGISTER)
-        TRY(registry_check_run(a->positional[1], model, err));
+        TRY(registry_check_run(run, model, err));
     TRY(registry_open(root, n == REGISTER, &r, err));
     struct err behind = ERR_INIT; /* told, and what was asked for is done all the same */
     bool looks = n == LS || n == SHOW || n == VERIFY;

@@ -118,6 +118,9 @@ static bool script_cannot_begin(struct shell *s, const struct msg_exited *m)
         m->who.site >= SITES_LIMIT || m->code == err_exit_code(ERR_TEMPORARY) ||
         (m->code < 0 && m->signal <= 0))
         return false;
+    /* A run that resumes at its last step commits none, and its scripts end as they should. */
+    if (m->code == 0 && m->signal <= 0 && core_phase(s->core) == CORE_FINISHING)
+        return false;
     for (unsigned i = 0; i < ARRAY_LEN(outside); i++)
         if (m->signal == outside[i])
             return false;

@@ -322,6 +322,8 @@ static int enter(struct registry *r, struct registration *g, struct err *err)
     char what[REGISTRY_REASON_MAX]; /* so that the log's chain covers every file */
     snprintf(what, sizeof what, "sha256 %s files %s", v->sha256, v->files_sha256);
     TRY(add_line(r, "register", v->model, "", 0, v->version, what, err));
+    if (*g->from.total)
+        TRY(add_line(r, "total", v->model, "", 0, v->version, g->from.total, err));
     const char *measured = g->from.measured;
     return *measured ? add_line(r, "gate", v->model, "", 0, v->version, measured, err) : 0;
 }

@@ -75,6 +75,24 @@ static bool read_earlier(const json_t *export, struct registry_version *out,
     return count(file, "bytes", &out->bytes);
 }
 
+/* A version's own figures are those of its quantization, and hide what was removed before it. */
+static void read_total(const json_t *export, struct version_source *from)
+{
+    const json_t *shrink = json_object_get(export, "shrink");
+    const char *loss =
+                   json_string_value(json_object_get(json_object_get(export, "served"), "text")),
+               *cut = json_string_value(json_object_get(shrink, "summary"));
+    double sparsity = real(json_object_get(export, "float"), "sparsity");
+    char pruned[64] = "", line[2 * REGISTRY_REASON_MAX];
+    if (!loss || !(json_is_object(shrink) || sparsity > 0))
+        return;
+    if (sparsity > 0)
+        snprintf(pruned, sizeof pruned, "pruned to a sparsity of %.2f", sparsity);
+    cut = cut && *cut ? cut : pruned;
+    snprintf(line, sizeof line, "%s%s%s", loss, *cut ? "; " : "", cut);
+    text_shorten(from->total, sizeof from->total, line);
+}
+
 static bool read_served(const json_t *export, struct registry_version *out,
                         struct version_source *from)
 {
@@ -87,6 +105,7 @@ static bool read_served(const json_t *export, struct registry_version *out,
     text(served, "metric", out->metric, sizeof out->metric);
     out->score = real(served, "score");
     text(json_object_get(served, "server"), "text", from->measured, sizeof from->measured);
+    read_total(export, from);
     if (!text(served, "format", out->format, sizeof out->format) ||
         !text(served, "folder", from->folder, sizeof from->folder) ||
         !text(served, "file", from->main_file, sizeof from->main_file))

@@ -14,6 +14,7 @@ struct version_source {
     char main_file[REGISTRY_NAME_MAX], main_sha256[SHA256_HEX]; /* as the model card has them */
     char folder[REGISTRY_NAME_MAX];                             /* `model`, below RUN/export */
     char measured[REGISTRY_REASON_MAX]; /* what its server showed during the export */
+    char total[REGISTRY_REASON_MAX];    /* its loss against the model as trained, and the cut */
     bool pruned_by_release;             /* whose gate did not look at the model before pruning */
 };
 

@@ -33,13 +33,13 @@ def test_slurm_requeues_the_job_in_the_middle(workspace, cluster):  # noqa: F811
 
 
 def test_export_starts_it_and_it_survives_a_kill_and_a_failed_gate(workspace):
-    job = Pruned(workspace, [{"name": "a"}], export={})
+    job = Pruned(workspace, [{"name": "a", "ranks": 2}], export={})
     job.ends(job.run())
     original = (job.dir / "export/float/model.safetensors").read_bytes()
     export = "export", os.path.relpath(job.dir, workspace), "export.recover.steps=40"
     keys = (*export, "export.prune.sparsity=0.5")
     process = job.start(*keys)
-    job.held(1, process)
+    job.held(2, process)
     process.kill()
     process.wait()
     harness.kill_all(job.second)
@@ -50,9 +50,11 @@ def test_export_starts_it_and_it_survives_a_kill_and_a_failed_gate(workspace):
     assert "max_total_drop" in harness.report(job.dir)["recovery"]["error"]
     assert not (job.second / "export/float").exists()
     assert (job.dir / "export/float/model.safetensors").read_bytes() == original
+    # Both ranks resume at the last step, and end without training.
     job.ends(job.start(*keys, "export.gate.max_total_drop=0.5"))
     job.check_recovered()
-    job.ends(job.start(*keys, "export.gate.max_total_drop=0.4"))
+    # export.recover.steps is remembered.
+    job.ends(job.start(*export[:2], keys[-1], "export.gate.max_total_drop=0.4"))
     served = harness.report(job.second)["export"]["models"][0]
     assert "-0.4000" in served["text"]
     assert (job.second / "state/job").read_text() == second_id

@@ -37,6 +37,11 @@ def test_a_joined_machine_follows_through_a_stop_into_the_registry(workspace):
         assert (folder / "state/job").read_text() == second_id
     assert harness.report(job.second)["batch"] == 16
     assert harness.report(job.second)["export"]["registered"]["version"] == 1
+    again = harness.viaduct("models", "register", job.dir)
+    assert again.stdout.strip() == "own version 1", again.stderr
+    shown = harness.viaduct("models", "show", "own", "1", "--registry", registry).stdout
+    total = shown.partition("  in total ")[2].partition("\n")[0]
+    assert "as trained" in total and "50 %" in total, shown
     stored = json.loads((registry / "store/own/1/viaduct/lineage.json").read_text())
     card = json.loads((job.second / "export/card/model-card.json").read_text())
     assert stored["recovers"] == card["lineage"]["recovers"] == teacher
