@@ -23,6 +23,7 @@ ROOT = Path(__file__).resolve().parents[1]
 ROUNDS = 7
 JOBS: dict[str, dict[str, Any]] = {
     "resnet": {"sites": [{"name": "a", "via": "local", "ranks": 1}],
+               "checkpoint": {"ram_every": 60},
                "export": {"shrink": {"channels": 0.3125},
                           "recover": {"epochs": 4, "lr": 0.004, "temperature": 2, "distill": 0.7},
                           "quantize": {"scheme": "static"}, "to": ["onnx", "safetensors"],
@@ -41,7 +42,7 @@ def train(name: str, work: Path) -> tuple[Path, dict[str, Any]]:
     """Returns the first run, and the report of the recovery."""
     run = work / "run"
     (work / "job.yaml").write_text(json.dumps({
-        "viaduct": "v1", "name": name, "parallel": "script", "checkpoint": {"ram_every": 60},
+        "viaduct": "v1", "name": name, "parallel": "script",
         "worker": {"program": str(ROOT / f"bench/shrink_{name}_script.py")}, **JOBS[name]}))
     if not (run / "recovery/export/card").exists():
         subprocess.run([str(ROOT / "viaduct"), "run", str(work / "job.yaml"), "--dir", str(run),
