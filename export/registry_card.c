@@ -177,7 +177,8 @@ int version_check_pruned(const char *run, const struct registry_version *v, stru
     char path[PATH_MAX];
     void *bytes;
     size_t size;
-    TRY(path_in(run, "export/result.json", path, err));
+    if (snprintf(path, sizeof path, "%s/export/result.json", run) >= (int)sizeof path)
+        return err_set(err, ERR_USAGE, "the path %.200s is too long", run);
     TRY(fs_read_file(&fs_real, path, RESULT_BYTES, &bytes, &size, err));
     json_t *result = json_loadb(bytes, size, 0, NULL);
     double trained = real(result, "eval_accuracy");
