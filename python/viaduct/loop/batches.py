@@ -84,7 +84,7 @@ class Feeds:
         """The first step shows how many batches a step takes."""
         with contextlib.suppress(TypeError):        # a stream has no length
             position = self.steps.position
-            if source.position == 0 and self._batches < len(source):
+            if self._batches < len(source) and source.position == 0:
                 self._batches = 0       # the last step of a pass may be short: take the next
             elif position.count:
                 left = (position.count - position.at) * len(source) - source.position
