@@ -163,7 +163,7 @@ def specs_are_valid(work):
     for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name == "language-models.md":       # no built-in model has these formats
+            if page.name in ("language-models.md", "shrink.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if not own:
                 continue
@@ -274,7 +274,7 @@ def doctors(work):
 
 
 # ---- completion ----
-CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert"]), ("viaduct ckpt show --", ["--dtype", "--split", "--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
+CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "merge"]), ("viaduct ckpt show --", ["--dtype", "--split", "--out", "--weights", "--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
          ("viaduct run job.yaml train.op", ["train.optimizer."]), ("viaduct run job.yaml train.optimizer.name=", ["train.optimizer.name=sgd", "train.optimizer.name=adamw"]),
          ("viaduct run job.yaml train.lane", ["train.lanes="]), ("viaduct status ", ["runs/", "runs/first"]), ("viaduct status runs/f", ["runs/first"]), ("viaduct plan j", ["job.yaml"]),
          ("viaduct drain runs/first --site ", ["edge", "home"]), ("viaduct run job.yaml --dir=ru", ["--dir=runs/", "--dir=runs/first"]), ("viaduct nonsense ", []), ("viaduct validate ./none/", [])]
