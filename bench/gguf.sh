@@ -3,6 +3,7 @@
 # memory. usage: bench/gguf.sh [--help]. VIADUCT_LLAMA_CPP may name a built clone of llama.cpp.
 set -eu
 cd "$(dirname "$0")/.."
+bash tests/deps.sh bench
 bash tests/oracle/compress_tools.sh converter
 export PATH=$PWD/build/venv-oracle/bin:$PATH PYTHONPATH=$PWD/build/compress/converter
 export VIADUCT_LLAMA_CPP=${VIADUCT_LLAMA_CPP:-$PWD/build/llama.cpp} HF_HUB_DISABLE_TELEMETRY=1

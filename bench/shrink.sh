@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # A smaller model through a recovery run, beside the model as trained.
 # usage: bench/shrink.sh resnet|smollm [FOLDER]; a run in FOLDER is kept, and resumed.
-# Needs Debian's dataset-fashion-mnist, or python3-doc. A llama.cpp on the PATH comes first.
+# A llama.cpp on the PATH comes first.
 set -eu
 cd "$(dirname "$0")/.."
+bash tests/deps.sh bench
 bash tests/oracle/venv.sh shrink
 if [ "${1:?usage: bench/shrink.sh resnet|smollm [FOLDER]}" = smollm ]; then
     command -v llama-server >/dev/null || bash tests/oracle/tools.sh llama

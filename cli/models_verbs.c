@@ -236,7 +236,10 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
     struct registry_version *v = calloc(1, sizeof *v);
     CHECK(v != NULL);
     char second[PATH_MAX];
-    int rc = registry_register(r, recovery_follow(a->positional[1], second), model, v, err);
+    const char *run = recovery_follow(a->positional[1], second);
+    if (run == second)
+        fprintf(stderr, "viaduct models: takes the model of the recovery run in %s\n", run);
+    int rc = registry_register(r, run, model, v, err);
     if (rc == 0 && v->needs_vnni)
         fprintf(stderr,
                 "viaduct models: warning: an earlier version wrote this model with 8-bit weights. "

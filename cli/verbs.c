@@ -14,6 +14,20 @@
         "--json", .help = text \
     }
 
+#define JOB_FROM_OPTION                                                                         \
+    {                                                                                           \
+        "--from", "CHECKPOINT",                                                                 \
+            "the job's first start begins a new run from the weights of this checkpoint; with " \
+            "--resume, it goes back to this checkpoint or step",                                \
+            TAKES_CKPT                                                                          \
+    }
+#define JOB_RESUME_OPTION                                                                       \
+    {                                                                                           \
+        "--resume",                                                                             \
+            .help =                                                                             \
+                "with --from: goes back; without --from, a job always resumes the run in --dir" \
+    }
+
 const struct verb verbs[] = {
     {"init", "[NAME]", "writes a short job spec that works on this machine",
      .more = "The spec goes to stdout, or with --out to a new file. The command asks no questions. "
@@ -133,20 +147,16 @@ const struct verb verbs[] = {
 
     {"submit", "SPEC", "submits the sites with `via: slurm` as a Slurm job", .takes = TAKES_SPEC,
      .overrides = true,
-     .options =
-         {{"--dir", "RUN", "run directory on a file system that all nodes share, default runs/NAME",
-           TAKES_RUN},
-          {"--from", "CHECKPOINT",
-           "the job's first start begins a new run from the weights of this checkpoint; with "
-           "--resume, it goes back to this checkpoint or step",
-           TAKES_CKPT},
-          {"--resume",
-           .help = "with --from: goes back; without --from, a job always resumes the run in --dir"},
-          {"--program", "PATH",
-           "path of `viaduct` on the nodes, if it differs from this one: inside a "
-           "container, or a script that starts one",
-           TAKES_FILE},
-          JSON_OPTION("job ID, script and run directory")},
+     .options = {{"--dir", "RUN",
+                  "run directory on a file system that all nodes share, default runs/NAME",
+                  TAKES_RUN},
+                 JOB_FROM_OPTION,
+                 JOB_RESUME_OPTION,
+                 {"--program", "PATH",
+                  "path of `viaduct` on the nodes, if it differs from this one: inside a "
+                  "container, or a script that starts one",
+                  TAKES_FILE},
+                 JSON_OPTION("job ID, script and run directory")},
      .exits =
          "2 invalid spec|4 sbatch is not installed|6 the run is active|75 Slurm does not answer",
      .examples = {"viaduct submit job.yaml", "viaduct submit job.yaml --dir runs/first --json"},
@@ -154,23 +164,20 @@ const struct verb verbs[] = {
 
     {"slurm", "render SPEC", "prints the batch script that `viaduct submit` would submit",
      .nouns = "render", .takes = TAKES_SPEC, .overrides = true,
-     .options =
-         {{"--site", "NAME",
-           "prints the script for a site with `via: join`, to submit on another cluster",
-           TAKES_SITE},
-          {"--dir", "RUN", "run directory, default runs/NAME; with --site: default runs/join-SITE",
-           TAKES_RUN},
-          {"--from", "CHECKPOINT",
-           "the job's first start begins a new run from the weights of this checkpoint; with "
-           "--resume, it goes back to this checkpoint or step",
-           TAKES_CKPT},
-          {"--resume",
-           .help = "with --from: goes back; without --from, a job always resumes the run in --dir"},
-          {"--token", "FILE", "with --site: path of the token file on that cluster", TAKES_FILE},
-          {"--program", "PATH",
-           "path of `viaduct` on the nodes, if it differs from this one: inside a "
-           "container, or a script that starts one",
-           TAKES_FILE}},
+     .options = {{"--site", "NAME",
+                  "prints the script for a site with `via: join`, to submit on another cluster",
+                  TAKES_SITE},
+                 {"--dir", "RUN",
+                  "run directory, default runs/NAME; with --site: default runs/join-SITE",
+                  TAKES_RUN},
+                 JOB_FROM_OPTION,
+                 JOB_RESUME_OPTION,
+                 {"--token", "FILE", "with --site: path of the token file on that cluster",
+                  TAKES_FILE},
+                 {"--program", "PATH",
+                  "path of `viaduct` on the nodes, if it differs from this one: inside a "
+                  "container, or a script that starts one",
+                  TAKES_FILE}},
      .exits = "2 invalid spec",
      .examples = {"viaduct slurm render job.yaml > job.sh && sbatch --test-only job.sh",
                   "viaduct slurm render job.yaml --site cloud --token cloud.token --dir "

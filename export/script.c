@@ -128,11 +128,8 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
 {
     static const char *const schemes[] = {"static", "dynamic", "weight-only", "auto"};
     const struct job_quantize *q = &spec->quantize;
-    const char *formats[] = {
-        job_exports_onnx(spec) ? "onnx" : NULL,
-        spec->export_to & EXPORT_HUGGINGFACE ? "huggingface" : NULL,
-        spec->export_to & EXPORT_GGUF ? "gguf" : NULL,
-        spec->export_to & EXPORT_COMPRESSED_TENSORS ? "compressed-tensors" : NULL};
+    const char *formats[SCRIPT_FORMATS];
+    job_script_formats(spec, formats);
     add_words(p, "formats", formats, ARRAY_LEN(formats));
     page_add(p, "\"safetensors\":%s,\"max_total_drop\":%.17g,\"quantize\":%s",
              needs_safetensors(spec) ? "true" : "false", job_max_total_drop(spec),

@@ -10,6 +10,14 @@ bool job_exports_onnx(const struct job_spec *s)
            (s->quantize.on && !(s->export_to & (EXPORT_GGUF | EXPORT_COMPRESSED_TENSORS)));
 }
 
+void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS])
+{
+    out[0] = job_exports_onnx(s) ? "onnx" : NULL;
+    out[1] = s->export_to & EXPORT_HUGGINGFACE ? "huggingface" : NULL;
+    out[2] = s->export_to & EXPORT_GGUF ? "gguf" : NULL;
+    out[3] = s->export_to & EXPORT_COMPRESSED_TENSORS ? "compressed-tensors" : NULL;
+}
+
 double job_max_total_drop(const struct job_spec *s)
 {
     if (s->quantize.max_total_drop != TOTAL_DROP_UNSET)

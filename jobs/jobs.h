@@ -372,6 +372,9 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out);
 /* `exports` at a site: only the first one that does not join from elsewhere exports. */
 const char *job_worker_exports(const struct job_spec *spec, uint32_t site);
 bool job_exports_onnx(const struct job_spec *spec); /* of a script */
+#define SCRIPT_FORMATS 4
+/* The names of those that the script writes, and NULL for the others. */
+void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS]);
 double job_max_total_drop(const struct job_spec *spec);
 /* True in the specs of both runs. */
 static inline bool job_recovers(const struct job_spec *s)

@@ -146,11 +146,8 @@ static void print_prune(FILE *f, const struct job_recovery *r)
 static void print_formats(FILE *f, const struct job_spec *s)
 {
     const struct job_quantize *q = &s->quantize;
-    const char *formats[] = {
-        job_exports_onnx(s) ? "onnx" : NULL,
-        s->export_to & EXPORT_HUGGINGFACE ? "huggingface" : NULL,
-        s->export_to & EXPORT_GGUF ? "gguf" : NULL,
-        s->export_to & EXPORT_COMPRESSED_TENSORS ? "compressed-tensors" : NULL};
+    const char *formats[SCRIPT_FORMATS];
+    job_script_formats(s, formats);
     print_texts(f, "formats", formats, ARRAY_LEN(formats));
     fputs(", ", f);
     if (!q->on)

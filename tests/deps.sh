@@ -13,6 +13,7 @@ wanted="$build"
 [ "${1:-build}" = test ] && wanted="$build $test"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"
 [ "${1:-build}" = walk ] && wanted="$build curl"
+[ "${1:-build}" = bench ] && wanted="$build cmake python3-doc"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
 # Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py). Only a user who is not root may lack them.
 optional=()

@@ -39,6 +39,7 @@ def test_a_joined_machine_follows_through_a_stop_into_the_registry(workspace):
     assert harness.report(job.second)["export"]["registered"]["version"] == 1
     again = harness.viaduct("models", "register", job.dir)
     assert again.stdout.strip() == "own version 1", again.stderr
+    assert "takes the model of the recovery run" in again.stderr
     shown = harness.viaduct("models", "show", "own", "1", "--registry", registry).stdout
     total = shown.partition("  in total ")[2].partition("\n")[0]
     assert "as trained" in total and "50 %" in total, shown

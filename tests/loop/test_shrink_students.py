@@ -176,6 +176,17 @@ def test_a_narrow_layer_keeps_one_channel_and_the_summary_says_what_went():
         f"channels removed from 3 of 3 layers, which leaves {share:.3g} % of the parameters"]
 
 
+def test_settings_that_a_regression_ignores_are_named():
+    def idle(batch, **keys):
+        lesson = Lesson(task_of(Residual(), batch), Wishes(channels=0.5, **keys))
+        return [text.split()[0] for text in lesson.loss.idle_settings()]
+
+    values = images()[0], torch.randn(8, 3)
+    assert idle(values, temperature=4, distill=0.5) == ["export.recover.temperature",
+                                                        "export.recover.distill"]
+    assert idle(values) == idle(images(), temperature=4, distill=0.5) == []
+
+
 class Fixed(Residual):
     def forward(self, x):
         return self.head(self.stem(x).view(-1, 32, 16).mean(2))

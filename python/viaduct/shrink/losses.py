@@ -10,6 +10,7 @@ from ..compress.needs import ExportError
 from ..compress.questions import Questions
 from ..compress.scores import IGNORED
 from .task import Task, moved
+from .wishes import Wishes
 
 CHUNK_ELEMENTS = 1 << 20    # of the logits: their softmax for a batch can be larger than the model
 
@@ -45,6 +46,17 @@ class Loss:
         if not self._classifies and not task.loss and distill == 0:
             raise ExportError("export.recover.distill is 0, but the batches have no classes as "
                               "targets. Name a loss: run.export(loss=lambda output, batch: ...)")
+
+    def idle_settings(self) -> list[str]:
+        """What the spec has changed in vain, for an output that has no classes."""
+        found = []
+        if not self._classifies and self._temperature != Wishes().temperature:
+            found.append("export.recover.temperature has no effect, because the model returns no "
+                         "scores of classes")
+        if not self._classifies and not self._task.loss and self._distill != Wishes().distill:
+            found.append("export.recover.distill has no effect, because only the distance from the "
+                         "teacher counts. Name the task's loss with run.export(loss=...)")
+        return found
 
     def check(self, outputs: Tensors) -> None:
         """outputs: of a student, for the first sample."""

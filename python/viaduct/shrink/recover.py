@@ -109,6 +109,8 @@ def recover(task: Task, wishes: Wishes, join: Callable[..., Run], data: dict[str
     optimizer = torch.optim.AdamW(lesson.trained, betas=(0.9, 0.98), weight_decay=0, fused=fused)
     made = {"summary": ""}      # the export reads it from the checkpoint
     run = join(lesson.student, state={"optimizer": optimizer, "shrink": made})
+    for text in lesson.loss.idle_settings():
+        run._steps.notice("unused_option", text)
     torch.manual_seed(task.seed + 1 + run.rank)     # each rank has its own dropout
     loader = run.loader(**data)
     agreed = _agree(run, {"teacher": teacher_mark, "student": wishes.identity(),
