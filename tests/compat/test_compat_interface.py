@@ -117,8 +117,10 @@ def series(text):
 def watch_a_run(build, folder):
     """What a live run shows."""
     run = folder / "live"
+    # On a busy disk, the first release may finish no checkpoint if one is due every 2 steps.
     process = build.start_slowly("run", "job.yaml", "--dir", run, "train.steps=100000",
-                                 "export=null", "coordinator.metrics=127.0.0.1:0", cwd=folder)
+                                 "checkpoint.every=50 steps", "export=null",
+                                 "coordinator.metrics=127.0.0.1:0", cwd=folder)
     assert harness.wait_for(lambda: harness.step_of(run) > 20 and harness.events(run, "checkpoint"))
     seen = {"targets": json.loads((run / "state/metrics.json").read_text()),
             "live status": build.json("status", run, cwd=folder)}
