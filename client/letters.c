@@ -146,18 +146,23 @@ static int code_to_report(struct membership *m, int code, uint64_t step)
     return ERR_JOB;
 }
 
-void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
-                     uint64_t patience_ms)
+void membership_await_end(struct membership *m, uint64_t patience_ms)
 {
     struct timespec until;
-    tell_failure(m, ROLE_WORKER, code_to_report(m, code, step), step,
-                 text ? text : "the training program reported a failure without a reason");
     clock_gettime(CLOCK_MONOTONIC, &until);
     uint64_t ns = (uint64_t)until.tv_nsec + patience_ms * 1000000;
     until.tv_sec += (time_t)(ns / 1000000000);
     until.tv_nsec = (long)(ns % 1000000000);
     while (membership_goes_on(m) && pthread_cond_timedwait(&m->wake, &m->lock, &until) == 0)
         ;
+}
+
+void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
+                     uint64_t patience_ms)
+{
+    tell_failure(m, ROLE_WORKER, code_to_report(m, code, step), step,
+                 text ? text : "the training program reported a failure without a reason");
+    membership_await_end(m, patience_ms);
 }
 
 int membership_notice(struct membership *m, const char *kind, uint64_t step, const char *text,

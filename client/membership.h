@@ -90,6 +90,8 @@ void membership_stop(struct membership *m);                       /* another ran
 #define FAIL_FLUSH_MS 1500 /* enough for the last words */
 /* For STOP after a failure. The coordinator first waits for checkpoints, for a bounded time. */
 #define FAIL_PATIENCE_MS 900000
+/* Locked. Returns at a stop, at another end of this rank's part, or after this time. */
+void membership_await_end(struct membership *m, uint64_t patience_ms);
 void membership_fail(struct membership *m, int code, uint64_t step, const char *text,
                      uint64_t patience_ms);
 /* A value that the trainer measured. counted: the name is one of the trainer's own. */

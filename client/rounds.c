@@ -7,6 +7,9 @@
 
 #include "client/client.h"
 
+#define VERDICT_MS 3000     /* for the coordinator's word on a step that another rank aborted */
+#define NCCL_VERDICT_MS 300 /* there the cause is mostly a fault that only the ranks know */
+
 static bool some_own_nothing(const struct viaduct *v, unsigned ranks)
 {
     for (unsigned r = 0; r < ranks; r++) {
@@ -251,6 +254,14 @@ static int next(struct viaduct *v, struct viaduct_step *out, struct err *err)
     return 0;
 }
 
+/* A rank that hears of a stop first aborts the step. For the others that is the end too, not a
+ * restart, which would skip the program's clean-up. */
+static void await_verdict(struct viaduct *v, int rc)
+{
+    if (rc == ERR_ABORTED)
+        membership_await_end(v->member, group_over_nccl(v->group) ? NCCL_VERDICT_MS : VERDICT_MS);
+}
+
 /* The agent may end this rank before the program prints the error, and only the ranks know what
  * NCCL reported. */
 static int step_error(struct viaduct *v, const struct err *why, struct viaduct_error *error)
@@ -273,6 +284,7 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
     struct viaduct_step step = {0};
     membership_lock(v->member);
     int rc = next(v, &step, &err);
+    await_verdict(v, rc);
     if (rc < 0 && v->is->stopping) { /* an abort that came with the end is the end */
         fill_step(v, true, &step);
         rc = 0;
@@ -344,6 +356,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
                               &err)) == ERR_CORRUPT)
         return give_up(v, &err, error);
     membership_lock(v->member);
+    await_verdict(v, rc);
     if (rc == 0) {
         v->sums = sums;
         rank_reduced(&v->core, sums.node, sums.count);
