@@ -29,10 +29,10 @@ JOBS: dict[str, dict[str, Any]] = {
                           "quantize": {"scheme": "static"}, "to": ["onnx", "safetensors"],
                           "gate": {"max_drop": 0.01}}},
     "smollm": {"sites": [{"name": name, "via": "local", "ranks": 1} for name in "ab"],
+               "sync": {"between": {"mode": "local", "every": 10, "growth": 0}},
                # `layers: 8` chooses these. Layers long before the first gap need not train.
                "export": {"shrink": {"layer_numbers": [12, 13, 14, 16, 17, 18, 25, 26]},
-                          "recover": {"steps": 60, "batch": 4, "precision": "bf16", "lr": 0.0005,
-                                      "distill": 0.5,
+                          "recover": {"steps": 600, "batch": 4, "precision": "bf16",
                                       "freeze": ["embed_tokens", "layers.?", "layers.10"]},
                           "quantize": {"bits": 8}, "to": ["gguf"],
                           "gate": {"max_drop": 0.02, "max_total_drop": 0.4}}}}

@@ -11,7 +11,7 @@ import viaduct
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MANUAL = Path("/usr/share/doc/python3/html/_sources/library")       # Debian's python3-doc
-LENGTH, HELD_BACK = 128, 40
+LENGTH, HELD_BACK = 128, 80
 tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
 
 
@@ -26,7 +26,7 @@ def samples(paths: list[Path], count: int) -> list[dict[str, torch.Tensor]]:
 
 
 files = sorted(MANUAL.glob("*.txt"))
-training = samples([path for i, path in enumerate(files) if i % 10], 4000)
+training = samples([path for i, path in enumerate(files) if i % 10], 4800)
 model = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
 run = viaduct.join(model, state={"optimizer": optimizer})
