@@ -241,14 +241,13 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         agent_ask_to_end(a);
 }
 
-/* Only a site that was accepted gets a view. `viaduct join` waits for this file. */
-static void note_accepted(struct agent *a)
+/* `viaduct join` looks for these files. */
+static void note_state(struct agent *a, const char *state)
 {
-    static const char text[] = "accepted\n";
     struct err err = ERR_INIT;
     char path[700];
-    snprintf(path, sizeof path, "%s/state/agent-%s.accepted", a->run.path, a->name);
-    if (fs_publish_file(&fs_real, path, text, sizeof text - 1, &err) < 0)
+    snprintf(path, sizeof path, "%s/state/agent-%s.%s", a->run.path, a->name, state);
+    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
         log_warn(&a->log, "%s", err.text);
 }
 
@@ -257,7 +256,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
     if (a->have_view && m->view.number < a->view.number)
         return;
     if (!a->have_view && agent_is_visiting())
-        note_accepted(a);
+        note_state(a, "accepted"); /* no other site gets a view */
     a->have_view = true;
     a->view = m->view;
     tell_deaths(a);
@@ -283,6 +282,8 @@ static void stop_asked(struct agent *a, enum stop_why why)
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
     if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
         note_completed(a);
+    if (agent_is_visiting() && !a->stopping)
+        note_state(a, why == STOP_DRAINED ? "drained" : "ending");
     a->told_to_stop = true;
     a->sent_away = agent_is_visiting() && why == STOP_FAILED;
     waits = waits || a->goes_without_world;

@@ -1,4 +1,7 @@
 /* `viaduct run` and `viaduct join`: their command lines. */
+#include <stdlib.h>
+#include <string.h>
+
 #include "base/base.h"
 #include "cli/cli.h"
 #include "coordinator/coordinator.h"
@@ -31,6 +34,17 @@ int verb_run(int argc, char **argv)
     return run_start(&q);
 }
 
+static int read_node(const struct args *a, unsigned *node, struct err *err)
+{
+    const char *text = args_value(a, "--node");
+    size_t digits = text ? strspn(text, "0123456789") : 0;
+    if (text && (!digits || digits > 4 || text[digits]))
+        return err_set(err, ERR_USAGE, "--node takes the number of this node, from 0, not '%s'",
+                       text);
+    *node = text ? (unsigned)strtoul(text, NULL, 10) : 0;
+    return 0;
+}
+
 int verb_join(int argc, char **argv)
 {
     struct args a;
@@ -45,8 +59,10 @@ int verb_join(int argc, char **argv)
         return err_exit_code(err.code);
     struct enrol_token says;
     uint64_t hours = 0;
+    unsigned node = 0;
     bool told = a.positional_count == 1 && args_value(&a, "--site");
     if (args_number(&a, "--patience", PATIENCE_HOURS_MAX, &hours, &err) < 0 ||
+        read_node(&a, &node, &err) < 0 ||
         (!told && enrol_look_at_token(args_value(&a, "--token"), &says, &err) < 0))
         return err_print("join", &err);
     const char *address = a.positional_count ? a.positional[0] : says.address,
@@ -63,6 +79,9 @@ int verb_join(int argc, char **argv)
                              .site = site,
                              .token = args_value(&a, "--token"),
                              .patience_ms = hours * 3600000,
+                             .node = node,
+                             .has_node = args_value(&a, "--node") != NULL,
+                             .managed = args_value(&a, "--managed") != NULL,
                              .dir = args_value(&a, "--dir"),
                              .overrides = a.override,
                              .override_count = a.override_count,

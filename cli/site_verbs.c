@@ -55,6 +55,11 @@ static int make_token(const struct rundir *run, const struct job *job, unsigned 
                       struct err *err)
 {
     char path[700], address[ADDRESS_LIMIT];
+    if (job->spec.sites[site].kubernetes.on)
+        return err_set(err, ERR_USAGE,
+                       "site '%s' is `via: kubernetes`, so each start of the run gives it a new "
+                       "token; to start its pods again, stop and resume the run",
+                       job->spec.sites[site].name);
     TRY(enrol_make_token(run->path, run->job, &job->spec, site, true, path, err));
     printf("%s\n", path);
     fprintf(stderr,

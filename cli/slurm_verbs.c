@@ -68,7 +68,7 @@ static int find_site(const struct job_spec *spec, const char *name, const struct
     *joins = NULL;
     for (unsigned i = 0; name && i < spec->site_count; i++) {
         const struct job_site *site = &spec->sites[i];
-        if (site->via != VIA_SLURM && site->via != VIA_JOIN)
+        if (site->via != VIA_SLURM && job_written_via(site) != VIA_JOIN)
             continue;
         names[n++] = site->name;
         if (strcmp(site->name, name) != 0)
@@ -183,6 +183,7 @@ static int render_join(const struct job *job, const struct job_site *site, const
     TRY(whole_path(token_file, token, sizeof token, err));
     TRY(put_secrets_aside(job, dir, overrides, count, kept, err));
     struct slurm_script what = {.program = program,
+                                .wrapped = site->nodes > 1 && args_value(a, "--program"),
                                 .spec = "",
                                 .run_dir = dir,
                                 .token = token,

@@ -233,10 +233,18 @@ const struct verb verbs[] = {
                   TAKES_DIR},
                  {"--patience", "HOURS",
                   "how long to retry while the run is unreachable, for example because it waits in "
-                  "the Slurm queue; default: ten minutes",
-                  TAKES_NUMBER}},
+                  "the Slurm queue, and how long to wait for other nodes; default: ten minutes",
+                  TAKES_NUMBER},
+                 {"--node", "N",
+                  "number of this machine in a site with several nodes, from 0; all nodes need the "
+                  "same --dir, on a shared file system. Without it, a Slurm job starts its other "
+                  "nodes itself",
+                  TAKES_NUMBER},
+                 {"--managed", NULL,
+                  "for a scheduler that restarts failed commands: exit with 143 after SIGTERM, "
+                  "wait for a node that has left, and use a new token also in an old --dir"}},
      .exits = "0 the run ended, or this machine left it|5 the token or the certificate was "
-              "refused|75 the coordinator was unreachable",
+              "refused|75 the coordinator was unreachable, or another node did not come",
      .examples = {"viaduct join --token edge.token",
                   "viaduct join 10.0.0.1:7000 --site edge --token edge.token "
                   "data.train.images=/data/images.gz"},

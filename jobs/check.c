@@ -180,6 +180,7 @@ static void read_sites(struct job *job, const struct tree *root)
         read_keys(t, "sites[]", site);
         site->name = site->name ? site->name : "";
         site->reads_data = true;
+        read_kubernetes(job, t, i);
         if (site->via == VIA_SLURM && site->door_address && !site->door)
             site->door = DOOR_OF_A_JOB;
         site->ps_shards = (uint32_t)bounded(shards, "sites[].ps_shards", list->count > 1 ? 1 : 0);
@@ -193,7 +194,6 @@ static void check_nodes(struct job *job, const struct tree *root)
         [VIA_LOCAL] = "a site with `via: local` (%s) runs on this host only; for several hosts use "
                       "`via: slurm`",
         [VIA_MPIRUN] = "mpirun (%s) selects the hosts itself; remove nodes",
-        [VIA_JOIN] = "a site with `via: join` (%s) has one machine in this version",
     };
     struct job_spec *s = &job->spec;
     const struct tree *list = tree_at(root, "sites"), *listen = tree_at(root, "coordinator.listen");
@@ -203,14 +203,14 @@ static void check_nodes(struct job *job, const struct tree *root)
         const char *path = job_text(job, "sites[%u].nodes", i);
         if (site->nodes <= 1)
             continue;
-        if (site->via != VIA_SLURM)
+        if (job_site_is_local(site))
             problem_at(job, nodes, path, NULL, why[site->via], line_of(job, tree_get(t, "via")));
         else if (site->ranks < site->nodes)
             problem_at(
                 job, nodes, path, job_text(job, "set the site's ranks to %u or more", site->nodes),
                 "%u nodes (%s) need at least as many ranks, and the site's ranks are %u (%s)",
                 site->nodes, line_of(job, nodes), site->ranks, line_of(job, tree_get(t, "ranks")));
-        else if (listen && s->listen &&
+        else if (site->via == VIA_SLURM && listen && s->listen &&
                  (strncmp(s->listen, "127.", 4) == 0 || strncmp(s->listen, "[::1]:", 6) == 0 ||
                   strncmp(s->listen, "localhost:", 10) == 0))
             problem_at(job, listen, "coordinator.listen", NULL,
@@ -568,6 +568,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
         read_model(job, root);
     check_optimizer(job, root);
     check_doors(job, root);
+    check_joined_sites(job, root);
     check_metrics(job, root);
     read_serve(job, root);
     if (check_files && reads_here(&job->spec) && worker)

@@ -31,6 +31,9 @@ void warn_whole(struct job *job, const struct tree *root);
 const char *optimizer_key_is_idle(const struct job_spec *s, const char *path);
 /* serve.c: fills job_spec.serve. */
 void read_serve(struct job *job, const struct tree *root);
+/* check_joined.c. The first makes a site with `via: kubernetes` a joined one. */
+void read_kubernetes(struct job *job, const struct tree *site, uint32_t index);
+void check_joined_sites(struct job *job, const struct tree *root);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

@@ -77,7 +77,8 @@ static void read_srun(struct job *job, const struct tree *list, uint32_t index)
         if (t->kind != TREE_SCALAR || s->srun_count == SRUN_OPTIONS_MAX)
             continue;
         if (job->spec.sites[index].via == VIA_JOIN)
-            problem_at(job, t, path, NULL, "a site that joins starts no steps; remove it");
+            problem_at(job, t, path, NULL,
+                       "the first node of a site that joins runs outside of all steps; remove it");
         else if (strncmp(t->text, "--", 2) != 0)
             problem_at(job, t, path, NULL, "write each option as one word: --NAME or --NAME=VALUE");
         else if (is_ours(t->text))
@@ -167,7 +168,8 @@ void read_slurm(struct job *job, const struct tree *list)
     const struct tree *first = NULL;
     for (uint32_t i = 0; list && list->kind == TREE_LIST && i < job->spec.site_count; i++) {
         const struct tree *site = list->item[i];
-        if (job->spec.sites[i].via == VIA_SLURM || job->spec.sites[i].via == VIA_JOIN) {
+        enum job_via via = job_written_via(&job->spec.sites[i]);
+        if (via == VIA_SLURM || via == VIA_JOIN) {
             read_site(job, site, i, &first);
             continue;
         }

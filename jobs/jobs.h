@@ -28,7 +28,8 @@
 enum job_family { FAMILY_MLP, FAMILY_CNN };
 enum job_schedule { SCHEDULE_CONSTANT, SCHEDULE_LINEAR, SCHEDULE_COSINE, SCHEDULE_STEP };
 enum job_loss { LOSS_CROSS_ENTROPY, LOSS_MSE, LOSS_BCE };
-enum job_via { VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN };
+/* No loaded site is VIA_KUBERNETES: it is VIA_JOIN, with kubernetes.on. */
+enum job_via { VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN, VIA_KUBERNETES };
 const char *job_via_word(enum job_via via);
 enum job_between { BETWEEN_SYNC, BETWEEN_LOCAL };
 enum job_inside { INSIDE_ALLREDUCE, INSIDE_PS };
@@ -126,6 +127,15 @@ struct job_slurm {
     const char *srun[SRUN_OPTIONS_MAX];
 };
 
+#define POD_OVERRIDES_MAX 16
+/* of a joined site whose pods the run starts itself; NULL and 0: not given */
+struct job_kubernetes {
+    bool on;
+    const char *image, *volume, *mount, *space, *context, *memory, *patch; /* space: namespace */
+    uint32_t cpus, patience_hours, override_count;
+    const char *overrides[POD_OVERRIDES_MAX];
+};
+
 struct job_site {
     const char *name;
     enum job_via via;
@@ -135,7 +145,14 @@ struct job_site {
     const char *door, *door_address;
     bool reads_data; /* named by data.residency */
     struct job_slurm slurm;
+    struct job_kubernetes kubernetes;
 };
+
+/* As the spec has it. */
+static inline enum job_via job_written_via(const struct job_site *site)
+{
+    return site->kubernetes.on ? VIA_KUBERNETES : site->via;
+}
 
 /* Whether the site runs on the host of `viaduct run`. */
 static inline bool job_site_is_local(const struct job_site *site)
@@ -417,6 +434,8 @@ int worker_pack(const char *program, void **out, size_t *size, struct err *err);
 int worker_unpack(const void *image, size_t size, const char *folder, char *program,
                   struct err *err);
 
+/* Whether a site that joins may have this "key.path=value" for itself. */
+bool job_override_is_local(const char *override);
 /* Whether a spec given at a site that joins says what the run's says: ERR_USAGE naming the key with
  * both values. Where the data lies, how the coordinator is reached and how many ranks that site has
  * may differ. */

@@ -287,6 +287,7 @@ static void add_site(struct text *t, const struct job_site *site, bool first)
 {
     struct job_site plain = *site; /* its door stands behind what Slurm is told */
     plain.door = plain.door_address = NULL;
+    plain.via = job_written_via(site);
     plain.nodes = site->nodes > 1 ? site->nodes : 0;
     add(t, "  - {");
     add_keys(t, "sites[]", &plain, ", ");

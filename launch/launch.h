@@ -54,7 +54,8 @@ struct launch_variables {
     struct launch_number visiting;   /* 1: the run lives elsewhere */
     const char *mpi_world, *mpi_world_process; /* name; "PID START_TICKS" of its rank 0 */
     struct launch_number mpi_world_ranks, terminal_fd;
-    struct launch_number mpi_world_spread; /* 1: that MPI job has several hosts */
+    struct launch_number
+        mpi_world_spread; /* 1: that MPI job, or a joined site, has several hosts */
     /* a script that is started for something else than training: "probe" or "export" */
     const char *phase, *probe, *export_request, *parallel;
     const char *local_steps; /* sync.between: "every=50,lr=0.9,momentum=0.3" */

@@ -34,7 +34,7 @@ static void take_sites(struct run_plan *p, const struct job_spec *spec, const st
         struct plan_site *s = &p->site[i];
         struct lane_range node[LANE_NODES_MAX];
         snprintf(s->name, sizeof s->name, "%s", from->name);
-        s->via = job_via_word(from->via);
+        s->via = job_via_word(job_written_via(from));
         s->later = from->via == VIA_JOIN;
         s->ranks = MIN(from->ranks, RANKS_MAX);
         s->threads = from->threads;

@@ -17,6 +17,7 @@
 #define FIRST_MS 30000   /* until the run before a recovery run has ended */
 #define SECOND_MS 600000 /* until a recovery run starts */
 #define OVERRIDES_MAX 80 /* more than a command line has */
+#define USED_TOKEN_FILE "state/used-token"
 
 static int dial(struct joining *j, struct err *err);
 
@@ -69,7 +70,7 @@ static void on_redial(void *arg)
 
 static uint64_t early_ms(const struct joining *j)
 {
-    return j->second ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
+    return j->second || j->q->managed ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
 }
 
 static void on_closed(void *arg, struct link *link, const struct err *why)
@@ -130,8 +131,7 @@ static int write_address(const struct joining *j, struct err *err)
 
 int join_check_override(const char *override, struct err *err)
 {
-    if (strncmp(override, "data.train.", 11) == 0 || strncmp(override, "data.eval.", 10) == 0 ||
-        strncmp(override, "worker.", 7) == 0)
+    if (job_override_is_local(override))
         return 0;
     return err_set(err, ERR_USAGE,
                    "%s: only data.train.*, data.eval.* and worker.* can differ on this machine",
@@ -220,7 +220,6 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
                 j->q->verb, job_renewed_variable(job));
     if (rc == 0 && !j->q->job)
         job_warn_of_secrets(job, j->q->verb, j->q->overrides, j->q->override_count);
-    j->own_loop = job->spec.own_loop;
     job_fini(job);
     free(job);
     return rc;
@@ -344,14 +343,9 @@ static void unmake_folders(const struct joining *j)
     }
 }
 
-/* A folder that is enrolled already goes on with what it has: the token was for once. */
-static int enrolled_already(const struct joining *j, bool *already, struct err *err)
+int joining_check_folder(const struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 160];
-    snprintf(path, sizeof path, "%s/state/job", j->dir);
-    *already = access(path, F_OK) == 0;
-    if (!*already)
-        return 0;
     snprintf(path, sizeof path, "%s/state/tls/agent-%s.pem", j->dir, j->site);
     return access(path, F_OK) == 0
                ? 0
@@ -359,15 +353,53 @@ static int enrolled_already(const struct joining *j, bool *already, struct err *
                          j->dir);
 }
 
+static int keep_used_token(const struct joining *j, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/" USED_TOKEN_FILE, j->dir);
+    return fs_publish_secret(&fs_real, path, j->token.secret, strlen(j->token.secret), err);
+}
+
+/* A scheduler gives each of its starts the same folder. A new token gets the present spec and
+ * script into it, and the site keeps its checkpoints. */
+static int renew(struct joining *j, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    struct enrol_token given;
+    struct rundir run;
+    struct err none = ERR_INIT;
+    void *used = NULL;
+    size_t size = 0;
+    TRY(enrol_look_at_token(j->q->token, &given, err));
+    TRY(rundir_look(&run, j->dir, err));
+    if (strcmp(given.job, run.job) != 0)
+        return err_set(err, ERR_CONFLICT,
+                       "%s belongs to another run than the token; choose another --dir", j->dir);
+    snprintf(path, sizeof path, "%s/" USED_TOKEN_FILE, j->dir);
+    bool is_new = fs_read_file(&fs_real, path, sizeof given.secret, &used, &size, &none) == 0 &&
+                  strcmp(used, given.secret) != 0;
+    free(used);
+    if (!is_new)
+        return 0;
+    rundirs_forget_earlier_start(j->dir);
+    TRY(enrol(j, j->q->token, err));
+    return keep_used_token(j, err);
+}
+
+/* A folder that is enrolled already goes on with what it has: the token was for once. */
 int joining_enrol(struct joining *j, struct err *err)
 {
-    bool already = false;
-    TRY(enrolled_already(j, &already, err));
-    if (!already && enrol(j, j->q->token, err) < 0) {
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/state/job", j->dir);
+    if (access(path, F_OK) == 0) {
+        TRY(joining_check_folder(j, err));
+        return j->q->managed ? renew(j, err) : 0;
+    }
+    if (enrol(j, j->q->token, err) < 0) {
         unmake_folders(j);
         return err->code;
     }
-    return 0;
+    return keep_used_token(j, err);
 }
 
 int joining_take_spec(struct joining *j, struct err *err)

@@ -30,19 +30,43 @@
 #define QUICK_MS 2000
 #define QUICK_MAX 5
 
-static void accepted_path(const struct joining *j, char out[PATH_MAX + 160])
+/* The agent writes such a file when it is accepted, drained, or told to end for another cause. */
+static const char *const notes[] = {"accepted", "drained", "ending"};
+
+static void note_path(const struct joining *j, const char *note, char out[PATH_MAX + 160])
 {
-    snprintf(out, PATH_MAX + 160, "%s/state/agent-%s.accepted", j->dir, j->site);
+    snprintf(out, PATH_MAX + 160, "%s/state/agent-%s.%s", j->dir, j->agent_name, note);
+}
+
+static bool agent_is(const struct joining *j, const char *note)
+{
+    char path[PATH_MAX + 160];
+    note_path(j, note, path);
+    return access(path, F_OK) == 0;
+}
+
+static void forget_notes(const struct joining *j)
+{
+    char path[PATH_MAX + 160];
+    for (unsigned i = 0; i < ARRAY_LEN(notes); i++) {
+        note_path(j, notes[i], path);
+        unlink(path);
+    }
 }
 
 static int start_agent(struct joining *j, struct err *err)
 {
-    char log[PATH_MAX + 160];
-    accepted_path(j, log);
-    unlink(log); /* of an earlier agent */
-    const char *argv[] = {
-        "agent", "--run", j->dir, "--site", j->site, j->q->ranks ? "--external-gang" : NULL, NULL};
-    snprintf(log, sizeof log, "%s/log/agent-%s.out", j->dir, j->site);
+    char log[PATH_MAX + 160], node[16];
+    forget_notes(j);
+    snprintf(node, sizeof node, "%u", j->q->node);
+    const char *argv[8] = {"agent", "--run", j->dir, "--site", j->site};
+    if (j->q->ranks) {
+        argv[5] = "--external-gang";
+    } else if (j->q->node) {
+        argv[5] = "--node";
+        argv[6] = node;
+    }
+    snprintf(log, sizeof log, "%s/log/agent-%s.out", j->dir, j->agent_name);
     struct launch what = {
         .tell = {.parent_fd = LAUNCH_NUMBER(j->parent_pipe[0]),
                  .visiting = LAUNCH_NUMBER(1),
@@ -51,6 +75,9 @@ static int start_agent(struct joining *j, struct err *err)
         .output_path = log,
         .keep_fd = j->parent_pipe[0],
         .own_session = true};
+    if (j->nodes)
+        what.tell.mpi_world_spread = LAUNCH_NUMBER(1);
+    j->quits = false;
     j->started_ms = clock_now_ms();
     return launch_local(&what, &j->agent, err);
 }
@@ -63,26 +90,10 @@ static void on_signal(int signo)
     signals++;
 }
 
-/* RUN/state/start tells an agent that Slurm lost, and started again elsewhere, that it is not the
- * one any more. */
-static int open_slurm(struct joining *j, struct err *err)
+/* The first process of a container ignores a signal that it does not handle. */
+static void end_by_signal(int signo)
 {
-    char path[PATH_MAX + 64], start[64];
-    struct slurm_environment env = slurm_environment_read();
-    int site = -1;
-    if (!env.inside)
-        return 0;
-    j->job = calloc(1, sizeof *j->job);
-    CHECK(j->job != NULL);
-    snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
-    TRY(job_load(j->job, path, NULL, 0, false, err));
-    for (unsigned i = 0; i < j->job->spec.site_count; i++)
-        if (strcmp(j->job->spec.sites[i].name, j->site) == 0)
-            site = (int)i;
-    snprintf(path, sizeof path, "%s/state/start", j->dir);
-    snprintf(start, sizeof start, "%llu.%u\n", (unsigned long long)env.job, env.restart);
-    TRY(fs_publish_file(&fs_real, path, start, strlen(start), err));
-    return slurm_run_open(&j->job->spec, site, &j->run.run, &j->slurm, err);
+    _exit(128 + signo);
 }
 
 static const char *what_others_do(const struct joining *j)
@@ -119,14 +130,19 @@ static void drain_or_kill(struct joining *j)
         leave_for_slurm(j);
         return;
     }
-    if ((unsigned)signals == j->signals || !j->agent)
+    if ((unsigned)signals == j->signals)
         return;
     j->signals = (unsigned)signals;
     enum process_wish wish = process_wish(&j->wishes, clock_now_ms());
-    if (wish == WISH_FIRST)
+    if (!j->agent)
+        return;
+    if (wish == WISH_FIRST) {
         fprintf(stderr, "leaving the run; %s; press Ctrl-C again to end at once\n",
                 what_others_do(j));
-    if (wish != WISH_SAME)
+        nodes_leave(j->nodes);
+        process_wish_handled(&j->wishes, clock_now_ms());
+    }
+    if (wish == WISH_FIRST || (wish == WISH_AGAIN && !slurm_environment_read().inside))
         kill(j->agent, wish == WISH_FIRST ? SIGUSR1 : SIGQUIT);
 }
 
@@ -167,11 +183,10 @@ static void say_away(struct joining *j)
 /* Whether the coordinator has accepted this site, or does not answer: each is printed once. */
 static void tell_progress(struct joining *j)
 {
-    char path[PATH_MAX + 160], patience[40];
+    char patience[40];
     if (j->told == TOLD_WORK || !j->agent || j->wishes.first_ms)
         return;
-    accepted_path(j, path);
-    if (access(path, F_OK) == 0) {
+    if (agent_is(j, "accepted")) {
         fprintf(
             stderr,
             "this machine has joined as site %s of job %s%s%s; press Ctrl-C to leave gracefully\n",
@@ -185,15 +200,39 @@ static void tell_progress(struct joining *j)
     }
 }
 
+static bool is_leaving(const struct joining *j)
+{
+    return j->wishes.first_ms || slurm_run_signalled(j->slurm);
+}
+
+/* The scheduler replaces a node that it has taken away. */
+static bool waits_for_node(struct joining *j)
+{
+    if (!j->q->managed || j->code != 0 || !agent_is(j, "drained") || !nodes_one_has_left(j->nodes))
+        return false;
+    fprintf(stderr, "another node has left; site %s joins again when all its nodes are there\n",
+            j->site);
+    return true;
+}
+
 /* Whether it is to be started again. */
 static bool agent_ended(struct joining *j, int code)
 {
     uint64_t now = clock_now_ms();
     j->agent = 0;
     j->code = code;
+    if (code == 75 || j->quits)
+        nodes_forget_store(j->nodes);
+    if (!is_leaving(j) && ((j->quits && code == 128 + SIGQUIT) || waits_for_node(j))) {
+        j->told = UNTOLD;
+        return true;
+    }
+    /* With a grace time, Slurm announces a preemption only to the steps. */
+    if (j->steps && code == 0 && !is_leaving(j) && agent_is(j, "drained") &&
+        nodes_one_has_left(j->nodes))
+        slurm_run_signal(j->slurm, SIGTERM);
     /* 3: sent away, and would be again */
-    if (code == 0 || j->wishes.first_ms || slurm_run_signalled(j->slurm) || code == 2 ||
-        code == 3 || code == 5)
+    if (code == 0 || is_leaving(j) || code == 2 || code == 3 || code == 5)
         return false;
     if (code == 75 && j->q->ranks) /* an MPI world is for once */
         return false;
@@ -204,15 +243,39 @@ static bool agent_ended(struct joining *j, int code)
     return again;
 }
 
-static bool is_agent(void *arg, pid_t child)
+static bool is_own(void *arg, pid_t child)
 {
-    return ((struct joining *)arg)->agent == child;
+    const struct joining *j = arg;
+    return j->agent == child || steps_is_child(j->steps, child);
+}
+
+/* The coordinator tells all nodes of the site at once. */
+static bool was_told_to_end(const struct joining *j)
+{
+    return agent_is(j, "drained") || agent_is(j, "ending");
 }
 
 static void show_notice(void *arg, const char *line)
 {
     (void)arg;
     fprintf(stderr, "%s\n", line);
+}
+
+/* Ranks that wait for those of a missing node would fail again and again, and the run would send
+ * the site away. No drain: the seals stay, for the node may come back with its own. */
+static int follow_nodes(struct joining *j, struct err *err)
+{
+    bool ready;
+    if (!j->agent)
+        TRY(joining_check_start(j, err));
+    if (j->steps)
+        TRY(steps_follow(j->steps, !is_leaving(j) && !was_told_to_end(j), err));
+    TRY(nodes_look(j->nodes, j->agent != 0, &ready, err));
+    if (ready && !j->agent)
+        return start_agent(j, err);
+    if (!ready && j->agent && !j->quits && !was_told_to_end(j))
+        j->quits = kill(j->agent, SIGQUIT) == 0;
+    return 0;
 }
 
 static int supervise(struct joining *j, struct err *err)
@@ -229,25 +292,27 @@ static int supervise(struct joining *j, struct err *err)
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     if (pipe2(j->parent_pipe, O_CLOEXEC) < 0)
         return err_errno(err, errno, "cannot create a pipe");
-    TRY(start_agent(j, err));
-    for (;;) {
-        process_reap_adopted(is_agent, j); /* those whose agent died */
-        bool runs = process_look(j->agent, &end) == PROCESS_RUNS;
+    forget_notes(j);
+    TRY(follow_nodes(j, err));
+    while (j->agent || !is_leaving(j)) {
+        process_reap_adopted(is_own, j); /* those whose agent died */
+        bool ended = j->agent && process_look(j->agent, &end) != PROCESS_RUNS;
         notices_follow(j->dir, &notices, show_notice, NULL);
-        if (runs) {
+        if (!ended) {
             nanosleep(&(struct timespec){0, 100000000}, NULL);
         } else {
             if (!agent_ended(j, process_exit_code(end)))
                 return 0;
             nanosleep(&(struct timespec){AGAIN_MS / 1000, 0}, NULL);
-            TRY(start_agent(j, err));
         }
+        TRY(follow_nodes(j, err));
         tell_progress(j);
         drain_or_kill(j);
-        int beaten = rundirs_beat(&j->run, j->dir, err);
+        int beaten = rundirs_beat(&j->run, j->node_dir, err);
         if (beaten == ERR_CONFLICT || beaten == ERR_JOB)
             return err->code;
     }
+    return 0;
 }
 
 static void print_gpu_advice(const struct joining *j)
@@ -277,7 +342,7 @@ static int fail_with_words(const struct joining *j)
                 j->q->verb, j->site);
         return j->code;
     }
-    snprintf(path, sizeof path, "%s/log/agent-%s.out", j->dir, j->site);
+    snprintf(path, sizeof path, "%s/log/agent-%s.out", j->dir, j->agent_name);
     last_line_of(path, line, sizeof line);
     fprintf(stderr, "viaduct %s: the agent ended with code %d%s%s; see %s/log\n", j->q->verb,
             j->code, line[0] ? ": " : "", line, j->dir);
@@ -320,7 +385,25 @@ static int check_site(const struct join_request *q, struct err *err)
                          q->site, job_via_word(q->job->spec.sites[index].via));
 }
 
-static int check_file_limits(const struct joining *j, struct err *err)
+static int open_nodes(struct joining *j, const struct job_spec *spec, struct err *err)
+{
+    unsigned site;
+    TRY(join_find_site(spec, j->site, &site, err));
+    unsigned count = spec->sites[site].nodes;
+    if (count > 1 && j->q->ranks)
+        return err_set(err, ERR_USAGE,
+                       "site '%s' has `nodes: %u`, but mpirun selects the hosts itself; remove "
+                       "nodes, or start `viaduct join --node N` on each node",
+                       j->site, count);
+    if (j->q->node >= count)
+        return err_set(err, ERR_USAGE, "--node %u: site '%s' has `nodes: %u`, and the first is 0",
+                       j->q->node, j->site, count);
+    j->own_loop = spec->own_loop;
+    j->nodes = nodes_open(j->dir, j->q, count, patience_of(&j->patience));
+    return 0;
+}
+
+static int follow_spec(struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 16];
     struct job job = {0};
@@ -328,8 +411,39 @@ static int check_file_limits(const struct joining *j, struct err *err)
     int rc = job_load(&job, path, NULL, 0, false, err);
     if (rc == 0)
         rc = run_check_file_limits(j->q->verb, &job.spec, j->site, err);
+    if (rc == 0)
+        rc = open_nodes(j, &job.spec, err);
     job_fini(&job);
     return rc;
+}
+
+/* The first node fills the folder. Another one only needs a place for its locks. */
+static int settle_beside(struct joining *j, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    struct rundir site;
+    join_default_dir(j->site, j->q->dir, path, PATH_MAX);
+    TRY(slurm_run_enter(j->q->verb, err));
+    TRY(nodes_await_first(path, j->q, patience_of(&j->patience), err));
+    if (!realpath(path, j->dir))
+        return err_errno(err, errno, "cannot resolve %s", path);
+    TRY(joining_check_folder(j, err));
+    TRY(rundir_look(&site, j->dir, err));
+    snprintf(j->node_dir, sizeof j->node_dir, "%s/state/node-%u", j->dir, j->q->node);
+    snprintf(path, sizeof path, "%s/state", j->node_dir);
+    TRY(fs_mkdirs(&fs_real, path, err));
+    j->run = (struct opened_run){.supervisor_fd = -1, .lock_fd = -1};
+    int rc = slurm_environment_read().inside ? 0 : rundirs_lock_visit(&j->run, j->node_dir, err);
+    if (rc == ERR_CONFLICT)
+        return err_set(err, ERR_CONFLICT,
+                       "node %u of site %s is already running; give each node its own --node",
+                       j->q->node, j->site);
+    TRY(rc);
+    snprintf(path, sizeof path, "%s/state/job", j->node_dir);
+    TRY(fs_publish_file(&fs_real, path, site.job, strlen(site.job), err));
+    TRY(rundir_look(&j->run.run, j->node_dir, err));
+    TRY(rundirs_keep_command(j->node_dir, "", j->q->argc, j->q->argv, err));
+    return follow_spec(j, err);
 }
 
 /* All that the agent finds in the site's folder. */
@@ -340,6 +454,7 @@ static int settle_in(struct joining *j, struct err *err)
     TRY(check_site(q, err));
     TRY(slurm_run_enter(q->verb, err));
     TRY(joining_make_folders(j, err));
+    snprintf(j->node_dir, sizeof j->node_dir, "%s", j->dir);
     j->run = (struct opened_run){.supervisor_fd = -1, .lock_fd = -1};
     /* there a start that Slurm has lost may live on: RUN/state/start ends it */
     if (!slurm_environment_read().inside)
@@ -347,7 +462,7 @@ static int settle_in(struct joining *j, struct err *err)
     TRY(joining_enrol(j, err));
     script_ends_forget(j->dir);
     TRY(joining_take_spec(j, err));
-    TRY(check_file_limits(j, err));
+    TRY(follow_spec(j, err));
     mpirun_words(q->ranks, before, sizeof before);
     TRY(rundirs_keep_command(j->dir, q->ranks ? before : "", q->argc, q->argv, err));
     TRY(rundir_open(&j->run.run, j->dir, err));
@@ -355,20 +470,22 @@ static int settle_in(struct joining *j, struct err *err)
                        q->job ? q->job->spec.start_s : 0, address, err));
     if (address[0])
         TRY(launch_variables_keep(&(struct launch_variables){.host_address = address}, err));
-    return open_slurm(j, err);
+    return joining_open_slurm(j, err);
 }
 
 /* What a person is told at the end, and the exit code. */
 static int tell_end(const struct joining *j)
 {
     char command[RESUME_COMMAND_BYTES];
-    if (j->code != 0 && !j->wishes.first_ms && !slurm_run_signalled(j->slurm))
+    if (j->code != 0 && !is_leaving(j))
         return fail_with_words(j);
     bool script_failed = script_ends_tell(j->dir, true, stderr);
-    rundirs_resume_command(j->dir, command, sizeof command);
+    rundirs_resume_command(j->node_dir, command, sizeof command);
     bool again = j->wishes.first_ms && !j->slurm;
     fprintf(stderr, "site %s has left the run%s%s\n", j->site, again ? "; rejoin with: " : "",
             again ? command : "");
+    if (again && j->q->managed && !agent_is(j, "ending"))
+        return 128 + newest_signal;
     return script_failed ? err_exit_code(ERR_JOB) : 0;
 }
 
@@ -382,27 +499,28 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
                         .parent_pipe = {-1, -1},
                         .patience.longest_ms = q->patience_ms};
     snprintf(j.tls_address, sizeof j.tls_address, "tls:%.363s", j.address);
-    if (settle_in(&j, &err) < 0)
+    snprintf(j.agent_name, sizeof j.agent_name, q->node ? "%.64s.%u" : "%.64s", j.site, q->node);
+    if (q->managed)
+        sigaction(SIGTERM, &(struct sigaction){.sa_handler = end_by_signal}, NULL);
+    if ((q->node ? settle_beside(&j, &err) : settle_in(&j, &err)) < 0) {
+        nodes_close(j.nodes);
+        joining_end_steps(&j, false);
         return err_print(q->verb, &err);
+    }
     int rc = supervise(&j, &err);
+    nodes_close(j.nodes);
+    joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
     rundirs_end_all(&j.run);
     orphans_end();
     if (!rundirs_is_lost(&j.run))
-        lease_give_back(j.dir);
+        lease_give_back(j.node_dir);
     rundirs_give_back(&j.run);
-    if (rc < 0)
+    if (rc == ERR_CONFLICT)
         return err_print(q->verb, &err);
     mpi_world_take_terminal();
-    int code = tell_end(&j);
+    int code = rc < 0 ? err_print(q->verb, &err) : tell_end(&j);
     *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
-    if (j.slurm)
-        code = slurm_run_end(j.slurm, code == 0 && !slurm_run_signalled(j.slurm) ? "completed" : "",
-                             code);
-    slurm_run_free(j.slurm);
-    if (j.job)
-        job_fini(j.job);
-    free(j.job);
-    return code;
+    return joining_end_slurm(&j, code);
 }
 
 int join_check_run(const struct run_request *q, struct err *err)

@@ -6,6 +6,8 @@
 #include "coordinator/coordinator.h"
 #include "net/net.h"
 #include "run/join.h"
+#include "run/join_nodes.h"
+#include "run/join_steps.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
 
@@ -13,6 +15,10 @@ struct joining {
     const struct join_request *q;
     const char *address, *site;
     char dir[PATH_MAX], tls_address[ADDRESS_LIMIT];
+    /* Locks and the command of this node; for the first node, `dir` itself. */
+    char node_dir[PATH_MAX + 32];
+    char agent_name[80]; /* in the names of its files */
+    struct nodes *nodes; /* NULL: the site has one */
     struct enrol_token token;
     /* the question */
     struct loop *loop;
@@ -28,6 +34,7 @@ struct joining {
     /* the agent */
     struct opened_run run;
     pid_t agent;
+    bool quits; /* it was told to end, until all nodes are there again */
     int parent_pipe[2];
     unsigned signals;             /* that were looked at */
     struct process_wishes wishes; /* to leave */
@@ -38,6 +45,7 @@ struct joining {
     /* the Slurm job that it lives in, if it does */
     struct job *job;
     struct slurm_run *slurm;
+    struct steps *steps; /* NULL: it starts no other node */
     /* when to look whether the time limit is near; UINT64_MAX: never */
     uint64_t drain_ms;
 };
@@ -50,7 +58,19 @@ void joining_path_override(char out[PATH_MAX + 40], const char *key, const char 
 int joining_make_folders(struct joining *j, struct err *err);
 /* Fills it with what the coordinator answers to the token, unless an earlier start did. */
 int joining_enrol(struct joining *j, struct err *err);
+/* ERR_CONFLICT: the filled folder is that of another site. */
+int joining_check_folder(const struct joining *j, struct err *err);
 /* Writes what differs on this machine into the run's spec; refuses a spec that is not the run's. */
 int joining_take_spec(struct joining *j, struct err *err);
+
+/* ---- join_slurm.c; outside a Slurm job these do nothing ---- */
+/* On the first node. Writes DIR/state/start. */
+int joining_open_slurm(struct joining *j, struct err *err);
+/* ERR_CONFLICT: Slurm has lost this node, and has started the site again elsewhere. */
+int joining_check_start(const struct joining *j, struct err *err);
+/* all_end: the other nodes end by themselves, and get the time for it. */
+void joining_end_steps(struct joining *j, bool all_end);
+/* Requeues the job if it should. Returns the exit code. */
+int joining_end_slurm(struct joining *j, int code);
 
 #endif

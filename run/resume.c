@@ -216,7 +216,7 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
         changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
                     strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer"));
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
-        if (spec->sites[i].via == VIA_JOIN)
+        if (job_written_via(&spec->sites[i]) == VIA_JOIN)
             fprintf(stderr,
                     "viaduct run: warning: a machine that has joined as site %s keeps the `worker` "
                     "and `sync` that it got then. For the new ones, join with a new token and a "

@@ -83,6 +83,9 @@ struct join_request {
      * says */
     unsigned ranks;
     uint64_t patience_ms; /* how long it dials a run that is away; 0: ten minutes */
+    unsigned node;        /* of the site */
+    bool has_node;        /* it was given; else a Slurm job starts its other nodes itself */
+    bool managed;         /* a scheduler starts this command again if it fails */
     /* command line, kept for the line that comes again */
     int argc;
     char **argv;

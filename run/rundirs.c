@@ -129,7 +129,7 @@ static int new_id(const char *dir, const char *name, struct err *err)
 }
 
 /* What processes of an earlier start told each other: they are gone, and so is what they knew. */
-static void forget_earlier_start(const char *dir)
+void rundirs_forget_earlier_start(const char *dir)
 {
     char path[PATH_MAX + NAME_MAX + 64];
     snprintf(path, sizeof path, "%s/state", dir);
@@ -235,7 +235,7 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     TRY(new_id(dir, "state/start", err));
     TRY(job_store(job, dir, "spec.yaml", err));
     TRY(make_sites(dir, &job->spec, err));
-    forget_earlier_start(dir);
+    rundirs_forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));
     shm_remove_run(o->run.job); /* a resume starts from a checkpoint */
     o->shm = shm_hold(o->run.job, o->run.sockets);

@@ -53,6 +53,8 @@ int rundirs_lock_visit(struct opened_run *o, const char *dir, struct err *err);
 int rundirs_beat(struct opened_run *o, const char *dir, struct err *err);
 /* ERR_JOB when DIR was deleted or moved since it was opened. */
 int rundirs_check_there(const char *dir, struct err *err);
+/* Removes what processes of an earlier start have noted in DIR/state. */
+void rundirs_forget_earlier_start(const char *dir);
 /* Certificates for coordinator and the processes of every site. */
 int rundirs_identities(const struct rundir *run, const struct job_spec *spec, struct err *err);
 

@@ -238,6 +238,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     if (completed)
         return tell_completed(s, code);
     TRY(check_gpus(&s->job.spec, err));
+    TRY(kubernetes_check(&s->job.spec, err));
     TRY(recovery_check_idle(dir, err));
     s->job.goes_back = resume && from;
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
@@ -306,6 +307,8 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     int code = 0;
     if (supervise(s, q, &code, &err) < 0)
         code = err_print("run", &err);
+    for (unsigned i = 0; i < SITES_MAX; i++) /* a start that took over has a Job of that name */
+        kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT);
     if (s->opened && !s->lost.code)
         recovery_link(s->dir.run.path);
     if (s->opened)

@@ -197,6 +197,9 @@ static bool is_minded(void *arg, pid_t child)
     for (unsigned i = 0; i < s->minder_count; i++)
         if (s->minder[i].pid == child)
             return true;
+    for (unsigned i = 0; i < SITES_MAX; i++)
+        if (kubernetes_is_child(s->pods[i], child))
+            return true;
     return false;
 }
 
@@ -253,6 +256,8 @@ static void on_tick(void *arg)
     if (++s->ticks % (1000 / TICK_MS) != 0)
         return;
     oom_look(&s->oom, loop_now_ms(s->loop));
+    for (unsigned i = 0; i < SITES_MAX && !s->farewell; i++)
+        kubernetes_watch(s->pods[i], s->live, &s->log);
     int beaten = rundirs_beat(&s->dir, s->dir.run.path, &err);
     if (lease_is_claimed(s->dir.run.path, &s->dir.me))
         err_set(&err, ERR_CONFLICT,
@@ -358,7 +363,7 @@ static void add_steps(struct supervisor *s, unsigned site)
 }
 
 /* Sites that join find the coordinator at its address, and parameter servers at the same host. */
-static int expect_visitors(const struct supervisor *s, struct err *err)
+static int expect_visitors(struct supervisor *s, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
     char path[700], host[HOST_BYTES], address[ADDRESS_LIMIT];
@@ -369,12 +374,22 @@ static int expect_visitors(const struct supervisor *s, struct err *err)
                  spec->address);
         if (!launch_variables_read().host_address)
             TRY(launch_variables_keep(&(struct launch_variables){.host_address = host}, err));
-        TRY(enrol_make_token(s->dir.run.path, s->dir.run.job, spec, i, false, path, err));
+        bool pods = spec->sites[i].kubernetes.on; /* a new token renews their spec and script */
+        TRY(enrol_make_token(s->dir.run.path, s->dir.run.job, spec, i, pods, path, err));
+        if (pods) {
+            TRY(kubernetes_submit(&s->pods[i], spec, i, &s->dir.run, path, err));
+            continue;
+        }
         fprintf(stderr,
                 "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE   "
                 "(FILE: a copy of %s, single-use)\n",
                 spec->sites[i].name, enrol_address(spec, s->dir.run.job, address),
                 spec->sites[i].name, path);
+        if (spec->sites[i].nodes > 1)
+            fprintf(stderr,
+                    "  its %u nodes need --dir SHARED_FOLDER and, except in a Slurm job, --node N "
+                    "(from 0)\n",
+                    spec->sites[i].nodes);
     }
     return 0;
 }

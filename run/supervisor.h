@@ -4,6 +4,7 @@
 
 #include "base/base.h"
 #include "device/device.h"
+#include "run/kubernetes.h"
 #include "run/live.h"
 #include "run/recovery.h"
 #include "run/rundirs.h"
@@ -41,7 +42,8 @@ struct supervisor {
     struct minder minder[1 + SITES_MAX * RANKS_MAX]; /* nodes are not more than ranks */
     unsigned minder_count;
     struct live *live;
-    struct slurm_run *slurm;    /* NULL: no site is `via: slurm` */
+    struct kubernetes *pods[SITES_MAX]; /* of each site; NULL: it has no Job */
+    struct slurm_run *slurm;            /* NULL: no site is `via: slurm` */
     char mpi_address[128];      /* where other hosts of an MPI job reach this one, or empty */
     unsigned ticks, unanswered; /* unanswered: ticks since the coordinator last answered */
     uint64_t heard_ms;          /* when that was */

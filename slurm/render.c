@@ -196,6 +196,9 @@ static void print_program(FILE *out, const struct slurm_script *what)
     print_path(out, "viaduct", what->program);
     fprintf(out, "command -v \"$viaduct\" >/dev/null || { echo \"$(hostname) has no $viaduct; name "
                  "the program on the nodes with viaduct submit --program PATH\" >&2; exit 4; }\n");
+    if (what->wrapped)
+        fprintf(out, "export VIADUCT_STEP_PROGRAM=\"$viaduct\"   # srun also starts the agents "
+                     "with this path\n");
 }
 
 static bool overrides_are_quoted(const struct slurm_script *what)
@@ -219,9 +222,6 @@ static void print_body(FILE *out, const struct slurm_script *what)
 {
     print_beginning(out);
     print_program(out, what);
-    if (what->wrapped)
-        fprintf(out, "export VIADUCT_STEP_PROGRAM=\"$viaduct\"   # srun also starts the agents "
-                     "with this path\n");
     print_path(out, "spec", what->spec);
     print_path(out, "run", what->run_dir);
     if (what->from) {
@@ -360,6 +360,11 @@ void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bo
     snprintf(out->text[t], sizeof out->text[t], "%u", node);
     const char *const agent[] = {program, "agent",  "--run",      run_dir, "--site",
                                  s->name, "--node", out->text[t], NULL};
+    if (s->via == VIA_JOIN) {
+        out->argv[n++] = program;
+        out->argv[n] = NULL;
+        return;
+    }
     for (unsigned i = 0; i < ARRAY_LEN(agent); i++)
         out->argv[n++] = agent[i];
 }

@@ -49,7 +49,7 @@ int slurm_first_site(const struct job_spec *spec);
 
 /* The step that starts the agent of one of a site's nodes: srun's arguments. argv points into the
  * step and to the caller's texts. A step for each: what ends on one node is started again there,
- * and the other agents do not notice. */
+ * and the other agents do not notice. For a site that joins, argv ends with the program. */
 struct slurm_step {
     const char *argv[32 + SRUN_OPTIONS_MAX];
     char text[10][96];

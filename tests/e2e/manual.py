@@ -123,7 +123,7 @@ def examples_are_valid():
         test(f"jobs/examples/{p.name} is commented, short and valid (via: {', '.join(sorted(launchers))})",
              r.returncode == 0 and p.read_text().startswith("# ") and len(p.read_text().splitlines()) <= 40, r.stderr)
     all_of_them = {v for p in (ROOT / "jobs/examples").glob("*.yaml") for v in re.findall(r"via: (\w+)", p.read_text())}
-    test("there is an example for each launcher", all_of_them == {"local", "mpirun", "slurm", "join"}, all_of_them)
+    test("there is an example for each launcher", all_of_them == {"local", "mpirun", "slurm", "join", "kubernetes"}, all_of_them)
 
 
 TOP = "viaduct|name|model|data|train|coordinator|sites|checkpoint|export"

@@ -20,6 +20,8 @@ static const char *const specs[] = {
     CNN "sites: [{name: one, via: slurm, ranks: 4}, {name: two}]\n",
     CNN "sites: [{name: one, ranks: 2, door: 'one.example:7001'}, {name: two, via: join}]\n"
         "coordinator: {door: one}\n",
+    CNN "sites: [{name: one, via: kubernetes, kubernetes: {image: i, volume: v}},\n"
+        "        {name: two, door: 'two.example:2'}]\ncoordinator: {door: two}\n",
     BUILT_IN "model: {family: mlp, classes: 10, input: [1, 28, 28]}\n",
     CNN "sync: {between: {mode: local}}\nsites: [{name: one}, {name: two}]\n",
     TRAINS("optimizer: {name: sgd, momentum: 0.5}") "worker: {program: train.py}\nsites: [{name: "
@@ -105,7 +107,11 @@ static void values_of(const struct key *k, struct values *v)
     case KEY_ADDRESS: add(v, "'10.1.2.3:7007'"); return;
     case KEY_PATH: add(v, "\"/else where/$$it\\\"s\""); return;
     case KEY_WORD: add(v, "a word"), add(v, "77"); return;
-    case KEY_TEXT: add(v, "\"$$1 'x'\""), add(v, "\"--image=a#b,$$c\""); return;
+    case KEY_TEXT:
+        add(v, "\"$$1 'x'\""), add(v, "\"--image=a#b,$$c\"");
+        if (strstr(k->path, ".kubernetes."))
+            add(v, "other"), add(v, "/other"), add(v, "64Gi"), add(v, "data.train.images=/$$x");
+        return;
     case KEY_DURATION: add(v, "3h"), add(v, "7m"); return;
     case KEY_BOOL: add(v, "true"), add(v, "false"); return;
     case KEY_ENUM:

@@ -1,0 +1,194 @@
+"""`via: kubernetes` against a real kube-apiserver. A built-in model has reference weights."""
+import json
+import subprocess
+from pathlib import Path
+
+import harness
+import pytest
+from cloud import pod_rig
+from cloud.pod_rig import PATIENCE_S
+
+
+@pytest.fixture(scope="module")
+def kubectl(program, tools):
+    tools("kubernetes")
+    with harness.workspace() as folder, pod_rig.cluster(Path(folder)) as call:
+        yield call
+
+
+class Run:
+    def __init__(self, folder, kubectl, space, **kubernetes):
+        self.folder, self.dir, self.output = folder, folder / "run", folder / "output"
+        self.kubectl, self.space = kubectl, space
+        (folder / "volume").mkdir()
+        self.site = {"name": "cloud", "via": "kubernetes", "nodes": 2, "ranks": 2, "kubernetes": {
+            "image": "registry.example.org/train:1", "volume": "data", "namespace": space,
+            "mount": str(folder / "volume"), **kubernetes}}
+        home = {"name": "home", "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+        self.spec = harness.tiny_spec(
+            folder, sites=[home, self.site], coordinator={"door": "home"}, export=None,
+            checkpoint={"every": "50 steps"},
+            train={"steps": 1000000, "batch": 16, "lanes": 4, "deterministic": True,
+                   "optimizer": {"name": "adamw", "lr": 0.001, "schedule": "constant"}})
+
+    def start(self, *words):
+        """Returns when the Job is submitted."""
+        before = self.said().count("site cloud: submitted")
+        with self.output.open("a") as output:
+            process = subprocess.Popen(
+                [harness.PROGRAM, "run", self.spec, "--dir", self.dir, *words], stdout=output,
+                stderr=output,
+                env=harness.environment(harness.paced(lane_ms=25), **self.kubectl.env))
+        self.wait_for(lambda: self.said().count("site cloud: submitted") > before)
+        return process
+
+    def to_end(self, *words, **env):
+        return harness.run(self.spec, self.dir, *words, timeout=PATIENCE_S,
+                           **{**self.kubectl.env, **env})
+
+    def said(self):
+        return self.output.read_text() if self.output.exists() else ""
+
+    def story(self):
+        folders = [self.dir, *self.folder.glob("volume/viaduct/*")]
+        return "\n".join([self.said()[-4000:], *map(harness.logs, folders)])
+
+    def wait_for(self, condition):
+        assert harness.wait_for(condition, PATIENCE_S, 0.1), self.story()
+
+    def works(self, start):
+        """Calls `start`, and returns its result once the site has contributed to a step."""
+        before = len(harness.events(self.dir, "site works"))
+        result = start()
+        self.wait_for(lambda: len(harness.events(self.dir, "site works")) > before)
+        return result
+
+    def pods(self, objects, *indices):
+        return self.works(lambda: [pod_rig.start_pod(objects, i, self.folder) for i in indices])
+
+    def end(self, *processes):
+        return [process.wait(PATIENCE_S) for process in processes]
+
+
+def test_pods_train_through_an_eviction_a_stop_and_a_resume(workspace, kubectl):
+    kubectl.create(pod_rig.namespace("train"))
+    images = workspace / "volume/$(JOB_COMPLETION_INDEX).gz"
+    run = Run(workspace, kubectl, "train", overrides=[f"data.train.images={images}"])
+    images.symlink_to(json.loads(Path(run.spec).read_text())["data"]["train"]["images"])
+    supervisor = run.start()
+    first = kubectl.objects("train")
+    job = first["Job"]["spec"]
+    assert (job["completionMode"], job["completions"], job["parallelism"]) == ("Indexed", 2, 2)
+    (owner,) = first["Secret"]["metadata"]["ownerReferences"]
+    assert owner["uid"] == first["Job"]["metadata"]["uid"]
+    pods = run.pods(first, 1, 0)
+
+    for evicted in 1, 0:
+        pods[1 - evicted].terminate()
+        assert run.end(pods[1 - evicted]) == [143], run.story()
+        assert pod_rig.after_exit(first, 143) == "Ignore"
+        (pods[1 - evicted],) = run.pods(first, evicted)
+    assert "drained on request" in {e["text"] for e in harness.events(run.dir, "site left")}
+
+    kubectl("config", "use-context", "down")    # the run keeps the cluster that it began with
+    try:
+        assert harness.viaduct("stop", run.dir, timeout=PATIENCE_S).returncode == 0
+        assert run.end(supervisor, *pods) == [0, 0, 0], run.story()
+    finally:
+        kubectl("config", "use-context", "admin")
+    assert not kubectl.objects("train")
+
+    supervisor = run.start("--resume", "checkpoint.keep=7")
+    second = kubectl.objects("train")
+    pods = run.pods(second, 0, 1)
+    (site,) = workspace.glob("volume/viaduct/*")
+    assert "keep: 7" in (site / "spec.yaml").read_text()
+    assert harness.viaduct("drain", run.dir, "--site", "cloud", timeout=PATIENCE_S).returncode == 0
+    assert run.end(*pods) == [0, 0], run.story()
+    assert "stop and resume" in harness.viaduct("token", run.dir, "--site", "cloud").stderr
+
+    supervisor.kill()       # leaves its Job, which the next start replaces
+    supervisor.wait()
+    run.wait_for(lambda: not harness.processes(run.dir))
+    assert kubectl.objects("train").keys() == {"Job", "Secret"}
+    steps = f"train.steps={harness.step_of(run.dir) + 20}"
+    result = run.to_end("--resume", steps)
+    assert not harness.complete(run.dir, result, harness.reference(run.spec, steps))
+    assert not kubectl.objects("train")
+
+    shown = [run.said(), result.stderr, json.dumps([first["Job"], first["Secret"]["metadata"]]),
+             *(f.read_text() for top in (run.dir, site) for f in top.glob("log/*")
+               if f.suffix in (".out", ".jsonl")),
+             *(f.read_text() for f in run.dir.glob("state/kubernetes/*"))]
+    secrets = {pod_rig.token_of(objects).split()[4] for objects in (first, second)}
+    assert len(secrets) == 2 and not any(secret in text for secret in secrets for text in shown)
+
+
+def test_gpus_and_a_patch_reach_the_job_and_troubles_reach_the_terminal(workspace, kubectl):
+    kubectl.create(pod_rig.namespace("gpus"))
+    (workspace / "patch.yaml").write_text(
+        "spec: {template: {spec: {nodeSelector: {pool: h100}}}}\n")
+    run = Run(workspace, kubectl, "gpus", patch="patch.yaml", memory="64Gi")
+    supervisor = run.start("sites.1.gpus=8")
+    job = kubectl.objects("gpus")["Job"]
+    name, template = job["metadata"]["name"], job["spec"]["template"]
+    assert template["spec"]["nodeSelector"] == {"pool": "h100"}
+    assert template["spec"]["containers"][0]["resources"] == {
+        "requests": {"cpu": "17"}, "limits": {"memory": "64Gi", "nvidia.com/gpu": "8"}}
+
+    def container(**state):
+        return {"containerStatuses": [{"name": "viaduct", "image": "x", "imageID": "",
+                                       "ready": False, "restartCount": 0, "state": state}]}
+    troubles = {
+        "a pod waits for a node: Insufficient nvidia.com/gpu": {"conditions": [
+            {"type": "PodScheduled", "status": "False", "message": "Insufficient nvidia.com/gpu"}]},
+        "a pod cannot start: ErrImagePull: not found":
+            container(waiting={"reason": "ErrImagePull", "message": "not found"}),
+        f"pod {name}-2 ended with code 2 (Error): first last":
+            container(terminated={"exitCode": 2, "reason": "Error", "message": "first\nlast\n"})}
+    kubectl.create(
+        *({"apiVersion": "v1", "kind": "Pod", "spec": template["spec"], "metadata": {
+            **template["metadata"], "name": f"{name}-{i}", "namespace": "gpus"}} for i in range(3)),
+        {"apiVersion": "v1", "kind": "Event", "metadata": {"name": "quota", "namespace": "gpus"},
+         "involvedObject": {"kind": "Job", "name": name, "namespace": "gpus"},
+         "reason": "FailedCreate", "message": "exceeded quota"})
+    for i, status in enumerate(troubles.values()):
+        kubectl("patch", "pod", f"{name}-{i}", "-n", "gpus", "--subresource=status", "--type=merge",
+                "-p", json.dumps({"status": status}))
+    told = [*troubles, "Kubernetes refused a pod: exceeded quota"]
+    run.wait_for(lambda: all(f"site cloud: {text}" in run.said() for text in told))
+    supervisor.terminate()
+    assert run.end(supervisor) == [143], run.story()
+    assert not kubectl.objects("gpus")
+
+
+def test_a_run_does_not_start_without_its_job(workspace, kubectl):
+    kubectl.create(pod_rig.namespace("refusing"))
+    (workspace / "wrong.yaml").write_text("spec: {template: {spec: {restartPolicy: Always}}}\n")
+    run = Run(workspace, kubectl, "refusing")
+    result = run.to_end(PATH=str(workspace))
+    assert result.returncode == 4 and "no `kubectl`" in result.stderr and not run.dir.exists()
+    for change, cause in (("context=guest", "forbidden"), ("context=down", "127.0.0.1"),
+                          ("namespace=none", 'namespaces "none" not found'),
+                          (f"patch={workspace}/wrong.yaml", "restartPolicy")):
+        result = run.to_end(f"sites.1.kubernetes.{change}")
+        said = result.stderr.partition("site 'cloud' was not submitted")[2]
+        assert result.returncode == 1 and cause in said, result.stderr
+    assert not kubectl.objects("refusing") and not harness.step_of(run.dir)
+    assert not harness.complete(run.dir, run.to_end("train.steps=2"))
+
+
+@pytest.mark.parametrize(("change", "cause"), [
+    ("sites.1.kubernetes=null", "need an image and a volume"),
+    ("sites.1.kubernetes.volume=null", "volume"),
+    ("sites.1.via=join", "for sites with `via: kubernetes`"),
+    ("sites.1.kubernetes.memory=64m", "like 64Gi"),
+    ("sites.1.kubernetes.mount=data", "absolute path"),
+    ('sites.1.kubernetes.image=a"b', "expected an image"),
+    ("sites.1.kubernetes.overrides=[train.batch=1]", "can differ in the pods"),
+    ("sites.1.kubernetes.overrides=[worker.env.HF_TOKEN=abcdefghijkl]", "may be a secret"),
+    ("sites.1.partition=gpu", "has neither"),
+    ("sites.1.ranks=1", "at least as many ranks")])
+def test_validate_names_the_mistake(workspace, program, change, cause):
+    result = harness.viaduct("validate", Run(workspace, None, "any").spec, change)
+    assert result.returncode == 2 and cause in result.stderr, result.stderr
