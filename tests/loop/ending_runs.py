@@ -8,6 +8,8 @@ import trainer_runs
 from loop import own_runs
 
 KINDS = ("own", "earlier")
+# Scripts end as they do for users, with the last garbage collections.
+os.environ.pop("TEST_QUICK_PYTHON", None)
 
 
 def spec_of(folder, kind, what, ranks=(1, 1), epochs=3, **top):

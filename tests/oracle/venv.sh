@@ -20,9 +20,12 @@ create() {
         python=/usr/bin/python3
     fi
     "$python" -m venv "$venv"
-    # Garbage collections take a third of PyTorch's import. Benchmarks do not set the variable.
-    echo 'import gc, os; os.environ.get("TEST_RARE_GC") and gc.set_threshold(100_000)' \
-        >"$("$venv/bin/python" -c 'import site; print(site.getsitepackages()[0])')/rare_gc.pth"
+    # Garbage collections take a third of PyTorch's import, and a CPU second at the exit. The runner
+    # sets the variable. Benchmarks and the tests of how a script ends do not have it.
+    echo 'import atexit, gc, os, sys; os.environ.get("TEST_QUICK_PYTHON") and' \
+        '(gc.set_threshold(1_000_000),' \
+        'atexit.register(lambda gc=gc, sys=sys: "torch" in sys.modules and gc.freeze()))' \
+        >"$("$venv/bin/python" -c 'import site; print(site.getsitepackages()[0])')/quick_python.pth"
 }
 
 group_lint() {

@@ -41,9 +41,11 @@ def prepare_environment() -> None:
     if os.path.exists("/dev/nvidiactl"):
         os.environ.setdefault("VIADUCT_DEVICE", "cpu")
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
-    # Both shorten the start of PyTorch: see tests/oracle/venv.sh.
-    os.environ["TEST_RARE_GC"] = "1"
+    # Both shorten the start and the exit of PyTorch: see tests/oracle/venv.sh.
+    os.environ["TEST_QUICK_PYTHON"] = "1"
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # Programs share cores. An OpenMP thread that spins takes the core of the one it waits for.
+    os.environ.setdefault("OMP_WAIT_POLICY", "passive")
     seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
     if seed == "fresh":
         seed = str(random.randrange(2, 2**31))

@@ -25,7 +25,8 @@ class Job:
             "worker": {"program": str(script), "args": ["--rate", "", "a b"], "env": env or {}},
             "train": {"steps": 12, "batch": 8, "lanes": 2},
             "sites": [{"name": "a", "via": "local", "ranks": ranks, "threads": 2}]}))
-        self.process = harness.start(spec, self.directory, VIADUCT_SPARE=spare)
+        self.process = harness.start(spec, self.directory, VIADUCT_SPARE=spare,
+                                     TEST_QUICK_PYTHON="")
 
     def notes(self, count, incarnation=1):
         """Waits for so many notes of that start, and returns them by rank."""
