@@ -20,6 +20,17 @@ os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PAT
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 
 
+def pytest_collection_modifyitems(items):
+    if not harness.FULL:
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
+
+
+def pytest_collection_finish():
+    # With tiny models a second thread only costs time. A variable would reach the runs, too.
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(1)
+
+
 @pytest.fixture(scope="session")
 def root():
     """The top folder of the clone."""
@@ -56,6 +67,19 @@ def tools():
 def seed():
     """The seed for random input. It is fixed unless the caller asks for another."""
     return int(os.environ.get("VIADUCT_TEST_SEED", "1"))
+
+
+@pytest.fixture(scope="session")
+def forking_path():
+    """A PATH on which scripts start without the time for PyTorch's import: see loop/forks.py."""
+    with importlib.import_module("loop.forks").path() as path:
+        yield path
+
+
+@pytest.fixture
+def forked(forking_path, monkeypatch):
+    """The ranks of this test's runs start on that PATH."""
+    monkeypatch.setenv("PATH", forking_path)
 
 
 @pytest.fixture

@@ -20,7 +20,9 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = os.environ.get("VIADUCT_PROGRAM", str(ROOT / "viaduct"))   # a sanitizer build, for instance
 SOURCE = Path("/usr/share/datasets/fashion-mnist")
 DATA = ROOT / "build" / "tests" / "data"
-TIMEOUT_S = 60
+TIMEOUT_S = 180     # against hangs only: a loaded machine is several times slower
+# With it, as in `make check-all`, a test also runs the variants for which CI has no time.
+FULL = bool(os.environ.get("TEST_FULL"))
 # The layers of the default model, with few channels and images of 8 x 8 pixels.
 TINY_CNN = {"family": "cnn", "classes": 10, "input": [1, 8, 8], "channels": [4, 4], "hidden": [32]}
 
@@ -237,7 +239,7 @@ def script_ranks(directory, script):
     return found
 
 
-def wait_for(condition, seconds=60, every=0.02):
+def wait_for(condition, seconds=TIMEOUT_S, every=0.02):
     until = time.time() + seconds
     while time.time() < until:
         value = condition()
@@ -304,7 +306,7 @@ def pruned(directory, result, wanted, weights, share):
     return wrong
 
 
-def reference(job, *args, timeout=4 * TIMEOUT_S):
+def reference(job, *args, timeout=2 * TIMEOUT_S):
     """weights_sha256 of the same spec trained by one process alone."""
     r = viaduct("bench", "train", job, "--full", "--threads", "2", "--json", *args, timeout=timeout)
     return json.loads(r.stdout)["weights_sha256"]
@@ -328,6 +330,13 @@ def has_exited(pid):
 def paused_pids(directory, role):
     """Process ids of that role which SIGSTOP or a failpoint has stopped."""
     return [pid for pid, _words in processes(directory, role) if "T" in thread_states(pid)]
+
+
+def kill_together(pids):
+    """None of them lives to see that another has died."""
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            os.kill(pid, number)
 
 
 def kill_all(directory):

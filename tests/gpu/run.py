@@ -131,6 +131,7 @@ def main():
     parser.add_argument("--only", default="")
     parser.add_argument("--patience", type=float, default=1)
     options = parser.parse_args()
+    os.environ["TEST_FULL"] = "1"
     os.environ.update(DEVICE=options.device, VIADUCT_REAL_GPU="1", VIADUCT_TEST_REAL_VERBS="1",
                       CMOCKA_MESSAGE_OUTPUT="TAP")
     if options.device == "cpu":

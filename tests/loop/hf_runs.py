@@ -1,15 +1,12 @@
 """Starts the scripts for the Trainer and Accelerate, and compares what they tell."""
 import contextlib
 import json
-import os
-import subprocess
-import sys
-import tempfile
 
 import own_runs
 import pytest
+from loop import forks
 
-PRELOADED = own_runs.HERE / "preloaded.py"
+PRELOADED = forks.PRELOADED
 MODULES = ("transformers.trainer", "transformers.models.bert.modeling_bert",
            "transformers.models.llama.modeling_llama", "trl.trainer.sft_trainer")
 
@@ -17,16 +14,9 @@ MODULES = ("transformers.trainer", "transformers.models.bert.modeling_bert",
 @contextlib.contextmanager
 def preloading():
     """The path of a socket at which preloaded.py serves."""
-    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+    with forks.server(*MODULES) as socket, pytest.MonkeyPatch.context() as patch:
         patch.setenv("VIADUCT_SPARE", "off")
-        with subprocess.Popen([sys.executable, PRELOADED, "serve", f"{folder}/socket", *MODULES],
-                              stdout=subprocess.PIPE, text=True,
-                              env={**os.environ, "OMP_NUM_THREADS": "1"}) as server:
-            try:
-                assert "ready\n" in server.stdout
-                yield f"{folder}/socket"
-            finally:
-                server.kill()
+        yield socket
 
 
 class Job:

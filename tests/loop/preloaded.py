@@ -4,6 +4,7 @@ usage: preloaded.py serve SOCKET MODULE...
        preloaded.py SOCKET SCRIPT ARGUMENT...      stands in for `python3 SCRIPT ...`
 """
 import atexit
+import gc
 import importlib
 import json
 import os
@@ -29,12 +30,20 @@ def run_script(words, folder, environment):
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = words
-    sys.path[:0] = [os.path.dirname(words[0]), *environment.get("PYTHONPATH", "").split(":")]
+    sys.path[:1] = [os.path.dirname(os.path.abspath(words[0])),
+                    *filter(None, environment.get("PYTHONPATH", "").split(":"))]
+    sys.stdout.reconfigure(line_buffering=True)     # a kill must not lose lines
+    sys.modules["torch"].default_generator.seed()   # no two interpreters have the same seeds
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed()
     code = 0
     try:
         runpy.run_path(words[0], run_name="__main__")
     except SystemExit as end:
         code = end.code or 0
+        if not isinstance(code, int):
+            print(code, file=sys.stderr)
+            code = 1
     except BaseException:  # noqa: BLE001 (as the interpreter does)
         sys.excepthook(*sys.exc_info())
         code = 1
@@ -52,7 +61,10 @@ def attend(link):
     child = os.fork()
     if not child:
         link.close()
-        run_script(*json.loads(request))
+        try:
+            run_script(*json.loads(request))
+        finally:
+            os._exit(1)     # an error of our own is no success of the script
     threading.Thread(target=lambda: (link.recv(1), os.kill(child, signal.SIGKILL)),
                      daemon=True).start()
     end = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)       # its number stays taken
@@ -62,6 +74,7 @@ def attend(link):
 def serve(path, *modules):
     for name in modules:
         importlib.import_module(name)
+    gc.freeze()     # a collection would copy the pages of these objects in each fork
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(path)
     listener.listen()

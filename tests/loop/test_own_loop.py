@@ -1,4 +1,5 @@
 """The contract of a script with its own loop: torchrun's result, and the same bits after faults."""
+import os
 import tempfile
 from pathlib import Path
 
@@ -40,9 +41,9 @@ def notices(report):
     return [notice["kind"] for notice in report.get("notices") or []]
 
 
-def undisturbed(**top):
+def undisturbed(path=None, **top):
     with harness.workspace() as folder:
-        report = own_runs.completed(spec_of(Path(folder), **top))
+        report = own_runs.completed(spec_of(Path(folder), **top), PATH=path or os.environ["PATH"])
         metrics = harness.json_lines(Path(folder, "run/metrics.jsonl"))
         return report, results(Path(folder)), metrics
 
@@ -70,9 +71,9 @@ def test_two_sites_compute_what_torchrun_computes(calm, oracle):
         (step + 1, step // 4 + 1, 24) for step in range(STEPS)]
 
 
-def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, oracle):
+def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, oracle, forking_path):
     calm_folder, faults = workspace / "calm", ["a/2:between:2", "a/0:validation:8"]
-    own_runs.completed(spec_of(calm_folder, "--ddp", ranks=[3]))
+    own_runs.completed(spec_of(calm_folder, "--ddp", ranks=[3]), PATH=forking_path)
     assert_same(calm_folder, oracle, 1e-5)
     own_runs.completed(spec_of(workspace, "--ddp", faults=faults, ranks=[3]))
     assert_all_happened(workspace, faults)
@@ -101,11 +102,10 @@ def held_run(workspace, spec):
     return process
 
 
-def test_the_death_of_all_servers_and_the_coordinator_loses_no_step(workspace, calm):
+def test_the_death_of_all_servers_and_the_coordinator_loses_no_step(workspace, calm, forked):
     process = held_run(workspace, spec_of(workspace, faults=["b/0:between:6:hold"]))
-    for role in ("ps", "coordinator"):
-        for pid, _ in harness.processes(workspace / "run", role):
-            harness.os.kill(pid, harness.signal.SIGKILL)
+    harness.kill_together([pid for role in ("ps", "coordinator")
+                           for pid, _ in harness.processes(workspace / "run", role)])
     (workspace / "release-0").touch()
     _, said = process.communicate(timeout=own_runs.TIMEOUT_S)
     assert process.returncode == 0, said
@@ -114,7 +114,8 @@ def test_the_death_of_all_servers_and_the_coordinator_loses_no_step(workspace, c
     assert not any(r["lost_steps"] for r in harness.report(workspace / "run")["restarts"])
 
 
-def test_a_stop_saves_while_the_script_is_busy_and_a_resume_has_the_same_bits(workspace, calm):
+def test_a_stop_saves_while_the_script_is_busy_and_a_resume_has_the_same_bits(
+        workspace, calm, forking_path):
     spec = spec_of(workspace, faults=["b/0:between:6:hold"])
     process = held_run(workspace, spec)
     harness.viaduct("stop", workspace / "run")
@@ -122,22 +123,24 @@ def test_a_stop_saves_while_the_script_is_busy_and_a_resume_has_the_same_bits(wo
     report = harness.report(workspace / "run")
     assert (report["status"], report["checkpoint"]["step"]) == ("stopped", 6)
     assert results(workspace) == []
-    assert_each_sample_once(own_runs.completed(spec, "--resume"))
+    assert_each_sample_once(own_runs.completed(spec, "--resume", PATH=forking_path))
     assert_same(workspace, calm[1])
 
 
-def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(workspace, calm):
+def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(
+        workspace, calm, forking_path):
     faults = ["a/1:between:5:raise"]
     spec = spec_of(workspace, "--epochs", 2, faults=faults)
     assert "OSError: the disk is on fire" in own_runs.failed(spec)
     assert harness.report(workspace / "run")["checkpoint"]["step"] == 5
     (workspace / "fault-0").touch()
-    assert own_runs.completed(spec, "--resume")["steps"] == 8
-    assert own_runs.completed(spec_of(workspace, faults=faults), "--resume")["steps"] == STEPS
+    assert own_runs.completed(spec, "--resume", PATH=forking_path)["steps"] == 8
+    assert own_runs.completed(spec_of(workspace, faults=faults), "--resume",
+                              PATH=forking_path)["steps"] == STEPS
     assert_same(workspace, calm[1])
 
 
-def test_a_site_without_its_seals_gets_the_state_from_the_other(workspace):
+def test_a_site_without_its_seals_gets_the_state_from_the_other(workspace, forked):
     report = own_runs.completed(spec_of(workspace, faults=["b/0:backward:5:forget"]))
     assert_each_sample_once(report)
     assert notices(report) == ["global_batch_changed"] * 2
@@ -147,7 +150,7 @@ def test_a_site_without_its_seals_gets_the_state_from_the_other(workspace):
         torch.testing.assert_close(other["weights"], first["weights"], rtol=0, atol=0)
 
 
-def test_sites_begin_with_the_first_ones_weights_and_a_drift_is_mended(workspace):
+def test_sites_begin_with_the_first_ones_weights_and_a_drift_is_mended(workspace, forked):
     report = own_runs.completed(spec_of(workspace, "--own-weights", ranks=(1, 1),
                                         faults=["b/0:update:7:drift"],
                                         sync={"between": {"codec": "int8"}}))
@@ -158,9 +161,9 @@ def test_sites_begin_with_the_first_ones_weights_and_a_drift_is_mended(workspace
     torch.testing.assert_close(other["weights"], first["weights"], rtol=0, atol=0)
 
 
-def test_local_steps_learn_and_keep_their_bits(workspace):
+def test_local_steps_learn_and_keep_their_bits(workspace, forking_path):
     local = {"between": {"mode": "local", "every": 3, "growth": 0}}
-    calm_report, wanted, _ = undisturbed(sync=local)
+    calm_report, wanted, _ = undisturbed(forking_path, sync=local)
     assert wanted[0]["my"]["validation"][-1] < wanted[0]["my"]["validation"][0]
     assert calm_report["wan"]["rounds"] < 2 * STEPS
     torch.testing.assert_close(wanted[2]["weights"], wanted[0]["weights"], rtol=0, atol=0)
@@ -173,7 +176,8 @@ def test_local_steps_learn_and_keep_their_bits(workspace):
     assert_each_sample_once(report)
 
 
-def test_phases_with_an_own_loader_and_a_layer_that_thaws_keep_their_bits(workspace, frameworks):
+def test_phases_with_an_own_loader_and_a_layer_that_thaws_keep_their_bits(
+        workspace, frameworks, forked):
     job = own_runs.HERE / "phased_job.py"
     faults = ["update:1", "epoch:3", "update:3", "update:4", "update:7", "update:11", "forget:13"]
     calm_report = own_runs.completed(own_runs.write_spec(workspace / "calm", job, workspace))

@@ -247,11 +247,11 @@ def spec_with(folder, layer="", seed="run.rank", last="optimizer.zero_grad()", *
     ({"train": {"steps": 9}, "ranks": [1]}, "steps of the spec is 9, but the script trains 6"),
     ({"parallel": None, "ranks": [1]}, "needs the line `parallel: script`"),
 ])
-def test_a_run_refuses(workspace, mistake, words):
+def test_a_run_refuses(workspace, forked, mistake, words):
     assert words in own_runs.failed(spec_with(workspace, **mistake))
 
 
-def test_gradients_that_are_never_zeroed_survive_a_kill(workspace):
+def test_gradients_that_are_never_zeroed_survive_a_kill(workspace, forked):
     token = workspace / "killed"
     last = (f"if step == 4 and not Path('{token}').exists(): "
             f"Path('{token}').touch(); os.kill(os.getpid(), signal.SIGKILL)")

@@ -23,9 +23,9 @@ def losses(run):
 
 
 @pytest.fixture(scope="module")
-def first():
+def first(forking_path):
     with harness.workspace() as folder:
-        own_runs.completed(spec_of(folder, pause_s=0.25, every="1s"))
+        own_runs.completed(spec_of(folder, pause_s=0.25, every="1s"), PATH=forking_path)
         yield Path(folder, "run")
 
 
@@ -35,7 +35,7 @@ def test_all_sites_save_the_same_steps_by_time(first):
     assert steps_in(first / "ckpt/b") == steps
 
 
-def test_a_run_goes_back_and_repeats_its_bits(workspace, first):
+def test_a_run_goes_back_and_repeats_its_bits(workspace, first, forked):
     run = shutil.copytree(first, workspace / "run")
     step, *later = steps_in(run / "ckpt/a")
     report = own_runs.completed(spec_of(workspace), "--resume", "--from", step)
@@ -47,7 +47,7 @@ def test_a_run_goes_back_and_repeats_its_bits(workspace, first):
         assert report[key] == harness.report(first)[key]
 
 
-def test_one_checkpoint_is_enough_to_go_on_elsewhere(workspace, first):
+def test_one_checkpoint_is_enough_to_go_on_elsewhere(workspace, first, forked):
     checkpoint = min(first.glob("ckpt/b/step-*"))
     report = own_runs.completed(spec_of(workspace), "--resume", "--from", checkpoint)
     assert report["weights_sha256"] == harness.report(first)["weights_sha256"]
@@ -56,7 +56,7 @@ def test_one_checkpoint_is_enough_to_go_on_elsewhere(workspace, first):
         8 <= int(checkpoint.name[5:]) < 12)
 
 
-def test_a_new_run_begins_with_the_weights_also_after_a_refusal(workspace, first):
+def test_a_new_run_begins_with_the_weights_also_after_a_refusal(workspace, first, forked):
     wider = workspace / "wider.py"
     wider.write_text((own_runs.HERE / "origin_job.py").read_text().replace("(4, 2)", "(4, 3)"))
     refused = own_runs.run(spec_of(workspace), "--from", first, f"worker.program={wider}",

@@ -28,11 +28,11 @@ def spec_in(folder, way, **top):
 
 
 @pytest.fixture(scope="module")
-def trained():
+def trained(forking_path):
     """The folder of a run with FSDP2 over sites of two ranks and one."""
     with harness.workspace() as folder:
         spec = spec_in(Path(folder), "fsdp", ranks=(2, 1), export={"to": ["onnx", "safetensors"]})
-        own_runs.completed(spec, EXPORT="eval")
+        own_runs.completed(spec, EXPORT="eval", PATH=forking_path)
         yield Path(folder)
 
 
@@ -52,7 +52,7 @@ def test_onnx_computes_what_the_loop_calls(trained):
     assert loss == pytest.approx(torch.nn.functional.cross_entropy(got, y).item(), rel=1e-4)
 
 
-def test_a_module_of_the_state_is_evaluated_with_its_own_weights(trained, tmp_path):
+def test_a_module_of_the_state_is_evaluated_with_its_own_weights(trained, tmp_path, forked):
     run = shutil.copytree(trained / "run", tmp_path / "run")
     done = harness.viaduct("export", run, "export.to=[safetensors]", timeout=own_runs.TIMEOUT_S,
                            env=harness.environment(EXPORT="eval ema"))

@@ -229,7 +229,7 @@ def arguments(*words):
     return f"worker.args={json.dumps(words)}"
 
 
-def test_sites_that_differ_are_named(workspace):
+def test_sites_that_differ_are_named(workspace, forked):
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "reversed", "older")
     own_runs.completed(spec)
     told = notices(spec)
@@ -240,7 +240,7 @@ def test_sites_that_differ_are_named(workspace):
     assert '"acc_1":0.5' in (workspace / "run/metrics.jsonl").read_text()
 
 
-def test_own_loaders_that_differ_and_idle_settings_are_named(workspace):
+def test_own_loaders_that_differ_and_idle_settings_are_named(workspace, forked):
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "own", "idle", ranks=[1, 1],
                                train={"seed": 5})
     report = own_runs.completed(spec)
@@ -255,7 +255,7 @@ def test_own_loaders_that_differ_and_idle_settings_are_named(workspace):
 
 
 @pytest.mark.parametrize("own_loop", [True, False])
-def test_a_resume_refuses_more_samples_and_tells_which_rate_counts(workspace, own_loop):
+def test_a_resume_refuses_more_samples_and_tells_which_rate_counts(workspace, forked, own_loop):
     top = {} if own_loop else {"parallel": "auto", "train": {"steps": 4, "batch": 4, "lanes": 1}}
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, ranks=[1], **top)
     assert own_runs.completed(spec)["notices"] == []
