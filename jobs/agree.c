@@ -174,7 +174,9 @@ static void pace_text(const struct job_spec *spec, char out[80])
         p = (struct pace){.every = spec->between.every, .growth = spec->between.growth};
     if (pace_is_local(p))
         snprintf(out, 80, "{mode: local, every: %u, growth: %u%s}", p.every, p.growth,
-                 p.span_epochs ? ", span_epochs: true" : "");
+                 p.span_epochs               ? ", span_epochs: true"
+                 : spec->between.density > 0 ? ", codec: top-k" /* it has a residual */
+                                             : "");
     else
         snprintf(out, 80, "{mode: sync}");
 }

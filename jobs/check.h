@@ -25,6 +25,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files);
 /* own_loop.c: `parallel: script`, after sites and train are read. */
 void read_deadlines(struct job *job, const struct tree *root);
 void read_own_loop(struct job *job, const struct tree *root);
+void read_overlap(struct job *job, const struct tree *root); /* overlap.c, after that */
 /* unused.c: warnings of keys without effect, for a spec without errors. */
 void warn_whole(struct job *job, const struct tree *root);
 /* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */

@@ -24,6 +24,8 @@
 #define NODE_GPUS_MAX 16
 #define GPUS_AUTO UINT32_MAX    /* `gpus: auto`: the GPUs that a node has, possibly none */
 #define WAIT_FOREVER UINT32_MAX /* `sync.between.wait: forever` */
+#define CODEC_TOP_K 3           /* among the choices of sync.between.codec */
+#define TOP_K_DENSITY 0.03125   /* the default */
 
 enum job_family { FAMILY_MLP, FAMILY_CNN };
 enum job_schedule { SCHEDULE_CONSTANT, SCHEDULE_LINEAR, SCHEDULE_COSINE, SCHEDULE_STEP };
@@ -227,7 +229,7 @@ struct job_spec {
     uint32_t site_count;
     struct job_site sites[SITES_MAX];
     enum job_inside inside;
-    enum encoding codec; /* of gradients between sites */
+    enum encoding codec; /* of gradients between sites; with top-k, the script's ranks encode */
     struct {
         uint32_t mode;       /* enum job_between */
         uint32_t every;      /* local: most steps of a round */
@@ -235,6 +237,9 @@ struct job_spec {
         bool span_epochs;    /* local */
         double lr, momentum; /* local: outer optimizer */
         uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
+        uint32_t codec;      /* enum encoding, or CODEC_TOP_K */
+        uint32_t overlap;    /* own loop: steps between giving a change and merging; 0: none */
+        double density;      /* of CODEC_TOP_K; 0: another codec */
     } between;
     uint64_t checkpoint_every;   /* steps; 0: by time */
     uint32_t checkpoint_every_s; /* 0: by steps */

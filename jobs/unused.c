@@ -88,9 +88,12 @@ static void warn_optimizer(struct job *job, const struct tree *root)
 static void warn_sites(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
-    if (s->site_count == 1 && s->codec != ENCODING_FLOAT32)
+    if (s->site_count == 1 && s->between.codec != ENCODING_FLOAT32)
         warn(job, tree_at(root, "sync.between.codec"), "sync.between.codec",
              "it compresses what goes between sites, and this run has one site", NULL);
+    if (s->site_count == 1 && s->between.overlap)
+        warn(job, tree_at(root, "sync.between.overlap"), "sync.between.overlap",
+             "it hides the time of a link between sites, and this run has one site", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */
     if (!s->worker.program && s->ram_every > 1 && !job_every(s) && s->sites[0].ps_shards)
         warn(job, tree_at(root, "checkpoint.ram_every"), "checkpoint.ram_every",

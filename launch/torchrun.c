@@ -37,10 +37,14 @@ char *loop_settings(const struct job_spec *s)
     number_text(momentum, s->between.momentum);
     fprintf(f,
             ", \"between\": {\"mode\": \"%s\", \"every\": %u, \"growth\": %u, "
-            "\"outer\": {\"lr\": %s, \"momentum\": %s}}",
+            "\"outer\": {\"lr\": %s, \"momentum\": %s}",
             s->between.mode == BETWEEN_LOCAL ? "local" : "sync", s->between.every,
             s->between.growth, lr, momentum);
-    print_given(f, ", \"train\": {\"batch\": ", s->batch);
+    if (s->site_count > 1 && s->between.overlap)
+        fprintf(f, ", \"overlap\": %u", s->between.overlap);
+    if (s->site_count > 1 && s->between.density > 0)
+        print_given(f, ", \"density\": ", s->between.density);
+    print_given(f, "}, \"train\": {\"batch\": ", s->batch);
     print_given(f, ", \"epochs\": ", s->epochs);
     print_given(f, ", \"steps\": ", (double)s->steps);
     fputs("}}", f);

@@ -8,7 +8,7 @@ does not grow with the data.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Callable
 
@@ -195,6 +195,14 @@ class Dealer:
 
     def commit(self, notes: Mapping[str, Json]) -> None:
         """Counts the batches in the notes. Those of a reader without a note are dealt again."""
+        self._commit(notes, deals_again=True)
+
+    def confirm(self, notes: Mapping[str, Json], _: Json) -> None:
+        """Counts notes that the readers have gone on from. It deals nothing again, because a cut
+        would count their newer batches before any commit has them."""
+        self._commit(notes, deals_again=False)
+
+    def _commit(self, notes: Mapping[str, Json], deals_again: bool) -> None:
         for deal in list(self.deals):
             entries = {name: entry for name, note in notes.items() for entry in note["deals"]
                        if entry["pass"] == deal.number}
@@ -209,7 +217,8 @@ class Dealer:
             if deal.status == OPEN and any(deal.done):
                 self._trains = True
             if any(name not in notes for name in deal.readers):
-                self._deal_again(deal, list(notes), deal.readers)
+                if deals_again:
+                    self._deal_again(deal, list(notes), deal.readers)
             elif len(over) == len(notes):
                 self._retire(deal, deal.done)
 
@@ -234,12 +243,13 @@ class Dealer:
             deal.done[reader] = end
         deal.ahead = taken - deal.done[deal.readers.index(self.reader)]
 
-    def regroup(self, readers: Sequence[str]) -> None:
-        """Readers that stay keep the batches that they hold. Those of others are dealt again."""
+    def regroup(self, readers: Sequence[str], lost: Collection[str] = ()) -> None:
+        """Readers that stay keep the batches that they hold, unless they are `lost`. Those of
+        others are dealt again."""
         self.readers = list(readers)
         for deal in list(self.deals):
-            if deal.readers != self.readers:
-                self._deal_again(deal, readers, readers)
+            if deal.readers != self.readers or lost:
+                self._deal_again(deal, [name for name in readers if name not in lost], readers)
 
     def _deal_again(self, deal: Deal, staying: Sequence[str], readers: Sequence[str]) -> None:
         batches = [count + deal.ahead * (name in staying)

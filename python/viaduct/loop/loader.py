@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Protocol, Union
 
 import torch
@@ -231,10 +231,30 @@ class Loader:
         self._changes += 1
         self._report()
 
-    def regroup(self) -> None:
-        """Deals what remains to the present readers."""
+    def depart(self) -> Json:
+        """Before a note whose commit comes after further batches. Returns a mark for confirm()."""
+        if not isinstance(self._feed, ShardedFeed):
+            return None
         self._notice_break()
-        self._book.regroup(self._host.readers)
+        self._follow_readers()
+        self._changes += 1
+        mark = self._feed.depart()
+        self._follow_readers()
+        return mark
+
+    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+        """As commit(), but the batches of a reader without a note wait for the next commit()."""
+        _compare(self._host, self._setup, notes)
+        self._feed.compare(notes)
+        self._book.confirm(notes, mark)
+        self._changes += 1
+        self._report()
+
+    def regroup(self, lost: Collection[str] = ()) -> None:
+        """Deals what remains to the present readers. lost: those that are here, but whose batches
+        since the last commit are in no weights."""
+        self._notice_break()
+        self._book.regroup(self._host.readers, lost)
         self._changes += 1
         self._report()
 

@@ -26,6 +26,7 @@ class Outcome(NamedTuple):
 
     label: Label | None
     members: Members | None
+    borrowers: tuple[str, ...] = ()     # sites whose state has open steps of other readers
 
 
 def _agenda(result: Sum) -> Agenda | None:
@@ -123,7 +124,17 @@ class Meeting:
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
-                       [[site, note.said["size"]] for site, note in result.notes.items()])
+                       [[site, note.said["size"]] for site, note in result.notes.items()],
+                       tuple(site for site, note in result.notes.items() if "borrows" in note.said))
+
+    def _borrows(self) -> dict[str, bool]:
+        """Open steps count only if all readers that made them are here to commit them."""
+        label = self._held().get(self._ready) if self._ready else None
+        if not label or "steps_of" not in label:
+            return {}
+        name = self._settings.site
+        is_own = label["steps_of"] == name and dict(label["members"])[name] <= self._site.data_size
+        return {} if is_own else {"borrows": True}
 
     def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
@@ -136,7 +147,7 @@ class Meeting:
                 "holds": [recovery.offer(label, key not in self._foreign)
                           for key, label in self._held().items()],
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
-                "back": back, "piece": piece, "spec": spec}, data), totals)
+                "back": back, "piece": piece, "spec": spec, **self._borrows()}, data), totals)
             _check_one_spec(result, spec)
             if result.notes[self._settings.site].kind == LEAVE:     # given before the restart
                 self._answer_if_over(result)

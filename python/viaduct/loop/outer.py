@@ -34,10 +34,26 @@ class Outer:
                 self.common[name] = _wide(self._parameters[name])
                 self._momentum[name] = torch.zeros_like(self.common[name])
 
-    def is_due(self, step: int) -> bool:
-        """Early rounds are shorter, because early weights change quickly."""
+    @property
+    def is_open(self) -> bool:
+        """Whether this site has steps that the common weights lack."""
+        return self.steps > 0
+
+    def length(self, step: int) -> int:
+        """Of a round that begins there. Early ones are short, for early weights change quickly."""
         every, growth = self._settings.every, self._settings.growth
-        return self.steps >= max(min(every, (step - self.steps) // growth if growth else every), 1)
+        return max(min(every, step // growth if growth else every), 1)
+
+    def is_due(self, step: int) -> bool:
+        """Whether the open round ends before this step."""
+        return self.steps >= self.length(step - self.steps)
+
+    def rates(self, steps: int, last: bool) -> tuple[float, float]:
+        """The learning rate and the momentum for a round of so many steps."""
+        lr, momentum = self._settings.lr, self._settings.momentum
+        if last:
+            return 1.0, 0.0
+        return (lr + momentum / 3, momentum / 2) if steps < SHORT_ROUND_STEPS else (lr, momentum)
 
     @torch.no_grad()
     def changes(self) -> dict[str, torch.Tensor]:
@@ -47,11 +63,7 @@ class Outer:
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
         """last: takes the plain mean, as the script may have loaded the weights that it wants."""
-        lr, momentum = self._settings.lr, self._settings.momentum
-        if last:
-            lr, momentum = 1.0, 0.0
-        elif self.steps < SHORT_ROUND_STEPS:
-            lr, momentum = lr + momentum / 3, momentum / 2
+        lr, momentum = self.rates(self.steps, last)
         self.track(mean)        # only other sites have trained these
         for name, change in mean.items():
             trains = self._parameters[name].requires_grad       # else it must come to rest
@@ -67,6 +79,12 @@ class Outer:
         for name in self.common.keys() & set(names):
             self.common[name].copy_(self._parameters[name])
 
+    @torch.no_grad()
+    def drop_steps(self) -> None:
+        """Those of the open round are another site's."""
+        for name, common in self.common.items():
+            self._parameters[name].copy_(common)
+
     def state_dict(self) -> dict[str, Any]:
         """For a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum}
@@ -74,6 +92,8 @@ class Outer:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """From a seal."""
         self.steps = state["steps"]
-        self.common, self._momentum = ({
-            name: value.to(self._parameters[name].device) for name, value in state[key].items()
-            if name in self._parameters} for key in ("common", "momentum"))
+        self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
+
+    def _placed(self, saved: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        return {name: value.to(self._parameters[name].device) for name, value in saved.items()
+                if name in self._parameters}

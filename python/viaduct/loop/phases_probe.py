@@ -20,6 +20,7 @@ import torch
 
 from ..errors import exit_now
 from .exchanges import LARGE_BYTES, NOTE_BYTES
+from .late_outer import LateOuter
 from .outer import Outer
 from .phases import ShortRun
 from .position import EPOCHS, STEPS
@@ -75,7 +76,9 @@ class ProbeRun(ShortRun):
                  options: Mapping[str, Any]) -> None:
         super().__init__(model, state, options)
         weights = self._steps.weights
-        if self._settings.local:
+        if self._settings.overlap or self._settings.density:
+            weights.outer = LateOuter(self._settings, weights.parameters)
+        elif self._settings.local:
             weights.outer = Outer(self._settings.local, weights.parameters)
         self._began: Time | None = None
         self._step_times: list[Time] = []
@@ -142,7 +145,9 @@ class ProbeRun(ShortRun):
         if not self._step_times:
             raise RuntimeError("the script made no step with gradients and run.average()")
         site, outer = self._steps.site, self._steps.weights.outer
-        if outer:
+        if isinstance(outer, LateOuter):
+            outer.depart(trains_on=self._settings.overlap > 0, coded=False)
+        elif outer:
             outer.changes()         # the end of a round needs their memory
         mine = {"start_bytes": self._start_bytes, "plain_bytes": _peak_bytes(),
                 "gpu_bytes": torch.cuda.max_memory_reserved(),      # 0 if it used no GPU

@@ -30,11 +30,15 @@ class Settings(NamedTuple):
     epochs: int | None = None
     steps: int | None = None
     checkpoint_every_s: int = 0     # instead of checkpoint_every
+    # Of local steps at several sites; 0: none.
+    overlap: int = 0
+    density: float = 0.0            # of the codec top-k
 
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
+        late = [self.overlap, self.density] if self.overlap or self.density else []
         return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
-                           self.local])
+                           self.local, *late])
 
 
 def from_environment() -> Settings:
@@ -49,7 +53,8 @@ def from_environment() -> Settings:
                     int(os.environ.get("VIADUCT_SEED", 1)), checkpoint["every"] or 0,
                     checkpoint["keep"] or 0, checkpoint["ram_every"] or 1, local,
                     train["batch"], train["epochs"], train["steps"],
-                    checkpoint_every_s=checkpoint.get("every_s", 0))
+                    checkpoint_every_s=checkpoint.get("every_s", 0),
+                    overlap=between.get("overlap", 0), density=between.get("density", 0.0))
 
 
 def rehearsal_folder() -> str | None:

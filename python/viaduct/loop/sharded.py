@@ -75,6 +75,12 @@ class ShardedFeed:
             self.book.agreed(self._reports())
         return self.book.remaining() != 0
 
+    def depart(self) -> Json:
+        """The readers report now, because a report that comes late would be out of date."""
+        if any(share.skip for share in self.book.shares.values()):
+            self.book.agreed(self._reports())
+        return self.book.mark()
+
     def take(self) -> tuple[Any, int]:
         with self._own() as cursor:
             rows = cursor.take(self.book.take())

@@ -7,7 +7,7 @@ all see their end, they even out the last rows, and the rule of dealing.py makes
 """
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Callable
 
@@ -190,19 +190,34 @@ class Sharer:
             share.used, share.loose = [], 0
         self.regroup([name for name in self.shares if name in notes])
 
-    def regroup(self, readers: Sequence[str]) -> None:
-        """The readers get the uncommitted and the unread rows of those that have left."""
-        if list(readers) == self.readers:
+    def mark(self) -> Json:
+        """What a commit of the present notes will count. No reader may have rows to report."""
+        return {"open": self.is_open,
+                "held": {name: [len(share.used), share.loose]
+                         for name, share in self.shares.items()}}
+
+    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+        """Counts notes that the readers have gone on from. `used` and `loose` have only grown."""
+        for name in notes:
+            share, (used, loose) = self.shares[name], mark["held"][name]
+            self._trains |= mark["open"] and used > 0
+            share.used, share.loose = share.used[used:], share.loose - loose
+
+    def regroup(self, readers: Sequence[str], lost: Collection[str] = ()) -> None:
+        """The readers get the uncommitted and the unread rows of those that have left or are
+        `lost`."""
+        if list(readers) == self.readers and not lost:
             return
         orphans: list[Span] = []
         for name, share in self.shares.items():
-            if name not in readers:
+            if name not in readers or name in lost:
                 # A validation loader does not make up for an earlier pass in the next one.
                 late = [span for span in share.used if not self._trains
                         and (span.number != self.number or not self.is_open)]
                 self._counts["missing"] += share.loose + row_count(late)
                 orphans += [span for span in share.used if span not in late] + share.spans
-        self.shares = {name: self.shares.get(name) or Share() for name in readers}
+        self.shares = {name: self.shares[name] if name in self.shares and name not in lost
+                       else Share() for name in readers}
         self._tail = None
         shares = sorted(self.shares.values(), key=lambda share: unknown_shards(share.spans))
         for share, spans in zip(shares, _handed_out(orphans, len(shares))):

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, MutableMapping
+from collections.abc import Collection, Mapping, MutableMapping
 from typing import Any
 
 import torch
@@ -156,10 +156,11 @@ class State:
         self._site.gather(b"")      # no rank overwrites a seal that another still reads
         return found
 
-    def digest(self, frozen: bool) -> dict[str, list[Any]]:
-        """Collective. `frozen`: also of the parameters that require no gradient."""
+    def digest(self, frozen: bool,
+               tensors: Mapping[str, Any] | None = None) -> dict[str, list[Any]]:
+        """Collective. `frozen`: also of those that require no gradient. None: of the parameters."""
         rows = []
-        for name, p in self.parameters().items():
+        for name, p in (self.parameters() if tensors is None else tensors).items():
             if frozen or p.requires_grad:
                 part, box = local(p), box_of(p)
                 rows.append([name, box, hashes.box_hash(part, box.first),

@@ -5,33 +5,36 @@ import contextlib
 import dataclasses
 import warnings
 import zlib
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Collection, Iterator, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from . import drift, origin
+from .codes import CODED
 from .dealing import DataError
 from .exchanges import Exchanges, waiting
 from .keeper import Keeper
+from .late_outer import LateOuter
 from .link import Totals
 from .loader import Loader
 from .meeting import Meeting, Members, Outcome
 from .notes import LEAVE, Note
 from .position import EPOCHS, Position
 from .recovery import Label
+from .rounds import Rounds
 from .settings import Settings
 from .site import Site
 from .state import State
 from .tally import Tally
-from .team import Heard, Team, Tensors
+from .team import Given, Heard, Team, Tensors
 from .watch import draws, flat
 from .weights import Weights
 
 if TYPE_CHECKING:
     from .rehearsal import Rehearsal
 
-COMMITS_SAMPLES = ("average", "merge")
+COMMITS_SAMPLES = ("average", "merge", CODED)
 WRONG_REQUEST = -2      # of viaduct.h; the run exits with code 2
 
 
@@ -63,6 +66,8 @@ class Steps:
         self.state.check()
         self.weights = Weights(settings, self.team, self.state, share_buffers,
                                [site.model, *modules], self.exchange)
+        outer = self.weights.outer
+        self.rounds = Rounds(self, outer) if isinstance(outer, LateOuter) else None
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
         self.loaders: list[Loader] = []
         self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
@@ -81,14 +86,15 @@ class Steps:
         sums = self.team.sums
         chunks, own = (sums.chunks, sums.own) if self.team.across else ([], range(0))
         self.team.exchanges = Exchanges(self.settings, self.site, chunks, own,
-                                        self.weights.buffers.size_bytes)
+                                        self.weights.buffers.size_bytes,
+                                        self.team.codes.words if self.team.codes else ())
         return self.team.exchanges
 
     def find_start(self) -> None:
         """After connect()."""
         assert self.team.exchanges
         self.keeper = Keeper(self.settings, self.site, self.team.exchanges.link, self.state.frozen)
-        label, members = self._start = self._meeting().after_start()
+        label, members, _ = self._start = self._meeting().after_start()
         if label:
             self.position.goal, self.progress.step = label["position"], label["step"]
             if label["step"]:
@@ -110,7 +116,7 @@ class Steps:
 
     def restore(self, arrived: bool) -> None:
         """arrived: the script is at the seal's place. Until then it may change its state."""
-        label, members = self._start
+        label, members, borrowers = self._start
         assert label and self.keeper
         reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
         source = self.keeper.open(label)
@@ -127,11 +133,15 @@ class Steps:
         self.weights.watch.restore(own["gradients"], pending)
         if self.weights.outer and own["outer"]:
             self.weights.outer.load_state_dict(own["outer"])
+            if self.rounds and own["who"][0] != self.settings.site:
+                self.rounds.outer.drop_residual()
+            if self.settings.site in borrowers:
+                self.weights.outer.drop_steps()
         if members:
             self.progress.newcomers, self.progress.saved_step = False, label["step"]
             self.progress.save_asked = False
             self.team.set_members(label["members"])
-            self._regroup(members)
+            self._regroup(members, borrowers)
         if arrived and not source.mine:
             self._tell_copies()
         if arrived:
@@ -143,7 +153,7 @@ class Steps:
         try:
             yield
         except DataError as why:
-            label, met = self._start
+            label, met, _ = self._start
             if self.team.exchanges and label and met and self.progress.step == label["step"]:
                 self.team.exchanges.link.fail(f"site {self.settings.site}: {why}", WRONG_REQUEST)
             raise
@@ -174,26 +184,44 @@ class Steps:
     def exchange(self, kind: str, said: dict[str, Any], data: bytes, values: Tensors,
                  between_sites: bool) -> Heard:
         """Also commits what is sealed, and notices sites that have gone or come."""
-        commits = between_sites and kind in COMMITS_SAMPLES
+        if between_sites and self.rounds:
+            self.rounds.make_way(kind)
+        heard = self.take(self._give(kind, said, data, values, between_sites), between_sites)
+        if between_sites and kind in COMMITS_SAMPLES:
+            for i, loader in enumerate(self.loaders):
+                loader.commit({who: each["loaders"][i] for who, each in heard.readers.items()})
+            self._regroup([member for member in self.team.members if member[0] in heard.sites])
+        return heard
+
+    def give(self, kind: str, said: dict[str, Any], data: bytes, values: Tensors) -> Given:
+        """Begins an exchange between the sites, which goes on while the script computes."""
+        given = self._give(kind, said, data, values, True)
+        assert self.team.exchanges
+        self.team.exchanges.fetch_meanwhile()
+        return given
+
+    def _give(self, kind: str, said: dict[str, Any], data: bytes, values: Tensors,
+              between_sites: bool) -> Given:
         said = {"kind": kind, "step": self.progress.step, **said}
-        if commits:
+        if between_sites and kind in COMMITS_SAMPLES:
             said.update(loaders=[loader.note() for loader in self.loaders], taken=self.tally.taken)
+            self.tally.taken = 0
             if self.keeper and self.keeper.timer and self.keeper.timer.is_due:
                 said["save"] = True
         if between_sites:
             said.update(self.tally.tell(), lr=self._lr())
-        heard = self.team.exchange(Note(said, data), values,
-                                   self._totals(kind == LEAVE) if between_sites else None)
+        return self.team.give(Note(said, data), values,
+                              self._totals(kind == LEAVE) if between_sites else None)
+
+    def take(self, given: Given, between_sites: bool = True) -> Heard:
+        """Ends an exchange. The caller tells the loaders."""
+        heard = self.team.take(given)
         if between_sites and self.keeper:
             self.keeper.committed()
         self.progress.newcomers |= heard.newcomers
-        if commits:
-            self.tally.taken = 0
+        if between_sites and given.note.kind in COMMITS_SAMPLES:
             self.progress.save_asked |= any("save" in each for each in heard.readers.values())
             self.progress.samples += sum(each["taken"] for each in heard.readers.values())
-            for i, loader in enumerate(self.loaders):
-                loader.commit({who: each["loaders"][i] for who, each in heard.readers.items()})
-            self._regroup([member for member in self.team.members if member[0] in heard.sites])
         return heard
 
     def _totals(self, last: bool = False) -> Totals:
@@ -207,13 +235,17 @@ class Steps:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
         return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
 
-    def _regroup(self, members: Members) -> None:
-        if members == self.team.members:
+    def _regroup(self, members: Members, borrowers: Collection[str] = ()) -> None:
+        """The batches that `borrowers` had taken since their last commit are dealt again."""
+        if members == self.team.members and not borrowers:
             return
         before, batch = self.team.members, self.global_batch()
         self.team.set_members(members)
         for loader in self.loaders:
-            loader.regroup()
+            loader.regroup([reader for reader in self.team.readers
+                            if reader.rpartition("/")[0] in borrowers])
+        if members == before:
+            return
         ranks = [", ".join(f"{name} ({size})" for name, size in each) for each in (before, members)]
         self.notice("global_batch_changed", f"the sites and their data ranks were {ranks[0]} and "
                     f"are now {ranks[1]}. " + (
@@ -259,13 +291,16 @@ class Steps:
     def end_round(self) -> None:
         """At the end of an epoch or a loop, so that an evaluation sees the common weights."""
         self.end_step()
-        if self.weights.outer and self.weights.outer.steps:
+        if self.rounds:
+            self.rounds.settle()
+        elif self.weights.outer and self.weights.outer.steps:
             self.weights.merge(last=False)
 
     def boundary(self) -> None:
         """Before the first batch of a step."""
         self.end_step()
         progress, outer, every = self.progress, self.weights.outer, self.settings.checkpoint_every
+        rounds = self.rounds
         # The first boundary after a restart is that of the seal. A meeting asks for a new one.
         sealed = not self.begun and self.resumed and not self._start.members and (
             self.keeper is not None and self._is_sealed_here())
@@ -283,11 +318,19 @@ class Steps:
         if outer and outer.steps and outer.is_due(progress.step):
             if not sealed:
                 self._seal()
-            self.weights.merge(last=False)
+            if rounds:
+                rounds.end_due_round()
+            else:
+                self.weights.merge(last=False)
             sealed = must_seal = False
-        joint = not outer or not outer.steps
-        saves = joint and (progress.save_asked or (
+        elif rounds:
+            rounds.merge_if_due()
+            must_seal = must_seal and not rounds.in_flight
+        joint = not outer or not outer.is_open
+        saves = (joint or bool(rounds and rounds.has_just_merged)) and (progress.save_asked or (
             every > 0 and progress.step // every > progress.saved_step // every))
+        if saves and not joint:
+            self.weights.sound_digest(progress.step)
         if joint and progress.compared_step < progress.step and (saves or (
                 self.team.across and drift.is_due(progress.step, progress.compared_step))):
             self._compare()
@@ -339,9 +382,10 @@ class Steps:
         ledgers = [loader.ledger() or {} for loader in self.loaders if progress.counted]
         ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
             ledgers and all(ledgers)) else None
+        own = {"steps_of": self.settings.site} if self.rounds and self.rounds.outer.is_open else {}
         return {"generation": self.team.exchanges.link.generation,
                 "round": self.team.exchanges.round, "step": progress.step,
-                "epoch": progress.epoch,
+                "epoch": progress.epoch, **own,
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
                             "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
@@ -363,11 +407,14 @@ class Steps:
             self.exchange(LEAVE, {}, b"", {}, True)
             return
         assert self.team.exchanges
-        if self.weights.outer and self.weights.outer.steps:
+        if self.weights.outer and self.weights.outer.is_open:
             if self.position.broke:
                 self.notice("round_left_open", "the script left its loop inside a round of local "
                             "steps. Until run.leave(), each site had weights of its own")
-            self.weights.merge(last=True)
+            if self.rounds:
+                self.rounds.settle_last()
+            else:
+                self.weights.merge(last=True)
         self._compare(last=True)
         self.tally.seal()
         self.expect(self.progress.step)

@@ -236,7 +236,11 @@ class Sums:
         moves.to_owners(self._route("first" if first_only else "chunks", names, 4), wire,
                         self._in({**self._views(dense), **flags}), self._in_chunks(outbox),
                         _scales(scale))
-        wanted = set(names)
+        return self.own_chunks(names)
+
+    def own_chunks(self, used: Collection[str]) -> list[int]:
+        """Of these tensors, with the flags of their rows. Not collective."""
+        wanted = {*used, *(name + ROWS for name in used)}
         return [index for index in self.own if self._chunks[index].tensor in wanted]
 
     @torch.no_grad()

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from . import notes, wire_proof
+from .codes import CODED, Codes
 from .exchanges import Exchanges, Sum
 from .link import Totals
 from .notes import LEAVE, MEET, Note
@@ -23,7 +24,8 @@ Tensors = Mapping[str, torch.Tensor]
 # What the script does when it makes an exchange of each kind.
 CALLS = {"first": "calls run.average()", "average": "calls run.average()",
          "gather": "calls run.mean() or run.gather()", "agree": "asks for a batch",
-         "merge": "ends a round of local steps", "compare": "is at the start",
+         "merge": "ends a round of local steps", CODED: "ends a round of local steps",
+         "compare": "is at the start",
          "copy": "is at the start", "last": "calls run.leave()", LEAVE: "calls run.leave()"}
 
 
@@ -35,6 +37,13 @@ class Heard(NamedTuple):
     used: list[str]                         # parameters for which somebody gave a value
     sum: Sum | None                      # None: the values have not left this site
     newcomers: bool = False                 # some site waits for a meeting
+
+
+class Given(NamedTuple):
+    """The first half of an exchange."""
+
+    note: Note              # of this site
+    round: int | None       # None: it stays inside the site
 
 
 def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
@@ -58,6 +67,7 @@ class Team:
         self.sums = Sums(site, parameters, modules)
         self.across = len(settings.sites) > 1
         self.exchanges: Exchanges | None = None
+        self.codes = Codes(self.sums, settings.density) if settings.density else None
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: list[list[Any]] = []
         self.readers: list[str] = []
@@ -81,11 +91,15 @@ class Team:
 
         "buffers" lists the data of the note. "first" is taken from rank 0 only.
         """
+        return self.take(self.give(mine, values, totals))
+
+    def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Given:
+        """Collective. Of the kind CODED, `values` keep what does not cross."""
         used = sum(self._bit[name] for name in values)
         note = self._of_site(Note({**mine.said, "reader": self.site.data_rank,
                                    "used": f"{used:x}"}, mine.data))
         if totals is None or self.exchanges is None:
-            return self._heard({self.name: note}, None)
+            return Given(note, None)
         exchanges, readers = self.exchanges, note.said["readers"]
         while wire_proof.notices:
             exchanges.link.notice("gpu_fallback", 0, wire_proof.notices.pop())
@@ -96,23 +110,45 @@ class Team:
                                  lr=readers[0].get("lr", math.nan))
         if not self.across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
-            return self._heard({self.name: note}, None)
+            return Given(note, None)
         names, copies = self._used(int(note.said["used"], 16)), note.kind == "copy"
 
         def fill() -> list[int]:
             return self.sums.collect(values, 1.0 if copies else float(self.site.data_size),
                                      exchanges.outbox, names, first_only=copies)
 
-        result = exchanges.exchange(note, totals, fill if names else None, raw=copies)
+        if note.kind == CODED:      # also if the round is committed, for the sake of `values`
+            assert self.codes
+            chunks = self.codes.encode(exchanges, values, names)
+            exchanges.give(note, totals, lambda: chunks, coded=True)
+        else:
+            exchanges.give(note, totals, fill if names else None, raw=copies)
+        return Given(note, exchanges.round)
+
+    def take(self, given: Given) -> Heard:
+        """Collective. Waits for the other sites."""
+        if given.round is None or self.exchanges is None:
+            return self._heard({self.name: given.note}, None)
+        result = self.exchanges.take()
         sites = {name: each for name, each in result.notes.items() if each.kind != MEET}
         _check_alike({f"site {name}": each.said for name, each in sites.items()})
         return self._heard(sites, result)._replace(newcomers=len(sites) < len(result.notes))
+
+    def again(self, given: Given, heard: Heard) -> Heard:
+        """Collective. With a sum that is valid after further exchanges, until the next seal."""
+        assert self.exchanges and given.round is not None
+        return heard._replace(sum=self.exchanges.stored(given.round))
 
     def mean(self, heard: Heard, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
         """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
         if heard.sum is None:
             return self.sums.average(values, self.site.data_size / divisor, heard.used)
-        return self.sums.deliver(heard.sum.chunk, heard.used, 1 / divisor, values)
+        chunk = heard.sum.chunk
+        if self.codes and self.exchanges and heard.sites[self.name].kind == CODED:
+            readers = {name: len(note.said["readers"]) for name, note in heard.sites.items()}
+            self.codes.add_up(self.exchanges, heard.sum, readers, heard.used)
+            chunk = self.exchanges.outbox
+        return self.sums.deliver(chunk, heard.used, 1 / divisor, values)
 
     def _of_site(self, mine: Note) -> Note:
         ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]

@@ -9,6 +9,7 @@ import torch
 from . import drift, models, twins
 from .buffers import Buffers
 from .ddp import Handover
+from .late_outer import LateOuter
 from .outer import Outer
 from .settings import Settings
 from .state import State
@@ -30,6 +31,8 @@ class Weights:
         self.watch = Watch(state, self.parameters)
         self.buffers = Buffers(team.site, state.buffers if share_buffers else dict)
         self.outer = Outer(settings.local, self.parameters) if settings.local else None
+        if settings.overlap or settings.density:
+            self.outer = LateOuter(settings, self.parameters)
         self._ddp = Handover(modules)
         self.twins: Twins | None = Twins(team.site.model) if team.across else None
 
@@ -63,7 +66,7 @@ class Weights:
             if mean is not gradients.get(name):
                 self.parameters[name].grad = mean
         self.watch.averaged(means)
-        self._take_buffers(heard)
+        self.take_buffers(heard)
         if self.outer:
             self.outer.track(means)
 
@@ -75,20 +78,26 @@ class Weights:
         listed, data = self.buffers.pack(whole=True) if self._team.leads else ([], b"")
         heard = self._exchange("merge", {"buffers": listed}, data, changes, True)
         self.outer.apply(self._team.mean(heard, changes, len(heard.readers)), last)
-        self._take_buffers(heard)
+        self.take_buffers(heard)
 
-    def _take_buffers(self, heard: Heard) -> None:
+    def take_buffers(self, heard: Heard) -> None:
+        """Those of the first site."""
         if len(heard.readers) > 1:
             self.buffers.take(next(iter(heard.sites.values())))
 
-    def compare(self, step: int, last: bool) -> str:
-        """All sites get the first one's weights. Returns what differed, if that is news."""
-        digest = self._state.digest(frozen=step == 0)
+    def sound_digest(self, step: int, tensors: Tensors | None = None) -> drift.Digest:
+        """Of the parameters, or of `tensors` in their place. Raises if they are not finite."""
+        digest = self._state.digest(step == 0 or tensors is not None, tensors)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
         if broken and step:     # a checkpoint of these would replace a good one
             raise RuntimeError(f"after step {step}, '{broken}' is NaN or infinite. Start a new run "
                                "with a lower learning rate, or with gradient clipping.")
+        return digest
+
+    def compare(self, step: int, last: bool) -> str:
+        """All sites get the first one's weights. Returns what differed, if that is news."""
+        digest = self.sound_digest(step)
         if len(self._team.members) == 1:
             return ""
         if self.outer and step:     # an average of the weights, say, follows its own site

@@ -28,6 +28,8 @@ static const char *const specs[] = {
                                                     "one, ranks: 4}]\n",
     "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
     "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local}}\n",
+    "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
+    "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local, codec: top-k}}\n",
     "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\nexport: {prune: {}}\n",
 };
 

@@ -132,6 +132,32 @@ static void only_what_the_user_wrote_is_kept(void **state)
     job_fini(&a);
 }
 
+static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
+{
+    (void)state;
+    static const char lanes[] = "viaduct: v1\nname: job\nworker: {program: /bin/sh}\n";
+    expect_refused(lanes, "sync.between={mode: local, overlap: 2}", "sync.between.overlap",
+                   "`parallel: script`");
+    expect_refused(lanes, "sync.between={mode: local, codec: top-k}", "sync.between.codec",
+                   "`parallel: script`");
+    expect_refused(own, "sync.between={mode: sync, overlap: 2}", "sync.between.overlap", "local");
+    expect_refused(own, "sync.between.overlap=2", "sync.between.overlap", "local");
+    expect_refused(own, "sync.between.codec=top-k", "sync.between.codec", "local steps");
+    expect_refused(own, "sync.between={mode: local, every: 9, overlap: 5}", "sync.between.overlap",
+                   "more than half");
+    expect_refused(own, "sync.between={mode: local, density: 0.1}", "sync.between.density",
+                   "top-k");
+    load_resolved("sync.between={mode: local, every: 10, overlap: 5, codec: top-k}", NULL);
+    assert_true(a.spec.between.overlap == 5 && a.spec.between.density == TOP_K_DENSITY);
+    assert_true(a.spec.between.lr == 1 && a.spec.between.momentum == 0);
+    assert_int_equal(a.spec.codec, ENCODING_FLOAT32);
+    job_fini(&a);
+    load_resolved("sync.between={mode: local, codec: int4}", NULL);
+    assert_true(!strstr(a.resolved_yaml, "overlap") && !strstr(a.resolved_yaml, "density"));
+    assert_int_equal(a.spec.codec, ENCODING_INT4);
+    job_fini(&a);
+}
+
 /* Of `own` with one override; NULL: it may resume. */
 static void expect_resume(const char *override, const char *words)
 {
@@ -198,6 +224,7 @@ int main(void)
         cmocka_unit_test(a_recovery_run_has_its_own_length_and_keeps_its_work),
         cmocka_unit_test(wrong_words_are_explained),
         cmocka_unit_test(only_what_the_user_wrote_is_kept),
+        cmocka_unit_test(overlap_and_top_k_need_local_steps_of_an_own_loop),
         cmocka_unit_test(a_resume_keeps_interface_seed_and_pace),
         cmocka_unit_test(a_resume_cannot_be_shorter_than_its_checkpoint),
         cmocka_unit_test(a_site_that_joins_has_the_ranks_of_the_spec)};

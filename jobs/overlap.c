@@ -1,0 +1,56 @@
+/* sync.between.overlap and the codec top-k. Both leave state at a site from one round to the next,
+ * which only the seals of an own loop keep. */
+#include "base/base.h"
+#include "jobs/check.h"
+
+#define OVERLAP "sync.between.overlap"
+#define CODEC "sync.between.codec"
+#define DENSITY "sync.between.density"
+
+static void check_overlap(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    if (!s->between.overlap || s->between.mode != BETWEEN_LOCAL)
+        return; /* check.c tells of a key that is for another mode */
+    if (!s->own_loop)
+        problem_at(job, tree_at(root, OVERLAP), OVERLAP, "remove it",
+                   "this key is for `parallel: script`; a lane begins each round with the "
+                   "published weights");
+    else if (s->between.overlap > s->between.every / 2)
+        problem_at(job, tree_at(root, OVERLAP), OVERLAP,
+                   job_text(job, "lower it to %u, or raise sync.between.every to %u",
+                            s->between.every / 2, 2 * s->between.overlap),
+                   "%u is more than half of a round of %u steps", s->between.overlap,
+                   s->between.every);
+}
+
+static void read_top_k(struct job *job, const struct tree *root)
+{
+    struct job_spec *s = &job->spec;
+    if (!s->own_loop)
+        problem_at(job, tree_at(root, CODEC), CODEC, "use int4",
+                   "top-k is for `parallel: script`; a lane cannot keep what a round has not sent");
+    else if (s->between.mode != BETWEEN_LOCAL)
+        problem_at(job, tree_at(root, CODEC), CODEC, "set sync.between.mode to local, or use int4",
+                   "top-k is for local steps");
+    if (!tree_at(root, DENSITY))
+        s->between.density = TOP_K_DENSITY;
+    /* The residual takes the place of the momentum. */
+    if (!tree_at(root, "sync.between.outer.lr"))
+        s->between.lr = 1;
+    if (!tree_at(root, "sync.between.outer.momentum"))
+        s->between.momentum = 0;
+}
+
+void read_overlap(struct job *job, const struct tree *root)
+{
+    struct job_spec *s = &job->spec;
+    bool top_k = s->between.codec == CODEC_TOP_K;
+    s->codec = top_k ? ENCODING_FLOAT32 : (enum encoding)s->between.codec;
+    check_overlap(job, root);
+    if (top_k)
+        read_top_k(job, root);
+    else if (tree_at(root, DENSITY))
+        problem_at(job, tree_at(root, DENSITY), DENSITY, "remove it, or set " CODEC " to top-k",
+                   "this key is for the codec top-k");
+}

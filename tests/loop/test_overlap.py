@@ -1,0 +1,18 @@
+"""`sync.between.overlap` and top-k in real runs. tests/long/test_overlap_faults.py has more."""
+from loop import overlap_runs, own_runs
+
+
+def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, workspace):
+    # Changes depart before the steps 6, 12, 21 and 27, and an epoch has 15 steps.
+    ranks, means = (2, 1), (7, 10)
+    between = {"every": 6, "growth": 0, "overlap": 3, "codec": "top-k", "density": 0.1,
+               "outer": {"lr": 0.9, "momentum": 0.2}}
+    faults = ["b/0:backward:11:until-fault-1", "a/0:backward:14:mark",  # a gets there without b
+              "a/1:sent:5", "b/0:backward:8", "b/0:evaluated:14", "b/0:backward:22:until-never",
+              "a/0:backward:23:until-never"]
+    spec = overlap_runs.spec_of(workspace, ranks, between, faults=faults, means=means,
+                                checkpoint={"every": 7})
+    report = overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault-5", "fault-6"))
+    assert "overlap_cut_short" in [notice["kind"] for notice in report["notices"]]
+    own_runs.completed(spec, "--resume")
+    overlap_runs.assert_as_the_reference(workspace, ranks, between, faults, means)

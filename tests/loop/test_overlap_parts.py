@@ -1,0 +1,194 @@
+"""The codec top-k, also with damaged codes, and loaders whose commits come late."""
+import collections
+import random
+
+import pytest
+import readers
+import torch
+from loop import overlap_runs
+
+import viaduct
+from viaduct.loop import topk
+from viaduct.loop.late_outer import LateOuter
+from viaduct.loop.settings import LocalSteps, Settings
+
+
+def encoded(values, density):
+    shape = topk.shape_of(len(values), density)
+    code = torch.full((shape.words,), float("nan"))
+    topk.encode(values, shape, code)
+    return shape, code
+
+
+def decoded(shape, code):
+    total = torch.zeros(shape.elements)
+    topk.add_decoded(code, shape, 1.0, total)
+    return total
+
+
+@pytest.mark.parametrize("density", [1e-9, 1 / 32, 0.25])
+@pytest.mark.parametrize("elements", [1, 7, 4096, 4097, 10_001])
+def test_each_group_keeps_its_largest_elements(seed, elements, density):
+    generator = torch.Generator().manual_seed(seed)
+    sizes = (torch.randperm(elements, generator=generator) + 1) / 1024
+    signs = torch.randint(2, (elements,), generator=generator) * 2 - 1
+    for values in (sizes * signs, sizes * signs * (torch.arange(elements) % 500 == 3),
+                   sizes.ceil() * signs):
+        shape, code = encoded(values, density)
+        padded = torch.cat([values, torch.zeros(shape.groups * shape.width - elements)])
+        wanted = [overlap_runs.two_bits(group, density) for group in padded.split(shape.width)]
+        assert torch.equal(decoded(shape, code), torch.cat(wanted)[:elements])
+
+
+def test_the_default_density_sends_62_times_fewer_bytes():
+    assert round((1 << 22) / topk.shape_of(1 << 22, 1 / 32).words) == 62
+
+
+@pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
+def test_a_value_that_is_not_finite_arrives(bad):
+    values = torch.arange(100.0)
+    values[17] = bad
+    assert not decoded(*encoded(values, 0.1))[17].isfinite()
+
+
+def test_a_damaged_code_is_refused_or_stays_within_its_limits(seed):
+    draws, outcomes = random.Random(seed), collections.Counter()
+    generator = torch.Generator().manual_seed(seed)
+    sound = [encoded(torch.randn(n, generator=generator), 0.01) for n in (5, 300, 4099, 8193)]
+    for _ in range(1500):
+        shape, code = draws.choice(sound)
+        data = code.clone().view(torch.uint8)
+        for _ in range(draws.choice([1, 1, 2, 50])):
+            data[draws.randrange(len(data))] ^= 1 << draws.randrange(8)
+        words = draws.choice([shape.words] * 8 + [0, shape.words - 1, shape.words + 1])
+        total = torch.zeros(shape.elements)
+        try:
+            topk.add_decoded(data.view(torch.float32).repeat(2)[:words], shape, 1.0, total)
+        except ValueError as why:
+            outcomes[" ".join(str(why).split()[:3]) if words == shape.words else "length"] += 1
+            assert not total.any()
+        else:
+            outcomes["taken"] += 1
+            assert words == shape.words and total.count_nonzero() <= shape.groups * shape.k
+    assert set(outcomes) == {"length", "taken", "it has an", "its places are"}
+
+
+def test_a_parameter_keeps_its_residual_while_it_trains_and_rests_when_frozen():
+    settings = Settings(local=LocalSteps(1, 0, 1.0, 0.0), density=0.25)
+    weight = torch.zeros(4)     # as in a GAN, it requires no gradient between the steps
+    outer, residuals = LateOuter(settings, {"w": weight}), []
+    for trains in (True, True, False):
+        if trains:
+            outer.track(["w"])
+            weight -= 1
+        sealed, outer = outer.state_dict(), LateOuter(settings, {"w": weight})
+        outer.load_state_dict(sealed)
+        residuals.append(outer.depart(trains_on=False, coded=True)["w"][0].item())
+        outer.apply({"w": torch.zeros(4)}, last=False)
+    assert residuals == pytest.approx([1, 1.95, 0])
+
+
+# ---- loaders ----
+ROWS, PASSES = 240, 2       # whole batches for each number of readers
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(range(ROWS))
+
+
+DATA = {"map": lambda: range(ROWS), "stream": Stream,
+        "shards": lambda: viaduct.Shards([range(100), range(100, 130), range(130, ROWS)],
+                                         lambda shard, seed: shard)}
+
+
+class LateReaders(readers.Readers):
+    """As rounds.py uses them. `counted` has the rows whose changes have reached the weights."""
+
+    def __init__(self, *given):
+        super().__init__(*given)
+        self.counted, self.held = collections.Counter(), collections.defaultdict(list)
+        self.flight, self.is_short = None, False
+
+    def train(self):
+        batches = self.next()
+        for name, batch in (batches or {}).items():
+            self.held[name] += batch.tolist()
+        return batches is not None
+
+    def depart(self):
+        marks = {}
+        while not marks:
+            for name, loader in self.loaders.items():
+                try:
+                    marks[name] = loader.depart()
+                except readers.Waits:
+                    continue
+            hosts = [loader._host for loader in self.loaders.values()]
+            for host in () if marks else hosts:
+                host.answer = {other.reader: other.said for other in hosts}
+        notes = readers.through_json({name: each.note() for name, each in self.loaders.items()})
+        self.flight = notes, marks, {name: self.held.pop(name, []) for name in self.loaders}
+
+    def land(self):
+        if self.flight:
+            (notes, marks, rows), self.flight = self.flight, None
+            for name, loader in self.loaders.items():
+                loader.confirm(notes, marks[name])
+                self.counted.update(rows.pop(name))
+            self.counted.update(row for each in rows.values() for row in each)   # lost since
+
+    def settle(self):
+        self.land()
+        self.commit()
+        for name in self.loaders:
+            self.counted.update(self.held.pop(name, []))
+        self.held.clear()
+        self.regroup(list(self.loaders))
+        self.is_short = False
+
+    def borrow(self, name):
+        """A resume in which that reader has only the first one's state."""
+        state, names = readers.through_json(self.first.state_dict()), list(self.loaders)
+        self.held.pop(name, None)
+        for each in names:
+            loader = self.loaders[each] = self.make(readers.Host(names, each))
+            loader.load_state_dict(state)
+            loader.regroup([name])
+            self.iterators[each] = iter(loader)
+
+
+@pytest.mark.parametrize("kind", DATA)
+def test_each_row_counts_once_although_commits_come_late(seed, kind):
+    for case in range(12):
+        draws = random.Random(f"{seed} {case}")
+        group = LateReaders.of(3, DATA[kind](), batch_size=2,
+                               **{"lookahead": 50} if kind == "shards" else {})
+        borrows_at = draws.choice([2, 3, 6, 7]) if case % 2 else None
+        # Also two in a row. docs/limits.md has a loss between borrowing and the next exchange.
+        losses = sorted(draws.choices(range(9 if borrows_at else 3, 16), k=case % 3))
+        for number in range(PASSES):
+            group.begin()
+            step = 0
+            while True:
+                while losses and not number and step == losses[0]:
+                    losses.pop(0)
+                    group.land()
+                    group.lose([list(group.loaders)[-1]])
+                    group.held.pop(f"site/{len(group.loaders)}", None)
+                if step and step % 4 == 0:
+                    group.settle() if group.is_short else group.depart()
+                    group.is_short = len(group.loaders) < len(group.first._host.readers)
+                elif step % 4 == 2:
+                    group.land()
+                if step == borrows_at and not number and len(group.loaders) == 3:
+                    group.borrow("site/1")
+                if not group.train():
+                    break
+                step += 1
+            group.iterators = {}
+            group.settle()
+        left_out = ROWS * PASSES - sum(group.counted.values())
+        assert max(group.counted.values()) == PASSES, case
+        assert left_out < 3 * PASSES, case      # fewer rows than readers at the end of a pass
+        assert group.first.ledger() == {"passes": PASSES, "missing": left_out, "duplicated": 0}
