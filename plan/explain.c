@@ -81,8 +81,9 @@ static void explain_bytes(struct run_plan *p)
                "to replicas, %.2f MB weights from other sites; %s",
                MB(plan_wan_bytes(p)), pace_is_local(p->pace) ? "round" : "step",
                MB(p->wan.contributed), MB(p->wan.replicated), MB(p->wan.pulled),
-               p->encoding ? "gradients are compressed (sync.between.codec)"
-                           : "`sync: {between: {codec: int8}}` compresses the sums 4 times");
+               p->encoding || p->own.top_k
+                   ? "gradients are compressed (sync.between.codec)"
+                   : "`sync: {between: {codec: int8}}` compresses the sums 4 times");
     if (p->wan.pulled == 0 && sites_there(p) > 1)
         reason(p, "every site has a replica of every shard, so ranks load weights from their own "
                   "site, and the run survives the loss of any one site");

@@ -1,5 +1,6 @@
 /* What the link between the sites allows: which setting of sync.between keeps the exchange to a
  * small part of the time. */
+#include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,6 +15,10 @@
 /* messages from site to site that a round waits for: contribute, replicate, acknowledge, and the
  * record to the replica */
 #define HOPS 4
+#define OVERLAP_RESERVE 2 /* for the same reason */
+/* With overlap, shorter rounds than the default gain nothing. Longer ones than these are a reason
+ * for top-k. */
+enum { OVERLAP_EVERY_MIN = 50, OVERLAP_EVERY_MAX = 100 };
 
 /* ---- "100Mbit/s,50ms" ---- */
 static bool rate_of(const char *text, const char *end, double *bytes_per_second)
@@ -60,17 +65,31 @@ static double compute_ms(const struct run_plan *p)
     return most;
 }
 
+static double bytes_of(const struct run_plan *p, const struct plan_way *w)
+{
+    bool local = w->every > 1;
+    double size = p->size_as[w->encoding] + (local ? p->moments_as[w->encoding] : 0),
+           pulled =
+               (local ? 1.0 + p->moments : 1) / (pace_is_local(p->pace) ? 1.0 + p->moments : 1);
+    if (w->top_k) {
+        size *= plan_top_k_share(TOP_K_DENSITY);
+        pulled *= plan_top_k_share(TOP_K_DENSITY) * p->site_count;
+    }
+    if (p->own.on)
+        return (double)p->own.dense_sent_bytes * size + (double)p->own.dense_pulled_bytes * pulled;
+    return (double)(p->wan.contributed + p->wan.replicated) * size + (double)p->wan.pulled * pulled;
+}
+
+/* Sites send at the same time. */
+static double transfer_ms(const struct run_plan *p, const struct plan_way *w)
+{
+    return 1e3 * (bytes_of(p, w) / 2) / p->link.bytes_per_second;
+}
+
 static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum encoding encoding)
 {
     struct plan_way w = {.every = every, .encoding = encoding};
-    double size = p->size_as[encoding] + (every > 1 ? p->moments_as[encoding] : 0),
-           pulled =
-               (every > 1 ? 1.0 + p->moments : 1) / (pace_is_local(p->pace) ? 1.0 + p->moments : 1),
-           /* sites send at the same time */
-        bytes = ((double)(p->wan.contributed + p->wan.replicated) * size +
-                 (double)p->wan.pulled * pulled) /
-                2;
-    w.exchange_ms = 1e3 * bytes / p->link.bytes_per_second +
+    w.exchange_ms = transfer_ms(p, &w) +
                     HOPS * p->link.delay_ms * (p->own.on && every == 1 ? p->own.exchanges : 1);
     /* Rounds end with their epoch if that is enough, because scripts may rely on it. */
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + every - 1) / every;
@@ -101,6 +120,61 @@ static struct plan_way best_of(const struct run_plan *p)
     return way_of(p, lo, ENCODING_INT4);
 }
 
+/* ---- an own loop that trains on while its change crosses ---- */
+/* What the next round, of `steps` steps, does not hide of an exchange. */
+static double unhidden_ms(const struct run_plan *p, const struct plan_way *w, uint64_t steps)
+{
+    uint64_t delay = MIN((uint64_t)w->overlap, steps / 2);
+    return MAX(w->exchange_ms - (double)delay * compute_ms(p), 0.0);
+}
+
+/* Nothing hides the exchange at the end of an epoch. */
+static struct plan_way overlapped(const struct run_plan *p, bool top_k)
+{
+    struct plan_way w = {.every = OVERLAP_EVERY_MIN,
+                         .encoding = top_k ? ENCODING_FLOAT32 : ENCODING_INT4,
+                         .top_k = top_k};
+    w.exchange_ms = transfer_ms(p, &w) + HOPS * p->link.delay_ms;
+    w.overlap =
+        (uint32_t)MIN(ceil(OVERLAP_RESERVE * w.exchange_ms / compute_ms(p)), PACE_EVERY_MAX / 2.0);
+    w.every = MAX(w.every, 2 * w.overlap);
+    uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + w.every - 1) / w.every;
+    double standing_ms =
+        w.exchange_ms + (double)(MAX(rounds, (uint64_t)1) - 1) * unhidden_ms(p, &w, w.every);
+    w.share = standing_ms / (standing_ms + (double)epoch * compute_ms(p));
+    return w;
+}
+
+/* Only where that makes the rounds shorter, or where no length is enough without it. */
+static struct plan_way with_overlap(const struct run_plan *p, struct plan_way standing)
+{
+    struct plan_way w = overlapped(p, false);
+    if (w.every > OVERLAP_EVERY_MAX || w.share > SHARE_MAX) {
+        struct plan_way sparse = overlapped(p, true);
+        w = sparse.exchange_ms < w.exchange_ms / 2 ? sparse : w; /* else the delay is to blame */
+    }
+    if (standing.share > SHARE_MAX)
+        return w.every <= standing.every && w.share < standing.share ? w : standing;
+    return w.every < standing.every && w.share <= SHARE_MAX ? w : standing;
+}
+
+/* Of the whole run. Its first rounds are too short to hide much. */
+static double standing_ms(const struct run_plan *p, const struct plan_way *w)
+{
+    if (!w->overlap)
+        return (double)p->link.rounds * w->exchange_ms;
+    uint64_t epoch = MAX(ledger_epoch_steps(p->ledger), (uint64_t)1),
+             ends = MIN((p->steps + epoch - 1) / epoch, p->link.rounds),
+             left = p->link.rounds - ends, step = 1;
+    double ms = (double)ends * w->exchange_ms;
+    for (; left > 0 && p->link.growth && step / p->link.growth < w->every; left--) {
+        uint64_t steps = MAX(step / p->link.growth, (uint64_t)1);
+        ms += unhidden_ms(p, w, steps);
+        step += steps;
+    }
+    return ms + (double)left * unhidden_ms(p, w, w->every);
+}
+
 int run_plan_link(struct run_plan *p, const char *text, struct err *err)
 {
     if (!read_link(p, text))
@@ -115,11 +189,12 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
         return err_set(err, ERR_USAGE, "--link: no data of this run crosses between sites");
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
     p->link.sync = way_of(p, 1, ENCODING_FLOAT32);
-    p->link.best = best_of(p);
+    p->link.best = p->own.on ? with_overlap(p, best_of(p)) : best_of(p);
     const struct plan_way *best = &p->link.best;
     struct pace pace = {
         .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};
     p->link.rounds = pace_rounds(pace, p->ledger, p->steps);
-    p->link.run_ms = (double)p->link.rounds * best->exchange_ms + (double)p->steps * compute_ms(p);
+    p->link.standing_ms = standing_ms(p, best);
+    p->link.run_ms = p->link.standing_ms + (double)p->steps * compute_ms(p);
     return 0;
 }

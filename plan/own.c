@@ -42,8 +42,28 @@ void plan_own_steps(struct run_plan *p, const struct plan_script *script)
 }
 
 /* ---- bytes ---- */
+/* A group of 4096 elements has two fp32 sizes, and 16 bits per element that is sent (topk.py). */
+double plan_top_k_share(double density)
+{
+    return 2.0 / 4096 + density / 2;
+}
+
+/* Servers cannot add its codes up, so a rank fetches that of each site. */
+static void count_top_k(struct run_plan *p, double density)
+{
+    p->own.dense_sent_bytes = p->wan.contributed + p->wan.replicated;
+    p->own.dense_pulled_bytes = p->wan.pulled;
+    p->own.top_k = density > 0 && p->site_count > 1;
+    uint64_t *sent[] = {&p->wan.contributed, &p->wan.replicated, &p->inside.contributed},
+             *pulled[] = {&p->wan.pulled, &p->inside.pulled};
+    for (unsigned i = 0; p->own.top_k && i < ARRAY_LEN(sent); i++)
+        *sent[i] = (uint64_t)((double)*sent[i] * plan_top_k_share(density));
+    for (unsigned i = 0; p->own.top_k && i < ARRAY_LEN(pulled); i++)
+        *pulled[i] = (uint64_t)((double)*pulled[i] * plan_top_k_share(density) * p->site_count);
+}
+
 /* The shards count each tensor once, but a step may average it several times. */
-static void count_repeats(struct run_plan *p, const struct plan_loop *loop)
+static void count_repeats(struct run_plan *p, const struct plan_loop *loop, double density)
 {
     uint64_t *counts[] = {&p->wan.contributed, &p->wan.replicated, &p->wan.pulled,
                           &p->inside.contributed, &p->inside.pulled};
@@ -54,9 +74,12 @@ static void count_repeats(struct run_plan *p, const struct plan_loop *loop)
     double times = (double)loop->exchanged_elements / (double)p->own.trained_parameters;
     for (unsigned i = 0; i < ARRAY_LEN(counts); i++)
         *counts[i] = (uint64_t)((double)*counts[i] * times);
+    count_top_k(p, density);
     /* The first site sends its buffers to each other one. */
-    for (uint32_t i = 1; i < p->site_count; i++)
+    for (uint32_t i = 1; i < p->site_count; i++) {
         p->wan.contributed += p->site[i].later ? 0 : loop->buffer_bytes;
+        p->own.dense_sent_bytes += p->site[i].later ? 0 : loop->buffer_bytes;
+    }
 }
 
 /* ---- memory ---- */
@@ -148,7 +171,7 @@ static void predict(struct run_plan *p, const struct job_spec *spec, const struc
 
 void plan_own_costs(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop)
 {
-    count_repeats(p, loop);
+    count_repeats(p, loop, spec->between.density);
     count_memory(p, loop);
     predict(p, spec, loop);
 }

@@ -86,6 +86,8 @@ struct plan_way {
     bool span_epochs;
     uint32_t every; /* 1: synchronous */
     enum encoding encoding;
+    bool top_k;                /* at its default density, instead of `encoding` */
+    uint32_t overlap;          /* steps */
     double exchange_ms, share; /* share: of the time, once rounds have their full length */
 };
 
@@ -99,6 +101,8 @@ struct run_plan {
         uint32_t measured_steps, exchanges;
         uint64_t trained_parameters;
         double seal_ms;
+        uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
+        bool top_k;
     } own;
     unsigned optimizer_slots;
     bool embedded;
@@ -143,7 +147,7 @@ struct run_plan {
         struct plan_way sync, best;
         uint32_t growth; /* of the spec, also if it is synchronous */
         uint64_t rounds; /* of the whole run with `best`, including the short first ones */
-        double run_ms;
+        double run_ms, standing_ms;
     } link;
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
@@ -154,6 +158,9 @@ struct run_plan {
 #define PLAN_HOPS 7
 #define TLS_BYTES_PER_SECOND 1.5e9 /* AES-GCM at both ends on one core */
 #define PLAN_HOP_MS 0.1            /* a message between two processes that have to be woken */
+
+/* own.c: of the bytes of fp32, those that top-k sends */
+double plan_top_k_share(double density);
 
 /* plan.c */
 uint64_t plan_wan_bytes(const struct run_plan *p); /* a round */

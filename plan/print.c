@@ -127,6 +127,11 @@ static void print_sizes(const struct run_plan *p, FILE *out)
 
 static const char *const codecs[CODECS] = {"none", "int8", "int4"};
 
+static const char *codec_of(const struct plan_way *w)
+{
+    return w->top_k ? "top-k" : codecs[w->encoding];
+}
+
 static void print_link(const struct run_plan *p, FILE *out)
 {
     const struct plan_way *sync = &p->link.sync, *best = &p->link.best;
@@ -134,7 +139,10 @@ static void print_link(const struct run_plan *p, FILE *out)
     fprintf(out,
             "    exchanging each step uncompressed takes %.0f %% of the time (%.0f ms per step)\n",
             100 * sync->share, sync->exchange_ms);
-    if (best->every > 1)
+    if (best->overlap)
+        fprintf(out, "    use sync: {between: {mode: local, every: %u, overlap: %u, codec: %s}}: ",
+                best->every, best->overlap, codec_of(best));
+    else if (best->every > 1)
         fprintf(out,
                 "    use sync: {between: {mode: local, every: %u, %scodec: %s}}: ", best->every,
                 best->span_epochs ? "span_epochs: true, " : "", codecs[best->encoding]);
@@ -147,12 +155,15 @@ static void print_link(const struct run_plan *p, FILE *out)
         fprintf(out,
                 "    the whole run, with its shorter rounds: %" PRIu64
                 " exchanges take %.0f %% of %s\n",
-                p->link.rounds, 100 * (double)p->link.rounds * best->exchange_ms / p->link.run_ms,
+                p->link.rounds, 100 * p->link.standing_ms / p->link.run_ms,
                 duration_text(p->link.run_ms / 1e3, total));
     if (best->every > LONG_ROUND_STEPS)
         fprintf(
             out,
             "    long rounds can raise the loss; compare with a run that has a smaller `every`\n");
+    if (best->overlap)
+        fprintf(out, "    no benchmark has measured the loss of this setting; compare it with a "
+                     "short run on a fast link\n");
 }
 
 static void print_costs(const struct run_plan *p, FILE *out)
@@ -330,9 +341,9 @@ static void json_way(const struct plan_way *w, FILE *out)
 {
     fprintf(out,
             "{\"mode\":\"%s\",\"every\":%u,\"codec\":\"%s\",\"exchange_seconds\":%.6g,"
-            "\"share\":%.4g,\"span_epochs\":%s}",
-            w->every > 1 ? "local" : "sync", w->every, codecs[w->encoding], w->exchange_ms / 1e3,
-            w->share, w->span_epochs ? "true" : "false");
+            "\"share\":%.4g,\"span_epochs\":%s,\"overlap\":%u}",
+            w->every > 1 ? "local" : "sync", w->every, codec_of(w), w->exchange_ms / 1e3, w->share,
+            w->span_epochs ? "true" : "false", w->overlap);
 }
 
 static void json_own_steps(const struct run_plan *p, FILE *out)
