@@ -15,7 +15,7 @@ from serve_rig import Load, Models, Served, ended, train, variant, with_tensors
 from serve_triton_setup import install_triton
 from test_serve_triton import BODY, INFER, checker, fault
 
-from viaduct.serve.web import Client, free_port
+from viaduct.serve.web import Client, Port
 
 ROLLOUT = "rollout", "small", 2, "--share", 10, "--watch", 600
 PAUSE_S = 0.2       # between two requests of a client
@@ -56,7 +56,8 @@ def bad_canary(top: Path, served: Any, kind: str, said: str) -> float:
 
 def by_hand(models: Any) -> None:
     """Triton alone, polling the registry's repository. It has no canary."""
-    port = free_port()
+    reserved = Port()
+    port = reserved.number
     server = subprocess.Popen(
         ["tritonserver", f"--model-repository={models.root}/triton", "--model-control-mode=poll",
          "--repository-poll-secs=1", "--http-address=127.0.0.1", f"--http-port={port}",

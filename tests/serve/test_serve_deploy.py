@@ -15,7 +15,6 @@ import yaml
 from serve_rig import Models, exported, train
 
 from viaduct.serve import monitoring
-from viaduct.serve.web import free_port
 
 CLUSTERS = [{"name": "onprem", "scaling": "fixed", "replicas": 3},
             {"name": "cloud", "scaling": "demand", "gpus": 1, "max_replicas": 20},
@@ -51,7 +50,7 @@ def top(program):
 @pytest.fixture(scope="module")
 def kubectl(top, tools):
     tools("kubernetes")
-    token, (client, peer, api) = secrets.token_hex(16), (free_port() for _ in range(3))
+    token, (client, peer, api) = secrets.token_hex(16), harness.free_ports(3)
     (top / "tokens.csv").write_text(f"{token},test,test,system:masters\n")
     subprocess.run(["openssl", "ecparam", "-genkey", "-name", "prime256v1", "-noout", "-out",
                     top / "key"], check=True)

@@ -19,7 +19,7 @@ from serve_rig import Load, Models, Served, train, variant, with_tensors
 from serve_triton_setup import install_triton
 
 from viaduct.serve import measure, monitoring
-from viaduct.serve.web import Client, ServeError, free_port
+from viaduct.serve.web import Client, ServeError
 
 IMAGE = numpy.linspace(2, 0, 784, dtype="f4").round(1).reshape(1, 1, 28, 28)
 INFER = "/v2/models/small/infer"
@@ -97,7 +97,7 @@ class Prometheus:
         for entry in config["scrape_configs"][0]["static_configs"]:
             entry["targets"] = [target]
         (folder / "test.yml").write_text(json.dumps(config))
-        address = f"127.0.0.1:{free_port()}"
+        address = f"127.0.0.1:{harness.free_ports(1)[0]}"
         self.client = Client(f"http://{address}")
         self.process = subprocess.Popen(
             ["prometheus", f"--config.file={folder}/test.yml", f"--web.listen-address={address}",
@@ -126,8 +126,9 @@ def test_dashboard_and_alerts_on_the_metrics_of_a_real_server(top, models, works
             for panel in json.loads((folder / "dashboard.json").read_text())["panels"]:
                 for target in panel["targets"]:
                     prometheus.shows(target["expr"])
-            assert prometheus.values("up") == [1, 1, 1] and not prometheus.values("ALERTS")
-            assert prometheus.values(monitoring.ERRORS) == [0]
+            # A scrape has only 500 ms here, and one that is late makes a target seem down.
+            assert harness.wait_for(lambda: [prometheus.values(expression) for expression in (
+                "up", "ALERTS", monitoring.ERRORS)] == [[1, 1, 1], [], [0]], every=0.5)
             # A pod has no proxy beside it, so each rule needs a source in Triton's own metrics.
             for rule in yaml.safe_load((folder / "rules.yml").read_text())["groups"][0]["rules"]:
                 if rule.get("record") not in (None, monitoring.TOKENS):
@@ -160,8 +161,8 @@ def test_class_names_and_the_response_cache(models, workspace):
 
 
 def test_a_promotion_that_another_triton_does_not_load_is_taken_back(models):
-    result = models("promote", "small", 2, "--server", f"http://127.0.0.1:{free_port()}",
-                    "--timeout", 1, code=3)
+    url = f"http://127.0.0.1:{harness.free_ports(1)[0]}"
+    result = models("promote", "small", 2, "--server", url, "--timeout", 1, code=3)
     assert "has not loaded version 2" in result.stderr and models.champion() == 1
 
 

@@ -13,7 +13,7 @@ from .processes import Process, connections_to, find
 from .replay import Replay, replay
 from .settings import Settings
 from .versions import OWN, Version, verify
-from .web import LOOPBACK, Client, free_port
+from .web import LOOPBACK, Client, Port
 
 POLL_S = 0.1
 DRAIN_S = 600       # for the longest answer of a language model
@@ -41,8 +41,8 @@ class Backend:
         self.version, self.settings = version, settings
         self.server = servers.server_of(version)
         self._program = find(self.server.program, self.server.install)
-        self.port = free_port()
-        self.metrics_port = free_port() if self.server is servers.TRITON else self.port
+        self._ports = [Port() for _ in range(2 if self.server is servers.TRITON else 1)]
+        self.port, self.metrics_port = self._ports[0].number, self._ports[-1].number
         self.client = Client(f"http://{LOOPBACK}:{self.port}")
         self.baseline = Replay()
         self.stand_in = False
@@ -119,3 +119,5 @@ class Backend:
             if self.process:
                 self.process.stop(patience_s)
             shutil.rmtree(self._folder, ignore_errors=True)
+            for port in self._ports:
+                port.release()

@@ -15,10 +15,19 @@ LOOPBACK = "127.0.0.1"
 ANSWER_BYTES = 1 << 30
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((LOOPBACK, 0))
-        return probe.getsockname()[1]
+class Port:
+    """A port for a server. Until `release`, the system gives it to no other program."""
+
+    def __init__(self) -> None:
+        self._holder = socket.socket()
+        self._holder.bind((LOOPBACK, 0))
+        # Servers set one of these. It lets them listen beside a socket that does not.
+        for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+            self._holder.setsockopt(socket.SOL_SOCKET, option, 1)
+        self.number: int = self._holder.getsockname()[1]
+
+    def release(self) -> None:
+        self._holder.close()
 
 
 @dataclass(frozen=True)
