@@ -50,11 +50,11 @@ def test_a_joined_site_with_a_slow_disk_publishes_and_prunes(workspace):
     assert (status["replicas"], status["verified_sites"]) == (2, ["home"])
 
     visitor = join(workspace, address, SLOW_DISK)
-    assert harness.wait_for(lambda: len(published(home, "edge")) >= 2, 120), harness.logs(home)
+    assert harness.wait_for(lambda: len(published(home, "edge")) >= 2), harness.logs(home)
     harness.hurry(edge, SLOW_DISK)
     harness.viaduct("stop", home)
-    _, said = run.communicate(timeout=60)
-    visitor.wait(timeout=60)
+    _, said = run.communicate(timeout=harness.TIMEOUT_S)
+    visitor.wait(timeout=harness.TIMEOUT_S)
 
     assert "has 1 of the 2 copies that checkpoint.replicas asks for" in said
     assert "few_copies" in [notice["kind"] for notice in harness.report(home)["notices"]]
@@ -70,7 +70,7 @@ def test_a_joined_site_may_be_silent_as_long_as_the_spec_says(workspace, monkeyp
     monkeypatch.setenv("VIADUCT_LEASE_MS", "4000")
     run, address = joined_run(workspace, "coordinator.silence_seconds=60")
     visitor = join(workspace, address)
-    assert harness.wait_for(lambda: published(home, "edge"), 120), harness.logs(home)
+    assert harness.wait_for(lambda: published(home, "edge")), harness.logs(home)
     silent = [pid for role in ("agent", "ps", "worker") for pid, _ in harness.processes(edge, role)]
     assert len(silent) == 3
     for pid in silent:
@@ -82,5 +82,5 @@ def test_a_joined_site_may_be_silent_as_long_as_the_spec_says(workspace, monkeyp
     assert harness.wait_for(lambda: harness.step_of(home) > step + 5), harness.logs(home)
     assert not harness.events(home, "site left") + harness.events(home, "dead")
     harness.viaduct("stop", home)
-    run.communicate(timeout=60)
-    visitor.wait(timeout=60)
+    run.communicate(timeout=harness.TIMEOUT_S)
+    visitor.wait(timeout=harness.TIMEOUT_S)

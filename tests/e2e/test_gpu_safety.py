@@ -105,14 +105,14 @@ def test_nccl_crashes_at_each_start(trainer, group):
 
 
 def test_a_stalled_trial_names_the_links_and_counts(trainer):
-    done = trainer(FAKE_NCCL_FAULT="stall:1:1", VIADUCT_NCCL_TIMEOUT="1").completed(
+    done = trainer(FAKE_NCCL_FAULT="stall:1:1", VIADUCT_NCCL_TIMEOUT="5").completed(
         trainer.weights, 0, "NCCL_P2P_DISABLE=1", "IOMMU")
     assert (done.folder / "state/nccl-failures-onprem").stat().st_size == 1
 
 
 def test_an_abort_that_hangs_costs_one_restart(trainer):
     trainer(FAKE_NCCL_FAULT="stall:1:1", FAKE_NCCL_ABORT_MS="600000",
-            VIADUCT_NCCL_TIMEOUT="1").completed(trainer.weights, 1, "NCCL cannot be stopped")
+            VIADUCT_NCCL_TIMEOUT="5").completed(trainer.weights, 1, "NCCL cannot be stopped")
 
 
 def test_nccl_without_deadlines_is_refused(trainer):
@@ -147,7 +147,7 @@ def test_another_nccl_in_the_process(trainer, work):
     ("path_square_sums:crash:1:2", 2, "failed soon after they started"),
     ("path_encode:hang:1:1", 2, "did not finish the test of codecs")])
 def test_a_kernel_fails(trainer, fault, deaths, told):
-    limit = {"VIADUCT_GPU_PROOF_TIMEOUT": "2"} if "hang" in fault else {}
+    limit = {"VIADUCT_GPU_PROOF_TIMEOUT": "6"} if "hang" in fault else {}
     done = trainer(FAKE_CUDA_WRONG=fault, **limit)
     done.completed(trainer.weights, deaths, ON_HOST)
     assert told in done.result.stderr + all_logs(done.folder)

@@ -64,14 +64,17 @@ def test_the_log_stays_short_and_the_files_whole(calm):
 
 
 def test_deaths_after_a_digest_change_nothing(workspace, calm):
-    run, slow = workspace / "run", "worker-lanes:slow:1"
+    run = workspace / "run"
     sites = [{"name": "onprem", "via": "local", "ranks": 1, "ps_shards": 1}]
-    process = harness.start(job_of(workspace, sites=sites), run, failpoint=slow)
-    assert harness.wait_for(lambda: harness.step_of(run) > 3100, 200)
+    process = harness.start(job_of(workspace, sites=sites), run,
+                            failpoint="worker-reduce:stop:3102")
+    assert harness.wait_for(lambda: harness.step_of(run) > 3000, 300, every=0.1)
+    [worker] = harness.wait_for(lambda: harness.paused_pids(run, "worker"))
     kill(run, "coordinator")
     assert harness.wait_for(lambda: harness.events(run, "restarted"))
     kill(run, "ps")
-    harness.hurry(run, slow)
+    with contextlib.suppress(ProcessLookupError):       # its lease may have ended
+        os.kill(worker, signal.SIGCONT)
     terminal = process.communicate(timeout=300)[1]
     assert process.returncode == 0, terminal
     assert harness.events(run, "rollback")

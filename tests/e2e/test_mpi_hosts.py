@@ -12,8 +12,10 @@ from mpi_hosts import hosts_in
 TRAIN = {"steps": 60, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True,
          "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
 CLUSTER = {"name": "cluster", "via": "mpirun", "ranks": 2}
-SITES = pytest.mark.parametrize("sites", [[CLUSTER], [CLUSTER, {"name": "other", "ranks": 1}]],
-                                ids=["one site", "two sites"])
+BOTH, IDS = [CLUSTER, {"name": "other", "ranks": 1}], ["one site", "two sites"]
+SITES = pytest.mark.parametrize("sites", [[CLUSTER], BOTH], ids=IDS)
+SITES_OF_SCRIPTS = pytest.mark.parametrize(
+    "sites", [pytest.param([CLUSTER], marks=pytest.mark.full), BOTH], ids=IDS)
 SLOW = harness.paced(lane_ms=100)
 
 
@@ -57,7 +59,7 @@ def test_c_trainer(hosts, workspace, sites):
     check_completed(hosts, harness.report(workspace / "alone")["weights_sha256"])
 
 
-@SITES
+@SITES_OF_SCRIPTS
 def test_earlier_interface(hosts, workspace, sites):
     script = Path(__file__).with_name("mean_script.py")
     spec = spec_of(workspace, sites, model=None, data=None,
@@ -68,7 +70,7 @@ def test_earlier_interface(hosts, workspace, sites):
     assert weights == [pytest.approx(2.5 * (1 - 0.875 ** 12), abs=1e-5)] * (1 + len(sites))
 
 
-@SITES
+@SITES_OF_SCRIPTS
 def test_own_loop(hosts, workspace, sites):
     job = Job(workspace, sites, (3,))
     world = hosts.mpirun([1, 1], job.spec, "--dir", job.dir)
@@ -102,7 +104,8 @@ def test_a_job_of_two_hosts_joins_with_its_own_server(hosts, workspace):
 
 @SITES
 def test_each_end_can_be_resumed_on_other_hosts(hosts, workspace, sites):
-    spec, run = spec_of(workspace, sites), workspace / "run"
+    # So many steps that three ends come before the last one, however late they are.
+    spec, run = spec_of(workspace, sites, train=TRAIN | {"steps": 300}), workspace / "run"
 
     def trains(ranks, *words):
         step = harness.step_of(run) if words else 10

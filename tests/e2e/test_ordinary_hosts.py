@@ -184,7 +184,7 @@ def test_a_dumb_terminal_gets_no_escape_codes(workspace, program):
     for words in (("top",), ("top", "--once"), ("logs",), ("status",)):
         assert b"\033" not in on_terminal(program, *words, run, TERM="dumb")
     assert b"\033" in on_terminal(program, "run", spec, "--dir", workspace / "other",
-                                  TERM="xterm", **slow)
+                                  "train.steps=40", TERM="xterm", **slow)
 
 
 @pytest.mark.parametrize("with_door", [True, False])

@@ -96,10 +96,7 @@ def test_without_any_server_a_new_generation_begins_empty(workspace):
     process = job.start_and_rest()
     assert harness.wait_for(lambda: all(job.told(rank, "version")[-1]["version"] == 5
                                         for rank in ("a-0", "a-1")))
-    servers = [pid for pid, _ in harness.processes(job.run, "ps")]
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for pid in servers:
-            os.kill(pid, number)
+    harness.kill_together([pid for pid, _ in harness.processes(job.run, "ps")])
     assert harness.wait_for(lambda: len(job.told("b-0", "begins")) == 2), harness.logs(job.run)
     job.complete(job.finish(process))
     first, second = job.told("b-0", "begins")
@@ -114,8 +111,9 @@ def test_a_site_that_has_lost_its_lane_waits_for_it_and_takes_part_again(workspa
     os.kill(job.told("b-0", "rests")[0]["rests"], signal.SIGKILL)
     assert harness.wait_for(lambda: [0] in [line["sites"] for line in job.told("a-0", "sites")])
     (workspace / "go").touch()
-    assert harness.wait_for(lambda: job.told("b-0", "version")[-1]["version"] > 3
-                            and job.told("b-0", "sites")[-1]["sites"] == [0, 1])
+    assert harness.wait_for(lambda: all(
+        line["version"] > 3 and line["sites"] == [0, 1]
+        for line in (job.told(rank, "version")[-1] for rank in ("a-0", "b-0"))))
     process.send_signal(signal.SIGINT)
     job.finish(process)
     assert not job.told("a-0", "wrong") and not job.told("b-0", "wrong")

@@ -50,13 +50,14 @@ def go_on(workspace, process):
 
 
 def kill(workspace, role):
-    for pid, _ in harness.processes(workspace / "run", role):
-        os.kill(pid, signal.SIGKILL)
+    harness.kill_together([pid for pid, _ in harness.processes(workspace / "run", role)])
 
 
 def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(workspace):
     _, process = hold_at(workspace, 6)
-    assert harness.wait_for(lambda: harness.report(workspace / "run")["planned_steps"] == 12)
+    assert harness.wait_for(lambda: harness.report(workspace / "run").get("planned_steps") == 12)
+    assert harness.wait_for(lambda: (status(workspace).get("checkpoint") or {}).get(
+        "verified_sites") == ["a", "b"], every=0.1)
     kill(workspace, "coordinator")
     assert harness.wait_for(lambda: harness.events(workspace / "run", "restarted"))
     now = status(workspace)
@@ -146,7 +147,8 @@ def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspac
     visitor.wait()
     harness.kill_all(workspace / "b")
     for pid in harness.script_ranks(workspace / "b", SCRIPT.name):
-        os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
     assert harness.wait_for(lambda: "worker b/0" in     # by its lease
                             [event["who"] for event in harness.events(workspace / "run", "dead")])
     assert [(site["takes_part"], site["away"]) for site in status(workspace)["sites"]] == [
