@@ -219,6 +219,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         link_close(link);
         return;
     }
+    routes_opened(a);
     struct msg_join *m = calloc(1, sizeof *m);
     CHECK(m != NULL);
     m->who = a->hello.who;
@@ -326,6 +327,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
             publisher_ask(a->publisher, msg, payload, payload_size);
     } else if (type == MSG_LAUNCH) {
         launch_export(a, msg);
+    } else if (type == MSG_FETCH) {
+        agent_send_piece(a, msg);
     } else if (type == MSG_NOTICE) {
         keep_notice(a, msg);
     } else if (type == MSG_STOP) {
@@ -347,6 +350,7 @@ static bool is_put_out(const struct agent *a, const struct link *link, const str
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct agent *a = arg;
+    routes_closed(a, link);
     a->link = NULL;
     a->joined = false;
     if (a->leaving)
@@ -370,7 +374,7 @@ static void dial(struct agent *a)
 {
     char address[ADDRESS_LIMIT];
     struct err err = ERR_INIT;
-    if (rundir_coordinator(&a->run, "tls", address, &err) == 0 &&
+    if (routes_next(a, address, &err) == 0 &&
         net_dial(a->loop, address, a->identity, &a->hello, &ops, a, &a->link, &err) == 0)
         return;
     a->link = NULL;

@@ -23,6 +23,13 @@ struct endings {
     uint64_t launch_ms;        /* of the newest gang, or the earliest time for the next */
 };
 
+/* The addresses of a joined site that has several; see base/routes.h. */
+struct routes {
+    char list[ADDRESS_LIMIT]; /* empty: it has one */
+    unsigned at;
+    uint64_t since_ms; /* that one has been tried */
+};
+
 struct agent {
     struct loop *loop;
     struct log log;
@@ -43,6 +50,7 @@ struct agent {
     struct identity *identity;
     struct msg_hello hello;
     struct link *link;
+    struct routes routes;
     bool joined, stopping, leaving, orphan, sent_away, goes_without_world;
     /* the run stops, and its MPI world is gone: this agent launches the ranks that save */
     bool saves_without_world;
@@ -97,6 +105,15 @@ void endings_cut_short(void *arg, struct process_id who); /* tells the user */
 void endings_rank_ended(struct agent *a, const struct msg_exited *m, bool killed);
 uint64_t endings_pause_ms(struct agent *a); /* until the next gang may be launched; 0: it is now */
 bool endings_scripts_work(struct agent *a); /* computed or printed since the last call */
+
+/* ---- routes.c: the way to the coordinator ---- */
+void routes_read(struct agent *a);
+int routes_next(struct agent *a, char out[ADDRESS_LIMIT], struct err *err); /* the one to dial */
+void routes_opened(struct agent *a);
+void routes_closed(struct agent *a, const struct link *link); /* while a->joined still holds */
+
+/* ---- pieces.c: a hub fetches a checkpoint ---- */
+void agent_send_piece(struct agent *a, const struct msg_fetch *m);
 
 /* ---- between agent.c and follow.c ---- */
 void agent_follow_view(struct agent *a);

@@ -126,7 +126,8 @@ static int open_spare(struct agent *a, struct err *err)
 {
     struct children *c = &a->children;
     struct rank_place first = {0};
-    if (!c->worker || c->mpirun || a->external_gang || a->worker.argv[0] != a->script.program)
+    if (!c->worker || !c->ranks || c->mpirun || a->external_gang ||
+        a->worker.argv[0] != a->script.program)
         return 0;
     const char *wish = getenv("VIADUCT_SPARE");
     if (wish && strcmp(wish, "off") == 0)
@@ -235,6 +236,7 @@ static int set_up(struct agent *a, struct err *err)
     TRY(read_spec(a, err));
     TRY(find_shared_memory(a, err));
     TRY(loop_new(&a->loop, err));
+    routes_read(a);
     TRY(identity_load_run(a->run.path, a->site, ROLE_AGENT, &a->identity, err));
     a->hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = a->site_index, .index = a->node},

@@ -71,7 +71,8 @@ struct ckpt_meta {
      * view and samples_per_pass mean nothing, and there are no slots. */
     const char *script_json;
     /* Of an own-loop run, whose checkpoints of one step differ. A later state has a higher
-     * sequence, and of equal ones the first site's counts, because it has rank 0's buffers. */
+     * sequence, and of equal ones the first site's counts, because it has rank 0's buffers.
+     * It is odd once the script has left its loop. */
     uint64_t sequence;
     uint32_t site_index;
     /* Not NULL: an average of other checkpoints, which this JSON list names. It has only the
@@ -239,6 +240,33 @@ int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep,
 /* Copies a verified checkpoint folder to another site's folder, resumably, by hash; publishes
  * last. */
 int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, struct err *err);
+
+/* ---- a checkpoint that comes from another machine, piece by piece ---- */
+#define CKPT_MANIFEST_NAME "manifest.json"
+#define CKPT_MANIFEST_BYTES_MAX ((size_t)64 << 20)
+/* Reads at most *size_bytes of a file of that checkpoint, fewer at its end. */
+int ckpt_read_piece(const char *site_dir, uint64_t step, const char *name, uint64_t offset_bytes,
+                    void *out, size_t *size_bytes, struct err *err);
+/* It is collected in a hidden folder of site_dir, where a later attempt finds what has come. */
+struct ckpt_incoming;
+/* The last checkpoint of an own-loop run. spare_bytes: of the disk must stay free. */
+struct ckpt_wanted {
+    const char *job_id;
+    uint32_t generation;
+    uint64_t step, spare_bytes;
+};
+/* ERR_CORRUPT: the manifest is damaged, or of another checkpoint. ERR_IO: there is no room. */
+int ckpt_incoming_open(const char *site_dir, const struct ckpt_wanted *wanted, const void *manifest,
+                       size_t size, struct ckpt_incoming **out, struct err *err);
+/* Parts, then files. False: there are not so many. *have_bytes: of it have come. */
+bool ckpt_incoming_file(const struct ckpt_incoming *in, uint32_t index, struct ckpt_file *out,
+                        uint64_t *have_bytes);
+int ckpt_incoming_write(struct ckpt_incoming *in, const char *name, uint64_t offset_bytes,
+                        const void *data, size_t size, struct err *err);
+/* Syncs, verifies and publishes, in place of another checkpoint of its step. After ERR_CORRUPT,
+ * what had come is gone. */
+int ckpt_incoming_publish(struct ckpt_incoming *in, struct err *err);
+void ckpt_incoming_close(struct ckpt_incoming *in); /* NULL is none */
 
 /* SHA-256 of tensors of one kind: fp32 little-endian, sorted bytewise by name, raw data
  * concatenated; of tied weights only the tensor, not its other names. */

@@ -7,7 +7,7 @@
 
 #define PART_NAME_BYTES 96
 #define PART_BYTES_MAX ((size_t)64 << 30)
-#define MANIFEST_FILE_MAX ((size_t)64 << 20) /* 100,000 tensors with long names */
+#define MANIFEST_FILE_MAX CKPT_MANIFEST_BYTES_MAX /* 100,000 tensors with long names */
 
 /* "part-GGGG-SSSSSSSS-II-HHHHHHHHHHHHHHHH.h5": generation, step, index and the start of the part's
  * SHA-256. The hash ties model.h5 to these very bytes: a part of another run never has its name.
@@ -28,5 +28,7 @@ int ckpt_part_check(const struct fs *fs, const char *dir, const struct ckpt_mani
 /* The same for file f. hash false: only whether it is there, with its size. */
 int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file *f, bool hash,
                     struct err *err);
+/* The manifest first, then all else. */
+int ckpt_remove_folder(const struct fs *fs, const char *dir, struct err *err);
 
 #endif

@@ -195,7 +195,7 @@ static void remove_entry(const struct fs *fs, const char *path)
     fs->rmdir(fs->state, path);
 }
 
-static int remove_folder(const struct fs *fs, const char *dir, struct err *err)
+int ckpt_remove_folder(const struct fs *fs, const char *dir, struct err *err)
 {
     char path[PATH_MAX];
     /* first: without its manifest the folder is no checkpoint any more */
@@ -241,7 +241,7 @@ int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep,
     uint32_t doomed = ckpt_to_prune(all, count, keep);
     int rc = 0;
     for (uint32_t i = 0; i < doomed && rc == 0; i++)
-        rc = remove_folder(fs, all[i].dir, err);
+        rc = ckpt_remove_folder(fs, all[i].dir, err);
     free(all);
     return rc;
 }

@@ -67,11 +67,12 @@ static unsigned few_ranks(const struct job_spec *spec, unsigned site)
 static bool choose_sites(struct rehearsal *r, unsigned most)
 {
     bool whole = true;
-    r->sites.count = MIN(r->spec->site_count, (uint32_t)REHEARSE_SITES_MAX);
+    unsigned first = job_has_hub(r->spec);
+    r->sites.count = MIN(r->spec->site_count - first, (uint32_t)REHEARSE_SITES_MAX);
     for (unsigned i = 0; i < r->sites.count; i++) {
-        const struct job_site *site = r->site[i] = &r->spec->sites[i];
+        const struct job_site *site = r->site[i] = &r->spec->sites[first + i];
         r->sites.name[i] = site->name;
-        r->sites.ranks[i] = MIN(site->ranks, most ? most : few_ranks(r->spec, i));
+        r->sites.ranks[i] = MIN(site->ranks, most ? most : few_ranks(r->spec, first + i));
         whole = whole && r->sites.ranks[i] == site->ranks;
     }
     return whole;

@@ -27,8 +27,8 @@ static int find_site(const char *run_dir, const char *site, struct job *job, uns
 }
 
 static int with_site(const char *verb, int argc, char **argv,
-                     int (*act)(const struct rundir *run, const struct job *job, unsigned site,
-                                struct err *err))
+                     int (*act)(const struct args *a, const struct rundir *run,
+                                const struct job *job, unsigned site, struct err *err))
 {
     struct args a;
     struct err err = ERR_INIT;
@@ -45,16 +45,17 @@ static int with_site(const char *verb, int argc, char **argv,
     if (rc == 0)
         rc = find_site(run.path, args_value(&a, "--site"), job, &site, &err);
     if (rc == 0)
-        rc = act(&run, job, site, &err);
+        rc = act(&a, &run, job, site, &err);
     job_fini(job);
     free(job);
     return rc < 0 ? err_print(verb, &err) : 0;
 }
 
-static int make_token(const struct rundir *run, const struct job *job, unsigned site,
-                      struct err *err)
+static int make_token(const struct args *a, const struct rundir *run, const struct job *job,
+                      unsigned site, struct err *err)
 {
     char path[700], address[ADDRESS_LIMIT];
+    (void)a;
     if (job->spec.sites[site].kubernetes.on)
         return err_set(err, ERR_USAGE,
                        "site '%s' is `via: kubernetes`, so each start of the run gives it a new "
@@ -70,18 +71,24 @@ static int make_token(const struct rundir *run, const struct job *job, unsigned 
     return 0;
 }
 
-static int drain_site(const struct rundir *run, const struct job *job, unsigned site,
-                      struct err *err)
+static int drain_site(const struct args *a, const struct rundir *run, const struct job *job,
+                      unsigned site, struct err *err)
 {
     char status[32];
-    int rc = live_drain(run, (uint8_t)site, ANSWER_MS, err);
+    bool gives_up = args_value(a, "--give-up") != NULL, hub = job_has_hub(&job->spec);
+    if (gives_up && !hub)
+        return err_set(err, ERR_USAGE,
+                       "--give-up is for runs with a hub; this run never waits for the checkpoints "
+                       "of a joined site, so leave it out");
+    int rc = live_drain(run, (uint8_t)site, gives_up, ANSWER_MS, err);
     rundirs_status(run->path, status, sizeof status);
     if (rc < 0 && *status && strcmp(status, "running") != 0 && !rundirs_lives(run->path))
         return err_set(err, ERR_CONFLICT, "%s is not running (%s)", run->path, status);
     TRY(rc);
-    fprintf(stderr,
-            "site %s leaves the run; the other sites have taken over its lanes and replicas\n",
-            job->spec.sites[site].name);
+    fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,
+            gives_up ? "the run no longer waits for its checkpoints"
+            : hub    ? "if no other site has the state, it saves a checkpoint first"
+                     : "the other sites have taken over its lanes and replicas");
     return 0;
 }
 

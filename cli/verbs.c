@@ -221,7 +221,8 @@ const struct verb verbs[] = {
     {"join", "[HOST:PORT]", "adds this machine to an active run as a site", .takes = TAKES_TEXT,
      .overrides = true,
      .more = "The machine needs no open port. The token contains the address of the run; HOST:PORT "
-             "overrides it. If the data has another path on this machine, override data.*. All "
+             "overrides it. Several addresses of the run's gateway, with commas between them, are "
+             "tried in turn. If the data has another path on this machine, override data.*. All "
              "other keys come from the run. Ctrl-C leaves the run gracefully.",
      .options = {{"--site", "NAME",
                   "a site of the run with `via: join`, default: the site of the token", TAKES_TEXT},
@@ -274,7 +275,9 @@ const struct verb verbs[] = {
      .main = verb_token},
 
     {"drain", "RUN", "removes a joined site gracefully", .takes = TAKES_RUN,
-     .options = {{"--site", "NAME", "the site to remove", TAKES_SITE, .required = true}},
+     .options = {{"--site", "NAME", "the site to remove", TAKES_SITE, .required = true},
+                 {"--give-up", .help = "with a hub: the site is lost, so the run repeats the steps "
+                                       "that only this site has saved"}},
      .exits = "4 no such site|6 the run is not active|75 the coordinator does not answer",
      .examples =
          {"viaduct drain runs/fashion-mnist --site edge",

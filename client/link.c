@@ -178,12 +178,14 @@ static int take_totals(const struct viaduct_link_totals *from, struct totals *ou
 {
     if (!(from->weight >= 0) || isinf(from->weight))
         return err_set(err, ERR_USAGE, "the loss has the weight %g", from->weight);
-    unsigned flags = OWN_PRESENT | (from->meets ? OWN_MEETS : 0) | (from->last ? OWN_LAST : 0);
+    unsigned flags = OWN_PRESENT | (from->meets ? OWN_MEETS : 0) | (from->last ? OWN_LAST : 0) |
+                     (from->offered ? OWN_OFFERS : 0);
     *out = (struct totals){.loss_sum = from->loss_sum,
                            .samples = from->samples,
                            .weight = from->weight,
                            .lr = isfinite(from->lr) ? from->lr : 0,
-                           .own = {from->step, from->pass, (uint8_t)flags}};
+                           .own = {from->step, from->pass, (uint8_t)flags},
+                           .offered = from->offered};
     return 0;
 }
 

@@ -28,6 +28,7 @@ struct viaduct_link_totals {
     float lr;
     uint32_t pass;
     bool meets, last;
+    uint64_t offered; /* see struct totals */
 };
 
 struct viaduct_link_used {

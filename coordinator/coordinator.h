@@ -23,8 +23,8 @@ uint32_t coordinator_generation(const char *run_dir);
 int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *m, struct err *err);
 
 /* ---- machines that become a site (`via: join`) ---- */
-/* What a visitor writes behind `viaduct join`: coordinator.address, with the coordinator's name
- * when it stands behind a front door. out: ADDRESS_LIMIT. */
+/* What a visitor writes behind `viaduct join`: coordinator.address and other_addresses, with the
+ * coordinator's name when it stands behind a front door. out: ADDRESS_LIMIT. */
 const char *enrol_address(const struct job_spec *spec, const char *job, char *out);
 /* address: where the coordinator is dialled; empty in older tokens */
 struct enrol_token {

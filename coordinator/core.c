@@ -126,6 +126,7 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
     out->count = 0;
     c->now_ms = now_ms;
     c->started = true;
+    c->hub.started_ms = now_ms;
     c->silence.waits_ms = c->silence.moved_ms = now_ms;
     ckpt_replayed(c);
     rounds_synced(c, c->position);
@@ -448,6 +449,15 @@ void core_on_saved(struct core *c, uint64_t now_ms, struct process_id from,
     settle(c, out);
 }
 
+void core_on_fetched(struct core *c, uint64_t now_ms, const struct msg_saved *m, bool site_failed,
+                     struct core_out *out)
+{
+    begin(c, now_ms, out);
+    if (!core_over(c))
+        hub_fetched(c, out, m, site_failed);
+    settle(c, out);
+}
+
 void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct core_out *out)
 {
     begin(c, now_ms, out);
@@ -485,6 +495,7 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
     begin(c, now_ms, out);
     if (!core_over(c) && site < c->next.site_count)
         site_gone(c, out, site, "another machine replaced it");
+    hub_lost_state(c, site);
     settle(c, out);
 }
 
@@ -493,7 +504,16 @@ void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_ou
     begin(c, now_ms, out);
     if (core_over(c) || site >= c->next.site_count || !visiting(c, site))
         return;
-    send_away(c, out, site, STOP_DRAINED, "drained on request");
+    if (!hub_drains(c, out, site))
+        send_away(c, out, site, STOP_DRAINED, "drained on request");
+    settle(c, out);
+}
+
+void core_on_given_up(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
+{
+    begin(c, now_ms, out);
+    if (!core_over(c) && has_hub(c) && site < c->next.site_count && visiting(c, site))
+        hub_give_up(c, out, site);
     settle(c, out);
 }
 

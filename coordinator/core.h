@@ -50,8 +50,9 @@ struct checkpoint_entry {
     struct msg_part part[SHARDS_LIMIT];
 };
 /* Of own-loop runs only. began: a fresh start, ok: from that checkpoint; saved: a site's MSG_SAVED;
- * kept: commits have ended, and these sites are asked to save before the run ends. */
-enum own_what { OWN_BEGAN, OWN_SAVED, OWN_KEPT };
+ * kept: commits have ended, and these sites are asked to save before the run ends; gone: with a
+ * hub, their copies from that step on no longer count. */
+enum own_what { OWN_BEGAN, OWN_SAVED, OWN_KEPT, OWN_GONE };
 struct own_entry {
     uint8_t what, sites; /* enum own_what; a bit for each site */
     uint64_t step;
@@ -259,6 +260,12 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
                     struct core_out *out);
 /* a visiting site leaves: lanes and copies first */
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
+/* likewise and at once; a hub no longer counts on its checkpoints */
+void core_on_given_up(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
+/* The hub has the checkpoint of core_hub_source, or m->text says why not. site_failed: the fault is
+ * in the site's copy. */
+void core_on_fetched(struct core *c, uint64_t now_ms, const struct msg_saved *m, bool site_failed,
+                     struct core_out *out);
 /* every 100 ms or so */
 void core_on_tick(struct core *c, uint64_t now_ms, struct core_out *out);
 
@@ -296,6 +303,8 @@ struct own_checkpoint {
     uint8_t sites; /* a bit for each */
 };
 struct own_checkpoint core_own_checkpoint(const struct core *c);
+/* Whether a hub should fetch the last checkpoint now. *out gets site, generation and step. */
+bool core_hub_source(const struct core *c, struct msg_saved *out);
 /* awaited: the run waits for it; left_ms: until one that is away loses its lane, or
  * WAIT_FOREVER_MS */
 struct site_wait {

@@ -108,7 +108,7 @@ void deaths_too_many(struct core *c, struct core_out *out, unsigned site, const 
     snprintf(text, sizeof text,
              "the workers of site %s died %u times without progress between them (last: %.440s)",
              c->plan.site_name[site], c->gang[site].relaunches, why);
-    if (visiting(c, site)) /* it fails nobody's job but its own */
+    if (fails_alone(c, site))
         send_away(c, out, site, STOP_FAILED, text);
     else
         errors_of_workers(c, out, text);

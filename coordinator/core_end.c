@@ -77,7 +77,7 @@ void end_refused(struct core *c, struct core_out *out, unsigned site, int code, 
 {
     if (core_over(c))
         return;
-    if (site < c->next.site_count && visiting(c, site))
+    if (site < c->next.site_count && fails_alone(c, site))
         send_away(c, out, site, STOP_FAILED, text);
     else
         give_up(c, out, code, text);

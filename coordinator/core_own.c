@@ -1,6 +1,7 @@
 /* Rounds of an own-loop run. A round is one exchange; its record says how many steps are sealed. */
 #include <math.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "base/base.h"
 #include "coordinator/core_private.h"
@@ -16,16 +17,28 @@ uint64_t core_step(const struct core *c)
 }
 
 /* ---- the log ---- */
+/* Only the log of a hub says which site has which checkpoint. */
+static void own_begin(struct core *c, const struct own_entry *e)
+{
+    struct own next = {.step = e->step, .reached = e->step, .with_state = e->sites};
+    if (has_hub(c) && RULE_HUBKNOWS) {
+        memcpy(next.copies, c->own.copies, sizeof next.copies);
+        next.copies_count = c->own.copies_count;
+    }
+    c->own = next;
+}
+
 void own_replay(struct core *c, const struct own_entry *e)
 {
     struct own *own = &c->own;
     switch (e->what) {
     case OWN_BEGAN:
-        *own = (struct own){.step = e->step, .reached = e->step, .with_state = e->sites};
+        own_begin(c, e);
         c->failure = 0;
         own_copy(c, e);
         break;
     case OWN_SAVED: own_copy(c, e); break;
+    case OWN_GONE: hub_forget(c, e); break;
     default:
         own->keeps = true;
         own->keep = *e;
@@ -45,7 +58,9 @@ void own_log(struct core *c, struct core_out *out, const struct own_entry *e)
 void own_first(struct core *c, struct core_out *out)
 {
     struct own_entry began = {.what = OWN_BEGAN, .ok = c->config.checkpoint.have};
-    if (began.ok) {
+    if (has_hub(c)) {
+        began = hub_beginning(c);
+    } else if (began.ok) {
         began.step = c->config.checkpoint.step;
         began.sites = c->config.checkpoint.sites;
     }
@@ -57,6 +72,7 @@ void own_generation(struct core *c)
 {
     struct own *own = &c->own;
     own->last = false;
+    own->keeps = own->keeps && !hub_pauses(c);
     own->asked = own->answered = own->final = own->saved = 0;
     own->starting = UINT8_MAX;
 }

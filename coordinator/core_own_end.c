@@ -11,9 +11,9 @@
 /* Without a sign of progress, for a site that is there and has not answered. */
 enum { SAVE_LEASES = 180, FAILURE_LEASES = 30, MEETING_LEASES = 3 };
 
-static uint8_t permanent(const struct core *c, uint8_t sites)
+static const char *which_site(const struct core *c)
 {
-    return sites & (uint8_t)~c->config.placement.visiting;
+    return has_hub(c) ? "site" : "permanent site";
 }
 
 static uint8_t lane_sites(const struct core *c)
@@ -38,14 +38,23 @@ static int newest_durable(const struct own *own)
     return i;
 }
 
-/* The oldest gives way, unless it is the newest durable one. */
-static struct own_copies *copies_of(struct own *own, uint64_t step)
+/* The oldest gives way, unless it is the newest durable one, or a hub needs it. */
+static size_t giving_way(const struct core *c)
 {
+    for (int i = 0; i < OWN_CHECKPOINTS; i++)
+        if (i != newest_durable(&c->own) && !hub_remembers(c, &c->own.copies[i]))
+            return (size_t)i;
+    return 0;
+}
+
+static struct own_copies *copies_of(struct core *c, uint64_t step)
+{
+    struct own *own = &c->own;
     int at = index_of(own, step);
     if (at >= 0)
         return &own->copies[at];
     if (own->copies_count == OWN_CHECKPOINTS) {
-        size_t gone = newest_durable(own) == 0;
+        size_t gone = giving_way(c);
         own->copies_count--;
         memmove(own->copies + gone, own->copies + gone + 1,
                 (own->copies_count - gone) * sizeof own->copies[0]);
@@ -67,16 +76,16 @@ void own_copy(struct core *c, const struct own_entry *e)
     struct own *own = &c->own;
     if (e->what == OWN_BEGAN && !e->ok)
         return;
-    struct own_copies *k = copies_of(own, e->step);
-    if (!permanent(c, k->saved))
+    struct own_copies *k = copies_of(c, e->step);
+    if (!relied_on(c, k->saved))
         k->since_ms = c->now_ms;
     k->saved = e->ok ? k->saved | e->sites : k->saved;
     k->refused = e->ok ? k->refused & ~e->sites : k->refused | e->sites;
     /* The log does not say when enough copies were there: an earlier coordinator has waited. */
-    k->durable = k->durable || e->what == OWN_BEGAN || (!c->started && permanent(c, k->saved));
+    k->durable = k->durable || e->what == OWN_BEGAN || (!c->started && relied_on(c, k->saved));
     if (e->what == OWN_BEGAN)
         return;
-    if (!e->ok && permanent(c, e->sites))
+    if (!e->ok && relied_on(c, e->sites))
         snprintf(own->refusal, sizeof own->refusal, "%s", e->text);
     if (e->final) {
         own->final |= e->sites;
@@ -90,7 +99,7 @@ void own_copy(struct core *c, const struct own_entry *e)
 /* The last checkpoint replaces an earlier one of its step, whose weights may be others. */
 static uint8_t sites_with(const struct core *c, const struct own_copies *k)
 {
-    uint8_t last = permanent(c, c->own.saved);
+    uint8_t last = relied_on(c, c->own.saved);
     return last && c->own.final_step[__builtin_ctz(last)] == k->step ? c->own.saved : k->saved;
 }
 
@@ -132,7 +141,7 @@ static void settle_copies(struct core *c, struct core_out *out, bool now)
         bool enough = __builtin_popcount(k->saved) >= c->config.checkpoint_replicas ||
                       !(lane_sites(c) & ~(k->saved | k->refused));
         bool waited = !own_closed(c) && c->now_ms - k->since_ms > c->config.relaunch_ms;
-        if ((RULE_OWNCOPY ? permanent(c, k->saved) : k->saved) && (enough || waited || now))
+        if ((RULE_OWNCOPY ? relied_on(c, k->saved) : k->saved) && (enough || waited || now))
             make_durable(c, out, k);
     }
 }
@@ -163,10 +172,12 @@ static bool is_news(const struct core *c, const struct own_entry *e)
 static void refused(struct core *c, struct core_out *out, unsigned site, const struct msg_saved *m)
 {
     const struct own_copies *k = &c->own.copies[index_of(&c->own, m->step)];
+    if (hub_pauses(c) && !(c->own.with_state >> site & 1)) /* it was not meant */
+        return;
     core_event(c, out, "checkpoint failed",
                (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, "step %llu: %s",
                (unsigned long long)(m->final && m->step == 0 ? c->own.step : m->step), m->text);
-    if (!own_closed(c) && !permanent(c, k->saved) && !(permanent(c, lane_sites(c)) & ~k->refused))
+    if (!own_closed(c) && !relied_on(c, k->saved) && !(relied_on(c, lane_sites(c)) & ~k->refused))
         core_give_up(c, out, "no site could save the checkpoint of step %llu: %s",
                      (unsigned long long)m->step, m->text);
 }
@@ -227,7 +238,7 @@ bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code,
                           .step = own->step,
                           .why = (uint8_t)why,
                           .code = code};
-    if (own->keeps)
+    if (own->keeps && !hub_pauses(c))
         return true;
     if (code == ERR_DIVERGED || !own->trained || own->step == 0 || !RULE_OWNSAVE ||
         !(e.sites & ~(have_step(c) | own->answered))) {
@@ -254,7 +265,7 @@ void own_restarted(struct core *c)
 
 static bool is_safe(const struct core *c)
 {
-    return permanent(c, c->own.keeps ? have_step(c) : c->own.saved) != 0;
+    return relied_on(c, c->own.keeps ? have_step(c) : c->own.saved) != 0;
 }
 
 /* Ranks that restart need the last sum to end their loop, but no server to save a seal. */
@@ -269,9 +280,9 @@ bool own_lost_last(const struct core *c)
     const struct own *own = &c->own;
     bool lost = false;
     for (unsigned i = 0; i < c->next.site_count; i++)
-        lost = lost || (permanent(c, own->final) >> i & 1 && own->final_step[i] < own->step);
+        lost = lost || (relied_on(c, own->final) >> i & 1 && own->final_step[i] < own->step);
     return lost && own->last && !own->keeps && !c->stopping && !is_safe(c) && RULE_OWNREDO &&
-           !permanent(c, own->asked & own->with_state & lane_sites(c) & ~own->answered);
+           !relied_on(c, own->asked & own->with_state & lane_sites(c) & ~own->answered);
 }
 
 bool own_awaits(const struct core *c, unsigned site)
@@ -322,7 +333,7 @@ static bool waits(const struct core *c)
 /* ---- the end ---- */
 uint64_t own_export_step(const struct core *c)
 {
-    return c->own.final_step[__builtin_ctz(permanent(c, c->own.saved))];
+    return c->own.final_step[__builtin_ctz(relied_on(c, c->own.saved))];
 }
 
 /* All permanent sites see the run directory, so another can stand in for one that is silent. */
@@ -337,12 +348,15 @@ static uint8_t exporting_site(const struct core *c)
 static void end_kept(struct core *c, struct core_out *out)
 {
     const struct own *own = &c->own;
+    char nobody[60];
+    snprintf(nobody, sizeof nobody, "no %s answered in time", which_site(c));
     if (!is_safe(c))
         core_event(c, out, "not saved", (struct process_id){.role = ROLE_COORDINATOR},
                    "step %llu was not saved (%s); a resume begins at the checkpoint before it",
-                   (unsigned long long)own->keep.step,
-                   own->refusal[0] ? own->refusal : "no permanent site answered in time");
-    if (own->keep.why == STOP_FAILED)
+                   (unsigned long long)own->keep.step, own->refusal[0] ? own->refusal : nobody);
+    if (hub_pauses(c) && !c->stopping)
+        hub_go_on(c, out);
+    else if (own->keep.why == STOP_FAILED)
         end_failed(c, out, own->keep.code, own->keep.text);
     else
         end_run(c, out, STOP_REQUESTED, "stopped on request");
@@ -353,10 +367,12 @@ static void end_finished(struct core *c, struct core_out *out)
     struct own *own = &c->own;
     char text[TEXT_LIMIT];
     bool exports = c->config.has_export && !c->export_done;
-    if (c->stopping && (exports || !is_safe(c))) {
+    if (hub_needs(c) && !c->stopping)
+        return;
+    if (c->stopping && (exports || !is_safe(c) || hub_needs(c))) {
         end_run(c, out, STOP_REQUESTED, "stopped on request, before the export was done");
     } else if (!is_safe(c)) {
-        snprintf(text, sizeof text, "no permanent site saved the last step, %llu: %.400s",
+        snprintf(text, sizeof text, "no %s saved the last step, %llu: %.400s", which_site(c),
                  (unsigned long long)own->step,
                  own->refusal[0] ? own->refusal : "none came back in time; resume the run");
         end_failed(c, out, ERR_JOB, text);
@@ -371,10 +387,13 @@ static void end_finished(struct core *c, struct core_out *out)
 void own_end_progress(struct core *c, struct core_out *out)
 {
     const struct own *own = &c->own;
+    hub_progress(c, out);
+    if (core_over(c))
+        return;
     bool closed = own->last || own->keeps;
     if (c->phase == CORE_RECOVERING && closed)
         core_enter(c, CORE_RUNNING);
-    if (c->phase == CORE_RUNNING && closed)
+    if (c->phase == CORE_RUNNING && closed && !hub_pauses(c))
         core_enter(c, own->last ? CORE_FINISHING : CORE_STOPPING);
     bool over = closed && (c->export_running || !waits(c));
     settle_copies(c, out, over);

@@ -19,7 +19,7 @@ bool own_is_there(const struct core *c, unsigned site)
 static bool keeps_state(const struct core *c, unsigned site)
 {
     const uint64_t silent_ms = c->agent[site].joined ? 0 : c->now_ms - c->agent[site].heard_ms;
-    return c->own.with_state >> site & 1 && own_has_lane(c, site) && !visiting(c, site) &&
+    return relied_on(c, c->own.with_state) >> site & 1 && own_has_lane(c, site) &&
            silent_ms <= MAX(c->config.wait_ms, gang_ms(c));
 }
 
@@ -32,20 +32,21 @@ static bool lacks_state(const struct core *c, unsigned site)
     return anywhere && !(c->own.with_state >> site & 1) && RULE_OWNSTATE;
 }
 
-/* Checkpoints count at permanent sites only, so one of them must have the state. */
+/* Without a hub, checkpoints count at permanent sites only, so one of them must have the state. */
 bool own_can_spare(const struct core *c, unsigned site)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
         if (i != site && own_has_lane(c, i) && own_is_there(c, i) && !lacks_state(c, i) &&
-            (!visiting(c, i) || !RULE_OWNSTAYS))
+            (relied_on(c, 1U << i) || !RULE_OWNSTAYS))
             return true;
     return false;
 }
 
 void own_first_view(struct core *c)
 {
-    for (unsigned i = 0; i < c->next.site_count && c->config.wait_ms == WAIT_FOREVER_MS; i++)
-        c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (c->config.wait_ms == WAIT_FOREVER_MS || (has_hub(c) && c->own.with_state >> i & 1))
+            c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
 }
 
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
@@ -79,6 +80,11 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
         core_event(c, out, "steps lost", who,
                    "no other site has step %llu; they repeat the steps since the newest state that "
                    "they can read. With sync.between.wait: forever, they would wait instead",
+                   (unsigned long long)c->own.step);
+    if (alone_has_state(c, site) && has_hub(c) && hub_newest_at(c, site) < c->own.step)
+        core_event(c, out, "steps lost", who,
+                   "no other site has step %llu; the run goes on from the newest checkpoint of any "
+                   "site. With sync.between.wait: forever, it would wait instead",
                    (unsigned long long)c->own.step);
 }
 
@@ -127,6 +133,8 @@ static void take_lane(struct core *c, struct core_out *out, unsigned site)
     gang_enter(c, site, GANG_PARKED);
     if (c->agent[site].sent_away)
         site_left(c, out, site, "its workers have failed");
+    else if (has_hub(c) && !c->agent[site].joined) /* rounds would still wait for its replicas */
+        site_left(c, out, site, "its machine does not answer");
     /* Ranks that have only lost their links would be whole at once, and get the lane again. */
     else if (gang_whole(c, site))
         gang_died(c, out, site, false, "it was away for too long");
@@ -158,11 +166,11 @@ struct site_wait core_site_wait(const struct core *c, unsigned site)
 {
     struct site_wait w = {.has_lane = own_has_lane(c, site), .left_ms = WAIT_FOREVER_MS};
     if (own_closed(c)) {
-        w.awaited = own_awaits(c, site);
+        w.awaited = own_awaits(c, site) || hub_needs(c) >> site & 1;
         return w;
     }
     w.away = w.has_lane && !own_is_there(c, site);
-    w.awaited = w.away || (w.has_lane && silence_lags(c, site));
+    w.awaited = w.away || (w.has_lane && silence_lags(c, site)) || hub_awaited(c) >> site & 1;
     if (w.away && own_can_spare(c, site) && c->config.wait_ms != WAIT_FOREVER_MS)
         w.left_ms = limit_ms(c, site) - MIN(limit_ms(c, site), c->own.away_ms[site]);
     return w;

@@ -9,6 +9,7 @@
 #include "base/layout.h"
 #include "base/magnitude.h"
 #include "coordinator/core.h"
+#include "coordinator/core_hub.h"
 #include "coordinator/core_own.h"
 #include "coordinator/rules.h"
 
@@ -238,6 +239,7 @@ struct core {
     struct deaths deaths;
     struct silence silence;
     struct own own;
+    struct hub hub;
 
     /* the end */
     bool stopping;
@@ -285,6 +287,20 @@ void core_append(struct core *c, struct core_out *out, const struct log_entry *e
 static inline bool visiting(const struct core *c, unsigned site)
 {
     return placement_visits(&c->config.placement, site);
+}
+static inline bool has_hub(const struct core *c)
+{
+    return c->config.placement.hub;
+}
+/* Own loop: those of `sites` whose states and checkpoints the run relies on. */
+static inline uint8_t relied_on(const struct core *c, unsigned sites)
+{
+    return (uint8_t)(has_hub(c) ? sites : sites & ~(unsigned)c->config.placement.visiting);
+}
+/* Its failure ends nobody's job but its own. */
+static inline bool fails_alone(const struct core *c, unsigned site)
+{
+    return visiting(c, site) && !hub_depends_on(c, site);
 }
 bool core_over(const struct core *c);
 /* for messages: the step that people call a version by */
@@ -342,6 +358,7 @@ void view_promote(struct core *c, unsigned shard, uint8_t complete_mask);
 /* What the site holds is nobody's copy any more; another becomes primary. */
 void copies_leave(struct core *c, unsigned site);
 void site_back(struct core *c, unsigned site); /* it was set aside, and data reaches it again */
+void view_roll_back(struct core *c, struct core_out *out); /* a new generation begins */
 /* rollback, lanes, then logs and sends a changed view */
 void view_settle(struct core *c, struct core_out *out);
 

@@ -367,7 +367,7 @@ static void commit(struct core *c, struct line *l, struct core_out *out)
         ask_for_one_cover(c, l, out);
         return;
     }
-    if (must_wait_for_log(c, l))
+    if (hub_awaited(c) || must_wait_for_log(c, l))
         return;
     struct record record;
     (c->plan.own ? own_record : record_make)(c, l, &record);

@@ -412,6 +412,7 @@ void silence_tick(struct core *c, struct core_out *out)
             c->silence.gap = true;
     }
     shards_back(c);
+    works = works && !hub_awaited(c);
     bool closed = own_closed(c); /* the last sum may still have to reach the sites */
     if ((closed && !own_needs_servers(c)) ||
         (saves && !open && ckpt_durable_at(c, c->plan.rounds))) {

@@ -169,7 +169,7 @@ void view_again(struct core *c)
 /* Where the copies of a new generation may start: slots that are up; without any, all; where the
  * checkpoint lies, if that leaves some. At a site that was set aside only if the checkpoint is
  * nowhere else. */
-static void roll_back(struct core *c, struct core_out *out)
+void view_roll_back(struct core *c, struct core_out *out)
 {
     struct view *v = &c->next;
     if (!v->generation || ++c->deaths.rollbacks > RELAUNCH_LIMIT) {
@@ -360,7 +360,7 @@ void slot_died(struct core *c, struct core_out *out, unsigned slot, bool counts,
             (struct process_id){.role = ROLE_PS, .site = vslot->site, .index = (uint16_t)slot},
             why);
     slot_vacate(c, slot, relaunches);
-    if (relaunches > SLOT_RELAUNCH_LIMIT && visiting(c, site))
+    if (relaunches > SLOT_RELAUNCH_LIMIT && fails_alone(c, site))
         /* a visitor whose processes keep dying fails nobody's job but its own */
         send_away(c, out, site, STOP_FAILED, why);
     else if (relaunches > SLOT_RELAUNCH_LIMIT)
@@ -566,7 +566,7 @@ void view_settle(struct core *c, struct core_out *out)
                                ? !own_needs_servers(c)
                                : c->phase == CORE_FINISHING && ckpt_durable_at(c, c->plan.rounds);
     if (!c->plan.embedded && !nothing_to_lose && (view_copies_lost(c) || own_lost_last(c)))
-        roll_back(c, out);
+        view_roll_back(c, out);
     if (c->plan.embedded && c->wants_ram_base &&
         (gang_whole(c, 0) || c->now_ms - c->gang[0].since_ms > gang_ms(c)))
         roll_back_embedded(c, out);

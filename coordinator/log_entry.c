@@ -47,7 +47,7 @@ void log_code_own(struct codec *c, struct own_entry *e)
     e->why = get_u8(c->r);
     e->code = (int32_t)get_u32(c->r);
     get_str(c->r, e->text, sizeof e->text);
-    if (e->what > OWN_KEPT || flags > 3 || e->why > STOP_DRAINED ||
+    if (e->what > OWN_GONE || flags > 3 || e->why > STOP_DRAINED ||
         (e->what == OWN_SAVED && __builtin_popcount(e->sites) != 1))
         c->r->bad = true;
 }

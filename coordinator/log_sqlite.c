@@ -29,6 +29,7 @@
 #define SCHEMA_VERSION 2 /* 2: phases in the plan, thresholds in records */
 #define OWN_VERSION 3    /* of logs of own-loop runs only, which have entries of their own */
 #define FOLDED_VERSION 4 /* of logs that begin with a digest */
+#define HUB_VERSION 5    /* of logs with an entry that only a hub writes */
 #define FREE_PAGES_MAX 4096
 #define BUSY_MS 5000
 #define LOG_BYTES_MAX ((size_t)16 << 30)
@@ -41,7 +42,7 @@ struct decision_log {
     char name[24]; /* alone: in PATH-leader while this one leads; "" before */
     /* next: position after the last entry that this process knows */
     uint64_t leader, next;
-    bool folded;
+    uint64_t version; /* known from take_over on */
     pthread_mutex_t syncing;
     int sync_errno; /* of the first sync that failed */
     char path[PATH_MAX];
@@ -85,11 +86,11 @@ static int set_up(struct decision_log *l, struct err *err)
     }
     TRY(run(l, "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;", "open", err));
     TRY(number(l, "PRAGMA user_version", &version, err));
-    if (version > FOLDED_VERSION)
+    if (version > HUB_VERSION)
         return err_set(err, ERR_CONFLICT,
                        "the decision log %s has version %llu, but this program writes version %d; "
                        "install a newer version",
-                       l->path, (unsigned long long)version, FOLDED_VERSION);
+                       l->path, (unsigned long long)version, HUB_VERSION);
     if (version > 0 && version < SCHEMA_VERSION)
         return err_set(err, ERR_CORRUPT,
                        "the decision log %s has version %llu, but this program reads version %d; "
@@ -232,9 +233,7 @@ static int log_take_over(struct decision_log *l, uint64_t *leader, struct err *e
         TRY(lead_alone(l, err));
     TRY(run(l, "BEGIN IMMEDIATE; UPDATE leader SET number = number + 1; COMMIT;", "lead", err));
     TRY(sync_wal(l, err));
-    uint64_t version = 0;
-    TRY(number(l, "PRAGMA user_version", &version, err));
-    l->folded = version == FOLDED_VERSION;
+    TRY(number(l, "PRAGMA user_version", &l->version, err));
     TRY(number(l, "SELECT number FROM leader", &l->leader, err));
     TRY(number(l, "SELECT coalesce(max(position) + 1, 0) FROM entry", &l->next, err));
     *leader = l->leader;
@@ -270,11 +269,30 @@ static int insert(struct decision_log *l, uint64_t position, const struct log_en
     return wrote ? 0 : superseded(l, err);
 }
 
+/* A log keeps the lowest version that can hold its entries, so that earlier releases read it. */
+static uint64_t version_for(const struct log_entry *e)
+{
+    if ((e->kind == LOG_OWN && e->u.own.what == OWN_GONE) ||
+        (e->kind == LOG_COMMIT && e->u.record.totals.own.flags & OWN_OFFERS))
+        return HUB_VERSION;
+    return e->kind == LOG_JOB && e->u.job.own ? OWN_VERSION : SCHEMA_VERSION;
+}
+
+static int raise_version(struct decision_log *l, uint64_t version, struct err *err)
+{
+    char sql[48];
+    if (version <= l->version)
+        return 0;
+    snprintf(sql, sizeof sql, "PRAGMA user_version=%llu;", (unsigned long long)version);
+    TRY(run(l, sql, "append to", err));
+    l->version = version;
+    return 0;
+}
+
 static int log_append(struct decision_log *l, const struct log_entry *entry, const void *blob,
                       size_t blob_size, bool sync, uint64_t *position, struct err *err)
 {
-    if (entry->kind == LOG_JOB && entry->u.job.own && !l->folded)
-        TRY(run(l, "PRAGMA user_version=3;", "append to", err));
+    TRY(raise_version(l, version_for(entry), err));
     TRY(insert(l, l->next, entry, blob, blob_size, err));
     if (sync)
         TRY(sync_wal(l, err));
@@ -298,10 +316,10 @@ static int log_fold(struct decision_log *l, uint64_t position, const void *diges
 {
     static const struct log_entry entry = {.kind = LOG_DIGEST};
     char sql[160];
-    uint64_t free_pages = 0;
+    uint64_t free_pages = 0, version = l->version > FOLDED_VERSION ? l->version : FOLDED_VERSION;
     snprintf(sql, sizeof sql,
              "BEGIN IMMEDIATE; DELETE FROM entry WHERE position <= %llu; PRAGMA user_version=%d;",
-             (unsigned long long)position, FOLDED_VERSION);
+             (unsigned long long)position, (int)version);
     int rc = log_check_lead(l, err);
     if (rc == 0)
         rc = run(l, sql, "shorten", err);
@@ -313,7 +331,7 @@ static int log_fold(struct decision_log *l, uint64_t position, const void *diges
         sqlite3_exec(l->db, "ROLLBACK;", NULL, NULL, NULL);
         return rc;
     }
-    l->folded = true;
+    l->version = version;
     /* The long log of an earlier release: lead_alone would copy its empty pages at each start. */
     TRY(number(l, "PRAGMA freelist_count", &free_pages, err));
     return free_pages > FREE_PAGES_MAX ? run(l, "VACUUM;", "shorten", err) : 0;

@@ -92,6 +92,8 @@ static int open_log(struct shell *s, struct err *err)
     char path[700];
     uint64_t leader;
     snprintf(path, sizeof path, "%s/log/decisions.db", s->run.path);
+    if (s->fresh && job_has_hub(&s->job.spec))
+        TRY(shell_hub_check_log(s, verify_log(path, &(struct err)ERR_INIT) == ERR_CORRUPT, err));
     if (s->fresh)
         TRY(put_damaged_log_aside(s, path, err));
     TRY(decision_log_sqlite.open(path, &s->db, err));
@@ -129,13 +131,14 @@ static int open_log(struct shell *s, struct err *err)
     s->config.tensor = name_tensor;
     s->config.tensor_arg = s;
     s->config.fresh = s->fresh;
-    if (s->fresh)
+    if (s->fresh && !s->config.placement.hub)
         TRY(shell_find_base(s, err));
     void *memory = aligned_alloc(16, core_size());
     s->out = malloc(sizeof *s->out);
     CHECK(memory && s->out);
     s->core = core_init(memory, &s->config);
     TRY(shell_replay(s, err));
+    shell_hub_find_base(s);
     uint64_t base = s->config.checkpoint.have ? s->config.checkpoint.step : 0;
     if (s->history.own) {
         s->history.own_step = s->fresh ? base : core_step(s->core);
@@ -501,9 +504,10 @@ static void tell_end(struct shell *s)
     bool failed = strcmp(status, "failed") == 0;
     if (!s->superseded)
         shell_event(s, status, "coordinator", steps, "%s",
-                    failed ? s->error
-                    : kept ? s->saved.path
-                           : "no checkpoint");
+                    failed             ? s->error
+                    : !kept            ? "no checkpoint"
+                    : s->saved.path[0] ? s->saved.path
+                                       : "the checkpoint is at the sites that joined");
     uint64_t made = history_steps(&s->history, steps), saved = kept ? shell_saved_step(s) : 0;
     if (failed)
         restarts_unmended(s->restarts, made > saved ? made - saved : 0);
@@ -523,6 +527,7 @@ static void close_earlier_report(struct shell *s)
 
 static void tear_down(struct shell *s)
 {
+    shell_hub_close(s);
     work_thread_close(s->syncer); /* before the loop and the log that it uses */
     if (s->loop)
         loop_free(s->loop);

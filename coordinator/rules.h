@@ -91,4 +91,12 @@
 /* a job whose steps are never finite ends */
 #define RULE_OWNFINITE RULE(OWNFINITE)
 
+/* ---- own-loop runs with a hub ---- */
+/* no meeting goes on while a site that is away has a later checkpoint than all who meet */
+#define RULE_HUBWAITS RULE(HUBWAITS)
+/* the newest checkpoint of each site is remembered, also over a resume */
+#define RULE_HUBKNOWS RULE(HUBKNOWS)
+#define RULE_HUBSAVES RULE(HUBSAVES) /* the last site with the state saves it before it leaves */
+#define RULE_HUBFETCH RULE(HUBFETCH) /* the run ends only when the hub has its last checkpoint */
+
 #endif

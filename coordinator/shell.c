@@ -460,6 +460,7 @@ void shell_tick(void *arg)
     shell_run(s);
     shell_metrics_write(s, false);
     shell_fold(s);
+    shell_hub_tick(s);
     shell_sample(s);
     if (core_phase(s->core) != CORE_RECOVERING)
         restarts_back(s->restarts, "coordinator", loop_now_ms(s->loop));

@@ -270,6 +270,7 @@ struct shell {
     struct shell_metrics *metrics;
     struct shell_scrape *scrape;
     struct shell_report *report;
+    struct shell_fetch *fetch; /* NULL until a hub fetches */
     /* What the checkpoint of this start was trained on, for ranks that find no declaration in the
      * log. samples 0: there is none. */
     struct {
@@ -386,6 +387,15 @@ int shell_find_base(struct shell *s, struct err *err);
 void shell_find_published(struct shell *s);
 /* then: `base`, if the coordinator before this one died before a rank had joined */
 int shell_recall_base(struct shell *s, struct err *err);
+
+/* shell_hub.c: a hub fetches the last checkpoint, and begins where its log says */
+void shell_hub_tick(struct shell *s);
+/* NULL, or what is wrong with the message */
+const char *shell_hub_piece(struct shell *s, const struct member *from, const struct msg_piece *m,
+                            struct bytes data);
+void shell_hub_close(struct shell *s); /* before the loop is freed */
+int shell_hub_check_log(const struct shell *s, bool damaged, struct err *err);
+void shell_hub_find_base(struct shell *s); /* after the replay */
 
 /* shell_own.c */
 void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);

@@ -55,8 +55,8 @@ void shell_size_deadlines(struct shell *s)
     core_set_state_bytes(s->core, elems * sizeof(float) * copies);
 }
 
-/* The first declaration of a rank at a site that stays is everyone's; those of the others must
- * describe the same data. */
+/* The first declaration of a rank at a site that stays, or of any rank with a hub, is everyone's;
+ * those of the others must describe the same data. */
 static int take_declaration(struct shell *s, const struct msg_join *m, const uint8_t *payload,
                             size_t size, struct err *err)
 {
@@ -209,7 +209,8 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
         shell_refuse(s, me->link, "has a node number that its site does not have");
         return false;
     }
-    if (m->who.role == ROLE_WORKER && !s->declaration_bytes && shell_visits(s, m->who.site)) {
+    if (m->who.role == ROLE_WORKER && !s->declaration_bytes && shell_visits(s, m->who.site) &&
+        !s->config.placement.hub) {
         log_info(&s->log, "a rank of site %s must wait until a rank of a permanent site has joined",
                  s->job.spec.sites[m->who.site].name);
         link_close(me->link); /* it dials again */

@@ -277,6 +277,7 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
         core_on_stuck(s->core, now, m, s->out);
         return NULL;
     case MSG_SAVED: return on_saved(s, me, m);
+    case MSG_PIECE: return shell_hub_piece(s, me, m, (struct bytes){payload, size});
     case MSG_NOTICE: shell_notice(s, me->who, m); return NULL;
     case MSG_FAILED: on_failed(s, me, m); return NULL;
     case MSG_EXITED:
@@ -335,11 +336,13 @@ static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m)
 
 static void drain(struct shell *s, const struct member *me, const struct msg_drain *m)
 {
-    if (me->who.role != ROLE_CLI && (me->who.role != ROLE_AGENT || me->who.site != m->site)) {
+    if (me->who.role != ROLE_CLI &&
+        (me->who.role != ROLE_AGENT || me->who.site != m->site || m->gives_up)) {
         shell_refuse(s, me->link, "is not allowed to drain that site");
         return;
     }
-    core_on_drain(s->core, loop_now_ms(s->loop), m->site, s->out);
+    (m->gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), m->site,
+                                                     s->out);
     shell_run(s);
 }
 

@@ -53,7 +53,8 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
 void shell_own_event(struct shell *s, const struct core_action *a)
 {
     static const char *const kinds[] = {"lane lost",         "steps lost", "few copies",
-                                        "checkpoint failed", "not saved",  "site failed"};
+                                        "checkpoint failed", "not saved",  "site failed",
+                                        "site needed",       "given up"};
     struct process_id who = a->u.event.who;
     struct msg_notice m = {.step = core_step(s->core)};
     for (unsigned i = 0; i < ARRAY_LEN(kinds); i++) {
@@ -117,9 +118,12 @@ void shell_own_checkpoint(struct shell *s)
     s->saved.step = newest.step;
     s->saved.sites = newest.sites;
     s->saved.summary = (struct summary){0};
-    if (newest.have)
+    bool elsewhere = s->config.placement.hub && !(newest.sites & ~s->config.placement.visiting);
+    if (elsewhere)
+        s->saved.path[0] = '\0';
+    else if (newest.have)
         find_path(s);
-    if (s->saved.have)
+    if (s->saved.have && !elsewhere)
         read_summary(s);
     shell_report_soon(s);
 }

@@ -5,6 +5,7 @@
 #include "jobs/check.h"
 
 #define DOOR_HOST_MAX 253 /* of a name in the DNS */
+#define ADDRESSES_MAX 300 /* a token has them in one address, with the coordinator's name */
 #define HOST_CHARACTERS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-_:[]"
 
 bool has_plain_host(const char *address)
@@ -59,6 +60,35 @@ static void check_door(struct job *job, const struct tree *site, uint32_t i)
         check_dialled(job, t, path, door);
 }
 
+/* One address must lead to all processes, so only a gateway can have several. */
+static void check_other_addresses(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    const char *path = "coordinator.other_addresses";
+    const struct tree *list = tree_at(root, path);
+    size_t length = s->address ? strlen(s->address) : 0;
+    for (uint32_t i = 0; list && list->kind == TREE_LIST && i < list->count; i++) {
+        const struct tree *t = list->item[i];
+        const char *item_path = job_text(job, "%s[%u]", path, i);
+        if (t->kind != TREE_SCALAR || !scalar_address(t))
+            continue;
+        length += 1 + strlen(t->text);
+        if (strcmp(strrchr(t->text, ':'), ":0") == 0)
+            problem_at(job, t, item_path, NULL,
+                       "'%.80s' has no port that other machines could connect to", t->text);
+        else
+            check_dialled(job, t, item_path, t->text);
+    }
+    if (s->other_address_count && !s->coordinator_door)
+        problem_at(job, list, path, NULL,
+                   "these addresses must lead to a gateway; set door: HOST:PORT at a site, and "
+                   "name that site in coordinator.door");
+    else if (s->other_address_count && length > ADDRESSES_MAX)
+        problem_at(job, list, path, NULL,
+                   "all addresses together have %zu characters; the maximum is %d", length,
+                   ADDRESSES_MAX);
+}
+
 void check_doors(struct job *job, const struct tree *root)
 {
     const struct tree *list = tree_at(root, "sites"), *chosen = tree_at(root, "coordinator.door"),
@@ -90,4 +120,5 @@ void check_doors(struct job *job, const struct tree *root)
         problem_at(job, chosen, "coordinator.door", NULL,
                    "set coordinator.door (%s) or coordinator.listen (%s), not both",
                    line_of(job, chosen), line_of(job, listen));
+    check_other_addresses(job, root);
 }

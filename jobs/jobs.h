@@ -138,6 +138,8 @@ struct job_kubernetes {
     const char *overrides[POD_OVERRIDES_MAX];
 };
 
+#define OTHER_ADDRESSES_MAX 3
+
 struct job_site {
     const char *name;
     enum job_via via;
@@ -222,6 +224,8 @@ struct job_spec {
     const char *address; /* coordinator.address or NULL */
     /* site whose front door the coordinator stands behind, or NULL: it listens itself */
     const char *coordinator_door;
+    uint32_t other_address_count;
+    const char *other_addresses[OTHER_ADDRESSES_MAX]; /* of that door */
     const char *metrics; /* coordinator.metrics, HOST:PORT, or NULL: not shown */
     /* coordinator.silence_seconds and start_seconds; 0: by the size of the model */
     uint32_t silence_s, start_s;
@@ -424,6 +428,17 @@ const char *job_worker_variable(const struct job_worker *w, const char *name);
 /* *out: the python3 that runs the script (malloc); NULL: the program runs by itself. ERR_NOT_FOUND:
  * there is no python3. launch/ starts the script. */
 int job_worker_python(const struct job_worker *w, char **out, struct err *err);
+
+/* Whether the first site is a hub: it has no ranks, and all others join it. */
+static inline bool job_has_hub(const struct job_spec *s)
+{
+    return s->own_loop && s->site_count > 0 && s->sites[0].ranks == 0;
+}
+
+static inline uint32_t job_training_sites(const struct job_spec *s)
+{
+    return s->site_count - job_has_hub(s);
+}
 
 static inline uint32_t job_model_ranks(const struct job_spec *s)
 {

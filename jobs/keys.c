@@ -154,6 +154,11 @@ const struct key keys[] = {
     {"coordinator.address", KEY_ADDRESS, SPEC(address),
      .doc = "HOST:PORT that other hosts connect to; required if machines join, unless "
             "coordinator.door is set"},
+    {"coordinator.other_addresses", KEY_LIST, 1, OTHER_ADDRESSES_MAX,
+     SPEC_TEXTS(other_addresses, other_address_count),
+     .doc = "further ways to the gateway of coordinator.door; machines that join change over when "
+            "one way fails"},
+    {"coordinator.other_addresses[]", KEY_ADDRESS, .doc = "HOST:PORT that leads to the gateway"},
     {"coordinator.metrics", KEY_ADDRESS, SPEC(metrics),
      .doc = "HOST:PORT of the Prometheus metrics, default: none; port 0: any free port; plain HTTP "
             "on loopback, else TLS with the run's certificates"},
@@ -178,8 +183,9 @@ const struct key keys[] = {
     {"sites[].name", KEY_NAME, .required = true, SITE(name), .doc = "unique name"},
     {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
-    {"sites[].ranks", KEY_INT, 1, RANKS_MAX, .fallback = "1", SITE(ranks),
-     .doc = "number of worker processes of the site, over all its nodes"},
+    {"sites[].ranks", KEY_INT, 0, RANKS_MAX, .fallback = "1", SITE(ranks),
+     .doc = "number of worker processes of the site, over all its nodes; 0: the site is a hub, "
+            "which all other sites join"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
      .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
     {"sites[].gpus", KEY_INT, 0, NODE_GPUS_MAX, .word = "auto", SITE(gpus),

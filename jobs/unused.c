@@ -88,10 +88,10 @@ static void warn_optimizer(struct job *job, const struct tree *root)
 static void warn_sites(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
-    if (s->site_count == 1 && s->between.codec != ENCODING_FLOAT32)
+    if (job_training_sites(s) == 1 && s->between.codec != ENCODING_FLOAT32)
         warn(job, tree_at(root, "sync.between.codec"), "sync.between.codec",
              "it compresses what goes between sites, and this run has one site", NULL);
-    if (s->site_count == 1 && s->between.overlap)
+    if (job_training_sites(s) == 1 && s->between.overlap)
         warn(job, tree_at(root, "sync.between.overlap"), "sync.between.overlap",
              "it hides the time of a link between sites, and this run has one site", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */

@@ -40,9 +40,9 @@ char *loop_settings(const struct job_spec *s)
             "\"outer\": {\"lr\": %s, \"momentum\": %s}",
             s->between.mode == BETWEEN_LOCAL ? "local" : "sync", s->between.every,
             s->between.growth, lr, momentum);
-    if (s->site_count > 1 && s->between.overlap)
+    if (job_training_sites(s) > 1 && s->between.overlap)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
-    if (s->site_count > 1 && s->between.density > 0)
+    if (job_training_sites(s) > 1 && s->between.density > 0)
         print_given(f, ", \"density\": ", s->between.density);
     print_given(f, "}, \"train\": {\"batch\": ", s->batch);
     print_given(f, ", \"epochs\": ", s->epochs);

@@ -35,7 +35,9 @@ static void code_own_totals(struct codec *c, struct totals *t)
     u8(c, &t->with_state);
     u64(c, &own->step);
     u32(c, &own->pass);
-    choice(c, &own->flags, OWN_PRESENT | OWN_MEETS | OWN_LAST);
+    choice(c, &own->flags, OWN_PRESENT | OWN_MEETS | OWN_LAST | OWN_OFFERS);
+    if (own->flags & OWN_OFFERS)
+        u64(c, &t->offered);
     if (!(own->flags & OWN_PRESENT))
         refuse(c);
 }

@@ -87,6 +87,7 @@ enum own_flag {
     OWN_PRESENT = 1, /* in all totals of such a run */
     OWN_MEETS = 2,   /* the site is in a meeting */
     OWN_LAST = 4,    /* its script has left the loop */
+    OWN_OFFERS = 8,  /* totals.offered is not 0 */
 };
 struct own_totals {
     uint64_t step; /* steps that are sealed */
@@ -109,6 +110,8 @@ struct totals {
     /* Of a cover of an own-loop run: the sites that train, or meet with steps of their own, a bit
      * for each. The others wait for a state. */
     uint8_t with_state;
+    /* In a run with a hub, of sites that do not train yet: the newest step that they can read. */
+    uint64_t offered;
 };
 
 enum record_flag {

@@ -292,7 +292,11 @@ static void code_enrolled(struct codec *c, struct msg_enrolled *m)
 }
 static void code_drain(struct codec *c, struct msg_drain *m)
 {
-    u8(c, &m->site);
+    enum { GIVES_UP = 0x80 };
+    uint8_t both = c->w ? (uint8_t)(m->site | (m->gives_up ? GIVES_UP : 0)) : 0;
+    u8(c, &both);
+    m->site = both & (uint8_t)~GIVES_UP;
+    m->gives_up = both & GIVES_UP;
 }
 static void code_brings(struct codec *c, struct msg_brings *m)
 {
@@ -413,6 +417,20 @@ static void code_notice(struct codec *c, struct msg_notice *m)
     text(c, m->text, sizeof m->text);
 }
 
+static void code_fetch(struct codec *c, struct msg_fetch *m)
+{
+    u32(c, &m->turn);
+    u64(c, &m->step);
+    u64(c, &m->offset_bytes);
+    text(c, m->name, sizeof m->name);
+}
+
+static void code_piece(struct codec *c, struct msg_piece *m)
+{
+    u32(c, &m->turn);
+    text(c, m->text, sizeof m->text);
+}
+
 static void code_rdma(struct codec *c, struct msg_rdma *m)
 {
     struct rdma_endpoint *e = &m->endpoint;
@@ -448,7 +466,8 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_TIMES, times) X(MSG_BRINGS, brings) X(MSG_READY, ready) X(MSG_WARM, warm) \
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
     X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
-    X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice)
+    X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice) \
+    X(MSG_FETCH, fetch) X(MSG_PIECE, piece)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

@@ -91,6 +91,8 @@ enum msg_type {
     MSG_SAVED,
     MSG_KEEP,
     MSG_NOTICE,
+    MSG_FETCH,
+    MSG_PIECE,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -322,6 +324,7 @@ struct msg_brings {
 /* agent of a visiting site, or cli -> coordinator: it leaves */
 struct msg_drain {
     uint8_t site;
+    bool gives_up; /* cli: a hub no longer waits for the site's checkpoints */
 };
 struct msg_statusreply {
     uint8_t phase;
@@ -444,6 +447,20 @@ struct msg_saved {
 struct msg_keep {
     uint32_t generation;
     uint64_t version, step;
+};
+
+/* coordinator of a hub -> first agent of a site: FETCH_PIECE_BYTES of a file of its checkpoint */
+#define FETCH_PIECE_BYTES (256u << 10)
+#define FILE_NAME_BYTES 128
+struct msg_fetch {
+    uint32_t turn; /* the answer repeats it */
+    uint64_t step, offset_bytes;
+    char name[FILE_NAME_BYTES];
+};
+/* The answers, in order. payload: the bytes, fewer at the end of the file; or `text` says why not */
+struct msg_piece {
+    uint32_t turn;
+    char text[TEXT_LIMIT];
 };
 
 /* rank -> coordinator with FEATURE_NOTICES: something that the user should read once */

@@ -137,6 +137,11 @@ static void explain_nodes(struct run_plan *p)
 
 static void explain_joins(struct run_plan *p)
 {
+    if (p->site[0].ranks == 0)
+        reason(p,
+               "%s is a hub: it adds up the sums, and gets the last checkpoint. The other sites "
+               "join it, and this plan has all of them",
+               p->site[0].name);
     for (uint32_t i = 0; i < p->site_count; i++)
         if (p->site[i].later)
             reason(p,
@@ -174,7 +179,7 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
                  asked = spec->sites[i].via == VIA_SLURM ? slurm_memory(&spec->sites[i].slurm) : 0;
         for (uint32_t n = 0; n < s->nodes && !s->later; n++) {
             most = MAX(most, s->node_memory_bytes[n]);
-            here += spec->sites[i].via == VIA_SLURM ? 0 : s->node_memory_bytes[n];
+            here += job_site_is_local(&spec->sites[i]) ? s->node_memory_bytes[n] : 0;
         }
         if (asked && most > asked)
             reason(p,
@@ -245,6 +250,8 @@ static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
     for (uint32_t i = 0; i < p->site_count; i++) {
         const struct plan_site *s = &p->site[i];
         const struct plan_loop_memory *m = &s->largest;
+        if (s->ranks == 0)
+            continue;
         reason(p,
                "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %.0f "
                "MB for two seals of its state, %.0f MB for sums that it sends and receives, and "

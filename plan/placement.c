@@ -58,6 +58,7 @@ static void place_lanes(const struct job_spec *spec, struct placement *p)
 static void place_own_loop(const struct job_spec *spec, struct placement *p)
 {
     p->plan.own = true;
+    p->hub = job_has_hub(spec);
     p->plan.rounds = OWN_ROUNDS;
     p->plan.optim = (struct optim_config){.kind = OPTIM_SGD};
     p->plan.checkpoint_every = 0;
@@ -102,7 +103,7 @@ void placement_nodes(unsigned lanes, const struct view_gang *gang, unsigned toge
                      unsigned nodes, uint16_t first[HOSTS_LIMIT + 1])
 {
     static const unsigned none = 1u << 30;
-    CHECK(nodes >= 1 && nodes <= HOSTS_LIMIT && gang->ranks >= nodes);
+    CHECK(nodes >= 1 && nodes <= HOSTS_LIMIT && MAX((unsigned)gang->ranks, 1u) >= nodes);
     unsigned each = gang->ranks / nodes, more = gang->ranks % nodes,
              best[HOSTS_LIMIT + 1][HOSTS_LIMIT + 1];
     for (unsigned n = 0; n <= nodes; n++)

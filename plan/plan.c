@@ -20,7 +20,7 @@ static void place(const struct job_spec *spec, struct placement *placement, stru
     placement_of(spec, placement);
     placement_view(placement, view);
     for (unsigned i = 0; i < view->site_count; i++)
-        works |= (uint64_t)view->gang[i].wanted << i;
+        works |= (uint64_t)(view->gang[i].wanted || (placement->hub && i > 0)) << i;
     placement_lanes(placement, view, works, &cut, lanes);
     for (unsigned i = 0; i < view->site_count; i++)
         view->gang[i].lanes = lanes[i];
@@ -35,7 +35,7 @@ static void take_sites(struct run_plan *p, const struct job_spec *spec, const st
         struct lane_range node[LANE_NODES_MAX];
         snprintf(s->name, sizeof s->name, "%s", from->name);
         s->via = job_via_word(job_written_via(from));
-        s->later = from->via == VIA_JOIN;
+        s->later = from->via == VIA_JOIN && !job_has_hub(spec);
         s->ranks = MIN(from->ranks, RANKS_MAX);
         s->threads = from->threads;
         s->nodes = from->nodes;

@@ -21,6 +21,7 @@ struct placement {
     /* bit per site: comes and goes (`viaduct join`): no lanes and no copies until its agent is
      * there */
     uint8_t visiting;
+    bool hub;       /* site 0 has no ranks, and all others visit */
     uint8_t copies; /* wanted of each shard: min(replica sites, COPIES_LIMIT) */
 };
 static inline bool placement_visits(const struct placement *p, unsigned site)

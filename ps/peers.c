@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/routes.h"
 #include "ps/ps.h"
 
 #define REDIAL_MS 200
@@ -175,7 +176,9 @@ static void dial(struct ps_peers *p, struct peer *q)
     struct err err = ERR_INIT;
     if (!q->known || q->link || !q->address[0])
         return;
-    if (net_dial(p->config.loop, q->address, p->config.identity, p->config.hello, &peer_ops, q,
+    char address[ADDRESS_LIMIT];
+    routes_to_site(p->config.run, q->site, q->address, address);
+    if (net_dial(p->config.loop, address, p->config.identity, p->config.hello, &peer_ops, q,
                  &q->link, &err) < 0) {
         log_info(p->config.log, "slot %u: %s", q->slot, err.text);
         q->link = NULL;

@@ -233,6 +233,7 @@ static struct totals own_totals(const struct shard *s, const struct name *cover,
         t.own.step = one->own.step > t.own.step ? one->own.step : t.own.step;
         t.own.pass = one->own.pass > t.own.pass ? one->own.pass : t.own.pass;
         t.own.flags |= one->own.flags;
+        t.offered = one->offered > t.offered ? one->offered : t.offered;
     }
     t.with_state = 0;
     for (uint16_t i = 0; i < count; i++) {

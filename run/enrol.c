@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/fsprobe.h"
+#include "base/routes.h"
 #include "run/joining.h"
 
 #define ANSWER_MS 10000 /* once the connection is open */
@@ -82,6 +83,11 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
             loop_stop(j->loop);
         return;
     }
+    if (!j->opened && ++j->route < routes_count(j->address)) {
+        on_redial(j);
+        return;
+    }
+    j->route = j->opened ? j->route : 0;
     /* The first run's coordinator may still have the port. */
     bool early =
         why->code == ERR_TEMPORARY || (j->second && loop_now_ms(j->loop) - j->asked_ms < FIRST_MS);
@@ -106,6 +112,7 @@ static int dial(struct joining *j, struct err *err)
     const struct msg_hello hello = hello_from(who, j->token.job);
     struct link *link;
     j->dials++;
+    routes_pick(j->address, j->route, j->tls_address);
     return net_dial(j->loop, j->tls_address, j->identity, &hello, &ops, j, &link, err);
 }
 
@@ -119,14 +126,6 @@ static int ask(struct joining *j, const struct identity *identity, struct err *e
         return 0;
     *err = j->err;
     return err->code ? err->code : err_set(err, ERR_TEMPORARY, "%s does not answer", j->address);
-}
-
-static int write_address(const struct joining *j, struct err *err)
-{
-    char path[PATH_MAX + 64], text[ADDRESS_LIMIT + 2];
-    snprintf(path, sizeof path, "%s/state/coordinator.addr", j->dir);
-    snprintf(text, sizeof text, "%s\n", j->tls_address);
-    return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
 int join_check_override(const char *override, struct err *err)
@@ -270,6 +269,7 @@ int joining_make_folders(struct joining *j, struct err *err)
     static const char *const folders[] = {"log", "state", "state/tls", "ckpt"};
     char path[PATH_MAX + 80], type[24], *real;
     bool open_to_others = false;
+    TRY(routes_check(j->address, err));
     join_default_dir(j->site, j->q->dir, path, sizeof path);
     j->made = access(path, F_OK) < 0 && errno == ENOENT;
     TRY(fs_mkdirs(&fs_real, path, err));
@@ -404,7 +404,7 @@ int joining_enrol(struct joining *j, struct err *err)
 
 int joining_take_spec(struct joining *j, struct err *err)
 {
-    TRY(write_address(j, err));
+    TRY(routes_begin(j->dir, j->address, j->route, err));
     if (j->q->job)
         TRY(check_spec(j, j->q->job, err));
     return own_data(j, j->q->job, err); /* again: it may have been wrong when the token was used */

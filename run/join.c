@@ -498,7 +498,6 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
                         .second = second,
                         .parent_pipe = {-1, -1},
                         .patience.longest_ms = q->patience_ms};
-    snprintf(j.tls_address, sizeof j.tls_address, "tls:%.363s", j.address);
     snprintf(j.agent_name, sizeof j.agent_name, q->node ? "%.64s.%u" : "%.64s", j.site, q->node);
     if (q->managed)
         sigaction(SIGTERM, &(struct sigaction){.sa_handler = end_by_signal}, NULL);

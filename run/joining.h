@@ -23,7 +23,7 @@ struct joining {
     /* the question */
     struct loop *loop;
     const struct identity *identity; /* of the token */
-    unsigned dials;
+    unsigned dials, route;           /* route: which of several addresses */
     uint64_t asked_ms;
     bool opened, answered;
     bool second; /* it follows into a recovery run, which may not have started yet */

@@ -478,12 +478,13 @@ static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)
 {
     size_t i;
     json_t *site;
-    if (!*string(ckpt, "path"))
-        return;
     const char *path = string(ckpt, "path");
     const json_t *sites = json_object_get(ckpt, "verified_sites");
-    fprintf(out, "  %-18s %s%s%s, step %.0f, verified at%s", "checkpoint",
-            *path == '/' ? "" : run_dir, *path == '/' ? "" : "/", path, number(ckpt, "step"),
+    bool whole = *path == '/' || !*path; /* no path: only sites that joined a hub have it */
+    if (!*path && !json_array_size(sites))
+        return;
+    fprintf(out, "  %-18s %s%s%s%sstep %.0f, verified at%s", "checkpoint", whole ? "" : run_dir,
+            whole ? "" : "/", path, *path ? ", " : "", number(ckpt, "step"),
             json_array_size(sites) ? "" : " no site");
     json_array_foreach(sites, i, site) fprintf(out, "%s %s", i ? "," : "", json_string_value(site));
     if ((double)json_array_size(sites) < number(ckpt, "replicas"))

@@ -111,6 +111,16 @@ static int check_model(const struct origin *o, const struct job_spec *spec, stru
                    : 0;
 }
 
+int origin_check_spec(const struct origin *o, const struct job_spec *spec, struct err *err)
+{
+    if (o->given && job_has_hub(spec))
+        return err_set(err, ERR_USAGE,
+                       "--from is not possible with a hub, which cannot give a checkpoint to the "
+                       "sites that join. A script can load the file that `viaduct ckpt convert` "
+                       "makes of the checkpoint");
+    return 0;
+}
+
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
 {
     TRY(check_order_of_sites(spec, err));

@@ -94,10 +94,11 @@ int live_stop(const struct rundir *run, uint64_t timeout_ms, struct err *err)
     return 0;
 }
 
-int live_drain(const struct rundir *run, uint8_t site, uint64_t timeout_ms, struct err *err)
+int live_drain(const struct rundir *run, uint8_t site, bool gives_up, uint64_t timeout_ms,
+               struct err *err)
 {
     char *json = NULL;
-    struct msg_drain drain = {.site = site};
+    struct msg_drain drain = {.site = site, .gives_up = gives_up};
     TRY(ask(run, MSG_DRAIN, &drain, timeout_ms, &json, err));
     free(json);
     return 0;

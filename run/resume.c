@@ -260,7 +260,7 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
             resume_keep_end(dir);
         else
             (void)resume_settle_end(dir, false);
-        if (!rundirs_has_checkpoint(dir)) /* the training begins again */
+        if (!rundirs_has_checkpoint(dir) && !job_has_hub(&job->spec)) /* it begins again */
             resume_forget_facts(dir);
     }
     free(changes);

@@ -198,6 +198,19 @@ static void print_anew(const char *dir, FILE *out)
     free(job);
 }
 
+static bool has_hub(const char *dir)
+{
+    char path[PATH_MAX + 64];
+    struct err none = ERR_INIT;
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    bool has = job_load(job, path, NULL, 0, false, &none) == 0 && job_has_hub(&job->spec);
+    job_fini(job);
+    free(job);
+    return has;
+}
+
 void rundirs_print_resume(const char *dir, FILE *out)
 {
     if (rundirs_diverged(dir)) {
@@ -209,6 +222,11 @@ void rundirs_print_resume(const char *dir, FILE *out)
     struct ckpt_found found;
     rundirs_resume_command(dir, command, sizeof command);
     fprintf(out, "resume with: %s\n", command);
+    if (has_hub(dir)) {
+        fprintf(out, "  it continues from the checkpoints of its sites; repeat each `viaduct join` "
+                     "with the same --dir\n");
+        return;
+    }
     uint64_t steps;
     int rc = coordinator_base(dir, &found, &steps, &err);
     if (rc == 0)

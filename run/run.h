@@ -180,7 +180,8 @@ int run_use_worker(const struct job_spec *spec, const char *program, struct err 
 /* Asks the coordinator to save and stop. */
 int live_stop(const struct rundir *run, uint64_t timeout_ms, struct err *err);
 /* Asks it to let a site that joined go. */
-int live_drain(const struct rundir *run, uint8_t site, uint64_t timeout_ms, struct err *err);
+int live_drain(const struct rundir *run, uint8_t site, bool gives_up, uint64_t timeout_ms,
+               struct err *err);
 /* A line for what the run waits for, and one for the last process that died, if there is any. */
 void live_causes(const char *json, FILE *out);
 /* Where its metrics are; false: nowhere. */

@@ -300,6 +300,7 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
 {
     char real[PATH_MAX];
     struct opened_run made = {.supervisor_fd = -1, .lock_fd = -1, .me = holder_self()};
+    TRY(origin_check_spec(from, &job->spec, err));
     TRY(check_contents(dir, resume, from->given != NULL, &made.me, &made.resumed, err));
     if (from->given && !made.resumed)
         TRY(origin_open(from, &job->spec, err));
@@ -351,6 +352,7 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
     struct origin origin = {.given = from};
     struct holder me = holder_self();
     bool resumed = false;
+    TRY(origin_check_spec(&origin, &job->spec, err));
     TRY(check_contents(dir, resume, true, &me, &resumed, err));
     if (resumed)
         TRY(check_changes(dir, job, err));

@@ -165,6 +165,8 @@ def specs_are_valid(work):
             text, own = as_spec(fragment, base)
             if page.name in ("language-models.md", "shrink.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
+            if "ranks: 0," in fragment:       # a hub needs a script, so its spec is whole
+                text = fragment
             if not own:
                 continue
             spec = work / "fragment.yaml"

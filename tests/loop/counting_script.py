@@ -37,7 +37,7 @@ def save(step, final):
         if not (folder / hdf5.MANIFEST).exists():
             hdf5.write(folder, [hdf5.Entry("weight", (1,), "fp32", False)], fill, [],
                        {"step": step, "generation": link.generation,
-                        "script": {"label": {"step": step}, "summary": summary}})
+                        "script": {"label": {"step": step, "final": final}, "summary": summary}})
         link.saved(step, final)
 
 

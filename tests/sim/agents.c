@@ -261,7 +261,11 @@ void client_packet(struct world *w, struct proc *p, const struct packet *packet,
         break;
     case MSG_KEEP:
     case MSG_SAVED: script_message(w, p, packet->type, m); break;
-    case MSG_STOP: proc_kill(w, p, "stopped"); break;
+    case MSG_STOP:
+        proc_kill(w, p, "stopped");
+        if (w->k.hub && p->kind == ROLE_AGENT)
+            hub_agent_stopped(w, p->site, m->u.stop.why);
+        break;
     default: host_packet(w, p, packet, m);
     }
 }

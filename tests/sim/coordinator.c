@@ -40,7 +40,9 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
     for (unsigned i = 0; i < k->sites; i++)
         p->gang[i] = (struct view_gang){.lanes = lanes_of_part(k->lanes, i, k->sites),
                                         .ranks = (uint16_t)k->ranks[i]};
-    p->visiting = k->visiting ? (uint8_t)(1u << (k->sites - 1)) : 0;
+    for (unsigned i = 0; i < k->sites; i++)
+        p->visiting |= (uint8_t)(site_visits(w, i) << i);
+    p->hub = k->hub;
     p->copies = (uint8_t)k->copies;
     c->checkpoint_replicas = 2;
     c->checkpoint_ms = k->checkpoint_ms;
@@ -387,6 +389,8 @@ void coordinator_tick(struct world *w, struct proc *p)
     run(w, p);
     if (w->seed % 4 == 0 && p->alive)
         measure(w, p);
+    if (w->k.hub && p->alive && hub_fetches(w, p))
+        run(w, p);
 }
 
 void coordinator_synced(struct world *w, struct proc *p, uint64_t position)
@@ -406,9 +410,10 @@ void coordinator_stop(struct world *w, struct proc *p)
     run(w, p);
 }
 
-void coordinator_drain(struct world *w, struct proc *p)
+void coordinator_drain(struct world *w, struct proc *p, unsigned site, bool gives_up)
 {
-    core_on_drain(p->coordinator.core, w->now_us / 1000, (uint8_t)(w->k.sites - 1), w->core_out);
+    (gives_up ? core_on_given_up : core_on_drain)(p->coordinator.core, w->now_us / 1000,
+                                                  (uint8_t)site, w->core_out);
     run(w, p);
 }
 

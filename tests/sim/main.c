@@ -1,5 +1,5 @@
-/* sim [--seeds N] [--from S] [--script] [--verbose]: one summary line; exit 1 at the first
- * violation, which names the seed to replay. --script: own-loop runs.
+/* sim [--seeds N] [--from S] [--script | --hub] [--verbose]: one summary line; exit 1 at the first
+ * violation, which names the seed to replay. --script: own-loop runs; --hub: those with a hub.
  * Without arguments: TAP, fixed seeds and fresh ones. */
 #include <inttypes.h>
 #include <stdio.h>
@@ -14,24 +14,24 @@ struct sums {
 };
 
 /* D1, in some of the seeds: a digest says all that its entries say. */
-static void compare_with_whole_log(uint64_t seed, bool script, struct sim_result *r)
+static void compare_with_whole_log(uint64_t seed, enum sim_kind kind, struct sim_result *r)
 {
     struct sim_result whole;
     if (r->violated || seed % 7)
         return;
-    sim_run(seed, script, false, false, &whole);
+    sim_run(seed, kind, false, false, &whole);
     r->violated = whole.events != r->events || whole.rounds != r->rounds ||
                   whole.end_us != r->end_us || whole.violated;
     snprintf(r->text, sizeof r->text, "D1: the run goes another way without digests");
 }
 
-static bool campaign(uint64_t from, uint64_t count, bool script, bool verbose, struct sums *sums,
-                     const char *comment)
+static bool campaign(uint64_t from, uint64_t count, enum sim_kind kind, bool verbose,
+                     struct sums *sums, const char *comment)
 {
     for (uint64_t s = from; s < from + count; s++) {
         struct sim_result r;
-        sim_run(s, script, true, verbose, &r);
-        compare_with_whole_log(s, script, &r);
+        sim_run(s, kind, true, verbose, &r);
+        compare_with_whole_log(s, kind, &r);
         sums->seeds++;
         sums->events += r.events;
         sums->rounds += r.rounds;
@@ -65,24 +65,29 @@ static int tap(void)
     double start = now_s();
     const char *seed = getenv("VIADUCT_TEST_SEED");
     uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
-    bool fixed_ok = campaign(1, 1500, false, false, &sums, "# ");
-    printf("1..3\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
+    bool fixed_ok = campaign(1, 1500, SIM_LANES, false, &sums, "# ");
+    printf("1..4\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
     fflush(stdout);
-    bool fresh_ok = campaign(fresh, 700, false, false, &sums, "# ");
+    bool fresh_ok = campaign(fresh, 700, SIM_LANES, false, &sums, "# ");
     printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
            fresh);
     fflush(stdout);
-    bool script_ok = campaign(fresh, 1000, true, false, &sums, "# ");
+    bool script_ok = campaign(fresh, 1000, SIM_SCRIPT, false, &sums, "# ");
     printf("%s 3 - simulator, 1000 own-loop runs from %" PRIu64 "\n", script_ok ? "ok" : "not ok",
            fresh);
+    fflush(stdout);
+    bool hub_ok = campaign(fresh, 500, SIM_HUB, false, &sums, "# ");
+    printf("%s 4 - simulator, 500 runs with a hub from %" PRIu64 "\n", hub_ok ? "ok" : "not ok",
+           fresh);
     say("# ", &sums, now_s() - start);
-    return fixed_ok && fresh_ok && script_ok ? 0 : 1;
+    return fixed_ok && fresh_ok && script_ok && hub_ok ? 0 : 1;
 }
 
 int main(int argc, char **argv)
 {
     uint64_t from = 1, seeds = 1000;
-    bool script = false, verbose = false;
+    enum sim_kind kind = SIM_LANES;
+    bool verbose = false;
     if (argc == 1)
         return tap();
     for (int i = 1; i < argc; i++) {
@@ -91,17 +96,19 @@ int main(int argc, char **argv)
         else if (!strcmp(argv[i], "--from") && i + 1 < argc)
             from = strtoull(argv[++i], NULL, 10);
         else if (!strcmp(argv[i], "--script"))
-            script = true;
+            kind = SIM_SCRIPT;
+        else if (!strcmp(argv[i], "--hub"))
+            kind = SIM_HUB;
         else if (!strcmp(argv[i], "--verbose"))
             verbose = true;
         else {
-            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script] [--verbose]\n");
+            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script | --hub] [--verbose]\n");
             return 2;
         }
     }
     struct sums sums = {0};
     double start = now_s();
-    bool ok = campaign(from, seeds, script, verbose, &sums, "");
+    bool ok = campaign(from, seeds, kind, verbose, &sums, "");
     say("", &sums, now_s() - start);
     return ok ? 0 : 1;
 }

@@ -7,6 +7,7 @@ B=${B:-build/release}
 SEEDS=${SEEDS:-60000}
 sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
 script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED ENDSHERE ONEROUND WORKING OWNSTATE"    # own-loop runs
+hub="HUBWAITS HUBKNOWS HUBSAVES HUBFETCH"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -29,10 +30,11 @@ report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-for kind in sim script; do
-    if [ "$kind" = script ]; then mode=(--script); else mode=(); fi
-    simulate "" 1000 >/dev/null
-    ok $? "with all rules the simulator finds nothing${mode[*]:+ in own-loop runs}"
+for kind in sim script hub; do
+    if [ "$kind" = sim ]; then mode=(); else mode=("--$kind"); fi
+    if [ "$kind" = hub ]; then seeds=200; else seeds=1000; fi
+    simulate "" "$seeds" >/dev/null
+    ok $? "with all rules the simulator finds nothing${mode[*]:+ with ${mode[*]}}"
     for rule in ${!kind}; do
         said=$(simulate "$rule" 1 "${likely[$rule]:-1}") && said=$(simulate "$rule" "$SEEDS")
         if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
@@ -56,7 +58,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $hub $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

@@ -67,6 +67,8 @@ static void choose(struct world *w)
     k->sites = k->embedded ? 1 : (unsigned)(odds(w, 150) ? 1 : between(w, 2, 3));
     for (unsigned i = 0; i < k->sites; i++)
         k->ranks[i] = (unsigned)between(w, 1, SIM_RANKS);
+    if (k->hub)
+        hub_sites(w);
     k->shards = k->embedded ? k->ranks[0] : (unsigned)between(w, 1, SIM_SHARDS);
     k->slots = k->sites * (unsigned)(odds(w, 250) ? 2 : 1);
     k->copies = odds(w, 150) ? (unsigned)between(w, 1, k->sites) : k->sites;
@@ -183,6 +185,8 @@ static void lose_site(struct world *w, unsigned site)
     s->gone_for_good = site > 0 && w->k.copies > 1 && !w->site[1].gone_for_good &&
                        w->k.wait_ms != WAIT_FOREVER_MS && odds(w, 300);
     script_lose_memory(w, site);
+    if (w->k.hub)
+        hub_site_lost(w, site);
     memset(s->ram, 0, sizeof s->ram);
     memset(&s->snapshots, 0, sizeof s->snapshots);
     if (site == 0)
@@ -315,7 +319,7 @@ void fault_strike(struct world *w, unsigned i)
         at(w, 500000, EV_COORDINATOR, 0, 1, 0, 0);
         break;
     case FAULT_STOP: at(w, 1, EV_STOP, 0, 0, 0, 0); break;
-    case FAULT_DRAIN: at(w, 1, EV_STOP, 0, 1, 0, 0); break;
+    case FAULT_DRAIN: at(w, 1, EV_STOP, 0, 1, hub_drained_site(w), 0); break;
     case FAULT_KINDS: break;
     }
 }
@@ -419,7 +423,7 @@ static void start_coordinator(struct world *w, const struct event *e)
     w->coordinator_fresh = false;
     coordinator_start(w, fresh);
     for (unsigned i = 0; i < w->k.sites; i++) {
-        bool late = w->k.visiting && i + 1 == w->k.sites && !w->calm;
+        bool late = site_visits(w, i) && !w->calm;
         at(w, chance(w, late ? 3000000 : 300000), EV_START, 0, ROLE_AGENT, i, 0);
         if (on_two_hosts(w, i))
             at(w, hash2(w->seed, 5152) % 3000000, EV_START, 0, ROLE_AGENT, i, 1);
@@ -448,7 +452,7 @@ static void handle(struct world *w, const struct event *e)
     case EV_STOP:
         p = w->proc[w->coordinator_pid];
         if (p && p->alive && p->paused_until_us <= w->now_us && e->a)
-            coordinator_drain(w, p);
+            coordinator_drain(w, p, (unsigned)e->b, e->c);
         else if (p && p->alive && p->paused_until_us <= w->now_us)
             coordinator_stop(w, p);
         break;
@@ -535,14 +539,16 @@ static void world_free(struct world *w)
     free(w);
 }
 
-void sim_run(uint64_t seed, bool script, bool digests, bool verbose, struct sim_result *result)
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+             struct sim_result *result)
 {
     struct world *w = calloc(1, sizeof *w);
     CHECK(w);
     w->seed = seed;
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
-    w->k.script = script;
+    w->k.script = kind != SIM_LANES;
+    w->k.hub = kind == SIM_HUB;
     w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);
@@ -569,7 +575,7 @@ void sim_run(uint64_t seed, bool script, bool digests, bool verbose, struct sim_
     at(w, 0, EV_COORDINATOR, 0, 1, 0, 0);
     loop(w);
     if (!w->violation[0] && !w->gave_up)
-        (script ? script_end : truth_end)(w);
+        (w->k.script ? script_end : truth_end)(w);
     if (w->violation[0])
         procs_describe(w);
     *result = (struct sim_result){.events = w->events,

@@ -151,7 +151,9 @@ struct script_truth {
     /* What may change the result: a round lacked a site; one lost its seals, or took another's. */
     bool fewer_sites, any_lost_memory, took_others;
     bool complete;
-    unsigned ends; /* stops and failures that were asked for */
+    unsigned ends;                 /* stops and failures that were asked for */
+    uint64_t logged[SCRIPT_SITES]; /* with a hub: the newest checkpoint that its log names */
+    uint64_t logged_step;          /* ... and the step of its newest record */
 };
 
 enum script_event { SCRIPT_PAUSE, SCRIPT_GIVE, SCRIPT_SEALED, SCRIPT_SAVED };
@@ -193,8 +195,18 @@ void meeting_begin(struct world *w, struct proc *p, struct key running, script_n
 /* script_loop.c */
 void loop_restore(struct world *w, struct proc *p, const struct state *from); /* NULL: the first */
 
+/* script_hub.c */
+void hub_sites(struct world *w); /* before the other knobs */
+void hub_knobs(struct world *w); /* after them */
+void hub_site_lost(struct world *w, unsigned site);
+unsigned hub_drained_site(struct world *w); /* also without a hub */
+void hub_agent_stopped(struct world *w, unsigned site, uint8_t why);
+bool hub_fetches(struct world *w, struct proc *p); /* true: the core has actions */
+struct key hub_newest_held(const struct note *note);
+bool hub_act(struct world *w, const struct core_action *a); /* true: done */
+
 /* script_truth.c */
-bool script_is_permanent(const struct world *w, unsigned site);
+bool script_counts(const struct world *w, unsigned site); /* its checkpoints do */
 bool script_is_stranded(const struct world *w);
 void script_knobs(struct world *w);
 void script_configure(struct world *w, struct core_config *c);

@@ -143,7 +143,7 @@ static void round_is_over(struct world *w, struct proc *p)
         answer_if_over(w, p);
     if (!p->alive)
         return;
-    if (a.over) {
+    if (a.over && (own || !a.chosen.generation)) { /* else it has lost that since it was ready */
         s->met = a.sites;
         s->chosen = a.chosen;
         s->after_meeting(w, p);
@@ -170,6 +170,9 @@ static void next_round(struct world *w, struct proc *p)
                         .ready = s->ready,
                         .piece = s->piece};
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
+    if (w->k.hub && !s->running.generation)
+        note.totals.offered = hub_newest_held(&note).step;
+    note.totals.own.flags |= note.totals.offered ? OWN_OFFERS : 0;
     s->needed_from = s->round; /* no round of a meeting is repeated */
     script_exchange(w, p, note, round_is_over);
 }

@@ -165,7 +165,7 @@ void seals_publish(struct world *w, struct proc *p, const struct state *state)
         all[place] = kept[i];
     }
     memcpy(kept, all, SCRIPT_CHECKPOINTS * sizeof *kept);
-    w->kept[state->key.step] |= script_is_permanent(w, p->site);
+    w->kept[state->key.step] |= script_counts(w, p->site);
     trace(w, "site %u has a checkpoint of step %lu", p->site, state->key.step);
 }
 

@@ -33,18 +33,26 @@ void script_knobs(struct world *w)
         if (odds(w, 300))
             f->kind = odds(w, 500) ? FAULT_GANG : odds(w, 500) ? FAULT_BOTH_COPIES : FAULT_STOP;
     }
+    if (k->hub)
+        hub_knobs(w);
 }
 
-bool script_is_permanent(const struct world *w, unsigned site)
+bool script_counts(const struct world *w, unsigned site)
 {
-    return !w->k.visiting || site + 1 < w->k.sites;
+    return w->k.hub || !site_visits(w, site);
+}
+
+/* The sites with ranks, a bit for each. */
+static uint8_t all_that_train(const struct world *w)
+{
+    return (uint8_t)((1U << w->k.sites) - 1 - w->k.hub);
 }
 
 /* Permanent sites with a checkpoint of that step, a bit for each. */
 static uint8_t have_step(const struct world *w, uint64_t step)
 {
     uint8_t sites = 0;
-    for (unsigned site = 0; site < w->k.sites && script_is_permanent(w, site); site++)
+    for (unsigned site = 0; site < w->k.sites && script_counts(w, site); site++)
         for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
             struct key key = w->site[site].script.checkpoint[i].key;
             sites |= key.generation && key.step == step ? 1U << site : 0;
@@ -60,7 +68,7 @@ void script_configure(struct world *w, struct core_config *c)
     c->placement.plan.checkpoint_every = c->placement.plan.batch = 0;
     c->steps = 0;
     c->wait_ms = w->k.wait_ms;
-    for (unsigned site = 0; site < w->k.sites && script_is_permanent(w, site); site++)
+    for (unsigned site = 0; site < w->k.sites && !w->k.hub && script_counts(w, site); site++)
         if (key_order(w->site[site].script.checkpoint[0].key, newest) > 0)
             newest = w->site[site].script.checkpoint[0].key;
     c->checkpoint.have = newest.generation != 0;
@@ -113,7 +121,7 @@ static uint64_t undisturbed_chain(const struct world *w)
     for (uint64_t step = 0; step < w->k.rounds; step++) {
         for (unsigned i = 0; i < script_exchanges(w, step); i++) {
             uint64_t sum[SIM_BLOCKS] = {0};
-            for (unsigned site = 0; site < w->k.sites; site++)
+            for (unsigned site = w->k.hub; site < w->k.sites; site++)
                 for (unsigned b = 0; b < w->k.blocks; b++)
                     sum[b] += script_gradient(&note[site], b);
             for (unsigned site = 0; site < w->k.sites; site++)
@@ -208,7 +216,7 @@ static void check_steps(struct world *w, const struct note *note, uint8_t sites,
     /* For a site that lost its lane or its seals, all may go back to the seal before, if it has
      * that one too. */
     uint64_t least = t->lost_memory || t->fewer_sites ? t->step_before : t->committed_step;
-    if (step < least && t->committed_at & ~t->lost_memory)
+    if (step < least && (t->committed_at & ~t->lost_memory || w->k.only_drains))
         violate(w, "W3: round %lu goes on from step %lu, but step %lu was committed", note->round,
                 step, t->committed_step);
     if (step != t->committed_step)
@@ -230,7 +238,7 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
             violate(w, "S3/S4: version %lu of generation %u is visible with two sums", n->version,
                     generation);
     n->visible = true;
-    w->script.fewer_sites = w->script.fewer_sites || n->record.cover_count < w->k.sites;
+    w->script.fewer_sites = w->script.fewer_sites || n->record.cover_count < w->k.sites - w->k.hub;
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, n, site);
         if (note)
@@ -247,10 +255,10 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
     if (!first || generation < w->script.generation)
         return;
     w->script.generation = generation;
-    if (sites + 1U != 1U << w->k.sites && !w->script.fewer_sites && !w->script.any_lost_memory)
+    if (sites != all_that_train(w) && !w->script.fewer_sites && !w->script.any_lost_memory)
         violate(w, "W7: round %lu lacks the step of a site that never lost its lane or its seals",
                 first->round);
-    w->script.fewer_sites = w->script.fewer_sites || sites + 1U != 1U << w->k.sites;
+    w->script.fewer_sites = w->script.fewer_sites || sites != all_that_train(w);
     check_steps(w, first, sites, with_seals);
 }
 
@@ -317,7 +325,7 @@ void script_restart(struct world *w)
     for (unsigned site = 0; site < w->k.sites; site++) {
         if (rebooted)
             script_lose_memory(w, site);
-        if (rebooted && odds(w, 300))
+        if (rebooted && w->k.ranks[site] && odds(w, 300))
             w->k.ranks[site] = 1 + (unsigned)chance(w, SIM_RANKS);
     }
 }
@@ -328,6 +336,7 @@ bool script_raises(struct world *w, struct proc *p)
     w->script.ends++;
     if (!odds(w, 300))
         return false;
+    m.who.site = w->k.hub ? (uint8_t)hub_drained_site(w) : 0;
     core_on_failed(p->coordinator.core, w->now_us / 1000, &m, w->core_out);
     return true;
 }
@@ -369,6 +378,8 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
         violate(w, "W9: step %lu is called durable, but no permanent site saved it",
                 a->u.checkpoint.step);
+    if (w->k.hub && w->log.owner == p->coordinator.owner && hub_act(w, a))
+        return true;
     if (a->kind == CORE_EVENT && strcmp(a->u.event.kind, "steps lost") == 0)
         check_given_up(w, a->u.event.who.site);
     if (a->kind == CORE_FAIL && script_is_stranded(w) && strstr(a->u.text, "can continue alone")) {

@@ -245,8 +245,10 @@ struct knobs {
     uint64_t slow_disk_us;
     bool failing_disk;
     struct disk_knobs disk;
-    bool own;    /* the gangs have an optimizer of their own */
-    bool script; /* an own-loop run: `rounds` counts its steps */
+    bool own;         /* the gangs have an optimizer of their own */
+    bool script;      /* an own-loop run: `rounds` counts its steps */
+    bool hub;         /* ... in which site 0 has no ranks, and all others come and go */
+    bool only_drains; /* ... and nothing else happens to them */
     unsigned seal_every;
     uint64_t wait_ms;
     /* visiting: the last site comes and goes, and nobody can dial it */
@@ -362,6 +364,10 @@ static inline bool on_two_hosts(const struct world *w, unsigned site)
 {
     return site == 0 && w->k.two_hosts;
 }
+static inline bool site_visits(const struct world *w, unsigned site)
+{
+    return w->k.hub ? site > 0 : w->k.visiting && site + 1 == w->k.sites;
+}
 uint64_t chance(struct world *w, uint64_t n); /* uniform in [0, n) */
 bool odds(struct world *w, unsigned per_thousand);
 void trace(struct world *w, const char *fmt, ...) __attribute__((format(printf, 2, 3)));
@@ -427,7 +433,7 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
 void coordinator_tick(struct world *w, struct proc *p);
 void coordinator_synced(struct world *w, struct proc *p, uint64_t position);
 void coordinator_stop(struct world *w, struct proc *p);
-void coordinator_drain(struct world *w, struct proc *p); /* the visiting site */
+void coordinator_drain(struct world *w, struct proc *p, unsigned site, bool gives_up);
 void coordinator_gone(struct world *w, struct proc *p, const struct proc *who);
 void log_lose_tail(struct world *w);
 const struct view *log_newest_view(const struct world *w); /* NULL: none yet */
@@ -468,8 +474,10 @@ struct sim_result {
     bool violated, gave_up;
     char text[400];
 };
+enum sim_kind { SIM_LANES, SIM_SCRIPT, SIM_HUB };
 /* digests: coordinators read a part of the log as a digest */
-void sim_run(uint64_t seed, bool script, bool digests, bool verbose, struct sim_result *result);
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+             struct sim_result *result);
 void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */

@@ -286,8 +286,8 @@ void send_to(struct world *w, struct proc *from, uint16_t rank, uint8_t from_slo
     if (!from->alive)
         return;
     bool own = from == target;
-    if (w->k.visiting && from->kind == ROLE_WORKER && target->kind == ROLE_PS &&
-        target->site + 1u == w->k.sites && from->site != target->site)
+    if (from->kind == ROLE_WORKER && target->kind == ROLE_PS && site_visits(w, target->site) &&
+        from->site != target->site)
         /* its shards dial out to other shards; nobody dials them */
         return;
     bool lost = !own && (cut_between(w, from, target) || (!w->calm && odds(w, w->k.loss)));

@@ -31,6 +31,7 @@ class Totals(NamedTuple):
     loss_sum: float = 0.0
     weight: float = 0.0
     lr: float = 0.0
+    offered: int = 0    # with a hub, before the site trains: the newest step that it can read
 
 
 class Stopped(Exception):
@@ -52,7 +53,7 @@ class _Place(c.Structure):
 class _Totals(c.Structure):
     _fields_ = [("step", c.c_uint64), ("samples", c.c_uint64), ("loss_sum", c.c_double),
                 ("weight", c.c_double), ("lr", c.c_float), ("epoch", c.c_uint32),
-                ("meets", c.c_bool), ("last", c.c_bool)]
+                ("meets", c.c_bool), ("last", c.c_bool), ("offered", c.c_uint64)]
 
 
 _LINK, _ERROR, _OUT = c.c_void_p, c.POINTER(library.Error), c.POINTER(c.c_uint64)

@@ -121,6 +121,14 @@ class Meeting:
     def _held(self) -> dict[Key, Label]:
         return {**self._stored, **{key_of(label): label for label in self._keeper.slots if label}}
 
+    def _newest_step(self) -> int:
+        """A hub lets no meeting go on while a site that is away has a later checkpoint.
+
+        Not the highest step: that may be of a history which the run has given up.
+        """
+        step = max(self._held(), default=(0, 0, 0))[2]
+        return int(self._site.broadcast(b"%d" % step))
+
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
@@ -142,6 +150,8 @@ class Meeting:
         back = origin.went_back(exchanges.link.generation)
         while True:
             exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
+            if self._settings.hub and not running:
+                totals = totals._replace(offered=self._newest_step())
             result = exchanges.exchange(Note({
                 "kind": MEET, "size": self._site.data_size, "running": running,
                 "holds": [recovery.offer(label, key not in self._foreign)
@@ -160,7 +170,10 @@ class Meeting:
                 continue
             if agenda.over:
                 self._check_nothing_lost(agenda, result)
-                return self._outcome(agenda, result)
+                outcome = self._outcome(agenda, result)
+                if outcome.label or not agenda.chosen:
+                    return outcome
+                continue        # it was ready before a restart, and has lost that state since
             if self._site.rank == 0:
                 self._take_piece(agenda, result)
                 self._verify(agenda.chosen)

@@ -179,7 +179,7 @@ class ProbeRun(ShortRun):
                 boxes[chunk] = torch.empty(sums.chunks[chunk][1], dtype=torch.float32, device="cpu")
             return boxes[chunk]
 
-        for i, used in enumerate(exchanges if len(self._settings.sites) > 1 else ()):
+        for i, used in enumerate(exchanges if self._settings.across else ()):
             values = {name: parameters[name].detach() for name in used if name in parameters}
 
             def across(i: int = i, used: Any = used, values: Any = values) -> None:

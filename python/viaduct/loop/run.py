@@ -48,7 +48,7 @@ class Run:
         #: What a restart restores besides the model. Entries may be added until the first step.
         self.state: dict[str, Any] = dict(state or {})
         self._settings = settings or Settings()
-        if len(self._settings.sites) > 1:
+        if self._settings.across:
             _check_stays_in_site([model, *self.state.values()])
         shares = shares_by_default(model) if broadcast_buffers is None else broadcast_buffers
         self._steps = Steps(self._settings, Site(model, data_mesh), self.state, shares)

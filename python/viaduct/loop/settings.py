@@ -33,6 +33,12 @@ class Settings(NamedTuple):
     # Of local steps at several sites; 0: none.
     overlap: int = 0
     density: float = 0.0            # of the codec top-k
+    hub: bool = False               # the first site has no ranks
+
+    @property
+    def across(self) -> bool:
+        """Whether several sites may train."""
+        return len(self.sites) - self.hub > 1
 
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
@@ -54,7 +60,8 @@ def from_environment() -> Settings:
                     checkpoint["keep"] or 0, checkpoint["ram_every"] or 1, local,
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
-                    overlap=between.get("overlap", 0), density=between.get("density", 0.0))
+                    overlap=between.get("overlap", 0), density=between.get("density", 0.0),
+                    hub=said.get("ranks", [1])[0] == 0)
 
 
 def rehearsal_folder() -> str | None:

@@ -65,7 +65,7 @@ class Team:
         """Collective."""
         self.site, self.name = site, settings.site
         self.sums = Sums(site, parameters, modules)
-        self.across = len(settings.sites) > 1
+        self.across = settings.across
         self.exchanges: Exchanges | None = None
         self.codes = Codes(self.sums, settings.density) if settings.density else None
         self.reader = f"{self.name}/{site.data_rank}"

@@ -148,7 +148,7 @@ class Trainer(trainer.Trainer):
         run.state["data"] = self.dataloader
         if "dp_shard" in config.debug.distinct_seed_mesh_axes:
             torch.manual_seed((torch.initial_seed() + run.rank - run._steps.site.data_rank) % 2**64)
-        if len(run._settings.sites) > 1 and any(
+        if run._settings.across and any(
                 type(each).__name__ == "BatchWiseLoadBalanceLoss" for each in model.modules()):
             run._steps.notice("loss_spans_site", "BatchWiseLoadBalanceLoss counts the tokens of "
                               "one site only, so it differs from that of one large job.")

@@ -1,6 +1,7 @@
 /* Checkpoints of own-loop runs: their files are synced and copied, and the format stays. */
 #include <errno.h>
 #include <ftw.h>
+#include <limits.h>
 
 #include "base/base.h"
 #include "ckpt/ckpt.h"
@@ -41,6 +42,8 @@ static int count_up(void *arg, uint32_t tensor, uint64_t first, uint64_t count, 
     return 0;
 }
 
+static uint64_t sequence = 12;
+
 static int write_own(const struct fs *fs, const char *site, const char *state, char dir[128])
 {
     static const struct tensor_desc tensor[] = {
@@ -52,7 +55,7 @@ static int write_own(const struct fs *fs, const char *site, const char *state, c
     struct ckpt_own own = {.meta = {.step = 5,
                                     .generation = 1,
                                     .samples_per_pass = 1,
-                                    .sequence = 12,
+                                    .sequence = sequence,
                                     .script_json = "{\"label\": {}}"},
                            .tensor = tensor,
                            .tensor_count = ARRAY_LEN(tensor),
@@ -104,6 +107,81 @@ static void test_a_copy_has_the_files_and_harms_no_other_checkpoint(void **state
     snprintf(copy, sizeof copy, "%s/damaged", root);
     assert_int_equal(ckpt_copy(&fs_real, a, copy, &e), ERR_CORRUPT);
     assert_non_null(strstr(e.text, "state.bin"));
+}
+
+/* Takes at most so many pieces of the checkpoint of step 5 at `site` into ROOT/hub. The caller
+ * closes it. NULL: it is not the last one. */
+static struct ckpt_incoming *fetch(const char *site, unsigned pieces)
+{
+    static char data[50000];
+    struct err e = ERR_INIT;
+    struct ckpt_incoming *in = NULL;
+    struct ckpt_file file;
+    char from[128], hub[128];
+    size_t size = sizeof data;
+    uint64_t at = 0;
+    snprintf(from, sizeof from, "%s/%s", root, site);
+    snprintf(hub, sizeof hub, "%s/hub", root);
+    assert_ok(ckpt_read_piece(from, 5, CKPT_MANIFEST_NAME, 0, data, &size, &e));
+    const struct ckpt_wanted last = {"", 1, 5, 0}, too_large = {"", 1, 5, UINT64_MAX - 1},
+                             others[] = {{"", 1, 6, 0}, {"", 2, 5, 0}, {"another", 1, 5, 0}};
+    for (unsigned i = 0; i < ARRAY_LEN(others); i++)
+        assert_int_equal(ckpt_incoming_open(hub, &others[i], data, size, &in, &e), ERR_CORRUPT);
+    assert_int_equal(ckpt_incoming_open(hub, &last, data, size / 2, &in, &e), ERR_CORRUPT);
+    if (ckpt_incoming_open(hub, &too_large, data, size, &in, &e) == ERR_CORRUPT)
+        return NULL;
+    assert_non_null(strstr(e.text, "MB are free"));
+    assert_ok(ckpt_incoming_open(hub, &last, data, size, &in, &e));
+    for (uint32_t i = 0; ckpt_incoming_file(in, i, &file, &at); i++)
+        for (; at < file.size_bytes && pieces > 0; at += size, pieces--) {
+            size = sizeof data;
+            assert_ok(ckpt_read_piece(from, 5, file.name, at, data, &size, &e));
+            assert_ok(ckpt_incoming_write(in, file.name, at, data, size, &e));
+        }
+    return in;
+}
+
+static void expect_published(struct ckpt_incoming *in, int code)
+{
+    struct err e = ERR_INIT;
+    assert_int_equal(ckpt_incoming_publish(in, &e), code);
+    ckpt_incoming_close(in);
+}
+
+static void test_a_checkpoint_comes_in_pieces_and_counts_only_when_whole(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    struct ckpt_file file;
+    char a[128], b[128], at_hub[128], path[160];
+    uint64_t have_bytes = 0;
+    size_t size = sizeof path;
+    assert_ok(write_own(&fs_real, "c/step-00000005", "of c", a));
+    assert_null(fetch("c", 0));
+    sequence++;
+    assert_ok(write_own(&fs_real, "a/step-00000005", "of a", a));
+    assert_ok(write_own(&fs_real, "b/step-00000005", "of b", b));
+    sequence--;
+    snprintf(at_hub, sizeof at_hub, "%s/hub/step-00000005", root);
+    assert_int_equal(ckpt_read_piece(root, 5, "../a", 0, path, &size, &e), ERR_USAGE);
+
+    ckpt_incoming_close(fetch("a", 2));
+    struct ckpt_incoming *in = fetch("a", 0);
+    assert_true(ckpt_incoming_file(in, 0, &file, &have_bytes) && have_bytes == 100000);
+    ckpt_incoming_close(in);
+    expect_published(fetch("a", UINT_MAX), 0);
+    check_whole(at_hub);
+
+    snprintf(path, sizeof path, "%s/state.bin", b);
+    assert_ok(fs_write_file(&fs_real, path, "of x", 4, &e));
+    expect_published(fetch("b", UINT_MAX), ERR_CORRUPT);
+    check_whole(at_hub);
+    assert_ok(fs_write_file(&fs_real, path, "of b", 4, &e));
+    expect_published(fetch("b", UINT_MAX), 0);
+    check_whole(at_hub);
+    snprintf(a, sizeof a, "%s/hub", root);
+    assert_ok(ckpt_read_piece(a, 5, "state.bin", 3, path, &size, &e));
+    assert_true(size == 1 && path[0] == 'b');
 }
 
 static int state_fd = -1;
@@ -158,6 +236,8 @@ static void test_golden_manifest_version_2(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(
+            test_a_checkpoint_comes_in_pieces_and_counts_only_when_whole, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_a_copy_has_the_files_and_harms_no_other_checkpoint,
                                         set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_a_file_that_cannot_be_synced_publishes_nothing, set_up,

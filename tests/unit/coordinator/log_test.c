@@ -325,9 +325,52 @@ static void test_a_digest_takes_the_place_of_old_entries(void **state)
     ops->close(newer);
 }
 
+static int stored_version(void)
+{
+    sqlite3 *db;
+    sqlite3_stmt *s;
+    assert_int_equal(sqlite3_open(path, &db), SQLITE_OK);
+    assert_int_equal(sqlite3_prepare_v2(db, "PRAGMA user_version", -1, &s, NULL), SQLITE_OK);
+    assert_int_equal(sqlite3_step(s), SQLITE_ROW);
+    int version = sqlite3_column_int(s, 0);
+    sqlite3_finalize(s);
+    sqlite3_close(db);
+    return version;
+}
+
+static void test_only_entries_of_a_hub_make_version_5(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    struct decision_log *l;
+    uint64_t leader, at;
+    struct log_entry plain = commit_of(0), offer = commit_of(0);
+    const struct log_entry job = {.kind = LOG_JOB, .u.job.own = true},
+                           gone = {.kind = LOG_OWN, .u.own = {.what = OWN_GONE, .sites = 2}};
+    plain.u.record.totals.own.flags = OWN_PRESENT;
+    offer.u.record.totals = (struct totals){.own.flags = OWN_PRESENT | OWN_OFFERS, .offered = 9};
+    for (unsigned i = 0; i < 2; i++) {
+        snprintf(path, sizeof path, "%s/log%u.db", dir, i);
+        for (int start = 0; start < 2; start++) {
+            assert_ok(ops->open(path, &l, &e));
+            assert_ok(ops->take_over(l, &leader, &e));
+            assert_ok(ops->append(l, &job, NULL, 0, false, &at, &e));
+            assert_ok(ops->append(l, &plain, NULL, 0, false, &at, &e));
+            assert_int_equal(stored_version(), start ? 5 : 3);
+            assert_ok(ops->fold(l, at - 1, "first", 5, &e));
+            assert_int_equal(stored_version(), start ? 5 : 4);
+            assert_ok(ops->append(l, i ? &gone : &offer, NULL, 0, false, &at, &e));
+            assert_int_equal(stored_version(), 5);
+            ops->close(l);
+        }
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(test_only_entries_of_a_hub_make_version_5, set_up,
+                                        tear_down),
         cmocka_unit_test_setup_teardown(test_append_and_replay, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_a_digest_takes_the_place_of_old_entries, set_up,
                                         tear_down),

@@ -202,6 +202,56 @@ static void a_resume_cannot_be_shorter_than_its_checkpoint(void **state)
     job_fini(&a);
 }
 
+#define HUB                                                                      \
+    "viaduct: v1\nname: job\nworker: {program: /bin/sh}\nparallel: script\n"     \
+    "coordinator: {door: hub}\nsites:\n- {name: hub, ranks: 0, door: \"h:1\"}\n" \
+    "- {name: a, via: join}\n"
+
+static void a_hub_is_the_first_site_and_all_others_join(void **state)
+{
+    (void)state;
+    static const char *const cases[][3] = {
+        {"parallel=null", "sites[0].ranks", "needs `parallel: script`"},
+        {"sites.1.ranks=0", "sites[1].ranks", "only the first site"},
+        {"sites.1.via=local", "sites[1].via", "must join it"},
+        {"sites.0.via=mpirun", "sites[0].via", "`viaduct run` runs"},
+        {"sites.0.gpus=1", "sites[0].gpus", "no GPU"},
+        {"sites.0.ps_shards=0", "sites[0].ps_shards", "at least one"},
+        {"sites=[{name: hub, ranks: 0, door: \"h:1\"}]", "sites", "nothing would train"},
+        {"checkpoint.replicas=2", "checkpoint.replicas", "only the last checkpoint"},
+        {"coordinator.other_addresses=[\"b:0\"]", "coordinator.other_addresses[0]", "no port"},
+        {"coordinator.other_addresses=[\"a,b:1\"]", "coordinator.other_addresses[0]", "HOST:PORT"},
+        {"coordinator={address: \"h:2\", listen: \"h:2\", other_addresses: [\"b:1\"]}",
+         "coordinator.other_addresses", "gateway"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++)
+        expect_refused(HUB, cases[i][0], cases[i][1], cases[i][2]);
+    load(&a, HUB, "coordinator.other_addresses=[\"b:1\", \"[::1]:2\"]", NULL);
+    load(&b, a.resolved_yaml, NULL, NULL);
+    assert_true(job_has_hub(&b.spec) && b.spec.checkpoint_replicas == 1);
+    assert_string_equal(b.spec.other_addresses[1], "[::1]:2");
+    job_fini(&a);
+    job_fini(&b);
+}
+
+static void a_resume_keeps_the_hub_and_its_sites(void **state)
+{
+    (void)state;
+    static const char *const cases[][2] = {{"sites.0.ranks=1", "began with a hub"},
+                                           {"sites.1.name=b", "names and the order"},
+                                           {"sites.1.ranks=4", NULL}};
+    load(&a, HUB, NULL, NULL);
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        char *changes = NULL;
+        load(&b, HUB, cases[i][0], NULL);
+        assert_int_equal(job_resume_check(&a, &b, &changes, &e), cases[i][1] ? ERR_USAGE : 0);
+        assert_true(!cases[i][1] || strstr(e.text, cases[i][1]));
+        free(changes);
+        job_fini(&b);
+    }
+    job_fini(&a);
+}
+
 static void a_site_that_joins_has_the_ranks_of_the_spec(void **state)
 {
     (void)state;
@@ -221,6 +271,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
         cmocka_unit_test(recovery_keys_are_checked),
+        cmocka_unit_test(a_hub_is_the_first_site_and_all_others_join),
+        cmocka_unit_test(a_resume_keeps_the_hub_and_its_sites),
         cmocka_unit_test(a_recovery_run_has_its_own_length_and_keeps_its_work),
         cmocka_unit_test(wrong_words_are_explained),
         cmocka_unit_test(only_what_the_user_wrote_is_kept),

@@ -66,12 +66,38 @@ static void saved_keep_and_notice_arrive(void **state)
     assert_memory_equal(&out, &notice, sizeof notice);
 }
 
+static void the_messages_of_a_hub_arrive(void **state)
+{
+    (void)state;
+    static const struct msg_fetch fetch = {7, 1ULL << 40, 1ULL << 33, "state-00000.safetensors"};
+    static const struct msg_piece piece = {7, "no such file"};
+    static struct msg_drain drain = {.site = 7, .gives_up = true};
+    static struct msg_contribute in = {
+        .name.lanes = {0, 1},
+        .totals = {.own.flags = OWN_PRESENT | OWN_MEETS | OWN_OFFERS, .offered = 1ULL << 35}};
+    static union {
+        struct msg_fetch fetch;
+        struct msg_piece piece;
+        struct msg_drain drain;
+        struct msg_contribute contribute;
+    } out;
+    assert_int_not_equal(there_and_back(MSG_FETCH, &fetch, &out), 0);
+    assert_memory_equal(&out, &fetch, sizeof fetch);
+    assert_int_not_equal(there_and_back(MSG_PIECE, &piece, &out), 0);
+    assert_memory_equal(&out, &piece, sizeof piece);
+    assert_int_equal(there_and_back(MSG_DRAIN, &drain, &out), 1);
+    assert_true(out.drain.site == 7 && out.drain.gives_up);
+    assert_int_not_equal(there_and_back(MSG_CONTRIBUTE, &in, &out), 0);
+    assert_int_equal(out.contribute.totals.offered, 1ULL << 35);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(totals_have_their_own_part_only_in_such_runs),
         cmocka_unit_test(a_plan_says_it_in_one_bit),
         cmocka_unit_test(saved_keep_and_notice_arrive),
+        cmocka_unit_test(the_messages_of_a_hub_arrive),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,0 +1,26 @@
+/* Several addresses that lead to one gateway, written as "HOST:PORT,HOST:PORT/NAME". A site that
+ * joins keeps them in its folder. Its agent finds one that works, and all its processes use that. */
+#ifndef VIADUCT_BASE_ROUTES_H
+#define VIADUCT_BASE_ROUTES_H
+
+#include "base/err.h"
+#include "base/host.h"
+#include "base/rundir.h"
+
+unsigned routes_count(const char *list);
+/* "tls:HOST:PORT/NAME" of the address with that number, modulo their count. */
+void routes_pick(const char *list, unsigned index, char out[ADDRESS_BYTES]);
+/* A single address always passes: whoever dials it checks it. */
+int routes_check(const char *list, struct err *err);
+
+/* Stores the list in a site's folder, and makes that address the coordinator's. */
+int routes_begin(const char *dir, const char *list, unsigned index, struct err *err);
+/* The stored list; empty unless it has several. *index: of the coordinator's present address. */
+void routes_stored(const struct rundir *r, char list[ADDRESS_BYTES], unsigned *index);
+/* From now on `address` leads to the coordinator, and to the gateway of that site. */
+int routes_choose(const struct rundir *r, const char *address, unsigned site, struct err *err);
+/* Where this machine dials a process of that site, which is at `address` for everybody else. */
+void routes_to_site(const struct rundir *r, unsigned site, const char *address,
+                    char out[ADDRESS_BYTES]);
+
+#endif

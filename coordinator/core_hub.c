@@ -1,0 +1,222 @@
+/* A hub has no state of the training: only sites that come and go have. So it knows where the
+ * newest checkpoints are and lets nobody go on without them, makes the last site save before it
+ * leaves, and fetches the last checkpoint for the export. */
+#include "base/base.h"
+#include "coordinator/core_private.h"
+
+enum { BAD_COPIES_LIMIT = 3 };
+
+_Static_assert((int)OWN_CHECKPOINTS >= (int)SITES_LIMIT, "each site's newest, and a new one");
+
+/* ---- where the checkpoints are ---- */
+uint64_t hub_newest_at(const struct core *c, unsigned site)
+{
+    for (unsigned i = c->own.copies_count; i-- > 0;)
+        if (c->own.copies[i].saved >> site & 1)
+            return c->own.copies[i].step;
+    return 0;
+}
+
+bool hub_remembers(const struct core *c, const struct own_copies *k)
+{
+    for (unsigned i = HUB_SITE + 1; has_hub(c) && RULE_HUBKNOWS && i < SITES_LIMIT; i++)
+        if (k->saved >> i & 1 && hub_newest_at(c, i) == k->step)
+            return true;
+    return false;
+}
+
+struct own_entry hub_beginning(const struct core *c)
+{
+    struct own_entry e = {.what = OWN_BEGAN};
+    for (unsigned i = 0; i < c->own.copies_count; i++) {
+        const struct own_copies *k = &c->own.copies[i];
+        uint8_t sites = k->saved & c->config.placement.visiting;
+        if (sites)
+            e = (struct own_entry){.what = OWN_BEGAN, .sites = sites, .step = k->step, .ok = true};
+    }
+    return e;
+}
+
+void hub_forget(struct core *c, const struct own_entry *e)
+{
+    struct own *own = &c->own;
+    for (struct own_copies *k = own->copies; k < own->copies + own->copies_count; k++) {
+        if (k->step >= e->step)
+            k->saved &= (uint8_t)~e->sites;
+        k->durable = k->durable && k->saved;
+    }
+    own->saved &= (uint8_t)~e->sites;
+    for (unsigned i = 0; i < SITES_LIMIT; i++)
+        if (e->sites >> i & 1)
+            own->final_step[i] = 0;
+}
+
+static void forget(struct core *c, struct core_out *out, unsigned site, uint64_t from_step)
+{
+    const struct own_entry e = {
+        .what = OWN_GONE, .sites = (uint8_t)(1U << site), .step = from_step};
+    own_log(c, out, &e);
+}
+
+/* Those who meet would begin with an older state. Theirs would then count, and replace the later
+ * one when its site is back. A site that is there says itself what it still has. */
+uint8_t hub_awaited(const struct core *c)
+{
+    const struct shard_report *r = has_hub(c) ? rounds_open_report(c, 0) : NULL;
+    uint8_t sites = 0;
+    if (!r || !RULE_HUBWAITS || own_closed(c) || r->cover_count == 0 || r->totals.with_state)
+        return 0;
+    for (unsigned i = HUB_SITE + 1; i < c->view.site_count; i++)
+        if (!(view_working_lanes(&c->view) >> i & 1) && hub_newest_at(c, i) > r->totals.offered)
+            sites |= (uint8_t)(1U << i);
+    return sites;
+}
+
+/* ---- the last checkpoint ---- */
+uint8_t hub_needs(const struct core *c)
+{
+    const struct own *own = &c->own;
+    bool lacks = has_hub(c) && RULE_HUBFETCH && !(own->saved >> HUB_SITE & 1);
+    return lacks && own->last && !own->keeps ? own->saved : 0;
+}
+
+static bool answers(const struct core *c, unsigned site)
+{
+    return c->agent[site].joined && !c->agent[site].sent_away;
+}
+
+/* The first site's counts, as in a run without a hub: it has the buffers of the first rank. */
+bool core_hub_source(const struct core *c, struct msg_saved *out)
+{
+    uint8_t sites = core_over(c) ? 0 : hub_needs(c);
+    for (uint8_t i = 0; sites && i < c->next.site_count; i++) {
+        if (own_awaits(c, i) && own_is_there(c, i) && !c->own.last_meets &&
+            c->now_ms - c->silence.moved_ms < c->config.relaunch_ms)
+            return false;
+        if (sites >> i & 1 && answers(c, i)) {
+            *out = (struct msg_saved){
+                .site = i, .generation = c->view.generation, .step = c->own.final_step[i]};
+            return true;
+        }
+    }
+    return false;
+}
+
+void hub_fetched(struct core *c, struct core_out *out, const struct msg_saved *m, bool site_failed)
+{
+    const struct process_id who = {.role = ROLE_AGENT, .site = m->site};
+    if (m->generation != c->view.generation || !(hub_needs(c) >> m->site & 1))
+        return;
+    if (m->ok) {
+        own_saved(c, out, HUB_SITE,
+                  &(struct msg_saved){.step = m->step, .final = true, .ok = true});
+    } else if (site_failed && ++c->hub.bad_copies < BAD_COPIES_LIMIT) {
+        core_event(c, out, "checkpoint failed", who, "step %llu: %s", (unsigned long long)m->step,
+                   m->text);
+        forget(c, out, m->site, m->step);
+    } else {
+        core_give_up(c, out,
+                     "the hub cannot fetch the checkpoint of step %llu from site %s: %.350s. Mend "
+                     "that, resume the run, and join again",
+                     (unsigned long long)m->step, c->plan.site_name[m->site], m->text);
+    }
+}
+
+/* ---- sites that leave ---- */
+void hub_lost_state(struct core *c, unsigned site)
+{
+    if (has_hub(c) && site < SITES_LIMIT)
+        c->own.with_state &= (uint8_t) ~(1U << site);
+}
+
+bool hub_depends_on(const struct core *c, unsigned site)
+{
+    const struct own *own = &c->own;
+    if (!has_hub(c) || !own->trained || own->step == 0 || !(own->with_state >> site & 1) ||
+        !own_has_lane(c, site) || own->saved)
+        return false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (i != site && own->with_state >> i & 1 && own_has_lane(c, i) && answers(c, i))
+            return false;
+    return true;
+}
+
+/* Sites that are not there, and without whose checkpoints the run cannot go on. */
+static uint8_t missing(const struct core *c)
+{
+    uint8_t sites = hub_awaited(c) | hub_needs(c);
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (sites >> i & 1 && answers(c, i) && (!c->aside[i].on || hub_needs(c)))
+            return 0;
+    return sites;
+}
+
+void hub_give_up(struct core *c, struct core_out *out, unsigned site)
+{
+    uint64_t step = hub_newest_at(c, site);
+    if (step)
+        core_event(
+            c, out, "given up", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
+            "its checkpoint of step %llu no longer counts, on request", (unsigned long long)step);
+    forget(c, out, site, 0);
+    send_away(c, out, site, STOP_DRAINED, "given up on request");
+}
+
+bool hub_drains(struct core *c, struct core_out *out, unsigned site)
+{
+    bool depends = hub_depends_on(c, site); /* then also one whose agent is just restarting */
+    if (!has_hub(c) || !(answers(c, site) || depends) || !RULE_HUBSAVES)
+        return false;
+    if (!own_closed(c) && depends)
+        own_keep(c, out, STOP_DRAINED, 0, "");
+    if (own_closed(c) && own_awaits(c, site))
+        c->hub.leaving |= (uint8_t)(1U << site);
+    return c->hub.leaving >> site & 1;
+}
+
+bool hub_pauses(const struct core *c)
+{
+    return c->own.keeps && c->own.keep.why == STOP_DRAINED;
+}
+
+static void let_go(struct core *c, struct core_out *out, bool all)
+{
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (c->hub.leaving >> i & 1 && (all || !own_closed(c) || !own_awaits(c, i))) {
+            c->hub.leaving &= (uint8_t) ~(1U << i);
+            send_away(c, out, i, STOP_DRAINED, "drained on request");
+            view_settle(c, out);
+        }
+}
+
+/* A rank saves only once on request, so all begin anew. */
+void hub_go_on(struct core *c, struct core_out *out)
+{
+    let_go(c, out, true);
+    c->deaths.rollbacks = 0;
+    view_roll_back(c, out);
+    view_settle(c, out);
+}
+
+static void name_missing(struct core *c, struct core_out *out)
+{
+    uint8_t sites = missing(c);
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if ((sites & ~c->hub.named) >> i & 1)
+            core_event(c, out, "site needed",
+                       (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)i},
+                       "the run waits for its checkpoint of step %llu, which no site that is here "
+                       "has. Join again with the same --dir. To give that checkpoint up: viaduct "
+                       "drain RUN --site %s --give-up",
+                       (unsigned long long)hub_newest_at(c, i), c->plan.site_name[i]);
+    c->hub.named = sites;
+}
+
+void hub_progress(struct core *c, struct core_out *out)
+{
+    if (!has_hub(c))
+        return;
+    let_go(c, out, false);
+    if (c->now_ms - c->hub.started_ms >= c->config.lease_ms / 2) /* agents reconnect first */
+        name_missing(c, out);
+}

@@ -1,0 +1,39 @@
+/* Own-loop runs with a hub (placement.hub) in the core. Without one, each function does nothing. */
+#ifndef VIADUCT_COORDINATOR_CORE_HUB_H
+#define VIADUCT_COORDINATOR_CORE_HUB_H
+
+#include "coordinator/core_own.h"
+
+enum { HUB_SITE = 0 };
+
+/* Nothing here is logged. Sets of sites have a bit for each. */
+struct hub {
+    uint64_t started_ms; /* of this coordinator */
+    uint8_t leaving;     /* they were drained, and save first */
+    uint8_t named;       /* an event has said that the run waits for their checkpoints */
+    uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
+};
+
+/* Step of the site's newest checkpoint; 0: none. */
+uint64_t hub_newest_at(const struct core *c, unsigned site);
+bool hub_remembers(const struct core *c, const struct own_copies *k); /* it is some site's newest */
+struct own_entry hub_beginning(const struct core *c);                 /* of a fresh start */
+void hub_forget(struct core *c, const struct own_entry *e);           /* OWN_GONE */
+
+/* Sites without a lane for whose checkpoints the open round must wait. */
+uint8_t hub_awaited(const struct core *c);
+/* Sites with the last checkpoint, while the hub lacks it. */
+uint8_t hub_needs(const struct core *c);
+void hub_fetched(struct core *c, struct core_out *out, const struct msg_saved *m, bool site_failed);
+
+void hub_lost_state(struct core *c, unsigned site); /* it has at most its checkpoints */
+/* No other site that could go on has the committed step. */
+bool hub_depends_on(const struct core *c, unsigned site);
+void hub_give_up(struct core *c, struct core_out *out, unsigned site);
+/* False: the site may be sent away at once. */
+bool hub_drains(struct core *c, struct core_out *out, unsigned site);
+bool hub_pauses(const struct core *c); /* commits have ended only until a site has saved */
+void hub_go_on(struct core *c, struct core_out *out);
+void hub_progress(struct core *c, struct core_out *out); /* after each event */
+
+#endif

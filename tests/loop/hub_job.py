@@ -1,0 +1,34 @@
+"""A script for runs with a hub: hub_job.py GATES STEPS.
+
+All ranks have the same target in a step, so the weights do not depend on who took part. But a lost
+or repeated step, or lost momentum, changes them. Before step N, a site writes GATES/at-N-SITE and
+waits for as long as GATES/hold-N exists.
+"""
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+import viaduct
+
+gates, steps = Path(sys.argv[1]), int(sys.argv[2])
+model = torch.nn.ParameterDict({"w": torch.nn.Parameter(torch.zeros(200_000))})     # some pieces
+velocity = torch.zeros(200_000)     # an optimizer would cost seconds of imports
+run = viaduct.join(model, state={"velocity": velocity})
+loader = run.loader(torch.arange(1000), batch_size=2)
+batches = iter(loader)
+for step in run.steps(steps):
+    while (gates / f"hold-{step}").exists():
+        (gates / f"at-{step}-{run.site}").write_text(str(os.getpid()))
+        time.sleep(0.05)
+    next(batches)
+    loss = (model["w"] - step).square().sum() / 2
+    loss.backward()
+    run.average(loss=loss)
+    with torch.no_grad():
+        model["w"] -= 0.125 * velocity.mul_(0.5).add_(model["w"].grad)
+    model.zero_grad()
+run.leave()
+os._exit(0)     # to unload PyTorch costs a CPU second

@@ -1,0 +1,60 @@
+"""Runs with a hub. tests/long/test_hub_faults.py has kills, resumes and lost disks."""
+import signal
+
+import harness
+import own_runs
+import pytest
+from hub_runs import Forwarder, Hub
+
+
+@pytest.fixture(autouse=True)
+def without_spare(monkeypatch):
+    """Each agent's spare process would import PyTorch once more."""
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+
+
+def test_both_sites_leave_and_no_step_is_lost(workspace):
+    job = Hub(workspace, holds=(3, 7))
+    run = job.run()
+    cluster, cloud = job.join("cluster"), job.join("cloud")
+    job.at(3, "cluster")
+    job.at(3, "cloud")
+    cluster.send_signal(signal.SIGINT)
+    job.ends(cluster)
+    job.release(3)
+    job.at(7, "cloud")
+    assert harness.viaduct("drain", job.dir, "--site", "cloud").returncode == 0
+    job.ends(cloud)
+    assert [path.name for path in workspace.glob("*/ckpt/*/step-*")] == ["step-00000006"]
+    job.release(7)
+
+    # Alone, the cluster would begin at step 1.
+    cluster = job.join("cluster")
+    needed = job.wait_for(lambda: job.notices("site_needed"))
+    assert "site cloud: the run waits for its checkpoint of step 6" in needed[0]
+    cloud = job.join("cloud")
+    for process in (run, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    assert not harness.events(job.dir, "went back")
+
+
+def test_a_site_changes_over_to_another_address(workspace, monkeypatch):
+    monkeypatch.setenv("GO", str(workspace / "go"))
+    closed = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    with Forwarder() as first, Forwarder() as second:
+        job = Hub(workspace, names=["cloud"], hub={"door_address": closed}, export=None,
+                  coordinator={"door": "hub", "other_addresses": [first.address, second.address]},
+                  worker={"program": str(own_runs.HERE / "counting_script.py"),
+                          "args": [12, "hold=7"]})
+        first.target = second.target = job.door
+        run = job.run()
+        cloud = job.join("cloud")
+        job.wait_for(lambda: harness.step_of(job.dir) == 6)
+        first.close()
+        (workspace / "go").touch()
+        job.ends(run)
+        job.ends(cloud)
+    assert harness.report(job.dir)["steps"] == 12
+    assert second.address in (workspace / "cloud/state/coordinator.addr").read_text()
+    assert harness.viaduct("ckpt", "verify", job.dir / "ckpt/hub/step-00000012").returncode == 0

@@ -1,0 +1,139 @@
+/* Own-loop runs with a hub: site a has no ranks, and site b joins. The simulator has two that join. */
+#include "tests/unit/coordinator/own_world.h"
+
+static void b_trains(uint64_t steps)
+{
+    b_visits();
+    config.placement.hub = true;
+    config.placement.gang[0].ranks = 0;
+    config.checkpoint_replicas = 1;
+    no_ranks = 1;
+    core = start();
+    site_joins(0);
+    site_joins(1);
+    pass(2000);
+    assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = steps}, 0));
+    events[0] = '\0';
+}
+
+static void b_ends(uint64_t steps)
+{
+    b_trains(steps);
+    assert_true(exchange(steps, OWN_LAST));
+    saves(1, steps, true, true);
+}
+
+static void fetched(bool ok, bool site_failed)
+{
+    struct msg_saved m;
+    assert_true(core_hub_source(core, &m) && m.site == 1);
+    m.ok = ok;
+    core_on_fetched(core, now, &m, site_failed, out);
+    took();
+}
+
+static void drains(void)
+{
+    core_on_drain(core, now, 1, out);
+    took();
+}
+
+static void test_the_last_site_saves_before_it_leaves_and_the_run_stays(void **state)
+{
+    (void)state;
+    b_trains(7);
+    drains();
+    assert_true(find(CORE_SEND_KEEP) && !find(CORE_SEND_STOP));
+    saves(1, 7, false, true);
+    assert_int_equal(find(CORE_SEND_STOP)->u.stop.why, STOP_DRAINED);
+    drains(); /* Slurm sends its signals more than once */
+    silent = 2;
+    pass(HOUR_MS);
+    restart(false);
+    assert_true(core_phase(core) < CORE_DONE && core_own_checkpoint(core).step == 7);
+}
+
+static void test_a_stop_while_the_last_site_saves_ends_the_run(void **state)
+{
+    (void)state;
+    b_trains(7);
+    drains();
+    core_on_stop(core, now, out);
+    took();
+    saves(1, 7, false, true);
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void test_an_error_of_the_last_site_saves_and_fails_the_run(void **state)
+{
+    (void)state;
+    const struct msg_failed m = {.who = {ROLE_WORKER, 1}, .code = ERR_JOB, .text = "bad batch"};
+    b_trains(7);
+    core_on_failed(core, now, &m, out);
+    took();
+    assert_non_null(find(CORE_SEND_KEEP));
+    saves(1, 7, false, true);
+    assert_ended(STOP_FAILED, "bad batch");
+}
+
+static void test_the_export_waits_for_the_last_checkpoint_however_long(void **state)
+{
+    (void)state;
+    b_ends(7);
+    assert_null(find(CORE_SEND_LAUNCH));
+    silent = 2;
+    pass(HOUR_MS);
+    assert_true(strstr(events, "[site needed]") && core_site_wait(core, 1).awaited);
+    assert_false(core_hub_source(core, &(struct msg_saved){0}));
+    silent = 0;
+    pass(LEASE_MS);
+    fetched(true, false);
+    assert_true(find(CORE_SEND_LAUNCH)->to.site == 0 && find(CORE_SEND_LAUNCH)->u.launch.step == 7);
+}
+
+static void test_a_last_checkpoint_that_is_gone_is_made_again(void **state)
+{
+    (void)state;
+    b_ends(7);
+    fetched(false, true);
+    assert_true(strstr(events, "[rollback]") && core_phase(core) == CORE_RUNNING);
+    assert_false(core_own_checkpoint(core).have);
+}
+
+static void test_a_hub_that_cannot_store_it_fails(void **state)
+{
+    (void)state;
+    b_ends(7);
+    fetched(false, false);
+    assert_ended(STOP_FAILED, "the hub cannot fetch the checkpoint of step 7 from site b");
+}
+
+static void test_an_old_checkpoint_of_a_site_is_remembered(void **state)
+{
+    (void)state;
+    b_trains(40);
+    saves(1, 3, false, true);
+    for (uint64_t step = 4; step <= 40; step++) { /* of a third site */
+        const struct own_entry e = {.what = OWN_SAVED, .sites = 4, .step = step, .ok = true};
+        log_entries[log_count] = (struct log_entry){LOG_OWN, log_count, .u.own = e};
+        log_count++;
+    }
+    log_entries[log_count] =
+        (struct log_entry){LOG_OWN, log_count, .u.own = {.what = OWN_GONE, .sites = 4}};
+    log_count++;
+    restart(true);
+    assert_true(core_own_checkpoint(core).step == 3 && core_step(core) == 3 && has_lane(1));
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        OWN_TEST(test_the_last_site_saves_before_it_leaves_and_the_run_stays),
+        OWN_TEST(test_a_stop_while_the_last_site_saves_ends_the_run),
+        OWN_TEST(test_an_error_of_the_last_site_saves_and_fails_the_run),
+        OWN_TEST(test_the_export_waits_for_the_last_checkpoint_however_long),
+        OWN_TEST(test_a_last_checkpoint_that_is_gone_is_made_again),
+        OWN_TEST(test_a_hub_that_cannot_store_it_fails),
+        OWN_TEST(test_an_old_checkpoint_of_a_site_is_remembered)};
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
