@@ -116,7 +116,6 @@ def cause_of(error: BaseException) -> str:
 
 
 def _export(module: Outputs, example: Tensors, shapes: Any, path: str, size_bytes: int) -> None:
-    import onnx
     program: Any = torch.onnx.export(module, example, input_names=module.input_names,
                                      output_names=module.output_names, dynamic_shapes=(shapes,),
                                      dynamo=True, verbose=False, opset_version=OPSET)
@@ -124,12 +123,11 @@ def _export(module: Outputs, example: Tensors, shapes: Any, path: str, size_byte
     if not memory.LARGE_BYTES < size_bytes <= ONE_FILE_BYTES:
         program.save(path, external_data=size_bytes > ONE_FILE_BYTES)
         return
-    # One file takes three copies of the weights to write, so the exporter's must go first.
+    # One file takes two copies of the weights to write, so the exporter's must go first.
     with tempfile.TemporaryDirectory(dir=Path(path).parent) as folder:
         program.save(f"{folder}/model.onnx", external_data=True)
         del program
-        memory.release_memory()
-        onnx_parts.save(onnx.load(f"{folder}/model.onnx"), Path(path), external=False)
+        onnx_parts.join_files(Path(folder, "model.onnx"), Path(path))
 
 
 def write_onnx(module: Outputs, example: Tensors, path: str) -> float:

@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import functools
 import math
+import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from .memory import release_memory
-from .progress import counted
+from .progress import counted, end_with_parent
 
 PART_BYTES = 128 << 20
 PRODUCTS = ["Conv", "ConvTranspose", "Gemm", "MatMul"]
+_JOIN = ("import sys; source, path, *sys.path[:] = sys.argv[1:]; import onnx;"
+         "onnx.save(onnx.load(source), path)")
 
 
 def save(model: Any, path: Path, external: bool) -> None:
@@ -25,6 +30,22 @@ def save(model: Any, path: Path, external: bool) -> None:
     data = Path(f"{path}.data")
     data.unlink(missing_ok=True)        # onnx appends
     onnx.save(model, path, save_as_external_data=external, location=data.name)
+
+
+def join_files(source: Path, path: Path) -> None:
+    """Writes a model whose weights are in a second file as one file.
+
+    protobuf's native encoder takes up to five copies of the weights for that, and its Python
+    encoder two. A process chooses between them when it starts.
+    """
+    release_memory()
+    done = subprocess.run(
+        [sys.executable, "-c", _JOIN, str(source), str(path), *map(str, sys.path)],
+        env={**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}, check=False,
+        stdin=subprocess.DEVNULL, capture_output=True, text=True, preexec_fn=end_with_parent())
+    if done.returncode != 0:        # the disk or the memory is full
+        cause = "".join(done.stderr.splitlines()[-1:]) or f"exit code {done.returncode}"
+        raise OSError(f"cannot write {path}: {cause}")
 
 
 def _inputs_of(nodes: Iterable[Any]) -> Iterator[str]:

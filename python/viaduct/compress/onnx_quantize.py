@@ -183,7 +183,6 @@ class Quantizer:
             yield Path(folder, "model.onnx")
 
     def _static(self, out: Path, calibration: str, operators: list[str] | None) -> None:
-        import onnx
         from onnxruntime import quantization as q
 
         def write(source: Path, to: Path) -> None:
@@ -199,7 +198,7 @@ class Quantizer:
             return
         with self._with_weights_apart() as source:
             write(source, source.with_name("quantized.onnx"))
-            onnx_parts.save(onnx.load(source.with_name("quantized.onnx")), out, external=False)
+            onnx_parts.join_files(source.with_name("quantized.onnx"), out)
 
     def _node_by_node(self, out: Path, write: Callable[[Callable[[], Any], Path], None]) -> None:
         import onnx

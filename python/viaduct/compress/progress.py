@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import IO, TypeVar
 
 from .memory import release_memory
@@ -47,21 +48,24 @@ def _last_lines(file: IO[bytes], count: int) -> list[str]:
     return [line.strip() for line in text.splitlines() if line.strip()][-count:]
 
 
+def end_with_parent() -> Callable[[], None]:
+    """For preexec_fn. A killed export starts over, and must leave nothing that writes gigabytes."""
+    prctl = ctypes.CDLL(None).prctl
+    return lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
 def run_tool(what: str, command: Sequence[str], answers_errors: bool = False,
-             read_log: Callable[[str], None] = lambda _: None) -> str:
+             read_log: Callable[[str], None] = lambda _: None, folder: Path | None = None) -> str:
     """Returns its standard output. answers_errors: that output explains a failure, if it exists.
 
-    read_log: gets the beginning of its standard error.
+    read_log: gets the beginning of its standard error. folder: its working directory.
     """
-    prctl = ctypes.CDLL(None).prctl
     release_memory()
     environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
                    if name not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as log:
-        # A killed export starts over, and must not leave a program that writes gigabytes.
         tool = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=log,
-                                env=environment,
-                                preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL))
+                                env=environment, cwd=folder, preexec_fn=end_with_parent())
         began = time.monotonic()
         while tool.poll() is None:
             try:
