@@ -397,6 +397,11 @@ static enum state probe_gguf(struct look *l)
     return probe_needs(l, export_needs, "gguf");
 }
 
+static enum state probe_imatrix(struct look *l)
+{
+    return probe_needs(l, export_needs, "imatrix");
+}
+
 static enum state probe_compressor(struct look *l)
 {
     return probe_needs(l, export_needs, "compressed-tensors");
@@ -481,6 +486,8 @@ static const struct check {
     {"GGUF export", probe_gguf, false, "export.to: [gguf]",
      "pip install transformers sentencepiece; conda install -c conda-forge llama.cpp; for the "
      "converter, set VIADUCT_LLAMA_CPP to a clone of llama.cpp"},
+    {"GGUF imatrix", probe_imatrix, false, "better GGUF files below 8 bits",
+     "conda install -c conda-forge llama.cpp, or build its target llama-imatrix"},
     {"vLLM export", probe_compressor, false, "export.to: [compressed-tensors]",
      "pip install llmcompressor, best in its own environment; set VIADUCT_LLMCOMPRESSOR_PYTHON to "
      "that Python"},

@@ -41,15 +41,25 @@ static void warn(char *lacks)
         fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(line));
 }
 
+/* Whether the export may write a type of GGUF that gains from an importance matrix. */
+static bool wants_imatrix(const struct job_spec *spec)
+{
+    const struct job_quantize *q = &spec->quantize;
+    return spec->export_to & EXPORT_GGUF && q->on &&
+           (q->bits == 4 || (q->scheme == SCHEME_AUTO && !q->bits));
+}
+
 void export_needs_warn(const struct job_spec *spec)
 {
-    char lacks[2048];
+    char lacks[2048], words[64];
     struct err ignored = ERR_INIT; /* the run asks again before its first step */
     const char *program = spec->worker.program, *formats = job_worker_exports(spec, 0),
                *end = program ? strrchr(program, '.') : NULL;
     if (!end || strcmp(end, ".py") != 0)
         return;
-    if (formats && export_needs(&spec->worker, formats, lacks, sizeof lacks, &ignored) == 0)
+    snprintf(words, sizeof words, "%s%s", formats ? formats : "",
+             wants_imatrix(spec) ? ",imatrix" : "");
+    if (formats && export_needs(&spec->worker, words, lacks, sizeof lacks, &ignored) == 0)
         warn(lacks);
     char *request = job_recovers(spec) ? job_recovery_json(spec, false) : NULL;
     if (request && recovery_needs(&spec->worker, request, lacks, sizeof lacks, &ignored) == 0)

@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from serve_rig import Models, Served
 
 from viaduct import compress
-from viaduct.compress import evaluation, llama_cpp, pretrained
+from viaduct.compress import evaluation, importance, llama_cpp, pretrained
 from viaduct.compress.layers import Layers
 from viaduct.compress.needs import ExportError
 
@@ -59,7 +59,11 @@ def test_the_smallest_gguf_that_passes_is_to_be_served(run, base):
     told = harness.report(folder)["export"]
     served, (larger,) = told["served"], told["rejected"]
     assert [m["folder"] for m in told["models"]] == ["float", "huggingface", "gguf"]
-    assert (served["method"], larger["method"], larger["passed"]) == ("Q4_K_M", "Q8_0", True)
+    assert (served["method"], larger["method"]) == ("Q4_K_M with importance matrix", "Q8_0")
+    assert larger["passed"]
+    assert served["method"] in (folder / "export/card/model-card.md").read_text()
+    written = (folder / "export/gguf/model.gguf").read_bytes()
+    assert b"quantize.imatrix.file" in written and b"attempt-" not in written
     assert served["bytes"] == (folder / "export/gguf/model.gguf").stat().st_size < larger["bytes"]
     assert (served["metric"], served["base_model"]) == ("perplexity", str(base))
     # llama.cpp and PyTorch have scored the same tokens.
@@ -163,9 +167,33 @@ def test_the_command_for_the_registry_answers_in_one_line(run, tmp_path):
     assert done.returncode == 1 and "has no model.onnx" in json.loads(done.stdout)["error"]
 
 
-def test_gguf_leaves_named_layers_in_float(base, tmp_path):
-    source, modules = tmp_path / "f16.gguf", dict(pretrained.load(base).named_modules())
-    llama_cpp.convert(base, source)
+@pytest.fixture(scope="module")
+def source(base, tmp_path_factory):
+    path = tmp_path_factory.mktemp("converted") / "f16.gguf"
+    llama_cpp.convert(base, path)
+    return path
+
+
+def test_gguf_is_written_without_an_importance_matrix(base, source, tmp_path, capfd, monkeypatch):
+    words = transformers.AutoTokenizer.from_pretrained(base)
+    rows = [sample["input_ids"] for sample in tiny_llama.samples(words)]
+    assert not importance.measure(source, lambda: rows[:2], words)
+    assert not importance.measure(source, (tmp_path / "gone").read_text, words)
+    monkeypatch.setattr(importance, "IMATRIX", "llama-absent")
+    assert not importance.measure(source, lambda: rows, words)
+    said = capfd.readouterr().err
+    assert said.count("no importance matrix") == 3 and "needs 128" in said and "gone" in said
+    assert [way.method for way in llama_cpp.ways(source, "auto", 4, [], Layers())] == ["Q4_K_M"]
+    # A matrix that the quantizer cannot read, as that of another version.
+    source.with_name(importance.MATRIX_FILE).touch()
+    ways = llama_cpp.ways(source, "auto", 4, [], Layers(), lambda: True)
+    with pytest.raises(ExportError, match="llama-quantize"):
+        next(ways).write(tmp_path)
+    assert [way.method for way in ways] == ["Q4_K_M"]
+
+
+def test_gguf_leaves_named_layers_in_float(base, source, tmp_path):
+    modules = dict(pretrained.load(base).named_modules())
     (way,) = llama_cpp.ways(source, "weight-only", 8, list(modules),
                             Layers(skip=("mlp", "lm_head")))
     way.write(tmp_path)

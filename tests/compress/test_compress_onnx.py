@@ -13,7 +13,7 @@ from export_rig import answer_of, fit, published
 from torch import nn
 
 from viaduct import compress
-from viaduct.compress import evaluation, memory, onnx_file, onnx_parts, onnx_quantize, pipeline
+from viaduct.compress import calibration, evaluation, memory, onnx_file, onnx_parts, onnx_quantize
 from viaduct.compress.batches import Data, Outputs, default_inputs
 from viaduct.compress.layers import Layers
 from viaduct.compress.needs import ExportError, missing
@@ -109,7 +109,7 @@ def test_a_misspelled_layer_is_refused(exported, encoder):
 def test_weights_in_a_second_file_and_calibration_in_pieces(encoder, tmp_path, monkeypatch):
     from onnxruntime.quantization.calibrate import HistogramCollector
     monkeypatch.setattr(onnx_file, "ONE_FILE_BYTES", 0)
-    monkeypatch.setattr(pipeline, "CALIBRATION_BYTES", 1)
+    monkeypatch.setattr(calibration, "CALIBRATION_BYTES", 1)
     held, collect = [], HistogramCollector.collect
     monkeypatch.setattr(HistogramCollector, "collect", lambda self, values: (
         held.append(max(sum(len(a) for a in each) for each in values.values())),
@@ -290,3 +290,8 @@ def test_missing_tools_are_named(monkeypatch, tmp_path):
     text = " ".join(missing(["gguf", "compressed-tensors"]))
     for word in ("llama-quantize", "convert_hf_to_gguf.py", "llmcompressor"):
         assert word in text
+    for name in "quantize", "perplexity", "tokenize":
+        (tmp_path / f"llama-{name}").touch(0o755)
+    (tmp_path / "convert_hf_to_gguf.py").touch()
+    assert "imatrix" not in " ".join(missing(["gguf"]))     # a run starts without it
+    assert "llama-imatrix" in " ".join(missing(["gguf", "imatrix"]))

@@ -104,3 +104,4 @@ def test_validate_and_doctor_name_a_missing_tool(script_spec, tmp_path):
     assert harness.viaduct("validate", script_spec, "export.to=[onnx]").stderr == ""
     parts = json.loads(harness.viaduct("doctor", "--json", env=env).stdout)["parts"]
     assert (parts["ONNX export"], parts["vLLM export"]) == (True, False)
+    assert "GGUF imatrix" in parts

@@ -7,11 +7,14 @@ cd "$(dirname "$0")/../.."
 mkdir -p build/tools/bin
 tools=$(realpath build/tools)
 
+# beside: programs that get no link, because Viaduct finds them in the folder of the others.
 choose() {
+    beside=()
     case "$1" in
         llama)
             packages=('llama.cpp=9222=cpu*')
-            programs=(llama-server llama-quantize llama-perplexity llama-bench) ;;
+            programs=(llama-server llama-quantize llama-perplexity llama-bench)
+            beside=(llama-tokenize llama-imatrix) ;;
         traefik) packages=(traefik=3.7.1) programs=(traefik) ;;
         actionlint) packages=(actionlint=1.7.12) programs=(actionlint) ;;
         kubernetes)
@@ -33,8 +36,10 @@ install() {
     echo "viaduct: installing into build/tools/$1: ${packages[*]}" >&2
     rm -rf "${tools:?}/$1"
     micromamba create -q -y --override-channels -c conda-forge -p "$tools/$1" "${packages[@]}" >&2
-    for program in "${programs[@]}"; do
+    for program in "${programs[@]}" "${beside[@]}"; do
         [ -x "$tools/$1/bin/$program" ] || { echo "tools.sh: $1 lacks $program" >&2; exit 1; }
+    done
+    for program in "${programs[@]}"; do
         ln -sfn "../$1/bin/$program" "$tools/bin/$program"
     done
     echo "${packages[*]} ${programs[*]}" >"$tools/$1/complete"

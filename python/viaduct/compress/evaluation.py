@@ -78,6 +78,11 @@ def _spread(questions: Iterable[Question]) -> list[Question]:
     return [question for _, question in kept]
 
 
+def plain_text(rows: Iterable[list[int]], tokenizer: Any) -> str:
+    """Samples of token ids as one text, without padding and other special tokens."""
+    return "\n\n".join(tokenizer.decode(row, skip_special_tokens=True) for row in rows).strip()
+
+
 def store(questions: Questions, names: Sequence[str], tokenizer: Any,
           folder: Path) -> dict[str, Any]:
     """Returns the description."""
@@ -94,7 +99,7 @@ def store(questions: Questions, names: Sequence[str], tokenizer: Any,
             "vocabulary_sha256": vocabulary_sha256(tokenizer)}
     if told["vocabulary_sha256"] and questions.tokens_at is not None:
         rows = [row.tolist() for question in kept for row in question.inputs[questions.tokens_at]]
-        text = "\n\n".join(tokenizer.decode(row, skip_special_tokens=True) for row in rows).strip()
+        text = plain_text(rows, tokenizer)
         (folder / "text.txt").write_bytes(text.encode())
         tokens = tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
         save_file({"tokens": torch.tensor(tokens, dtype=torch.int64)}, folder / "text.safetensors")

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import torch
 
 from .batches import Model
 from .evaluation import Text
+from .importance import MATRIX_FILE
 from .layers import Layers
 from .needs import CONVERTER, ExportError, llama
 from .progress import run_tool, say
@@ -59,19 +60,33 @@ def _float_options(source: Path, modules: Sequence[str], layers: Layers) -> list
 
 
 def ways(source: Path, scheme: str | None, bits: int, modules: Sequence[str],
-         layers: Layers) -> Iterator[Way]:
-    """source: the converted file. scheme None: no quantization. modules: those with weights."""
+         layers: Layers, importance: Callable[[], bool] = lambda: False) -> Iterator[Way]:
+    """source: the converted file. scheme None: no quantization. modules: those with weights.
+
+    importance: writes MATRIX_FILE beside the source, and returns whether it could.
+    """
     if scheme is None:
         yield Way("float", 16, lambda folder: os.rename(source, folder / "model.gguf"))
         return
     options = _float_options(source, modules, layers) if layers else []
+    has_matrix, unfinished = functools.cache(importance), set()
 
-    def write(kind: str, folder: Path) -> None:
-        run_tool("llama-quantize", [llama("llama-quantize"), *options, str(source),
-                                    str(folder / "model.gguf"), kind, str(torch.get_num_threads())])
+    def write(kind: str, more: Sequence[str], folder: Path) -> None:
+        unfinished.add(kind)
+        run_tool("llama-quantize", [
+            llama("llama-quantize"), *options, *more, os.path.abspath(source),
+            os.path.abspath(folder / "model.gguf"), kind, str(torch.get_num_threads())],
+            folder=source.parent)
+        unfinished.remove(kind)
 
     for kind in BITS if scheme == "auto" and not bits else ["Q4_K_M" if bits == 4 else "Q8_0"]:
-        yield Way(kind, BITS[kind], functools.partial(write, kind))
+        if kind != "Q8_0" and has_matrix():     # Q8_0 ignores it
+            yield Way(f"{kind} with importance matrix", BITS[kind],
+                      functools.partial(write, kind, ["--imatrix", MATRIX_FILE]))
+            if kind not in unfinished:
+                continue
+            say(f"gguf: trying {kind} without the importance matrix")
+        yield Way(kind, BITS[kind], functools.partial(write, kind, []))
 
 
 def wastes_avx2(log: str, cpu_info: str) -> bool:

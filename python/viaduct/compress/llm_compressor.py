@@ -13,7 +13,7 @@ import torch
 from . import evaluation, pretrained
 from .layers import Layers
 from .llama_cpp import Windows
-from .needs import ExportError, compressor_command
+from .needs import ExportError, compressor_python, own_command
 from .progress import run_tool
 from .scores import Scores, evaluate
 from .search import Way
@@ -26,7 +26,8 @@ METHODS = {"W8A16": (8, False), "W8A8 dynamic": (8, False), "W8A8 static": (8, T
 
 
 def _ask(**request: Any) -> dict[str, Any]:
-    text = run_tool("llm-compressor", compressor_command(json.dumps(request)), answers_errors=True)
+    command = own_command(compressor_python(), "llm-compressor", json.dumps(request))
+    text = run_tool("llm-compressor", command, answers_errors=True)
     answer = json.loads(text.splitlines()[-1])
     if "error" in answer:
         raise ExportError(f"llm-compressor: {answer['error']}")

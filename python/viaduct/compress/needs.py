@@ -17,6 +17,7 @@ from ..errors import ViaductError
 
 CONVERTER = "convert_hf_to_gguf.py"
 LLAMA_PROGRAMS = ("llama-quantize", "llama-perplexity", "llama-tokenize")
+IMATRIX = "llama-imatrix"       # the export works without it
 PACKAGES = {"onnx": ("onnx", "onnxscript", "onnxruntime"), "quantize": ("onnx", "onnxruntime"),
             "gguf": ("transformers", "sentencepiece"), "compressed-tensors": ("transformers",)}
 WITHOUT = "Or train without: export.to=[safetensors] export.quantize=null"
@@ -51,7 +52,8 @@ def _how_to_get(names: list[str]) -> str:
         ways.append("Install the programs, such as by: conda install -c conda-forge llama.cpp")
     if CONVERTER in names:
         ways.append("For the converter, clone llama.cpp and set VIADUCT_LLAMA_CPP to that folder")
-    return f"GGUF needs {', '.join(names)} of llama.cpp, not found on the PATH. {'. '.join(ways)}"
+    what = "GGUF's importance matrix" if names == [IMATRIX] else "GGUF"
+    return f"{what} needs {', '.join(names)} of llama.cpp, not found on the PATH. {'. '.join(ways)}"
 
 
 def llama(name: str) -> str:
@@ -59,7 +61,7 @@ def llama(name: str) -> str:
     path = _find_llama(name)
     if path is None:
         raise ExportError(_how_to_get([name]))
-    return path
+    return os.path.abspath(path)
 
 
 def compressor_python() -> str:
@@ -67,14 +69,14 @@ def compressor_python() -> str:
     return os.environ.get("VIADUCT_LLMCOMPRESSOR_PYTHON") or sys.executable
 
 
-def compressor_command(request: str) -> list[str]:
+def own_command(python: str, verb: str, request: str) -> list[str]:
     """Loads this package by its path: its parent folder may hold another version of torch."""
     start = ("import importlib.util as u, runpy, sys;"
              "s = u.spec_from_file_location('viaduct', sys.argv.pop(1));"
              "sys.modules['viaduct'] = m = u.module_from_spec(s); s.loader.exec_module(m);"
              "runpy.run_module('viaduct.compress', run_name='__main__')")
     package = Path(__file__).resolve().parents[1] / "__init__.py"
-    return [compressor_python(), "-c", start, str(package), "llm-compressor", request]
+    return [python, "-c", start, str(package), verb, request]
 
 
 def _has_compressor() -> bool:
@@ -95,7 +97,10 @@ def _torch_version() -> str | None:
 
 
 def missing(formats: Iterable[str]) -> list[str]:
-    """A sentence for each thing that these formats lack here, with the way to get it."""
+    """A sentence for each thing that these formats lack here, with the way to get it.
+
+    The word imatrix stands for the optional importance matrix of GGUF.
+    """
     words, lacks, torch = list(formats), [], _torch_version()
     if "onnx" in words and torch and versions.older(torch, versions.TORCH_FOR_ONNX):
         lacks.append(f"the export to ONNX needs torch {versions.TORCH_FOR_ONNX} or newer; this is "
@@ -108,6 +113,8 @@ def missing(formats: Iterable[str]) -> list[str]:
     programs = [name for name in (*LLAMA_PROGRAMS, CONVERTER) if not _find_llama(name)]
     if "gguf" in words and programs:
         lacks.append(_how_to_get(programs))
+    elif "imatrix" in words and not _find_llama(IMATRIX):
+        lacks.append(f"{_how_to_get([IMATRIX])}. Without it, types below 8 bits lose more quality")
     if "compressed-tensors" in words and not _has_compressor():
         lacks.append(f"compressed-tensors needs llmcompressor, which {compressor_python()} lacks. "
                      "Install it with pip into an environment of its own, and set "

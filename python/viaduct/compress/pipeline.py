@@ -3,14 +3,15 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import evaluation, llama_cpp, memory, pretrained, speed
-from .batches import FirstBatches, Model, Tensors, forward_names, to_cpu, values_of
+from . import evaluation, importance, llama_cpp, memory, pretrained, speed
+from .batches import FirstBatches, Model, forward_names
+from .calibration import Samples
 from .layers import Layers
 from .llm_compressor import Compressor
 from .needs import ExportError, check_packages
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from ..export import Work
 
 JUDGED = 2048                   # training samples for the gate when there is no evaluation data
-CALIBRATION_BYTES = 64 << 20    # of the modules' outputs for one batch of calibration
 MERGE_BOUND = 1e-3              # of the merged model's output, as a share of the largest value
 
 
@@ -49,6 +49,7 @@ class Pipeline:
         work, formats = self.work, self.request["formats"]
         check_packages(",".join(formats))       # `viaduct export` may use another Python
         self.example = work.wrap(work.example())
+        self._samples = Samples(work, self.example)
         self.inner = pretrained.find(work.model)
         self.dtype = getattr(self.inner, "dtype", torch.float32)
         self._keep_weights()
@@ -170,35 +171,6 @@ class Pipeline:
         self.answer["trained_speed"] = self.speeds[0] if pruned and self.references else None
         return bool(record["passed"])
 
-    # ---- calibration ----
-    def _samples(self) -> Iterator[Tensors]:
-        """Training samples, in batches whose values fit into CALIBRATION_BYTES."""
-        left = self.wants["images"]
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(self.request["seed"])
-            for batch in self.work.training_data(self.request["seed"]):
-                inputs = tuple(t[:left] for t in values_of(self.work.inputs(to_cpu(batch))))
-                size = sum(t[0].numel() for t in inputs) * self._bytes_per_input
-                yield from zip(*(t.split(max(1, int(CALIBRATION_BYTES / size))) for t in inputs))
-                left -= len(inputs[0])
-                if left <= 0:
-                    return
-
-    @functools.cached_property
-    def _bytes_per_input(self) -> float:
-        """What the modules put out for each element of the inputs."""
-        sizes = [1]
-        hooks = [each.register_forward_hook(lambda _, __, out: sizes.append(
-            4 * out.numel() if isinstance(out, torch.Tensor) else 0))
-            for each in self.work.model.modules() if not isinstance(each, torch.jit.ScriptModule)]
-        try:
-            self.work.call(*self.example)
-        finally:
-            for hook in hooks:
-                hook.remove()
-        memory.release_memory()
-        return sum(sizes) / sum(t.numel() for t in self.example)
-
     # ---- formats ----
     def _quantize_onnx(self) -> None:
         if not self.wants:
@@ -266,8 +238,11 @@ class Pipeline:
         references = self._both(lambda what: windows.score_model(
             pretrained.as_function(self.inner, names), names, what))
         modules = [name for name, each in self.inner.named_modules() if hasattr(each, "weight")]
+        assert self.questions and self.questions.tokens_at is not None
+        rows = functools.partial(self._samples.rows, self.questions.tokens_at)
         ways = llama_cpp.ways(path, self.wants.get("scheme"), self.wants.get("bits", 0), modules,
-                              self.layers)
+                              self.layers,
+                              lambda: importance.measure(path, rows, self.work.tokenizer))
         self.gate.search(self.top / "gguf", "gguf", ways,
                          lambda trial: (windows.score_file(trial / "model.gguf"), references),
                          lambda trial: windows.speed_of(trial / "model.gguf"))
