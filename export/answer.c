@@ -71,6 +71,23 @@ static struct gate gate_of(const json_t *o)
                          real(o, "max_drop")};
 }
 
+static void read_server(const json_t *o, struct in_server *out)
+{
+    const char *outcome = string(o, "outcome");
+    *out = (struct in_server){.outcome = strcmp(outcome, "passed") == 0   ? REGISTRY_PASSED
+                                         : strcmp(outcome, "failed") == 0 ? REGISTRY_FAILED
+                                                                          : REGISTRY_UNKNOWN,
+                              .stand_in = truth(o, "stand_in"),
+                              .score = real(o, "score"),
+                              .p50_ms = real(o, "p50_ms"),
+                              .p99_ms = real(o, "p99_ms"),
+                              .samples = count(o, "samples"),
+                              .memory_bytes = count(o, "memory_bytes")};
+    text_shorten(out->text, sizeof out->text, string(o, "text"));
+    text_shorten(out->name, sizeof out->name, string(o, "server"));
+    ONE_OF(o, "metric", out->metric, "accuracy", "perplexity");
+}
+
 static bool read_verdict(const json_t *o, struct verdict *v)
 {
     *v = (struct verdict){.quantized = truth(o, "quantized"),
@@ -83,6 +100,8 @@ static bool read_verdict(const json_t *o, struct verdict *v)
                           .own = gate_of(json_object_get(o, "gate")),
                           .speed = speed_of(json_object_get(o, "speed"))};
     text_shorten(v->method, sizeof v->method, string(o, "method"));
+    if (json_is_object(json_object_get(o, "server")))
+        read_server(json_object_get(o, "server"), &v->server);
     ONE_OF(o, "metric", v->metric, "accuracy", "perplexity", "loss", "custom");
     return ONE_OF(o, "folder", v->folder, "float", "quantized", "huggingface", "gguf",
                   "compressed-tensors") &&
@@ -182,19 +201,7 @@ int script_answer_decode(const void *text, size_t size, struct stage *s, struct 
 int server_answer_decode(const void *text, size_t size, struct in_server *out, struct err *err)
 {
     json_t *o = json_loadb(text, size, JSON_REJECT_DUPLICATES, NULL);
-    const char *outcome = string(o, "outcome");
-    *out = (struct in_server){.outcome = strcmp(outcome, "passed") == 0   ? REGISTRY_PASSED
-                                         : strcmp(outcome, "failed") == 0 ? REGISTRY_FAILED
-                                                                          : REGISTRY_UNKNOWN,
-                              .stand_in = truth(o, "stand_in"),
-                              .score = real(o, "score"),
-                              .p50_ms = real(o, "p50_ms"),
-                              .p99_ms = real(o, "p99_ms"),
-                              .samples = count(o, "samples"),
-                              .memory_bytes = count(o, "memory_bytes")};
-    text_shorten(out->text, sizeof out->text, string(o, "text"));
-    text_shorten(out->name, sizeof out->name, string(o, "server"));
-    ONE_OF(o, "metric", out->metric, "accuracy", "perplexity");
+    read_server(o, out);
     int rc = out->text[0] ? 0
                           : err_set(err, ERR_FAILED, "%s",
                                     *string(o, "error") ? string(o, "error") : "no valid answer");

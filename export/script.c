@@ -131,6 +131,8 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
     const char *formats[SCRIPT_FORMATS];
     job_script_formats(spec, formats);
     add_words(p, "formats", formats, ARRAY_LEN(formats));
+    if (server_has_limits(spec))
+        page_add(p, "\"serve\":%s,", spec->serve);
     page_add(p, "\"safetensors\":%s,\"max_total_drop\":%.17g,\"quantize\":%s",
              needs_safetensors(spec) ? "true" : "false", job_max_total_drop(spec),
              q->on ? "{" : "null");
@@ -247,6 +249,8 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     secrets_mask_of_run(s->run, s->verdicts.failure);
     secrets_mask_of_run(s->run, s->verdicts.base_model);
     secrets_mask_of_run(s->run, s->verdicts.unjudged);
+    for (unsigned i = 0; i < s->verdicts.count; i++)
+        secrets_mask_of_run(s->run, s->verdicts.at[i].server.text);
     if (rc < 0)
         secrets_mask_of_run(s->run, err->text);
     free(text);

@@ -6,10 +6,15 @@
 
 #define ANSWER_BYTES 4096
 
+bool server_has_limits(const struct job_spec *spec)
+{
+    return spec->serve && strstr(spec->serve, "\"limits\": {\"");
+}
+
 bool server_wanted(const struct stage *s)
 {
-    const char *serve = s->job.spec.serve;
-    return serve && strstr(serve, "\"limits\": {\"") && verdicts_served(&s->verdicts);
+    const struct verdict *v = verdicts_served(&s->verdicts);
+    return server_has_limits(&s->job.spec) && v && !v->server.text[0];
 }
 
 /* python/viaduct/compress/in_server.py reads the request. */

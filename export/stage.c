@@ -288,7 +288,7 @@ static int finish(struct stage *s, struct err *err)
     TRY(attempt_sweep(s->export_dir, err)); /* the files that were replaced */
     TRY(path_in(s->export_dir, stage_pruned(s) ? "trained" : "float", kept, err));
     lineage_original(s, kept);
-    TRY(verdicts_check(&s->verdicts, kept, err));
+    TRY(verdicts_check(&s->verdicts, kept, s->job.spec.recovery.teacher != NULL, err));
     TRY(judge_check_registry(s, err));
     log_info(&s->log, "step %llu evaluated and published", (unsigned long long)s->trained_steps);
     return 0;

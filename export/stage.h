@@ -100,6 +100,8 @@ int judge_complete(struct stage *s, struct err *err);
 int judge_check_registry(const struct stage *s, struct err *err);
 
 /* ---- server.c ---- */
+bool server_has_limits(const struct job_spec *spec);
+/* Not if the script has measured the model while it chose among its candidates. */
 bool server_wanted(const struct stage *s);
 /* A model that misses a limit fails the gate. A server that does not start only warns. */
 int server_measure(struct stage *s, struct err *err);

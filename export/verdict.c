@@ -14,18 +14,35 @@ const struct verdict *verdicts_published(const struct verdicts *all, const char 
     return NULL;
 }
 
-/* NULL: the server was not asked. */
-static const struct verdict *measured(const struct verdicts *all)
+/* Whether another way to write its format has passed. */
+static bool is_replaced(const struct verdicts *all, const struct verdict *v)
+{
+    const struct verdict *chosen = verdicts_published(all, v->folder);
+    return chosen && chosen->passed;
+}
+
+static bool asked_server(const struct verdicts *all)
 {
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
         if (v->server.text[0])
-            return v;
-    return NULL;
+            return true;
+    return false;
+}
+
+/* The smallest model that has missed serve.limits with no other in its place, or NULL. */
+static const struct verdict *missed_limits(const struct verdicts *all)
+{
+    const struct verdict *best = NULL;
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->server.text[0] && v->server.outcome == REGISTRY_FAILED && !is_replaced(all, v) &&
+            (!best || v->bytes < best->bytes))
+            best = v;
+    return best;
 }
 
 bool verdicts_missed_limits(const struct verdicts *all)
 {
-    return measured(all) && measured(all)->server.outcome == REGISTRY_FAILED;
+    return missed_limits(all) != NULL;
 }
 
 bool verdicts_unjudged(const struct verdicts *all)
@@ -40,10 +57,9 @@ const struct verdict *verdicts_failed(const struct verdicts *all)
 {
     const struct verdict *best = NULL;
     if (verdicts_missed_limits(all))
-        return measured(all);
+        return missed_limits(all);
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
-        const struct verdict *chosen = verdicts_published(all, v->folder);
-        if (v->passed || (chosen && chosen->passed))
+        if (v->passed || is_replaced(all, v))
             continue;
         if (!best || (strcmp(best->folder, v->folder) == 0 &&
                       (v->total.low95 > best->total.low95 || isnan(best->total.low95))))
@@ -101,7 +117,19 @@ void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
                  0 - g->max_drop);
 }
 
-int verdicts_check(const struct verdicts *all, const char *kept, struct err *err)
+static const char *way_out(const struct verdict *v, bool recovered)
+{
+    bool pruned = strcmp(v->method, "pruned") == 0;
+    if (recovered && v->quantized)
+        return "change export.quantize, export.shrink or export.recover";
+    if (recovered && pruned)
+        return "remove less (export.shrink, export.prune) or raise export.recover.steps";
+    return v->quantized ? "change or remove export.quantize"
+           : pruned     ? "prune less or for more epochs"
+                        : "choose another format";
+}
+
+int verdicts_check(const struct verdicts *all, const char *kept, bool recovered, struct err *err)
 {
     char text[VERDICT_TEXT_BYTES];
     const struct verdict *v = verdicts_failed(all);
@@ -113,8 +141,9 @@ int verdicts_check(const struct verdicts *all, const char *kept, struct err *err
         return err_set(err, ERR_JOB,
                        "the gate failed: %s (%.80s) misses serve.limits %s. The uncompressed model "
                        "is in %s. Change serve.limits or export.quantize with `viaduct export RUN "
-                       "KEY=VALUE`",
-                       v->format, v->method, v->server.text, kept);
+                       "KEY=VALUE`%s",
+                       v->format, v->method, v->server.text, kept,
+                       recovered ? ", or change export.shrink or export.recover" : "");
     verdict_text(v, text);
     return err_set(
         err, ERR_JOB,
@@ -122,10 +151,7 @@ int verdicts_check(const struct verdicts *all, const char *kept, struct err *err
         "is in %s. Allow a larger drop with `viaduct export RUN KEY=VALUE`, evaluate on "
         "more samples, or %s",
         v->quantized ? "the best of the quantized models" : "the float model", v->format, v->method,
-        text, is_by_max_drop(v) ? "max_drop" : "max_total_drop", kept,
-        v->quantized                       ? "change or remove export.quantize"
-        : strcmp(v->method, "pruned") == 0 ? "prune less or for more epochs"
-                                           : "choose another format");
+        text, is_by_max_drop(v) ? "max_drop" : "max_total_drop", kept, way_out(v, recovered));
 }
 
 static const char *outcome(const struct verdict *v)
@@ -164,9 +190,11 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
         page_add(p, "\n%s%s\n", remark(all), all->unjudged);
     if (all->base_model[0])
         page_add(p, "\nBase model: `%s`.\n", all->base_model);
-    const struct verdict *v = measured(all);
-    if (v)
-        page_add(p, "\n## In the server\n\n%s (%s), %s.\n", v->format, v->method, v->server.text);
+    if (asked_server(all))
+        page_add(p, "\n## In the server\n");
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->server.text[0])
+            page_add(p, "\n%s (%s), %s.\n", v->format, v->method, v->server.text);
 }
 
 void verdicts_html(const struct verdicts *all, struct page *p)
@@ -190,12 +218,16 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_escape(p, all->unjudged);
         page_add(p, "</p>");
     }
-    const struct verdict *v = measured(all);
-    if (v) {
-        page_add(p, "<h2>In the server</h2><p>%s, ", v->format);
-        page_escape(p, v->server.text);
-        page_add(p, ".</p>");
-    }
+    if (asked_server(all))
+        page_add(p, "<h2>In the server</h2>");
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (v->server.text[0]) {
+            page_add(p, "<p>%s (", v->format);
+            page_escape(p, v->method);
+            page_add(p, "), ");
+            page_escape(p, v->server.text);
+            page_add(p, ".</p>");
+        }
 }
 
 /* ---- JSON ---- */

@@ -61,13 +61,14 @@ const struct verdict *verdicts_failed(const struct verdicts *all);
 const struct verdict *verdicts_served(const struct verdicts *all);
 /* Whether a compressed model has not been compared with the model as trained. */
 bool verdicts_unjudged(const struct verdicts *all);
-/* Whether a model has missed serve.limits. */
+/* Whether a model has missed serve.limits, and no other one has taken its place. */
 bool verdicts_missed_limits(const struct verdicts *all);
 
 /* "perplexity 10.06, as trained 9.99; loss +0.30 % ...", with the limit that decided. */
 void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES]);
-/* ERR_JOB with the way out, or 0. kept: the folder of the uncompressed model. */
-int verdicts_check(const struct verdicts *all, const char *kept, struct err *err);
+/* ERR_JOB with the way out, or 0. kept: the folder of the uncompressed model. recovered: a
+ * recovery run has made the model. */
+int verdicts_check(const struct verdicts *all, const char *kept, bool recovered, struct err *err);
 
 /* "evaluation":…,"models":[…],"rejected":[…],"served":… */
 void verdicts_json(const struct verdicts *all, struct page *p);

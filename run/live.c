@@ -505,7 +505,8 @@ static void print_gate(FILE *out, const char *run_dir, const json_t *export)
             bool passed = json_is_true(json_object_get(m, "passed"));
             const char *server = string(json_object_get(m, "server"), "text");
             if (*server)
-                fprintf(out, "  %-18s %s, %s\n", "serve.limits", string(m, "format"), server);
+                fprintf(out, "  %-18s %s (%s), %s\n", "serve.limits", string(m, "format"),
+                        string(m, "method"), server);
             if (passed && strcmp(string(m, "folder"), "float") == 0 &&
                 strcmp(string(m, "method"), "float") == 0)
                 continue;

@@ -60,7 +60,7 @@ def test_the_smallest_gguf_that_passes_is_to_be_served(run, base):
     served, (larger,) = told["served"], told["rejected"]
     assert [m["folder"] for m in told["models"]] == ["float", "huggingface", "gguf"]
     assert (served["method"], larger["method"]) == ("Q4_K_M with importance matrix", "Q8_0")
-    assert larger["passed"]
+    assert larger["passed"] and larger["server"]["passed"]
     assert served["method"] in (folder / "export/card/model-card.md").read_text()
     written = (folder / "export/gguf/model.gguf").read_bytes()
     assert b"quantize.imatrix.file" in written and b"attempt-" not in written

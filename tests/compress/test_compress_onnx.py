@@ -19,6 +19,7 @@ from viaduct.compress.layers import Layers
 from viaduct.compress.needs import ExportError, missing
 from viaduct.compress.questions import Questions
 from viaduct.compress.scores import Scores, decide, evaluate
+from viaduct.compress.search import Gate, References, Way
 
 WORDS, WIDTH = 256, 64
 
@@ -280,6 +281,29 @@ def test_nan_never_passes():
     good, bad = (Scores("loss", torch.tensor([-1.0, v]).double(), 1.0) for v in (-1, math.nan))
     assert decide(good, good, 0, 1)["passed"]
     assert not decide(good, bad, 1, 1)["passed"]
+
+
+@pytest.mark.parametrize(("outcomes", "asked", "chosen"), [
+    ({8: "passed", 4: "failed", 5: "passed"}, [8, 4, 5], [5]),
+    ({8: "failed", 4: "passed"}, [8, 4], [4]),
+    (dict.fromkeys((8, 4, 5, 6), "failed"), [8, 4, 5, 6], []),
+    ({8: "unknown", 4: "failed", 5: "unknown"}, [4], [5]),
+    ({8: "no server"}, [], [4])])
+def test_the_next_candidate_follows_one_that_misses_the_limits(tmp_path, monkeypatch, outcomes,
+                                                               asked, chosen):
+    monkeypatch.setattr("viaduct.compress.search.release_memory", lambda: None)     # it is slow
+
+    def server(folder):
+        outcome = outcomes[(folder / "model.gguf").stat().st_size]
+        return {} if outcome == "no server" else {"outcome": outcome, "server": "a", "text": "b"}
+
+    gate, scores = Gate(0, 0, 1, {"gguf": server}), Scores("accuracy", torch.ones(4).double())
+    ways = [Way(str(bits), bits, lambda to, n=bits: (to / "model.gguf").write_bytes(bytes(n)))
+            for bits in (8, 4, 5, 6)]
+    gate.search(tmp_path / "gguf", "gguf", ways, lambda _: (scores, References(scores, scores)))
+    assert [m["bytes"] for m in gate.records if "server" in m] == asked
+    assert [m["bytes"] for m in gate.records if m["published"]] == chosen
+    assert [path.stat().st_size for path in tmp_path.glob("*/model.gguf")] == chosen
 
 
 def test_missing_tools_are_named(monkeypatch, tmp_path):

@@ -12,7 +12,7 @@ from ..serve.versions import Version, image_signature
 
 
 def measure(request: dict[str, Any]) -> dict[str, Any]:
-    """export/server.c asks, and export/answer.c reads the answer."""
+    """export/server.c or the search for `auto` asks, and export/answer.c reads the answer."""
     # The settings that `promote` will measure with, but class names are no part of the gate.
     settings = replace(Settings().changed(request["serve"]), labels=None)
     evaluation = Path(request["evaluation"]).resolve()

@@ -20,7 +20,7 @@ from .onnx_quantize import Quantizer
 from .progress import say
 from .questions import Questions
 from .scores import Scores, evaluate
-from .search import Gate, References
+from .search import Gate, References, ask_server
 from .tensor_file import save_file
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 JUDGED = 2048                   # training samples for the gate when there is no evaluation data
 MERGE_BOUND = 1e-3              # of the merged model's output, as a share of the largest value
+SERVED_FIRST = ("gguf", "compressed-tensors", "onnx")       # as export/verdict.c prefers them
 
 
 class Pipeline:
@@ -58,6 +59,9 @@ class Pipeline:
         if formats:
             self._merge()
             memory.move_to_file(work.model, self.top)
+        if self.wants.get("scheme") == "auto" and self.request.get("serve"):
+            served = next((each for each in SERVED_FIRST if each in formats), "")
+            self.gate.servers[served] = functools.partial(self._in_server, served)
         if self._write_float():
             steps = {"onnx": self._quantize_onnx, "huggingface": self._huggingface,
                      "gguf": self._gguf, "compressed-tensors": self._compressed_tensors}
@@ -183,6 +187,11 @@ class Pipeline:
             self._onnx_speed)
         self.answer["quantized"] = next((each["speed"] for each in self.gate.records
                                          if each["published"] and each["quantized"]), None)
+
+    def _in_server(self, format_: str, folder: Path) -> dict[str, Any]:
+        return ask_server(format=format_, serve=self.request["serve"], folder=str(folder),
+                          evaluation=str(self.top / "evaluation"),
+                          signature=self.answer.get("signature", ""))
 
     def _onnx_speed(self, folder: Path) -> dict[str, Any]:
         times = latency_ms(str(folder / "model.onnx"), self.example)

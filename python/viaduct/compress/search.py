@@ -1,15 +1,17 @@
 """Tries ways to write one format, and keeps the smallest result that passes the gate."""
 from __future__ import annotations
 
+import json
 import shutil
+import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .memory import release_memory
-from .needs import ExportError
-from .progress import say
+from .needs import ExportError, own_command
+from .progress import run_tool, say
 from .scores import Scores, decide
 
 MAIN_FILES = {"onnx": "model.onnx", "gguf": "model.gguf", "safetensors": "model.safetensors"}
@@ -36,6 +38,15 @@ def size_bytes(folder: Path, format_: str) -> int:
     return sum(path.stat().st_size for path in folder.glob(pattern))
 
 
+def ask_server(**request: Any) -> dict[str, Any]:
+    """`in_server.measure` in a process of its own, so that the server ends with the export."""
+    command = own_command(sys.executable, "in-server", json.dumps({"sizes": [0] * 4, **request}))
+    try:
+        return json.loads(run_tool("the server", command, answers_errors=True).splitlines()[-1])
+    except ExportError:
+        return {}
+
+
 @dataclass
 class Gate:
     """Keeps a record of each model that it saw; export/answer.c reads them."""
@@ -43,6 +54,8 @@ class Gate:
     max_drop: float
     max_total_drop: float
     seed: int
+    # For the format whose candidates must meet serve.limits: what `ask_server` answers.
+    servers: dict[str, Callable[[Path], dict[str, Any]]] = field(default_factory=dict)
     records: list[dict[str, Any]] = field(default_factory=list)
 
     def judge(self, folder: Path, format_: str, method: str, scores: Scores | None,
@@ -62,6 +75,17 @@ class Gate:
         say(f"{format_}, {method}: {scores.metric} {scores.value:.4f}, as trained "
             f"{references.trained.value:.4f}: {'passed' if record['passed'] else 'failed'}")
         return record
+
+    def _hold_to_limits(self, folder: Path, record: dict[str, Any]) -> None:
+        """If the server cannot tell, the stage asks again for the chosen file, and warns."""
+        format_ = record["format"]
+        told = self.servers[format_](folder)
+        if told.get("outcome") not in ("passed", "failed"):
+            if "server" not in told:        # else it runs, and can tell whether another one fails
+                del self.servers[format_]
+            return
+        record.update(server=told, passed=told["outcome"] == "passed")
+        say(f"{format_}, {record['method']}: serve.limits {told['text']}")
 
     def search(self, folder: Path, format_: str, ways: Iterable[Way],
                measure: Callable[[Path], tuple[Scores, References]],
@@ -94,6 +118,8 @@ class Gate:
             judged = True
             record = self.judge(trial, format_, way.method, scores, references, way.bits < 16)
             record["speed"] = how_fast
+            if record["passed"] and format_ in self.servers:
+                self._hold_to_limits(trial, record)
             if record["passed"]:
                 shutil.rmtree(folder, ignore_errors=True)
                 trial.rename(folder)

@@ -1,0 +1,98 @@
+/* What the stage makes of a script's candidates, and its advice when none is good. */
+#include <setjmp.h>
+#include <stdarg.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include <cmocka.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "export/stage.h"
+
+#define FLOAT(method, passed)                                                            \
+    "{\"models\":[{\"folder\":\"float\",\"format\":\"safetensors\",\"metric\":\"loss\"," \
+    "\"file\":\"model.safetensors\",\"method\":\"" method "\",\"passed\":" #passed ","   \
+    "\"published\":" #passed "}"
+#define GGUF(method, bytes, passed, outcome)                                                   \
+    ",{\"folder\":\"gguf\",\"format\":\"gguf\",\"file\":\"model.gguf\",\"metric\":\"loss\","   \
+    "\"quantized\":true,\"method\":\"" method "\",\"bytes\":" #bytes ",\"passed\":" #passed    \
+    ",\"published\":" #passed ",\"server\":{\"outcome\":\"" outcome "\",\"text\":\"by " method \
+    "\"}}"
+
+static struct stage *stage_of(const char *answer)
+{
+    struct err err = ERR_INIT;
+    struct stage *s = calloc(1, sizeof *s);
+    assert_non_null(s);
+    assert_int_equal(script_answer_decode(answer, strlen(answer), s, &err), 0);
+    s->job.spec.serve = "{\"limits\": {\"p50_ms\": 1}}";
+    return s;
+}
+
+static void a_larger_file_takes_the_place_of_one_that_misses_the_limits(void **state)
+{
+    struct err err = ERR_INIT;
+    struct page card = {0};
+    struct stage *s = stage_of(FLOAT("float", true) GGUF("Q4", 4, false, "failed")
+                                   GGUF("Q5", 5, true, "passed") "]}");
+    (void)state;
+    assert_int_equal(verdicts_check(&s->verdicts, "kept", false, &err), 0);
+    assert_ptr_equal(verdicts_served(&s->verdicts), &s->verdicts.at[2]);
+    assert_false(server_wanted(s));
+    verdicts_markdown(&s->verdicts, &card);
+    assert_non_null(strstr(card.at, "gguf (Q4), by Q4.\n\ngguf (Q5), by Q5."));
+    page_free(&card);
+    free(s);
+}
+
+static void the_stage_asks_again_if_the_server_could_not_tell(void **state)
+{
+    struct err err = ERR_INIT;
+    struct stage *s =
+        stage_of(FLOAT("float", true) GGUF("Q8", 8, false, "failed") GGUF("Q4", 4, true, "") "]}");
+    (void)state;
+    s->verdicts.at[2].server = (struct in_server){0};
+    assert_int_equal(verdicts_check(&s->verdicts, "kept", false, &err), 0);
+    assert_true(server_wanted(s));
+    free(s);
+}
+
+static void the_gate_fails_if_all_miss_the_limits(void **state)
+{
+    struct err err = ERR_INIT;
+    struct stage *s = stage_of(FLOAT("float", true) GGUF("Q8", 8, false, "failed")
+                                   GGUF("Q4", 4, false, "failed") "]}");
+    (void)state;
+    assert_null(verdicts_served(&s->verdicts));
+    assert_int_equal(verdicts_check(&s->verdicts, "kept", false, &err), ERR_JOB);
+    assert_non_null(strstr(err.text, "misses serve.limits by Q4"));
+    free(s);
+}
+
+static void the_advice_names_the_keys_of_a_recovery(void **state)
+{
+    static const char *const answers[] = {
+        FLOAT("pruned", false) "]}", FLOAT("pruned", true) GGUF("Q4", 4, false, "") "]}",
+        FLOAT("pruned", true) GGUF("Q4", 4, false, "failed") "]}"};
+    (void)state;
+    for (unsigned i = 0; i < 2 * sizeof answers / sizeof *answers; i++) {
+        struct err err = ERR_INIT;
+        struct stage *s = stage_of(answers[i / 2]);
+        bool recovered = i % 2;
+        assert_int_equal(verdicts_check(&s->verdicts, "kept", recovered, &err), ERR_JOB);
+        assert_int_equal(strstr(err.text, "export.shrink") != NULL, recovered);
+        assert_int_equal(strstr(err.text, "export.recover") != NULL, recovered);
+        free(s);
+    }
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(a_larger_file_takes_the_place_of_one_that_misses_the_limits),
+        cmocka_unit_test(the_stage_asks_again_if_the_server_could_not_tell),
+        cmocka_unit_test(the_gate_fails_if_all_miss_the_limits),
+        cmocka_unit_test(the_advice_names_the_keys_of_a_recovery)};
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
