@@ -1,5 +1,6 @@
 """The gate and the ONNX files of a script's model."""
 import copy
+import itertools
 import json
 import math
 import os
@@ -15,10 +16,11 @@ from torch import nn
 from viaduct import compress
 from viaduct.compress import calibration, evaluation, memory, onnx_file, onnx_parts, onnx_quantize
 from viaduct.compress.batches import Data, Outputs, default_inputs
+from viaduct.compress.blind_metric import Probe
 from viaduct.compress.layers import Layers
 from viaduct.compress.needs import ExportError, missing
 from viaduct.compress.questions import Questions
-from viaduct.compress.scores import Scores, decide, evaluate
+from viaduct.compress.scores import Metric, Question, Scores, decide, evaluate
 from viaduct.compress.search import Gate, References, Way
 
 WORDS, WIDTH = 256, 64
@@ -281,6 +283,56 @@ def test_nan_never_passes():
     good, bad = (Scores("loss", torch.tensor([-1.0, v]).double(), 1.0) for v in (-1, math.nan))
     assert decide(good, good, 0, 1)["passed"]
     assert not decide(good, bad, 1, 1)["passed"]
+
+
+def right(output, batch):
+    return output.argmax(1) == batch[1]
+
+
+def only_finite(output, batch):
+    assert output.abs().max() < 100
+    return torch.ones(len(output))
+
+
+SAME = nn.Identity()
+POINTS = [(torch.eye(3), torch.tensor([0, 1, 0])), (torch.eye(3)[:2], torch.tensor([0, 1]))]
+LABELS = itertools.cycle([labels for _, labels in POINTS])
+
+
+@pytest.mark.parametrize(("metric", "blind"), [
+    (right, False),
+    (only_finite, False),
+    (lambda out, batch: (out.numpy() > 0.5).sum(1), False),
+    (lambda out, batch: -(out - SAME(batch[0])).abs().sum(1), False),
+    (lambda out, batch: out.argmax(1) == next(LABELS), False),
+    (lambda out, batch: right(out, batch) if len(out) == 2 else torch.ones(3), False),
+    (lambda out, batch: out[:, 0] == 7, False),     # no sample is right, with any output
+    (lambda out, batch: right(SAME(batch[0]), batch), True),
+    (lambda out, batch: right(batch[0].to(out.cpu().dtype), batch), True),
+    (lambda out, batch: SAME(batch[0]).sum(1) + 0 * out[:, 0], True),
+    (lambda out, batch: torch.zeros(len(out), device=out.device), True)])
+def test_a_metric_that_ignores_the_output_is_found(metric, blind):
+    probe, questions = Probe(), [Question(batch[:1], batch[1], batch) for batch in POINTS]
+    scores = evaluate(probe.recording(lambda x: (x,)), questions, Metric("custom", function=metric),
+                      "test")
+    assert probe.is_blind(metric, questions, scores.values, SAME) == blind
+
+
+def test_such_a_metric_is_refused_only_where_it_blinds_the_gate(encoder, tmp_path):
+    model, data = copy.deepcopy(encoder[0]), encoder[1]
+
+    def of_model(_, batch):
+        return right(model(batch[0]), batch)
+
+    answer = answer_of(tmp_path / "a", model, data, ["onnx"], {}, metric=of_model)
+    assert "first argument" in answer["failure"] and list(published(answer)) == ["float"]
+    assert "failure" not in answer_of(tmp_path / "b", model, data, [], metric=of_model)
+    # The weights before and after pruning go into the module that this metric calls.
+    pruned = {"trained": encoder[0].state_dict()}
+    assert published(answer_of(tmp_path / "c", model, data, [], metric=of_model, **pruned))
+    with pytest.raises(ExportError, match="first argument"):
+        answer_of(tmp_path / "d", model, data, [], **pruned,
+                  metric=lambda _, batch: right(encoder[0](batch[0]), batch))
 
 
 @pytest.mark.parametrize(("outcomes", "asked", "chosen"), [

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import evaluation, importance, llama_cpp, memory, pretrained, speed
+from . import blind_metric, evaluation, importance, llama_cpp, memory, pretrained, speed
 from .batches import FirstBatches, Model, forward_names
 from .calibration import Samples
 from .layers import Layers
@@ -45,6 +45,8 @@ class Pipeline:
         self.questions: Questions | None = None
         self.references: References | None = None
         self.speeds: list[dict[str, Any] | None] = []       # in PyTorch; as trained first
+        self._probe, self._blind = blind_metric.Probe(), False
+        self._scored: set[int] = set()      # the modules that gave the references
 
     def run(self) -> dict[str, Any]:
         work, formats = self.work, self.request["formats"]
@@ -110,7 +112,18 @@ class Pipeline:
                 each.nbytes for each in self.work.outputs.model.parameters()))
         if self.request["trained"] or (formats and "onnx" not in formats):
             self.speeds.append(self._speed(model))
-        return self._measure(model, what)
+        self._scored.add(id(self.work.outputs.model))
+        return self._measure(self._probe.recording(model) if self.work.metric else model, what)
+
+    def _check_metric(self, questions: Questions, references: References) -> None:
+        """Before the merge, which changes the scores of a metric that calls the model a little."""
+        work, (trained, floats) = self.work, references
+        unchanged = self.request["trained"] and torch.equal(trained.values, floats.values)
+        if work.metric and (unchanged or (self.wants and "onnx" in self.request["formats"])):
+            self._blind = self._probe.is_blind(work.metric, questions, floats.values, work.model)
+        # A metric that calls the model sees a pruning if both weights were loaded into that module.
+        if self._blind and unchanged and not (self._probe.calls_model and len(self._scored) == 1):
+            raise ExportError(blind_metric.ADVICE)
 
     def _score_references(self) -> None:
         work, seed = self.work, self.request["seed"]
@@ -137,6 +150,7 @@ class Pipeline:
         if not math.isfinite(trained.value + (trained.loss or 0)):
             raise ExportError("the trained model returns NaN or infinity for the evaluation data; "
                               "train again with a smaller learning rate")
+        self._check_metric(self.questions, self.references)
         self.stored = evaluation.store(self.questions, work.outputs.input_names, work.tokenizer,
                                        self.top / "evaluation")
         if work.eval:       # training samples are not published
@@ -179,6 +193,8 @@ class Pipeline:
     def _quantize_onnx(self) -> None:
         if not self.wants:
             return
+        if self._blind:
+            raise ExportError(blind_metric.ADVICE)
         folder = self.top / "quantized"
         quantizer = Quantizer(self.top / "float/model.onnx", self._samples, self.layers)
         ways = quantizer.ways(self.wants["scheme"], self.wants["bits"], self.wants["calibration"])
