@@ -18,7 +18,7 @@ build_for_this_cpu() {
         -DLLAMA_BUILD_EXAMPLES=OFF -DLLAMA_BUILD_APP=OFF -DLLAMA_USE_PREBUILT_UI=OFF \
         -DLLAMA_OPENSSL=OFF
     cmake --build "$1/build" -j "$(nproc)" \
-        --target llama-{bench,perplexity,quantize,tokenize,server}
+        --target llama-{bench,imatrix,perplexity,quantize,tokenize,server}
 }
-[ -x "$VIADUCT_LLAMA_CPP/build/bin/llama-server" ] || build_for_this_cpu "$VIADUCT_LLAMA_CPP" >&2
+[ -x "$VIADUCT_LLAMA_CPP/build/bin/llama-imatrix" ] || build_for_this_cpu "$VIADUCT_LLAMA_CPP" >&2
 PATH=$VIADUCT_LLAMA_CPP/build/bin:$PATH exec python3 bench/smollm.py "$@"
