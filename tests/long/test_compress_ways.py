@@ -1,11 +1,13 @@
 """Ways to export that cost too much for CI: each needs a start of a tool, or gigabytes."""
 import json
+import os
 import sys
 from pathlib import Path
 
 import pytest
 import torch
 import transformers
+from serve_triton_setup import install_triton
 from torch import nn
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "compress"))
@@ -51,6 +53,23 @@ def test_a_language_model_with_adapters_as_onnx(scheme, tmp_path):
     assert files["quantized"]["metric"] == "perplexity"
     assert b"lora_" not in (tmp_path / "float/model.onnx").read_bytes()
     assert scheme == "static" or files["quantized"]["bytes"] < 0.7 * files["float"]["bytes"]
+
+
+def test_triton_judges_each_candidate_of_auto(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(install_triton(tmp_path / "triton")), prepend=os.pathsep)
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Linear(64, 256), nn.Linear(256, 4))
+    points = torch.randn(32, 64)
+    data = torch.utils.data.TensorDataset(points, model(points).argmax(1))
+    request = {"max_drop": 1, "max_total_drop": 1, "serve": {"limits": {"memory_mib": 1}}}
+    answer = answer_of(tmp_path / "a", model, data, ["onnx"], {"bits": 4}, request=request)
+    (missed,) = answer["models"][1:]
+    assert "(misses 1)" in missed["server"]["text"] and list(published(answer)) == ["float"]
+
+    request["serve"] = {"limits": {"min_accuracy": 0.5}}
+    answer = answer_of(tmp_path / "b", model, data, ["onnx"], {"bits": 4}, request=request)
+    chosen = published(answer)["quantized"]
+    assert chosen["server"]["score"] == pytest.approx(chosen["value"], abs=0.1)
 
 
 def test_a_model_above_2_gb(tmp_path):
