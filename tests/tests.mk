@@ -79,8 +79,14 @@ NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/ru
     tests/oracle/triton_install.sh
 FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
     $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
-TESTS := $(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
-    $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%))
+# It has one thread, and takes a minute with this sanitizer. `make check-all` runs it.
+LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
+TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
+    $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
+# These do more with TEST_FULL=1, or start real interpreters in place of forks.
+FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|forking_path|forks\.path' \
+    $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
+    $(patsubst %,tests/oracle/%.sh,examples manual_pytorch parallel pytorch scripts)
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.
 QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \
@@ -153,13 +159,18 @@ sim-campaign: $B/tests/sim/sim
 
 #: check-all      longer campaigns, with fresh seeds: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each
 check-all: export VIADUCT_TEST_SEED ?= fresh
+check-all: export TEST_FULL = 1
 check-all: all fuzz
+	@$(MAKE) $(IN_PARALLEL) all-packages other-builds
+	@TEST_TIMEOUT_S=3600 tests/run.sh $(FULLER_TESTS) $(LONG_UNITS)
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
 	    tests/long/test_second_run_sites.py tests/long/test_cloud_sites.py tests/long/test_hub_faults.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
 	    tests/long/test_more_endings.py tests/long/test_long_waits.py \
-	    tests/long/test_serve_canaries.py \
+	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \
+	    tests/long/test_hf_adapters_more.py tests/long/test_lightning_runs.py \
+	    tests/long/test_torchtitan.py \
 	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
 	@$(MAKE) --no-print-directory sim unit
