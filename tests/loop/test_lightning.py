@@ -4,14 +4,18 @@ import importlib
 import lightning_runs
 import pytest
 import torch
+from loop import forks
 from torch.utils.data import DataLoader, TensorDataset
 
 
-def test_two_sites_with_kills_compute_what_ddp_computes(frameworks, workspace, tmp_path):
+def test_two_sites_with_kills_compute_what_ddp_computes(
+        frameworks, workspace, tmp_path, monkeypatch):
     wanted = lightning_runs.oracle(tmp_path, "classifier", ranks=2)["classifier"]
     assert (wanted["epochs"], wanted["steps"]) == (3, 10), "it stops early, inside an epoch"
-    report, found = lightning_runs.trained(workspace, "classifier", ranks=(1, 1), faults=[
-        "b/0:validation:2", "a/0:forward:7", "b/0:end:8"])
+    with forks.path("lightning.pytorch", "torch.distributed.checkpoint") as path:
+        monkeypatch.setenv("PATH", path)
+        report, found = lightning_runs.trained(workspace, "classifier", ranks=(1, 1), faults=[
+            "b/0:validation:2", "a/0:forward:7", "b/0:end:8"])
     lightning_runs.assert_near(found, wanted, ranks=2)
     assert (report["steps"], report.get("notices") or []) == (10, [])
 

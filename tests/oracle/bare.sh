@@ -10,7 +10,7 @@ for tool in bash sh env dirname realpath sed grep mktemp rm seq; do
     ln -s "$(type -P $tool)" "$dir/venv/bin"
 done
 ln -s "$PWD"/build/venv-oracle/lib/python3*/site-packages/{torch*,functorch,nvidia,setuptools,\
-typing_extensions.py,sympy,mpmath,filelock,jinja2,markupsafe,networkx,fsspec} \
+typing_extensions.py,sympy,mpmath,filelock,jinja2,markupsafe,networkx,fsspec,quick_python.pth} \
     "$dir"/venv/lib/python3*/site-packages
 unset CC CXX PYTHONPATH VIADUCT_PROGRAM VIADUCT_LIBRARY VIADUCT_PLUGINS
 bare() { (cd "$dir/bundle" && PATH=$dir/venv/bin "$@"); }

@@ -10,7 +10,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests/e2e"))        # has a packaging.py, which is not the one that peft wants
-from harness import complete, finish, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace   # noqa: E402
+sys.path.append(str(ROOT / "tests"))
+from harness import FULL, complete, finish, hurry, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace   # noqa: E402
+from loop import forks   # noqa: E402
 
 STEPS = 12
 SHORT = {       # what cuts the script short, and what it prints at its end (a model may write a line break first)
@@ -28,10 +30,23 @@ train: {{steps: {STEPS}, batch: 16, lanes: 2}}
 sites: [{{name: onprem, via: local, ranks: 1}}, {{name: cloud, via: local, ranks: 1}}]
 export: null
 """
+FRESH_PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+SLOW = "worker-reduce:slow:1000"
 ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas=1")
 
 
-def try_example(name, directory):
+def small_model(folder):
+    """In place of the pretrained one: its tokenizer and its kind of layers."""
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+    torch.manual_seed(1)
+    config = AutoConfig.from_pretrained(MODEL, num_hidden_layers=2, hidden_size=32, intermediate_size=64, num_attention_heads=4, num_key_value_heads=2, head_dim=8)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder)
+    return str(folder)
+
+
+def try_example(name, directory, model):
     changes, printed = SHORT[name]
     folder = Path(directory) / name
     shutil.copytree(ROOT / "jobs/examples" / name, folder)
@@ -39,7 +54,7 @@ def try_example(name, directory):
     for old, new in changes:
         test(f"{name}: the script has '{old}'", old in text)
         text = text.replace(old, new)
-    (folder / "train.py").write_text(text)
+    (folder / "train.py").write_text(text.replace(MODEL, model))
     job, first = folder / "spec.yaml", folder / "run"
     return train(name, job, first, printed, *(() if name == "lora" else ("export=null",)))
 
@@ -60,9 +75,10 @@ def try_earlier_interface(folder):
 
 
 def kill_a_rank(title, directory, job, settings, wanted, *more):
-    running = start(job, directory, *settings, *more, failpoint="worker-reduce:slow:300")
-    wait_for(lambda: step_of(directory) >= 3, 120)
+    running = start(job, directory, *settings, *more, failpoint=SLOW, PATH=FRESH_PATH)
+    wait_for(lambda: step_of(directory) >= 3)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
+    hurry(directory, SLOW)
     output, errors = running.communicate(timeout=240)
     why = complete(directory, subprocess.CompletedProcess(running.args, running.returncode, output, errors), wanted)
     test(title, wanted and not why and report(directory).get("restarts"), why or "no restart is reported")
@@ -77,18 +93,18 @@ def lacking(name):
         return ""
     from huggingface_hub import snapshot_download
     try:
-        snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"], ignore_patterns=["*/*"])
+        snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", *["*.safetensors"] * FULL], ignore_patterns=["*/*"])
     except Exception as why:        # of many kinds: no network, no such model, a full disk
         return f"the Hugging Face Hub does not answer ({type(why).__name__})"
     return ""
 
 
-def load_adapter(folder):
+def load_adapter(folder, base):
     """With peft, as a user would: the exported adapter changes the pretrained model."""
     import torch
     from peft import PeftModel
     from transformers import AutoModelForCausalLM
-    model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(MODEL), folder)
+    model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder)
     adapters = [p for name, p in model.named_parameters() if "lora_B" in name]
     test("lora: peft loads the exported adapter, which is trained", adapters and all(p.abs().max() > 0 for p in adapters))
     words = torch.arange(8).unsqueeze(0)
@@ -99,18 +115,20 @@ def load_adapter(folder):
 
 
 def main():
-    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"       # the python3 that runs the workers
-    with workspace() as directory:
+    loaded = "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "transformers.models.llama.modeling_llama"
+    with forks.path(*loaded) as path, workspace() as directory:
+        os.environ["PATH"] = path       # the python3 that runs the workers
         for name in SHORT:
             why = lacking(name)
             if why:
                 skip(f"{name}: trains over two sites", why)
                 continue
-            trained = try_example(name, directory)
+            model = small_model(Path(directory) / "small") if name == "lora" and not FULL else MODEL
+            trained = try_example(name, directory, model)
             if name == "gpt":
                 kill_a_rank("gpt: the same weights where a rank is killed", Path(directory) / "killed", *trained)
             if name == "lora":
-                load_adapter(Path(directory) / name / "run/export/float")
+                load_adapter(Path(directory) / name / "run/export/float", model)
         kill_a_rank("the same weights at one site, where a rank is killed", Path(directory) / "one",
                     *try_earlier_interface(Path(directory) / "earlier"), *ONE_SITE)
     finish()

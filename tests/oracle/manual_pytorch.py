@@ -8,7 +8,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests/e2e"))
+sys.path.append(str(ROOT / "tests"))
 from harness import complete, finish, report, run, skip, test, workspace   # noqa: E402
+from loop import forks   # noqa: E402
 
 PAGE = ROOT / "docs/manual/earlier-interface.md"
 OWN_PAGE = ROOT / "docs/manual/pytorch.md"
@@ -35,7 +37,7 @@ NEEDS = {"DDP": "torch", "Accelerate": "accelerate", "Trainer": "transformers"}
 
 def python(folder, script, *options):
     env = dict(os.environ, PYTHONPATH=f"{ROOT / 'python'}", VIADUCT_LIBRARY=str(ROOT / "libviaduct.so"), OMP_NUM_THREADS="1")
-    r = subprocess.run([sys.executable, *options, script], cwd=folder, env=env, capture_output=True, text=True, timeout=180)
+    r = subprocess.run(["python3", *options, script], cwd=folder, env=env, capture_output=True, text=True, timeout=180)
     return "" if r.returncode == 0 else f"exit code {r.returncode}\n{r.stdout[-500:]}\n{r.stderr[-2000:]}"
 
 
@@ -63,8 +65,8 @@ def main():
     spec = re.search(r"```yaml\n(.*?)```", page, re.S).group(1)
     diffs = re.findall(r"## From an? [^\n]*(DDP|Accelerate|Trainer).*?```diff\n(.*?)```", page, re.S)
     test("the page has a script of each kind", [name for name, _ in diffs] == list(BEFORE), diffs)
-    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"       # the python3 that runs the workers
-    with workspace() as directory:
+    with forks.path("transformers.trainer", "transformers.models.gpt2.modeling_gpt2") as path, workspace() as directory:
+        os.environ["PATH"] = path       # the python3 that runs the workers
         for name, diff in diffs:
             if not importlib.util.find_spec(NEEDS[name]):
                 skip(f"{name}: the script runs", f"{NEEDS[name]} could not be installed")

@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
 import torch                                    # noqa: E402
-from harness import ROOT, complete, finish, report, script_ranks, skip, start, step_of, test, viaduct, wait_for, workspace    # noqa: E402
+from harness import FULL, ROOT, complete, finish, report, script_ranks, skip, start, step_of, test, viaduct, wait_for, workspace    # noqa: E402
 from net import Switch, inside, reason_not      # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
 
@@ -69,7 +69,7 @@ def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sy
 
 def two_hosts(w, wanted):
     """A model of four ranks, two on each host."""
-    title = "FSDP and tensor parallelism over two hosts, a rank of the second killed: every bit as on one host"
+    title = f"FSDP and tensor parallelism over two hosts{', a rank of the second killed' * FULL}: every bit as on one host"
     why = reason_not()
     if why:
         skip(title, why)
@@ -78,7 +78,7 @@ def two_hosts(w, wanted):
         launcher = w / "on-two-hosts"
         launcher.write_text(ON_TWO_HOSTS.format(work=w, first=switch.hosts[0][0], second=switch.hosts[1][0]))
         launcher.chmod(0o755)
-        wrong, got = train(w, "hosts", [{"name": "a", "via": "local", "ranks": 4}], 3, {"program": str(launcher), "args": [str(SCRIPT)]}, switch.hosts[0],
+        wrong, got = train(w, "hosts", [{"name": "a", "via": "local", "ranks": 4}], 3 if FULL else None, {"program": str(launcher), "args": [str(SCRIPT)]}, switch.hosts[0],
                            shard=2, tensor=2)
         test(title, not wrong and got.keys() == wanted.keys() and all(wanted[k].equal(got[k]) for k in wanted), wrong)
 
@@ -106,6 +106,8 @@ def local_steps(w, one, pair, four):
     for name, site, parallel in (("FSDP", pair, {"shard": 2}),
                                  ("FSDP and tensor parallelism", four, {"shard": 2, "tensor": 2})):
         ranks = parallel["shard"] * parallel.get("tensor", 1)
+        if ranks > 2 and not FULL:
+            continue
         if MODEL_RANKS < ranks:
             skip(f"local steps, {name}", f"needs {ranks} GPUs, one for each rank; there are {MODEL_RANKS}")
             continue
@@ -166,7 +168,7 @@ def main():
             if parallel == {"shard": 2, "tensor": 2}:
                 two_hosts(w, got)
                 other_path(w, f"{title}, one killed", "ranks", got, sites, "the optimizer runs on the GPU", 2, **parallel)
-            if len(sites) == 2:
+            if len(sites) == 2 and FULL:
                 other_path(w, "FSDP at two sites", "killed", got, sites, "4 ranks sum over nccl", **parallel)
         local_steps(w, one, pair, four)
     refusals()

@@ -2,6 +2,7 @@
 if __name__ != "__main__":      # torchvision looks for a package of this name beside the script
     raise ModuleNotFoundError("No module named 'pytorch'", name="pytorch")
 
+import contextlib
 import importlib.util
 import json
 import os
@@ -14,11 +15,12 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
-from harness import ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
+from harness import FULL, ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
 
 PYTHON = Path(sys.executable).parent
 SCRIPT = ROOT / "tests/oracle/pytorch_train.py"
 ENV = {"PATH": f"{PYTHON}:{os.environ['PATH']}", "BATCH": "8"}
+FORKED = dict(ENV)      # for runs without signals: main() changes its PATH
 LIMIT = 300
 TWO = [{"name": "a", "via": "local", "ranks": 2, "ps_shards": 1}, {"name": "b", "via": "local", "ranks": 2, "ps_shards": 1}]
 
@@ -37,8 +39,8 @@ def job(folder, sites, lanes=4, **train):
 def alone(folder, kind):
     """Losses of the same script, started by hand with the global batch."""
     out = Path(folder) / f"alone-{kind}"
-    env = environment(**ENV, KIND=kind, LOSSES=str(out), PYTHONPATH=str(ROOT / "python"))
-    r = subprocess.run([sys.executable, str(SCRIPT)], env=dict(env, BATCH="32"), capture_output=True, text=True, timeout=LIMIT)
+    env = environment(**FORKED, KIND=kind, LOSSES=str(out), PYTHONPATH=str(ROOT / "python"))
+    r = subprocess.run(["python3", str(SCRIPT)], env=dict(env, BATCH="32"), capture_output=True, text=True, timeout=LIMIT)
     return json.loads(out.read_text())["losses"] if out.exists() else r.stderr
 
 
@@ -60,7 +62,7 @@ def hashes(directory):
 
 def trains(w, kind, sites, lanes=4, size=8):
     directory = w / f"{kind}-{len(sites)}-{sites[0]['ranks']}"
-    wrong = complete(directory, run(job(w, sites, lanes), directory, timeout=LIMIT, KIND=kind, **dict(ENV, BATCH=str(size))))
+    wrong = complete(directory, run(job(w, sites, lanes), directory, timeout=LIMIT, KIND=kind, **dict(FORKED, BATCH=str(size))))
     return directory, wrong
 
 
@@ -88,7 +90,7 @@ def stopped(w, wanted):
     os.killpg(p.pid, signal.SIGINT)         # as Ctrl-C does: to all of them
     _, err = p.communicate(timeout=LIMIT)
     quiet = "Traceback" not in err and "Traceback" not in logs(directory)
-    r = run(job(w, one(1)), directory, "--resume", timeout=LIMIT, KIND="gpt", **ENV)
+    r = run(job(w, one(1)), directory, "--resume", timeout=LIMIT, KIND="gpt", **FORKED)
     wrong = complete(directory, r)
     test("Ctrl-C, and a resume on one site instead of two: the same weights, no traceback", not wrong and quiet and hashes(directory) == wanted, f"{err}\n{wrong}")
 
@@ -97,7 +99,7 @@ def local_steps(w):
     """Rounds of up to 4 local steps: lanes do not care who computes them. With a codec they must stay at their sites."""
     env = dict(ENV, KIND="gpt", EVERY="4")
     first = w / "local"
-    wrong = complete(first, run(job(w, one(1), batch=32, steps=40), first, timeout=LIMIT, **env))
+    wrong = complete(first, run(job(w, one(1), batch=32, steps=40), first, timeout=LIMIT, **env | FORKED))
     wanted, seen = hashes(first), losses(first)
     test("local steps: the loss goes down", not wrong and 20 < len(seen) < 40 and seen[-1] < 0.7 * seen[0], f"{wrong}\n{seen}")
     killed = w / "local-killed"
@@ -120,9 +122,17 @@ def bug(w):
          and "pytorch_train.py:" in said and re.match(r"worker [ab]/[01]: ", said) and not restarted, f"{time.time() - began:.0f} s, {r.returncode} {said}\n{r.stderr}")
 
 
+def forking_path():
+    if FULL:        # as in the bundle, which lacks tests/loop
+        return contextlib.nullcontext(ENV["PATH"])
+    sys.path.append(str(ROOT / "tests"))
+    from loop import forks
+    return forks.path("transformers.models.gpt2.modeling_gpt2")
+
+
 def main():
-    with workspace() as name:
-        w = Path(name)
+    with forking_path() as path, workspace() as name:
+        w, FORKED["PATH"] = Path(name), path
         first, wrong = trains(w, "gpt", one(1))
         expected = alone(w, "gpt")
         test("a GPT in a run: 20 losses as the same script alone with the global batch, to 4 digits", not wrong and near(expected, losses(first)),
