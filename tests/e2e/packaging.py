@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import ROOT, complete, environment, events, finish, one_site, report, skip, spec, test, two_sites, workspace
@@ -292,10 +293,13 @@ def main():
         bundle = bundled(w)
         if bundle:
             moved(w, bundle)
-            gpu_tests(w, bundle)
             needs = (bundle / "share/doc/viaduct/glibc").read_text().strip()
-            in_bare_root(w, bundle, wanted)
-            wheel(w, needs)
+            with ThreadPoolExecutor(1) as pool:     # no other test uses the second core
+                (w / "wheel").mkdir()
+                wheeled = pool.submit(wheel, w / "wheel", needs)
+                gpu_tests(w, bundle)
+                in_bare_root(w, bundle, wanted)
+                wheeled.result()
         uninstalled(w)
         unit(w)
         container("viaduct.def")
