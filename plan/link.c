@@ -73,7 +73,7 @@ static double bytes_of(const struct run_plan *p, const struct plan_way *w)
                (local ? 1.0 + p->moments : 1) / (pace_is_local(p->pace) ? 1.0 + p->moments : 1);
     if (w->top_k) {
         size *= plan_top_k_share(TOP_K_DENSITY);
-        pulled *= plan_top_k_share(TOP_K_DENSITY) * p->site_count;
+        pulled *= plan_top_k_share(TOP_K_DENSITY) * p->own.codes;
     }
     if (p->own.on)
         return (double)p->own.dense_sent_bytes * size + (double)p->own.dense_pulled_bytes * pulled;

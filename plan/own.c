@@ -53,13 +53,14 @@ static void count_top_k(struct run_plan *p, double density)
 {
     p->own.dense_sent_bytes = p->wan.contributed + p->wan.replicated;
     p->own.dense_pulled_bytes = p->wan.pulled;
-    p->own.top_k = density > 0 && p->site_count > 1;
+    p->own.codes = p->site_count - (p->site[0].ranks == 0);
+    p->own.top_k = density > 0 && p->own.codes > 1;
     uint64_t *sent[] = {&p->wan.contributed, &p->wan.replicated, &p->inside.contributed},
              *pulled[] = {&p->wan.pulled, &p->inside.pulled};
     for (unsigned i = 0; p->own.top_k && i < ARRAY_LEN(sent); i++)
         *sent[i] = (uint64_t)((double)*sent[i] * plan_top_k_share(density));
     for (unsigned i = 0; p->own.top_k && i < ARRAY_LEN(pulled); i++)
-        *pulled[i] = (uint64_t)((double)*pulled[i] * plan_top_k_share(density) * p->site_count);
+        *pulled[i] = (uint64_t)((double)*pulled[i] * plan_top_k_share(density) * p->own.codes);
 }
 
 /* The shards count each tensor once, but a step may average it several times. */

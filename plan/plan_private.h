@@ -103,6 +103,7 @@ struct run_plan {
         double seal_ms;
         uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
         bool top_k;
+        unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
     unsigned optimizer_slots;
     bool embedded;

@@ -4,11 +4,15 @@ import os
 import random
 import shutil
 import signal
+import sys
 
 import harness
 import pytest
 import torch
 from loop import overlap_job, overlap_runs, own_runs, rehearsals
+
+sys.path.append(str(harness.ROOT / "tests/loop"))
+from hub_runs import Hub
 
 OUTER = {"lr": 0.7, "momentum": 0.6}
 WAYS = {"overlap": {"every": 10, "growth": 1, "overlap": 4, "outer": OUTER},
@@ -16,6 +20,9 @@ WAYS = {"overlap": {"every": 10, "growth": 1, "overlap": 4, "outer": OUTER},
         "both": {"every": 2, "growth": 0, "overlap": 1, "codec": "top-k", "density": 0.03,
                  "outer": {"lr": 1, "momentum": 0}}}
 DENSE = {"every": 6, "growth": 0, "overlap": 3, "outer": OUTER}
+HUB = {"coordinator": {"door": "hub"},
+       "sites": [{"name": "hub", "ranks": 0, "door": "127.0.0.1:7443"},
+                 *({"name": name, "via": "join", "ps_shards": 0} for name in "ab")]}
 LONG_RUN = """
 import torch, viaduct
 model = torch.nn.Linear(256, 256)
@@ -133,22 +140,52 @@ def test_a_site_that_resumes_with_fewer_ranks_repeats_its_rows(program, workspac
     assert marks[:, :12, 0].any(dim=0).tolist() == [True] * 4 + [False] * 4 + [True] * 4
 
 
+def test_both_sites_leave_a_hub_in_flight_and_each_row_counts_once(program, workspace, monkeypatch):
+    """A change has so few marks that top-k sends them all."""
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    between = {"mode": "local", "every": 4, "growth": 0, "overlap": 2, "wait": "forever",
+               "codec": "top-k", "density": 0.25}
+    job = Hub(
+        workspace, holds=(9, 25), names="ab", export=None, sync={"between": between},
+        worker={"program": str(own_runs.HERE / "overlap_rows.py"),
+                "args": [str(workspace / "gates"), "map", "none:-1"]})
+    run, joins = job.run(), {site: job.join(site) for site in "ab"}
+    job.at(9, "a")
+    for step, site in ((9, "b"), (25, "a")):
+        job.at(step, site)
+        joins[site].send_signal(signal.SIGINT)
+        job.ends(joins[site])
+        job.release(step)
+    first = job.join("b")
+    job.wait_for(lambda: job.notices("site_needed"))
+    for process in (job.join("a"), first, run):
+        job.ends(process)
+    marks = overlap_runs.marks_of_rows(job.gates, harness.report(job.dir))
+    assert not marks[:, 8:20, 1].any() and marks[:, 24:, 1].any()
+
+
 def test_a_rehearsal_finds_no_fault(program, workspace):
     between = {"mode": "local", "every": 4, "growth": 0, "overlap": 2, "codec": "top-k"}
     rehearsals.verdict(workspace, "", "same", ranks=(1, 1), sync={"between": between})
 
 
-def test_plan_counts_codes_and_proposes_rounds_delay_and_codec(program, workspace):
+@pytest.mark.parametrize("hub", [False, True])
+def test_plan_counts_codes_and_proposes_rounds_delay_and_codec(program, workspace, hub):
+    """Each code crosses once. With a hub, it goes there, and both sites fetch both."""
+    crossings, top = (6, HUB) if hub else (2, {})
     (workspace / "train.py").write_text(LONG_RUN)
     between = {"mode": "local", "overlap": 5, "codec": "top-k"}
-    spec = own_runs.write_spec(workspace, workspace / "train.py", sync={"between": between})
+    spec = own_runs.write_spec(workspace, workspace / "train.py", sync={"between": between},
+                               **top)
     done = harness.viaduct("plan", spec, "--json", "--link", "20kbit/s",
                            timeout=own_runs.TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     plan = json.loads(done.stdout)
     dense_s, proposed = 4 * plan["parameters"] / 2500, plan["link"]["proposed"]
-    assert plan["link"]["synchronous"]["exchange_seconds"] == pytest.approx(dense_s, rel=0.01)
-    assert sum(plan["wan"].values()) == pytest.approx(2 * 4 * plan["parameters"] / 62, rel=0.01)
+    assert plan["link"]["synchronous"]["exchange_seconds"] == pytest.approx(
+        dense_s * (2 if hub else 1), rel=0.01)
+    assert sum(plan["wan"].values()) == pytest.approx(
+        crossings * 4 * plan["parameters"] / 62, rel=0.01)
     assert proposed["codec"] == "top-k"
-    assert proposed["exchange_seconds"] == pytest.approx(dense_s / 62, rel=0.01)
+    assert proposed["exchange_seconds"] == pytest.approx(crossings / 2 * dense_s / 62, rel=0.01)
     assert 1 <= proposed["overlap"] <= proposed["every"] / 2

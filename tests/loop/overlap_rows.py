@@ -1,11 +1,13 @@
 """Marks in its weights which site has trained on a row, and when. usage: FOLDER KIND FAULT:STEP
 
 In that step site b `forgets` its seals and dies, `leaves` for good, or `holds` until a stop.
+It also has the gates of hub_job.py.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import viaduct
@@ -22,6 +24,9 @@ shards = viaduct.Shards([range(50), range(50, 70), range(70, ROWS)], lambda rows
 loader = run.loader(shards if kind == "shards" else range(ROWS), BATCH, True)
 for _ in run.epochs(1):
     for rows in loader:
+        while (folder / f"hold-{run.step}").exists():
+            (folder / f"at-{run.step}-{run.site}").write_text(str(os.getpid()))
+            time.sleep(0.05)
         if run.site == "b" and run.step == int(fault_step) and not token.exists():
             token.touch()
             while fault == "holds":

@@ -1,4 +1,5 @@
 """`sync.between.overlap` and top-k in real runs. tests/long/test_overlap_faults.py has more."""
+from hub_runs import Hub
 from loop import overlap_runs, own_runs
 
 
@@ -16,3 +17,17 @@ def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, works
     assert "overlap_cut_short" in [notice["kind"] for notice in report["notices"]]
     own_runs.completed(spec, "--resume")
     overlap_runs.assert_as_the_reference(workspace, ranks, between, faults, means)
+
+
+def test_a_hub_passes_the_codes_on(program, workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")      # each spare would import PyTorch once more
+    between = {"every": 6, "growth": 0, "overlap": 3, "codec": "top-k", "density": 0.1,
+               "outer": {"lr": 1, "momentum": 0}}
+    faults = ["cloud/0:backward:13"]
+    job = Hub(workspace, export=None,
+              sync={"between": {"mode": "local", "wait": "forever", **between}},
+              worker={"program": str(own_runs.HERE / "overlap_job.py"),
+                      "args": [str(workspace), "--faults", *faults]})
+    for process in (job.run(), job.join("cluster"), job.join("cloud")):
+        job.ends(process)
+    overlap_runs.assert_as_the_reference(workspace, (1, 1), between, faults)
