@@ -133,7 +133,8 @@ AT_SITE = "door|door_address|nodes|partition|time|account"
 def fragments(page):
     """What a page shows of a spec: blocks, and code within a line. A word in capitals or three dots stand for something: such a fragment is no spec."""
     text = page.read_text()
-    found = [re.sub("^    ", "", b, flags=re.M) for b in re.findall(r"(?:^    .*\n)+", text, re.M)] + re.findall(r"^```(?:yaml)?\n(.*?)^```$", text, re.S | re.M)
+    found = [re.sub("^    ", "", b, flags=re.M) for b in re.findall(r"(?:^    .*\n)+", text, re.M)] + [
+        block for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.S | re.M) if language in ("", "yaml")]
     found += re.findall(r"`([^`\n]+)`", re.sub(r"^```.*?^```$", "", text, flags=re.S | re.M))
     return [f for f in found if re.search(rf"^(?:(?:{TOP}|{AT_SITE}): \S|(?:{TOP}):\n|{{name: )", f, re.M) and not re.search(r"\.\.\.|: [A-Z]{2,}\b", f)]
 

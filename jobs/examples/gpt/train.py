@@ -21,7 +21,9 @@ DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=1800)
-STEPS = parser.parse_args().steps
+parser.add_argument("--text", default="/usr/share/common-licenses", help="a folder of text files")
+args = parser.parse_args()
+STEPS = args.steps
 if torch.cuda.is_available():
     torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
 torch.manual_seed(1)
@@ -88,7 +90,7 @@ class GPT(nn.Module):
         return text
 
 
-data = Text("/usr/share/common-licenses")
+data = Text(args.text)
 model = GPT(len(data.letters)).to(DEVICE)
 optimizer = torch.optim.AdamW([
     {"params": [p for p in model.parameters() if p.dim() > 1], "weight_decay": 0.1},
@@ -122,5 +124,6 @@ run.leave()
 
 if run.rank == 0:
     for start in ("This License ", "You may ", "The author "):
-        letters = model.write([data.letters.index(letter) for letter in start], 200)
+        known = [data.letters.index(letter) for letter in start if letter in data.letters]
+        letters = model.write(known or [0], 200)
         print("---", "".join(data.letters[i] for i in letters), sep="\n")
