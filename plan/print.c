@@ -209,11 +209,14 @@ void run_plan_print(const struct run_plan *p, FILE *out)
         fprintf(out, "  ranks run: %s\n", p->script);
     fprintf(out, "  machine: %s, %u cores, %.1f GB, %s kernels\n", p->machine.cpu_name,
             p->machine.cores, (double)p->machine.memory_bytes / 1e9, engine_kernels());
-    fprintf(out, "  %-10s %-7s %5s %7s %9s  %s\n", "site", "via", "ranks", "threads", "memory",
-            p->own.on ? "shared memory per node" : "lanes");
+    int via_width = 7;
+    for (uint32_t i = 0; i < p->site_count; i++)
+        via_width = MAX(via_width, (int)strlen(p->site[i].via));
+    fprintf(out, "  %-10s %-*s %5s %7s %9s  %s\n", "site", via_width, "via", "ranks", "threads",
+            "memory", p->own.on ? "shared memory per node" : "lanes");
     for (uint32_t i = 0; i < p->site_count; i++) {
         const struct plan_site *s = &p->site[i];
-        fprintf(out, "  %-10s %-7s %5u %7u %9s  ", s->name, s->via, s->ranks, s->threads,
+        fprintf(out, "  %-10s %-*s %5u %7u %9s  ", s->name, via_width, s->via, s->ranks, s->threads,
                 p->measured ? bytes_text(s->memory_per_rank_bytes, a) : "unknown");
         if (p->own.on)
             fputs(p->measured ? bytes_text(s->shared_memory_bytes, a) : "unknown", out);
