@@ -2,6 +2,7 @@
  * certificate, and the spec is completed with where this machine has data and script. */
 #include <errno.h>
 #include <limits.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -32,12 +33,23 @@ static void on_late(void *arg)
     loop_stop(j->loop);
 }
 
+/* A token works once, so an eviction waits from its use until the folder has the answer. */
+static void hold_sigterm(const struct joining *j, int how)
+{
+    sigset_t set;
+    sigemptyset(&set);
+    sigaddset(&set, SIGTERM);
+    if (j->q->managed)
+        sigprocmask(how, &set, NULL);
+}
+
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct joining *j = arg;
     struct msg_enrol m = {{0}, {0}};
     (void)peer;
     j->opened = true;
+    hold_sigterm(j, SIG_BLOCK);
     timer_start(j->loop, ANSWER_MS, 0, on_late, j);
     snprintf(m.site, sizeof m.site, "%s", j->token.site);
     snprintf(m.secret, sizeof m.secret, "%s", j->token.secret);
@@ -376,18 +388,24 @@ static int renew(struct joining *j, struct err *err)
         return err_set(err, ERR_CONFLICT,
                        "%s belongs to another run than the token; choose another --dir", j->dir);
     snprintf(path, sizeof path, "%s/" USED_TOKEN_FILE, j->dir);
-    bool is_new = fs_read_file(&fs_real, path, sizeof given.secret, &used, &size, &none) == 0 &&
-                  strcmp(used, given.secret) != 0;
+    bool known = fs_read_file(&fs_real, path, sizeof given.secret, &used, &size, &none) == 0,
+         is_used = known && strcmp(used, given.secret) == 0;
     free(used);
-    if (!is_new)
+    if (!known && none.code != ERR_NOT_FOUND)
+        return *err = none, err->code;
+    if (is_used)
         return 0;
-    rundirs_forget_earlier_start(j->dir);
-    TRY(enrol(j, j->q->token, err));
+    int rc = enrol(j, j->q->token, err);
+    if (rc == 0)
+        rundirs_forget_earlier_start(j->dir);
+    else if (known || rc != ERR_DENIED) /* else this token may have filled the folder */
+        return rc;
+    *err = (struct err)ERR_INIT;
     return keep_used_token(j, err);
 }
 
 /* A folder that is enrolled already goes on with what it has: the token was for once. */
-int joining_enrol(struct joining *j, struct err *err)
+static int fill_folder(struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 64];
     snprintf(path, sizeof path, "%s/state/job", j->dir);
@@ -400,6 +418,13 @@ int joining_enrol(struct joining *j, struct err *err)
         return err->code;
     }
     return keep_used_token(j, err);
+}
+
+int joining_enrol(struct joining *j, struct err *err)
+{
+    int rc = fill_folder(j, err);
+    hold_sigterm(j, SIG_UNBLOCK);
+    return rc;
 }
 
 int joining_take_spec(struct joining *j, struct err *err)

@@ -20,6 +20,7 @@
  * because this node may have hung on that file system too. */
 #define QUIET_MS 120000
 #define TELL_MS 3000
+#define LEFT_MS 5000 /* for a mark that was written before the drain to show here */
 #define SPEC_BYTES_MAX ((size_t)2 << 20)
 #define LEFT_FILE "node-left"
 
@@ -354,10 +355,15 @@ bool nodes_one_has_left(struct nodes *n)
     char now[LINE_BYTES];
     if (!n)
         return false;
-    refresh(n->dir);
-    read_line(n->dir, LEFT_FILE, now);
-    if (strcmp(now, n->left) == 0)
-        return false;
+    for (unsigned waited_ms = 0;; waited_ms += WAITING_MS) {
+        refresh(n->dir);
+        read_line(n->dir, LEFT_FILE, now);
+        if (strcmp(now, n->left) != 0)
+            break;
+        if (waited_ms >= LEFT_MS)
+            return false;
+        nanosleep(&(struct timespec){0, WAITING_MS * 1000000L}, NULL);
+    }
     memcpy(n->left, now, sizeof now);
     if (n->node == 0)
         call_roll(n);

@@ -23,7 +23,8 @@ int nodes_look(struct nodes *n, bool agent_runs, bool *ready, struct err *err);
 void nodes_forget_store(const struct nodes *n);
 /* Tells the other nodes that this one causes the drain that follows. */
 void nodes_leave(struct nodes *n);
-/* Whether a node has done so since the last call. The first node then waits for all again. */
+/* Whether a node has done so since the last call; "no" takes some seconds. The first node then
+ * waits for all again. */
 bool nodes_one_has_left(struct nodes *n);
 
 #endif

@@ -87,6 +87,8 @@ def test_pods_train_through_an_eviction_a_stop_and_a_resume(workspace, kubectl):
         pods[1 - evicted].terminate()
         assert run.end(pods[1 - evicted]) == [143], run.story()
         assert pod_rig.after_exit(first, 143) == "Ignore"
+        if evicted == 0:    # as if the first pod had died before it could note that
+            next(workspace.glob("volume/viaduct/*/state/used-token")).unlink()
         (pods[1 - evicted],) = run.pods(first, evicted)
     assert "drained on request" in {e["text"] for e in harness.events(run.dir, "site left")}
 
