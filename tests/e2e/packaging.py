@@ -20,7 +20,8 @@ INSTALLED = ["bin/viaduct", "include/viaduct/viaduct.h", "lib/multi/libviaduct.s
              "lib/systemd/system/viaduct-coordinator@.service", "share/man/man1/viaduct.1", "share/man/man5/viaduct-spec.5",
              "share/bash-completion/completions/viaduct", "share/zsh/site-functions/_viaduct", "share/fish/vendor_completions.d/viaduct.fish",
              "share/doc/viaduct/docs/manual/install.md", "share/viaduct/monitoring/alerts.yml", "share/viaduct/examples/fashion-mnist.yaml",
-             "share/viaduct/examples/own_trainer.c", "lib/viaduct/python/viaduct/run.py"]
+             "share/viaduct/examples/own_trainer.c",
+             *(f"lib/viaduct/{path.relative_to(ROOT)}" for path in (ROOT / "python/viaduct").rglob("*.py"))]
 
 
 def call(*words, timeout=300, **more):

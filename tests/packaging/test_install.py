@@ -90,7 +90,8 @@ def test_pip_installs_the_wheel(workspace, wheel):
 def test_wheel_has_every_module_the_licences_and_not_mpi(wheel):
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
-    modules = {path.name for path in (ROOT / "python/viaduct").glob("*.py")} | {"py.typed"}
+    package = ROOT / "python/viaduct"
+    modules = {str(path.relative_to(package)) for path in package.rglob("*.py")} | {"py.typed"}
     for folder in ("viaduct", "viaduct/bundle/lib/viaduct/python/viaduct"):
         assert {f"{folder}/{module}" for module in modules} <= set(names)
     licences = {name.rpartition("/")[2] for name in names if ".dist-info/licenses/" in name}
