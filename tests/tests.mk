@@ -171,7 +171,7 @@ check-all: all fuzz
 	    tests/long/test_more_endings.py tests/long/test_long_waits.py \
 	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \
 	    tests/long/test_hf_adapters_more.py tests/long/test_lightning_runs.py \
-	    tests/long/test_torchtitan.py \
+	    tests/long/test_torchtitan.py tests/long/test_overlap_faults.py \
 	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
 	@$(MAKE) --no-print-directory sim-campaign model-large
 	@$(MAKE) --no-print-directory sim unit

@@ -114,9 +114,10 @@ def test_rows_of_a_lost_site_count_once(program, workspace, kind, fault):
     overlap_runs.marks_of_rows(workspace, report)
 
 
-@pytest.mark.parametrize("kind", ["map", "shards"])
-def test_a_site_that_resumes_from_anothers_checkpoint_repeats_its_rows(program, workspace, kind):
-    spec = overlap_runs.rows_spec(workspace, kind, "holds:10")
+@pytest.mark.parametrize(("kind", "overlap"), [("map", 2), ("shards", 2), ("map", 0)])
+def test_a_site_that_resumes_from_anothers_checkpoint_repeats_its_rows(program, workspace, kind,
+                                                                       overlap):
+    spec = overlap_runs.rows_spec(workspace, kind, "holds:10", overlap=overlap)
     report = overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault"))
     assert report["checkpoint"]["step"] == 8
     shutil.rmtree(workspace / "run/ckpt/b")

@@ -161,10 +161,10 @@ def stop(spec, process):
     return report
 
 
-def rows_spec(folder, kind, fault, wait="10m", **top):
+def rows_spec(folder, kind, fault, wait="10m", overlap=2, **top):
     """Of overlap_rows.py. Changes depart before every fourth step, and are merged two later."""
-    between = {"mode": "local", "every": 4, "growth": 0, "overlap": 2, "wait": wait,
-               "outer": {"lr": 1, "momentum": 0}}
+    between = {"mode": "local", "every": 4, "growth": 0, "wait": wait,
+               "outer": {"lr": 1, "momentum": 0}, **({"overlap": overlap} if overlap else {})}
     return own_runs.write_spec(folder, own_runs.HERE / "overlap_rows.py", folder, kind, fault,
                                sync={"between": between}, **top)
 

@@ -382,7 +382,8 @@ class Steps:
         ledgers = [loader.ledger() or {} for loader in self.loaders if progress.counted]
         ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
             ledgers and all(ledgers)) else None
-        own = {"steps_of": self.settings.site} if self.rounds and self.rounds.outer.is_open else {}
+        outer = self.weights.outer
+        own = {"steps_of": self.settings.site} if outer and outer.is_open else {}
         return {"generation": self.team.exchanges.link.generation,
                 "round": self.team.exchanges.round, "step": progress.step,
                 "epoch": progress.epoch, **own,
