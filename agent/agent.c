@@ -252,6 +252,16 @@ static void note_state(struct agent *a, const char *state)
         log_warn(&a->log, "%s", err.text);
 }
 
+/* Servers on the other nodes are behind this node's gateway too. */
+static void forward_servers(struct agent *a, const struct msg_view *m)
+{
+    struct err err = ERR_INIT;
+    for (unsigned s = 0; a->front && s < m->view.slot_count; s++)
+        if (m->view.slot[s].site == a->site_index && agent_node_of_slot(a, s) &&
+            front_forward(a->front, &a->run, a->site, s, m->address_unix[s], &err) < 0)
+            log_error(&a->log, "other sites cannot reach parameter server %u: %s", s, err.text);
+}
+
 static void on_view(struct agent *a, const struct msg_view *m)
 {
     if (a->have_view && m->view.number < a->view.number)
@@ -260,6 +270,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
         note_state(a, "accepted"); /* no other site gets a view */
     a->have_view = true;
     a->view = m->view;
+    forward_servers(a, m);
     tell_deaths(a);
     agent_follow_view(a);
 }

@@ -40,9 +40,10 @@ struct agent {
     /* in file names: the site's, ".NODE" behind it when this is not its first host */
     char name[80];
     uint8_t site_index;
-    /* this host of the site, and the ranks that lie on it; host 0 has shards, checkpoints and
-     * export as well */
+    /* this host of the site, and the ranks that lie on it; host 0 has checkpoints and export as
+     * well */
     uint16_t node, nodes, first_rank, end_rank;
+    bool has_door;       /* the site, on its first node */
     bool external_gang;  /* mpirun started the ranks */
     struct world *world; /* ... this one; else NULL */
     char mpirun[512];    /* which launches this site's gang */
@@ -117,6 +118,7 @@ void agent_send_piece(struct agent *a, const struct msg_fetch *m);
 
 /* ---- between agent.c and follow.c ---- */
 void agent_follow_view(struct agent *a);
+unsigned agent_node_of_slot(const struct agent *a, unsigned slot); /* of this site, in the view */
 void agent_tell(struct agent *a, enum msg_type type, const void *m);
 void agent_end_if_done(struct agent *a);
 void agent_ask_to_end(struct agent *a);

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "agent/agent_private.h"
+#include "plan/plan.h"
 
 #define STORE_LOOK_MS 20
 
@@ -83,6 +84,18 @@ static void look_again(void *arg)
 static bool knows_store(struct agent *a, uint32_t incarnation)
 {
     if (!a->script.own_loop || rendezvous_is_ready(&a->rendezvous, incarnation))
+        return true;
+    if (!a->looks_again)
+        a->looks_again = timer_start(a->loop, STORE_LOOK_MS, 0, look_again, a);
+    return false;
+}
+
+/* A server tells other sites the address of the gateway, which the first node opens. */
+static bool knows_door(struct agent *a)
+{
+    char address[ADDRESS_LIMIT];
+    struct err none = ERR_INIT;
+    if (!a->node || !a->has_door || rundir_door(&a->run, a->site, address, &none) == 0)
         return true;
     if (!a->looks_again)
         a->looks_again = timer_start(a->loop, STORE_LOOK_MS, 0, look_again, a);
@@ -287,7 +300,8 @@ static int follow_slot(struct agent *a, unsigned s, const struct view_slot *slot
             k->who.instance < slot->instance && !k->killed)
             children_kill(k);
     }
-    if (slot->instance > launched && may_launch(a, ROLE_PS, who.index, who.instance)) {
+    if (slot->instance > launched && may_launch(a, ROLE_PS, who.index, who.instance) &&
+        knows_door(a)) {
         TRY(children_mark(&a->children, ROLE_PS, who.index, who.instance, err));
         return children_launch(&a->children, who, NULL, err);
     }
@@ -298,14 +312,23 @@ static int follow_slot(struct agent *a, unsigned s, const struct view_slot *slot
     return 0;
 }
 
+/* By the view: a joined site may have a spec in which the other sites have other slots. */
+unsigned agent_node_of_slot(const struct agent *a, unsigned slot)
+{
+    unsigned before = 0;
+    for (unsigned s = 0; s < slot; s++)
+        before += a->view.slot[s].site == a->site_index;
+    return placement_server_node(&a->job.spec.sites[a->site_index], before);
+}
+
 void agent_follow_view(struct agent *a)
 {
     struct err err = ERR_INIT;
     int rc = 0;
     if (a->stopping || !a->have_view)
         return;
-    for (unsigned s = 0; s < a->view.slot_count && rc == 0 && !a->embedded && a->node == 0; s++)
-        if (a->view.slot[s].site == a->site_index)
+    for (unsigned s = 0; s < a->view.slot_count && rc == 0 && !a->embedded; s++)
+        if (a->view.slot[s].site == a->site_index && agent_node_of_slot(a, s) == a->node)
             rc = follow_slot(a, s, &a->view.slot[s], &err);
     if (rc == 0)
         rc = follow_gang(a, &a->view.gang[a->site_index], &err);

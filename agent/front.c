@@ -14,6 +14,7 @@ struct front {
     char address[ADDRESS_LIMIT], passing[108];
     struct front_door *door;
     struct timer *retry;
+    struct forward *forward[SLOTS_LIMIT];
 };
 
 static int try_open(struct front *f, struct err *err)
@@ -101,11 +102,25 @@ int front_open(struct loop *l, struct log *log, const struct rundir *run, const 
     return rc;
 }
 
+int front_forward(struct front *f, const struct rundir *run, const char *site, unsigned slot,
+                  const char *address, struct err *err)
+{
+    char name[RUNDIR_SERVER_NAME_BYTES];
+    rundir_server_name(run, site, slot, name);
+    if (!f->forward[slot])
+        TRY(forward_open(f->loop, &(struct door_place){.passing = f->passing, .name = name},
+                         &f->forward[slot], err));
+    forward_to(f->forward[slot], strncmp(address, "tls:", 4) == 0 ? address + 4 : "");
+    return 0;
+}
+
 void front_close(struct front *f)
 {
     if (!f)
         return;
     stop_trying(f);
+    for (unsigned s = 0; s < SLOTS_LIMIT; s++)
+        forward_close(f->forward[s]);
     front_door_close(f->door);
     free(f);
 }

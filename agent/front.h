@@ -16,6 +16,9 @@ struct front_place {
 };
 int front_open(struct loop *l, struct log *log, const struct rundir *run, const char *site,
                unsigned site_index, struct front_place place, struct front **out, struct err *err);
+/* Callers of a parameter server on another node go on to `address`, "tls:HOST:PORT" or "". */
+int front_forward(struct front *f, const struct rundir *run, const char *site, unsigned slot,
+                  const char *address, struct err *err);
 void front_close(struct front *f); /* before loop_free; NULL is none */
 
 #endif

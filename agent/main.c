@@ -33,7 +33,7 @@ static int watch_parent(struct agent *a, struct err *err)
 
 static int find_node(struct agent *a, const struct placement *placed, struct err *err)
 {
-    uint16_t first[HOSTS_LIMIT + 1];
+    uint16_t first[NODES_LIMIT + 1];
     a->nodes = (uint16_t)a->job.spec.sites[a->site_index].nodes;
     if (a->node >= a->nodes)
         return err_set(err, ERR_USAGE, "--node %u: site '%s' has nodes 0 to %u", a->node, a->site,
@@ -194,12 +194,12 @@ static int take_over(struct agent *a, struct err *err)
     TRY(door_open(c->socket_path, &a->door, err));
     TRY(find_gpus(a, err)); /* may be slow; the children of an earlier agent wait for the door */
     /* nobody dials a visiting site */
-    const char *wanted = a->node || agent_is_visiting() ? NULL
-                         : a->door_wanted               ? a->door_wanted
-                                                        : site->door;
+    const char *door = agent_is_visiting() ? NULL : a->door_wanted ? a->door_wanted : site->door;
+    a->has_door = door && *door;
     /* before any launch */
     TRY(front_open(a->loop, &a->log, &a->run, a->site, a->site_index,
-                   (struct front_place){wanted, site->door_address}, &a->front, err));
+                   (struct front_place){a->node ? NULL : door, site->door_address}, &a->front,
+                   err));
     TRY(children_init(c, err));
     if (a->external_gang)
         TRY(world_open(a->loop, a->run.path, a->site, agent_world_gone, a, &a->world, err));
@@ -260,7 +260,7 @@ static int read_node(struct agent *a, const char *text, struct err *err)
 {
     char *end;
     unsigned long n = strtoul(text, &end, 10);
-    if (!*text || *end || n >= HOSTS_LIMIT)
+    if (!*text || *end || n >= NODES_LIMIT)
         return err_set(err, ERR_USAGE,
                        "--node: '%s' is not the number of a node of the site (the first is 0)",
                        text);

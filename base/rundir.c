@@ -199,6 +199,12 @@ int rundir_set_door(const struct rundir *r, const char *site, const char *addres
                                 : err_set(err, ERR_USAGE, "%s is too long for an address", address);
 }
 
+void rundir_server_name(const struct rundir *r, const char *site, unsigned slot,
+                        char out[RUNDIR_SERVER_NAME_BYTES])
+{
+    snprintf(out, RUNDIR_SERVER_NAME_BYTES, "ps-%u.%s.%s", slot, site, r->job);
+}
+
 void rundir_door_socket(const struct rundir *r, unsigned site_index, char *out)
 {
     snprintf(out, 108, "unix:%s/d-%u", r->sockets, site_index);

@@ -46,6 +46,10 @@ int rundir_set_door(const struct rundir *r, const char *site, const char *addres
                     const char *stands, struct err *err);
 /* Where that door lets this host's processes register: "unix:/path". out >= 108 bytes. */
 void rundir_door_socket(const struct rundir *r, unsigned site_index, char *out);
+/* The TLS server name of a parameter server behind that door. */
+#define RUNDIR_SERVER_NAME_BYTES 160
+void rundir_server_name(const struct rundir *r, const char *site, unsigned slot,
+                        char out[RUNDIR_SERVER_NAME_BYTES]);
 /* RUN/state/stop is there while a stop is under way, also over a restart of the coordinator, and
  * says who asked for it: the first one counts. */
 int rundir_ask_stop(const char *run_path, const char *who, struct err *err);

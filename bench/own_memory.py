@@ -5,7 +5,8 @@ Two sites train about MILLIONS parameters with AdamW: of one rank each, with fsd
 line of JSON with pairs [predicted, measured], in MB and seconds. A rank's memory is its largest
 resident size without mapped libraries, with its journal of that moment. Exits with 1 if the
 prediction misses that by more than 10 %, or if the rank needs more than plain PyTorch, two copies
-each of its part of the state and of the parameters, and 400 MB.
+each of its part of the state and of the parameters, and 400 MB. `node_from_shapes` is what Viaduct
+adds to site a, against `plan --model`.
 """
 import contextlib
 import json
@@ -83,6 +84,11 @@ def measure(folder: Path, way: str, millions: str, overrides: list[str]) -> dict
              "server": (sum(shard["memory_bytes"] for shard in plan["shards"]), most["server"]),
              "link_per_step": (plan["wan_bytes_per_step"],
                                harness.report(folder / "run")["wan"]["bytes_sent"] / STEPS)}
+    shapes = json.loads(harness.viaduct("plan", spec, "--json", "--model", str(plan["parameters"]),
+                                        *overrides).stdout)["sites"][0]
+    sizes["node_from_shapes"] = (
+        shapes["nodes"][0]["memory_bytes"] + ranks * shapes["beside_weights_bytes"],
+        ranks * (rank_bytes - plain["peak_bytes"]) + most["server"])
     return {"bench": "own_memory", "way": way, "parameters": plan["parameters"],
             **{name: [round(n / 1e6) for n in pair] for name, pair in sizes.items()},
             "step_s": [round(plan["step_seconds_predicted"], 3), round(own["step_s"], 3)],

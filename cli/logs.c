@@ -15,7 +15,6 @@
 #include "cli/json_fields.h"
 #include "run/run.h"
 
-#define SOURCES_MAX 600
 #define LOOK_AGAIN_MS 250
 /* whether the run goes on: that costs more than a look at its logs */
 #define LOOKS_PER_QUESTION 8
@@ -42,8 +41,8 @@ struct source {
 
 struct reading {
     char dir[600];
-    struct source source[SOURCES_MAX];
-    unsigned count, level; /* level: most that is shown, by index */
+    struct source *source;
+    unsigned count, room, level; /* level: most that is shown, by index */
     const char *who;
     bool json, follow, colour;
     struct secrets masks; /* the agent may not have masked the newest lines yet */
@@ -199,12 +198,23 @@ static struct printed *open_printed(const struct reading *r, const char *name)
     return p;
 }
 
+static struct source *next_place(struct reading *r)
+{
+    if (r->count == r->room) {
+        r->room = MAX(2 * r->room, 64U);
+        r->source = realloc(r->source, r->room * sizeof *r->source);
+        CHECK(r->source != NULL);
+    }
+    return &r->source[r->count];
+}
+
 static int open_new(struct reading *r, struct err *err)
 {
+    int rc = 0;
     DIR *d = opendir(r->dir);
     if (!d)
         return err_errno(err, errno, "cannot read %s", r->dir);
-    for (struct dirent *e; (e = readdir(d)) && r->count < SOURCES_MAX;) {
+    for (struct dirent *e; (e = readdir(d));) {
         char path[900];
         const char *dot = strrchr(e->d_name, '.');
         if (!dot || is_open(r, e->d_name))
@@ -213,16 +223,19 @@ static int open_new(struct reading *r, struct err *err)
         if (!printed && strcmp(dot, ".jsonl") != 0)
             continue;
         snprintf(path, sizeof path, "%s/%s", r->dir, e->d_name);
-        struct source *s = &r->source[r->count];
+        struct source *s = next_place(r);
         *s = (struct source){.file = fopen(path, "re"), .printed = printed};
         snprintf(s->name, sizeof s->name, "%s", e->d_name);
+        if (!s->file && errno == EMFILE)
+            rc = err_set(err, ERR_USAGE,
+                         "%s has more files than `ulimit -n` allows; raise the hard limit", r->dir);
         if (s->file)
             r->count++;
         else
             close_printed(printed);
     }
     closedir(d);
-    return 0;
+    return rc;
 }
 
 /* ---- showing ---- */
@@ -252,11 +265,9 @@ static void show(const struct reading *r, struct source *s)
 static struct source *oldest(struct reading *r)
 {
     struct source *first = NULL;
-    for (unsigned i = 0; i < r->count; i++) {
-        next_line(r, &r->source[i]);
+    for (unsigned i = 0; i < r->count; i++)
         if (r->source[i].entry && (!first || strcmp(r->source[i].time, first->time) < 0))
             first = &r->source[i];
-    }
     return first;
 }
 
@@ -275,7 +286,9 @@ static int read_all(struct reading *r, const char *run_dir, struct err *err)
         if (r->follow && look % LOOKS_PER_QUESTION == 0)
             r->over = !unanswered_lives(run_dir, &quiet);
         TRY(open_new(r, err));
-        for (struct source *s; (s = oldest(r)) && !ferror(stdout);)
+        for (unsigned i = 0; i < r->count; i++)
+            next_line(r, &r->source[i]);
+        for (struct source *s; (s = oldest(r)) && !ferror(stdout); next_line(r, s))
             show(r, s);
         struct pollfd reader = {.fd = STDOUT_FILENO};
         if (fflush(stdout) != 0 || !r->follow || r->over || poll(&reader, 1, LOOK_AGAIN_MS) == 1) {
@@ -294,6 +307,7 @@ static void close_all(struct reading *r)
         free(r->source[i].line);
         json_decref(r->source[i].entry);
     }
+    free(r->source);
 }
 
 static int parse(struct reading *r, const struct args *a, struct rundir *run, char who[200],

@@ -6,6 +6,7 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "cli/plan_model.h"
 #include "cli/scratch.h"
 #include "cli/script_probe.h"
 #include "plan/plan.h"
@@ -55,11 +56,17 @@ static int plan(struct job *job, const struct args *a, struct err *err)
     const struct job_spec *spec = &job->spec;
     const char *worker = args_value(a, "--worker"), *link = args_value(a, "--link");
     struct run_plan *p;
+    struct plan_shapes shapes;
     uint64_t gpu_bytes = 0;
     TRY(gpu_memory(a, &gpu_bytes, err));
+    TRY(plan_model_read(a, spec, &shapes, err));
     TRY(run_use_worker(spec, worker, err));
-    TRY(spec->worker.program ? plan_of_script(job, args_value(a, "--in-place") != NULL, &p, err)
-                             : run_plan_make(spec, &p, err));
+    if (shapes.parameters)
+        TRY(run_plan_make_shapes(spec, &shapes, &p, err));
+    else if (spec->worker.program)
+        TRY(plan_of_script(job, args_value(a, "--in-place") != NULL, &p, err));
+    else
+        TRY(run_plan_make(spec, &p, err));
     int rc = link ? run_plan_link(p, link, err) : 0;
     if (rc == 0 && gpu_bytes)
         rc = run_plan_gpu_memory(p, gpu_bytes, err);
@@ -79,7 +86,7 @@ int verb_plan(int argc, char **argv)
     if (rc == 0)
         rc = args_one_spec(&a,
                            "plan SPEC [--worker PROGRAM] [--link RATE,DELAY] [--gpu-memory GB] "
-                           "[--in-place] [--json] [key.path=value ...]",
+                           "[--in-place] [--model MODEL] [--json] [key.path=value ...]",
                            &err);
     if (rc < 0)
         return err_print("plan", &err);

@@ -5,7 +5,6 @@
 #include <limits.h>
 #include <netdb.h>
 #include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
@@ -18,17 +17,15 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "net/net.h"
 #include "run/run.h"
 #include "coordinator/coordinator.h"
 
 #define LISTENERS_MAX 4
-/* a thread each; a site that joins has a few dozen connections */
-#define CALLERS_MAX 512
-#define PIECE_BYTES 65536
-#define DIAL_MS 10000
+/* a thread each; a small site that joins has a few dozen connections */
+#define CALLERS_LEAST 512
+#define CALLERS_PER_RANK 8 /* to the coordinator, and to the servers of its shards */
 #define LOOK_MS 1000
-#define CLOSE_MS 3000   /* one end has closed: how long the other may be silent */
-#define SILENT_MS 30000 /* a node that is gone without a word */
 
 struct relay {
     char dir[PATH_MAX], port[8];
@@ -47,33 +44,17 @@ struct caller {
 };
 
 /* ---- sockets ---- */
-/* "HOST:PORT" or "[ADDRESS]:PORT"; an empty host is every address of this one. */
-static int resolve(const char *host_port, bool listens, struct addrinfo **out, struct err *err)
-{
-    char host[ADDRESS_BYTES], *port;
-    snprintf(host, sizeof host, "%s", host_port);
-    port = strrchr(host, ':');
-    if (!port)
-        return err_set(err, ERR_USAGE, "'%s' is not of the form HOST:PORT", host_port);
-    *port++ = '\0';
-    char *name = host[0] == '[' ? host + 1 : host;
-    name[strcspn(name, "]")] = '\0';
-    struct addrinfo hints = {.ai_socktype = SOCK_STREAM, .ai_flags = listens ? AI_PASSIVE : 0};
-    int rc = getaddrinfo(*name ? name : NULL, port, &hints, out);
-    return rc == 0 ? 0 : err_set(err, ERR_TEMPORARY, "%s: %s", host_port, gai_strerror(rc));
-}
-
 static int listen_at(struct relay *r, const char *host_port, struct err *err)
 {
     struct addrinfo *found;
     int one = 1, why = 0;
-    TRY(resolve(host_port, true, &found, err));
+    TRY(forward_resolve(host_port, true, &found, err));
     for (struct addrinfo *a = found; a && r->listeners < LISTENERS_MAX; a = a->ai_next) {
         int fd = socket(a->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
         bool ready = fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &one, sizeof one) == 0 &&
                      (a->ai_family != AF_INET6 ||
                       setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, &one, sizeof one) == 0) &&
-                     bind(fd, a->ai_addr, a->ai_addrlen) == 0 && listen(fd, 128) == 0;
+                     bind(fd, a->ai_addr, a->ai_addrlen) == 0 && listen(fd, SOMAXCONN) == 0;
         if (ready) {
             r->listener[r->listeners++] = fd;
             continue;
@@ -86,98 +67,6 @@ static int listen_at(struct relay *r, const char *host_port, struct err *err)
     return r->listeners ? 0 : err_errno(err, why, "cannot listen on port %s", r->port);
 }
 
-static void notice_silence(int fd)
-{
-    int one = 1, idle = 10, every = 5, silent = SILENT_MS;
-    setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
-    setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &one, sizeof one);
-    setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &idle, sizeof idle);
-    setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &every, sizeof every);
-    setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &silent, sizeof silent);
-}
-
-static int dial_one(const struct addrinfo *a)
-{
-    int fd = socket(a->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0), why = 0;
-    socklen_t size = sizeof why;
-    struct pollfd p = {.fd = fd, .events = POLLOUT};
-    bool up = fd >= 0 && (connect(fd, a->ai_addr, a->ai_addrlen) == 0 ||
-                          (errno == EINPROGRESS && poll(&p, 1, DIAL_MS) == 1 &&
-                           getsockopt(fd, SOL_SOCKET, SO_ERROR, &why, &size) == 0 && why == 0));
-    if (!up && fd >= 0)
-        close(fd);
-    return up ? fd : -1;
-}
-
-static int dial(const char *target)
-{
-    struct addrinfo *found;
-    struct err none = ERR_INIT;
-    int fd = -1;
-    if (!*target || resolve(target, false, &found, &none) < 0)
-        return -1;
-    for (struct addrinfo *a = found; a && fd < 0; a = a->ai_next)
-        fd = dial_one(a);
-    freeaddrinfo(found);
-    return fd;
-}
-
-/* ---- bytes ---- */
-struct way {
-    int from, to;
-    size_t at, end;
-    bool over;
-    char piece[PIECE_BYTES];
-};
-
-/* false: the connection is broken. */
-static bool move(struct way *w)
-{
-    if (w->at == w->end && !w->over) {
-        ssize_t n = read(w->from, w->piece, sizeof w->piece);
-        if (n < 0)
-            return errno == EAGAIN || errno == EINTR;
-        w->at = 0;
-        w->end = (size_t)n;
-        w->over = n == 0;
-        if (w->over)
-            return shutdown(w->to, SHUT_WR) == 0;
-    }
-    if (w->at < w->end) {
-        ssize_t n = send(w->to, w->piece + w->at, w->end - w->at, MSG_NOSIGNAL);
-        if (n < 0)
-            return errno == EAGAIN || errno == EINTR;
-        w->at += (size_t)n;
-    }
-    return true;
-}
-
-/* Reads only what it can hand on: who is slow is slow for the other end too. */
-static void pass_on(int a, int b)
-{
-    struct way *w = calloc(2, sizeof *w);
-    if (!w)
-        return;
-    w[0].from = w[1].to = a;
-    w[0].to = w[1].from = b;
-    for (bool whole = true; whole && !(w[0].over && w[1].over);) {
-        struct pollfd p[2] = {{.fd = a}, {.fd = b}};
-        for (unsigned i = 0; i < 2; i++) {
-            bool full = w[i].at < w[i].end;
-            p[i].events |= (short)(!full && !w[i].over ? POLLIN : 0);
-            p[1 - i].events |= (short)(full ? POLLOUT : 0);
-        }
-        /* The run closes a connection that does not say who it is. Its caller may keep it open for
-         * ever, and would keep one of CALLERS_MAX places. */
-        int ready = poll(p, 2, w[0].over || w[1].over ? CLOSE_MS : -1);
-        if (ready == 0 || (ready < 0 && errno != EINTR))
-            break;
-        for (unsigned i = 0; i < 2 && whole; i++)
-            whole = !(p[i].revents & POLLERR) && move(&w[i]);
-    }
-    free(w);
-}
-
 static void *serve(void *arg)
 {
     struct caller *c = arg;
@@ -186,17 +75,20 @@ static void *serve(void *arg)
     pthread_mutex_lock(&r->lock);
     snprintf(target, sizeof target, "%s", r->target);
     pthread_mutex_unlock(&r->lock);
-    int fd = dial(target);
-    if (fd >= 0) {
-        notice_silence(fd);
-        notice_silence(c->fd);
-        pass_on(c->fd, fd);
-        close(fd);
-    }
+    forward_connection(c->fd, target);
     close(c->fd);
     free(c);
     atomic_fetch_sub(&r->callers, 1);
     return NULL;
+}
+
+static unsigned callers_max(const struct job_spec *spec)
+{
+    unsigned callers = 0;
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (s->via == VIA_JOIN)
+            callers += CALLERS_PER_RANK * s->ranks + s->nodes + (s->ps_shards + 1) * SERVERS_MAX;
+    return MAX(callers, (unsigned)CALLERS_LEAST);
 }
 
 static void accept_one(struct relay *r, int listener)
@@ -204,7 +96,7 @@ static void accept_one(struct relay *r, int listener)
     pthread_t thread;
     int fd = accept4(listener, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
     struct caller *c = fd >= 0 ? malloc(sizeof *c) : NULL;
-    bool room = atomic_fetch_add(&r->callers, 1) < CALLERS_MAX;
+    bool room = atomic_fetch_add(&r->callers, 1) < callers_max(&r->job->spec);
     if (c)
         *c = (struct caller){r, fd};
     if (c && room && pthread_create(&thread, NULL, serve, c) == 0) {

@@ -50,10 +50,10 @@ static void send_owed(struct viaduct_link *l)
     for (bool more = true; more;) {
         more = false;
         for (uint8_t slot = 0; slot < l->is->view.slot_count; slot++) {
-            uint32_t shards = l->owed[slot].shards;
-            if (!shards || ps_peers_full(membership_peers(l->member), slot))
+            uint32_t owed = l->owed[slot].shards;
+            if (!owed || ps_peers_full(membership_peers(l->member), slot))
                 continue;
-            send_parcel(l, slot, (unsigned)__builtin_ctz(shards));
+            send_parcel(l, slot, (unsigned)__builtin_ctz(owed));
             more = true;
         }
     }
@@ -201,11 +201,21 @@ static uint32_t heartbeat(void *arg, struct msg_heartbeat *m)
     return rank_other_lanes(&l->core) ? 0 : rank_needs(&l->core);
 }
 
+static uint32_t shards(void *arg)
+{
+    const struct rank_core *c = &((const struct viaduct_link *)arg)->core;
+    uint32_t bits = 0;
+    for (unsigned s = 0; s < c->config.shard_count; s++)
+        bits |= c->piece[s].speaks ? 1U << s : 0;
+    return bits;
+}
+
 const struct membership_ops link_membership_ops = {.fill_join = fill_join,
                                                    .planned = planned,
                                                    .viewed = viewed,
                                                    .message = message,
                                                    .heartbeat = heartbeat,
+                                                   .shards = shards,
                                                    .tick = tick,
                                                    .slot_linked = slot_linked,
                                                    .slot_message = slot_message,

@@ -129,6 +129,27 @@ static void refuse_interface(struct membership *m)
     end_with(m, ERR_JOB, text);
 }
 
+static uint32_t own_shards(const struct membership *m)
+{
+    if (!m->is.have_plan)
+        return 0;
+    return m->offer.ops->shards ? m->offer.ops->shards(m->offer.arg)
+                                : UINT32_MAX >> (SHARDS_LIMIT - m->is.plan.shard_count);
+}
+
+/* Else each of a thousand ranks would have a connection to every server of every site. */
+static void choose_peers(struct membership *m)
+{
+    const struct view *v = &m->is.view;
+    uint32_t shards = own_shards(m), slots = 0;
+    if (!m->offer.ops->shards)
+        return;
+    for (unsigned s = 0; s < v->shard_count; s++)
+        for (unsigned k = 0; k < v->shard[s].copy_count && shards >> s & 1; k++)
+            slots |= 1u << v->shard[s].copy[k].slot;
+    ps_peers_only(m->peers, slots);
+}
+
 static void on_plan(struct membership *m, const struct msg_plan *plan)
 {
     if (m->is.have_plan || m->is.end.code < 0)
@@ -144,6 +165,7 @@ static void on_plan(struct membership *m, const struct msg_plan *plan)
         m->is.plan = *plan;
         m->is.have_plan = true;
         m->offer.ops->planned(m->offer.arg);
+        choose_peers(m);
     }
 }
 
@@ -155,11 +177,14 @@ static void tell_ready(struct membership *m)
     const struct view_gang *gang = &is->view.gang[is->who.site];
     if (!membership_is_member(m) || gang->lanes.lo < gang->lanes.hi)
         return;
+    uint32_t shards = own_shards(m);
     size_t share = layout_of(m)->elems * sizeof(float) / WARM_PART / MAX(gang->ranks, 1) /
-                   MAX(is->plan.shard_count, 1);
+                   (size_t)MAX(__builtin_popcount(shards), 1);
     bool ready = true;
     for (unsigned s = 0; s < is->plan.shard_count; s++) {
         uint8_t primary = rank_primary_in(&is->view, s);
+        if (!(shards >> s & 1))
+            continue;
         ready = ps_peers_warmed(m->peers, primary, MIN(share, WARM_BYTES_MAX)) &&
                 ps_peers_queued(m->peers, primary) == 0 && ready;
     }
@@ -175,6 +200,7 @@ static void on_view(struct membership *m, const struct msg_view *told)
         return;
     is->view = told->view;
     is->have_view = true;
+    choose_peers(m);
     if (!is->plan.embedded)
         ps_peers_view(m->peers, told);
     if (is->view.gang[is->who.site].incarnation > is->who.instance) {

@@ -44,6 +44,8 @@ struct membership_ops {
     void (*message)(void *arg, enum msg_type type, void *m, const uint8_t *payload, size_t size);
     /* Sets version, may add to progress. Returns the slots that the rank waits for, as bits. */
     uint32_t (*heartbeat)(void *arg, struct msg_heartbeat *m);
+    /* The shards that the rank ever talks to, as bits; once it has the plan. NULL: all. */
+    uint32_t (*shards)(void *arg);
     void (*tick)(void *arg);
     void (*ended)(void *arg); /* standing.end is set; in any thread; or NULL */
     void (*slot_linked)(void *arg, uint8_t slot);

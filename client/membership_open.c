@@ -28,9 +28,9 @@ static int number_from(const char *name, struct launch_number told, int64_t give
 /* A site of several hosts: its agents say which of them this is. */
 static int find_host(struct standing *is, struct launch_number told, struct err *err)
 {
-    if (told.set && (told.value < 0 || told.value >= HOSTS_LIMIT))
+    if (told.set && (told.value < 0 || told.value >= NODES_LIMIT))
         return err_set(err, ERR_USAGE, "VIADUCT_HOST_INDEX is not the number of a host below %u",
-                       HOSTS_LIMIT);
+                       NODES_LIMIT);
     is->host_index = told.set ? (uint16_t)told.value : 0;
     return 0;
 }

@@ -190,16 +190,50 @@ static bool slot_is(const struct core *c, const struct process_id *who)
 static bool rank_is(const struct core *c, const struct process_id *who)
 {
     return who->role == ROLE_WORKER && who->site < c->next.site_count &&
-           who->index < c->next.gang[who->site].ranks && who->index < LANES_MAX &&
+           who->index < c->next.gang[who->site].ranks && who->index < RANKS_LIMIT &&
            c->next.gang[who->site].incarnation == who->instance && c->next.gang[who->site].wanted;
 }
 
-/* A site of several hosts has an agent on each. The first speaks for the site: it launches the
- * shards, so only its list of who lives can say that one is gone. The others are heard for the
- * deaths of their ranks; that they are silent themselves, their ranks' leases say. */
+/* A site of several hosts has an agent on each. The first speaks for the site. The others are
+ * heard for the deaths of their ranks and shards; that they are silent themselves, the leases of
+ * those say. */
 static bool is_head(const struct process_id *who)
 {
     return who->role == ROLE_AGENT && who->site < SITES_LIMIT && (who->index == 0 || !RULE_HEAD);
+}
+
+/* The slots that this agent launches, a bit for each. */
+static uint32_t slots_of_agent(const struct core *c, const struct process_id *who)
+{
+    uint32_t slots = 0;
+    for (unsigned s = 0; s < c->next.slot_count; s++)
+        if (c->next.slot[s].site == who->site &&
+            (c->config.placement.slot_node[s] == who->index || !RULE_HEAD))
+            slots |= 1U << s;
+    return slots;
+}
+
+/* Only the list of a slot's own agent can say that it is gone. */
+static void agent_has_slots(struct core *c, struct core_out *out, const struct msg_join *m)
+{
+    const uint32_t slots = slots_of_agent(c, &m->who);
+    c->hosted |= is_head(&m->who) ? 0 : slots;
+    /* A shard process that may have run and is not among the living must never be launched again
+     * under its old instance. */
+    for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded; s++) {
+        bool alive = c->slot[s].joined || !c->slot[s].offered || !(slots >> s & 1);
+        for (uint16_t i = 0; i < m->alive_count; i++)
+            alive = alive || (m->alive[i].role == ROLE_PS && m->alive[i].index == s &&
+                              m->alive[i].instance == c->next.slot[s].instance);
+        if (!alive)
+            /* not counted: over a bad link it may never have been launched */
+            slot_died(c, out, s, !RULE_JOINFREE, "ended while no agent was running");
+    }
+    for (unsigned s = 0; s < c->next.slot_count; s++)
+        if (slots >> s & 1 && !c->slot[s].offered && !c->dirty) {
+            c->slot[s].offered = true;
+            c->slot[s].deadline_ms = c->now_ms + c->config.relaunch_ms;
+        }
 }
 
 static void join_agent(struct core *c, struct core_out *out, const struct msg_join *m)
@@ -211,22 +245,7 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
     c->agent[site].heard_ms = c->now_ms;
     c->agent[site].sent_away = false;
     site_arrived(c, out, site);
-    /* A shard process that may have run and is not among the living must never be launched again
-     * under its old instance. */
-    for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded; s++) {
-        bool alive = c->slot[s].joined || !c->slot[s].offered || c->next.slot[s].site != site;
-        for (uint16_t i = 0; i < m->alive_count; i++)
-            alive = alive || (m->alive[i].role == ROLE_PS && m->alive[i].index == s &&
-                              m->alive[i].instance == c->next.slot[s].instance);
-        if (!alive)
-            /* not counted: over a bad link it may never have been launched */
-            slot_died(c, out, s, !RULE_JOINFREE, "ended while no agent was running");
-    }
-    for (unsigned s = 0; s < c->next.slot_count; s++)
-        if (c->next.slot[s].site == site && !c->slot[s].offered && !c->dirty) {
-            c->slot[s].offered = true;
-            c->slot[s].deadline_ms = c->now_ms + c->config.relaunch_ms;
-        }
+    agent_has_slots(c, out, m);
     if (c->export_running)
         end_export(c, out);
     ckpt_agent_joined(c, out, site);
@@ -238,11 +257,13 @@ static void join_worker(struct core *c, struct core_out *out, const struct msg_j
     rounds_fill_plan(c, m, out);
     if (core_over(c) || !rank_is(c, &m->who)) /* refused; a visitor with its site */
         return;
-    g->joined |= 1ull << m->who.index;
-    g->linked |= 1ull << m->who.index;
-    g->heard_ms[m->who.index] = c->now_ms;
-    memcpy(g->ram_version[m->who.index], m->ram_version, sizeof m->ram_version);
-    memcpy(g->ram_generation[m->who.index], m->ram_generation, sizeof m->ram_generation);
+    g->rank[m->who.index].heard_ms = c->now_ms;
+    rank_set_add(&g->joined, m->who.index);
+    rank_set_add(&g->linked, m->who.index);
+    if (m->who.index < LANES_MAX) {
+        memcpy(g->ram_version[m->who.index], m->ram_version, sizeof m->ram_version);
+        memcpy(g->ram_generation[m->who.index], m->ram_generation, sizeof m->ram_generation);
+    }
     if (c->plan.embedded && m->who.index < c->next.slot_count)
         c->next.slot[m->who.index].up = c->view.slot[m->who.index].up = true;
     gang_unpark(c, m->who.site);
@@ -262,6 +283,8 @@ void core_on_join(struct core *c, uint64_t now_ms, const struct msg_join *m, str
     }
     if (is_head(&m->who))
         join_agent(c, out, m);
+    else if (m->who.role == ROLE_AGENT)
+        agent_has_slots(c, out, m);
     else if (m->who.role == ROLE_WORKER)
         join_worker(c, out, m);
     else if (m->who.role == ROLE_PS) {
@@ -289,9 +312,11 @@ static void unlink_process(struct core *c, const struct process_id *who)
     if (slot_is(c, who))
         c->slot[who->index].linked = false;
     else if (rank_is(c, who))
-        c->gang[who->site].linked &= ~(1ull << who->index);
+        rank_set_remove(&c->gang[who->site].linked, who->index);
     else if (is_head(who))
         c->agent[who->site].joined = false;
+    else if (who->role == ROLE_AGENT)
+        c->hosted &= ~slots_of_agent(c, who);
 }
 
 void core_on_gone(struct core *c, uint64_t now_ms, struct process_id who, struct core_out *out)
@@ -305,7 +330,7 @@ void core_on_leave(struct core *c, uint64_t now_ms, const struct msg_leave *m, s
 {
     begin(c, now_ms, out);
     if (rank_is(c, &m->who))
-        c->gang[m->who.site].finished |= 1ull << m->who.index;
+        rank_set_add(&c->gang[m->who.site].finished, m->who.index);
     unlink_process(c, &m->who);
     settle(c, out);
 }
@@ -325,7 +350,7 @@ void core_on_exited(struct core *c, uint64_t now_ms, const struct msg_exited *m,
             (m->code == 0 && m->signal <= 0 && c->plan.rounds && core_round(c) >= c->plan.rounds) ||
             !gang_needed(c, m->who.site);
         if (orderly) {
-            c->gang[m->who.site].finished |= 1ull << m->who.index;
+            rank_set_add(&c->gang[m->who.site].finished, m->who.index);
             unlink_process(c, &m->who);
         } else {
             gang_died(c, out, m->who.site, true, m->text[0] ? m->text : "its process ended");
@@ -346,9 +371,9 @@ void core_on_heartbeat(struct core *c, uint64_t now_ms, const struct msg_heartbe
         c->slot[m->who.index].heard_ms = now_ms;
     else if (rank_is(c, &m->who)) {
         struct gang_state *g = &c->gang[m->who.site];
-        g->heard_ms[m->who.index] = now_ms;
+        g->rank[m->who.index].heard_ms = now_ms;
         if (c->plan.rounds && m->version >= c->plan.rounds)
-            g->finished |= 1ull << m->who.index;
+            rank_set_add(&g->finished, m->who.index);
     } else if (is_head(&m->who)) {
         c->agent[m->who.site].heard_ms = now_ms;
         /* silent for longer than its lease, but its link held */
@@ -363,7 +388,7 @@ void core_on_progress(struct core *c, uint64_t now_ms, struct process_id from,
                       const struct msg_progress *m, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (rank_is(c, &from))
+    if (rank_is(c, &from) && from.index < LANES_MAX)
         local_heard(c, from, m);
     settle(c, out);
 }
@@ -373,8 +398,8 @@ void core_on_ready(struct core *c, uint64_t now_ms, const struct msg_ready *m, s
     begin(c, now_ms, out);
     if (rank_is(c, &m->who)) {
         struct gang_state *g = &c->gang[m->who.site];
-        g->ready |= 1ull << m->who.index;
-        if (!g->ready_ms && __builtin_popcountll(g->ready) >= (int)c->next.gang[m->who.site].ranks)
+        rank_set_add(&g->ready, m->who.index);
+        if (!g->ready_ms && g->ready.count >= c->next.gang[m->who.site].ranks)
             g->ready_ms = c->now_ms;
     }
     settle(c, out);

@@ -107,7 +107,7 @@ int core_failure(const struct core *c)
 static bool gangs_finished(const struct core *c)
 {
     for (unsigned i = 0; i < c->view.site_count; i++) {
-        uint64_t linked = c->gang[i].linked & ~c->gang[i].finished;
+        bool linked = !rank_set_within(&c->gang[i].linked, &c->gang[i].finished);
         /* one without lanes may pull nothing */
         bool works = c->view.gang[i].lanes.lo < c->view.gang[i].lanes.hi;
         if (c->view.gang[i].wanted && works && linked)
@@ -126,7 +126,7 @@ static bool waited_for_gangs(const struct core *c)
 static bool anyone_linked(const struct core *c)
 {
     for (unsigned i = 0; i < c->view.site_count; i++)
-        if (c->gang[i].linked || c->agent[i].joined)
+        if (c->gang[i].linked.count || c->agent[i].joined)
             return true;
     for (unsigned s = 0; s < c->view.slot_count; s++)
         if (c->slot[s].linked)

@@ -20,9 +20,9 @@ static struct site_progress own_progress(const struct core *c, unsigned site)
     struct site_progress p = {SITE_EXCHANGING, plan_round(&c->plan, core_round(c)).count};
     if (!planned->wanted || planned->lanes.lo == planned->lanes.hi)
         return (struct site_progress){SITE_IDLE, 0};
-    if (__builtin_popcountll(g->joined) < (int)planned->ranks)
+    if (g->joined.count < planned->ranks)
         return (struct site_progress){SITE_STARTING, 0};
-    for (unsigned r = 0; r < planned->ranks; r++) {
+    for (unsigned r = 0; r < MIN(planned->ranks, LANES_MAX); r++) {
         const struct msg_progress *m = &g->local[r];
         if (m->generation != c->view.generation || m->version != core_round(c))
             return (struct site_progress){SITE_FETCHING, 0};

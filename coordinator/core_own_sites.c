@@ -11,8 +11,7 @@ bool own_has_lane(const struct core *c, unsigned site)
 
 bool own_is_there(const struct core *c, unsigned site)
 {
-    return gang_whole(c, site) &&
-           __builtin_popcountll(c->gang[site].linked) >= (int)c->next.gang[site].ranks;
+    return gang_whole(c, site) && c->gang[site].linked.count >= c->next.gang[site].ranks;
 }
 
 /* Its workers may be dead, but its machine is there, or may still come back. */

@@ -11,6 +11,7 @@
 #include "coordinator/core.h"
 #include "coordinator/core_hub.h"
 #include "coordinator/core_own.h"
+#include "coordinator/rank_set.h"
 #include "coordinator/rules.h"
 
 enum {
@@ -67,25 +68,30 @@ struct slot_state {
     uint64_t progress;
     struct stuck stuck;
 };
+struct rank_state {
+    uint64_t heard_ms;
+    uint64_t sent, progress; /* as of a slot */
+    struct stuck stuck;
+};
 struct gang_state {
-    uint64_t joined, linked; /* bit per rank */
-    uint64_t heard_ms[LANES_MAX];
+    struct rank_set joined, linked;
     uint64_t since_ms;    /* of this incarnation */
     uint64_t patience_ms; /* to join */
     uint64_t owes_ms;     /* own loop: since then the open round waits for it, without progress */
     uint64_t active_ms;   /* when an agent last saw its scripts compute or print */
     uint32_t relaunches;
-    uint64_t finished; /* ranks that pulled the last version or left */
+    struct rank_set finished; /* ranks that pulled the last version or left */
     /* ranks whose links to all primaries are open; since when all are */
-    uint64_t ready, ready_ms;
+    struct rank_set ready;
+    uint64_t ready_ms;
     bool parked; /* its lanes are with the others */
     bool works;  /* a visiting one: a round was committed with its lanes */
+    char last_words[TEXT_LIMIT];
+    struct rank_state rank[RANKS_LIMIT];
+    /* of runs with lanes only */
     uint64_t ram_version[LANES_MAX][2];
     uint32_t ram_generation[LANES_MAX][2];
-    char last_words[TEXT_LIMIT];
-    struct stuck stuck[LANES_MAX];
-    uint64_t sent[LANES_MAX], progress[LANES_MAX]; /* as of a slot */
-    struct msg_progress local[LANES_MAX];          /* the newest of each rank */
+    struct msg_progress local[LANES_MAX]; /* the newest of each rank */
 };
 /* A site that no data reached: others have its lanes and copies, until then at least. */
 struct aside {
@@ -228,6 +234,7 @@ struct core {
     struct slot_state slot[SLOTS_LIMIT];
     struct gang_state gang[SITES_LIMIT];
     struct agent_state agent[SITES_LIMIT];
+    uint32_t hosted; /* bit per slot that is not on a first node: its agent has joined */
     struct aside aside[SITES_LIMIT];
     struct rollback_base bases[BASES_LIMIT];
     uint8_t base_count;
@@ -348,6 +355,7 @@ void slot_vacate(struct core *c, unsigned slot, uint32_t relaunches);
 void slot_died(struct core *c, struct core_out *out, unsigned slot, bool counts, const char *why);
 void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts, const char *why);
 void slot_joined(struct core *c, struct core_out *out, unsigned slot);
+bool slot_has_agent(const struct core *c, unsigned slot);
 bool gang_whole(const struct core *c, unsigned site);
 bool gang_needed(const struct core *c, unsigned site);
 bool view_copies_lost(const struct core *c); /* some shard has none in sync at a permanent site */

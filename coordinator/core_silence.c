@@ -37,15 +37,15 @@ void silence_report(struct core *c, const struct msg_stuck *m)
     const struct stuck now = {m->slots, m->ms, c->now_ms};
     if (m->who.role == ROLE_PS && m->who.index < SLOTS_LIMIT)
         c->slot[m->who.index].stuck = now;
-    else if (m->who.role == ROLE_WORKER && m->who.site < SITES_LIMIT && m->who.index < LANES_MAX)
-        c->gang[m->who.site].stuck[m->who.index] = now;
+    else if (m->who.role == ROLE_WORKER && m->who.site < SITES_LIMIT && m->who.index < RANKS_LIMIT)
+        c->gang[m->who.site].rank[m->who.index].stuck = now;
 }
 
 /* Over a slow link the weights of one step may take hours. That time is no silence. */
 static void heard_data(struct core *c, const struct msg_heartbeat *m)
 {
     uint64_t *sent = m->who.role == ROLE_PS ? &c->slot[m->who.index].sent
-                                            : &c->gang[m->who.site].sent[m->who.index];
+                                            : &c->gang[m->who.site].rank[m->who.index].sent;
     if (m->wan_sent_bytes < *sent + MOVES_BYTES)
         return;
     uint64_t moved = c->now_ms - MAX(c->silence.data_ms, c->silence.waits_ms);
@@ -63,7 +63,7 @@ static void heard_progress(struct core *c, const struct msg_heartbeat *m)
 {
     bool shard = m->who.role == ROLE_PS;
     uint64_t *progress =
-        shard ? &c->slot[m->who.index].progress : &c->gang[m->who.site].progress[m->who.index];
+        shard ? &c->slot[m->who.index].progress : &c->gang[m->who.site].rank[m->who.index].progress;
     if (m->progress <= *progress)
         return;
     *progress = m->progress;
@@ -128,7 +128,7 @@ static struct gaps find_gaps(const struct core *c)
     struct gaps g = {0};
     for (unsigned i = 0; i < c->next.site_count; i++)
         for (unsigned r = 0; gives_lanes(c, i) && r < c->next.gang[i].ranks; r++)
-            add_gaps(c, &c->gang[i].stuck[r],
+            add_gaps(c, &c->gang[i].rank[r].stuck,
                      (struct process_id){ROLE_WORKER, (uint8_t)i, (uint16_t)r,
                                          c->next.gang[i].incarnation},
                      &g);
@@ -191,7 +191,8 @@ static void set_aside(struct core *c, struct core_out *out, unsigned site, const
     if (c->next.gang[site].wanted)
         gang_enter(c, site, GANG_PARKED);
     c->gang[site].works = false;
-    c->gang[site].ready = c->gang[site].ready_ms = 0;
+    c->gang[site].ready = (struct rank_set){0};
+    c->gang[site].ready_ms = 0;
     copies_leave(c, site);
     c->silence.waits_ms = c->silence.moved_ms = c->now_ms; /* the others get the same patience */
     c->dirty = true;
@@ -359,8 +360,8 @@ static void name_absent(struct core *c, struct core_out *out)
     if (c->now_ms - c->silence.waits_ms < c->config.relaunch_ms + name_ms(c))
         return;
     for (unsigned i = 0; i < c->next.site_count; i++) {
-        snprintf(why, sizeof why, "%d of its %u workers have joined",
-                 __builtin_popcountll(c->gang[i].joined), c->next.gang[i].ranks);
+        snprintf(why, sizeof why, "%u of its %u workers have joined", c->gang[i].joined.count,
+                 c->next.gang[i].ranks);
         if (c->next.gang[i].wanted && !gang_whole(c, i))
             name_site(c, out, i, why);
     }

@@ -40,10 +40,16 @@ bool gang_needed(const struct core *c, unsigned site)
     return c->plan.embedded && (!newest || newest->step < core_round(c));
 }
 
+bool slot_has_agent(const struct core *c, unsigned slot)
+{
+    return c->config.placement.slot_node[slot] ? c->hosted >> slot & 1
+                                               : c->agent[c->view.slot[slot].site].joined;
+}
+
 bool gang_whole(const struct core *c, unsigned site)
 {
     uint16_t ranks = c->next.gang[site].ranks;
-    return ranks > 0 && (uint64_t)__builtin_popcountll(c->gang[site].joined) >= ranks;
+    return ranks > 0 && c->gang[site].joined.count >= ranks;
 }
 
 uint64_t working_sites(const struct core *c)
@@ -474,7 +480,7 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
     if (!c->next.gang[site].wanted || !gang_needed(c, site))
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
-        if (g->joined >> r & 1 && c->now_ms - g->heard_ms[r] > silence_ms(c)) {
+        if (rank_set_has(&g->joined, r) && c->now_ms - g->rank[r].heard_ms > silence_ms(c)) {
             gang_died(c, out, site, true, SILENT);
             return;
         }
@@ -505,8 +511,8 @@ void view_slept(struct core *c, uint64_t ms)
         c->agent[i].heard_ms = MIN(c->agent[i].heard_ms + ms, c->now_ms);
         c->gang[i].since_ms = MIN(c->gang[i].since_ms + ms, c->now_ms);
         c->gang[i].owes_ms = MIN(c->gang[i].owes_ms + ms, c->now_ms);
-        for (unsigned r = 0; r < LANES_MAX; r++)
-            c->gang[i].heard_ms[r] = MIN(c->gang[i].heard_ms[r] + ms, c->now_ms);
+        for (unsigned r = 0; r < c->next.gang[i].ranks; r++)
+            c->gang[i].rank[r].heard_ms = MIN(c->gang[i].rank[r].heard_ms + ms, c->now_ms);
     }
     c->silence.waits_ms = MIN(c->silence.waits_ms + ms, c->now_ms);
     c->silence.moved_ms = MIN(c->silence.moved_ms + ms, c->now_ms);
@@ -582,7 +588,7 @@ void view_settle(struct core *c, struct core_out *out)
     entry.u.view = c->view;
     core_append(c, out, &entry, RULE_VIEWSYNC);
     for (unsigned s = 0; s < c->view.slot_count; s++)
-        if (c->agent[c->view.slot[s].site].joined && !c->slot[s].offered) {
+        if (slot_has_agent(c, s) && !c->slot[s].offered) {
             c->slot[s].offered = true;
             c->slot[s].deadline_ms = c->now_ms + c->config.relaunch_ms;
         }

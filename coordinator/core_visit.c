@@ -19,7 +19,7 @@ void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t r
         return;
     site_gone(c, out, site, "joins with a different number of ranks");
     if (c->plan.own) { /* its ranks share one lane */
-        c->next.gang[site].ranks = MIN(ranks, (uint16_t)LANES_MAX);
+        c->next.gang[site].ranks = MIN(ranks, (uint16_t)RANKS_LIMIT);
         c->dirty = true;
         return;
     }

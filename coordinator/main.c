@@ -212,8 +212,10 @@ static int listen_all(struct shell *s, struct err *err)
     snprintf(address, sizeof address, "tls:%.300s", s->job.spec.listen);
     if (s->host && strcmp(s->job.spec.listen, "127.0.0.1:0") == 0) /* other hosts take part */
         host_join("tls:", s->host, "0", address, sizeof address);
-    return net_listen(s->loop, address, s->identity, &s->hello, &shell_link_ops, s, &s->listen_tls,
-                      err);
+    TRY(net_listen(s->loop, address, s->identity, &s->hello, &shell_link_ops, s, &s->listen_tls,
+                   err));
+    listener_expect(s->listen_tls, shell_places(s) - MEMBERS_LEAST);
+    return 0;
 }
 
 /* Who listens at every address of its host is found at the one that it was told. */
@@ -247,6 +249,7 @@ static int listen_at_door(struct shell *s, const char *site, struct err *err)
     const struct door_place place = {.address = door, .passing = passing, .name = name};
     TRY(net_listen_at_door(s->loop, &place, s->identity, &s->hello, &shell_link_ops, s,
                            &s->listen_tls, err));
+    listener_expect(s->listen_tls, shell_places(s) - MEMBERS_LEAST);
     return tell_addresses(s, err);
 }
 

@@ -12,14 +12,6 @@ bool shell_same(struct process_id a, struct process_id b)
     return a.role == b.role && a.site == b.site && a.index == b.index && a.instance == b.instance;
 }
 
-struct member *shell_member(struct shell *s, struct process_id who)
-{
-    for (unsigned i = 0; i < MEMBERS_MAX; i++)
-        if (s->member[i].link && s->member[i].joined && shell_same(s->member[i].who, who))
-            return &s->member[i];
-    return NULL;
-}
-
 struct shell *shell_new(void)
 {
     struct shell *s = calloc(1, sizeof *s);
@@ -91,10 +83,23 @@ static void send_to(struct shell *s, struct member *m, enum msg_type type, const
 static void send_joined(struct shell *s, struct process_id to, enum msg_type type, const void *msg,
                         const struct bytes *payload)
 {
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
         if (m->link && m->joined && (to.role == ROLE_NONE || shell_same(m->who, to)))
             send_to(s, m, type, msg, payload);
+    }
+}
+
+/* The declaration may have megabytes, and of an own loop only the servers read it. */
+static void send_plan(struct shell *s, struct process_id to)
+{
+    const struct bytes declaration = {s->declaration_bytes, s->declaration_size};
+    const struct msg_plan *plan = core_plan(s->core);
+    for (unsigned i = 0; i < s->member_end; i++) {
+        struct member *m = &s->member[i];
+        if (m->link && m->joined && (to.role == ROLE_NONE || shell_same(m->who, to)))
+            send_to(s, m, MSG_PLAN, plan,
+                    !plan->own || m->who.role == ROLE_PS ? &declaration : NULL);
     }
 }
 
@@ -136,7 +141,7 @@ static void send_manifest(struct shell *s, struct process_id to, const struct ch
     struct msg_manifest m = {
         .generation = e->generation, .step = e->step, .site_mask = e->site_mask};
     struct bytes payload = {text, size};
-    for (unsigned i = 0; i < MEMBERS_MAX; i++)
+    for (unsigned i = 0; i < s->member_end; i++)
         if (s->member[i].link && s->member[i].joined && s->member[i].who.role == ROLE_AGENT &&
             s->member[i].who.index == 0 &&
             (to.role == ROLE_NONE || to.site == s->member[i].who.site))
@@ -361,7 +366,7 @@ static void on_fail(struct shell *s, const char *text)
 
 static void send_stop(struct shell *s, const struct core_action *a)
 {
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
         if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site))
             send_to(s, m, MSG_STOP, &a->u.stop, NULL);
@@ -372,7 +377,7 @@ static void send_stop(struct shell *s, const struct core_action *a)
 static void send_ranks(struct shell *s, struct process_id to, unsigned site, enum msg_type type,
                        const void *msg)
 {
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
         if (m->link && m->joined && m->who.role == ROLE_WORKER && shell_is_current(s, m->who) &&
             (site == SITES_LIMIT || m->who.site == site) &&
@@ -383,13 +388,12 @@ static void send_ranks(struct shell *s, struct process_id to, unsigned site, enu
 
 static bool act(struct shell *s, const struct core_action *a)
 {
-    struct bytes declaration = {s->declaration_bytes, s->declaration_size};
     struct member *m;
     switch (a->kind) {
     case CORE_APPEND:
     case CORE_APPEND_SYNC: return append(s, &a->u.entry, a->kind == CORE_APPEND_SYNC);
     case CORE_SEND_VIEW: send_view(s, a->to); break;
-    case CORE_SEND_PLAN: send_joined(s, a->to, MSG_PLAN, core_plan(s->core), &declaration); break;
+    case CORE_SEND_PLAN: send_plan(s, a->to); break;
     case CORE_SEND_COMMIT:
         send_to(s, shell_member(s, a->to), MSG_COMMIT, &a->u.commit, NULL);
         break;

@@ -12,6 +12,7 @@
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "coordinator/log.h"
+#include "coordinator/rank_set.h"
 #include "jobs/jobs.h"
 #include "net/net.h"
 #include "report/report.h"
@@ -120,10 +121,14 @@ int history_manifest(const struct manifest_source *from, const struct checkpoint
 struct value_kept {
     struct process_id who;
     struct given_value given;
+    uint64_t number; /* in the order of arrival */
 };
-struct value_book { /* sorted by round, name, site, rank; zeroed: empty */
+struct value_book { /* zeroed: empty */
     struct value_kept *value;
     unsigned count, room;
+    unsigned ranks; /* of the run; many get more room */
+    uint64_t taken;
+    bool mixed; /* else sorted by round, name, site and rank, with one value for each */
 };
 void values_take(struct value_book *b, struct process_id who, const struct given_value *given);
 /* The round's line is written now: its values, and no more of that round or older ones. */
@@ -181,7 +186,11 @@ bool busy_whole(struct busy *b, const struct view *v, uint64_t now_ms,
                 uint32_t busy_us[SITES_LIMIT]);
 
 /* ---- the process ---- */
-#define MEMBERS_MAX 512
+enum {
+    MEMBERS_LEAST = 512, /* places; see shell_places */
+    MEMBERS_MAX = MEMBERS_LEAST + SITES_LIMIT * (RANKS_LIMIT + NODES_LIMIT),
+    MEMBER_HINTS = 1 << 16,
+};
 /* left: in good order, its link may last a moment longer; brings: ranks, an agent of a visiting
  * site (MSG_BRINGS) */
 /* number: links are counted as they open */
@@ -230,6 +239,9 @@ struct shell {
         struct err err;
     } sync;
     struct member member[MEMBERS_MAX];
+    unsigned member_end; /* no place from here on was ever taken */
+    /* shell_members.c, by a hash: where the last search ended */
+    uint16_t place_of_link[MEMBER_HINTS], place_of_process[MEMBER_HINTS];
     unsigned pulses; /* links with FEATURE_PULSE; they take no place among the members */
     uint64_t links;  /* that ever opened */
     struct log_few refused, strangers;
@@ -253,12 +265,12 @@ struct shell {
     /* fresh: nothing of an earlier start lives; also when a fresh start died before its first
      * view */
     bool restarted, fresh;
-    uint64_t was_lost[SITES_LIMIT]; /* bit per node: the link of its agent broke */
-    bool exported;                  /* told */
+    struct rank_set was_lost[SITES_LIMIT]; /* nodes: the link of their agent broke */
+    bool exported;                         /* told */
     /* ranks of the newest gang that ever joined */
     struct {
         uint32_t incarnation;
-        uint64_t ranks;
+        struct rank_set ranks;
     } joined[SITES_LIMIT];
     struct process_id exited; /* being told to the core: whose death it is */
     bool scripted;            /* the ranks run a script of the user */
@@ -315,8 +327,16 @@ void shell_end(struct shell *s, int code, uint64_t after_ms);
 void shell_error(struct shell *s, int code, const char *text);
 void shell_tick(void *shell);
 void shell_sync(void *shell);
-struct member *shell_member(struct shell *s, struct process_id who);
 bool shell_same(struct process_id a, struct process_id b);
+/* Equal for all launches of a process. */
+static inline uint32_t shell_process_key(struct process_id who)
+{
+    return (uint32_t)who.role << 24 | (uint32_t)who.site << 16 | who.index;
+}
+/* shell_members.c; NULL: none */
+struct member *shell_member(struct shell *s, struct process_id who); /* that has joined */
+struct member *shell_member_of(struct shell *s, const struct link *link);
+unsigned shell_places(const struct shell *s);       /* how many links this run may have */
 int shell_replay(struct shell *s, struct err *err); /* shell_replay.c */
 /* shell_fold.c: the log stays short, so a start takes the same time after any number of steps */
 void shell_fold(struct shell *s); /* if it is time */

@@ -63,6 +63,11 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     char who[120], difference[TEXT_LIMIT];
     struct declaration d;
     int rc = 0;
+    /* To decode a large model for each of many ranks would take minutes. */
+    if (s->history.own && s->declaration_bytes && size == s->declaration_size &&
+        m->layout_hash == core_plan(s->core)->layout_hash &&
+        memcmp(payload, s->declaration_bytes, size) == 0)
+        return 0;
     TRY(declaration_decode(&d, payload, size, err));
     shell_who(s, m->who, who);
     if (layout_hash(&d.layout) != m->layout_hash)
@@ -140,11 +145,11 @@ static void admit(struct shell *s, struct member *me, const struct msg_join *m)
     me->left = false;
     if (!shell_is_current(s, m->who)) /* the core puts it out */
         return;
-    if (m->who.role == ROLE_WORKER && m->who.index < LANES_MAX) {
+    if (m->who.role == ROLE_WORKER) {
         if (s->joined[m->who.site].incarnation != m->who.instance)
-            s->joined[m->who.site].ranks = 0;
+            s->joined[m->who.site].ranks = (struct rank_set){0};
         s->joined[m->who.site].incarnation = m->who.instance;
-        s->joined[m->who.site].ranks |= 1ull << m->who.index;
+        rank_set_add(&s->joined[m->who.site].ranks, m->who.index);
     }
     if (m->who.role == ROLE_PS && m->who.index < SLOTS_LIMIT) {
         struct slot_address *a = &s->address[m->who.index];
@@ -164,8 +169,8 @@ static void admit(struct shell *s, struct member *me, const struct msg_join *m)
         shell_tell_unused(s, m);
     }
     restarts_back(s->restarts, who, loop_now_ms(s->loop));
-    if (m->who.role == ROLE_AGENT && s->was_lost[m->who.site] >> m->who.index & 1) {
-        s->was_lost[m->who.site] &= ~(1ull << m->who.index);
+    if (m->who.role == ROLE_AGENT && rank_set_has(&s->was_lost[m->who.site], m->who.index)) {
+        rank_set_remove(&s->was_lost[m->who.site], m->who.index);
         shell_event(s, "back", who, core_round(s->core), "joined again");
     }
 }
@@ -186,7 +191,7 @@ void shell_tell_gang(struct shell *s, struct process_id joined)
         m->host[r] = a->host;
         memcpy(m->address_tls[r], a->address_tls, ADDRESS_LIMIT);
     }
-    for (unsigned i = 0; i < MEMBERS_MAX && whole; i++) {
+    for (unsigned i = 0; i < s->member_end && whole; i++) {
         struct member *to = &s->member[i];
         struct err err = ERR_INIT;
         bool rank = to->link && to->joined && to->who.role == ROLE_WORKER &&

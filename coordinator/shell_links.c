@@ -14,14 +14,6 @@
 #define SILENT_AGAIN_MS \
     60000 /* both ends of a dead connection report it, and the next one may be as dead */
 
-static struct member *member_of(struct shell *s, const struct link *link)
-{
-    for (unsigned i = 0; i < MEMBERS_MAX; i++)
-        if (s->member[i].link == link)
-            return &s->member[i];
-    return NULL;
-}
-
 void shell_refuse(struct shell *s, struct link *link, const char *what)
 {
     char who[120];
@@ -84,11 +76,11 @@ static void on_silent(struct shell *s, struct process_id one, struct process_id 
 static bool cannot_begin(const struct shell *s, const struct msg_exited *m)
 {
     struct process_id who = m->who;
-    if (who.role != ROLE_WORKER || who.site >= SITES_LIMIT || who.index >= LANES_MAX ||
+    if (who.role != ROLE_WORKER || who.site >= SITES_LIMIT || who.index >= RANKS_LIMIT ||
         m->signal > 0 || !shell_is_current(s, who))
         return false;
     bool joined = s->joined[who.site].incarnation == who.instance &&
-                  s->joined[who.site].ranks >> who.index & 1;
+                  rank_set_has(&s->joined[who.site].ranks, who.index);
     return !joined && (m->code == err_exit_code(ERR_USAGE) || m->code == err_exit_code(ERR_JOB));
 }
 
@@ -363,7 +355,7 @@ static void stop(struct shell *s, const struct member *me)
 static unsigned askers(const struct shell *s)
 {
     unsigned n = 0;
-    for (unsigned i = 0; i < MEMBERS_MAX; i++)
+    for (unsigned i = 0; i < s->member_end; i++)
         n += s->member[i].link && s->member[i].who.role == ROLE_JOIN;
     return n;
 }
@@ -374,10 +366,12 @@ static struct member *make_place(struct shell *s, bool asks)
 {
     struct member *idle = NULL;
     bool only_askers = asks && askers(s) >= ASKERS_MAX;
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0, places = shell_places(s); i < places; i++) {
         struct member *m = &s->member[i];
-        if (!m->link && !only_askers)
+        if (!m->link && !only_askers) {
+            s->member_end = MAX(s->member_end, i + 1);
             return m;
+        }
         bool may_go = m->link && !m->joined && (!only_askers || m->who.role == ROLE_JOIN);
         if (may_go && (!idle || m->number < idle->number))
             idle = m;
@@ -416,7 +410,7 @@ static void take_pulse(struct shell *s, struct link *link)
     static const struct link_ops ops = {NULL, on_pulse, on_pulse_closed};
     link_limit_payload(link, 0);
     link_set_arg(link, &ops, s);
-    if (++s->pulses > MEMBERS_MAX)
+    if (++s->pulses > shell_places(s))
         shell_refuse(s, link, "cannot connect, because all places for heartbeats are taken");
 }
 
@@ -482,7 +476,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
                        const uint8_t *payload, size_t size)
 {
     struct shell *s = arg;
-    struct member *me = member_of(s, link);
+    struct member *me = shell_member_of(s, link);
     if (!me)
         return;
     if (me->who.role == ROLE_JOIN && type != MSG_ENROL)
@@ -508,7 +502,7 @@ static void agent_lost(struct shell *s, struct process_id who)
     if (phase == CORE_DONE || phase == CORE_FAILED)
         return;
     shell_who(s, who, name);
-    s->was_lost[who.site] |= 1ull << who.index;
+    rank_set_add(&s->was_lost[who.site], who.index);
     shell_event(s, "lost", name, core_round(s->core), "connection lost");
     restarts_died(s->restarts, name, history_steps(&s->history, core_round(s->core)),
                   "connection lost: killed, crashed or disconnected", loop_now_ms(s->loop));
@@ -518,7 +512,7 @@ static void agent_lost(struct shell *s, struct process_id who)
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct shell *s = arg;
-    struct member *me = member_of(s, link);
+    struct member *me = shell_member_of(s, link);
     if (why->code == ERR_CORRUPT || why->code == ERR_DENIED)
         log_warn_few(&s->log, &s->strangers, "%s", why->text);
     if (!me)

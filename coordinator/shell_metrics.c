@@ -396,6 +396,7 @@ void shell_metrics_times(struct shell *s, struct process_id who, const struct ms
 
 void shell_metrics_values(struct shell *s, struct process_id who, const struct msg_values *m)
 {
+    s->metrics->values.ranks = job_ranks(&s->job.spec);
     for (unsigned i = 0; s->history.own && shell_is_current(s, who) && i < m->count; i++)
         take_own_value(s, who, &m->value[i]);
     if (s->history.own || m->generation != core_view(s->core)->generation)

@@ -8,7 +8,7 @@
 /* `viaduct run` finds notices in events.jsonl; a visitor has no such file of the run. */
 static void tell_visitors(struct shell *s, unsigned sites, const struct msg_notice *m)
 {
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0; i < s->member_end; i++) {
         const struct member *to = &s->member[i];
         struct err err = ERR_INIT;
         bool wants = to->link && to->joined && to->who.role == ROLE_AGENT && to->who.index == 0 &&

@@ -125,10 +125,14 @@ bool shell_has_committed(const struct shell *s)
 void shell_wan_heard(struct shell *s, struct process_id who, uint64_t sent_bytes)
 {
     struct shell_report *r = s->report;
-    for (unsigned i = 0; i < r->wan_count; i++) {
-        struct wan *w = &r->wan[i];
-        if (w->who.role != who.role || w->who.site != who.site || w->who.index != who.index)
-            continue;
+    unsigned at = 0; /* they are sorted */
+    for (unsigned end = r->wan_count, middle; at < end;)
+        if (shell_process_key(r->wan[middle = (at + end) / 2].who) < shell_process_key(who))
+            at = middle + 1;
+        else
+            end = middle;
+    if (at < r->wan_count && shell_process_key(r->wan[at].who) == shell_process_key(who)) {
+        struct wan *w = &r->wan[at];
         if (who.instance > w->who.instance)
             *w = (struct wan){who, w->bytes, w->first + sent_bytes, w->bytes};
         if (who.instance == w->who.instance)
@@ -140,7 +144,8 @@ void shell_wan_heard(struct shell *s, struct process_id who, uint64_t sent_bytes
         r->wan = realloc(r->wan, r->wan_room * sizeof *r->wan);
         CHECK(r->wan != NULL);
     }
-    r->wan[r->wan_count++] = (struct wan){who, sent_bytes, sent_bytes, 0};
+    memmove(r->wan + at + 1, r->wan + at, (r->wan_count++ - at) * sizeof *r->wan);
+    r->wan[at] = (struct wan){who, sent_bytes, sent_bytes, 0};
 }
 
 static uint64_t wan_bytes(const struct shell *s, bool since_heard)
@@ -241,7 +246,7 @@ struct site_up shell_site_up(const struct shell *s, unsigned site)
 {
     const struct view *v = core_view(s->core);
     struct site_up is = {0};
-    for (unsigned k = 0; k < MEMBERS_MAX; k++) {
+    for (unsigned k = 0; k < s->member_end; k++) {
         const struct member *m = &s->member[k];
         if (!m->link || !m->joined || m->who.site != site)
             continue;

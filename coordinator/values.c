@@ -7,6 +7,7 @@
 #include "coordinator/shell.h"
 
 #define WAITING_MAX 65536 /* values; then the oldest give way */
+#define WAITING_PER_RANK (4U * VALUE_NAMES_LIMIT)
 
 _Static_assert((int)METRIC_NAME_BYTES == (int)VALUE_NAME_BYTES &&
                    (int)METRIC_VALUES_MAX == (int)VALUE_NAMES_LIMIT + (int)SITES_LIMIT,
@@ -21,29 +22,43 @@ static int compare(const struct value_kept *a, const struct value_kept *b)
     return by_round ? by_round : by_name ? by_name : by_site ? by_site : by_rank;
 }
 
-/* First place at or behind which `v` belongs. */
-static unsigned place_of(const struct value_book *b, const struct value_kept *v)
+static int in_order(const void *one, const void *other)
 {
-    unsigned lo = 0, hi = b->count;
-    while (lo < hi) {
-        unsigned mid = (lo + hi) / 2;
-        if (compare(&b->value[mid], v) < 0)
-            lo = mid + 1;
-        else
-            hi = mid;
-    }
-    return lo;
+    const struct value_kept *a = one, *b = other;
+    int order = compare(a, b);
+    return order ? order : (a->number > b->number) - (a->number < b->number);
+}
+
+/* Not at each arrival, which would move the values of thousands of ranks each time. */
+static void sort(struct value_book *b)
+{
+    unsigned kept = 0;
+    if (!b->mixed)
+        return;
+    qsort(b->value, b->count, sizeof *b->value, in_order);
+    for (unsigned i = 0; i < b->count; i++) /* the last one counts */
+        if (i + 1 == b->count || compare(&b->value[i], &b->value[i + 1]) != 0)
+            b->value[kept++] = b->value[i];
+    b->count = kept;
+    b->mixed = false;
+}
+
+/* Whole rounds, so that no mean is of some ranks only. */
+static void drop_oldest(struct value_book *b)
+{
+    unsigned gone = 0, keep = b->room - b->room / 8;
+    sort(b);
+    while (gone < b->count &&
+           (b->count - gone > keep ||
+            (gone && b->value[gone].given.round == b->value[gone - 1].given.round)))
+        gone++;
+    b->count -= gone;
+    memmove(b->value, b->value + gone, b->count * sizeof *b->value);
 }
 
 void values_take(struct value_book *b, struct process_id who, const struct given_value *given)
 {
-    struct value_kept v = {who, *given};
-    unsigned at = place_of(b, &v);
-    if (at < b->count && compare(&b->value[at], &v) == 0) {
-        b->value[at] = v; /* the last one counts */
-        return;
-    }
-    if (b->count == b->room && b->room < WAITING_MAX) {
+    if (b->count == b->room && b->room < MAX((unsigned)WAITING_MAX, WAITING_PER_RANK * b->ranks)) {
         unsigned room = b->room ? 2 * b->room : 256;
         struct value_kept *more = realloc(b->value, room * sizeof *more);
         if (!more)
@@ -51,21 +66,17 @@ void values_take(struct value_book *b, struct process_id who, const struct given
         b->value = more;
         b->room = room;
     }
-    if (b->count == b->room) {
-        if (at == 0)
-            return;
-        memmove(b->value, b->value + 1, --b->count * sizeof *b->value);
-        at--;
-    }
-    memmove(b->value + at + 1, b->value + at, (b->count - at) * sizeof *b->value);
-    b->value[at] = v;
-    b->count++;
+    if (b->count == b->room)
+        drop_oldest(b);
+    b->value[b->count++] = (struct value_kept){who, *given, b->taken++};
+    b->mixed = true;
 }
 
 void values_close(struct value_book *b, uint64_t round, struct metric_values *out)
 {
     unsigned i = 0;
     out->count = 0;
+    sort(b);
     while (i < b->count && b->value[i].given.round <= round) {
         const struct value_kept *first = &b->value[i];
         double sum = 0;
@@ -88,6 +99,7 @@ void values_close_all(struct value_book *b, uint64_t round, struct metric_values
 {
     struct metric_values one;
     out->count = 0;
+    sort(b);
     while (b->count > 0 && b->value[0].given.round <= round) {
         values_close(b, b->value[0].given.round, &one);
         metric_values_renew(out, &one);
@@ -101,6 +113,7 @@ void values_forget(struct value_book *b)
 
 void values_forget_above(struct value_book *b, uint64_t round)
 {
+    sort(b);
     while (b->count > 0 && b->value[b->count - 1].given.round > round)
         b->count--;
 }

@@ -99,12 +99,6 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
 }
 
 /* ---- the script ---- */
-/* What only the script can write. */
-static bool needs_script(const struct job_spec *spec)
-{
-    return spec->export_to != EXPORT_SAFETENSORS || spec->quantize.on || spec->recovery.teacher;
-}
-
 /* The uncompressed model is always kept, in one format at least. */
 static bool needs_safetensors(const struct job_spec *spec)
 {
@@ -353,13 +347,18 @@ int script_run(struct stage *s, struct err *err)
 {
     char request[PATH_MAX], answer[PATH_MAX];
     struct process_end end = {0};
+    if (!job_export_starts_script(&s->job.spec)) {
+        log_info(&s->log, "writes only the joined model, without an evaluation; "
+                          "export.script=start lets the script export the rest");
+        return 0;
+    }
     TRY(path_in(s->attempt_dir, "request.json", request, err));
     TRY(path_in(s->attempt_dir, "answer.json", answer, err));
     TRY(ask(s, request, answer, err));
     int rc = run(s, request, &end, err);
     if (rc == 0)
         rc = read_answer(s, answer, &end, err);
-    if (rc == 0 || needs_script(&s->job.spec))
+    if (rc == 0 || job_export_needs_script(&s->job.spec))
         return rc;
     /* the tensors are there already: a run is not lost because its script cannot run twice */
     log_warn(&s->log, "wrote model.safetensors, but could not evaluate it%s: %s",

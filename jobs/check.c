@@ -558,6 +558,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_own_loop(job, root);
     read_overlap(job, root);
     read_hub(job, root);
+    read_sizes(job, root);
     read_deadlines(job, root);
     check_sites(job, root);
     if (check_files) /* the stored spec of an earlier release may have more, and must still load */

@@ -29,6 +29,7 @@ void read_overlap(struct job *job, const struct tree *root); /* overlap.c, after
 /* hub.c: a site without ranks, after read_own_loop; what a resume must keep of such a run. */
 void read_hub(struct job *job, const struct tree *root);
 int hub_check_resume(const struct job_spec *was, const struct job_spec *now, struct err *err);
+void read_sizes(struct job *job, const struct tree *root); /* sizes.c; after read_own_loop */
 /* unused.c: warnings of keys without effect, for a spec without errors. */
 void warn_whole(struct job *job, const struct tree *root);
 /* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */

@@ -18,6 +18,21 @@ void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS
     out[3] = s->export_to & EXPORT_COMPRESSED_TENSORS ? "compressed-tensors" : NULL;
 }
 
+bool job_export_needs_script(const struct job_spec *s)
+{
+    return s->export_to != EXPORT_SAFETENSORS || s->quantize.on || s->recovery.teacher;
+}
+
+/* The model of a large site may not fit in one process. */
+bool job_export_starts_script(const struct job_spec *s)
+{
+    bool large = false;
+    for (uint32_t i = 0; i < s->site_count; i++)
+        large = large || s->sites[i].ranks > RANKS_MAX;
+    return job_export_needs_script(s) || s->export_script == EXPORT_SCRIPT_START ||
+           (s->export_script == EXPORT_SCRIPT_AUTO && !large);
+}
+
 double job_max_total_drop(const struct job_spec *s)
 {
     if (s->quantize.max_total_drop != TOTAL_DROP_UNSET)
@@ -60,6 +75,10 @@ static void check_script(struct job *job, const struct tree *root)
     else if (values && q->bits == 4)
         refuse(job, root, "export.quantize.bits",
                "static and dynamic have 8 bits; 4 bits need the scheme weight-only or auto");
+    if (s->export_script == EXPORT_SCRIPT_SKIP && (s->export_to != EXPORT_SAFETENSORS || q->on))
+        refuse(job, root, "export.script",
+               "without the script, the only format is safetensors, and nothing is quantized; "
+               "remove this key, or the other formats");
     if (!q->on && s->export_to & EXPORT_COMPRESSED_TENSORS)
         refuse(job, root, "export.to",
                "compressed-tensors is a quantized format; add export.quantize={bits: 8}, or use "

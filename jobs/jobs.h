@@ -19,8 +19,11 @@
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4
 #define MODEL_CHANNELS_MAX 8
-#define RANKS_MAX 64   /* per site, this version; nodes are not more */
-#define SERVERS_MAX 32 /* ps_shards of all sites together */
+#define RANKS_MAX 64         /* per node, MPI job, or site with lanes */
+#define SITE_RANKS_MAX 4096  /* with `parallel: script` */
+#define SITE_NODES_MAX 512   /* likewise */
+#define SERVERS_MAX 32       /* ps_shards of all sites together */
+#define LANES_SERVERS_MAX 16 /* per site with lanes */
 #define NODE_GPUS_MAX 16
 #define GPUS_AUTO UINT32_MAX    /* `gpus: auto`: the GPUs that a node has, possibly none */
 #define WAIT_FOREVER UINT32_MAX /* `sync.between.wait: forever` */
@@ -145,6 +148,7 @@ struct job_site {
     enum job_via via;
     uint32_t ranks, threads, ps_shards, nodes; /* ranks: of all nodes; threads: of a rank */
     uint32_t gpus;                             /* per node, or GPUS_AUTO */
+    uint32_t ps_nodes;                         /* that have parameter servers; 0 counts as 1 */
     /* HOST:PORT of its front door, and as others see it; or NULL */
     const char *door, *door_address;
     bool reads_data; /* named by data.residency */
@@ -256,7 +260,8 @@ struct job_spec {
         uint32_t shard, tensor;
     } parallel;
     bool has_export;
-    unsigned export_to; /* enum job_export bits */
+    unsigned export_to;     /* enum job_export bits */
+    uint32_t export_script; /* enum job_export_script */
     struct job_quantize quantize;
     struct job_recovery recovery;
     const char *registry;       /* folder, or NULL: what is exported is not registered */
@@ -264,6 +269,10 @@ struct job_spec {
     const char *serve;          /* that section as JSON, without defaults; or NULL */
     const char *serve_labels;   /* serve.labels, or NULL */
 };
+enum job_export_script { EXPORT_SCRIPT_AUTO, EXPORT_SCRIPT_START, EXPORT_SCRIPT_SKIP };
+bool job_export_needs_script(const struct job_spec *spec); /* for what only a script can write */
+bool job_export_starts_script(const struct job_spec *spec);
+uint32_t job_ranks(const struct job_spec *spec); /* of all sites */
 
 enum problem_level { PROBLEM_ERROR, PROBLEM_WARNING };
 /* one finding; positions count from 1; 0: no position (an override or the environment) */

@@ -183,26 +183,30 @@ const struct key keys[] = {
     {"sites[].name", KEY_NAME, .required = true, SITE(name), .doc = "unique name"},
     {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
-    {"sites[].ranks", KEY_INT, 0, RANKS_MAX, .fallback = "1", SITE(ranks),
-     .doc = "number of worker processes of the site, over all its nodes; 0: the site is a hub, "
-            "which all other sites join"},
+    {"sites[].ranks", KEY_INT, 0, SITE_RANKS_MAX, .fallback = "1", SITE(ranks),
+     .doc = "number of worker processes of the site, over all its nodes; 0: the site is a hub. "
+            "At most 64 per node, and 64 in all without `parallel: script`"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
      .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
     {"sites[].gpus", KEY_INT, 0, NODE_GPUS_MAX, .word = "auto", SITE(gpus),
      .doc = "number of GPUs per node; 0: train on CPUs; default: auto, which uses the GPUs that "
             "a node has and requests none from Slurm"},
-    {"sites[].ps_shards", KEY_INT, 0, 16, SITE(ps_shards),
+    {"sites[].ps_shards", KEY_INT, 0, SERVERS_MAX, SITE(ps_shards),
      .doc = "number of parameter-server processes, default: 1 per site, or 0 if the run has one "
-            "site; with 2 or more at the only site, each part has a replica"},
+            "site. With 2 or more at the only site, each part has a replica. At most 16 without "
+            "`parallel: script`"},
+    {"sites[].ps_nodes", KEY_INT, 1, SERVERS_MAX, SITE(ps_nodes),
+     .doc = "with `parallel: script`: number of nodes that share the parameter servers, and then "
+            "the default of `ps_shards`; default: all servers run on the first node"},
     {"sites[].door", KEY_ADDRESS, SITE(door),
      .doc = "HOST:PORT of the site's gateway: one TLS port for all its processes; port 0: any free "
             "port; default: none"},
     {"sites[].door_address", KEY_ADDRESS, SITE(door_address),
      .doc = "HOST:PORT under which others reach the gateway, if it is behind NAT or a forwarded "
             "port; for a Slurm site: the login node, where `viaduct relay` runs; default: door"},
-    {"sites[].nodes", KEY_INT, 1, RANKS_MAX, .fallback = "1", SITE(nodes),
-     .doc = "slurm, join, kubernetes: number of nodes; ranks are spread evenly, parameter servers "
-            "run on the first node"},
+    {"sites[].nodes", KEY_INT, 1, SITE_NODES_MAX, .fallback = "1", SITE(nodes),
+     .doc = "slurm, join, kubernetes: number of nodes; ranks are spread evenly; at most 64 without "
+            "`parallel: script`"},
     {"sites[].kubernetes", KEY_MAP, SITE(kubernetes.on),
      .doc = "the pods of a site with `via: kubernetes`, one per node"},
     {"sites[].kubernetes.image", KEY_TEXT, .required = true, SITE(kubernetes.image),
@@ -477,6 +481,10 @@ const struct key keys[] = {
      CHOICES("onnx", "safetensors", "triton", "huggingface", "gguf", "compressed-tensors"),
      .doc = "format; triton: a model repository for Triton with the best published model; the last "
             "three are for scripts with a model of transformers"},
+    {"export.script", KEY_ENUM, CHOICES("auto", "start", "skip"), SPEC(export_script),
+     .doc = "whether the export starts the script, as one process with the whole model. With "
+            "skip, it writes only the joined model, as safetensors. The default, auto, skips if "
+            "that is the only format and a site has more than 64 ranks"},
     {"export.registry", KEY_PATH, SPEC(registry),
      .doc = "folder of the model registry, at the first site; the exported model becomes a new "
             "version there; default: none"},

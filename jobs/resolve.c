@@ -127,6 +127,8 @@ static bool has_value(const struct key *k, const void *from)
     v = number_of(k, from);
     if (k->type == KEY_MAP || (k->type == KEY_BOOL && !k->fallback))
         return v != 0;
+    if (k->type == KEY_ENUM && !k->fallback && strcmp(k->words[0], "auto") == 0)
+        return v != 0;
     if (k->word)
         return v != KEY_UNSET;
     return (k->type != KEY_INT && k->type != KEY_NUMBER && k->type != KEY_STEPS) ||

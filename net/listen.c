@@ -17,6 +17,7 @@ struct listener {
     struct acceptor *acceptor; /* one of the two */
     struct passage *passage;
     bool local;
+    unsigned more_strangers;
     char address[ADDRESS_LIMIT + 32];
     const struct identity *identity;
     struct msg_hello hello;
@@ -37,7 +38,7 @@ static void on_connection(void *arg, int fd)
 {
     struct listener *s = arg;
     struct err err = ERR_INIT;
-    if (strangers(s) >= STRANGERS_MAX)
+    if (strangers(s) >= STRANGERS_MAX + s->more_strangers)
         s->strangers.next->drop(s->strangers.next);
     if (link_accepted(s->loop, fd, s->local, s->address, s->identity, &s->hello, &s->ops, s->arg,
                       &s->strangers, &err) < 0)
@@ -116,6 +117,11 @@ int net_listen_at_door(struct loop *l, const struct door_place *place,
 const char *listener_address(const struct listener *s)
 {
     return s->address;
+}
+
+void listener_expect(struct listener *s, unsigned more)
+{
+    s->more_strangers = more;
 }
 
 void listener_close(struct listener *s)

@@ -15,7 +15,9 @@
 enum {
     NAMES_LIMIT = 2 * LANES_MAX, /* names held side by side by one shard in one round */
     RECORDS_LIMIT = 16,          /* in one message */
-    HOSTS_LIMIT = LANES_MAX,     /* of one site: ranks are not more */
+    HOSTS_LIMIT = LANES_MAX,     /* of one site with lanes: ranks are not more */
+    RANKS_LIMIT = 4096,          /* of one site of an own-loop run */
+    NODES_LIMIT = 512,           /* likewise */
     INSITE_LIMIT = 1 << 24,      /* elements in one message between ranks */
     ADDRESS_LIMIT = ADDRESS_BYTES,
     TEXT_LIMIT = 600,

@@ -111,6 +111,8 @@ int net_listen(struct loop *l, const char *address, const struct identity *ident
                const struct msg_hello *hello, const struct link_ops *ops, void *arg,
                struct listener **out, struct err *err);
 const char *listener_address(const struct listener *s); /* with the real port */
+/* So many more than 256 may be opening at once: the ranks of a large site all dial together. */
+void listener_expect(struct listener *s, unsigned more);
 /* connections that have not opened yet end with it, without a call; so does the oldest of more than
  * 256 */
 void listener_close(struct listener *s);
@@ -204,6 +206,19 @@ int net_listen_at_door(struct loop *l, const struct door_place *place,
                        const struct identity *identity, const struct msg_hello *hello,
                        const struct link_ops *ops, void *arg, struct listener **out,
                        struct err *err);
+/* A name behind the door for a process of another host: a thread forwards the bytes of each caller
+ * to the HOST:PORT of the last forward_to. Connections outlast forward_close, but not this process.
+ */
+struct forward;
+int forward_open(struct loop *l, const struct door_place *place, struct forward **out,
+                 struct err *err);
+void forward_to(struct forward *f, const char *host_port); /* "": callers are closed */
+void forward_close(struct forward *f);                     /* before loop_free; NULL is none */
+/* Blocks until either end has closed. fd: non-blocking; it stays the caller's. */
+void forward_connection(int fd, const char *host_port);
+/* "HOST:PORT" or "[ADDRESS]:PORT"; an empty host is every address of this one. */
+struct addrinfo;
+int forward_resolve(const char *host_port, bool listens, struct addrinfo **out, struct err *err);
 
 /* ---- pages over HTTP, for those who only look ---- */
 #define HTTP_BODY_MAX 131072

@@ -277,7 +277,7 @@ static int bind_and_listen(const struct address *a, int type, int *fd, struct er
                        where, a->port, where);
     if (why != 0)
         return err_errno(err, why, "cannot listen on %s", where);
-    if ((a->local && chmod(a->path, 0600) != 0) || listen(*fd, 128) != 0) {
+    if ((a->local && chmod(a->path, 0600) != 0) || listen(*fd, SOMAXCONN) != 0) {
         why = errno;
         close(*fd);
         return err_errno(

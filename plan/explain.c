@@ -193,7 +193,9 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
                "lower %s, ranks or threads, or allow more memory",
                (double)here / 1048576, p->machine.memory_of,
                (double)p->machine.memory_bytes / 1048576,
-               p->own.on ? "the script's batch size" : "train.batch");
+               p->shapes.parameters ? "the model's size"
+               : p->own.on          ? "the script's batch size"
+                                    : "train.batch");
 }
 
 static void explain_limits(struct run_plan *p)
@@ -293,6 +295,51 @@ static void explain_own(struct run_plan *p, const struct job_spec *spec)
                p->threads, p->machine.cores);
 }
 
+static void explain_shapes_site(struct run_plan *p, const struct job_site *from,
+                                const struct plan_site *s)
+{
+    const struct plan_node *first = &s->node[0];
+    if (s->nodes > 1 && s->server_nodes == 1 && first->server_bytes > first->seal_bytes)
+        reason(p,
+               "limit: the first node of %s has all its parameter servers; spread them with "
+               "sites[].ps_nodes",
+               s->name);
+    if (s->server_nodes > 1 && from->door && from->via != VIA_JOIN)
+        reason(p, "limit: what other sites send to %s also passes the gateway on its first node",
+               s->name);
+    if (s->beside_weights_bytes)
+        reason(p,
+               "local steps also take %.2f GB per rank of %s beside its weights, so on its GPU if "
+               "it has one",
+               (double)s->beside_weights_bytes / 1e9, s->name);
+}
+
+static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
+{
+    char sharing[40] = "all ranks of a site";
+    if (p->shapes.shard)
+        snprintf(sharing, sizeof sharing, "%u rank%s", p->shapes.shard, S(p->shapes.shard));
+    reason(p,
+           "nothing was measured. Assumed: all parameters are trained, each has %g bytes of "
+           "weight and optimizer state (--state), and one copy of that is divided among %s "
+           "(--shard). The script's own memory is not included",
+           p->shapes.state_bytes, sharing);
+    reason(p, "seals and journal are in shared memory, which must be that large. Set the gradients "
+              "to None after the optimizer's step, or the first seals hold them too");
+    reason(p,
+           "out and in: to and from other sites; inside: between workers and parameter servers. "
+           "Seconds are those of the slowest process, at an assumed %g GB/s for a seal and %g GB/s "
+           "for its connections; the link may be slower (--link)",
+           PLAN_SEAL_BYTES_PER_SECOND / 1e9, TLS_BYTES_PER_SECOND / 1e9);
+    if (spec->has_export && job_export_starts_script(spec))
+        reason(p,
+               "the export starts the script as one process with the whole model, at least %.2f GB "
+               "in fp32; `export: {to: [safetensors], script: skip}` avoids that",
+               4e-9 * (double)p->parameters);
+    for (uint32_t i = 0; i < p->site_count; i++)
+        explain_shapes_site(p, &spec->sites[i], &p->site[i]);
+}
+
 void plan_explain_gpus(struct run_plan *p)
 {
     bool any = false;
@@ -328,7 +375,9 @@ void plan_explain_gpus(struct run_plan *p)
 
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why)
 {
-    if (p->measured && p->own.on) {
+    if (p->shapes.parameters) {
+        explain_shapes(p, spec);
+    } else if (p->measured && p->own.on) {
         explain_own(p, spec);
     } else if (p->measured) {
         explain_time(p);

@@ -182,7 +182,7 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
                        "--link %s: expected a rate and the delay of one way, such as "
                        "100Mbit/s,50ms",
                        text);
-    if (!p->measured)
+    if (!p->measured && !(p->shapes.step_ms > 0))
         return err_set(err, ERR_USAGE,
                        "--link needs the time of a step, and the script could not be measured");
     if (plan_wan_bytes(p) == 0)

@@ -4,13 +4,17 @@
 #include "base/base.h"
 #include "plan/plan_private.h"
 
-/* libviaduct with its buffers for messages, and the threads that write a checkpoint
- * (bench/own_memory.py) */
-#define LIBRARY_BYTES 20000000ULL
 /* An epoch of a loop that has none: longer than any round. */
 #define ENDLESS_STEPS 1000000U
 
 _Static_assert(PLAN_RANKS_MAX == RANKS_MAX, "each rank of a site can be measured");
+
+void plan_own_endless(struct run_plan *p)
+{
+    p->ledger.batch = 1;
+    p->ledger.samples = ENDLESS_STEPS;
+    p->own.exchanges = 1;
+}
 
 static uint32_t data_ranks(const struct run_plan *p, const struct plan_loop *loop)
 {
@@ -49,7 +53,7 @@ double plan_top_k_share(double density)
 }
 
 /* Servers cannot add its codes up, so a rank fetches that of each site. */
-static void count_top_k(struct run_plan *p, double density)
+void plan_own_top_k(struct run_plan *p, double density)
 {
     p->own.dense_sent_bytes = p->wan.contributed + p->wan.replicated;
     p->own.dense_pulled_bytes = p->wan.pulled;
@@ -75,7 +79,7 @@ static void count_repeats(struct run_plan *p, const struct plan_loop *loop, doub
     double times = (double)loop->exchanged_elements / (double)p->own.trained_parameters;
     for (unsigned i = 0; i < ARRAY_LEN(counts); i++)
         *counts[i] = (uint64_t)((double)*counts[i] * times);
-    count_top_k(p, density);
+    plan_own_top_k(p, density);
     /* The first site sends its buffers to each other one. */
     for (uint32_t i = 1; i < p->site_count; i++) {
         p->wan.contributed += p->site[i].later ? 0 : loop->buffer_bytes;
@@ -86,8 +90,8 @@ static void count_repeats(struct run_plan *p, const struct plan_loop *loop, doub
 /* ---- memory ---- */
 static uint64_t rank_bytes(const struct plan_loop_memory *m)
 {
-    return MAX(m->start_bytes,
-               m->plain_bytes + m->seal_bytes + m->box_bytes + m->journal_bytes + LIBRARY_BYTES);
+    return MAX(m->start_bytes, m->plain_bytes + m->seal_bytes + m->box_bytes + m->journal_bytes +
+                                   PLAN_LIBRARY_BYTES);
 }
 
 static void count_ranks(struct plan_site *s, const struct plan_loop_site *measured)
@@ -109,22 +113,31 @@ static void count_ranks(struct plan_site *s, const struct plan_loop_site *measur
 }
 
 /* A server has the sum of the round before, the contribution of each site, and one in the queue of
- * a connection. */
-static void count_memory(struct run_plan *p, const struct plan_loop *loop)
+ * a connection. With top-k, only the last round is that large, so no such sum is before it. */
+void plan_own_servers(struct run_plan *p)
 {
     unsigned sites = 0;
-    for (uint32_t i = 0; i < p->site_count; i++) {
-        count_ranks(&p->site[i], &loop->site[i]);
-        p->probe.gpu_bytes = MAX(p->probe.gpu_bytes, p->site[i].largest.gpu_bytes);
+    for (uint32_t i = 0; i < p->site_count; i++)
         sites += p->site[i].names;
-    }
     for (uint32_t k = 0; k < p->shard_count; k++) {
         struct plan_shard *shard = &p->shard[k];
         shard->bytes = shard->moving_bytes;
-        shard->memory_bytes = shard->moving_bytes + (sites + 1) * shard->sum_bytes;
-        for (unsigned c = 0; c < shard->copy_count; c++)
-            p->site[p->slot_site[shard->slot[c]]].node_memory_bytes[0] += shard->memory_bytes;
+        shard->memory_bytes = p->own.top_k ? MAX(sites * shard->sum_bytes, shard->moving_bytes)
+                                           : shard->moving_bytes + (sites + 1) * shard->sum_bytes;
     }
+}
+
+static void count_memory(struct run_plan *p, const struct plan_loop *loop)
+{
+    for (uint32_t i = 0; i < p->site_count; i++) {
+        count_ranks(&p->site[i], &loop->site[i]);
+        p->probe.gpu_bytes = MAX(p->probe.gpu_bytes, p->site[i].largest.gpu_bytes);
+    }
+    plan_own_servers(p);
+    for (const struct plan_shard *shard = p->shard; shard < p->shard + p->shard_count; shard++)
+        for (const uint8_t *slot = shard->slot; slot < shard->slot + shard->copy_count; slot++)
+            p->site[p->slot_site[*slot]].node_memory_bytes[p->slot_node[*slot]] +=
+                shard->memory_bytes;
     for (uint32_t i = 0; i < p->site_count; i++)
         for (uint32_t n = 0; n < p->site[i].nodes && !p->site[i].later; n++)
             p->memory_bytes += p->site[i].node_memory_bytes[n];

@@ -5,6 +5,14 @@
 #include "plan/plan_private.h"
 
 _Static_assert(SERVERS_MAX == SLOTS_LIMIT, "a spec has no more servers than a view has slots");
+_Static_assert(SITE_RANKS_MAX == RANKS_LIMIT && SITE_NODES_MAX == NODES_LIMIT,
+               "the coordinator has room for the largest site");
+
+/* In turn, because the only site has a shard's replica in the next slot. */
+unsigned placement_server_node(const struct job_site *site, unsigned server)
+{
+    return server % MAX(site->ps_nodes, 1u);
+}
 
 static void place_slots(const struct job_spec *spec, struct placement *p)
 {
@@ -15,8 +23,10 @@ static void place_slots(const struct job_spec *spec, struct placement *p)
             if ((spec->sites[i].via == VIA_JOIN) != (pass == 1))
                 continue;
             homes += spec->sites[i].ps_shards > 0;
-            for (uint32_t k = 0; k < spec->sites[i].ps_shards && slots < SLOTS_LIMIT; k++)
+            for (uint32_t k = 0; k < spec->sites[i].ps_shards && slots < SLOTS_LIMIT; k++) {
+                p->slot_node[slots] = (uint8_t)placement_server_node(&spec->sites[i], k);
                 p->plan.slot_site[slots++] = (uint8_t)i;
+            }
         }
         primaries = pass == 0 ? slots : primaries;
     }
@@ -100,9 +110,14 @@ static unsigned cost_of(unsigned lanes, const struct view_gang *gang, unsigned t
 
 /* best[n][k]: least cost of the first n nodes when k of them hold one rank more than the others. */
 void placement_nodes(unsigned lanes, const struct view_gang *gang, unsigned together,
-                     unsigned nodes, uint16_t first[HOSTS_LIMIT + 1])
+                     unsigned nodes, uint16_t *first)
 {
     static const unsigned none = 1u << 30;
+    if (gang->ranks > RANKS_MAX) { /* an own loop, whose site is one lane */
+        for (unsigned n = 0; n <= nodes; n++)
+            first[n] = (uint16_t)(n * (gang->ranks / nodes) + MIN(n, gang->ranks % nodes));
+        return;
+    }
     CHECK(nodes >= 1 && nodes <= HOSTS_LIMIT && MAX((unsigned)gang->ranks, 1u) >= nodes);
     unsigned each = gang->ranks / nodes, more = gang->ranks % nodes,
              best[HOSTS_LIMIT + 1][HOSTS_LIMIT + 1];

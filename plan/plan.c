@@ -12,12 +12,14 @@
 #include "plan/plan_private.h"
 
 /* ---- what the coordinator would do ---- */
-static void place(const struct job_spec *spec, struct placement *placement, struct view *view)
+static void place(const struct job_spec *spec, bool all_there, struct placement *placement,
+                  struct view *view)
 {
     struct lane_cut cut = {0};
     struct lane_range lanes[SITES_LIMIT];
     uint64_t works = 0;
     placement_of(spec, placement);
+    placement->visiting = all_there ? 0 : placement->visiting;
     placement_view(placement, view);
     for (unsigned i = 0; i < view->site_count; i++)
         works |= (uint64_t)(view->gang[i].wanted || (placement->hub && i > 0)) << i;
@@ -35,8 +37,9 @@ static void take_sites(struct run_plan *p, const struct job_spec *spec, const st
         struct lane_range node[LANE_NODES_MAX];
         snprintf(s->name, sizeof s->name, "%s", from->name);
         s->via = job_via_word(job_written_via(from));
-        s->later = from->via == VIA_JOIN && !job_has_hub(spec);
-        s->ranks = MIN(from->ranks, RANKS_MAX);
+        s->later = from->via == VIA_JOIN && !job_has_hub(spec) && !p->shapes.parameters;
+        s->server_nodes = MAX(from->ps_nodes, 1U);
+        s->ranks = from->ranks;
         s->threads = from->threads;
         s->nodes = from->nodes;
         placement_nodes(spec->lanes, &v->gang[i], p->model_ranks, s->nodes, s->first_rank);
@@ -368,7 +371,8 @@ struct subject {
     struct graph *graph; /* NULL: a script */
     struct layout layout;
     const struct plan_script *script;
-    const char *why; /* it was not measured */
+    struct plan_shapes shapes; /* instead of a measurement */
+    const char *why;           /* it was not measured */
     /* what the run holds; of a model of ours with local steps more than the layout */
     struct layout held;
 };
@@ -411,6 +415,18 @@ static int fill_own_costs(struct run_plan *p, const struct job_spec *spec, const
     return 0;
 }
 
+static int fill_shapes(struct run_plan *p, const struct job_spec *spec, const struct subject *s,
+                       const struct view *view, struct err *err)
+{
+    p->parameters = p->shapes.parameters;
+    p->moments = 0;
+    plan_own_endless(p);
+    TRY(take_shards(p, view, &s->layout, err));
+    count_bytes(p);
+    plan_shapes_costs(p, spec);
+    return 0;
+}
+
 /* Scripts exchange Adam's moments, and none of other optimizers. */
 static unsigned moments_of(const struct plan_script *script)
 {
@@ -429,7 +445,9 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
                 struct placement *placement, struct view *view, struct err *err)
 {
     TRY(machine_probe(&p->machine, err));
-    place(spec, placement, view);
+    p->shapes = s->shapes;
+    place(spec, p->shapes.parameters > 0, placement, view);
+    memcpy(p->slot_node, placement->slot_node, sizeof p->slot_node);
     snprintf(p->name, sizeof p->name, "%s", spec->name);
     p->script = s->graph ? NULL : spec->worker.program;
     p->measured = s->graph || s->script;
@@ -461,7 +479,10 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     take_sites(p, spec, view);
     if (p->measured)
         TRY((p->own.on ? fill_own_costs : fill_costs)(p, spec, s, view, err));
-    plan_gpus(p, spec);
+    if (p->shapes.parameters)
+        TRY(fill_shapes(p, spec, s, view, err));
+    else
+        plan_gpus(p, spec);
     plan_explain(p, spec, s->why);
     return 0;
 }
@@ -524,6 +545,17 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
     struct subject s = {.script = script, .why = why};
     if (script)
         TRY(layout_init(&s.layout, script->tensors, script->tensor_count, err));
+    int rc = make(spec, &s, out, err);
+    layout_fini(&s.layout);
+    return rc;
+}
+
+int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *shapes,
+                         struct run_plan **out, struct err *err)
+{
+    struct subject s = {.shapes = *shapes};
+    TRY(plan_shapes_check(shapes, spec, err));
+    TRY(plan_shapes_layout(shapes, spec->site_count, &s.layout, err));
     int rc = make(spec, &s, out, err);
     layout_fini(&s.layout);
     return rc;

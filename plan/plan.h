@@ -21,8 +21,9 @@ struct placement {
     /* bit per site: comes and goes (`viaduct join`): no lanes and no copies until its agent is
      * there */
     uint8_t visiting;
-    bool hub;       /* site 0 has no ranks, and all others visit */
-    uint8_t copies; /* wanted of each shard: min(replica sites, COPIES_LIMIT) */
+    bool hub;                       /* site 0 has no ranks, and all others visit */
+    uint8_t copies;                 /* wanted of each shard: min(replica sites, COPIES_LIMIT) */
+    uint8_t slot_node[SLOTS_LIMIT]; /* of its site; that node's agent starts it */
 };
 static inline bool placement_visits(const struct placement *p, unsigned site)
 {
@@ -57,11 +58,14 @@ void placement_keep(const struct placement *p, const struct view *v, uint64_t wo
 unsigned placement_turns(const struct placement *p, const struct view *v, uint64_t works,
                          unsigned site, struct lane_range lanes);
 
+struct job_site;
+/* The node of a site's parameter server; both count from 0 in that site. */
+unsigned placement_server_node(const struct job_site *site, unsigned server);
 /* Where the ranks of a gang lie: node n of `nodes` holds ranks first[n] to first[n + 1] - 1.
  * Contiguous, as even as possible, and among those the cut that keeps models of `together` ranks on
- * the fewest nodes, then the one of the fewest sums. nodes <= ranks. */
+ * the fewest nodes, then the one of the fewest sums. nodes <= ranks; `first` has nodes + 1. */
 void placement_nodes(unsigned lanes, const struct view_gang *gang, unsigned together,
-                     unsigned nodes, uint16_t first[HOSTS_LIMIT + 1]);
+                     unsigned nodes, uint16_t *first);
 /* Sums of maximal lane-tree nodes that a node with ranks [first, first + count) sends to others. Of
  * a model that lies on other nodes too it has a part, and makes sums of that model's lanes alone
  * (collectives/hosts.c). */
@@ -122,6 +126,17 @@ int run_plan_make(const struct job_spec *spec, struct run_plan **out, struct err
  * known; why: says so, NULL: nobody tried. */
 int run_plan_make_script(const struct job_spec *spec, const struct plan_script *script,
                          const char *why, struct run_plan **out, struct err *err);
+/* The model of an own loop, known by its shapes only. */
+struct plan_shapes {
+    uint64_t parameters, tensors;
+    double state_bytes; /* per parameter: the weight and its optimizer state */
+    uint32_t shard;     /* ranks that hold one copy of the state together; 0: all of a site */
+    double step_ms;     /* 0: unknown */
+};
+/* Viaduct's costs for each node, with all joined sites there. Starts and measures nothing.
+ * ERR_USAGE: the model is too large for a run. */
+int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *shapes,
+                         struct run_plan **out, struct err *err);
 void run_plan_free(struct run_plan *p);
 /* Adds what the link between the sites allows, and the setting of sync.between that fits it. text:
  * "100Mbit/s" or "100Mbit/s,50ms", the delay of one way. ERR_USAGE: it is something else; or

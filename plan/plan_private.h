@@ -52,16 +52,28 @@ struct plan_gpus {
     struct gpu_info smallest; /* zero: unknown */
 };
 
+/* Out of the site, into it, and inside it in both directions. */
+enum plan_flow { FLOW_SENT, FLOW_RECEIVED, FLOW_INSIDE, FLOWS };
+/* Of a plan from shapes. Seals and the journal are in shared memory. */
+struct plan_node {
+    uint64_t seal_bytes, box_bytes, journal_bytes, server_bytes, table_bytes;
+    uint64_t flow_bytes[FLOWS];            /* of a round */
+    double seal_seconds, exchange_seconds; /* of its slowest process */
+};
+
 struct plan_site {
     char name[64];
     const char *via; /* static */
     /* it joins: at the start it has no lanes, no copies, and its memory is another machine's */
     bool later;
     uint32_t ranks, threads, nodes;
-    uint16_t first_rank[HOSTS_LIMIT + 1]; /* of each node, and the end */
-    unsigned node_sums[HOSTS_LIMIT];      /* that it sends to each other one */
-    uint64_t node_memory_bytes[HOSTS_LIMIT];
-    struct lane_range lanes, rank_lanes[RANKS_MAX];
+    uint16_t first_rank[NODES_LIMIT + 1]; /* of each node, and the end */
+    unsigned node_sums[NODES_LIMIT];      /* that it sends to each other one */
+    uint64_t node_memory_bytes[NODES_LIMIT];
+    struct plan_node node[NODES_LIMIT];
+    uint64_t beside_weights_bytes; /* from shapes: of a rank, on the device of its weights */
+    uint32_t server_nodes;         /* the first so many have parameter servers */
+    struct lane_range lanes, rank_lanes[SITE_RANKS_MAX];
     /* contributions that its lanes make: maximal nodes of the lane tree */
     unsigned names;
     uint64_t memory_per_rank_bytes;
@@ -105,6 +117,7 @@ struct run_plan {
         bool top_k;
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
+    struct plan_shapes shapes; /* parameters 0: it is no plan from shapes */
     unsigned optimizer_slots;
     bool embedded;
     enum encoding encoding; /* of contributions */
@@ -126,7 +139,7 @@ struct run_plan {
     struct ledger ledger;
     struct plan_site site[SITES_LIMIT];
     struct plan_shard shard[SHARDS_LIMIT];
-    uint8_t slot_site[SLOTS_LIMIT];
+    uint8_t slot_site[SLOTS_LIMIT], slot_node[SLOTS_LIMIT];
     uint64_t warmup;
     uint64_t train_steps, prune_steps; /* of the phases; steps: both */
     uint64_t prunable;                 /* weights that pruning may make zero */
@@ -159,6 +172,10 @@ struct run_plan {
 #define PLAN_HOPS 7
 #define TLS_BYTES_PER_SECOND 1.5e9 /* AES-GCM at both ends on one core */
 #define PLAN_HOP_MS 0.1            /* a message between two processes that have to be woken */
+/* libviaduct with its buffers for messages, and the threads that write a checkpoint
+ * (bench/own_memory.py) */
+#define PLAN_LIBRARY_BYTES 20000000ULL
+#define PLAN_SEAL_BYTES_PER_SECOND 5e9 /* a rank copies its state to shared memory; assumed */
 
 /* own.c: of the bytes of fp32, those that top-k sends */
 double plan_top_k_share(double density);
@@ -175,7 +192,18 @@ unsigned plan_node_of(const struct plan_site *s, unsigned rank);
 unsigned plan_waves(const struct run_plan *p, const struct plan_site *s);
 /* own.c: the steps, and then the memory and the times of a script with its own loop */
 void plan_own_steps(struct run_plan *p, const struct plan_script *script);
+void plan_own_endless(struct run_plan *p); /* instead, if nothing is known of the steps */
 void plan_own_costs(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop);
+void plan_own_servers(struct run_plan *p);               /* the memory of each shard */
+void plan_own_top_k(struct run_plan *p, double density); /* corrects the bytes of a round */
+/* shapes.c */
+int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err);
+int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,
+                       struct err *err);
+void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec);
+/* shapes_print.c */
+void plan_shapes_print(const struct run_plan *p, FILE *out);
+void plan_shapes_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why);
 void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs */

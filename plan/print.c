@@ -47,10 +47,25 @@ static void print_lanes(const struct plan_site *s, FILE *out)
     fprintf(out, "%s", s->ranks > 8 ? " | ...)" : s->ranks > 1 ? ")" : "");
 }
 
+#define NODES_SHOWN 64
+
+static const char *duties_of(const struct plan_site *s, unsigned node)
+{
+    if (node > 0)
+        return node < s->server_nodes ? "; starts parameter servers" : "";
+    return s->server_nodes > 1
+               ? "; starts parameter servers, publishes checkpoints and exports"
+               : "; starts the parameter servers, publishes checkpoints and exports";
+}
+
 static void print_nodes(const struct run_plan *p, const struct plan_site *s, FILE *out)
 {
     char memory[32], lanes[40];
     for (uint32_t n = 0; n < s->nodes && s->nodes > 1; n++) {
+        if (n == NODES_SHOWN) {
+            fprintf(out, "    ... and %u more\n", s->nodes - n);
+            break;
+        }
         unsigned from = s->first_rank[n], end = s->first_rank[n + 1], lo = s->rank_lanes[from].lo,
                  hi = s->rank_lanes[end - 1].hi;
         snprintf(lanes, sizeof lanes,
@@ -60,7 +75,7 @@ static void print_nodes(const struct run_plan *p, const struct plan_site *s, FIL
                  lo, hi - 1);
         fprintf(out, "    node %-4u ranks %u-%u, %s%s%s\n", n, from, end - 1, lanes,
                 p->measured ? bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
-                n == 0 ? "; starts the parameter servers, publishes checkpoints and exports" : "");
+                duties_of(s, n));
     }
 }
 
@@ -179,8 +194,6 @@ static void print_costs(const struct run_plan *p, FILE *out)
         fprintf(out, "  rounds: %" PRIu64 ", of %u steps at most\n", p->rounds, p->pace.every);
     fprintf(out, "  between sites: %s per %s; total memory: %s\n", bytes_text(plan_wan_bytes(p), a),
             pace_is_local(p->pace) ? "round" : "step", bytes_text(p->memory_bytes, b));
-    if (*p->link.text)
-        print_link(p, out);
 }
 
 static void print_own_sizes(const struct run_plan *p, FILE *out)
@@ -195,7 +208,7 @@ static void print_own_sizes(const struct run_plan *p, FILE *out)
     fprintf(out, "\n");
 }
 
-void run_plan_print(const struct run_plan *p, FILE *out)
+static void print_sites(const struct run_plan *p, FILE *out)
 {
     char a[32];
     if (p->own.on)
@@ -230,6 +243,13 @@ void run_plan_print(const struct run_plan *p, FILE *out)
         print_shards(p, out);
         print_costs(p, out);
     }
+}
+
+void run_plan_print(const struct run_plan *p, FILE *out)
+{
+    (p->shapes.parameters ? plan_shapes_print : print_sites)(p, out);
+    if (*p->link.text)
+        print_link(p, out);
     fprintf(out, "why:\n");
     for (unsigned i = 0; i < p->reason_count; i++)
         fprintf(out, "  - %s\n", p->reason[i]);
@@ -391,9 +411,8 @@ static void json_steps(const struct run_plan *p, FILE *out)
             p->probe.link_bytes_per_second);
 }
 
-static void json_costs(const struct run_plan *p, FILE *out)
+static void json_traffic(const struct run_plan *p, FILE *out)
 {
-    (p->own.on ? json_own_steps : json_steps)(p, out);
     fprintf(out,
             ",\"wan_bytes_per_step\":%.0f,\"wan\":{\"contributed\":%" PRIu64
             ",\"replicated\":%" PRIu64 ",\"pulled\":%" PRIu64 "}",
@@ -409,19 +428,19 @@ static void json_costs(const struct run_plan *p, FILE *out)
         json_way(&p->link.best, out);
         fprintf(out, "}");
     }
+}
+
+static void json_costs(const struct run_plan *p, FILE *out)
+{
+    (p->own.on ? json_own_steps : json_steps)(p, out);
+    json_traffic(p, out);
     fprintf(out,
             p->steps ? ",\"total_seconds_predicted\":%.3f" : ",\"total_seconds_predicted\":null",
             p->step_ms / 1e3 * (double)p->steps);
 }
 
-int run_plan_print_json(const struct run_plan *p, FILE *out)
+static void json_sites(const struct run_plan *p, FILE *out)
 {
-    fprintf(out, "{\"name\":");
-    quoted(out, p->name);
-    if (p->script) {
-        fprintf(out, ",\"worker\":");
-        quoted(out, p->script);
-    }
     fprintf(out, ",\"machine\":{\"cpu\":");
     quoted(out, p->machine.cpu_name);
     fprintf(out, ",\"cores\":%u,\"memory_bytes\":%" PRIu64 ",\"kernels\":\"%s\"},\"sites\":[",
@@ -440,6 +459,22 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
         json_costs(p, out);
     else
         json_unknown(out);
+}
+
+int run_plan_print_json(const struct run_plan *p, FILE *out)
+{
+    fprintf(out, "{\"name\":");
+    quoted(out, p->name);
+    if (p->script) {
+        fprintf(out, ",\"worker\":");
+        quoted(out, p->script);
+    }
+    if (p->shapes.parameters) {
+        plan_shapes_json(p, out);
+        json_traffic(p, out);
+    } else {
+        json_sites(p, out);
+    }
     if (p->own.on)
         fprintf(out, ",\"parallel\":\"script\"");
     else

@@ -10,7 +10,7 @@
 #include "ps/ps.h"
 
 #define TICK_MS 100
-#define GUESTS_MAX 1024
+#define GUESTS_MAX (1024 + SITES_LIMIT * RANKS_LIMIT)
 #define PARTS_TOLD 32
 #define FAREWELL_MS 30
 
@@ -32,7 +32,10 @@ struct ps {
     struct ps_member *member;
     struct ps_peers *peers;
     struct listener *listen_unix, *listen_tls;
+    bool other_host;             /* than the first of its site */
+    char at_door[ADDRESS_LIMIT]; /* of such a one: where the site's gateway forwards from; or "" */
     struct guest guest[GUESTS_MAX];
+    unsigned guest_end;                /* no place from here on was ever taken */
     struct log_few strangers, refused; /* anybody may dial */
     uint64_t guest_wan;                /* of guests of other sites whose links are closed */
     bool have_plan, have_view;
@@ -135,7 +138,7 @@ static void adopt(struct ps *p, const struct guest *g);
 static void show_view(struct ps *p)
 {
     ps_peers_view(p->peers, &p->view);
-    for (unsigned i = 0; i < GUESTS_MAX; i++)
+    for (unsigned i = 0; i < p->guest_end; i++)
         if (p->guest[i].link)
             adopt(p, &p->guest[i]);
     for (unsigned s = 0; s < SHARDS_LIMIT; s++)
@@ -149,10 +152,25 @@ static void fill_join(void *arg, struct msg_join *join, struct bytes *payload)
     struct ps *p = arg;
     (void)payload;
     snprintf(join->address_unix, sizeof join->address_unix, "%s", listener_address(p->listen_unix));
+    if (!p->listen_tls)
+        return;
     /* Only the own site uses the first address, and other sites cannot reach a visiting one. */
+    const char *own = listener_address(p->listen_tls);
+    bool visits = launch_variables_read().visiting.set;
+    if (visits || p->other_host)
+        snprintf(join->address_unix, ADDRESS_LIMIT, "%s", own);
+    if (!visits)
+        snprintf(join->address_tls, ADDRESS_LIMIT, "%s", *p->at_door ? p->at_door : own);
+}
+
+/* They dial at the same moment. */
+static void expect_ranks(struct ps *p)
+{
+    unsigned ranks = 0;
+    for (unsigned i = 0; i < p->view.view.site_count; i++)
+        ranks += p->view.view.gang[i].ranks;
     if (p->listen_tls)
-        snprintf(launch_variables_read().visiting.set ? join->address_unix : join->address_tls,
-                 ADDRESS_LIMIT, "%s", listener_address(p->listen_tls));
+        listener_expect(p->listen_tls, ranks);
 }
 
 static void on_linked(void *arg)
@@ -209,7 +227,7 @@ static void heartbeat(void *arg, struct msg_heartbeat *m)
     m->wan_sent_bytes = ps_peers_wan_bytes(p->peers) + p->guest_wan;
     for (unsigned s = 0; s < SHARDS_LIMIT; s++)
         m->progress += p->host[s] ? ps_host_saved(p->host[s]) : 0;
-    for (unsigned i = 0; i < GUESTS_MAX; i++)
+    for (unsigned i = 0; i < p->guest_end; i++)
         if (p->guest[i].link && p->guest[i].who.site != p->hello.who.site) {
             uint64_t sent, received;
             link_traffic(p->guest[i].link, &sent, &received);
@@ -242,6 +260,7 @@ static void on_coordinator(void *arg, enum msg_type type, void *m, const uint8_t
             return;
         p->view = *v;
         p->have_view = true;
+        expect_ranks(p);
         if (p->have_plan)
             show_view(p);
         else
@@ -321,6 +340,7 @@ static void guest_opened(void *arg, struct link *link, const struct msg_hello *p
     }
     for (unsigned i = 0; i < GUESTS_MAX; i++)
         if (!p->guest[i].link) {
+            p->guest_end = MAX(p->guest_end, i + 1);
             p->guest[i] = (struct guest){link, peer->who};
             adopt(p, &p->guest[i]);
             return;
@@ -361,7 +381,7 @@ static void guest_closed(void *arg, struct link *link, const struct err *why)
     struct ps *p = arg;
     ps_member_silence(p->member, link_peer(link)->who, link);
     ps_peers_closed(p->peers, link);
-    for (unsigned i = 0; i < GUESTS_MAX; i++)
+    for (unsigned i = 0; i < p->guest_end; i++)
         if (p->guest[i].link == link) {
             uint64_t sent = 0, received;
             link_traffic(link, &sent, &received);
@@ -417,17 +437,23 @@ static void on_tick(void *arg)
 
 /* Where other sites dial us: nowhere at a visiting site; behind the front door of this host, where
  * its agent has one; else at a port of our own, at VIADUCT_HOST_ADDRESS when sites are on other
- * hosts. */
+ * hosts. On another node than the first, that port is also where the door forwards to. */
 static int listen_outside(struct ps *p, uint8_t site_index, struct err *err)
 {
-    char address[ADDRESS_LIMIT], passing[108], name[160];
+    char address[ADDRESS_LIMIT], passing[108], name[RUNDIR_SERVER_NAME_BYTES];
     const struct launch_variables told = launch_variables_read();
     const char *host = told.host_address ? told.host_address : "127.0.0.1";
     struct err none = ERR_INIT;
-    if (told.visiting.set && !told.mpi_world_spread.set) /* else for its other hosts */
-        return 0;
+    if (told.visiting.set && !told.mpi_world_spread.set && !told.host_index.set)
+        return 0; /* else for its other hosts */
     int rc = rundir_door(&p->run, p->site, address, &none);
-    if (rc == ERR_NOT_FOUND) {
+    p->other_host = told.host_index.set && told.host_index.value > 0;
+    rundir_server_name(&p->run, p->site, p->slot, name);
+    if (rc == 0 && p->other_host &&
+        snprintf(p->at_door, sizeof p->at_door, "%s/%s", address, name) >= (int)sizeof p->at_door)
+        return err_set(err, ERR_USAGE, "%s is too long; use a shorter host name for the gateway",
+                       address);
+    if (rc == ERR_NOT_FOUND || *p->at_door) {
         if (!host_join("tls:", host, "0", address, sizeof address))
             return err_set(err, ERR_USAGE, "the address of this host is too long: %.80s", host);
         return net_listen(p->loop, address, p->identity, &p->hello, &guest_ops, p, &p->listen_tls,
@@ -436,7 +462,6 @@ static int listen_outside(struct ps *p, uint8_t site_index, struct err *err)
     if (rc < 0)
         return *err = none, rc;
     rundir_door_socket(&p->run, site_index, passing);
-    snprintf(name, sizeof name, "ps-%u.%s.%s", p->slot, p->site, p->run.job);
     const struct door_place place = {.address = address, .passing = passing, .name = name};
     return net_listen_at_door(p->loop, &place, p->identity, &p->hello, &guest_ops, p,
                               &p->listen_tls, err);
@@ -461,6 +486,7 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
                                     .hello = &p->hello,
                                     .log = &p->log,
                                     .own_slot = (uint8_t)p->slot,
+                                    .other_host = p->other_host,
                                     .opened = peer_opened,
                                     .message = peer_message,
                                     .silent = peer_silent,

@@ -35,6 +35,7 @@ struct peer {
 struct ps_peers {
     struct ps_peers_config config;
     size_t queue_max;
+    uint32_t unwanted; /* bit per slot */
     struct log_few few;
     struct peer peer[SLOTS_LIMIT];
 };
@@ -174,7 +175,7 @@ void ps_peers_closed(struct ps_peers *p, const struct link *link)
 static void dial(struct ps_peers *p, struct peer *q)
 {
     struct err err = ERR_INIT;
-    if (!q->known || q->link || !q->address[0])
+    if (!q->known || q->link || !q->address[0] || p->unwanted >> q->slot & 1)
         return;
     char address[ADDRESS_LIMIT];
     routes_to_site(p->config.run, q->site, q->address, address);
@@ -190,6 +191,15 @@ static void on_timer(void *arg)
     struct ps_peers *p = arg;
     for (unsigned s = 0; s < SLOTS_LIMIT; s++)
         dial(p, &p->peer[s]);
+}
+
+void ps_peers_only(struct ps_peers *p, uint32_t slots)
+{
+    uint32_t added = slots & p->unwanted;
+    p->unwanted = ~slots;
+    for (unsigned s = 0; s < SLOTS_LIMIT; s++)
+        if (added >> s & 1)
+            dial(p, &p->peer[s]);
 }
 
 int ps_peers_open(const struct ps_peers_config *config, struct ps_peers **out, struct err *err)

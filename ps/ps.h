@@ -151,7 +151,7 @@ struct ps_peers_config {
     const struct msg_hello *hello;
     struct log *log;
     uint8_t own_slot; /* never dialled; 255: none */
-    /* of our site: its shards are on its first, and their sockets too */
+    /* of our site: only its first has servers with local sockets */
     bool other_host;
     void (*opened)(void *arg, uint8_t slot);
     void (*message)(void *arg, uint8_t slot, uint32_t instance, enum msg_type type, void *m,
@@ -168,6 +168,8 @@ void ps_peers_close(struct ps_peers *p); /* after loop_free */
  * beginning when its end was refused, must fit. */
 void ps_peers_expect(struct ps_peers *p, uint64_t bytes);
 void ps_peers_view(struct ps_peers *p, const struct msg_view *view);
+/* From now on only these slots are dialled, a bit for each. At first all are. */
+void ps_peers_only(struct ps_peers *p, uint32_t slots);
 bool ps_peers_send(struct ps_peers *p, uint8_t slot, enum msg_type type, uint32_t view,
                    const void *msg, const struct bytes *payload, unsigned pieces);
 /* A process that nobody can dial (its site is visiting) has dialled us: what goes to it goes over

@@ -99,16 +99,20 @@ static void print_sites(const struct world *w, char *out, size_t size)
     size_t n = (size_t)snprintf(out, size, "sites=[");
     for (unsigned i = 0; i < spec->site_count && n < size; i++) {
         const struct job_site *s = &spec->sites[i];
-        char gpus[24] = "";
+        char gpus[24] = "", nodes[24] = "", ps_nodes[24] = "";
         if (s->gpus != GPUS_AUTO)
             snprintf(gpus, sizeof gpus, ", gpus: %u", s->gpus);
+        if (s->via == VIA_JOIN && s->nodes > 1)
+            snprintf(nodes, sizeof nodes, ", nodes: %u", s->nodes);
+        if (*nodes && s->ps_nodes)
+            snprintf(ps_nodes, sizeof ps_nodes, ", ps_nodes: %u", s->ps_nodes);
         n += (size_t)snprintf(
             out + n, size - n,
-            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s%s}",
+            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s%s%s%s}",
             i ? ", " : "", s->name,
             job_via_word(i == w->site_index && s->via == VIA_SLURM ? VIA_MPIRUN : s->via),
-            i == w->site_index ? w->mpi.ranks : s->ranks, s->threads, s->ps_shards, gpus,
-            s->door ? ", door: \"" : "", s->door ? s->door : "", s->door ? "\"" : "",
+            i == w->site_index ? w->mpi.ranks : s->ranks, s->threads, s->ps_shards, gpus, nodes,
+            ps_nodes, s->door ? ", door: \"" : "", s->door ? s->door : "", s->door ? "\"" : "",
             s->door_address ? ", door_address: \"" : "", s->door_address ? s->door_address : "",
             s->door_address ? "\"" : "");
     }
@@ -145,7 +149,7 @@ void mpi_world_keep_terminal(void)
 static int start_supervisor(struct world *w, struct err *err)
 {
     const char *args[72];
-    char sites[SITES_MAX * 256 + 16], external[160], world_process[80];
+    char sites[SITES_MAX * 320 + 16], external[160], world_process[80];
     unsigned n = 0;
     if (w->run->coordinator)
         snprintf(sites, sizeof sites, "--ranks=%u", w->mpi.ranks);

@@ -39,7 +39,7 @@ struct supervisor {
     struct job job;
     /* we hold the writing end: its end of file tells everyone that we are gone */
     int parent_pipe[2];
-    struct minder minder[1 + SITES_MAX * RANKS_MAX]; /* nodes are not more than ranks */
+    struct minder minder[1 + SITES_MAX * SITE_NODES_MAX];
     unsigned minder_count;
     struct live *live;
     struct kubernetes *pods[SITES_MAX]; /* of each site; NULL: it has no Job */

@@ -116,11 +116,14 @@ static void print_option(FILE *out, const char *name, const char *value)
 static void print_site(FILE *out, const struct job_site *site)
 {
     const struct job_slurm *s = &site->slurm;
+    char spread[16] = "";
+    if (site->ps_nodes > 1)
+        snprintf(spread, sizeof spread, " %u", site->ps_nodes);
     fprintf(out,
             "\n# Site %s: one agent on each of %u node%s; %u rank%s in all, %u parameter-server "
-            "shard%s on the first.\n",
+            "shard%s on the first%s.\n",
             site->name, site->nodes, site->nodes == 1 ? "" : "s", site->ranks,
-            site->ranks == 1 ? "" : "s", site->ps_shards, site->ps_shards == 1 ? "" : "s");
+            site->ranks == 1 ? "" : "s", site->ps_shards, site->ps_shards == 1 ? "" : "s", spread);
     if (s->partition)
         print_option(out, "partition", s->partition);
     if (s->account)

@@ -35,7 +35,7 @@ E2E_DRIVERS := $B/tests/e2e/coll_driver $B/tests/e2e/impostor $B/tests/e2e/trace
 $(E2E_DRIVERS): $B/%: $B/%.o $(foreach f,$(CLOSURE_collectives),$B/lib/$f.a)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,--start-group $(filter %.a,$^) -Wl,--end-group $(LIBS)
 
-TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/large_trainer $B/tests/e2e/frozen_trainer $B/tests/e2e/split_trainer $B/tests/e2e/ending_trainer
+TRAINERS := $B/tests/e2e/own_trainer $B/tests/e2e/tuned_trainer $B/tests/e2e/large_trainer $B/tests/e2e/frozen_trainer $B/tests/e2e/split_trainer $B/tests/e2e/ending_trainer $B/tests/e2e/stub_rank
 $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import functools
 import os
+import resource
 import socket
 import time
 
@@ -16,6 +17,7 @@ import torch.distributed as dist
 LOOPBACK = "127.0.0.1"
 WAIT_S = 2.0
 LOOK_S = 0.005
+FEW_RANKS, FILES_PER_RANK = 64, 16
 _store: dist.Store | None = None
 
 
@@ -60,12 +62,20 @@ def _wait_for_store(host: str, port: int) -> None:
             return
 
 
+def _allow_files(ranks: int) -> None:
+    """A rank has connections to each other one: of the store, and of each process group."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if ranks > FEW_RANKS and soft < FILES_PER_RANK * ranks:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_PER_RANK * ranks, hard), hard))
+
+
 def prepare() -> None:
     """Reads the variables of launch/torchrun.c."""
     global _store
     if "MASTER_PORT" not in os.environ or not dist.is_available() or dist.is_initialized():
         return
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    _allow_files(int(os.environ.get("WORLD_SIZE", 1)))
     if os.environ.get("VIADUCT_HOST_INDEX"):
         from .hosts import choose_interface
         choose_interface()

@@ -381,6 +381,24 @@ def test_frozen_chunks_have_owners_but_no_weight():
     assert layout.owners_of([0, 0, 5, 0, 5, 0], 2) == [0, 0, 0, 1, 1, 1]
 
 
+def test_no_rank_owns_much_of_a_large_frozen_model():
+    trained = [False] * 999 + [True]
+    assert layout.spread_owners([5] * 1000, trained, 8) == [0] * 1000
+    owners = layout.spread_owners([1 << 22] * 1000, trained, 8)
+    assert owners == sorted(owners) and max(map(owners.count, range(8))) <= 251
+
+
+def test_a_chunk_finds_its_pieces_among_many_cells():
+    shape = 70, 9
+    cells = layout.cells_of(shape, [(3 * i + j, layout.Box((7 * i, 3 * j), (7, 3)))
+                                    for i in range(10) for j in range(3)])
+    for most in 4, 9, 50, 630:
+        for box in layout.split(layout.whole(shape), most):
+            found = layout.chunk_pieces(0, layout.Chunk("", "w", box, 0), cells, 0, False)
+            assert [piece.box for piece in found] == [
+                part for cell, _ in cells if (part := layout.intersect(cell, box))]
+
+
 def test_long_names_are_shortened_and_stay_unique():
     names = [chunk.name for chunk in layout.chunks_of({"ü" * 200 + end: (3000,) for end in "ab"})]
     assert len(set(names)) == 6 and max(len(name.encode()) for name in names) <= 255

@@ -18,7 +18,15 @@ from .settings import Settings
 from .site import Site
 from .timer import Timer
 
-PROGRESS_S = 10
+PROGRESS_S, PROGRESS_BYTES = 10, 1 << 20
+
+
+def _read_bytes() -> int:
+    """By this process so far."""
+    try:
+        return int(Path("/proc/self/io").read_text().split()[1])
+    except OSError:
+        return 0
 
 
 def memory_prefix(link: Link, settings: Settings) -> str:
@@ -117,7 +125,9 @@ class Keeper:
             saving = self.save(label) if label else None
         if not saving and step == self.last_step:       # the script's thread is saving that
             saving = self._last_saving.result()
-        if saving:
+        if saving and self._site.rank:      # rank 0 sees the files of all
+            wait([saving])
+        elif saving:
             self._show_progress(saving)
         elif self._site.rank == 0:
             saved = any(found["step"] == step for found in self.checkpoints.labels(True))
@@ -125,11 +135,12 @@ class Keeper:
                              "this site had not finished that step, so it saved nothing")
 
     def _show_progress(self, saving: Future[None]) -> None:
-        """The coordinator waits for a checkpoint as long as its files change."""
-        seen = -1
+        """The coordinator waits for a checkpoint as long as its files change, or are hashed."""
+        seen, read_bytes = -1, _read_bytes()
         while wait([saving], PROGRESS_S).not_done:
             with contextlib.suppress(OSError):      # a file was renamed meanwhile
                 size_bytes = sum(path.stat().st_size for path in self._folder.rglob("*"))
-                if size_bytes != seen:
+                before, read_bytes = read_bytes, _read_bytes()
+                if size_bytes != seen or read_bytes - before > PROGRESS_BYTES:
                     self._link.progress()
                 seen = size_bytes

@@ -9,12 +9,13 @@ import itertools
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .boxes import Box, intersect, whole
 
 FEW_CHUNKS, MANY_CHUNKS = 64, 20_000
 LEAST_ELEMENTS, MOST_ELEMENTS = 1 << 10, 1 << 22    # of a chunk, unless there would be too many
+MOST_OWNED_ELEMENTS = 1 << 28
 NAME_BYTES = 255
 Ranks = tuple[int, ...]
 Cell = tuple[Box, Ranks]    # elements that the same ranks hold
@@ -91,6 +92,21 @@ def owners_of(weights: Sequence[int], ranks: int) -> list[int]:
             for before, _ in zip(itertools.accumulate(weights, initial=0), weights)]
 
 
+def spread_owners(sizes: Sequence[int], trained: Sequence[bool], ranks: int) -> list[int]:
+    """Equal parts of what is trained, unless one rank would own much of a large frozen model: that
+    rank would hold all its sums once it thaws."""
+    weights, total = [size * trains for size, trains in zip(sizes, trained)], sum(sizes)
+    owners, loads = owners_of(weights, ranks), [0] * ranks
+    for owner, size in zip(owners, sizes):
+        loads[owner] += size
+    if any(trained) and max(loads) <= max(2 * total // ranks, MOST_OWNED_ELEMENTS):
+        return owners
+    moving = max(sum(weights), 1)
+    # The trained chunks together weigh as much again as all chunks.
+    return owners_of([size * moving + weight * total for size, weight in zip(sizes, weights)],
+                     ranks)
+
+
 def cells_of(shape: Sequence[int], boxes: Iterable[tuple[int, Box]]) -> list[Cell] | None:
     """The tensor, cut wherever a rank's box ends. None: no rank holds some of its elements."""
     if not all(shape):
@@ -110,9 +126,16 @@ def cells_of(shape: Sequence[int], boxes: Iterable[tuple[int, Box]]) -> list[Cel
             for at, ranks in sorted(holders.items())]
 
 
+def _before_row(cells: Sequence[Any], row: int) -> int:
+    """How many of the cells begin before this row. They are sorted by their first element."""
+    return bisect_left(cells, (((row,),),))
+
+
 def chunk_pieces(index: int, chunk: Chunk, cells: Sequence[Cell], owner: int,
                  first_only: bool) -> Iterator[Piece]:
-    for cell, holders in cells:
+    row, rows = chunk.box.first[0], chunk.box.count[0]
+    top = cells[_before_row(cells, row + 1) - 1][0].first[0]
+    for cell, holders in cells[_before_row(cells, top):_before_row(cells, row + rows)]:
         box = intersect(cell, chunk.box)
         if box is not None:
             yield Piece(chunk.tensor, box, holders[:1] if first_only else holders, owner, index)

@@ -40,8 +40,9 @@ class Sums:
         self._route = functools.lru_cache(maxsize=8)(self._make_route)
         trained = self._unite(site.share(lambda: self._describe(parameters, modules)))
         self._chunks = layout.chunks_of(self._shapes)
-        self._owners = layout.owners_of([chunk.elements * (chunk.tensor in trained or not trained)
-                                         for chunk in self._chunks], site.size)
+        self._owners = layout.spread_owners([chunk.elements for chunk in self._chunks],
+                                            [chunk.tensor in trained for chunk in self._chunks],
+                                            site.size)
         self.chunks = [(chunk.name, chunk.elements) for chunk in self._chunks]
         self.own = range(*(bisect_left(self._owners, site.rank + i) for i in (0, 1)))
 

@@ -16,13 +16,15 @@ import torch.distributed as dist
 from .layout import Round
 from .site import Site
 
-BUCKET_BYTES, LEAST_MESSAGE_BYTES = 1 << 24, 1 << 18
+BUCKET_BYTES, LEAST_MESSAGE_BYTES, MOST_BUCKET_BYTES = 1 << 24, 1 << 18, 1 << 26
+NODE_RANKS = 64     # at most
 Messages = list[torch.Tensor]
 
 
 def message_bytes(ranks: int) -> int:
     """The most that one rank sends to another in a round."""
-    return max(BUCKET_BYTES // ranks // mmap.PAGESIZE * mmap.PAGESIZE, LEAST_MESSAGE_BYTES)
+    size_bytes = max(BUCKET_BYTES // ranks, min(LEAST_MESSAGE_BYTES, MOST_BUCKET_BYTES // ranks))
+    return max(size_bytes // mmap.PAGESIZE, 1) * mmap.PAGESIZE
 
 
 class Collective:
@@ -93,6 +95,8 @@ def _map(offer: Any, length: int) -> mmap.mmap | None:
 
 def cpu_wire(site: Site) -> Shared | Collective:
     """Collective. The memory has no name in a file system, so a killed rank leaves nothing."""
+    if site.size > NODE_RANKS:
+        return Collective(site, torch.device("cpu"))
     length = site.size * site.size * message_bytes(site.size)
     offer, file = None, None
     if site.rank == 0:

@@ -11,7 +11,7 @@
 #include "coordinator/shell.h"
 
 enum { HOME, GUEST };
-#define PEERS_MAX (MEMBERS_MAX + 16)
+#define PEERS_MAX (MEMBERS_LEAST + 16)
 #define LIMIT_MS 300000 /* only a hang meets it */
 
 struct room;
@@ -338,11 +338,11 @@ static void links_that_never_join_make_room(void **state)
     struct room *r = *state;
     struct rlimit files;
     if (getrlimit(RLIMIT_NOFILE, &files) < 0 ||
-        (files.rlim_max != RLIM_INFINITY && files.rlim_max < 3 * MEMBERS_MAX)) {
+        (files.rlim_max != RLIM_INFINITY && files.rlim_max < 3 * MEMBERS_LEAST)) {
         test_skip("this process may not open so many files");
         return;
     }
-    files.rlim_cur = 3 * MEMBERS_MAX;
+    files.rlim_cur = 3 * MEMBERS_LEAST;
     assert_int_equal(setrlimit(RLIMIT_NOFILE, &files), 0);
     struct peer *home = agent(r, HOME), *token = NULL, *first = NULL;
     for (unsigned i = 0; i < 12; i++) {
@@ -351,7 +351,7 @@ static void links_that_never_join_make_room(void **state)
     }
     wait_until(r, is_closed, token); /* of tokens a few ask at once */
     assert_false(home->closed);
-    for (unsigned i = 0; i < MEMBERS_MAX; i++) {
+    for (unsigned i = 0; i < MEMBERS_LEAST; i++) {
         struct peer *p = dial(r, ROLE_AGENT, GUEST, 0);
         first = first ? first : p;
     }

@@ -66,6 +66,19 @@ static void the_last_value_of_a_rank_counts_and_only_of_its_round(void **state)
     values_free(&b);
 }
 
+static void all_values_of_a_large_site_count(void **state)
+{
+    struct value_book b = {.ranks = RANKS_LIMIT};
+    struct metric_values v;
+    (void)state;
+    for (uint16_t rank = 0; rank < RANKS_LIMIT; rank++)
+        for (uint64_t round = 0; round < 20; round++)
+            give(&b, 0, rank, round, "x", rank);
+    values_close(&b, 0, &v);
+    assert_true(v.count == 1 && v.at[0].value == (RANKS_LIMIT - 1) / 2.0);
+    values_free(&b);
+}
+
 static void a_flood_keeps_the_newest(void **state)
 {
     struct value_book b = {0};
@@ -111,6 +124,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(the_mean_does_not_depend_on_the_order),
         cmocka_unit_test(the_last_value_of_a_rank_counts_and_only_of_its_round),
+        cmocka_unit_test(all_values_of_a_large_site_count),
         cmocka_unit_test(a_flood_keeps_the_newest),
         cmocka_unit_test(the_longest_line_is_read_whole),
     };

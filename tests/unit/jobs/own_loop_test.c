@@ -39,6 +39,48 @@ static void keys_without_effect_are_refused(void **state)
                    "at least one");
 }
 
+static void only_own_loops_have_large_sites(void **state)
+{
+    (void)state;
+    static const char lanes[] = "viaduct: v1\nname: job\nworker: {program: /bin/sh}\n";
+    static const char *const cases[][4] = {
+        {lanes, "nodes: 2, ranks: 65", "ranks", "maximum is 64 in a run with lanes"},
+        {lanes, "ps_shards: 17", "ps_shards", "maximum is 16 in a run with lanes"},
+        {lanes, "nodes: 2, ranks: 2, ps_shards: 2, ps_nodes: 2", "ps_nodes", "with lanes"},
+        {own, "nodes: 2, ranks: 129", "ranks", "64 per node"},
+        {own, "ranks: 4097", "ranks", "4096"},
+        {own, "nodes: 2, ranks: 2, ps_nodes: 3", "ps_nodes", "has only 2"},
+        {own, "nodes: 2, ranks: 2, ps_nodes: 2, ps_shards: 1", "ps_nodes", "is only 1"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        char sites[200], path[40];
+        snprintf(sites, sizeof sites, "sites=[{name: a, via: slurm, time: 1h, %s}]", cases[i][1]);
+        snprintf(path, sizeof path, "sites[0].%s", cases[i][2]);
+        expect_refused(cases[i][0], sites, path, cases[i][3]);
+    }
+}
+
+static void the_export_of_a_large_site_starts_no_script(void **state)
+{
+    (void)state;
+    static const char large[] = "sites=[{name: a, via: slurm, time: 1h, nodes: 9, ranks: 72}]";
+    static const struct {
+        const char *sites, *export;
+        bool starts;
+    } cases[] = {{"sites=[{name: a, ranks: 64}]", NULL, true},
+                 {"sites=[{name: a}]", "export.script=skip", false},
+                 {large, NULL, false},
+                 {large, "export.script=start", true},
+                 {large, "export.to=[huggingface]", true}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        load(&a, own, cases[i].sites, cases[i].export);
+        load(&b, a.resolved_yaml, NULL, NULL);
+        assert_int_equal(job_export_starts_script(&b.spec), cases[i].starts);
+        job_fini(&b);
+        job_fini(&a);
+    }
+    expect_refused(own, "export={script: skip, to: [onnx]}", "export.script", "only format");
+}
+
 static void recovery_keys_are_checked(void **state)
 {
     (void)state;
@@ -270,6 +312,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
+        cmocka_unit_test(only_own_loops_have_large_sites),
+        cmocka_unit_test(the_export_of_a_large_site_starts_no_script),
         cmocka_unit_test(recovery_keys_are_checked),
         cmocka_unit_test(a_hub_is_the_first_site_and_all_others_join),
         cmocka_unit_test(a_resume_keeps_the_hub_and_its_sites),

@@ -1,0 +1,82 @@
+"""Sites of many ranks and nodes, with parameter servers on several. The ranks check every sum."""
+import json
+import os
+import signal
+from pathlib import Path
+
+import harness
+import pytest
+from stub_nodes import StubRun, hub, site
+
+
+def option(words, name, default=None):
+    return words[words.index(name) + 1] if name in words else default
+
+
+def servers(folder):
+    """By slot: the process, and the node of its agent."""
+    nodes = {pid: int(option(words, "--node", 0))
+             for pid, words in harness.processes(folder, "agent")}
+    return {int(option(words, "--slot")): (pid, nodes[parent_of(pid)])
+            for pid, words in harness.processes(folder, "ps")}
+
+
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def copies(run):
+    """For each shard: the slots that are in sync, and whether each is the primary."""
+    path = run.dir / "topology.json"
+    shards = json.loads(path.read_text())["shards"] if path.exists() else []
+    return [{copy["slot"]: copy["primary"] for copy in shard["copies"]} for shard in shards]
+
+
+def environment_of(pid):
+    try:
+        return set(Path(f"/proc/{pid}/environ").read_text(errors="replace").split("\0"))
+    except OSError:     # a rank of another test
+        return set()
+
+
+def test_a_joined_site_of_more_than_64_ranks_with_servers_on_both_nodes(workspace):
+    sites = [hub(ps_shards=2), site("a", 2, 66, via="join", ps_nodes=2),
+             site("b", 1, 1, via="join", ps_shards=0)]
+    # With a codec, a joined site always gets replicas. The stubs' sums bypass it.
+    run = StubRun(workspace, sites, (100, 100, 6), held=[3], coordinator={"door": "hub"},
+                  sync={"between": {"wait": "forever", "codec": "int8"}},
+                  export={"to": ["safetensors"]})
+    run.join_all()
+    run.reach(3)
+    run.wait_for(lambda: copies(run) == [{0: True, 2: False}, {1: True, 3: False}])
+    found = servers(workspace / "a")
+    assert {slot: node for slot, (_, node) in found.items()} == {2: 0, 3: 1}
+    last, = (pid for pid, words in harness.command_lines() if words[0].endswith(b"stub_rank")
+             and {f"VIADUCT_RUN={workspace}/a", "RANK=65"} <= environment_of(pid))
+    os.kill(last, signal.SIGKILL)
+    os.kill(found[3][0], signal.SIGKILL)
+    run.wait_for(lambda: len(harness.events(run.dir, "dead")) >= 2)
+    run.release(3)
+    run.completes()
+    assert list(run.dir.glob("export/**/model.safetensors")), run.story()
+    assert "writes only the joined model" in harness.viaduct("logs", run.dir).stdout
+
+
+@pytest.mark.parametrize("gateway", [{}, {"door": "127.0.0.1:0"}], ids=["direct", "gateway"])
+def test_servers_on_all_nodes_are_reached_and_replaced(workspace, gateway):
+    sites = [site("a", 3, 4, ps_nodes=3, **gateway),
+             site("b", 2, 2, ps_nodes=2, ps_shards=3, **gateway)]
+    run = StubRun(workspace, sites, (7, 100_000, 9), held=[3, 6])
+    run.reach(3)
+    run.wait_for(lambda: [len(shard) for shard in copies(run)] == [2] * 6)
+    found = servers(run.dir)
+    assert [found[slot][1] for slot in range(6)] == [0, 1, 2, 0, 1, 0]
+    os.kill(found[2][0], signal.SIGKILL)
+    run.release(3)
+    # Slots 2 and 5 share two shards. Slot 5 takes over, and dies when slot 2 has the sums again.
+    run.wait_for(lambda: copies(run)[2::3] == [{2: False, 5: True}] * 2)
+    run.reach(6)
+    os.kill(found[5][0], signal.SIGKILL)
+    run.release(6)
+    run.completes()
+    assert not harness.events(run.dir, "rollback"), run.story()

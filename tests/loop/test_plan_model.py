@@ -1,0 +1,138 @@
+"""`viaduct plan --model`, and the files that it takes a model's shapes from."""
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+from typing import Any
+
+import harness
+import pytest
+
+from viaduct.errors import ViaductError
+from viaduct.shapes import sizes_of
+
+GB = 1e9
+LOCAL = "sync.between={mode: local, every: 100, codec: int4}"
+TOP_K = "sync.between={mode: local, every: 100, overlap: 20, codec: top-k}"
+LAYER = {"q": (8192, 8192), "k": (1024, 8192), "v": (1024, 8192), "o": (8192, 8192),
+         "gate": (28672, 8192), "up": (28672, 8192), "down": (8192, 28672), "norm": (8192,)}
+
+
+def header(shapes: dict[str, Any], dtype: str = "BF16") -> bytes:
+    text = json.dumps({name: {"dtype": dtype, "shape": shape} for name, shape in shapes.items()})
+    return len(text).to_bytes(8, "little") + text.encode()
+
+
+@pytest.fixture
+def spec(workspace: Path) -> Path:
+    sites = [{"name": name, "via": "slurm", "nodes": nodes, "ranks": 8 * nodes, "gpus": 8,
+              "ps_nodes": nodes, "time": "60m"} for name, nodes in (("home", 16), ("cloud", 8))]
+    (workspace / "train.py").write_text("raise SystemExit('it was started')\n")
+    (workspace / "job.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "large", "parallel": "script", "sites": sites,
+        "worker": {"program": str(workspace / "train.py")}}))
+    return workspace / "job.yaml"
+
+
+def plan(spec: Path, *words: Any) -> Any:
+    result = harness.viaduct("plan", spec, "--json", *words)
+    assert (result.returncode, result.stderr) == (0, "")
+    return json.loads(result.stdout)
+
+
+def with_hub(joined: int = 2) -> list[str]:
+    sites = [{"name": "hub", "ranks": 0, "ps_shards": 8, "door": "127.0.0.1:7443"}]
+    sites += [{"name": f"s{i}", "via": "join", "nodes": 8 if i else 16, "ranks": 64 if i else 128,
+               "gpus": 8, "ps_nodes": 16 // joined} for i in range(joined)]
+    return [f"sites={json.dumps(sites)}", "coordinator.door=hub"]
+
+
+@pytest.mark.parametrize("keys", [[], [LOCAL], [LOCAL, *with_hub()]],
+                         ids=["sync", "local", "hub"])
+def test_70b_on_128_and_64_gpus_needs_less_than_512_gb_per_node(spec: Path,
+                                                                keys: list[str]) -> None:
+    found = plan(spec, "--model", "70B", *keys)
+    nodes = [node for site in found["sites"] for node in site["nodes"]]
+    assert max(node["memory_bytes"] for node in nodes) < 512 * GB
+    assert all(sum(node["memory"].values()) == node["memory_bytes"] for node in nodes)
+    assert sum(node["memory"]["seals"] > 0 for node in nodes) == 24
+    for way in "in", "out":
+        assert sum(node["bytes_per_round"][way] for node in nodes) == pytest.approx(
+            sum(found["wan"].values()), rel=1e-4)
+    assert not [reason for reason in found["reasons"] if "export" in reason]
+
+
+def test_top_k_sends_little_but_seals_more_and_ends_with_a_dense_round(spec: Path) -> None:
+    dense, sparse = (plan(spec, "--model", "70B", keys, *with_hub()) for keys in (LOCAL, TOP_K))
+    hub, _, cloud = (site["nodes"][0] for site in sparse["sites"])
+    assert hub["bytes_per_round"]["in"] < 0.02 * hub["memory"]["servers"]
+    assert hub["memory"]["servers"] > 280 * GB
+    assert cloud["memory"]["seals"] - dense["sites"][2]["nodes"][0]["memory"]["seals"] == 70 * GB
+
+
+def test_the_table_names_what_does_not_fit(spec: Path) -> None:
+    text = harness.viaduct("plan", spec, "--model", "70B", "sites.1.ps_nodes=1",
+                           "sites.1.slurm.mem=512G", "export.script=start", "--link",
+                           "10Gbit/s,20ms", "--step-time", "10").stdout
+    for words in ("    1-7  ", "spread them with sites[].ps_nodes", "a node of cloud needs about",
+                  "one process with the whole model", "mode: local"):
+        assert words in text, text
+
+
+@pytest.mark.parametrize("words, problem", [
+    (["--model", "80B"], "too large"), (["--model", "70BB"], "no file or folder"),
+    (["--model", "nan"], "no file or folder"), (["--state", "4"], "needs --model"),
+    (["--model", "1B", "--shard", "0"], "from 1 to 4096"),
+    (["--model", "1B", "--link", "1Gbit/s"], "needs --step-time"),
+    (["--model", "70B", TOP_K, *with_hub(4)], "use fewer sites or another codec")])
+def test_refusals(spec: Path, words: list[str], problem: str) -> None:
+    result = harness.viaduct("plan", spec, *words)
+    assert result.returncode == 2 and problem in result.stderr
+
+
+@pytest.mark.parametrize("nodes, problem", [({"nodes": 2}, "nodes"), ({"ps_nodes": 2}, "only 1")])
+def test_a_hub_is_one_machine(spec: Path, nodes: dict[str, int], problem: str) -> None:
+    result = harness.viaduct("validate", spec, *with_hub(),
+                             *(f"sites.0.{key}={value}" for key, value in nodes.items()))
+    assert result.returncode == 2 and problem in result.stderr
+
+
+def test_headers_without_weights_are_enough(spec: Path) -> None:
+    folder, files = spec.parent, {}
+    for i in range(80):
+        shapes = {f"{i}.{name}": shape for name, shape in LAYER.items()}
+        (folder / f"{i}.safetensors").write_bytes(header(shapes))
+        files.update(dict.fromkeys(shapes, f"{i}.safetensors"))
+    index = folder / "model.safetensors.index.json"
+    index.write_text(json.dumps({"weight_map": files}))
+    assert plan(spec, "--model", folder)["parameters"] == 68_451_696_640
+    (folder / "0.safetensors").unlink()
+    assert "has no shapes" in harness.viaduct("plan", spec, "--model", index).stderr
+    index.write_text(json.dumps({"weight_map": files, "metadata": {"total_parameters": 7}}))
+    assert (sum(sizes_of(index)), len(sizes_of(index))) == (7, 640)
+
+
+def test_quantized_files_are_refused(workspace: Path) -> None:
+    (workspace / "packed").write_bytes(header(LAYER, "U8"))
+    (workspace / "config.json").write_text('{"quantization_config": {}}')
+    for name in "packed", "config.json":
+        with pytest.raises(ViaductError, match="is quantized"):
+            sizes_of(workspace / name)
+
+
+def test_a_damaged_file_gives_sizes_or_a_message(workspace: Path) -> None:
+    chance = random.Random(1)
+    index = json.dumps({"weight_map": {"q": "a"}, "metadata": {"total_parameters": 5}}).encode()
+    words = [b"", b"-1", b"null", b"[]", b"{}", b'"/"', b"1e99", b"9" * 30, b"\xff", b"\\u0000"]
+    for name, good in ("model", header(LAYER)), ("index.json", index):
+        for _ in range(500):
+            at = chance.randrange(len(good))
+            data = good[:at] + chance.choice(words) + good[at + chance.randrange(6):]
+            if name == "model" and at >= 8:
+                data = (len(data) - 8).to_bytes(8, "little") + data[8:]
+            (workspace / name).write_bytes(data)
+            try:
+                assert all(type(n) is int and n >= 0 for n in sizes_of(workspace / name))
+            except ViaductError as why:
+                assert str(workspace) in str(why)
