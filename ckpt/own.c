@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "ckpt/each.h"
 #include "ckpt/files.h"
 #include "ckpt/stream.h"
 
@@ -97,14 +98,23 @@ static int write_parts(const struct fs *fs, const char *dir, struct writing *w, 
     return 0;
 }
 
-static int take_file(const struct fs *fs, const char *dir, const char *name, struct ckpt_file *f,
-                     struct err *err)
+struct taking {
+    const struct fs *fs;
+    const char *dir;
+    struct writing *w;
+};
+
+static int take_file(const void *arg, uint32_t index, struct err *err)
 {
+    const struct taking *t = arg;
+    const struct fs *fs = t->fs;
+    const char *name = t->w->own->file[index];
+    struct ckpt_file *f = &t->w->manifest.file[index];
     char path[PATH_MAX];
     if (!ckpt_file_name_is_safe(name))
         return err_set(err, ERR_USAGE, "a file of a checkpoint cannot have the name '%s'", name);
     snprintf(f->name, sizeof f->name, "%s", name);
-    TRY(ckpt_path(dir, name, path, err));
+    TRY(ckpt_path(t->dir, name, path, err));
     int fd = fs->open(fs->state, path, O_RDONLY, 0), rc = fd < 0 ? fd : fs->fsync(fs->state, fd);
     if (fd >= 0)
         fs->close(fs->state, fd);
@@ -145,8 +155,10 @@ static int write_all(const struct fs *fs, const char *dir, struct writing *w, st
     if (!w->stored || !w->given || !w->place || !m->empty || !m->file)
         return err_set(err, ERR_NO_MEMORY, "no memory for a manifest");
     TRY(lay_out(w, err));
-    for (; m->file_count < w->own->file_count; m->file_count++)
-        TRY(take_file(fs, dir, w->own->file[m->file_count], &m->file[m->file_count], err));
+    m->file_count = w->own->file_count;
+    /* An optimizer's state has about the size of the weights. */
+    TRY(ckpt_each(m->file_count, ckpt_threads_for(fs, m->layout.elems * sizeof(float)), take_file,
+                  &(struct taking){fs, dir, w}, err));
     qsort(m->file, m->file_count, sizeof *m->file, by_name);
     TRY(write_parts(fs, dir, w, err));
     TRY(check_manifest(m, err));

@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "ckpt/each.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"
 #include "ckpt/stream.h"
@@ -124,15 +125,31 @@ int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file
     return 0;
 }
 
+struct checking {
+    const struct fs *fs;
+    const char *dir;
+    const struct ckpt_manifest *m;
+};
+
+static int check_one(const void *arg, uint32_t index, struct err *err)
+{
+    const struct checking *c = arg;
+    char path[PATH_MAX];
+    return index < c->m->part_count
+               ? ckpt_part_check(c->fs, c->dir, c->m, index, path, err)
+               : ckpt_file_check(c->fs, c->dir, &c->m->file[index - c->m->part_count], true, err);
+}
+
 int ckpt_verify(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
                 struct err *err)
 {
-    char path[PATH_MAX];
+    uint64_t size_bytes = 0;
     for (uint32_t p = 0; p < m->part_count; p++)
-        TRY(ckpt_part_check(fs, dir, m, p, path, err));
+        size_bytes += m->part[p].size_bytes;
     for (uint32_t f = 0; f < m->file_count; f++)
-        TRY(ckpt_file_check(fs, dir, &m->file[f], true, err));
-    return 0;
+        size_bytes += m->file[f].size_bytes;
+    return ckpt_each(m->part_count + m->file_count, ckpt_threads_for(fs, size_bytes), check_one,
+                     &(struct checking){fs, dir, m}, err);
 }
 
 int ckpt_present(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
