@@ -22,13 +22,20 @@ static bool keeps_state(const struct core *c, unsigned site)
            silent_ms <= MAX(c->config.wait_ms, gang_ms(c));
 }
 
+/* A site that has just got the state is in no record yet, but has reported it as a checkpoint. */
+static bool has_got_state(const struct core *c, unsigned site)
+{
+    return c->own.with_state >> site & 1 ||
+           (has_hub(c) && c->own.step > 0 && hub_newest_at(c, site) >= c->own.step);
+}
+
 /* A site that still waits for the state would go on from an older one, or from the start. */
 static bool lacks_state(const struct core *c, unsigned site)
 {
     bool anywhere = false;
     for (unsigned i = 0; i < c->next.site_count; i++)
         anywhere = anywhere || keeps_state(c, i);
-    return anywhere && !(c->own.with_state >> site & 1) && RULE_OWNSTATE;
+    return anywhere && !has_got_state(c, site) && RULE_OWNSTATE;
 }
 
 /* Without a hub, checkpoints count at permanent sites only, so one of them must have the state. */
@@ -64,7 +71,7 @@ static bool alone_has_state(const struct core *c, unsigned site)
 {
     bool elsewhere = false;
     for (unsigned i = 0; i < c->next.site_count; i++)
-        elsewhere = elsewhere || (i != site && c->own.with_state >> i & 1 && own_has_lane(c, i));
+        elsewhere = elsewhere || (i != site && has_got_state(c, i) && own_has_lane(c, i));
     return c->own.trained && c->own.step > 0 && c->own.with_state >> site & 1 && !elsewhere;
 }
 

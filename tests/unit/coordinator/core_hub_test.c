@@ -1,4 +1,4 @@
-/* Own-loop runs with a hub: site a has no ranks, and site b joins. The simulator has two that join. */
+/* Own-loop runs with a hub: site a has no ranks, and site b joins. The simulator has more. */
 #include "tests/unit/coordinator/own_world.h"
 
 static void b_trains(uint64_t steps)
@@ -125,9 +125,26 @@ static void test_an_old_checkpoint_of_a_site_is_remembered(void **state)
     assert_true(core_own_checkpoint(core).step == 3 && core_step(core) == 3 && has_lane(1));
 }
 
+static void test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor(void **state)
+{
+    (void)state;
+    config.placement.hub = true; /* site a keeps its rank, and stands for a second one that joins */
+    trains(1);
+    assert_true(shards_hold(3, true, (struct totals){.with_state = 2, .own.step = 2}, 0));
+    saves(1, 2, false, true);
+    saves(0, 1, false, true);
+    silent = 2;
+    pass(WAIT_MS + (3 * LEASE_MS));
+    assert_true(has_lane(1));
+    saves(0, 2, false, true);
+    pass(WAIT_MS + LEASE_MS);
+    assert_true(!has_lane(1) && !strstr(events, "[steps lost]"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor),
         OWN_TEST(test_the_last_site_saves_before_it_leaves_and_the_run_stays),
         OWN_TEST(test_a_stop_while_the_last_site_saves_ends_the_run),
         OWN_TEST(test_an_error_of_the_last_site_saves_and_fails_the_run),
