@@ -1,5 +1,5 @@
-/* A hub fetches the last checkpoint of this site. Each question stands alone, so a new link or a new
- * agent needs nothing from the one before. */
+/* A hub fetches the last checkpoint of this site. Each question stands alone, so a new link or a
+ * new agent needs nothing from the one before. */
 #include <stdio.h>
 #include <stdlib.h>
 

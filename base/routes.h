@@ -1,5 +1,5 @@
 /* Several addresses that lead to one gateway, written as "HOST:PORT,HOST:PORT/NAME". A site that
- * joins keeps them in its folder. Its agent finds one that works, and all its processes use that. */
+ * joins keeps them in its folder. Its agent finds one that works, and all its processes use it. */
 #ifndef VIADUCT_BASE_ROUTES_H
 #define VIADUCT_BASE_ROUTES_H
 

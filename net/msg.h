@@ -459,7 +459,7 @@ struct msg_fetch {
     uint64_t step, offset_bytes;
     char name[FILE_NAME_BYTES];
 };
-/* The answers, in order. payload: the bytes, fewer at the end of the file; or `text` says why not */
+/* The answers, in order. payload: the bytes, fewer at the file's end; or `text` says why not */
 struct msg_piece {
     uint32_t turn;
     char text[TEXT_LIMIT];

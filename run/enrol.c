@@ -372,8 +372,8 @@ static int keep_used_token(const struct joining *j, struct err *err)
     return fs_publish_secret(&fs_real, path, j->token.secret, strlen(j->token.secret), err);
 }
 
-/* A scheduler gives each of its starts the same folder. A new token gets the present spec and
- * script into it, and the site keeps its checkpoints. */
+/* A scheduler gives each of its starts the same folder, and with a hub only the folders of the sites
+ * have checkpoints. A new token gets the present spec and script into it, and those stay. */
 static int renew(struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 64];
@@ -411,7 +411,8 @@ static int fill_folder(struct joining *j, struct err *err)
     snprintf(path, sizeof path, "%s/state/job", j->dir);
     if (access(path, F_OK) == 0) {
         TRY(joining_check_folder(j, err));
-        return j->q->managed ? renew(j, err) : 0;
+        bool has_token = j->q->token && access(j->q->token, R_OK) == 0;
+        return j->q->managed || (has_token && rundirs_has_hub(j->dir)) ? renew(j, err) : 0;
     }
     if (enrol(j, j->q->token, err) < 0) {
         unmake_folders(j);

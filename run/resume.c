@@ -215,6 +215,14 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
     bool matters =
         changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
                     strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer"));
+    if (job_has_hub(spec)) {
+        if (matters ||
+            (changes && (strstr(changes, "  checkpoint.") || strstr(changes, "  train."))))
+            fprintf(stderr, "viaduct run: warning: a site keeps the `worker`, `train` and "
+                            "`checkpoint` that it got with its token. For the new ones, join with "
+                            "its new token and the same --dir, which has its checkpoints\n");
+        return;
+    }
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
         if (job_written_via(&spec->sites[i]) == VIA_JOIN)
             fprintf(stderr,

@@ -198,7 +198,7 @@ static void print_anew(const char *dir, FILE *out)
     free(job);
 }
 
-static bool has_hub(const char *dir)
+bool rundirs_has_hub(const char *dir)
 {
     char path[PATH_MAX + 64];
     struct err none = ERR_INIT;
@@ -222,7 +222,7 @@ void rundirs_print_resume(const char *dir, FILE *out)
     struct ckpt_found found;
     rundirs_resume_command(dir, command, sizeof command);
     fprintf(out, "resume with: %s\n", command);
-    if (has_hub(dir)) {
+    if (rundirs_has_hub(dir)) {
         fprintf(out, "  it continues from the checkpoints of its sites; repeat each `viaduct join` "
                      "with the same --dir\n");
         return;

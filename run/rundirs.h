@@ -86,6 +86,7 @@ bool resume_settle_end(const char *dir, bool refused);
 /* ---- adopt.c: a run of which only checkpoints are left ---- */
 struct ckpt_manifest;
 bool rundirs_has_checkpoint(const char *dir);
+bool rundirs_has_hub(const char *dir);      /* by its stored spec */
 bool rundirs_lost_records(const char *dir); /* its identity, its spec or its log */
 int rundirs_check_not_joined(const char *dir, struct err *err);
 /* The newest that can be read. ERR_CONFLICT: there are checkpoints of several runs. */

@@ -58,3 +58,24 @@ def test_a_site_changes_over_to_another_address(workspace, monkeypatch):
     assert harness.report(job.dir)["steps"] == 12
     assert second.address in (workspace / "cloud/state/coordinator.addr").read_text()
     assert harness.viaduct("ckpt", "verify", job.dir / "ckpt/hub/step-00000012").returncode == 0
+
+
+def test_a_new_token_brings_the_new_spec_and_keeps_the_checkpoints(workspace, monkeypatch):
+    monkeypatch.setenv("GO", str(workspace / "never"))
+    job = Hub(workspace, names=["cloud"], export=None, sync={"between": {"mode": "local"}},
+              worker={"program": str(own_runs.HERE / "counting_script.py"), "args": [12, "hold=7"]})
+    run, cloud = job.run(), job.join("cloud")
+    job.wait_for(lambda: harness.step_of(job.dir) == 6)
+    harness.viaduct("stop", job.dir)
+    job.ends(run)
+    job.ends(cloud)
+    refused = harness.viaduct("run", job.spec, "--dir", job.dir, "--resume",
+                              "sync.between.outer.lr=0.5")
+    assert refused.returncode == 2 and "must keep overlap, density and outer" in refused.stderr
+
+    run = job.run("--resume", "worker.args=[10]")
+    job.ends(job.join("cloud"))
+    job.ends(run)
+    assert "its new token and the same --dir" in job.output.read_text()
+    assert harness.report(job.dir)["steps"] == 10
+    assert not harness.events(job.dir, "went back")

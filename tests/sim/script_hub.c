@@ -1,5 +1,5 @@
-/* Own-loop runs with a hub: their knobs and faults, the hub's fetch, its user, and the invariants H1
- * and H2. */
+/* Own-loop runs with a hub: their knobs and faults, the hub's fetch, its user, and the invariants
+ * H1 and H2. */
 #include <string.h>
 
 #include "base/base.h"

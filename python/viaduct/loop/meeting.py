@@ -36,9 +36,12 @@ def _agenda(result: Sum) -> Agenda | None:
                            max(len(note.data) for note in result.notes.values()))
 
 
-def _check_one_spec(result: Sum, spec: str) -> None:
+def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
     """The first site's counts. A machine that has joined keeps the spec that it got then."""
     first = next((note.said["spec"] for note in result.notes.values() if note.kind == MEET), spec)
+    if first != spec and hub:
+        raise RuntimeError("this site has another checkpoint.every than the others. Join each with "
+                           "its newest token and the same --dir, which has its checkpoints.")
     if first != spec:
         raise RuntimeError("this site has another seed, sync.between or checkpoint.every than the "
                            "run has now. Join again with a new token and a new --dir.")
@@ -158,7 +161,7 @@ class Meeting:
                           for key, label in self._held().items()],
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
                 "back": back, "piece": piece, "spec": spec, **self._borrows()}, data), totals)
-            _check_one_spec(result, spec)
+            _check_one_spec(result, spec, self._settings.hub)
             if result.notes[self._settings.site].kind == LEAVE:     # given before the restart
                 self._answer_if_over(result)
             self._keeper.committed()
