@@ -372,8 +372,8 @@ static int keep_used_token(const struct joining *j, struct err *err)
     return fs_publish_secret(&fs_real, path, j->token.secret, strlen(j->token.secret), err);
 }
 
-/* A scheduler gives each of its starts the same folder, and with a hub only the folders of the sites
- * have checkpoints. A new token gets the present spec and script into it, and those stay. */
+/* A scheduler gives each of its starts the same folder, and with a hub only the sites' folders have
+ * checkpoints. A new token gets the present spec and script into it, and those stay. */
 static int renew(struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 64];
