@@ -81,6 +81,14 @@ static int set_up(struct world *w, struct err *err)
     w->site = spec->sites[w->site_index].name;
     if (w->run->coordinator)
         return set_up_visit(w, err);
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        if (spec->sites[i].kubernetes.on)
+            return err_set(err, ERR_USAGE,
+                           "site '%s' is `via: kubernetes`, and a run under mpirun submits no Job. "
+                           "Start `viaduct run` without mpirun; a site with `via: mpirun` then "
+                           "calls it",
+                           spec->sites[i].name);
+    }
     if (spec->sites[w->site_index].via == VIA_JOIN)
         return err_set(err, ERR_USAGE,
                        "site '%s' is `via: join`, so it needs a running run: add --coordinator "

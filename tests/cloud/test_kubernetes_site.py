@@ -180,6 +180,17 @@ def test_a_run_does_not_start_without_its_job(workspace, kubectl):
     assert not harness.complete(run.dir, run.to_end("train.steps=2"))
 
 
+def test_a_run_under_mpirun_is_refused(workspace, program):
+    run = Run(workspace, None, "any")
+    result = subprocess.run(
+        ["mpirun", "-n", "1", program, "run", run.spec, "--dir", run.dir], check=False, text=True,
+        capture_output=True, timeout=PATIENCE_S, env=harness.environment(
+            OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+            OMPI_MCA_btl_tcp_if_include="lo", OMPI_MCA_oob_tcp_if_include="lo"))
+    assert result.returncode == 2 and "submits no Job" in result.stderr, result.stderr
+    assert not run.dir.exists()
+
+
 @pytest.mark.parametrize(("change", "cause"), [
     ("sites.1.kubernetes=null", "need an image and a volume"),
     ("sites.1.kubernetes.volume=null", "volume"),
