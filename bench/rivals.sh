@@ -22,6 +22,7 @@ install hivemind hivemind==1.1.12 PyYAML 'numpy<2.4' scipy prefetch_generator ms
     py-multihash cryptography 'pydantic>=2' packaging varint base58 netaddr idna py-cid
 # PyTorch 2.16 has no torch.jit.script any more. hivemind compiles two small functions with it, which give the same without.
 find build/rivals/hivemind/lib -path '*/hivemind/*.py' -exec sed -i '/^@torch\.jit\.script$/d' {} +
+[ "$*" != --install ] || exit 0   # for bench/slow_links.py
 [[ " $* " == *" --every"* ]] ||   # NVIDIA FLARE is not in the comparison of local steps
     install nvflare nvflare==2.9.0 'cryptography>=45' Flask==3.1.3 Flask-JWT-Extended==4.6.0 Flask-SQLAlchemy==3.1.1 grpcio 'gunicorn>=22' numpy protobuf psutil \
         PyYAML requests msgpack docker aiohttp pyhocon pydantic safetensors

@@ -200,6 +200,7 @@ class Torchft(System):
     """A replica group at each site under torchrun; the lighthouse is at the first site."""
 
     name, absent, minimum = "torchft", ("server",), 2
+    script = HERE / "train_torchft.py"
 
     def start(self):
         binaries = ENVIRONMENTS / "torchft/bin"
@@ -229,7 +230,7 @@ class Torchft(System):
                 self.sites.address[site],
                 "--master_port",
                 29600,
-                HERE / "train_torchft.py",
+                self.script,
                 TORCHFT_LIGHTHOUSE=f"http://{self.sites.address[0]}:29510",
                 RIVALS_MIN=str(self.minimum),
             )
@@ -254,6 +255,7 @@ class Hivemind(System):
     """A peer at each site; they find each other by hivemind-dht at the first site."""
 
     name, absent = "hivemind", ("server",)
+    script = HERE / "train_hivemind.py"
 
     def start(self):
         binaries = ENVIRONMENTS / "hivemind/bin"
@@ -279,7 +281,7 @@ class Hivemind(System):
         if not peer:
             raise RuntimeError("hivemind-dht told no address")
         for site in (0, 1):
-            self.spawn(site, binaries / "python", HERE / "train_hivemind.py", RIVALS_PEERS=peer)
+            self.spawn(site, binaries / "python", self.script, RIVALS_PEERS=peer)
 
     def victim(self, role):
         return (

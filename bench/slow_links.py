@@ -1,0 +1,217 @@
+"""Speed and loss of `overlap` and top-k over slow links, from the same runs. As root, for hours.
+
+Two sites, each on one core, train the GPT of links/letters.py. The links have 50 ms each way, and
+are scaled to the model: one fp32 exchange takes as long as 100 steps on `slow`, and 1,000 on
+`thin`, which also loses 1 % of its packets. Each setting runs over its link and over a fast one.
+Its loss is compared with synchronous training of the same seed, at that training's best rate. The
+part `rivals` compares the time to the same loss on `slow` with torchft and hivemind.
+
+Each finished run is a line of --results, and is not repeated. So the same command continues.
+"""
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import signal
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from links import systems
+from links.systems import ROOT, Json, Wire
+
+FOLDER = ROOT / "build/bench"
+DELAY_MS = 50
+SYNC = {"mode": "sync"}
+FIRST_RATE = 1e-3
+
+
+def local(every: int, overlap: int, growth: int, codec: str, **more: Any) -> Json:
+    return {"mode": "local", "every": every, "overlap": overlap, "growth": growth, "codec": codec,
+            **more}
+
+
+def diloco(every: int, fragments: int, delay: int, momentum: float) -> Json:
+    return {"every": every, "fragments": fragments, "delay": delay, "momentum": momentum,
+            "own_share": 0.5 if delay else 0.0}
+
+
+class Link(NamedTuple):
+    exchange_steps: int     # that one fp32 exchange takes
+    packet_loss: float
+    least_speed: float      # the share of a fast link's that a setting should reach
+    settings: list[Json]    # of sync.between. The first seed chooses among them.
+
+
+LINKS = {
+    "slow": Link(100, 0.0, 0.97, [local(50, 25, 0, "int4"),
+                                  local(30, 15, 1, "top-k", density=0.125),
+                                  local(20, 10, 2, "top-k")]),
+    "thin": Link(1000, 0.01, 0.95, [local(80, 40, 0, "top-k"),
+                                    local(200, 100, 0, "top-k", density=0.125),
+                                    local(360, 180, 0, "int4")])}
+# A quarter of the model crosses in 25 steps and a few round trips. torchft's example has 0.9.
+RIVALS = {"torchft": [diloco(160, 4, 35, 0.6), diloco(160, 4, 35, 0.9), diloco(250, 1, 0, 0.6)],
+          "hivemind": [{"every": 150}, {"every": 50}, {"every": 500}]}
+FULL = {"steps": 3000, "width": 256, "layers": 4, "batch": 4, "context": 32, "held_back": 4096}
+TRIAL = {**FULL, "steps": 48, "width": 64, "held_back": 256}
+TRIAL_DIVISOR = 10      # of all lengths of rounds and delays
+
+
+class Enough(Exception):
+    """The runs that were asked for are made."""
+
+
+class Results:
+    """Of all runs so far, also of earlier calls."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._path, self._left, self._trial = args.results, args.runs, args.trial
+        self._job = {"text": str(args.text.resolve()), **(TRIAL if args.trial else FULL)}
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        self._path.touch()
+
+    def of(self, system: str, setting: Json, seed: int, lr: float,
+           wire: Wire | None = None) -> Json:
+        if self._trial:
+            setting = {**setting, **{key: setting[key] // TRIAL_DIVISOR
+                                     for key in ("every", "overlap", "delay") if key in setting}}
+        job = {**self._job, "seed": seed, "lr": lr}
+        run = {"system": system, "setting": setting, "job": job, "wire": wire and list(wire)}
+        for line in map(json.loads, self._path.read_text().splitlines()):
+            if line["run"] == run:
+                return dict(line)
+        if self._left == 0:
+            raise Enough
+        self._left -= 1
+        print(f"runs {json.dumps(run)}", file=sys.stderr, flush=True)
+        line = {"run": run, **systems.train(system, job, setting, wire, FOLDER / "slow-links-run")}
+        with self._path.open("a") as file:
+            file.write(json.dumps(line) + "\n")
+        print({key: line[key] for key in line if key not in ("run", "curve")}, file=sys.stderr)
+        return line
+
+
+def best_rate(results: Results, seed: int) -> float:
+    """Doubles or halves it while the loss falls, and then tries the lowest point of a parabola."""
+    def loss(rate: float) -> float:
+        return float(results.of("viaduct", SYNC, seed, rate)["loss"])
+
+    rate = FIRST_RATE
+    while (better := min(rate, rate / 2, rate * 2, key=loss)) != rate:
+        rate = better
+    low, high = loss(rate / 2) - loss(rate), loss(rate * 2) - loss(rate)
+    return min(rate, float(f"{rate * 2 ** ((low - high) / (2 * (low + high))):.2g}"), key=loss)
+
+
+def seconds_to(loss: float, curve: list[list[float]]) -> float:
+    """Until a curve of steps, seconds and losses first reaches the loss."""
+    at = next(i for i, point in enumerate(curve) if point[2] <= loss)
+    if at == 0:
+        return curve[0][1]
+    (_, before_s, above), (_, after_s, below) = curve[at - 1:at + 1]
+    return before_s + (after_s - before_s) * (above - loss) / (above - below)
+
+
+class Benchmark:
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._results, self._seeds, self._tries = Results(args), args.seeds, args.tries
+        self._between = args.between
+        self._lr = args.rate or best_rate(self._results, args.seeds[0])
+
+    def _wire(self, link: Link) -> Wire:
+        """One run sets the rates of both links, for all systems and seeds."""
+        fast = self._results.of("viaduct", LINKS["slow"].settings[0], self._seeds[0], self._lr)
+        mbits = 32e-6 * fast["parameters"] / (link.exchange_steps * fast["step_s"])
+        return Wire(mbits, DELAY_MS, link.packet_loss)
+
+    def _row(self, link: Link, between: Json, seed: int) -> Json:
+        sync, fast, slow = (self._results.of("viaduct", setting, seed, self._lr, wire) for
+                            setting, wire in ((SYNC, None), (between, None),
+                                              (between, self._wire(link))))
+        if slow["loss"] != fast["loss"]:
+            raise RuntimeError(f"the link has changed the loss of {between}, seed {seed}")
+        return {"between": between, "seed": seed,
+                "loss_above_sync": slow["loss"] / sync["loss"] - 1,
+                "share_of_speed": fast["seconds"] / slow["seconds"],
+                "share_of_speed_of_sync": sync["seconds"] / slow["seconds"]}
+
+    def _tried(self, link: Link) -> list[Json]:
+        """The best is first: the lowest loss among those that are fast enough, or the fastest."""
+        rows = [self._row(link, between, self._seeds[0])
+                for between in self._between or link.settings[:self._tries]]
+        return sorted(rows, key=lambda row: (-min(row["share_of_speed"], link.least_speed),
+                                             row["loss_above_sync"]))
+
+    def link(self, name: str) -> Json:
+        best, *others = self._tried(LINKS[name])
+        rows = [self._row(LINKS[name], best["between"], seed) for seed in self._seeds]
+        means = {key: statistics.mean(row[key] for row in rows)
+                 for key in ("share_of_speed", "loss_above_sync")}
+        return {"link": name, "mbits": self._wire(LINKS[name]).mbits, "lr": self._lr, **means,
+                "seeds": rows, "not_chosen": others}
+
+    def rivals(self) -> Json:
+        """With each setting, the time to the lowest loss that it and Viaduct both reach. The
+        highest ratio is that of the best rival."""
+        link, rows = LINKS["slow"], []
+        alike = self._seeds[0], self._lr, self._wire(link)
+        own = self._results.of("viaduct", self._tried(link)[0]["between"], *alike)
+        for name, settings in RIVALS.items():
+            for setting in settings[:self._tries]:
+                rival = self._results.of(name, setting, *alike)
+                loss = max(min(point[2] for point in each["curve"]) for each in (own, rival))
+                own_s, rival_s = (seconds_to(loss, each["curve"]) for each in (own, rival))
+                rows.append({"system": name, "setting": setting, "last_loss": rival["loss"],
+                             "all_seconds": rival["seconds"], "same_loss": loss,
+                             "seconds": rival_s, "viaduct_seconds": own_s,
+                             "ratio": own_s / rival_s})
+        return {"time_to_same_loss": max(row["ratio"] for row in rows), "last_loss": own["loss"],
+                "all_seconds": own["seconds"], "rivals": rows}
+
+
+def dictionary() -> Path:
+    """Unpacks Debian's package, because installing it would start a server."""
+    path = FOLDER / "gcide/usr/share/dictd/gcide.dict.dz"
+    if not path.exists():
+        FOLDER.mkdir(parents=True, exist_ok=True)
+        subprocess.run("apt-get download -q dict-gcide >&2 && dpkg -x dict-gcide_*.deb gcide",
+                       shell=True, check=True, cwd=FOLDER)
+    return path
+
+
+def main() -> None:
+    parts = [*LINKS, "rivals"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=parts, help=", ".join(parts))
+    parser.add_argument("--results", type=Path, default=FOLDER / "slow-links.jsonl")
+    parser.add_argument("--runs", type=int, default=math.inf, help="ends after so many new runs")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    parser.add_argument("--tries", type=int, default=3, help="settings of each link and rival")
+    parser.add_argument("--between", type=json.loads, nargs="+", help="other settings, as JSON")
+    parser.add_argument("--rate", type=float, help="of AdamW, instead of the search for the best")
+    parser.add_argument("--text", type=Path, help="instead of Debian's dict-gcide")
+    parser.add_argument("--trial", action="store_true",
+                        help="48 steps of a small model: shows only that the runs work")
+    args = parser.parse_args()
+    if unknown := set(args.parts) - set(parts):
+        parser.error(f"no part is called {min(unknown)}")
+    args.text = args.text or dictionary()
+    subprocess.run(["bash", "tests/oracle/venv.sh"], cwd=ROOT, check=True)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))     # ends the processes of a run
+    try:
+        benchmark = Benchmark(args)
+        for part in args.parts:
+            print(json.dumps(benchmark.link(part) if part in LINKS else benchmark.rivals()),
+                  flush=True)
+    except Enough:
+        print("more runs are needed: the same command continues", file=sys.stderr)
+    except RuntimeError as why:
+        sys.exit(f"slow_links.py: {why}")
+
+
+if __name__ == "__main__":
+    main()
