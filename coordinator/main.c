@@ -400,6 +400,7 @@ static int open_metrics(struct shell *s, struct err *err)
 static int begin(struct shell *s, struct err *err)
 {
     core_start(s->core, loop_now_ms(s->loop), s->out);
+    s->first_incarnation = s->fresh ? core_view(s->core)->gang[0].incarnation : 0;
     shell_run(s);
     if (s->history.own)
         shell_own_checkpoint(s);

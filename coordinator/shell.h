@@ -276,6 +276,7 @@ struct shell {
     bool scripted;            /* the ranks run a script of the user */
     /* the last words of a script that ended before the first step of this start */
     char early_end[TEXT_LIMIT];
+    uint32_t first_incarnation; /* of this start's ranks; 0 if this coordinator did not begin it */
     struct history history;
     FILE *events;
     /* each the business of its own file alone */

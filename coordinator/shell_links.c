@@ -110,6 +110,9 @@ static bool script_cannot_begin(struct shell *s, const struct msg_exited *m)
         m->who.site >= SITES_LIMIT || m->code == err_exit_code(ERR_TEMPORARY) ||
         (m->code < 0 && m->signal <= 0))
         return false;
+    /* The folder of a joined site remembers how the ranks before a resume ended. */
+    if (m->who.instance < s->first_incarnation)
+        return false;
     /* A run that resumes at its last step commits none, and its scripts end as they should. */
     if (m->code == 0 && m->signal <= 0 && core_phase(s->core) == CORE_FINISHING)
         return false;

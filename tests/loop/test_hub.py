@@ -79,3 +79,22 @@ def test_a_new_token_brings_the_new_spec_and_keeps_the_checkpoints(workspace, mo
     assert "its new token and the same --dir" in job.output.read_text()
     assert harness.report(job.dir)["steps"] == 10
     assert not harness.events(job.dir, "went back")
+
+
+def test_a_resume_ignores_how_the_ranks_of_the_stopped_run_ended(workspace, monkeypatch):
+    monkeypatch.setenv("GO", str(workspace / "go"))
+    job = Hub(workspace, names=["cloud"], export=None,
+              worker={"program": str(own_runs.HERE / "counting_script.py"), "args": [12, "hold=7"]})
+    run, cloud = job.run(), job.join("cloud")
+    job.wait_for(lambda: harness.step_of(job.dir) == 6)
+    token = workspace / "old.token"
+    token.write_bytes((job.dir / "state/tokens/cloud.token").read_bytes())
+    harness.viaduct("stop", job.dir)
+    job.ends(run)
+    job.ends(cloud)
+    (workspace / "go").touch()
+    (workspace / "cloud/state/agent-cloud.children").write_text("dead 3 1 0 1 1 0 ValueError: x\n")
+    run = job.run("--resume")
+    job.ends(job.start("join", "--token", token, "--dir", workspace / "cloud"))
+    job.ends(run)
+    assert harness.report(job.dir)["steps"] == 12
