@@ -43,6 +43,9 @@ int enrol_make_token(const char *run_dir, const char *job, const struct job_spec
 #define ENROL_COMPLETED_FILE "state/completed"   /* there, once its own loop is complete */
 /* ERR_DENIED when it is not the newest one of the site or was used; else it is used now. */
 int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err);
+/* The site's copy of the spec is out of date, until it spends a token. */
+int enrol_outdate(const char *run_dir, const char *site, struct err *err);
+bool enrol_is_outdated(const char *run_dir, const char *site);
 /* What a token says, without using it. */
 int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *err);
 /* Puts the token's certificate into dir/state/tls, so that identity_load(.., ROLE_JOIN, ..) finds

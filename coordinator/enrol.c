@@ -17,6 +17,7 @@
 #define TOKEN_WORD "viaduct-token-1"
 #define FILE_MAX (1u << 20)
 #define SECRET_BYTES 32
+#define OUTDATED_FILE "state/tokens/%s.outdated"
 
 /* %s: the site. Last on the disk of who gets them is the one that tells that all are there. */
 #define LAST 1
@@ -207,7 +208,27 @@ int enrol_spend(const char *run_dir, const char *site, const char *secret, struc
 {
     char path[700];
     TRY(check_secret(run_dir, site, secret, path, err));
-    return unlink(path) == 0 ? 0 : err_errno(err, errno, "cannot mark the token %s as used", path);
+    if (unlink(path) != 0)
+        return err_errno(err, errno, "cannot mark the token %s as used", path);
+    TRY(path_in(path, run_dir, OUTDATED_FILE, site, err));
+    unlink(path);
+    return 0;
+}
+
+int enrol_outdate(const char *run_dir, const char *site, struct err *err)
+{
+    char path[700];
+    TRY(path_in(path, run_dir, "state/tokens", "", err));
+    TRY(fs_mkdirs(&fs_real, path, err));
+    TRY(path_in(path, run_dir, OUTDATED_FILE, site, err));
+    return fs_publish_file(&fs_real, path, "\n", 1, err);
+}
+
+bool enrol_is_outdated(const char *run_dir, const char *site)
+{
+    char path[700];
+    struct err none = ERR_INIT;
+    return path_in(path, run_dir, OUTDATED_FILE, site, &none) == 0 && access(path, F_OK) == 0;
 }
 
 /* A token file: the line, then three PEM blocks, which go where net/ looks for them. */

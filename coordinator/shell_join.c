@@ -101,6 +101,17 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     return 0;
 }
 
+static int check_spec_is_current(const struct shell *s, struct process_id who, struct err *err)
+{
+    const char *site = s->job.spec.sites[who.site].name;
+    if (!s->config.placement.hub || !enrol_is_outdated(s->run.path, site))
+        return 0;
+    return err_set(err, ERR_USAGE,
+                   "site %s has the spec from before the resume, which changed it. Join with the "
+                   "site's new token and the same --dir, which has its checkpoints",
+                   site);
+}
+
 static const char *kernels_advice(const struct job_spec *spec)
 {
     struct job_worker script;
@@ -221,7 +232,8 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
         link_close(me->link); /* it dials again */
         return false;
     }
-    if (m->who.role == ROLE_WORKER && take_declaration(s, m, payload, size, &err) < 0) {
+    if (m->who.role == ROLE_WORKER && (check_spec_is_current(s, m->who, &err) < 0 ||
+                                       take_declaration(s, m, payload, size, &err) < 0)) {
         bool fails = err.code == ERR_JOB || err.code == ERR_USAGE; /* the latter: a resume */
         if (fails)
             shell_fail_job(s, m->who, ERR_JOB, err_exit_code(err.code), err.text);

@@ -71,14 +71,6 @@ int hub_check_resume(const struct job_spec *was, const struct job_spec *now, str
                        "the run began %s a hub, and a resume cannot change that, because the "
                        "checkpoints would be on the wrong machines; resume it as it was",
                        job_has_hub(was) ? "with" : "without");
-    /* Sites with their old tokens would all agree on the old values, and nobody would notice. */
-    if (job_has_hub(was) &&
-        (was->between.overlap != now->between.overlap ||
-         was->between.density != now->between.density || was->between.lr != now->between.lr ||
-         was->between.momentum != now->between.momentum))
-        return err_set(err, ERR_USAGE,
-                       "a run with a hub must keep overlap, density and outer of sync.between, "
-                       "because its sites have their own copies; resume it as it was");
     bool same = was->site_count == now->site_count;
     for (uint32_t i = 0; same && i < was->site_count; i++)
         same = strcmp(was->sites[i].name, now->sites[i].name) == 0;

@@ -215,14 +215,6 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
     bool matters =
         changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
                     strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer"));
-    if (job_has_hub(spec)) {
-        if (matters ||
-            (changes && (strstr(changes, "  checkpoint.") || strstr(changes, "  train."))))
-            fprintf(stderr, "viaduct run: warning: a site keeps the `worker`, `train` and "
-                            "`checkpoint` that it got with its token. For the new ones, join with "
-                            "its new token and the same --dir, which has its checkpoints\n");
-        return;
-    }
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
         if (job_written_via(&spec->sites[i]) == VIA_JOIN)
             fprintf(stderr,
@@ -230,6 +222,26 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
                     "and `sync` that it got then. For the new ones, join with a new token and a "
                     "new --dir\n",
                     spec->sites[i].name);
+}
+
+/* With a hub all sites have such a copy. They would agree on the old values, and the report would
+ * show the new ones. */
+static int outdate_sites(const char *dir, const struct job_spec *spec, const char *changes,
+                         struct err *err)
+{
+    static const char *const read_by_sites[] = {
+        "  worker.args",          "  worker.env",          "  worker.program",
+        "  worker.python",        " has a new value",      "  train.",
+        "  checkpoint.",          "  sync.between.outer",  "  sync.between.codec",
+        "  sync.between.density", "  sync.between.overlap"};
+    bool matters = false;
+    for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
+        matters = matters || strstr(changes, read_by_sites[i]);
+    for (uint32_t i = 1; matters && i < spec->site_count; i++)
+        TRY(enrol_outdate(dir, spec->sites[i].name, err));
+    fprintf(stderr, "viaduct run: %s, join each site with its new token and the same --dir\n",
+            matters ? "for the changed spec" : "if you have edited the script");
+    return 0;
 }
 
 /* Whoever names other test files means them. Files that change under their names stay refused. */
@@ -262,7 +274,12 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
         rc = resume_check_data(dir, &old->spec, &job->spec, err);
     if (rc == 0) {
         tell_changes(changes);
-        tell_of_joined(&job->spec, changes);
+        if (job_has_hub(&job->spec))
+            rc = outdate_sites(dir, &job->spec, changes, err);
+        else
+            tell_of_joined(&job->spec, changes);
+    }
+    if (rc == 0) {
         follow_eval_data(dir, &old->spec, &job->spec);
         if (!from) /* going back changes more than spec and report */
             resume_keep_end(dir);

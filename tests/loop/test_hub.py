@@ -66,17 +66,17 @@ def test_a_new_token_brings_the_new_spec_and_keeps_the_checkpoints(workspace, mo
               worker={"program": str(own_runs.HERE / "counting_script.py"), "args": [12, "hold=7"]})
     run, cloud = job.run(), job.join("cloud")
     job.wait_for(lambda: harness.step_of(job.dir) == 6)
+    token = workspace / "old.token"
+    token.write_bytes((job.dir / "state/tokens/cloud.token").read_bytes())
     harness.viaduct("stop", job.dir)
     job.ends(run)
     job.ends(cloud)
-    refused = harness.viaduct("run", job.spec, "--dir", job.dir, "--resume",
-                              "sync.between.outer.lr=0.5")
-    assert refused.returncode == 2 and "must keep overlap, density and outer" in refused.stderr
 
     run = job.run("--resume", "worker.args=[10]")
+    job.ends(job.start("join", "--token", token, "--dir", workspace / "cloud"), code=3)
+    assert "site cloud has the spec from before the resume" in job.output.read_text()
     job.ends(job.join("cloud"))
     job.ends(run)
-    assert "its new token and the same --dir" in job.output.read_text()
     assert harness.report(job.dir)["steps"] == 10
     assert not harness.events(job.dir, "went back")
 
