@@ -57,7 +57,9 @@ void agent_end_if_done(struct agent *a)
         return;
     a->leaving = true;
     segments_end_run(a->run.job, a->site, a->first_rank, a->end_rank);
-    if (a->told_to_stop && a->job.spec.own_loop) {
+    if (leader_needs_seals(a)) {
+        leader_keep_seals(a);
+    } else if (a->told_to_stop && a->job.spec.own_loop && a->end_rank > a->first_rank) {
         segments_end_seals(a->run.job, &a->job.spec, a->site_index);
         shm_keep(&a->shm, 0);
     }
@@ -297,6 +299,7 @@ static void stop_asked(struct agent *a, enum stop_why why)
     if (agent_is_visiting() && !a->stopping)
         note_state(a, why == STOP_DRAINED ? "drained" : "ending");
     a->told_to_stop = true;
+    a->leader.finished = why == STOP_FINISHED;
     a->sent_away = agent_is_visiting() && why == STOP_FAILED;
     waits = waits || a->goes_without_world;
     a->grace = a->script.program && !a->orphan;
@@ -340,6 +343,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         launch_export(a, msg);
     } else if (type == MSG_FETCH) {
         agent_send_piece(a, msg);
+    } else if (type == MSG_MIRROR) {
+        leader_heard(a, msg);
     } else if (type == MSG_NOTICE) {
         keep_notice(a, msg);
     } else if (type == MSG_STOP) {
@@ -364,6 +369,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     routes_closed(a, link);
     a->link = NULL;
     a->joined = false;
+    leader_store(a);
     if (a->leaving)
         loop_stop(a->loop);
     if (!a->lost_since_ms) {
@@ -396,6 +402,8 @@ static void dial(struct agent *a)
 void agent_tick(void *arg)
 {
     struct agent *a = arg;
+    if (!a->joined)
+        leader_look(a);
     if (a->stopping)
         return;
     if (!a->link && superseded(a))
@@ -429,6 +437,8 @@ void agent_beat(void *arg)
     oom_look(&a->children.oom, loop_now_ms(a->loop));
     shm_hold_on(&a->shm, a->run.job, a->run.sockets);
     keep_seals(a);
+    leader_store(a);
+    leader_look(a);
 }
 
 /* ---- words from outside: `viaduct run`, signals ---- */

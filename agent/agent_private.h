@@ -30,6 +30,16 @@ struct routes {
     uint64_t since_ms; /* that one has been tried */
 };
 
+/* Of a joined site; see base/leader.h. */
+struct leader {
+    uint32_t number; /* whose certificates this agent has */
+    struct mirror mirror, writing;
+    bool has_news, busy; /* `mirror` is not stored yet; the thread stores `writing` */
+    bool finished;       /* the run is complete */
+    uint64_t written_ms;
+    struct work_thread *thread;
+};
+
 struct agent {
     struct loop *loop;
     struct log log;
@@ -52,6 +62,7 @@ struct agent {
     struct msg_hello hello;
     struct link *link;
     struct routes routes;
+    struct leader leader;
     bool joined, stopping, leaving, orphan, sent_away, goes_without_world;
     /* the run stops, and its MPI world is gone: this agent launches the ranks that save */
     bool saves_without_world;
@@ -112,6 +123,16 @@ void routes_read(struct agent *a);
 int routes_next(struct agent *a, char out[ADDRESS_LIMIT], struct err *err); /* the one to dial */
 void routes_opened(struct agent *a);
 void routes_closed(struct agent *a, const struct link *link); /* while a->joined still holds */
+
+/* ---- leader.c: for a takeover ---- */
+int leader_begin(struct agent *a, struct err *err); /* before it reads spec and certificates */
+bool leader_has_changed(const struct agent *a);
+void leader_look(struct agent *a); /* ends this agent if so */
+void leader_heard(struct agent *a, const struct msg_mirror *m);
+void leader_store(struct agent *a); /* the mirror, if that is due */
+bool leader_needs_seals(const struct agent *a);
+void leader_keep_seals(const struct agent *a);
+void leader_end(struct agent *a); /* before the loop is freed */
 
 /* ---- pieces.c: a hub fetches a checkpoint ---- */
 void agent_send_piece(struct agent *a, const struct msg_fetch *m);

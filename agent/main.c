@@ -233,6 +233,7 @@ static int set_up(struct agent *a, struct err *err)
     if (rundir_start_token(&a->run, a->start_token) < 0)
         /* a visiting site has a folder of its own, and its token is its fence */
         a->start_token[0] = '\0';
+    TRY(leader_begin(a, err));
     TRY(read_spec(a, err));
     TRY(find_shared_memory(a, err));
     TRY(loop_new(&a->loop, err));
@@ -241,7 +242,7 @@ static int set_up(struct agent *a, struct err *err)
     a->hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = a->site_index, .index = a->node},
                    a->run.job);
-    a->hello.features |= FEATURE_NOTICES;
+    a->hello.features |= FEATURE_NOTICES | FEATURE_MIRROR;
     if (a->node == 0 && !a->job.spec.own_loop) /* there the ranks publish checkpoints */
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
@@ -324,6 +325,9 @@ int agent_main(int argc, char **argv)
         fprintf(stderr, "viaduct: agent: %s\n", err.text);
         a->exit_code = err_exit_code(rc);
     }
+    if (a->exit_code && a->run.job[0] && leader_has_changed(a)) /* its files changed under it */
+        a->exit_code = err_exit_code(ERR_CONFLICT);
+    leader_end(a);
     publisher_close(a->publisher);
     door_close(a->door);
     front_close(a->front);

@@ -1,4 +1,5 @@
 #include "agent/rendezvous.h"
+#include "base/leader.h"
 
 #include <errno.h>
 #include <stdio.h>
@@ -23,7 +24,7 @@ int rendezvous_begin(struct rendezvous *r, uint32_t incarnation, const char *own
     struct store_board board = board_of(r, incarnation);
     struct store_address *store = &r->place.store;
     int fd;
-    r->place.restarts = incarnation - 1;
+    r->place.restarts = (incarnation - 1) % LEADER_SPAN;
     if (r->place.node > 0)
         return 0;
     /* While the last port is still taken: a rank that outlived its gang must not find the next. */

@@ -100,6 +100,17 @@ static int site_of_seal(const char *name, const char *job, const struct job_spec
     return found;
 }
 
+bool segments_has_seals(const char *job, const struct job_spec *spec, unsigned site)
+{
+    bool found = false;
+    DIR *d = opendir(shm_dir());
+    for (struct dirent *e; d && !found && (e = readdir(d));)
+        found = site_of_seal(e->d_name, job, spec) == (int)site;
+    if (d)
+        closedir(d);
+    return found;
+}
+
 void segments_end_seals(const char *job, const struct job_spec *spec, unsigned site)
 {
     DIR *d = opendir(shm_dir());

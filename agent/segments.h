@@ -18,6 +18,7 @@ void segments_sweep(const char *job, const char *site, int host,
 void segments_end_run(const char *job, const char *site, unsigned first, unsigned end);
 /* The end of an own-loop run at this site. */
 struct job_spec;
+bool segments_has_seals(const char *job, const struct job_spec *spec, unsigned site);
 void segments_end_seals(const char *job, const struct job_spec *spec, unsigned site);
 
 #endif

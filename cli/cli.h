@@ -66,6 +66,7 @@ int verb_slurm(int argc, char **argv);
 int verb_status(int argc, char **argv);
 int verb_stop(int argc, char **argv);
 int verb_join(int argc, char **argv);
+int verb_takeover(int argc, char **argv);
 int verb_relay(int argc, char **argv);
 int verb_token(int argc, char **argv);
 int verb_drain(int argc, char **argv);

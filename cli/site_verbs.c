@@ -100,3 +100,21 @@ int verb_drain(int argc, char **argv)
 {
     return with_site("drain", argc, argv, drain_site);
 }
+
+int verb_takeover(int argc, char **argv)
+{
+    struct args a;
+    struct err err = ERR_INIT;
+    if (args_parse(&a, argc, argv, &err) < 0 ||
+        (a.positional_count != 1 && args_usage(&a, &err) < 0))
+        return err_print("takeover", &err);
+    if (mpi_world_check("takeover", &err) < 0)
+        return err_exit_code(err.code);
+    return run_takeover(&(struct takeover_request){.site_dir = a.positional[0],
+                                                   .dir = args_value(&a, "--dir"),
+                                                   .door = args_value(&a, "--door"),
+                                                   .door_address = args_value(&a, "--door-address"),
+                                                   .alone = args_value(&a, "--alone") != NULL,
+                                                   .overrides = a.override,
+                                                   .override_count = a.override_count});
+}

@@ -260,6 +260,23 @@ const struct verb verbs[] = {
                   "data.train.images=/data/images.gz"},
      .main = verb_join},
 
+    {"takeover", "DIR", "continues a run whose coordinator is lost, at a site that has joined it",
+     .takes = TAKES_DIR, .overrides = true,
+     .more = "DIR is the --dir of that site. The command starts a new hub on this machine and "
+             "stays until the run ends. The other sites join it with new tokens and their old "
+             "--dir. It needs `parallel: script`. The same command continues a hub that has ended.",
+     .options = {{"--door", "HOST:PORT", "where the new hub listens", TAKES_TEXT},
+                 {"--door-address", "HOST:PORT", "what all sites connect to, default: --door",
+                  TAKES_TEXT},
+                 {"--alone", NULL,
+                  "do not wait for the other sites; steps that only they have are repeated"},
+                 {"--dir", "RUN", "run directory of the new hub, default DIR/hub", TAKES_DIR}},
+     .exits = "2 the run cannot be taken over|3 the job failed|4 no such site|6 the coordinator "
+              "still answers, or RUN is in use|75 the site cannot reach the new hub",
+     .examples = {"viaduct takeover /data/lm --door 0.0.0.0:7443 --door-address gpu1:7443",
+                  "viaduct takeover /data/lm --door gpu1:7443 --alone"},
+     .main = verb_takeover},
+
     {"relay", "RUN", "forwards a port of this host to a run, on whichever node Slurm starts it",
      .takes = TAKES_RUN,
      .more = "Start it on a host that other machines can reach, such as the login node of a "

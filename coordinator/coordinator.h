@@ -30,6 +30,7 @@ const char *enrol_address(const struct job_spec *spec, const char *job, char *ou
 struct enrol_token {
     char job[40], site[64], secret[80], address[ADDRESS_LIMIT];
     unsigned index;
+    uint32_t leader; /* see base/leader.h */
 };
 /* RUN/state/tokens/SITE.token, 0600: good once, and the only one that is good. path: where it lies.
  * another: in place of one that nobody has used yet; else that one stays, because somebody may be

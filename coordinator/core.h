@@ -8,6 +8,7 @@
 
 #include <stdbool.h>
 #include <stdint.h>
+#include "base/leader.h"
 #include "base/moves.h"
 #include "net/msg.h"
 #include "plan/plan.h"
@@ -165,7 +166,8 @@ struct core_config {
     uint64_t silence_ms;
     /* for the workers of a site to contribute; or WAIT_FOREVER_MS; 0: see core_hangs.c */
     uint64_t step_ms;
-    uint64_t wait_ms; /* own loop: for a site that is away; or WAIT_FOREVER_MS */
+    uint64_t wait_ms;         /* own loop: for a site that is away; or WAIT_FOREVER_MS */
+    struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
     /* the newest verified checkpoint at this start, for rollbacks and resume; have = false: none */
@@ -305,6 +307,10 @@ struct own_checkpoint {
 struct own_checkpoint core_own_checkpoint(const struct core *c);
 /* Whether a hub should fetch the last checkpoint now. *out gets site, generation and step. */
 bool core_hub_source(const struct core *c, struct msg_saved *out);
+/* That of the configuration, without the sites that were given up since. */
+const struct takeover *core_takeover(const struct core *c);
+/* What joined sites keep of the log. False: no site has trained in this start. */
+bool core_mirror(const struct core *c, struct msg_mirror *out);
 /* awaited: the run waits for it; left_ms: until one that is away loses its lane, or
  * WAIT_FOREVER_MS */
 struct site_wait {

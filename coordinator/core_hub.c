@@ -67,9 +67,9 @@ uint8_t hub_awaited(const struct core *c)
     if (!r || !RULE_HUBWAITS || own_closed(c) || r->cover_count == 0 || r->totals.with_state)
         return 0;
     for (unsigned i = HUB_SITE + 1; i < c->view.site_count; i++)
-        if (!(view_working_lanes(&c->view) >> i & 1) && hub_newest_at(c, i) > r->totals.offered)
+        if (hub_newest_at(c, i) > takeover_offered(c, r->totals.offered))
             sites |= (uint8_t)(1U << i);
-    return sites;
+    return (sites | takeover_needs(c, r->totals.offered)) & (uint8_t)~view_working_lanes(&c->view);
 }
 
 /* ---- the last checkpoint ---- */
@@ -159,6 +159,7 @@ void hub_give_up(struct core *c, struct core_out *out, unsigned site)
             c, out, "given up", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
             "its checkpoint of step %llu no longer counts, on request", (unsigned long long)step);
     forget(c, out, site, 0);
+    takeover_give_up(c, site);
     send_away(c, out, site, STOP_DRAINED, "given up on request");
 }
 
@@ -202,7 +203,9 @@ static void name_missing(struct core *c, struct core_out *out)
 {
     uint8_t sites = missing(c);
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if ((sites & ~c->hub.named) >> i & 1)
+        if ((sites & ~c->hub.named) >> i & 1 && hub_newest_at(c, i) == 0 && !own_closed(c))
+            takeover_name(c, out, i);
+        else if ((sites & ~c->hub.named) >> i & 1)
             core_event(c, out, "site needed",
                        (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)i},
                        "the run waits for its checkpoint of step %llu, which no site that is here "
@@ -217,6 +220,7 @@ void hub_progress(struct core *c, struct core_out *out)
     if (!has_hub(c))
         return;
     let_go(c, out, false);
+    takeover_progress(c, out);
     if (c->now_ms - c->hub.started_ms >= c->config.lease_ms / 2) /* agents reconnect first */
         name_missing(c, out);
 }

@@ -12,6 +12,7 @@ struct hub {
     uint8_t leaving;     /* they were drained, and save first */
     uint8_t named;       /* an event has said that the run waits for their checkpoints */
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
+    bool has_begun;      /* after a takeover, some site trains */
 };
 
 /* Step of the site's newest checkpoint; 0: none. */
@@ -35,5 +36,16 @@ bool hub_drains(struct core *c, struct core_out *out, unsigned site);
 bool hub_pauses(const struct core *c); /* commits have ended only until a site has saved */
 void hub_go_on(struct core *c, struct core_out *out);
 void hub_progress(struct core *c, struct core_out *out); /* after each event */
+
+/* core_takeover.c: without a takeover, these change nothing. `offered` is totals.offered. */
+void takeover_raise(const struct core *c, struct view *old); /* the view before the first */
+/* With `wait: forever`, a start waits for it. The site that was lost may never come. */
+bool takeover_expects(const struct core *c, unsigned site);
+/* The step to compare with the checkpoints that this hub knows. */
+uint64_t takeover_offered(const struct core *c, uint64_t offered);
+uint8_t takeover_needs(const struct core *c, uint64_t offered); /* sites, for a meeting */
+void takeover_give_up(struct core *c, unsigned site);
+void takeover_name(struct core *c, struct core_out *out, unsigned site); /* that it is needed */
+void takeover_progress(struct core *c, struct core_out *out);
 
 #endif

@@ -51,7 +51,8 @@ bool own_can_spare(const struct core *c, unsigned site)
 void own_first_view(struct core *c)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if (c->config.wait_ms == WAIT_FOREVER_MS || (has_hub(c) && c->own.with_state >> i & 1))
+        if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
+            (has_hub(c) && c->own.with_state >> i & 1))
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
 }
 

@@ -120,6 +120,7 @@ void view_first(struct core *c)
 {
     struct view *v = &c->next;
     struct view old = c->view;
+    takeover_raise(c, &old);
     memset(v, 0, sizeof *v);
     v->number = old.number;
     if (c->config.checkpoint.have && c->config.checkpoint.view > v->number)

@@ -74,10 +74,14 @@ static int token_text(const char *run_dir, const char *job, const struct job_spe
     static const char *const parts[] = {"state/tls/ca.pem", "state/tls/join-%s.pem",
                                         "state/tls/join-%s.key"};
     char path[700];
+    struct takeover took;
+    TRY(takeover_read(run_dir, &took, err));
     FILE *f = open_memstream(out, size);
     CHECK(f != NULL);
     fprintf(f, TOKEN_WORD " %s %s %u %s\naddress %s\n", job, site, index, secret,
             enrol_address(spec, job, address));
+    if (took.leader)
+        fprintf(f, "leader %u\n", took.leader);
     int rc = 0;
     for (unsigned i = 0; i < ARRAY_LEN(parts) && rc == 0; i++)
         if ((rc = path_in(path, run_dir, parts[i], site, err)) == 0)
@@ -271,7 +275,11 @@ static int parse_token(const char *text, const char *path, struct enrol_token *o
     if (second && strncmp(second, "\naddress ", 9) == 0)
         snprintf(out->address, sizeof out->address, "%.*s", (int)strcspn(second + 9, "\r\n"),
                  second + 9);
-    return 0;
+    const char *third = second ? strchr(second + 1, '\n') : NULL;
+    unsigned long leader =
+        third && strncmp(third, "\nleader ", 8) == 0 ? strtoul(third + 8, NULL, 10) : 0;
+    out->leader = (uint32_t)leader;
+    return leader <= LEADER_MAX ? 0 : err_set(err, ERR_USAGE, "%s is damaged; copy it again", path);
 }
 
 int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *err)

@@ -131,6 +131,7 @@ static int open_log(struct shell *s, struct err *err)
     s->config.tensor = name_tensor;
     s->config.tensor_arg = s;
     s->config.fresh = s->fresh;
+    TRY(takeover_read(s->run.path, &s->config.takeover, err));
     if (s->fresh && !s->config.placement.hub)
         TRY(shell_find_base(s, err));
     void *memory = aligned_alloc(16, core_size());

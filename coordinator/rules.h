@@ -99,4 +99,13 @@
 #define RULE_HUBSAVES RULE(HUBSAVES) /* the last site with the state saves it before it leaves */
 #define RULE_HUBFETCH RULE(HUBFETCH) /* the run ends only when the hub has its last checkpoint */
 
+/* ---- a hub that has taken over ---- */
+#define RULE_TAKEABOVE RULE(TAKEABOVE) /* it counts above all earlier leaders */
+/* the first meeting needs all sites that may have the newest state */
+#define RULE_TAKEWAITS RULE(TAKEWAITS)
+/* also with --alone, unless those who meet have the step of the mirror */
+#define RULE_TAKEMIRROR RULE(TAKEMIRROR)
+/* a state of an earlier leader does not stand in for a checkpoint of this one */
+#define RULE_TAKEFORK RULE(TAKEFORK)
+
 #endif

@@ -406,6 +406,7 @@ static bool act(struct shell *s, const struct core_action *a)
     case CORE_SEND_STOP:
         if (a->to.role == ROLE_NONE)
             s->end_why = a->u.stop.why;
+        shell_mirror(s);
         send_stop(s, a);
         break;
     case CORE_EVENT: on_core_event(s, a); break;
@@ -465,6 +466,7 @@ void shell_tick(void *arg)
     shell_metrics_write(s, false);
     shell_fold(s);
     shell_hub_tick(s);
+    shell_mirror(s);
     shell_sample(s);
     if (core_phase(s->core) != CORE_RECOVERING)
         restarts_back(s->restarts, "coordinator", loop_now_ms(s->loop));

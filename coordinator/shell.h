@@ -199,6 +199,7 @@ struct member {
     bool joined, left;
     struct process_id who;
     uint16_t brings;
+    struct msg_mirror mirror; /* the newest that it was sent */
     uint64_t number;
 };
 struct slot_address {
@@ -408,6 +409,10 @@ int shell_find_base(struct shell *s, struct err *err);
 void shell_find_published(struct shell *s);
 /* then: `base`, if the coordinator before this one died before a rank had joined */
 int shell_recall_base(struct shell *s, struct err *err);
+
+/* shell_mirror.c: for a takeover */
+void shell_mirror(struct shell *s);
+void shell_keep_takeover(struct shell *s); /* after a site was given up */
 
 /* shell_hub.c: a hub fetches the last checkpoint, and begins where its log says */
 void shell_hub_tick(struct shell *s);

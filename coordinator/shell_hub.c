@@ -54,6 +54,13 @@ int shell_hub_check_log(const struct shell *s, bool damaged, struct err *err)
 void shell_hub_find_base(struct shell *s)
 {
     struct own_checkpoint newest = core_own_checkpoint(s->core);
+    const struct takeover *t = &s->config.takeover;
+    if (s->fresh && t->leader && core_view(s->core)->number == 0) {
+        char text[80];
+        snprintf(text, sizeof text, "as leader %u", t->leader);
+        shell_event_at(s, "took over", "coordinator", t->step, text);
+        s->config.checkpoint.step = t->step; /* the metrics begin behind it */
+    }
     if (!s->fresh || !s->config.placement.hub || !newest.have)
         return;
     s->config.checkpoint.have = true;

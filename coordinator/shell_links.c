@@ -339,6 +339,8 @@ static void drain(struct shell *s, const struct member *me, const struct msg_dra
     (m->gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), m->site,
                                                      s->out);
     shell_run(s);
+    if (m->gives_up)
+        shell_keep_takeover(s);
 }
 
 /* Slurm takes the nodes of a site that stays: its agent asks in the run's name. A visitor only

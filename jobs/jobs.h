@@ -463,6 +463,12 @@ int worker_pack(const char *program, void **out, size_t *size, struct err *err);
 int worker_unpack(const void *image, size_t size, const char *folder, char *program,
                   struct err *err);
 
+/* Makes the spec of a hub that takes the run over, from that of a joined site. Load it again to
+ * check it. door_address may be NULL. */
+int job_for_takeover(struct job *job, const char *door, const char *door_address, struct err *err);
+/* A joined site takes what such a hub may have changed. Its job then points into `hub`. */
+void job_follow_takeover(struct job *job, const struct job_spec *hub);
+
 /* Whether a site that joins may have this "key.path=value" for itself. */
 bool job_override_is_local(const char *override);
 /* Whether a spec given at a site that joins says what the run's says: ERR_USAGE naming the key with

@@ -431,6 +431,14 @@ static void code_piece(struct codec *c, struct msg_piece *m)
     text(c, m->text, sizeof m->text);
 }
 
+static void code_mirror(struct codec *c, struct msg_mirror *m)
+{
+    u32(c, &m->generation);
+    u64(c, &m->step);
+    if (m->step > OWN_ROUNDS)
+        refuse(c);
+}
+
 static void code_rdma(struct codec *c, struct msg_rdma *m)
 {
     struct rdma_endpoint *e = &m->endpoint;
@@ -467,7 +475,7 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
     X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
     X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice) \
-    X(MSG_FETCH, fetch) X(MSG_PIECE, piece)
+    X(MSG_FETCH, fetch) X(MSG_PIECE, piece) X(MSG_MIRROR, mirror)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

@@ -95,6 +95,7 @@ enum msg_type {
     MSG_NOTICE,
     MSG_FETCH,
     MSG_PIECE,
+    MSG_MIRROR,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -465,6 +466,12 @@ struct msg_piece {
     char text[TEXT_LIMIT];
 };
 
+/* coordinator of an own loop -> agents of joined sites with FEATURE_MIRROR: where its log stands */
+struct msg_mirror {
+    uint32_t generation;
+    uint64_t step; /* committed and sealed; 0: as said before */
+};
+
 /* rank -> coordinator with FEATURE_NOTICES: something that the user should read once */
 #define NOTICE_KIND_BYTES 32
 struct msg_notice {
@@ -509,7 +516,8 @@ enum feature {
     FEATURE_NOTICES = 256,
     /* Of a coordinator: it takes such links. Of others: this link carries only the heartbeats of a
      * process that has joined over another (ps/pulse.h). */
-    FEATURE_PULSE = 512
+    FEATURE_PULSE = 512,
+    FEATURE_MIRROR = 1024
 };
 struct msg_hello {
     uint16_t version_min, version_max;

@@ -412,7 +412,8 @@ static int fill_folder(struct joining *j, struct err *err)
     if (access(path, F_OK) == 0) {
         TRY(joining_check_folder(j, err));
         bool has_token = j->q->token && access(j->q->token, R_OK) == 0;
-        return j->q->managed || (has_token && rundirs_has_hub(j->dir)) ? renew(j, err) : 0;
+        bool renews = j->q->managed || (has_token && rundirs_has_hub(j->dir));
+        return renews && !j->q->has_old_token ? renew(j, err) : 0;
     }
     if (enrol(j, j->q->token, err) < 0) {
         unmake_folders(j);

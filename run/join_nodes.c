@@ -318,10 +318,12 @@ int nodes_look(struct nodes *n, bool agent_runs, bool *ready, struct err *err)
         return 0;
     n->looked_ms = now_ms;
     refresh(n->dir);
-    if (n->node)
+    if (n->node) {
         TRY(follow_first(n, agent_runs, err));
-    else
+    } else {
+        hash_spec(n->dir, n->own.spec); /* a takeover changes it */
         hear_others(n);
+    }
     write_beat(n);
     *ready = n->ready;
     if (!n->ready && !agent_runs)

@@ -7,7 +7,9 @@
 #include <unistd.h>
 
 #include "report/report.h"
+#include "run/join_leader.h"
 #include "run/joining.h"
+#include "slurm/slurm.h"
 
 #define TOKEN_BYTES_MAX ((size_t)1 << 20)
 #define OVERRIDES_MAX 64
@@ -129,15 +131,40 @@ static int join_second(const struct join_request *q, const char *dir)
     return code;
 }
 
-int join_site(const struct join_request *q)
+/* *done: the site was running, and goes on by itself. */
+static int follow_takeover(struct join_request *q, const char *dir, struct promise *followed,
+                           bool *done, struct err *err)
+{
+    bool changed = false;
+    TRY(join_leader_change(q, dir, &changed, err));
+    TRY(join_leader_adapt(q, dir, followed, err));
+    bool is_a_node = q->ranks || q->has_node || q->managed || slurm_environment_read().inside;
+    *done = changed && !is_a_node && join_leader_site_runs(dir);
+    if (changed || q->has_old_token)
+        fprintf(stderr, "%ssite %s follows the hub at %s, which has taken the run over%s\n",
+                q->has_old_token ? "the token is of an earlier coordinator; " : "", q->site,
+                followed->address, *done ? "; its `viaduct join` goes on" : "");
+    return 0;
+}
+
+int join_site(const struct join_request *given)
 {
     char dir[PATH_MAX];
-    bool interrupted = false;
+    struct join_request adapted = *given, *q = &adapted;
+    struct promise followed;
+    struct err err = ERR_INIT;
+    bool interrupted = false, done = false;
     join_default_dir(q->site, q->dir, dir, sizeof dir);
+    if (follow_takeover(q, dir, &followed, &done, &err) < 0)
+        return err_print(q->verb, &err);
+    if (done)
+        return 0;
     if (join_second_is_next(dir, q->token))
         return join_second(q, dir);
     int code = joining_visit(q, false, &interrupted);
     /* The ranks of an MPI world start this process again. */
     bool follows = code == 0 && !interrupted && !q->ranks && join_second_is_next(dir, q->token);
+    if (follows && join_leader_adapt(q, dir, &followed, &err) < 0)
+        return err_print(q->verb, &err);
     return follows ? join_second(q, dir) : code;
 }

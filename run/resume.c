@@ -239,6 +239,8 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
         matters = matters || strstr(changes, read_by_sites[i]);
     for (uint32_t i = 1; matters && i < spec->site_count; i++)
         TRY(enrol_outdate(dir, spec->sites[i].name, err));
+    if (!matters && rundirs_lost_records(dir)) /* the first start of a takeover */
+        return 0;
     fprintf(stderr, "viaduct run: %s, join each site with its new token and the same --dir\n",
             matters ? "for the changed spec" : "if you have edited the script");
     return 0;

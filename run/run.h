@@ -86,6 +86,7 @@ struct join_request {
     unsigned node;        /* of the site */
     bool has_node;        /* it was given; else a Slurm job starts its other nodes itself */
     bool managed;         /* a scheduler starts this command again if it fails */
+    bool has_old_token;   /* the token is from before a takeover that the site follows */
     /* command line, kept for the line that comes again */
     int argc;
     char **argv;
@@ -96,6 +97,18 @@ int join_site(const struct join_request *q);
 int join_check_override(const char *override, struct err *err);
 /* ERR_NOT_FOUND, with the nearest name. */
 int join_find_site(const struct job_spec *spec, const char *name, unsigned *index, struct err *err);
+
+/* ---- `viaduct takeover` ---- */
+struct takeover_request {
+    const char *site_dir;            /* of `viaduct join` */
+    const char *dir;                 /* of the new hub; NULL: SITE_DIR/hub */
+    const char *door, *door_address; /* as in the spec; NULL: not given */
+    bool alone;
+    const char *const *overrides;
+    unsigned override_count;
+};
+/* Stays until the hub has ended. Returns the exit code. */
+int run_takeover(const struct takeover_request *q);
 
 /* For verbs that begin something once. ERR_USAGE: a launcher has started several processes that
  * would each begin it; the first of them has said so. */

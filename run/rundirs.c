@@ -11,6 +11,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "base/leader.h"
 #include "ckpt/ckpt.h"
 #include "net/net.h"
 #include "report/report.h"
@@ -223,6 +224,14 @@ static int begin_anew(const char *dir, const struct origin *from, struct err *er
     return from->given ? origin_give_weights(from, dir, err) : 0;
 }
 
+/* A hub that has taken over shares its host with a site, whose seals may be all that is left. */
+static bool shares_host(const char *dir)
+{
+    struct takeover took;
+    struct err damaged = ERR_INIT;
+    return takeover_read(dir, &took, &damaged) < 0 || took.leader > 0;
+}
+
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
                 struct err *err)
 {
@@ -237,7 +246,8 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     TRY(make_sites(dir, &job->spec, err));
     rundirs_forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));
-    shm_remove_run(o->run.job); /* a resume starts from a checkpoint */
+    if (!shares_host(dir))
+        shm_remove_run(o->run.job); /* a resume starts from a checkpoint */
     o->shm = shm_hold(o->run.job, o->run.sockets);
     shm_sweep(); /* what killed runs left, whoever would resume them */
     return 0;
@@ -384,6 +394,12 @@ void rundirs_close(struct opened_run *o)
     /* sockets and shared memory are those of the start that has it */
     if (rundirs_is_lost(o)) {
         rundirs_give_back(o);
+        return;
+    }
+    if (shares_host(o->run.path)) {
+        lease_give_back(o->run.path);
+        rundirs_give_back(o);
+        shm_sweep();
         return;
     }
     shm_remove_run(o->run.job);

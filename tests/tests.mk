@@ -150,11 +150,12 @@ tsan-builds:
 .PHONY: test-all test-list test-gpu quick-packages all-packages lint-and-build other-builds \
     test-builds asan-builds tsan-builds
 
-#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without and with a hub
+#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without and with a hub, and 100,000 with takeovers
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
 	@$B/tests/sim/sim --seeds 50000 --script
 	@$B/tests/sim/sim --seeds 50000 --hub
+	@$B/tests/sim/sim --seeds 100000 --takeover
 .PHONY: sim-campaign
 
 #: check-all      longer campaigns, with fresh seeds: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each
@@ -166,7 +167,7 @@ check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
 	    tests/long/test_second_run_sites.py tests/long/test_cloud_sites.py tests/long/test_hub_faults.py \
-	    tests/long/test_slurm_and_kubernetes.py \
+	    tests/long/test_slurm_and_kubernetes.py tests/long/test_takeover_faults.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
 	    tests/long/test_more_endings.py tests/long/test_long_waits.py \
 	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \

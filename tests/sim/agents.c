@@ -86,7 +86,7 @@ static void heartbeat(struct world *w, struct proc *p)
 void proc_tick(struct world *w, struct proc *p)
 {
     struct proc *c = w->proc[w->coordinator_pid];
-    if (!p->linked_to && c && c->alive && w->now_us >= p->dial_at_us) {
+    if (!p->linked_to && c && c->alive && w->now_us >= p->dial_at_us && takeover_follows(w, p)) {
         join(w, p);
         if (p->alive && p->kind != ROLE_AGENT)
             hosts_link(w, p, UINT8_MAX);
@@ -259,12 +259,13 @@ void client_packet(struct world *w, struct proc *p, const struct packet *packet,
         if (p->kind == ROLE_AGENT)
             at(w, 1000 + chance(w, 200000), EV_EXPORT, p->pid, m->u.launch.attempt, 0, 0);
         break;
+    case MSG_MIRROR: takeover_heard(w, p->site, m->u.mirror); break;
     case MSG_KEEP:
     case MSG_SAVED: script_message(w, p, packet->type, m); break;
     case MSG_STOP:
         proc_kill(w, p, "stopped");
         if (w->k.hub && p->kind == ROLE_AGENT)
-            hub_agent_stopped(w, p->site, m->u.stop.why);
+            hub_agent_stopped(w, p, m->u.stop.why);
         break;
     default: host_packet(w, p, packet, m);
     }

@@ -58,6 +58,7 @@ static void configure(struct world *w, struct core_config *c, bool fresh)
     c->lease_ms = k->lease_ms;
     c->relaunch_ms = k->relaunch_ms;
     c->fresh = fresh;
+    c->takeover = w->leaders.hub;
     c->lr = rate;
     disks_find_base(w, c);
     /* `--from`: the first weights are a checkpoint of step 0 and generation 0 */
@@ -391,6 +392,8 @@ void coordinator_tick(struct world *w, struct proc *p)
         measure(w, p);
     if (w->k.hub && p->alive && hub_fetches(w, p))
         run(w, p);
+    if (w->k.takeovers && p->alive)
+        takeover_tick(w, p);
 }
 
 void coordinator_synced(struct world *w, struct proc *p, uint64_t position)
@@ -414,6 +417,8 @@ void coordinator_drain(struct world *w, struct proc *p, unsigned site, bool give
 {
     (gives_up ? core_on_given_up : core_on_drain)(p->coordinator.core, w->now_us / 1000,
                                                   (uint8_t)site, w->core_out);
+    if (gives_up)
+        takeover_given_up(w, p, site);
     run(w, p);
 }
 

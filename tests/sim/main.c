@@ -1,5 +1,6 @@
-/* sim [--seeds N] [--from S] [--script | --hub] [--verbose]: one summary line; exit 1 at the first
- * violation, which names the seed to replay. --script: own-loop runs; --hub: those with a hub.
+/* sim [--seeds N] [--from S] [--script | --hub | --takeover] [--verbose]: one summary line; exit 1
+ * at the first violation, which names the seed to replay. --script: own-loop runs; --hub: those
+ * with a hub; --takeover: with a hub that is lost.
  * Without arguments: TAP, fixed seeds and fresh ones. */
 #include <inttypes.h>
 #include <stdio.h>
@@ -66,7 +67,7 @@ static int tap(void)
     const char *seed = getenv("VIADUCT_TEST_SEED");
     uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
     bool fixed_ok = campaign(1, 1500, SIM_LANES, false, &sums, "# ");
-    printf("1..4\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
+    printf("1..5\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
     fflush(stdout);
     bool fresh_ok = campaign(fresh, 700, SIM_LANES, false, &sums, "# ");
     printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
@@ -79,8 +80,12 @@ static int tap(void)
     bool hub_ok = campaign(fresh, 500, SIM_HUB, false, &sums, "# ");
     printf("%s 4 - simulator, 500 runs with a hub from %" PRIu64 "\n", hub_ok ? "ok" : "not ok",
            fresh);
+    fflush(stdout);
+    bool takeover_ok = campaign(fresh, 300, SIM_TAKEOVER, false, &sums, "# ");
+    printf("%s 5 - simulator, 300 runs with takeovers from %" PRIu64 "\n",
+           takeover_ok ? "ok" : "not ok", fresh);
     say("# ", &sums, now_s() - start);
-    return fixed_ok && fresh_ok && script_ok && hub_ok ? 0 : 1;
+    return fixed_ok && fresh_ok && script_ok && hub_ok && takeover_ok ? 0 : 1;
 }
 
 int main(int argc, char **argv)
@@ -99,10 +104,13 @@ int main(int argc, char **argv)
             kind = SIM_SCRIPT;
         else if (!strcmp(argv[i], "--hub"))
             kind = SIM_HUB;
+        else if (!strcmp(argv[i], "--takeover"))
+            kind = SIM_TAKEOVER;
         else if (!strcmp(argv[i], "--verbose"))
             verbose = true;
         else {
-            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script | --hub] [--verbose]\n");
+            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script | --hub | --takeover] "
+                            "[--verbose]\n");
             return 2;
         }
     }

@@ -8,6 +8,7 @@ SEEDS=${SEEDS:-60000}
 sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
 script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED ENDSHERE ONEROUND WORKING OWNSTATE"    # own-loop runs
 hub="HUBWAITS HUBKNOWS HUBSAVES HUBFETCH"
+takeover="TAKEABOVE TAKEWAITS TAKEMIRROR TAKEFORK"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -21,7 +22,7 @@ core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [ENDSHERE]=24043 [ONEROUND]=11895)
+declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [ENDSHERE]=24043 [ONEROUND]=11895 [TAKEMIRROR]=229 [TAKEFORK]=867)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
 simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
@@ -30,9 +31,9 @@ report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-for kind in sim script hub; do
+for kind in sim script hub takeover; do
     if [ "$kind" = sim ]; then mode=(); else mode=("--$kind"); fi
-    if [ "$kind" = hub ]; then seeds=200; else seeds=1000; fi
+    if [ "$kind" = hub ] || [ "$kind" = takeover ]; then seeds=200; else seeds=1000; fi
     simulate "" "$seeds" >/dev/null
     ok $? "with all rules the simulator finds nothing${mode[*]:+ with ${mode[*]}}"
     for rule in ${!kind}; do
@@ -58,7 +59,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $hub $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $hub $takeover $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

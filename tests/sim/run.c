@@ -255,7 +255,7 @@ void fault_strike(struct world *w, unsigned i)
         "gang",      "ps",          "agent",      "coordinator", "coordinator host",
         "site",      "both copies", "pause ps",   "pause gang",  "pause coordinator",
         "partition", "reset",       "everything", "stop",        "",
-        "drain"};
+        "drain",     "hub"};
     trace(w, "FAULT %s", names[f->kind]);
     switch (f->kind) {
     case FAULT_GANG:
@@ -320,6 +320,7 @@ void fault_strike(struct world *w, unsigned i)
         break;
     case FAULT_STOP: at(w, 1, EV_STOP, 0, 0, 0, 0); break;
     case FAULT_DRAIN: at(w, 1, EV_STOP, 0, 1, hub_drained_site(w), 0); break;
+    case FAULT_TAKEOVER: takeover_lose_hub(w); break;
     case FAULT_KINDS: break;
     }
 }
@@ -411,7 +412,7 @@ static void start_coordinator(struct world *w, const struct event *e)
 {
     bool superseded = e->a == 0 && w->coordinator_pid != e->pid;
     struct proc *last = w->proc[w->coordinator_pid];
-    if (superseded || w->finished || (w->coordinator_fresh && e->a == 0) ||
+    if (superseded || w->finished || w->leaders.no_hub || (w->coordinator_fresh && e->a == 0) ||
         (e->a == 1 && !w->coordinator_fresh && last))
         return;
     bool fresh = w->coordinator_fresh;
@@ -449,6 +450,7 @@ static void handle(struct world *w, const struct event *e)
     case EV_EXPORT: agent_export(w, p, (uint32_t)e->a); break;
     case EV_COORDINATOR: start_coordinator(w, e); break;
     case EV_RESET: on_reset(w, p, e); break;
+    case EV_TAKEOVER: takeover_event(w, e); break;
     case EV_STOP:
         p = w->proc[w->coordinator_pid];
         if (p && p->alive && p->paused_until_us <= w->now_us && e->a)
@@ -461,7 +463,8 @@ static void handle(struct world *w, const struct event *e)
 
 static bool needs_process(enum event_kind k)
 {
-    return k != EV_PACKET && k != EV_START && k != EV_FAULT && k != EV_COORDINATOR && k != EV_STOP;
+    return k != EV_PACKET && k != EV_START && k != EV_FAULT && k != EV_COORDINATOR &&
+           k != EV_STOP && k != EV_TAKEOVER;
 }
 
 static void finish_or_resume(struct world *w)
@@ -548,7 +551,8 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
     w->k.script = kind != SIM_LANES;
-    w->k.hub = kind == SIM_HUB;
+    w->k.hub = kind >= SIM_HUB;
+    w->k.takeovers = kind == SIM_TAKEOVER;
     w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);

@@ -65,8 +65,8 @@ struct key {
 /* A seal or a checkpoint, and what a script has in memory. */
 struct state {
     struct key key;
-    uint8_t members; /* sites that took part, a bit for each */
-    uint8_t site;    /* whose `private_chain` it has */
+    uint8_t members;  /* sites that took part, a bit for each */
+    uint8_t site;     /* whose `private_chain` it has */
     uint8_t ranks;
     bool welcomes; /* sites wait to come in */
     bool final;    /* the script has left its loop */
@@ -200,7 +200,7 @@ void hub_sites(struct world *w); /* before the other knobs */
 void hub_knobs(struct world *w); /* after them */
 void hub_site_lost(struct world *w, unsigned site);
 unsigned hub_drained_site(struct world *w); /* also without a hub */
-void hub_agent_stopped(struct world *w, unsigned site, uint8_t why);
+void hub_agent_stopped(struct world *w, const struct proc *agent, uint8_t why);
 bool hub_fetches(struct world *w, struct proc *p); /* true: the core has actions */
 struct key hub_newest_held(const struct note *note);
 bool hub_act(struct world *w, const struct core_action *a); /* true: done */

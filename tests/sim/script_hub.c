@@ -31,6 +31,8 @@ void hub_knobs(struct world *w)
     }
     k->faults_end_us += 3000000;
     k->limit_us += 3000000;
+    if (k->takeovers)
+        takeover_knobs(w);
 }
 
 /* ---- faults ---- */
@@ -51,15 +53,17 @@ unsigned hub_drained_site(struct world *w)
 }
 
 /* The agent of a site that is sent away removes its seals, and Slurm may queue the site. */
-void hub_agent_stopped(struct world *w, unsigned site, uint8_t why)
+void hub_agent_stopped(struct world *w, const struct proc *agent, uint8_t why)
 {
+    unsigned site = agent->site;
     struct site *s = &w->site[site];
     if (site == 0 || (why != STOP_DRAINED && why != STOP_FAILED))
         return;
     for (int i = 1; i <= w->proc_count; i++)
         if (w->proc[i]->site == site)
             proc_kill(w, w->proc[i], "its site has left");
-    script_lose_memory(w, site);
+    if (!takeover_keeps_seals(w, agent))
+        script_lose_memory(w, site);
     s->up = false;
     s->back_us = w->now_us + (1000 * chance(w, 2 * w->k.relaunch_ms));
 }
@@ -103,7 +107,7 @@ static void check_meeting(struct world *w, const struct record *r)
         const struct note *note = script_note(w, sum, site);
         if (note && (note->kind != NOTE_MEET || note->running.generation))
             return;
-        if (note)
+        if (note && hub_newest_held(note).generation > w->leaders.hub.leader * LEADER_SPAN)
             held = MAX(held, hub_newest_held(note).step);
     }
     for (unsigned site = 1; site < w->k.sites; site++)
@@ -148,6 +152,7 @@ bool hub_act(struct world *w, const struct core_action *a)
         follow_entry(w, &a->u.entry);
     if (a->kind == CORE_COMMITTED) {
         check_meeting(w, &a->u.record);
+        takeover_committed(w, &a->u.record);
         follow_record(w, &a->u.record);
     }
     if (a->kind == CORE_FAIL && strstr(a->u.text, "no site saved the last step") &&
@@ -160,6 +165,10 @@ bool hub_act(struct world *w, const struct core_action *a)
     unsigned site = a->u.event.who.site;
     if (strcmp(a->u.event.kind, "site needed") == 0 && w->site[site].gone_for_good)
         at(w, 100000, EV_STOP, 0, 1, site, true); /* its person gives the site up */
+    if (strcmp(a->u.event.kind, "steps lost") == 0 && a->u.event.who.role == ROLE_COORDINATOR) {
+        takeover_check_loss(w);
+        return true;
+    }
     /* A site that was drained or lost is not only silent. */
     if (strcmp(a->u.event.kind, "steps lost") != 0 || !(w->script.lost_memory >> site & 1))
         return false;

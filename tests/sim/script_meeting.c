@@ -171,7 +171,7 @@ static void next_round(struct world *w, struct proc *p)
                         .piece = s->piece};
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     if (w->k.hub && !s->running.generation)
-        note.totals.offered = hub_newest_held(&note).step;
+        note.totals.offered = takeover_offer(s->generation, hub_newest_held(&note));
     note.totals.own.flags |= note.totals.offered ? OWN_OFFERS : 0;
     s->needed_from = s->round; /* no round of a meeting is repeated */
     script_exchange(w, p, note, round_is_over);

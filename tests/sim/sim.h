@@ -24,6 +24,7 @@
 #include "ps/shard.h"
 #include "tests/sim/disks.h"
 #include "tests/sim/script.h"
+#include "tests/sim/takeover.h"
 
 enum {
     SIM_SITES = 3,
@@ -187,7 +188,8 @@ enum event_kind {
     EV_RESET,
     EV_STOP,
     EV_VIEW,
-    EV_SCRIPT
+    EV_SCRIPT,
+    EV_TAKEOVER
 };
 struct event {
     uint64_t at_us, order;
@@ -222,7 +224,8 @@ enum fault_kind {
     FAULT_ALL,
     FAULT_STOP,
     FAULT_KINDS,
-    FAULT_DRAIN
+    FAULT_DRAIN,
+    FAULT_TAKEOVER /* likewise, with `takeovers` */
 };
 /* message >= 0: at the nth message of that type */
 struct fault {
@@ -249,6 +252,7 @@ struct knobs {
     bool script;      /* an own-loop run: `rounds` counts its steps */
     bool hub;         /* ... in which site 0 has no ranks, and all others come and go */
     bool only_drains; /* ... and nothing else happens to them */
+    bool takeovers;   /* ... or the hub is lost with its disk */
     unsigned seal_every;
     uint64_t wait_ms;
     /* visiting: the last site comes and goes, and nobody can dial it */
@@ -292,6 +296,7 @@ struct world {
     struct sim_log log;
     struct node *nodes, *root;
     struct script_truth script;
+    struct leaders leaders;
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
     struct record told[SIM_GENERATIONS][SIM_ROUNDS + 1];
     bool was_told[SIM_GENERATIONS][SIM_ROUNDS + 1];
@@ -355,6 +360,7 @@ struct msg_any {
         struct msg_stuck stuck;
         struct msg_saved saved;
         struct msg_keep keep;
+        struct msg_mirror mirror;
     } u;
 };
 
@@ -474,7 +480,7 @@ struct sim_result {
     bool violated, gave_up;
     char text[400];
 };
-enum sim_kind { SIM_LANES, SIM_SCRIPT, SIM_HUB };
+enum sim_kind { SIM_LANES, SIM_SCRIPT, SIM_HUB, SIM_TAKEOVER };
 /* digests: coordinators read a part of the log as a digest */
 void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
              struct sim_result *result);

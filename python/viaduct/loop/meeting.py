@@ -129,7 +129,8 @@ class Meeting:
 
         Not the highest step: that may be of a history which the run has given up.
         """
-        step = max(self._held(), default=(0, 0, 0))[2]
+        step = recovery.offered(max(self._held(), default=(0, 0, 0)),
+                                self._exchanges.link.generation)
         return int(self._site.broadcast(b"%d" % step))
 
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:

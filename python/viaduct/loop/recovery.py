@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from .notes import MEET
 
+LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of base/leader.h
 Label = dict[str, Any]
 Key = tuple[int, int, int]
 Said = Mapping[str, Mapping[str, Any]]      # the notes of one round, by site, in the spec's order
@@ -74,6 +75,12 @@ def slot_to_save(slots: Sequence[Label | None], generation: int, version: int, s
 def offer(label: Label, own: bool = True) -> list[Any]:
     """How a note lists a state that its site can read. own: with the values of its own ranks."""
     return [key_of(label), [name for name, _ in label["members"]], own]
+
+
+def offered(newest: Key, generation: int) -> int:
+    """Its step, for a hub. After a takeover, a state of the present leader is marked."""
+    first = generation - generation % LEADER_SPAN
+    return newest[2] + (LEADER_OFFERS_OWN if 0 < first <= newest[0] else 0)
 
 
 def _without_void(said: Said) -> Said:

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "model.h"
+#include "takeover.h"
 
 #define RULE_NAME(name, text) #name,
 #define RULE_TEXT(name, text) text,
@@ -184,6 +185,19 @@ static void each_covered(struct tally *t)
     }
 }
 
+/* With all rules, then without each. */
+static void takeovers(struct tally *t, struct takeover_bound bound)
+{
+#define TAKEOVER_NAME(name) "takeovers without " #name,
+    static const char *const what[] = {TAKEOVER_RULES(TAKEOVER_NAME) "takeovers with all rules"};
+    for (unsigned off = 0; off <= TAKEOVER_RULE_COUNT; off++) {
+        struct outcome o = {0};
+        o.violation = takeover_explore(bound, ~(1U << off), &o.states);
+        bool found = o.violation && o.violation[0] == 'T';
+        tell(t, off < TAKEOVER_RULE_COUNT ? found : !o.violation, what[off], &o);
+    }
+}
+
 static uint64_t rules_without(char *list)
 {
     uint64_t rules = ALL_RULES;
@@ -240,12 +254,16 @@ int main(int argc, char **argv)
     if (argc == 2 && strcmp(argv[1], "--large") == 0) {
         all_on(&t, large_bounds, COUNT(large_bounds), LARGE_STATES);
         each_off(&t, large_removals, COUNT(large_removals), LARGE_STATES);
+    } else if (argc == 2 && strcmp(argv[1], "--takeover") == 0) {
+        takeovers(&t, (struct takeover_bound){.steps = 2, .seals = 3, .faults = 1});
     } else if (argc == 1) {
         all_on(&t, small_bounds, COUNT(small_bounds), SMALL_STATES);
         each_off(&t, small_removals, COUNT(small_removals), SMALL_STATES);
         each_covered(&t);
+        takeovers(&t, (struct takeover_bound){.steps = 2, .seals = 3, .faults = 1});
     } else {
-        fprintf(stderr, "usage: model [--large | --list | --bound NAME [--off RULE,RULE]]\n");
+        fprintf(stderr,
+                "usage: model [--large | --takeover | --list | --bound NAME [--off RULE,RULE]]\n");
         return 2;
     }
     printf("# %llu states, %.1f s\n1..%u\n", (unsigned long long)t.states, t.seconds, t.tests);

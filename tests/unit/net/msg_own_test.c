@@ -91,6 +91,18 @@ static void the_messages_of_a_hub_arrive(void **state)
     assert_int_equal(out.contribute.totals.offered, 1ULL << 35);
 }
 
+static void a_mirror_has_a_step_that_a_run_can_reach(void **state)
+{
+    (void)state;
+    static struct msg_mirror in = {9U << 20, OWN_ROUNDS}, out;
+    uint8_t bytes[16];
+    assert_int_equal(there_and_back(MSG_MIRROR, &in, &out), 12);
+    assert_memory_equal(&out, &in, sizeof in);
+    memset(bytes, 0xff, sizeof bytes);
+    struct reader r = reader_over(bytes, 12);
+    assert_false(msg_decode(MSG_MIRROR, &r, &out));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -98,6 +110,7 @@ int main(void)
         cmocka_unit_test(a_plan_says_it_in_one_bit),
         cmocka_unit_test(saved_keep_and_notice_arrive),
         cmocka_unit_test(the_messages_of_a_hub_arrive),
+        cmocka_unit_test(a_mirror_has_a_step_that_a_run_can_reach),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

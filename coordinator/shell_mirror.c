@@ -1,0 +1,31 @@
+/* Joined sites of an own loop are told where the log stands. Nothing waits for them. */
+#include "coordinator/shell.h"
+
+#define QUEUED_BYTES_MAX 4096 /* a link that is behind gets a later one */
+
+void shell_mirror(struct shell *s)
+{
+    struct msg_mirror m;
+    if (!s->config.placement.visiting || !core_mirror(s->core, &m))
+        return;
+    for (unsigned i = 0; i < s->member_end; i++) {
+        struct member *to = &s->member[i];
+        struct err err = ERR_INIT;
+        if (!to->link || !to->joined || to->who.role != ROLE_AGENT ||
+            !shell_visits(s, to->who.site) || !(link_peer(to->link)->features & FEATURE_MIRROR))
+            continue;
+        bool wants_step = to->who.index == 0 && to->mirror.step != m.step &&
+                          link_queued(to->link) < QUEUED_BYTES_MAX;
+        if ((wants_step || to->mirror.generation != m.generation) &&
+            link_send(to->link, MSG_MIRROR, 0, &m, NULL, 0, &err) == 0)
+            to->mirror = m;
+    }
+}
+
+/* Without the file, the next coordinator only waits for that site again. */
+void shell_keep_takeover(struct shell *s)
+{
+    struct err err = ERR_INIT;
+    if (s->config.takeover.leader && takeover_write(s->run.path, core_takeover(s->core), &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+}

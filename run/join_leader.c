@@ -1,0 +1,198 @@
+/* The new leader's answer to the token goes into a folder of its own, so a bad token changes
+ * nothing. Then the site promises, which ends its agents, and its files are replaced. Each step may
+ * be repeated. Checkpoints, seals, the script and private values stay. */
+#include "run/join_leader.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <ftw.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/routes.h"
+#include "run/joining.h"
+#include "run/locks.h"
+
+#define STAGE_DIR "%s/state/next-leader"
+#define PATH_BYTES (PATH_MAX + 200)
+#define FILE_BYTES_MAX ((size_t)1 << 20)
+#define LOCK_MS 30000
+#define BEAT_MS 3000
+
+static int remove_one(const char *path, const struct stat *st, int kind, struct FTW *place)
+{
+    (void)st, (void)kind, (void)place;
+    (void)remove(path);
+    return 0;
+}
+
+static void remove_stage(const char *stage)
+{
+    (void)nftw(stage, remove_one, 8, FTW_DEPTH | FTW_PHYS);
+}
+
+/* A file that the stage lacks is removed. */
+static int copy_file(const char *stage, const char *dir, const char *name, struct err *err)
+{
+    char from[PATH_BYTES + 200], to[PATH_BYTES + 200];
+    void *bytes = NULL;
+    size_t size = 0;
+    snprintf(from, sizeof from, "%s/%s", stage, name);
+    snprintf(to, sizeof to, "%s/%s", dir, name);
+    if (access(from, F_OK) < 0 && errno == ENOENT)
+        return unlink(to) == 0 || errno == ENOENT ? 0
+                                                  : err_errno(err, errno, "cannot remove %s", to);
+    TRY(fs_read_file(&fs_real, from, FILE_BYTES_MAX, &bytes, &size, err));
+    int rc = fs_publish_secret(&fs_real, to, bytes, size, err);
+    explicit_bzero(bytes, size);
+    free(bytes);
+    return rc;
+}
+
+static int copy_files(const char *stage, const char *dir, const char *site, struct err *err)
+{
+    static const char *const names[] = {"state/sites", "state/tls/ca.pem", "state/used-token",
+                                        ENROL_NEXT_TOKEN_FILE, ENROL_COMPLETED_FILE};
+    static const char *const roles[] = {"agent", "worker", "ps", "export", "join"};
+    char name[160];
+    for (unsigned i = 0; i < ARRAY_LEN(names); i++)
+        TRY(copy_file(stage, dir, names[i], err));
+    for (unsigned i = 0; i < 2 * ARRAY_LEN(roles); i++) {
+        snprintf(name, sizeof name, "state/tls/%s-%.64s.%s", roles[i / 2], site,
+                 i % 2 ? "key" : "pem");
+        TRY(copy_file(stage, dir, name, err));
+    }
+    return 0;
+}
+
+static int load_spec(const char *dir, struct job *job, struct err *err)
+{
+    char path[PATH_BYTES + 16];
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    return job_load(job, path, NULL, 0, false, err);
+}
+
+static int take_spec(const char *stage, const char *dir, struct err *err)
+{
+    struct job *own = calloc(2, sizeof *own), *hub = own + 1;
+    CHECK(own != NULL);
+    int rc = load_spec(dir, own, err);
+    if (rc == 0)
+        rc = load_spec(stage, hub, err);
+    if (rc == 0) {
+        job_follow_takeover(own, &hub->spec);
+        rc = job_store(own, dir, "spec.yaml", err);
+    }
+    job_fini(own);
+    job_fini(hub);
+    free(own);
+    return rc;
+}
+
+static int install(const char *stage, const char *dir, const char *site, struct err *err)
+{
+    struct promise next;
+    TRY(promise_read(stage, &next, err));
+    if (!next.address[0])
+        return err_set(err, ERR_CORRUPT,
+                       "%s is incomplete; get a new token from the hub, and join with it", stage);
+    TRY(promise_write(dir, &(struct promise){.leader = next.leader}, err));
+    TRY(copy_files(stage, dir, site, err));
+    TRY(take_spec(stage, dir, err));
+    TRY(routes_begin(dir, next.address, 0, err));
+    TRY(promise_write(dir, &next, err));
+    remove_stage(stage);
+    return 0;
+}
+
+/* The promise in the stage says that it is whole. */
+static int fill_stage(const struct join_request *q, const char *stage, uint32_t leader,
+                      struct err *err)
+{
+    struct promise next = {.leader = leader};
+    struct joining *j = calloc(1, sizeof *j);
+    CHECK(j != NULL);
+    *j = (struct joining){.q = q, .address = q->address, .site = q->site};
+    snprintf(j->dir, sizeof j->dir, "%.*s", (int)sizeof j->dir - 1, stage);
+    snprintf(next.address, sizeof next.address, "%s", q->address);
+    remove_stage(stage);
+    int rc = routes_check(q->address, err);
+    if (rc == 0)
+        rc = joining_enrol(j, err);
+    free(j);
+    return rc < 0 ? rc : promise_write(stage, &next, err);
+}
+
+/* Of the token, if it is one of this run; else 0. */
+static uint32_t leader_of_token(const char *token_file, const char *dir)
+{
+    struct enrol_token token;
+    struct rundir run;
+    struct err none = ERR_INIT;
+    bool ours = token_file && enrol_look_at_token(token_file, &token, &none) == 0 &&
+                rundir_look(&run, dir, &none) == 0 && strcmp(run.job, token.job) == 0;
+    return ours ? token.leader : 0;
+}
+
+static int change(const struct join_request *q, const char *dir, uint32_t leader, struct err *err)
+{
+    char stage[PATH_BYTES], own[PATH_BYTES];
+    struct promise now, staged;
+    struct err none = ERR_INIT;
+    snprintf(stage, sizeof stage, STAGE_DIR, dir);
+    snprintf(own, sizeof own, "%s/state/tls/agent-%.64s.pem", dir, q->site);
+    if (access(own, F_OK) < 0)
+        return err_set(err, ERR_CONFLICT, "%s belongs to another site; choose another --dir", dir);
+    TRY(promise_read(dir, &now, err));
+    (void)promise_read(stage, &staged, &none);
+    bool pending = promise_is_pending(&now);
+    if (leader <= now.leader && !pending)
+        return 0;
+    if (leader >= now.leader && leader > staged.leader)
+        TRY(fill_stage(q, stage, leader, err));
+    return install(stage, dir, q->site, err);
+}
+
+int join_leader_change(const struct join_request *q, const char *dir, bool *changed,
+                       struct err *err)
+{
+    struct promise now;
+    uint32_t leader = leader_of_token(q->token, dir);
+    int lock = -1;
+    *changed = false;
+    TRY(promise_read(dir, &now, err));
+    if (leader <= now.leader && !promise_is_pending(&now))
+        return 0;
+    TRY(lock_open(dir, "leader-lock", O_CLOEXEC, &lock, err));
+    int rc = lock_within(lock, LOCK_MS) == LOCK_HELD
+                 ? err_set(err, ERR_CONFLICT,
+                           "another command changes %s over to a new hub; wait for its end", dir)
+                 : change(q, dir, leader, err);
+    close(lock);
+    *changed = rc == 0;
+    return rc;
+}
+
+bool join_leader_site_runs(const char *dir)
+{
+    struct holder me = holder_self();
+    return lease_owner_lives(dir, &me, BEAT_MS);
+}
+
+int join_leader_adapt(struct join_request *q, const char *dir, struct promise *followed,
+                      struct err *err)
+{
+    TRY(promise_read(dir, followed, err));
+    if (!followed->leader)
+        return 0;
+    if (q->job) { /* it has the sites from before, and the folder has this machine's paths */
+        q->job = NULL;
+        q->override_count = 0;
+    }
+    if (leader_of_token(q->token, dir) >= followed->leader)
+        return 0;
+    q->address = followed->address;
+    q->has_old_token = true;
+    return 0;
+}

@@ -1,0 +1,19 @@
+/* A joined site changes over to a hub that has taken the run over. */
+#ifndef VIADUCT_RUN_JOIN_LEADER_H
+#define VIADUCT_RUN_JOIN_LEADER_H
+
+#include "base/leader.h"
+#include "run/run.h"
+
+/* If q->token is of a higher leader than the site in `dir` follows, the site enrols there. Its
+ * processes may run meanwhile. Also completes a change that was killed.
+ * *changed: either happened. */
+int join_leader_change(const struct join_request *q, const char *dir, bool *changed,
+                       struct err *err);
+/* Whether a `viaduct join` works in that folder, on any host. */
+bool join_leader_site_runs(const char *dir);
+/* Adapts a command from before the takeover. *q then points into *followed. */
+int join_leader_adapt(struct join_request *q, const char *dir, struct promise *followed,
+                      struct err *err);
+
+#endif

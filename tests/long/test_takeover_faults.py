@@ -1,0 +1,171 @@
+"""Takeovers with a site that was left behind, an old hub that returns, rivals, kills and stops."""
+import shutil
+import signal
+import sys
+
+import harness
+import pytest
+
+sys.path.append(str(harness.ROOT / "tests/loop"))
+from takeover_runs import Lost, kill_all
+
+pytestmark = pytest.mark.usefixtures("forked")
+
+
+@pytest.fixture(autouse=True)
+def without_spare(monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+
+
+def begin(job, step):
+    """Both sites hold before that step."""
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.at(step, "cluster")
+    job.at(step, "cloud")
+    return processes
+
+
+def first_step(job):
+    return harness.json_lines(job.dir / "metrics.jsonl")[0]["step"]
+
+
+def test_a_site_that_was_left_behind_takes_over_and_waits_for_the_other(workspace):
+    job = Lost(workspace, holds=(3, 8))
+    run, cluster, cloud = begin(job, 3)
+    cloud.send_signal(signal.SIGINT)
+    job.ends(cloud)
+    job.release(3)
+    job.at(8, "cluster")
+    job.lose_hub(run)
+
+    hub = job.take_over("cloud", "--alone")     # it has lost the step of its mirror with its seals
+    assert "site cluster" in job.wait_for(lambda: job.notices("site_needed"))[0]
+    job.release(8)
+    job.ends(job.join("cluster"))
+    job.ends(hub)
+    job.ends(cluster)
+    job.check_result()
+    assert first_step(job) >= 7
+
+
+def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))       # a resume clears its own host's
+    job = Lost(workspace, holds=(3, 6, 10), checkpoint={"every": 2})
+    run, cluster, cloud = begin(job, 3)
+    old_dir = job.dir
+    job.lose_hub(run, keep_as=workspace / "kept")
+    job.wait_for(lambda: job.mirror("cloud") is not None)
+    hub = job.take_over("cloud", "--alone")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.release(3)
+    job.at(6, "cloud")
+    job.wait_for(lambda: (workspace / "cloud/ckpt/cloud/step-00000006").exists())
+    harness.viaduct("stop", job.dir)
+    job.ends(hub)
+    job.ends(cloud)
+
+    new_dir, job.dir = job.dir, old_dir
+    job.release(6)
+    (workspace / "kept").rename(old_dir)
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(old_dir))
+    run = job.run("--resume", "sync.between.wait=1s")
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))
+    job.at(10, "cluster")
+    cloud = job.join("cloud")       # with the old token
+    job.wait_for(lambda: "the token is of an earlier coordinator" in job.output.read_text())
+    cloud.send_signal(signal.SIGINT)
+    cloud.wait()
+    job.lose_hub(run)
+
+    # The cluster has more steps now, but they must not replace those of the new hub.
+    job.dir = new_dir
+    hub = job.start("run", new_dir / "spec.yaml", "--resume", "--dir", new_dir)
+    job.wait_for(lambda: len(harness.events(job.dir, "started")) == 2)
+    job.ends(job.join("cluster"))
+    job.release(10)
+    cloud = job.join("cloud")
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    steps = [line["step"] for line in harness.json_lines(job.dir / "metrics.jsonl")]
+    assert steps[-6:] == list(range(7, 13))
+
+
+def test_a_site_that_trained_is_lost_and_returns_on_another_machine(workspace):
+    job = Lost(workspace, holds=(4, 8), names=["cloud"], hub={"name": "home", "ranks": 1},
+               coordinator={"door": "home"})
+    run, cloud = job.run(), job.join("cloud")
+    job.at(4, "cloud")
+    for path in job.seals("home") if job.at(4, "home") else ():
+        path.unlink()
+    job.lose_hub(run)
+    cloud.send_signal(signal.SIGINT)
+    cloud.wait()
+    job.release(4)
+
+    hub = job.take_over("cloud")
+    job.at(8, "cloud")
+    home = job.join("home")
+    job.wait_for(lambda: len(harness.events(job.dir, "site joined")) == 1)
+    job.release(8)
+    job.ends(hub)
+    job.ends(home)
+    job.check_result()
+    assert first_step(job) >= 3
+
+
+def test_rivals_a_stop_a_broken_change_and_a_second_takeover(workspace):
+    job = Lost(workspace, holds=(4, 8))
+    run, cluster, cloud = begin(job, 4)
+    job.lose_hub(run)
+    rival = job.take_over("cluster")
+    job.wait_for(lambda: job.is_accepted("cluster"))
+    job.release(4)
+    rival.send_signal(signal.SIGINT)        # nothing is saved, so the seals must stay
+    job.ends(rival, code=130)
+    job.ends(cluster)
+    assert job.seals("cluster")
+    lower = job.dir / "state/tokens/cloud.token"
+
+    hub = job.take_over("cloud")
+    job.wait_for(lambda: job.follows("cloud"))
+    refused = job.start("join", "--token", lower, "--dir", workspace / "cloud")
+    job.ends(refused, code=6)
+    assert job.follows("cloud")
+    obstacle = workspace / "cluster/state/coordinator.addr"
+    obstacle.unlink()
+    obstacle.mkdir()
+    assert job.join("cluster").wait() != 0      # half-way, and its token is used
+    obstacle.rmdir()
+    cluster = job.join("cluster")
+    job.at(8, "cluster")
+    job.at(8, "cloud")
+
+    hub.kill()
+    hub.wait()
+    kill_all(job.dir)
+    shutil.rmtree(job.dir)
+    hub = job.take_over("cluster", into="third")
+    job.wait_for(lambda: job.follows("cluster"))
+    job.release(8)
+    job.ends(job.join("cloud"))
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    assert first_step(job) >= 7
+    assert not job.notices("global_batch_changed")
+
+
+def test_a_site_with_two_nodes_changes_over_while_it_runs(workspace):
+    job = Lost(workspace, holds=(5,), names=["cloud"])
+    run = job.run("sites.1.ranks=2", "sites.1.nodes=2")
+    nodes = [job.join("cloud", "--node", node) for node in (0, 1)]
+    job.at(5, "cloud")
+    job.lose_hub(run)
+    hub = job.take_over("cloud")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.release(5)
+    for process in (hub, *nodes):
+        job.ends(process)
+    job.check_result()
+    assert first_step(job) >= 4

@@ -1,0 +1,199 @@
+/* The loss of a hub, what its user and the sites then do, and the invariants T1 to T3. Only one
+ * leader lives at a time; model/takeover.c has those that run side by side. */
+#include <string.h>
+
+#include "base/base.h"
+#include "tests/sim/sim.h"
+
+enum { TAKES_OVER, CHANGES_OVER };
+
+void takeover_knobs(struct world *w)
+{
+    struct knobs *k = &w->k;
+    static const enum msg_type aims[] = {MSG_COMMIT, MSG_PULLREPLY, MSG_CONTRIBUTE, MSG_SAVED};
+    unsigned count = odds(w, 300) ? 2 : 1;
+    k->only_drains = false;
+    k->fault_count = MIN(k->fault_count, (unsigned)ARRAY_LEN(k->fault) - count);
+    /* Other faults come after a takeover, too. */
+    for (unsigned i = 0; i < k->fault_count; i++)
+        k->fault[i].at_us += odds(w, 500) ? chance(w, 8000000) : 0;
+    for (unsigned i = 0; i < count; i++) {
+        enum msg_type aim = aims[chance(w, ARRAY_LEN(aims))];
+        bool at_message = i == 0 && odds(w, 600);
+        k->fault[k->fault_count++] =
+            (struct fault){.kind = FAULT_TAKEOVER,
+                           .at_us = 1000000 + chance(w, 5000000 + (i * 6000000ULL)),
+                           .message = at_message ? (int32_t)aim : -1,
+                           .nth = 1 + (uint32_t)chance(w, aim == MSG_SAVED ? 4 : 5ULL * k->rounds)};
+    }
+    k->faults_end_us += 10000000;
+    k->limit_us += 20000000;
+}
+
+static void kill_site(struct world *w, unsigned site, const char *why)
+{
+    for (int i = 1; i <= w->proc_count; i++)
+        if (w->proc[i]->site == site) {
+            w->proc[i]->killed_by_agent = true;
+            proc_kill(w, w->proc[i], why);
+        }
+}
+
+void takeover_lose_hub(struct world *w)
+{
+    struct leaders *l = &w->leaders;
+    const struct view *newest = log_newest_view(w);
+    if (l->no_hub || w->finished)
+        return;
+    l->no_hub = true;
+    l->generation_before = MAX(l->generation_before, newest ? newest->generation : 0);
+    w->log.owner++;
+    kill_site(w, 0, "the hub is lost");
+    at(w, 100000 + chance(w, 3000000), EV_TAKEOVER, 0, TAKES_OVER, 0, 0);
+}
+
+/* A user whom a site refuses, because it follows a higher leader, takes over again. */
+static uint32_t highest_followed(const struct world *w)
+{
+    uint32_t leader = w->leaders.hub.leader;
+    for (unsigned site = 1; site < w->k.sites; site++)
+        leader = MAX(leader, w->leaders.follows[site]);
+    return leader;
+}
+
+static void take_over(struct world *w)
+{
+    struct leaders *l = &w->leaders;
+    unsigned taker = 1 + (unsigned)chance(w, w->k.sites - 1);
+    taker = w->site[taker].gone_for_good ? 3 - taker : taker;
+    uint8_t own = (uint8_t)(1U << taker), others = (uint8_t)((1U << w->k.sites) - 2 - own);
+    l->alone = l->mirror[taker].generation && odds(w, 400);
+    l->hub = (struct takeover){.leader = leader_next(highest_followed(w), taker),
+                               .needed = l->alone ? own : own | others,
+                               .optional = l->alone ? others : 0,
+                               .step = l->mirror[taker].step};
+    l->taker = taker;
+    l->no_hub = l->has_met = false;
+    l->given_up = 0;
+    trace(w, "site %u takes over as leader %u at step %lu%s", taker, l->hub.leader, l->hub.step,
+          l->alone ? ", alone" : "");
+    kill_site(w, 0, "another machine is the hub");
+    w->log.count = w->log.durable = 0;
+    w->log.owner++;
+    w->site[0] = (struct site){.up = true};
+    memset(w->script.logged, 0, sizeof w->script.logged);
+    w->script.logged_step = 0;
+    l->follows[0] = l->hub.leader;
+    w->coordinator_fresh = true;
+    at(w, 100000, EV_COORDINATOR, 0, 1, 0, 0);
+    for (unsigned site = 1; site < w->k.sites; site++)
+        at(w, chance(w, site == taker && odds(w, 800) ? 500000 : 9000000), EV_TAKEOVER, 0,
+           CHANGES_OVER, site, l->hub.leader);
+}
+
+void takeover_event(struct world *w, const struct event *e)
+{
+    if (e->a == TAKES_OVER) {
+        take_over(w);
+    } else if (e->c > w->leaders.follows[e->b]) {
+        trace(w, "site %lu follows leader %lu", e->b, e->c);
+        w->leaders.follows[e->b] = (uint32_t)e->c;
+        kill_site(w, (unsigned)e->b, "its site follows another leader");
+    }
+}
+
+bool takeover_follows(const struct world *w, const struct proc *p)
+{
+    return w->leaders.follows[p->site] == w->leaders.hub.leader;
+}
+
+bool takeover_keeps_seals(const struct world *w, const struct proc *agent)
+{
+    uint32_t heard = w->leaders.mirror[agent->site].generation;
+    return heard && agent->have_view && agent->view.generation != heard;
+}
+
+static void send_mirror(struct world *w, struct proc *p)
+{
+    struct msg_mirror m;
+    bool has = core_mirror(p->coordinator.core, &m);
+    for (int i = 1; has && i <= w->proc_count && p->alive; i++) {
+        const struct proc *q = w->proc[i];
+        const struct msg_mirror *heard = &w->leaders.mirror[q->site];
+        if (q->alive && q->kind == ROLE_AGENT && q->site > 0 && q->linked_to == p->pid &&
+            q->accepted && (heard->generation != m.generation || (m.step && heard->step != m.step)))
+            send_to(w, p, 0, 0, q->pid, MSG_MIRROR, &m, NULL);
+    }
+}
+
+/* A site may be lost for good after the notice that named it. Its user gives it up then, too. */
+void takeover_tick(struct world *w, struct proc *p)
+{
+    for (unsigned site = 1; site < w->k.sites && w->leaders.hub.leader; site++) {
+        struct site_wait wait = core_site_wait(p->coordinator.core, site);
+        if (w->site[site].gone_for_good && wait.awaited && !wait.has_lane && odds(w, 20))
+            at(w, 100000, EV_STOP, 0, 1, site, true);
+    }
+    send_mirror(w, p);
+}
+
+void takeover_heard(struct world *w, unsigned site, struct msg_mirror m)
+{
+    m.step = m.step ? m.step : w->leaders.mirror[site].step;
+    w->leaders.mirror[site] = m;
+}
+
+uint64_t takeover_offer(uint32_t generation, struct key held)
+{
+    uint32_t first = generation - (generation % LEADER_SPAN);
+    return held.step + (first && first <= held.generation ? LEADER_OFFERS_OWN : 0);
+}
+
+/* Its user has agreed to lose what only that site has. */
+static void may_lose_steps(struct world *w, uint8_t sites)
+{
+    w->script.committed_at &= (uint8_t)~sites;
+    w->script.fewer_sites = true;
+}
+
+void takeover_given_up(struct world *w, const struct proc *p, unsigned site)
+{
+    if (!w->leaders.hub.leader || p->coordinator.owner != w->log.owner)
+        return;
+    w->leaders.hub = *core_takeover(p->coordinator.core);
+    w->leaders.given_up |= (uint8_t)(1U << site);
+}
+
+void takeover_check_loss(struct world *w)
+{
+    if (!w->script.any_lost_memory && !w->script.fewer_sites)
+        violate(w, "W3: a takeover loses steps, though all sites have their seals");
+}
+
+/* The first round of a leader decides between the states of earlier ones. */
+void takeover_committed(struct world *w, const struct record *r)
+{
+    struct leaders *l = &w->leaders;
+    const struct node *sum = script_sum(w, r);
+    uint64_t held = 0;
+    uint8_t absent = 0;
+    if (r->generation <= l->generation_before)
+        violate(w, "T1: generation %u is not above those of earlier leaders", r->generation);
+    if (!l->hub.leader || l->has_met)
+        return;
+    l->has_met = true;
+    for (unsigned site = 1; site < w->k.sites; site++) {
+        const struct note *note = script_note(w, sum, site);
+        absent |= note ? 0 : 1U << site;
+        for (unsigned i = 0; note && i < note->hold_count; i++)
+            held = MAX(held, note->holds[i].key.step);
+    }
+    uint8_t unasked = absent & (uint8_t)~l->given_up;
+    if (unasked && (!l->alone || unasked >> l->taker & 1))
+        violate(w, "T2: the first meeting of leader %u lacks sites %x", l->hub.leader, unasked);
+    else if (unasked && held < l->hub.step)
+        violate(w, "T3: sites with step %lu go on alone, but the mirror has step %lu", held,
+                l->hub.step);
+    if (absent)
+        may_lose_steps(w, absent);
+}
