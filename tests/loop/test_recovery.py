@@ -79,6 +79,14 @@ def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     assert recovery.choose({"a": meets(label(0, 1)), "b": meets()}) is None
 
 
+def test_a_meeting_does_not_go_back_to_a_checkpoint_for_a_torn_seal():
+    saved, sealed = label(200, 200), label(390, 390)
+    said = {"a": meets(saved, sealed, after=[[1, 389, 389]]), "b": meets(saved)}
+    assert recovery.choose(said) == (1, 390, 390)
+    said["a"]["after"] = [[1, 200, 200]]
+    assert recovery.choose(said) == (1, 200, 200)
+
+
 def test_a_transfer_goes_on_where_the_slowest_receiver_is():
     state, key = label(5, 12), [1, 12, 5]
     donor = meets(state, ready=key, piece={"key": key, "offset": 100})

@@ -36,6 +36,8 @@
 #define RULE_ENDSHERE RULE(ENDSHERE)
 /* in a meeting, the states of a site that the same round follows count as one */
 #define RULE_ONEROUND RULE(ONEROUND)
+/* and a seal names the one before it, which a kill may have torn */
+#define RULE_SEALAFTER RULE(SEALAFTER)
 
 enum {
     SCRIPT_SITES = 3,
@@ -65,6 +67,7 @@ struct key {
 /* A seal or a checkpoint, and what a script has in memory. */
 struct state {
     struct key key;
+    struct key after; /* of a seal: the committed one when it was written */
     uint8_t members;  /* sites that took part, a bit for each */
     uint8_t site;     /* whose `private_chain` it has */
     uint8_t ranks;

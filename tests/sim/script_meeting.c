@@ -48,6 +48,9 @@ static struct key before_newest_round(const struct note *note)
     for (unsigned i = 0; i < note->hold_count; i++)
         if (!same_round(note->holds[i].key, first))
             second = newer(second, note->holds[i].key);
+    for (unsigned i = 0; i < note->hold_count && RULE_SEALAFTER; i++)
+        if (!same_round(note->holds[i].after, first))
+            second = newer(second, note->holds[i].after);
     return second;
 }
 

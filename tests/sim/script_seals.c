@@ -101,6 +101,7 @@ void seals_write(struct world *w, struct proc *p, script_next *then)
     s->state.key.round = s->round;
     s->state.ranks = (uint8_t)p->gang.ranks;
     s->writing = s->state;
+    s->writing.after = s->kept_slot < 0 ? (struct key){0} : slots_of(w, p)[s->kept_slot].key;
     s->writing_slot = s->kept_slot == 0 && RULE_SEALKEPT ? 1 : 0;
     struct key old = slots_of(w, p)[s->writing_slot].key;
     if (old.generation == s->generation && key_order(old, w->script.named[p->site]) == 0)
@@ -156,6 +157,7 @@ void seals_publish(struct world *w, struct proc *p, const struct state *state)
     struct state *kept = w->site[p->site].script.checkpoint;
     struct state all[SCRIPT_CHECKPOINTS + 1] = {*state};
     unsigned count = 1;
+    all[0].after = (struct key){0};
     for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
         if (!kept[i].key.generation || kept[i].key.step == state->key.step)
             continue;

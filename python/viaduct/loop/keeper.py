@@ -55,6 +55,7 @@ class Keeper:
         self.slots: list[Label | None] = [
             label["label"] if label and all(other[slot] == label for other in found) else None
             for slot, label in enumerate(found[0])]
+        self._after: list[Key | None] = [label and label.get("after") for label in found[0]]
         self.last_step: int | None = None       # set when the script leaves
         self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
@@ -65,6 +66,11 @@ class Keeper:
     def newest(self) -> Label | None:
         """The seal that the next contribution names."""
         return None if self._newest is None else self.slots[self._newest]
+
+    @property
+    def after(self) -> list[Key]:
+        """For each seal, the one that was committed when it was written."""
+        return [key for label, key in zip(self.slots, self._after) if label and key]
 
     def slot_of(self, key: Key | None) -> int | None:
         """None: no seal has this key."""
@@ -81,10 +87,11 @@ class Keeper:
     def seal(self, label: Label, snapshot: Any) -> None:
         """Overwrites the slot that no other site counts on."""
         slot = 1 if self._kept == 0 else 0
+        kept = None if self._kept is None else self.slots[self._kept]
         with self._lock:
-            self.slots[slot] = None
-            self._seals.write(slot, {"label": label, "start": os.environ["VIADUCT_INCARNATION"]},
-                              snapshot)
+            self.slots[slot], self._after[slot] = None, key_of(kept) if kept else None
+            self._seals.write(slot, {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
+                                     "after": self._after[slot]}, snapshot)
             self.slots[slot], self._newest = label, slot
 
     def committed(self) -> None:

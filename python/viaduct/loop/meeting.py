@@ -160,6 +160,7 @@ class Meeting:
                 "kind": MEET, "size": self._site.data_size, "running": running,
                 "holds": [recovery.offer(label, key not in self._foreign)
                           for key, label in self._held().items()],
+                "after": self._keeper.after,
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
                 "back": back, "piece": piece, "spec": spec, **self._borrows()}, data), totals)
             _check_one_spec(result, spec, self._settings.hub)

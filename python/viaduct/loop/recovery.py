@@ -107,8 +107,10 @@ def choose(said: Said) -> Key | None:
     held = {site: sorted({(k[0], k[1], k[2]) for k, _, own in note["holds"] if own}, reverse=True)
             for site, note in said.items()}
     members = {(k[0], k[1], k[2]): names for note in said.values() for k, names, _ in note["holds"]}
-    oldest = max((key for keys in held.values() for key in keys if key[:2] < keys[0][:2]),
-                 default=(0, 0, 0))
+    # A kill may have torn the older seal of a site, so the newer one names it.
+    oldest = max((key for site, keys in held.items() if keys
+                  for key in [*keys, *((k[0], k[1], k[2]) for k in said[site].get("after", ()))]
+                  if key[:2] < keys[0][:2]), default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
     chosen = max(whole or members, default=None)
