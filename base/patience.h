@@ -3,6 +3,7 @@
 #ifndef VIADUCT_BASE_PATIENCE_H
 #define VIADUCT_BASE_PATIENCE_H
 
+#include <stdbool.h>
 #include <stdint.h>
 
 #define PATIENCE_ADVICE "if it is only slow, raise coordinator.silence_seconds"
@@ -12,5 +13,10 @@
 void patience_set(uint32_t seconds);
 /* usual_ms, or the key's value if that is more. */
 uint64_t patience_at_least_ms(uint64_t usual_ms);
+
+/* The ranks of a large site dial all at once, and one thread answers them in turn. If they gave up
+ * as early as usual, it would work only for those who have left. Like patience_set. */
+void patience_set_crowded(bool crowded);
+uint64_t patience_to_open_ms(uint64_t usual_ms);
 
 #endif

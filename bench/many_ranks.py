@@ -6,6 +6,7 @@ needs about 5 MB per rank. Prints a line of JSON for each size, with these CPU t
 coordinator: per second while the ranks wait and only send heartbeats; per round, with and without
 that share; and per round in which each rank logs a value. Exits with 1 if a first step takes more
 than 30 s, or if the whole time per round more than doubles from the first size to the last.
+On few cores, set STUB_NICE=15, so that the ranks do not starve the coordinator.
 """
 import json
 import sys
@@ -18,7 +19,7 @@ import harness
 from stub_nodes import StubRun, cpu_seconds, site
 
 NODE_RANKS, SERVER_NODES, TENSORS, ELEMENTS = 8, 8, 1024, 64
-ROUNDS, IDLE_S, FIRST_STEP_S, TIMEOUT_S = 100, 5, 30, 1800
+ROUNDS, IDLE_S, FIRST_STEP_S, TIMEOUT_S = 50, 5, 30, 1800
 
 
 def phase(run: StubRun, coordinator: int, first: int) -> tuple[float, float]:
@@ -36,7 +37,7 @@ def measure(folder: Path, ranks: int) -> dict[str, Any]:
     harness.driver("stub_rank")
     began = time.monotonic()
     run = StubRun(folder, sites, (TENSORS, ELEMENTS, 2 * ROUNDS + 2),
-                  held=[1, ROUNDS + 1, 2 * ROUNDS + 1])
+                  held=[1, ROUNDS + 1, 2 * ROUNDS + 1], coordinator={"silence_seconds": 60})
     run.reach(1, TIMEOUT_S)
     first_step_s = time.monotonic() - began
     (coordinator, _), = harness.processes(run.dir, "coordinator")

@@ -10,6 +10,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/patience.h"
 #include "coordinator/shell.h"
 #include "launch/launch.h"
 
@@ -124,6 +125,7 @@ static int open_log(struct shell *s, struct err *err)
     s->config.step_ms =
         spec->step_timeout_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->step_timeout_s * 1000ULL;
     s->config.silence_ms = spec->silence_s * 1000ULL;
+    patience_set_crowded(job_has_large_site(spec));
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.lr = learning_rate;

@@ -26,11 +26,8 @@ bool job_export_needs_script(const struct job_spec *s)
 /* The model of a large site may not fit in one process. */
 bool job_export_starts_script(const struct job_spec *s)
 {
-    bool large = false;
-    for (uint32_t i = 0; i < s->site_count; i++)
-        large = large || s->sites[i].ranks > RANKS_MAX;
     return job_export_needs_script(s) || s->export_script == EXPORT_SCRIPT_START ||
-           (s->export_script == EXPORT_SCRIPT_AUTO && !large);
+           (s->export_script == EXPORT_SCRIPT_AUTO && !job_has_large_site(s));
 }
 
 double job_max_total_drop(const struct job_spec *s)

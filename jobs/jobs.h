@@ -272,7 +272,8 @@ struct job_spec {
 enum job_export_script { EXPORT_SCRIPT_AUTO, EXPORT_SCRIPT_START, EXPORT_SCRIPT_SKIP };
 bool job_export_needs_script(const struct job_spec *spec); /* for what only a script can write */
 bool job_export_starts_script(const struct job_spec *spec);
-uint32_t job_ranks(const struct job_spec *spec); /* of all sites */
+uint32_t job_ranks(const struct job_spec *spec);      /* of all sites */
+bool job_has_large_site(const struct job_spec *spec); /* more than RANKS_MAX ranks */
 
 enum problem_level { PROBLEM_ERROR, PROBLEM_WARNING };
 /* one finding; positions count from 1; 0: no position (an override or the environment) */

@@ -87,3 +87,11 @@ uint32_t job_ranks(const struct job_spec *spec)
         ranks += spec->sites[i].ranks;
     return ranks;
 }
+
+bool job_has_large_site(const struct job_spec *spec)
+{
+    bool large = false;
+    for (uint32_t i = 0; i < spec->site_count; i++)
+        large = large || spec->sites[i].ranks > RANKS_MAX;
+    return large;
+}

@@ -65,7 +65,7 @@ static int dial_one(const struct addrinfo *a)
 
 static int dial(const char *target)
 {
-    struct addrinfo *found;
+    struct addrinfo *found = NULL;
     struct err none = ERR_INIT;
     int fd = -1;
     if (!*target || forward_resolve(target, false, &found, &none) < 0)
@@ -118,8 +118,8 @@ static void pass_on(int a, int b)
         struct pollfd p[2] = {{.fd = a}, {.fd = b}};
         for (unsigned i = 0; i < 2; i++) {
             bool full = w[i].at < w[i].end;
-            p[i].events |= (short)(!full && !w[i].over ? POLLIN : 0);
-            p[1 - i].events |= (short)(full ? POLLOUT : 0);
+            p[i].events = (short)(p[i].events | (!full && !w[i].over ? POLLIN : 0));
+            p[1 - i].events = (short)(p[1 - i].events | (full ? POLLOUT : 0));
         }
         /* The run closes a connection that does not say who it is. Its caller may keep it open for
          * ever, and would keep a thread. */

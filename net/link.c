@@ -11,6 +11,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/patience.h"
 #include "net/link_private.h"
 
 #define FLUSH_MS 2000 /* for what is queued when the owner closes */
@@ -274,8 +275,9 @@ static void on_timer(void *arg)
         report(link);
     } else {
         const char *what = link->state <= LINK_CONNECT ? "no answer" : "no identification";
-        err_set(&err, ERR_TEMPORARY, "%s within %d s", what,
-                (link->state <= LINK_CONNECT ? DIAL_MS : HELLO_MS) / 1000);
+        err_set(
+            &err, ERR_TEMPORARY, "%s within %d s", what,
+            (int)(link->state <= LINK_CONNECT ? DIAL_MS : patience_to_open_ms(HELLO_MS)) / 1000);
         link_end(link, &err, false);
     }
 }

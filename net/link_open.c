@@ -5,6 +5,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/patience.h"
 #include "net/link_private.h"
 
 /* ---- the way to HELLO ---- */
@@ -43,7 +44,7 @@ static int start_talking(struct link *link, struct err *err)
                     err));
     link->state = link->tls ? LINK_TLS : LINK_HELLO;
     link->talking_ms = loop_now_ms(link->loop);
-    link_arm(link, HELLO_MS);
+    link_arm(link, patience_to_open_ms(HELLO_MS));
     return 0;
 }
 

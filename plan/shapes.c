@@ -110,7 +110,8 @@ static void count_ranks(const struct run_plan *p, const struct job_spec *spec,
     n->seal_bytes = (uint64_t)(state * (copies + MIN(copies, 1.0)));
     n->seal_seconds = state * MIN(copies, 1.0) / ranks / PLAN_SEAL_BYTES_PER_SECOND;
     n->box_bytes = ranks * box * (box >= LARGE_BOX_BYTES ? 1 : 2);
-    n->journal_bytes = ranks * box * (local ? 1 : MAX(spec->ram_every, 1U));
+    /* The last round of local steps can follow the one before it without a seal. */
+    n->journal_bytes = ranks * box * (local ? 2 : MAX(spec->ram_every, 1U));
     n->table_bytes = ranks * (PLAN_LIBRARY_BYTES + BYTES_PER_BLOCK * blocks_of(p) +
                               (uint64_t)BYTES_PER_HOLDING * s->ranks * p->shapes.tensors);
 }

@@ -10,7 +10,11 @@ from typing import Any
 
 import harness
 
-COMMANDS = {"srun": 'while [ "${1#--}" != "$1" ]; do shift; done\nexec "$@"',
+# A real coordinator does not share its cores with all nodes, so STUB_NICE can lower their priority.
+# Linux may schedule by sessions, and each agent has its own.
+COMMANDS = {"srun": 'while [ "${1#--}" != "$1" ]; do shift; done\n'
+                    '[ -z "$STUB_NICE" ] || { echo "$STUB_NICE" >/proc/self/autogroup; } 2>&-\n'
+                    'exec nice -n "${STUB_NICE:-0}" "$@"',
             "scontrol": 'echo "JobId=1 HetJobId=1 JobState=RUNNING Restarts=0"\n'
                         'echo "NodeName=stub NodeAddr=127.0.0.1"'}
 PATIENCE_S = 240

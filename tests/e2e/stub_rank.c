@@ -150,6 +150,8 @@ int main(int argc, char **argv)
                      .held = argv + HELD,
                      .rank = number(getenv("RANK")),
                      .run = getenv("VIADUCT_RUN")};
+    if (!s.tensors)
+        return 2;
     open_link(&s);
     must(&s, viaduct_link_wait(s.link, 0, &version, &s.error));
     while (version < s.rounds) {
