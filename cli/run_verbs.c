@@ -60,10 +60,7 @@ int verb_join(int argc, char **argv)
     struct enrol_token says;
     uint64_t hours = 0;
     unsigned node = 0;
-    /* Several addresses lead to a gateway, where the token has the coordinator's name. */
-    bool unnamed =
-        a.positional_count == 1 && strchr(a.positional[0], ',') && !strchr(a.positional[0], '/');
-    bool told = a.positional_count == 1 && args_value(&a, "--site") && !unnamed;
+    bool told = a.positional_count == 1 && args_value(&a, "--site");
     if (args_number(&a, "--patience", PATIENCE_HOURS_MAX, &hours, &err) < 0 ||
         read_node(&a, &node, &err) < 0 ||
         (!told && enrol_look_at_token(args_value(&a, "--token"), &says, &err) < 0))
@@ -77,11 +74,8 @@ int verb_join(int argc, char **argv)
                 args_value(&a, "--token"));
         return err_print("join", &err);
     }
-    char named[2 * ADDRESS_LIMIT];
-    snprintf(named, sizeof named, "%s%s", address,
-             unnamed ? says.address + strcspn(says.address, "/") : "");
     struct join_request q = {.verb = "join",
-                             .address = named,
+                             .address = address,
                              .site = site,
                              .token = args_value(&a, "--token"),
                              .patience_ms = hours * 3600000,

@@ -147,15 +147,39 @@ static int follow_takeover(struct join_request *q, const char *dir, struct promi
     return 0;
 }
 
+/* A gateway finds the coordinator by the /NAME after its address, which nobody needs to type. The
+ * token has it, and so has a folder that has joined. */
+static int name_address(const struct join_request *q, const char *dir, char *out, size_t size,
+                        struct err *err)
+{
+    char stored[ADDRESS_BYTES] = "";
+    struct enrol_token token;
+    struct rundir run;
+    struct err none = ERR_INIT, unread = ERR_INIT;
+    bool has_joined = rundir_look(&run, dir, &none) == 0;
+    bool has_token = enrol_look_at_token(q->token, &token, &unread) == 0;
+    const char *known = has_token ? token.address : "";
+    if (strchr(q->address, '/'))
+        known = "";
+    else if (has_joined && (!has_token || strcmp(token.job, run.job) != 0))
+        known = rundir_coordinator(&run, "tls", stored, &none) == 0 ? stored : "";
+    else if (!has_token && strchr(q->address, ','))
+        return *err = unread, err->code;
+    snprintf(out, size, "%s%s", q->address, known + strcspn(known, "/"));
+    return 0;
+}
+
 int join_site(const struct join_request *given)
 {
-    char dir[PATH_MAX];
+    char dir[PATH_MAX], address[2 * ADDRESS_LIMIT];
     struct join_request adapted = *given, *q = &adapted;
     struct promise followed;
     struct err err = ERR_INIT;
     bool interrupted = false, done = false;
     join_default_dir(q->site, q->dir, dir, sizeof dir);
-    if (follow_takeover(q, dir, &followed, &done, &err) < 0)
+    q->address = address;
+    if (name_address(given, dir, address, sizeof address, &err) < 0 ||
+        follow_takeover(q, dir, &followed, &done, &err) < 0)
         return err_print(q->verb, &err);
     if (done)
         return 0;

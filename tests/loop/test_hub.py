@@ -16,7 +16,8 @@ def without_spare(monkeypatch):
 def test_both_sites_leave_and_no_step_is_lost(workspace):
     job = Hub(workspace, holds=(3, 7))
     run = job.run()
-    cluster, cloud = job.join("cluster"), job.join("cloud")
+    # One typed address needs the coordinator's name at the gateway, which the token has.
+    cluster, cloud = job.join("cluster", job.door), job.join("cloud")
     job.at(3, "cluster")
     job.at(3, "cloud")
     cluster.send_signal(signal.SIGINT)
@@ -29,7 +30,8 @@ def test_both_sites_leave_and_no_step_is_lost(workspace):
     job.release(7)
 
     # Alone, the cluster would begin at step 1.
-    cluster = job.join("cluster")
+    cluster = job.start("join", job.door, "--site", "cluster", "--token", workspace / "gone.token",
+                        "--dir", workspace / "cluster")
     needed = job.wait_for(lambda: job.notices("site_needed"))
     assert "site cloud: the run waits for its checkpoint of step 6" in needed[0]
     cloud = job.join("cloud")
@@ -85,7 +87,9 @@ def test_a_resume_ignores_how_the_ranks_of_the_stopped_run_ended(workspace, monk
     monkeypatch.setenv("GO", str(workspace / "go"))
     job = Hub(workspace, names=["cloud"], export=None,
               worker={"program": str(own_runs.HERE / "counting_script.py"), "args": [12, "hold=7"]})
-    run, cloud = job.run(), job.join("cloud")
+    run = job.run()
+    cloud = job.start("run", job.spec, "--site", "cloud", "--coordinator", job.door, "--token",
+                      job.dir / "state/tokens/cloud.token", "--dir", workspace / "cloud")
     job.wait_for(lambda: harness.step_of(job.dir) == 6)
     token = workspace / "old.token"
     token.write_bytes((job.dir / "state/tokens/cloud.token").read_bytes())
