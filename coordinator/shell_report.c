@@ -292,6 +292,26 @@ static void add_cause(struct text *t, const char *key, const char *text)
         add(t, "\"%s\":%s,", key, quoted);
 }
 
+/* A site that a resume has outdated cannot come back with its old command. */
+static void add_waiting(const struct shell *s, struct text *t)
+{
+    char text[TEXT_LIMIT] = "";
+    struct text names = {.at = text, .size = sizeof text};
+    unsigned ranks = 0, sites = s->config.placement.hub ? s->job.spec.site_count : 0;
+    for (unsigned i = 0; i < sites; i++)
+        ranks += shell_site_up(s, i).ranks;
+    for (unsigned i = 0; i < sites; i++) {
+        const char *name = s->job.spec.sites[i].name;
+        if ((!ranks || core_site_wait(s->core, i).awaited) && enrol_is_outdated(s->run.path, name))
+            add(&names, "%s%s.token",
+                names.n ? ", "
+                        : "the resume changed the spec; join with the same --dir and the new token "
+                          "from the run's state/tokens: ",
+                name);
+    }
+    add_cause(t, "waiting", !names.n && core_is_waiting(s->core) ? s->last_wait : text);
+}
+
 static void add_checkpoint(const struct shell *s, struct text *t)
 {
     if (!s->saved.have) {
@@ -384,7 +404,7 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
     (s->history.own ? add_own_progress : add_progress)(s, &t, rate);
     add_number(&t, "wan_bytes_per_second", wan);
     add_checkpoint(s, &t);
-    add_cause(&t, "waiting", core_is_waiting(s->core) ? s->last_wait : "");
+    add_waiting(s, &t);
     add_cause(&t, "last_death", s->last_death);
     char url[ADDRESS_BYTES];
     add(&t, shell_scrape_url(s, url) ? "\"metrics\":\"%s\"," : "\"metrics\":null,", url);

@@ -104,6 +104,17 @@ static void round_text(const json_t *status, char *out, size_t size)
         snprintf(out, size, "%s", exchanging ? "  exchanging" : "");
 }
 
+/* An own loop that has begun, and has no rank at any site. */
+static bool is_deserted(const json_t *status)
+{
+    const json_t *sites = json_object_get(status, "sites");
+    bool deserted = json_is_true(json_object_get(status, "own_loop")) &&
+                    strcmp(string(status, "phase"), "running") == 0 && json_array_size(sites) > 0;
+    for (size_t i = 0; i < json_array_size(sites); i++)
+        deserted = deserted && number(json_array_get(sites, i), "up") == 0;
+    return deserted;
+}
+
 /* The sites that the run waits for: for how long at most, or for how long so far. */
 static bool wait_text(const json_t *status, char *out, size_t size)
 {
@@ -111,6 +122,7 @@ static bool wait_text(const json_t *status, char *out, size_t size)
     json_t *site;
     size_t i, n = 0;
     bool runs = strcmp(string(status, "phase"), "running") == 0, trains = false;
+    bool deserted = is_deserted(status);
     json_array_foreach(json_object_get(status, "sites"), i, site)
     {
         trains = trains || (json_is_true(json_object_get(site, "takes_part")) &&
@@ -120,7 +132,8 @@ static bool wait_text(const json_t *status, char *out, size_t size)
     {
         bool late = !isnan(number(site, "waited_seconds")),
              ends = !isnan(number(site, "wait_seconds")),
-             awaited = json_is_true(json_object_get(site, "awaited")) && (!runs || trains);
+             awaited =
+                 json_is_true(json_object_get(site, "awaited")) && (!runs || trains || deserted);
         if (!(late || awaited) || n + 110 > size)
             continue;
         eta_text(number(site, ends ? "wait_seconds" : "waited_seconds"), left, sizeof left);
@@ -129,7 +142,9 @@ static bool wait_text(const json_t *status, char *out, size_t size)
         if (ends || late)
             n += (size_t)snprintf(out + n, size - n, " (%s %s)", left, ends ? "left" : "so far");
     }
-    return n > 0;
+    if (deserted && n == 0)
+        snprintf(out, size, "  waiting for a site");
+    return n > 0 || deserted;
 }
 
 void live_line(const char *json, unsigned width, char *out, size_t size)
@@ -159,7 +174,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     snprintf(phase, sizeof phase, "%s%s%s", string(s, "phase"),
              running && *string(s, "training_phase") ? " " : "",
              running ? string(s, "training_phase") : "");
-    eta_text(number(s, "eta_seconds"), eta, sizeof eta);
+    eta_text(is_deserted(s) ? NAN : number(s, "eta_seconds"), eta, sizeof eta);
     round_text(s, local, sizeof local);
     bool waits = wait_text(s, local, sizeof local);
     bool own = json_is_true(json_object_get(s, "own_loop"));

@@ -224,7 +224,7 @@ void rundirs_print_resume(const char *dir, FILE *out)
     fprintf(out, "resume with: %s\n", command);
     if (rundirs_has_hub(dir)) {
         fprintf(out, "  it continues from the checkpoints of its sites; repeat each `viaduct join` "
-                     "with the same --dir\n");
+                     "with its newest token and the same --dir\n");
         return;
     }
     uint64_t steps;

@@ -75,6 +75,7 @@ def test_a_new_token_brings_the_new_spec_and_keeps_the_checkpoints(workspace, mo
     job.ends(cloud)
 
     run = job.run("--resume", "worker.args=[10]")
+    job.wait_for(lambda: "state/tokens: cloud.token" in harness.viaduct("status", job.dir).stdout)
     job.ends(job.start("join", "--token", token, "--dir", workspace / "cloud"), code=3)
     assert "site cloud has the spec from before the resume" in job.output.read_text()
     job.ends(job.join("cloud"))

@@ -73,6 +73,11 @@ static void an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for(vo
     says(waits, 50, "running  step 41  waiting for b (1m15s left)");
     says("{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"steps\":9,\"eta_seconds\":5}", 0,
          "running  step 4/9  ETA 5s");
+#define DESERTED(awaited)                                                                \
+    "{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"steps\":9,\"eta_seconds\":5," \
+    "\"sites\":[{\"name\":\"a\",\"ranks\":1,\"up\":0,\"awaited\":" awaited "}]}"
+    says(DESERTED("true"), 0, "running  step 4/9  waiting for a  a 0/1");
+    says(DESERTED("false"), 0, "running  step 4/9  waiting for a site  a 0/1");
 }
 
 static char *summary_of(const char *report, char dir[static 32])
