@@ -314,12 +314,7 @@ static void check_sites(struct job *job, const struct tree *root)
                            "'%s' is also the name of sites[%u] (%s); each site needs its own name",
                            s->sites[i].name, k, line_of(job, tree_get(list->item[k], "name")));
         stay += s->sites[i].via != VIA_JOIN;
-        if (s->sites[i].via == VIA_JOIN && !s->address && s->coordinator_door)
-            problem_at(job, tree_at(root, "coordinator.door"), "coordinator.door", NULL,
-                       "machines that join connect to the coordinator through the gateway of site "
-                       "'%.60s', which has no fixed port; set door: HOST:PORT there",
-                       s->coordinator_door);
-        else if (s->sites[i].via == VIA_JOIN && !s->address)
+        if (s->sites[i].via == VIA_JOIN && !s->address && !s->coordinator_door) /* else: doors.c */
             problem_at(job, tree_get(t, "via"), job_text(job, "sites[%u].via", i), NULL,
                        "machines that join connect to the coordinator; set coordinator.address to "
                        "the HOST:PORT that they use, and coordinator.listen to the same port (%s)",

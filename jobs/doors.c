@@ -15,11 +15,12 @@ bool has_plain_host(const char *address)
 }
 
 /* What others dial, together with a server name. */
-static void check_dialled(struct job *job, const struct tree *t, const char *path, const char *door)
+static void check_dialled(struct job *job, const struct tree *t, const char *path, const char *door,
+                          const char *hint)
 {
     if (host_is_everywhere(door)) {
         problem_at(
-            job, t, path, NULL,
+            job, t, path, hint,
             "other machines cannot connect to '%.80s'; write the name or address of the host",
             door);
         return;
@@ -55,9 +56,10 @@ static void check_door(struct job *job, const struct tree *site, uint32_t i)
         problem_at(job, t, path, NULL,
                    "a site that joins accepts no connections and needs no gateway; remove door");
     if (shown)
-        check_dialled(job, t_shown, shown_path, shown);
+        check_dialled(job, t_shown, shown_path, shown, NULL);
     else if (door && !t_shown)
-        check_dialled(job, t, path, door);
+        check_dialled(job, t, path, door,
+                      "or keep it, and set door_address to the HOST:PORT that they use");
 }
 
 /* One address must lead to all processes, so only a gateway can have several. */
@@ -77,7 +79,7 @@ static void check_other_addresses(struct job *job, const struct tree *root)
             problem_at(job, t, item_path, NULL,
                        "'%.80s' has no port that other machines could connect to", t->text);
         else
-            check_dialled(job, t, item_path, t->text);
+            check_dialled(job, t, item_path, t->text, NULL);
     }
     if (s->other_address_count && !s->coordinator_door)
         problem_at(job, list, path, NULL,
@@ -97,9 +99,11 @@ void check_doors(struct job *job, const struct tree *root)
     const struct job_site *at_site = NULL;
     const struct tree *at_tree = NULL;
     const char *names[SITES_MAX];
+    bool joined = false;
     chosen = s->coordinator_door ? chosen : NULL;
     for (uint32_t i = 0; i < s->site_count; i++) {
         names[i] = s->sites[i].name;
+        joined = joined || s->sites[i].via == VIA_JOIN;
         check_door(job, list && list->kind == TREE_LIST ? list->item[i] : NULL, i);
         if (chosen && strcmp(s->sites[i].name, s->coordinator_door) == 0) {
             at_site = &s->sites[i];
@@ -116,6 +120,11 @@ void check_doors(struct job *job, const struct tree *root)
         problem_at(job, chosen, "coordinator.door", NULL,
                    "site '%.60s' (%s) has no gateway; set door: HOST:PORT there",
                    s->coordinator_door, line_of(job, at_tree));
+    else if (chosen && joined && !s->address)
+        problem_at(job, chosen, "coordinator.door", NULL,
+                   "machines that join connect to the coordinator through the gateway of site "
+                   "'%.60s', which has no fixed port; set door: HOST:PORT there",
+                   s->coordinator_door);
     if (chosen && listen)
         problem_at(job, chosen, "coordinator.door", NULL,
                    "set coordinator.door (%s) or coordinator.listen (%s), not both",

@@ -52,7 +52,7 @@ void read_hub(struct job *job, const struct tree *root)
         if (s->sites[i].ranks > 0)
             continue;
         if (!s->own_loop)
-            problem_at(job, ranks, path, "set it to 1 or more",
+            problem_at(job, ranks, path, own_loop_or(job, root, "set it to 1 or more"),
                        "a site without ranks is a hub, which needs `parallel: script`; a run with "
                        "lanes needs workers at a site that does not join");
         else if (i > 0)

@@ -13,7 +13,7 @@ static void check_overlap(struct job *job, const struct tree *root)
     if (!s->between.overlap || s->between.mode != BETWEEN_LOCAL)
         return; /* check.c tells of a key that is for another mode */
     if (!s->own_loop)
-        problem_at(job, tree_at(root, OVERLAP), OVERLAP, "remove it",
+        problem_at(job, tree_at(root, OVERLAP), OVERLAP, own_loop_or(job, root, "remove it"),
                    "this key is for `parallel: script`; a lane begins each round with the "
                    "published weights");
     else if (s->between.overlap > s->between.every / 2)
@@ -28,7 +28,7 @@ static void read_top_k(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
     if (!s->own_loop)
-        problem_at(job, tree_at(root, CODEC), CODEC, "use int4",
+        problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int4"),
                    "top-k is for `parallel: script`; a lane cannot keep what a round has not sent");
     else if (s->between.mode != BETWEEN_LOCAL)
         problem_at(job, tree_at(root, CODEC), CODEC, "set sync.between.mode to local, or use int4",

@@ -75,6 +75,14 @@ static void read_servers(struct job *job, const struct tree *root, const char *w
     s->sites[0].ps_shards = 1;
 }
 
+const char *own_loop_or(struct job *job, const struct tree *root, const char *other_hint)
+{
+    if (!tree_at(root, "worker"))
+        return other_hint;
+    return job_text(job, "if the script calls viaduct.join, set `parallel: script`; else %s",
+                    other_hint);
+}
+
 void read_own_loop(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
@@ -82,7 +90,7 @@ void read_own_loop(struct job *job, const struct tree *root)
                       *wait = tree_at(root, "sync.between.wait");
     if (!scalar_is(parallel, "script")) {
         if (wait)
-            problem_at(job, wait, "sync.between.wait", "remove it",
+            problem_at(job, wait, "sync.between.wait", own_loop_or(job, root, "remove it"),
                        "this key is for `parallel: script`; in other runs the remaining sites "
                        "take over the lanes of a site that is away");
         return;

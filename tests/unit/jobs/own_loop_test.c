@@ -275,6 +275,25 @@ static void a_hub_is_the_first_site_and_all_others_join(void **state)
     job_fini(&b);
 }
 
+static void a_slip_in_the_spec_of_a_hub_gets_one_error_with_the_way_out(void **state)
+{
+    (void)state;
+    static const char text[] = HUB "- {name: b, via: join}\n";
+    static const char *const cases[][2] = {{"parallel=null", "set `parallel: script`"},
+                                           {"sites.0.door=0.0.0.0:7443", "door_address"},
+                                           {"sites.0.door=null", "has no gateway"},
+                                           {"sites.0.door=h:0", "no fixed port"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        assert_int_equal(job_load_text(&a, "spec.yaml", text, strlen(text), cases[i], 1, true, &e),
+                         ERR_USAGE);
+        assert_int_equal(a.problems.errors, 1);
+        const struct problem *p = &a.problems.item[0];
+        assert_true(strstr(p->text, cases[i][1]) || (p->hint && strstr(p->hint, cases[i][1])));
+        job_fini(&a);
+    }
+}
+
 static void a_resume_keeps_the_hub_and_its_sites(void **state)
 {
     (void)state;
@@ -316,6 +335,7 @@ int main(void)
         cmocka_unit_test(the_export_of_a_large_site_starts_no_script),
         cmocka_unit_test(recovery_keys_are_checked),
         cmocka_unit_test(a_hub_is_the_first_site_and_all_others_join),
+        cmocka_unit_test(a_slip_in_the_spec_of_a_hub_gets_one_error_with_the_way_out),
         cmocka_unit_test(a_resume_keeps_the_hub_and_its_sites),
         cmocka_unit_test(a_recovery_run_has_its_own_length_and_keeps_its_work),
         cmocka_unit_test(wrong_words_are_explained),
