@@ -136,6 +136,8 @@ static void follow_entry(struct world *w, const struct log_entry *e)
     if (e->kind == LOG_END && e->u.end.why == STOP_FINISHED &&
         !(fetched->final && fetched->key.step == w->k.rounds))
         violate(w, "H2: the run has finished, but the hub lacks its last checkpoint");
+    if (e->kind == LOG_COMMIT) /* its coordinator may die before the next action */
+        takeover_committed(w, &e->u.record);
     if (e->kind == LOG_OWN && own->what == OWN_BEGAN)
         t->logged_step = own->step;
     for (unsigned site = 1; e->kind == LOG_OWN && site < w->k.sites; site++) {
@@ -152,7 +154,6 @@ bool hub_act(struct world *w, const struct core_action *a)
         follow_entry(w, &a->u.entry);
     if (a->kind == CORE_COMMITTED) {
         check_meeting(w, &a->u.record);
-        takeover_committed(w, &a->u.record);
         follow_record(w, &a->u.record);
     }
     if (a->kind == CORE_FAIL && strstr(a->u.text, "no site saved the last step") &&

@@ -133,6 +133,9 @@ void takeover_tick(struct world *w, struct proc *p)
         struct site_wait wait = core_site_wait(p->coordinator.core, site);
         if (w->site[site].gone_for_good && wait.awaited && !wait.has_lane && odds(w, 20))
             at(w, 100000, EV_STOP, 0, 1, site, true);
+        /* A second loss takes back that it was for good, but has no agent to restart. */
+        if (!w->site[site].gone_for_good && wait.awaited && !wait.has_lane && w->calm)
+            at(w, 1000, EV_START, 0, ROLE_AGENT, site, 0);
     }
     send_mirror(w, p);
 }
