@@ -27,7 +27,7 @@ def measure(folder: Path) -> float:
     job.at(STEP, "cluster")
     job.at(STEP, "cloud")
     job.lose_hub(run)
-    job.wait_for(lambda: job.mirror("cloud") == STEP - 1)
+    job.wait_for(lambda: job.mirror("cloud") is not None)
     job.release(STEP)
     began = time.monotonic()
     hub = job.take_over("cloud", "--alone")
