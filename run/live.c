@@ -104,27 +104,19 @@ static void round_text(const json_t *status, char *out, size_t size)
         snprintf(out, size, "%s", exchanging ? "  exchanging" : "");
 }
 
-/* An own loop that has begun, and has no rank at any site. */
-static bool is_deserted(const json_t *status)
-{
-    const json_t *sites = json_object_get(status, "sites");
-    bool deserted = json_is_true(json_object_get(status, "own_loop")) &&
-                    strcmp(string(status, "phase"), "running") == 0 && json_array_size(sites) > 0;
-    for (size_t i = 0; i < json_array_size(sites); i++)
-        deserted = deserted && number(json_array_get(sites, i), "up") == 0;
-    return deserted;
-}
-
-/* The sites that the run waits for: for how long at most, or for how long so far. */
-static bool wait_text(const json_t *status, char *out, size_t size)
+/* The sites that the run waits for: for how long at most, or for how long so far.
+ * *empty: an own loop has begun, and has no rank at any site. */
+static bool wait_text(const json_t *status, char *out, size_t size, bool *empty)
 {
     char left[32];
     json_t *site;
     size_t i, n = 0;
     bool runs = strcmp(string(status, "phase"), "running") == 0, trains = false;
-    bool deserted = is_deserted(status);
+    *empty = runs && json_is_true(json_object_get(status, "own_loop")) &&
+             json_array_size(json_object_get(status, "sites")) > 0;
     json_array_foreach(json_object_get(status, "sites"), i, site)
     {
+        *empty = *empty && number(site, "up") == 0;
         trains = trains || (json_is_true(json_object_get(site, "takes_part")) &&
                             !json_is_true(json_object_get(site, "awaited")));
     }
@@ -133,7 +125,7 @@ static bool wait_text(const json_t *status, char *out, size_t size)
         bool late = !isnan(number(site, "waited_seconds")),
              ends = !isnan(number(site, "wait_seconds")),
              awaited =
-                 json_is_true(json_object_get(site, "awaited")) && (!runs || trains || deserted);
+                 json_is_true(json_object_get(site, "awaited")) && (!runs || trains || *empty);
         if (!(late || awaited) || n + 110 > size)
             continue;
         eta_text(number(site, ends ? "wait_seconds" : "waited_seconds"), left, sizeof left);
@@ -142,9 +134,9 @@ static bool wait_text(const json_t *status, char *out, size_t size)
         if (ends || late)
             n += (size_t)snprintf(out + n, size - n, " (%s %s)", left, ends ? "left" : "so far");
     }
-    if (deserted && n == 0)
+    if (*empty && n == 0)
         snprintf(out, size, "  waiting for a site");
-    return n > 0 || deserted;
+    return n > 0 || *empty;
 }
 
 void live_line(const char *json, unsigned width, char *out, size_t size)
@@ -174,9 +166,9 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     snprintf(phase, sizeof phase, "%s%s%s", string(s, "phase"),
              running && *string(s, "training_phase") ? " " : "",
              running ? string(s, "training_phase") : "");
-    eta_text(is_deserted(s) ? NAN : number(s, "eta_seconds"), eta, sizeof eta);
+    eta_text(number(s, "eta_seconds"), eta, sizeof eta);
     round_text(s, local, sizeof local);
-    bool waits = wait_text(s, local, sizeof local);
+    bool empty, waits = wait_text(s, local, sizeof local, &empty);
     bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
         size_t n = (size_t)snprintf(out, size, "%s", s && !isnan(step) ? phase : "starting");
@@ -191,7 +183,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
-        ADD(rows[i].eta && running && (own ? *eta != '-' : rate > 0), "  ETA %s", eta);
+        ADD(rows[i].eta && running && !empty && (own ? *eta != '-' : rate > 0), "  ETA %s", eta);
         ADD(rows[i].rate && copies < replicas, "  checkpoint copies %.0f/%.0f", copies, replicas);
         sites_text(json_object_get(s, "sites"), rows[i].sites, sites, sizeof sites);
         ADD(!ends, "%s", sites);
