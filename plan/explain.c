@@ -187,15 +187,19 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
                    "requests %.0f MB",
                    s->name, (double)most / 1048576, (double)asked / 1048576);
     }
-    if (here > p->machine.memory_bytes)
+    if (here > p->machine.memory_bytes && p->shapes.parameters) /* it may be planned elsewhere */
+        reason(p,
+               "the machine that starts the run needs %.0f GB for %s; %s has only %.0f GB, which "
+               "is enough to plan",
+               (double)here / 1e9, job_has_hub(spec) ? "the hub" : "the sites with `via: local`",
+               p->machine.memory_of, (double)p->machine.memory_bytes / 1e9);
+    else if (here > p->machine.memory_bytes)
         reason(p,
                "limit: does NOT fit: the run needs about %.0f MB, but the limit of %s is %.0f MB; "
                "lower %s, ranks or threads, or allow more memory",
                (double)here / 1048576, p->machine.memory_of,
                (double)p->machine.memory_bytes / 1048576,
-               p->shapes.parameters ? "the model's size"
-               : p->own.on          ? "the script's batch size"
-                                    : "train.batch");
+               p->own.on ? "the script's batch size" : "train.batch");
 }
 
 static void explain_limits(struct run_plan *p)

@@ -16,9 +16,9 @@
  * record to the replica */
 #define HOPS 4
 #define OVERLAP_RESERVE 2 /* for the same reason */
-/* With overlap, shorter rounds than the default gain nothing. Longer ones than these are a reason
- * for top-k. */
-enum { OVERLAP_EVERY_MIN = 50, OVERLAP_EVERY_MAX = 100 };
+/* With overlap, shorter rounds than the default gain nothing. Only longer ones than these are a
+ * reason for top-k, which costs more loss than int4. */
+enum { OVERLAP_EVERY_MIN = 50, OVERLAP_EVERY_MAX = 400 };
 
 /* ---- "100Mbit/s,50ms" ---- */
 static bool rate_of(const char *text, const char *end, double *bytes_per_second)
@@ -80,10 +80,11 @@ static double bytes_of(const struct run_plan *p, const struct plan_way *w)
     return (double)(p->wan.contributed + p->wan.replicated) * size + (double)p->wan.pulled * pulled;
 }
 
-/* Sites send at the same time. */
+/* Sites send at the same time. With a large model, a server can be slower than the link. */
 static double transfer_ms(const struct run_plan *p, const struct plan_way *w)
 {
-    return 1e3 * (bytes_of(p, w) / 2) / p->link.bytes_per_second;
+    const struct plan_variant *v = w->top_k ? &p->with_top_k : &p->with_int4;
+    return 1e3 * MAX(bytes_of(p, w) / 2 / p->link.bytes_per_second, v->exchange_seconds);
 }
 
 static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum encoding encoding)
@@ -149,7 +150,8 @@ static struct plan_way overlapped(const struct run_plan *p, bool top_k)
 static struct plan_way with_overlap(const struct run_plan *p, struct plan_way standing)
 {
     struct plan_way w = overlapped(p, false);
-    if (w.every > OVERLAP_EVERY_MAX || w.share > SHARE_MAX) {
+    /* Top-k does not make up for short epochs, whose ends no overlap hides. */
+    if (w.every > OVERLAP_EVERY_MAX && !p->with_top_k.too_large) {
         struct plan_way sparse = overlapped(p, true);
         w = sparse.exchange_ms < w.exchange_ms / 2 ? sparse : w; /* else the delay is to blame */
     }
@@ -195,6 +197,6 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
         .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};
     p->link.rounds = pace_rounds(pace, p->ledger, p->steps);
     p->link.standing_ms = standing_ms(p, best);
-    p->link.run_ms = p->link.standing_ms + (double)p->steps * compute_ms(p);
+    p->link.run_ms = p->link.standing_ms + (double)p->steps * (compute_ms(p) + p->own.seal_ms);
     return 0;
 }

@@ -175,7 +175,7 @@ static void predict(struct run_plan *p, const struct job_spec *spec, const struc
     }
     double transfer_s =
         (inside + between) / p->probe.link_bytes_per_second + between / TLS_BYTES_PER_SECOND;
-    p->probe.lane_ms = step.slowest_ms + seal.slowest_ms;
+    p->probe.lane_ms = step.slowest_ms; /* no seal is made while a change crosses */
     p->compute_ms = ms_of(p, step);
     p->own.seal_ms = ms_of(p, seal);
     p->link_ms = (ms_of(p, exchange) + 1e3 * transfer_s / p->machine.cores) / plan_round_steps(p);

@@ -457,6 +457,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     if (s->script)
         p->moments = moments_of(s->script);
     p->own.on = spec->own_loop;
+    p->own.wait_s = spec->between.wait_s;
     p->pace.every = s->script ? s->script->every : job_every(spec);
     if (p->own.on)
         p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;
@@ -550,13 +551,45 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
     return rc;
 }
 
+/* For the proposal of --link. */
+static int make_variant(const struct job_spec *spec, const struct subject *s, bool top_k,
+                        struct plan_variant *out, struct err *err)
+{
+    struct job_spec *other = malloc(sizeof *other);
+    struct run_plan *p = NULL;
+    struct err why = ERR_INIT;
+    if (!other)
+        return err_set(err, ERR_NO_MEMORY, "no memory to plan");
+    *other = *spec;
+    other->codec = top_k ? ENCODING_FLOAT32 : ENCODING_INT4;
+    other->between.mode = BETWEEN_LOCAL;
+    other->between.every = PACE_EVERY_MAX;
+    other->between.density = top_k ? TOP_K_DENSITY : 0;
+    out->too_large = plan_shapes_check(&s->shapes, other, &why) < 0;
+    int rc = out->too_large ? 0 : make(other, s, &p, err);
+    if (p)
+        plan_shapes_variant(p, out);
+    free(p);
+    free(other);
+    return rc;
+}
+
 int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *shapes,
                          struct run_plan **out, struct err *err)
 {
     struct subject s = {.shapes = *shapes};
     TRY(plan_shapes_check(shapes, spec, err));
     TRY(plan_shapes_layout(shapes, spec->site_count, &s.layout, err));
-    int rc = make(spec, &s, out, err);
+    struct plan_variant int4 = {0}, top_k = {0};
+    int rc = make_variant(spec, &s, false, &int4, err);
+    if (rc == 0)
+        rc = make_variant(spec, &s, true, &top_k, err);
+    if (rc == 0)
+        rc = make(spec, &s, out, err);
+    if (rc == 0) {
+        (*out)->with_int4 = int4;
+        (*out)->with_top_k = top_k;
+    }
     layout_fini(&s.layout);
     return rc;
 }

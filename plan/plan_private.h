@@ -103,6 +103,13 @@ struct plan_way {
     double exchange_ms, share; /* share: of the time, once rounds have their full length */
 };
 
+/* What a plan from shapes would be with local steps and another codec. */
+struct plan_variant {
+    bool too_large;                          /* then the rest is zero */
+    uint64_t node_memory_bytes[SITES_LIMIT]; /* of the fullest node */
+    double exchange_seconds;                 /* of the slowest process */
+};
+
 struct run_plan {
     char name[64];
     struct machine machine;
@@ -112,12 +119,14 @@ struct run_plan {
         bool on; /* the script has its own loop; then steps and batch are 0 where not known */
         uint32_t measured_steps, exchanges;
         uint64_t trained_parameters;
-        double seal_ms;
+        double seal_ms; /* per step, on average */
+        uint32_t wait_s;
         uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
         bool top_k;
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
     struct plan_shapes shapes; /* parameters 0: it is no plan from shapes */
+    struct plan_variant with_int4, with_top_k;
     unsigned optimizer_slots;
     bool embedded;
     enum encoding encoding; /* of contributions */
@@ -201,7 +210,10 @@ int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, 
 int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,
                        struct err *err);
 void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec);
+uint64_t plan_fullest_node_bytes(const struct plan_site *s);
+void plan_shapes_variant(const struct run_plan *p, struct plan_variant *out);
 /* shapes_print.c */
+void plan_shapes_print_proposal(const struct run_plan *p, FILE *out); /* its memory, if more */
 void plan_shapes_print(const struct run_plan *p, FILE *out);
 void plan_shapes_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */

@@ -147,6 +147,27 @@ static const char *codec_of(const struct plan_way *w)
     return w->top_k ? "top-k" : codecs[w->encoding];
 }
 
+#define DEFAULT_WAIT_S 600
+
+/* The line replaces that of the spec, so it repeats the spec's `wait`. */
+static void print_setting(const struct run_plan *p, FILE *out)
+{
+    const struct plan_way *best = &p->link.best;
+    fprintf(out, "    use sync: {between: {");
+    if (best->every > 1)
+        fprintf(out, "mode: local, every: %u, ", best->every);
+    if (best->overlap)
+        fprintf(out, "overlap: %u, ", best->overlap);
+    else if (best->every > 1 && best->span_epochs)
+        fprintf(out, "span_epochs: true, ");
+    fprintf(out, "codec: %s", codec_of(best));
+    if (p->own.on && p->own.wait_s == WAIT_FOREVER)
+        fprintf(out, ", wait: forever");
+    else if (p->own.on && p->own.wait_s != DEFAULT_WAIT_S)
+        fprintf(out, ", wait: %us", p->own.wait_s);
+    fprintf(out, "}}: ");
+}
+
 static void print_link(const struct run_plan *p, FILE *out)
 {
     const struct plan_way *sync = &p->link.sync, *best = &p->link.best;
@@ -154,15 +175,7 @@ static void print_link(const struct run_plan *p, FILE *out)
     fprintf(out,
             "    exchanging each step uncompressed takes %.0f %% of the time (%.0f ms per step)\n",
             100 * sync->share, sync->exchange_ms);
-    if (best->overlap)
-        fprintf(out, "    use sync: {between: {mode: local, every: %u, overlap: %u, codec: %s}}: ",
-                best->every, best->overlap, codec_of(best));
-    else if (best->every > 1)
-        fprintf(out,
-                "    use sync: {between: {mode: local, every: %u, %scodec: %s}}: ", best->every,
-                best->span_epochs ? "span_epochs: true, " : "", codecs[best->encoding]);
-    else
-        fprintf(out, "    use sync: {between: {codec: %s}}: ", codecs[best->encoding]);
+    print_setting(p, out);
     fprintf(out, "%.1f %% of the time (%.0f ms per exchange)\n", 100 * best->share,
             best->exchange_ms);
     char total[32];
@@ -172,6 +185,11 @@ static void print_link(const struct run_plan *p, FILE *out)
                 " exchanges take %.0f %% of %s\n",
                 p->link.rounds, 100 * p->link.standing_ms / p->link.run_ms,
                 duration_text(p->link.run_ms / 1e3, total));
+    if (p->shapes.parameters)
+        plan_shapes_print_proposal(p, out);
+    if (best->top_k)
+        fprintf(out, "    int4 would need very long rounds here, but top-k costs more loss, above "
+                     "all in a run of few rounds\n");
     if (best->every > LONG_ROUND_STEPS)
         fprintf(
             out,

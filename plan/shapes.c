@@ -20,25 +20,44 @@ static uint64_t chunk_elems(const struct plan_shapes *m)
 
 /* Each tensor ends in a short chunk, and each chunk in a short block. With top-k, each site has a
  * code beside each chunk. */
-int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err)
+static bool fits(const struct plan_shapes *m, uint64_t sites, double density)
 {
-    const uint64_t sites = spec->site_count,
-                   codes = spec->between.density > 0 && sites > 1 ? sites : 0,
+    const uint64_t codes = density > 0 && sites > 1 ? sites : 0,
                    chunks = m->parameters / chunk_elems(m) + m->tensors,
-                   code_elems =
-                       (uint64_t)((double)chunk_elems(m) * plan_top_k_share(spec->between.density)),
+                   code_elems = (uint64_t)((double)chunk_elems(m) * plan_top_k_share(density)),
                    tensors = sites + chunks * (1 + codes),
                    blocks = (sites * NOTE_ELEMS + m->parameters) / BLOCK_ELEMS +
                             chunks * (1 + codes * (1 + code_elems / BLOCK_ELEMS));
-    if (tensors <= LAYOUT_TENSORS_MAX && blocks <= LAYOUT_BLOCKS_MAX)
+    return tensors <= LAYOUT_TENSORS_MAX && blocks <= LAYOUT_BLOCKS_MAX;
+}
+
+/* Rounded down to a tenth. 0: the number of tensors is to blame. */
+static double most_billions(struct plan_shapes m, uint64_t sites, double density)
+{
+    const uint64_t tenth = 100000000;
+    m.parameters = MIN(m.parameters, (uint64_t)LAYOUT_BLOCKS_MAX * BLOCK_ELEMS) / tenth * tenth;
+    while (m.parameters && !fits(&m, sites, density))
+        m.parameters -= tenth;
+    return (double)m.parameters / 1e9;
+}
+
+int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err)
+{
+    if (fits(m, spec->site_count, spec->between.density))
         return 0;
+    const double most = most_billions(*m, spec->site_count, spec->between.density);
+    if (most == 0)
+        return err_set(err, ERR_USAGE,
+                       "the model is too large: a run cannot have %llu tensors; fuse small ones",
+                       (unsigned long long)m->tensors);
     return err_set(
         err, ERR_USAGE,
-        "the model is too large: %.4g billion parameters make about %llu pieces and "
-        "%llu blocks, and a run can have %d and %d%s",
-        (double)m->parameters / 1e9, (unsigned long long)tensors, (unsigned long long)blocks,
-        LAYOUT_TENSORS_MAX, LAYOUT_BLOCKS_MAX,
-        codes ? "; top-k adds some for each site, so use fewer sites or another codec" : "");
+        "the model is too large: it has %.4g billion parameters, and this run can have "
+        "at most %.1f billion; %s",
+        (double)m->parameters / 1e9, most,
+        fits(m, spec->site_count, 0)
+            ? "top-k lowers the limit with each site, so use fewer sites or another codec"
+            : "use a smaller model, since frozen parameters count too");
 }
 
 int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,
@@ -199,6 +218,15 @@ static void count_servers(struct run_plan *p, const struct job_spec *spec)
     count_seconds(p, &load);
 }
 
+/* A round ends with a seal, and none is made while its change crosses (steps.py). */
+static double seals_per_step(const struct run_plan *p, const struct job_spec *spec)
+{
+    const double regular = 1.0 / MAX(spec->ram_every, 1U), every = p->pace.every;
+    if (!pace_is_local(p->pace) || job_training_sites(spec) == 1)
+        return regular;
+    return (1 + (every - MAX(spec->between.overlap, 1U)) * regular) / every;
+}
+
 void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec)
 {
     double seal_seconds = 0;
@@ -219,6 +247,24 @@ void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec)
             seal_seconds = MAX(seal_seconds, n->seal_seconds);
         }
     }
-    p->own.seal_ms = 1e3 * seal_seconds / MAX(spec->ram_every, 1U);
-    p->probe.lane_ms = p->shapes.step_ms + p->own.seal_ms;
+    p->own.seal_ms = 1e3 * seal_seconds * seals_per_step(p, spec);
+    p->probe.lane_ms = p->shapes.step_ms;
+}
+
+uint64_t plan_fullest_node_bytes(const struct plan_site *s)
+{
+    uint64_t most = 0;
+    for (unsigned n = 0; n < s->nodes; n++)
+        most = MAX(most, s->node_memory_bytes[n]);
+    return most;
+}
+
+void plan_shapes_variant(const struct run_plan *p, struct plan_variant *out)
+{
+    for (unsigned i = 0; i < p->site_count; i++) {
+        const struct plan_site *s = &p->site[i];
+        out->node_memory_bytes[i] = plan_fullest_node_bytes(s);
+        for (unsigned n = 0; n < s->nodes; n++)
+            out->exchange_seconds = MAX(out->exchange_seconds, s->node[n].exchange_seconds);
+    }
 }

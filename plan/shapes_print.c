@@ -48,6 +48,25 @@ void plan_shapes_print(const struct run_plan *p, FILE *out)
         print_site(&p->site[i], out);
     fprintf(out, "  between sites: %.2f GB per %s\n", GB(plan_wan_bytes(p)),
             pace_is_local(p->pace) ? "round" : "step");
+    fprintf(out, "  seals: %.2f s per step on average", p->own.seal_ms / 1e3);
+    if (p->shapes.step_ms > 0)
+        fprintf(out, ", %.0f %% of the time with steps of %g s",
+                100 * p->own.seal_ms / (p->own.seal_ms + p->shapes.step_ms),
+                p->shapes.step_ms / 1e3);
+    fprintf(out, "; a higher checkpoint.ram_every makes fewer\n");
+}
+
+void plan_shapes_print_proposal(const struct run_plan *p, FILE *out)
+{
+    const struct plan_way *best = &p->link.best;
+    const struct plan_variant *v = best->top_k ? &p->with_top_k : &p->with_int4;
+    for (uint32_t i = 0; i < p->site_count && best->every > 1; i++) {
+        const double now = GB(plan_fullest_node_bytes(&p->site[i])),
+                     then = GB(v->node_memory_bytes[i]);
+        if (then > 1.01 * now)
+            fprintf(out, "    with this setting, a node of %s needs %.2f GB instead of %.2f\n",
+                    p->site[i].name, then, now);
+    }
 }
 
 static void json_node(const struct plan_site *s, unsigned node, FILE *out)

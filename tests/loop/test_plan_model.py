@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,56 @@ def test_the_table_names_what_does_not_fit(spec: Path) -> None:
     for words in ("    1-7  ", "spread them with sites[].ps_nodes", "a node of cloud needs about",
                   "one process with the whole model", "mode: local"):
         assert words in text, text
+
+
+def text_of(spec: Path, *words: str) -> str:
+    result = harness.viaduct("plan", spec, "--model", "70B", *with_hub(), *words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def test_seals_are_shown_and_hide_no_exchange(spec: Path) -> None:
+    link = [LOCAL, "--link", "1Gbit/s,50ms", "--step-time", "2"]
+    assert "4.38 s per step on average, 69 % of the time with steps of 2 s; a higher " \
+           "checkpoint.ram_every" in text_of(spec, *link)
+    # One at the end of the round, and one in between.
+    assert "seals: 0.09 s per step" in text_of(spec, *link, "checkpoint.ram_every=100")
+    often, seldom = (plan(spec, "--model", "70B", *with_hub(), *link, f"checkpoint.ram_every={n}")
+                     ["link"]["proposed"] for n in (1, 100))
+    assert often == seldom and 2 * often["overlap"] >= often["exchange_seconds"]
+
+
+@pytest.mark.parametrize("rate, joined, codec", [
+    ("1000Gbit/s", 2, "int4"), ("10Gbit/s", 2, "int4"), ("4Gbit/s", 2, "int4"),
+    ("1Gbit/s", 2, "top-k"), ("4Gbit/s", 4, "int4")])  # with 4, top-k would be refused
+def test_top_k_is_the_last_resort(spec: Path, rate: str, joined: int, codec: str) -> None:
+    found = plan(spec, "--model", "70B", LOCAL, *with_hub(joined), "--link", rate,
+                 "--step-time", "2")
+    proposed = found["link"]["proposed"]
+    assert proposed["codec"] == codec and proposed["overlap"] > 0
+    if codec == "int4":
+        assert proposed["exchange_seconds"] >= 0.999 * max(
+            node["seconds"]["exchange"] for site in found["sites"] for node in site["nodes"])
+
+
+@pytest.mark.parametrize("wait", ["forever", "90s"])
+def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str) -> None:
+    text = text_of(spec, LOCAL, f"sync.between.wait={wait}", "--link", "1Gbit/s",
+                   "--step-time", "2")
+    setting = re.findall(r"use sync: (\{.*\}):", text)[0]
+    assert f"codec: top-k, wait: {wait}}}" in setting
+    for site in plan(spec, "--model", "70B", *with_hub(), f"sync={setting}")["sites"]:
+        most = max(node["memory_bytes"] for node in site["nodes"])
+        assert f"a node of {site['name']} needs {most / GB:.2f} GB instead of" in text
+    assert "does NOT fit" not in text  # the hub is another machine
+
+
+def test_a_refusal_names_the_largest_model(spec: Path) -> None:
+    refusal = harness.viaduct("plan", spec, "--model", "405B").stderr
+    most = float(re.findall(r"at most ([\d.]+) billion", refusal)[0])
+    assert 77 <= most < 78  # as the manual says
+    plan(spec, "--model", f"{most}B")
+    assert harness.viaduct("plan", spec, "--model", f"{most + 0.1}B").returncode == 2
 
 
 @pytest.mark.parametrize("words, problem", [
