@@ -19,9 +19,12 @@ def test_a_lost_hub_costs_no_step(workspace):
     cluster, cloud = job.join("cluster"), job.join("cloud")
     job.at(7, "cluster")
     job.at(7, "cloud")
-    early = harness.viaduct("takeover", workspace / "cloud", "--door", "127.0.0.1:1")
-    assert early.returncode == 6
-    assert "still answers" in early.stderr
+
+    def is_refused():       # without --door, an answer that comes too late changes nothing
+        early = harness.viaduct("takeover", workspace / "cloud")
+        return early.returncode == 6 and "still answers" in early.stderr
+
+    job.wait_for(is_refused)
     job.lose_hub(run)
     assert not list(workspace.glob("*/ckpt/*/step-*"))      # only seals have the steps
 
