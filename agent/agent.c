@@ -236,6 +236,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         log_warn(&a->log, "%s", err.text);
     free(m);
     a->joined = a->accepted = true;
+    a->leader.has_view = false;
     a->lost_since_ms = 0;
     if (!launch_variables_read().host_address)
         link_own_host(link, a->children.host_address, sizeof a->children.host_address);
@@ -270,7 +271,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
         return;
     if (!a->have_view && agent_is_visiting())
         note_state(a, "accepted"); /* no other site gets a view */
-    a->have_view = true;
+    a->have_view = a->leader.has_view = true;
     a->view = m->view;
     forward_servers(a, m);
     tell_deaths(a);

@@ -36,6 +36,9 @@ struct leader {
     struct mirror mirror, writing;
     bool has_news, busy; /* `mirror` is not stored yet; the thread stores `writing` */
     bool finished;       /* the run is complete */
+    bool has_view;       /* one came over the newest link */
+    bool is_reading;     /* the thread reads the promise into `promised` */
+    uint32_t promised;
     uint64_t written_ms;
     struct work_thread *thread;
 };

@@ -32,20 +32,56 @@ int leader_begin(struct agent *a, struct err *err)
                    "the change to the new hub was interrupted; repeat `viaduct join`");
 }
 
-bool leader_has_changed(const struct agent *a)
+static uint32_t promised_leader(const struct agent *a)
 {
     struct promise p;
     struct err ignored = ERR_INIT;
-    return agent_is_visiting() && promise_read(a->run.path, &p, &ignored) == 0 &&
-           p.leader != a->leader.number;
+    return promise_read(a->run.path, &p, &ignored) == 0 ? p.leader : a->leader.number;
+}
+
+bool leader_has_changed(const struct agent *a)
+{
+    return agent_is_visiting() && promised_leader(a) != a->leader.number;
+}
+
+/* In a thread, because a slow disk must not delay heartbeats. */
+static bool ask_thread(struct agent *a, void (*work)(void *arg), void (*done)(void *arg))
+{
+    struct leader *l = &a->leader;
+    struct err err = ERR_INIT;
+    return (l->thread || work_thread_open(a->loop, &l->thread, &err) == 0) &&
+           work_thread_ask(l->thread, work, done, a, &err) == 0;
+}
+
+static void end_unless_led_by(struct agent *a, uint32_t leader)
+{
+    if (a->stopping || leader == a->leader.number)
+        return;
+    log_info(&a->log, "another hub has taken the run over; this site's processes start again");
+    agent_give_up(a, err_exit_code(ERR_CONFLICT));
+}
+
+static void read_promise(void *arg)
+{
+    struct agent *a = arg;
+    a->leader.promised = promised_leader(a);
+}
+
+static void on_read(void *arg)
+{
+    struct agent *a = arg;
+    a->leader.is_reading = false;
+    end_unless_led_by(a, a->leader.promised);
 }
 
 void leader_look(struct agent *a)
 {
-    if (!may_change(a) || a->stopping || !leader_has_changed(a))
+    if (!may_change(a) || a->stopping)
         return;
-    log_info(&a->log, "another hub has taken the run over; this site's processes start again");
-    agent_give_up(a, err_exit_code(ERR_CONFLICT));
+    if (!a->joined)
+        end_unless_led_by(a, promised_leader(a));
+    else if (!a->leader.is_reading)
+        a->leader.is_reading = ask_thread(a, read_promise, on_read);
 }
 
 static void write_mirror(void *arg)
@@ -62,19 +98,16 @@ static void on_written(void *arg)
     leader_store(a);
 }
 
-/* In a thread, because a slow disk must not delay heartbeats. */
 void leader_store(struct agent *a)
 {
     struct leader *l = &a->leader;
-    struct err err = ERR_INIT;
     uint64_t now_ms = loop_now_ms(a->loop);
     bool soon = !a->joined || l->mirror.generation != l->writing.generation;
     if (!l->has_news || l->busy || a->node > 0 || (!soon && now_ms - l->written_ms < WRITE_MS))
         return;
     l->writing = l->mirror;
     l->written_ms = now_ms;
-    l->busy = (l->thread || work_thread_open(a->loop, &l->thread, &err) == 0) &&
-              work_thread_ask(l->thread, write_mirror, on_written, a, &err) == 0;
+    l->busy = ask_thread(a, write_mirror, on_written);
     l->has_news = !l->busy;
 }
 
@@ -86,14 +119,14 @@ void leader_heard(struct agent *a, const struct msg_mirror *m)
 }
 
 /* A coordinator that has seen no training saves nothing at a stop. So the seals stay for its next
- * start, or for another leader. */
+ * start, or for another leader. One that is already ending sends no view, so it may be such. */
 bool leader_needs_seals(const struct agent *a)
 {
     const struct leader *l = &a->leader;
     if (!may_change(a) || !l->mirror.generation || l->finished ||
         !segments_has_seals(a->run.job, &a->job.spec, a->site_index))
         return false;
-    return a->told_to_stop ? a->have_view && a->view.generation != l->mirror.generation
+    return a->told_to_stop ? !l->has_view || a->view.generation != l->mirror.generation
                            : !a->joined;
 }
 
