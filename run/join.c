@@ -14,6 +14,7 @@
 
 #include "launch/launch.h"
 #include "report/report.h"
+#include "run/join_leader.h"
 #include "run/joining.h"
 #include "run/mpi_hosts.h"
 #include "run/mpi_world.h"
@@ -517,6 +518,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     if (rc == ERR_CONFLICT)
         return err_print(q->verb, &err);
     mpi_world_take_terminal();
+    join_leader_tell_seals(j.run.run.job, j.site);
     int code = rc < 0 ? err_print(q->verb, &err) : tell_end(&j);
     *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
     return joining_end_slurm(&j, code);

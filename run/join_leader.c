@@ -6,11 +6,13 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <ftw.h>
+#include <glob.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
 #include "base/routes.h"
+#include "base/shm.h"
 #include "run/joining.h"
 #include "run/locks.h"
 
@@ -195,4 +197,17 @@ int join_leader_adapt(struct join_request *q, const char *dir, struct promise *f
     q->address = followed->address;
     q->has_old_token = true;
     return 0;
+}
+
+void join_leader_tell_seals(const char *job, const char *site)
+{
+    char pattern[PATH_BYTES];
+    glob_t found = {0};
+    snprintf(pattern, sizeof pattern, "%s/viaduct-%s-%s-seal-*", shm_dir(), job, site);
+    if (glob(pattern, GLOB_NOSORT, NULL, &found) == 0)
+        fprintf(stderr,
+                "the state of site %s stays in memory for a while, for a restart or a takeover; "
+                "to free it now, on each node: rm %s\n",
+                site, pattern);
+    globfree(&found);
 }

@@ -15,5 +15,7 @@ bool join_leader_site_runs(const char *dir);
 /* Adapts a command from before the takeover. *q then points into *followed. */
 int join_leader_adapt(struct join_request *q, const char *dir, struct promise *followed,
                       struct err *err);
+/* Says how to free the seals that this machine has kept, if any. */
+void join_leader_tell_seals(const char *job, const char *site);
 
 #endif
