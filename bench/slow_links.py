@@ -47,9 +47,9 @@ class Link(NamedTuple):
 
 
 LINKS = {
-    "slow": Link(100, 0.0, 0.97, [local(50, 25, 0, "int4"),
-                                  local(30, 15, 1, "top-k", density=0.125),
-                                  local(20, 10, 2, "top-k")]),
+    "slow": Link(100, 0.0, 0.97, [local(24, 12, 2, "top-k", density=0.25,
+                                        outer={"lr": 1, "momentum": 0.5}),
+                                  local(50, 25, 0, "int4"), local(20, 10, 2, "top-k")]),
     "thin": Link(1000, 0.01, 0.95, [local(80, 40, 0, "top-k"),
                                     local(200, 100, 0, "top-k", density=0.125),
                                     local(360, 180, 0, "int4")])}

@@ -381,8 +381,7 @@ const struct key keys[] = {
     {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4", "top-k"), .fallback = "none",
      SPEC(between.codec),
      .doc = "compression of gradients: int8 sends 4 times fewer bytes, int4 7.5 times; top-k, for "
-            "local steps with `parallel: script`, 62 times, and makes outer.lr 1 and "
-            "outer.momentum 0 the defaults"},
+            "local steps with `parallel: script`, 62 times"},
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",

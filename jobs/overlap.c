@@ -35,11 +35,6 @@ static void read_top_k(struct job *job, const struct tree *root)
                    "top-k is for local steps");
     if (!tree_at(root, DENSITY))
         s->between.density = TOP_K_DENSITY;
-    /* The residual takes the place of the momentum. */
-    if (!tree_at(root, "sync.between.outer.lr"))
-        s->between.lr = 1;
-    if (!tree_at(root, "sync.between.outer.momentum"))
-        s->between.momentum = 0;
 }
 
 void read_overlap(struct job *job, const struct tree *root)

@@ -145,7 +145,7 @@ def test_both_sites_leave_a_hub_in_flight_and_each_row_counts_once(program, work
     """A change has so few marks that top-k sends them all."""
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     between = {"mode": "local", "every": 4, "growth": 0, "overlap": 2, "wait": "forever",
-               "codec": "top-k", "density": 0.25}
+               "codec": "top-k", "density": 0.25, "outer": {"lr": 1, "momentum": 0}}
     job = Hub(
         workspace, holds=(9, 25), names="ab", export=None, sync={"between": between},
         worker={"program": str(own_runs.HERE / "overlap_rows.py"),

@@ -191,7 +191,7 @@ static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
                    "top-k");
     load_resolved("sync.between={mode: local, every: 10, overlap: 5, codec: top-k}", NULL);
     assert_true(a.spec.between.overlap == 5 && a.spec.between.density == TOP_K_DENSITY);
-    assert_true(a.spec.between.lr == 1 && a.spec.between.momentum == 0);
+    assert_true(a.spec.between.momentum > 0);
     assert_int_equal(a.spec.codec, ENCODING_FLOAT32);
     job_fini(&a);
     load_resolved("sync.between={mode: local, codec: int4}", NULL);
