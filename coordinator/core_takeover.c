@@ -61,13 +61,14 @@ void takeover_name(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
+/* In any generation: the hub may have been started again while it waited. */
 void takeover_progress(struct core *c, struct core_out *out)
 {
     const struct takeover *t = &c->config.takeover;
     if (!t->leader || !c->own.trained || c->hub.has_begun)
         return;
     c->hub.has_begun = true;
-    if (c->own.step < t->step && c->view.generation == first_number(c) + 1)
+    if (c->own.step < t->step)
         core_event(c, out, "steps lost", (struct process_id){.role = ROLE_COORDINATOR},
                    "the earlier coordinator had committed step %llu, but the sites that are here "
                    "have only step %llu; they repeat the rest",
