@@ -108,8 +108,11 @@ static int check_spec_is_current(const struct shell *s, struct process_id who, s
         return 0;
     return err_set(err, ERR_USAGE,
                    "site %s has the spec from before the resume, which changed it. Join with the "
-                   "site's new token and the same --dir, which has its checkpoints",
-                   site);
+                   "site's new token and the same --dir, which has its checkpoints%s",
+                   site,
+                   s->config.takeover.leader
+                       ? ". If it has used that token to change over, `viaduct token` makes another"
+                       : "");
 }
 
 static const char *kernels_advice(const struct job_spec *spec)

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/fsprobe.h"
+#include "base/leader.h"
 #include "base/routes.h"
 #include "run/joining.h"
 
@@ -120,7 +121,9 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
 static int dial(struct joining *j, struct err *err)
 {
     static const struct link_ops ops = {on_opened, on_message, on_closed};
-    const struct process_id who = {.role = ROLE_JOIN, .site = (uint8_t)j->token.index};
+    const struct process_id who = {.role = ROLE_JOIN,
+                                   .site = (uint8_t)j->token.index,
+                                   .instance = j->keeps_spec ? ENROL_KEEPS_SPEC : 0};
     const struct msg_hello hello = hello_from(who, j->token.job);
     struct link *link;
     j->dials++;
@@ -404,6 +407,14 @@ static int renew(struct joining *j, struct err *err)
     return keep_used_token(j, err);
 }
 
+/* A machine that first joins after a takeover follows that leader like the others. */
+static int keep_promise(const struct joining *j, struct err *err)
+{
+    struct promise p = {.leader = j->token.leader};
+    snprintf(p.address, sizeof p.address, "%s", j->address);
+    return p.leader ? promise_write(j->dir, &p, err) : 0;
+}
+
 /* A folder that is enrolled already goes on with what it has: the token was for once. */
 static int fill_folder(struct joining *j, struct err *err)
 {
@@ -419,6 +430,7 @@ static int fill_folder(struct joining *j, struct err *err)
         unmake_folders(j);
         return err->code;
     }
+    TRY(keep_promise(j, err));
     return keep_used_token(j, err);
 }
 

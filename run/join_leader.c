@@ -109,21 +109,18 @@ static int install(const char *stage, const char *dir, const char *site, struct 
 }
 
 /* The promise in the stage says that it is whole. */
-static int fill_stage(const struct join_request *q, const char *stage, uint32_t leader,
-                      struct err *err)
+static int fill_stage(const struct join_request *q, const char *stage, struct err *err)
 {
-    struct promise next = {.leader = leader};
     struct joining *j = calloc(1, sizeof *j);
     CHECK(j != NULL);
-    *j = (struct joining){.q = q, .address = q->address, .site = q->site};
+    *j = (struct joining){.q = q, .address = q->address, .site = q->site, .keeps_spec = true};
     snprintf(j->dir, sizeof j->dir, "%.*s", (int)sizeof j->dir - 1, stage);
-    snprintf(next.address, sizeof next.address, "%s", q->address);
     remove_stage(stage);
     int rc = routes_check(q->address, err);
     if (rc == 0)
         rc = joining_enrol(j, err);
     free(j);
-    return rc < 0 ? rc : promise_write(stage, &next, err);
+    return rc;
 }
 
 /* Of the token, if it is one of this run; else 0. */
@@ -152,7 +149,7 @@ static int change(const struct join_request *q, const char *dir, uint32_t leader
     if (leader <= now.leader && !pending)
         return 0;
     if (leader >= now.leader && leader > staged.leader)
-        TRY(fill_stage(q, stage, leader, err));
+        TRY(fill_stage(q, stage, err));
     return install(stage, dir, q->site, err);
 }
 
@@ -186,7 +183,7 @@ int join_leader_adapt(struct join_request *q, const char *dir, struct promise *f
                       struct err *err)
 {
     TRY(promise_read(dir, followed, err));
-    if (!followed->leader)
+    if (!followed->leader || join_is_of_another_job(dir, q->token))
         return 0;
     if (q->job) { /* it has the sites from before, and the folder has this machine's paths */
         q->job = NULL;

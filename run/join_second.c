@@ -21,7 +21,7 @@ static bool is_job_of(const char *dir, const char *job)
     return rundir_look(&run, dir, &none) == 0 && strcmp(run.job, job) == 0;
 }
 
-static bool is_of_another_job(const char *dir, const char *token_file)
+bool join_is_of_another_job(const char *dir, const char *token_file)
 {
     struct enrol_token token;
     struct err none = ERR_INIT;
@@ -35,7 +35,7 @@ bool join_second_is_next(const char *dir, const char *token_file)
     if (access(path, F_OK) < 0)
         return false;
     snprintf(path, sizeof path, "%s/" ENROL_NEXT_TOKEN_FILE, dir);
-    return access(path, F_OK) == 0 || is_of_another_job(dir, token_file);
+    return access(path, F_OK) == 0 || join_is_of_another_job(dir, token_file);
 }
 
 /* A token on the command line that is not the first run's replaces the stored one. */
@@ -43,7 +43,7 @@ static int choose_token(const char *dir, const char *given, const char *stored, 
 {
     void *bytes;
     size_t size;
-    if (!is_of_another_job(dir, given))
+    if (!join_is_of_another_job(dir, given))
         return 0;
     TRY(fs_read_file(&fs_real, given, TOKEN_BYTES_MAX, &bytes, &size, err));
     int rc = fs_publish_secret(&fs_real, stored, bytes, size, err);

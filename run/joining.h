@@ -28,6 +28,8 @@ struct joining {
     bool opened, answered;
     bool second; /* it follows into a recovery run, which may not have started yet */
     bool made;   /* the folder: it was not there before */
+    /* It changes over to a new hub, with the `worker` that it has. */
+    bool keeps_spec;
     char job_name[128];
     bool own_loop; /* of the run's spec */
     struct err err;
@@ -72,5 +74,8 @@ int joining_check_start(const struct joining *j, struct err *err);
 void joining_end_steps(struct joining *j, bool all_end);
 /* Requeues the job if it should. Returns the exit code. */
 int joining_end_slurm(struct joining *j, int code);
+
+/* Whether the token can be read, and is not of the run that `dir` has joined. */
+bool join_is_of_another_job(const char *dir, const char *token_file);
 
 #endif

@@ -160,10 +160,10 @@ static int choose_terms(struct taking *t, struct err *err)
     TRY(leader_read_made(t->site_dir.path, &made, err));
     for (unsigned i = 0; i < was->site_count; i++)
         survivors |= (uint8_t)((was->sites[i].via == VIA_JOIN) << (i + shift));
-    t->terms =
-        (struct takeover){.leader = leader_next(MAX(made, t->followed.leader), t->site + shift),
-                          .needed = survivors,
-                          .step = mirror.step};
+    uint32_t seen = MAX(made, t->followed.leader);
+    seen = MAX(seen, mirror.generation / LEADER_SPAN);
+    t->terms = (struct takeover){
+        .leader = leader_next(seen, t->site + shift), .needed = survivors, .step = mirror.step};
     if (t->terms.leader > LEADER_MAX)
         return err_set(err, ERR_USAGE,
                        "this run has had too many takeovers; start a new run from its checkpoint");
