@@ -5,6 +5,7 @@ import sys
 
 import harness
 import pytest
+from loop import overlap_runs, own_runs
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
 from takeover_runs import Lost, kill_all
@@ -169,3 +170,129 @@ def test_a_site_with_two_nodes_changes_over_while_it_runs(workspace):
         job.ends(process)
     job.check_result()
     assert first_step(job) >= 4
+
+
+def interrupt(*processes):
+    for process in processes:
+        process.send_signal(signal.SIGINT)
+    for process in processes:
+        process.wait()
+
+
+def leader_of(folder):
+    return int((folder / "state/takeover").read_text().split()[0])
+
+
+def test_a_site_with_a_new_folder_joins_again_and_takes_over(workspace):
+    job = Lost(workspace, holds=(4, 8))
+    run, cluster, cloud = begin(job, 4)
+    job.lose_hub(run)
+    interrupt(cluster)
+    shutil.rmtree(workspace / "cluster")
+    hub = job.take_over("cloud")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.release(4)
+    cluster = job.join("cluster")
+    job.at(8, "cluster")
+    job.at(8, "cloud")
+
+    interrupt(cluster)
+    (workspace / "cluster/state/agent-cluster.accepted").unlink()
+    cluster = job.join("cluster")       # its token is used
+    job.wait_for(lambda: cluster.poll() is not None or job.is_accepted("cluster"))
+    assert cluster.poll() is None, job.story()
+
+    earlier = leader_of(job.dir)
+    job.lose_hub(hub)
+    hub = job.take_over("cluster")
+    job.wait_for(lambda: job.follows("cluster"))
+    assert leader_of(job.dir) > earlier
+    job.release(8)
+    job.ends(job.join("cloud"))
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+
+    other = workspace / "other.token"
+    run_id = (job.dir / "state/job").read_text().strip()
+    other.write_text((job.dir / "state/tokens/cloud.token").read_text().replace(run_id, "0" * 16))
+    (workspace / "cloud/state/completed").unlink()      # else it is that of a recovery run
+    refused = harness.viaduct("join", "--token", other, "--dir", workspace / "cloud")
+    assert (refused.returncode, "belongs to another run" in refused.stderr) == (6, True)
+
+
+def wait_and_stop(job, site):
+    """Takes over, and stops the hub while it waits for the other site."""
+    hub = job.take_over(site)
+    job.wait_for(lambda: job.is_accepted(site))
+    hub.send_signal(signal.SIGINT)
+    job.ends(hub, code=130)
+
+
+def start_again(job, *words):
+    process = job.start(*words)
+    job.wait_for(lambda: len(harness.events(job.dir, "started")) == 2)
+    return process
+
+
+def test_lost_steps_are_named_also_after_a_stop_during_the_wait(workspace):
+    job = Lost(workspace, holds=(6,))
+    run, cluster, cloud = begin(job, 6)
+    job.wait_for(lambda: (job.mirror("cloud") or 0) >= 3)
+    job.lose_hub(run, keep_as=workspace / "kept")
+    interrupt(cluster, cloud)
+    job.dir = workspace / "kept"
+    run_id = (job.dir / "state/job").read_text().strip()
+    assert f"rm /dev/shm/viaduct-{run_id}-cloud-seal-*" in job.output.read_text()
+    for path in job.seals():        # as a reboot
+        path.unlink()
+    job.release(6)
+
+    wait_and_stop(job, "cloud")
+    hub = start_again(job, "takeover", workspace / "cloud")
+    job.ends(job.join("cluster"))
+    job.ends(hub)
+    job.check_result()
+    assert "the earlier coordinator had committed step" in "".join(job.notices("steps_lost"))
+
+
+def test_a_change_over_does_not_pass_for_a_changed_spec(workspace):
+    job = Lost(workspace, holds=(4,))
+    run, cluster, cloud = begin(job, 4)
+    job.lose_hub(run)
+    interrupt(cluster)
+    wait_and_stop(job, "cloud")
+    job.ends(cloud)
+    job.release(4)
+
+    hub = start_again(job, "run", job.dir / "spec.yaml", "--resume", "--dir", job.dir,
+                      f"worker.args=[{job.gates}, 10]")
+    job.ends(job.join("cluster"), code=3)
+    assert "`viaduct token` makes another" in job.output.read_text()
+    assert harness.viaduct("token", job.dir, "--site", "cluster").returncode == 0
+    for process in (job.join("cluster"), job.join("cloud"), hub):
+        job.ends(process)
+    job.check_result(10)
+    assert first_step(job) >= 3
+
+
+def test_a_takeover_while_a_change_of_local_steps_is_in_flight(workspace):
+    between = {"mode": "local", "every": 4, "growth": 0, "overlap": 2, "wait": "forever",
+               "outer": {"lr": 1, "momentum": 0}}
+    job = Lost(workspace, holds=(9,), names="ab", export=None, sync={"between": between},
+               worker={"program": str(own_runs.HERE / "overlap_rows.py"),
+                       "args": [str(workspace / "gates"), "map", "none:-1"]})
+    run, a, b = job.run(), job.join("a"), job.join("b")
+    job.at(9, "a")
+    job.at(9, "b")
+    job.lose_hub(run)
+    hub = job.take_over("a")
+    job.wait_for(lambda: job.follows("a"))
+    job.release(9)
+    job.ends(job.join("b"))
+    for process in (hub, a, b):
+        job.ends(process)
+    marks = overlap_runs.marks_of_rows(job.gates, harness.report(job.dir))
+    assert marks[:, :30].any(dim=0).all()       # both sites gave to each step
+    assert first_step(job) >= 4
+    assert not job.notices("steps_lost")
