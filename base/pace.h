@@ -41,6 +41,15 @@ static inline struct outer_step outer_of_round(struct outer_step o, uint64_t ste
     bool whole = steps >= SHORT_ROUND_STEPS;
     return whole ? o : (struct outer_step){o.lr + o.momentum / 3, o.momentum / 2};
 }
+/* A site needs the last quarter of a round to react to a merge (docs/design/overlap.md). */
+static inline uint32_t pace_overlap_max(uint32_t steps)
+{
+    return 3 * steps / 4;
+}
+static inline uint32_t pace_every_min(uint32_t overlap)
+{
+    return (4 * overlap + 2) / 3;
+}
 static inline bool pace_is_local(struct pace p)
 {
     return p.every > 1;

@@ -67,6 +67,12 @@ VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char 
 /* For a seal, which is seldom read: the copy leaves the caches to the script. */
 VIADUCT_API void viaduct_link_copy(void *to, const void *from, uint64_t bytes);
 
+/* topk_shape_of, topk_encode and topk_add of base/topk.h */
+VIADUCT_API uint64_t viaduct_link_code_words(uint64_t elems, double density);
+VIADUCT_API void viaduct_link_encode(float *values, uint64_t elems, double density, uint32_t *code);
+VIADUCT_API const char *viaduct_link_decode(float *total, uint64_t elems, double density,
+                                            const uint32_t *code, uint64_t words, float factor);
+
 /* Calls that wait in other threads return. When they have, viaduct_link_free may follow. */
 VIADUCT_API void viaduct_link_leave(struct viaduct_link *l);
 VIADUCT_API void viaduct_link_free(struct viaduct_link *l);

@@ -371,7 +371,7 @@ const struct key keys[] = {
      .doc = "local: a round continues into the next epoch; for slow links and short epochs"},
     {"sync.between.overlap", KEY_INT, 1, PACE_EVERY_MAX, SPEC(between.overlap), .of = "local",
      .doc = "local, with `parallel: script`: steps that a site trains on while its change "
-            "crosses, at most half of `every`; default: it stands still"},
+            "crosses, at most 3/4 of `every`; default: it stands still"},
     {"sync.between.outer", KEY_MAP, .of = "local",
      .doc = "local: how the mean change is applied, by SGD with Nesterov momentum"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",
@@ -381,7 +381,7 @@ const struct key keys[] = {
     {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4", "top-k"), .fallback = "none",
      SPEC(between.codec),
      .doc = "compression of gradients: int8 sends 4 times fewer bytes, int4 7.5 times; top-k, for "
-            "local steps with `parallel: script`, 62 times"},
+            "local steps with `parallel: script`, 108 times"},
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",

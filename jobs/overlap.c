@@ -1,6 +1,7 @@
 /* sync.between.overlap and the codec top-k. Both leave state at a site from one round to the next,
  * which only the seals of an own loop keep. */
 #include "base/base.h"
+#include "base/pace.h"
 #include "jobs/check.h"
 
 #define OVERLAP "sync.between.overlap"
@@ -16,11 +17,11 @@ static void check_overlap(struct job *job, const struct tree *root)
         problem_at(job, tree_at(root, OVERLAP), OVERLAP, own_loop_or(job, root, "remove it"),
                    "this key is for `parallel: script`; a lane begins each round with the "
                    "published weights");
-    else if (s->between.overlap > s->between.every / 2)
+    else if (s->between.overlap > pace_overlap_max(s->between.every))
         problem_at(job, tree_at(root, OVERLAP), OVERLAP,
                    job_text(job, "lower it to %u, or raise sync.between.every to %u",
-                            s->between.every / 2, 2 * s->between.overlap),
-                   "%u is more than half of a round of %u steps", s->between.overlap,
+                            pace_overlap_max(s->between.every), pace_every_min(s->between.overlap)),
+                   "%u is more than three quarters of a round of %u steps", s->between.overlap,
                    s->between.every);
 }
 

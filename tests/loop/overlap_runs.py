@@ -78,6 +78,7 @@ class Reference:
 
     @torch.no_grad()
     def merge(self):
+        trained_on = self.step > self.round_began
         (mean, steps), self.crossing = self.crossing, None
         lr, beta = self.between["outer"]["lr"], self.between["outer"]["momentum"]
         if steps < 10:
@@ -85,8 +86,11 @@ class Reference:
         self.momentum = [beta * m + g for m, g in zip(self.momentum, mean)]
         self.common = [c - lr * (g + beta * m) for c, g, m in zip(self.common, mean, self.momentum)]
         for site in self.sites:
-            for weight, sent, common in zip(site.weights, site.sent_weights, self.common):
-                weight.copy_(common + (weight - sent))
+            for weight, sent, common, residual in zip(site.weights, site.sent_weights, self.common,
+                                                      site.residuals):
+                unsent = residual.clone() if trained_on else 0
+                weight.copy_(common + (weight - sent - unsent))
+                residual -= unsent
 
     def train(self, means=()):
         """What each rank of the job saves."""
@@ -95,7 +99,7 @@ class Reference:
             for first in range(0, job.SAMPLES, size):
                 if self.step - self.round_began == self.round_length():
                     self.send()
-                delay = min(self.between.get("overlap", 0), self.round_length() // 2)
+                delay = min(self.between.get("overlap", 0), 3 * self.round_length() // 4)
                 if self.crossing and self.step == self.round_began + delay:
                     self.merge()
                 rows = [list(range(first + i, min(first + size, job.SAMPLES), self.readers))

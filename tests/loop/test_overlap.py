@@ -21,7 +21,7 @@ def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, works
 
 def test_a_hub_passes_the_codes_on(program, workspace, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")      # each spare would import PyTorch once more
-    between = {"every": 6, "growth": 0, "overlap": 3, "codec": "top-k", "density": 0.1,
+    between = {"every": 6, "growth": 0, "overlap": 4, "codec": "top-k", "density": 0.1,
                "outer": {"lr": 1, "momentum": 0}}
     faults = ["cloud/0:backward:13"]
     job = Hub(workspace, export=None,

@@ -1,5 +1,6 @@
 """The codec top-k, also with damaged codes, and loaders whose commits come late."""
 import collections
+import math
 import random
 
 import pytest
@@ -14,63 +15,79 @@ from viaduct.loop.settings import LocalSteps, Settings
 
 
 def encoded(values, density):
-    shape = topk.shape_of(len(values), density)
-    code = torch.full((shape.words,), float("nan"))
-    topk.encode(values, shape, code)
-    return shape, code
+    """The code, and what it sends."""
+    code, sent = torch.full((topk.words(len(values), density),), float("nan")), values.clone()
+    topk.encode(sent, density, code)
+    return code, sent
 
 
-def decoded(shape, code):
-    total = torch.zeros(shape.elements)
-    topk.add_decoded(code, shape, 1.0, total)
+def decoded(code, elements, density):
+    total = torch.zeros(elements)
+    topk.add_decoded(code, density, 1.0, total)
     return total
 
 
-@pytest.mark.parametrize("density", [1e-9, 1 / 32, 0.25])
+@pytest.mark.parametrize("density", [1e-9, 1 / 32, 0.1, 0.25])
 @pytest.mark.parametrize("elements", [1, 7, 4096, 4097, 10_001])
 def test_each_group_keeps_its_largest_elements(seed, elements, density):
     generator = torch.Generator().manual_seed(seed)
     sizes = (torch.randperm(elements, generator=generator) + 1) / 1024
     signs = torch.randint(2, (elements,), generator=generator) * 2 - 1
     for values in (sizes * signs, sizes * signs * (torch.arange(elements) % 500 == 3),
-                   sizes.ceil() * signs):
-        shape, code = encoded(values, density)
-        padded = torch.cat([values, torch.zeros(shape.groups * shape.width - elements)])
-        wanted = [overlap_runs.two_bits(group, density) for group in padded.split(shape.width)]
-        assert torch.equal(decoded(shape, code), torch.cat(wanted)[:elements])
+                   sizes.ceil() * signs, (1 + sizes / 8192) * signs):     # one bit apart
+        code, sent = encoded(values, density)
+        width = math.ceil(elements / math.ceil(elements / 4096))
+        groups = torch.cat([values, torch.zeros(-elements % width)]).split(width)
+        wanted = torch.cat([overlap_runs.two_bits(group, density) for group in groups])[:elements]
+        assert torch.equal(sent, wanted) and torch.equal(decoded(code, elements, density), wanted)
 
 
-def test_the_default_density_sends_62_times_fewer_bytes():
-    assert round((1 << 22) / topk.shape_of(1 << 22, 1 / 32).words) == 62
+@pytest.mark.parametrize(("density", "times"), [(1 / 4, 21), (1 / 8, 36), (1 / 32, 108)])
+def test_codes_are_as_small_as_the_manual_says(density, times):
+    assert round((1 << 22) / topk.words(1 << 22, density)) == times
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 def test_a_value_that_is_not_finite_arrives(bad):
     values = torch.arange(100.0)
     values[17] = bad
-    assert not decoded(*encoded(values, 0.1))[17].isfinite()
+    assert not decoded(encoded(values, 0.1)[0], 100, 0.1)[17].isfinite()
 
 
 def test_a_damaged_code_is_refused_or_stays_within_its_limits(seed):
     draws, outcomes = random.Random(seed), collections.Counter()
     generator = torch.Generator().manual_seed(seed)
-    sound = [encoded(torch.randn(n, generator=generator), 0.01) for n in (5, 300, 4099, 8193)]
+    sound = [(encoded(torch.randn(n, generator=generator), 0.01)[0], n) for n in (5, 300, 8193)]
     for _ in range(1500):
-        shape, code = draws.choice(sound)
+        code, elements = draws.choice(sound)
         data = code.clone().view(torch.uint8)
         for _ in range(draws.choice([1, 1, 2, 50])):
             data[draws.randrange(len(data))] ^= 1 << draws.randrange(8)
-        words = draws.choice([shape.words] * 8 + [0, shape.words - 1, shape.words + 1])
-        total = torch.zeros(shape.elements)
+        words = draws.choice([len(code)] * 8 + [0, len(code) - 1, len(code) + 1])
         try:
-            topk.add_decoded(data.view(torch.float32).repeat(2)[:words], shape, 1.0, total)
+            total = decoded(data.view(torch.float32).repeat(2)[:words], elements, 0.01)
         except ValueError as why:
-            outcomes[" ".join(str(why).split()[:3]) if words == shape.words else "length"] += 1
-            assert not total.any()
+            outcomes[" ".join(str(why).split()[:3])] += 1
         else:
             outcomes["taken"] += 1
-            assert words == shape.words and total.count_nonzero() <= shape.groups * shape.k
-    assert set(outcomes) == {"length", "taken", "it has an", "its places are"}
+            assert words == len(code)
+            assert total.count_nonzero() <= decoded(code, elements, 0.01).count_nonzero()
+    assert set(outcomes) == {"its length does", "taken", "it has a", "it has too", "its places are"}
+
+
+def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_all_of_it_arrives():
+    settings = Settings(local=LocalSteps(4, 0, 1.0, 0.0), overlap=3, density=0.25)
+    weight, learned = torch.zeros(4, requires_grad=True), torch.tensor([1.0, -4, 2, 3])
+    outer = LateOuter(settings, {"w": weight})
+    outer.track(["w"])
+    weight.data += learned
+    for rounds in range(1, 5):
+        residual = outer.depart(trains_on=True, coded=True)["w"]
+        sent = encoded(residual, 0.25)[1]
+        residual -= sent
+        outer.apply({"w": sent}, last=False)
+        assert torch.equal(weight, learned) and outer.common["w"].count_nonzero() == rounds
+    assert torch.equal(outer.common["w"], learned)
 
 
 def test_a_parameter_keeps_its_residual_while_it_trains_and_rests_when_frozen():

@@ -21,9 +21,8 @@ class Codes:
     """encode() is collective."""
 
     def __init__(self, sums: Sums, density: float) -> None:
-        self._sums = sums
-        self._shapes = [topk.shape_of(elements, density) for _, elements in sums.chunks]
-        self.words = [shape.words for shape in self._shapes]
+        self._sums, self._density = sums, density
+        self.words = [topk.words(elements, density) for _, elements in sums.chunks]
 
     @torch.no_grad()
     def encode(self, exchanges: Exchanges, residuals: Mapping[str, torch.Tensor],
@@ -31,9 +30,7 @@ class Codes:
         """Takes what it encodes out of `residuals`. Returns this rank's chunks that have a code."""
         chunks = self._sums.collect(residuals, 1.0, exchanges.outbox, names)
         for chunk in chunks:
-            room, code = exchanges.outbox(chunk), exchanges.code_outbox(chunk)
-            topk.encode(room, self._shapes[chunk], code)
-            topk.add_decoded(code, self._shapes[chunk], 1.0, room.zero_())
+            topk.encode(exchanges.outbox(chunk), self._density, exchanges.code_outbox(chunk))
         into = {name: torch.empty_like(residual) for name, residual in residuals.items()}
         for name, sent in self._sums.deliver(exchanges.outbox, names, 1.0, into).items():
             if name in residuals:
@@ -50,7 +47,7 @@ class Codes:
                 code = result.code(chunk, site)
                 try:
                     if code is not None:
-                        topk.add_decoded(code, self._shapes[chunk], count, total)
+                        topk.add_decoded(code, self._density, count, total)
                 except ValueError as why:
                     raise RuntimeError(
                         f"the change of '{self._sums.chunks[chunk][0]}' from site {site} cannot "

@@ -1,7 +1,8 @@
 """The outer step of a change that arrives late, or in part. No I/O.
 
 With `overlap`, the site has trained on meanwhile, and keeps those steps on top of the new common
-weights. With top-k, a residual keeps what was not sent, as in SparseLoCo (arXiv:2508.15706).
+weights. With top-k, it keeps there also what was not sent. Where the sites must get equal weights,
+a residual holds that instead, as in SparseLoCo (arXiv:2508.15706).
 """
 from __future__ import annotations
 
@@ -30,6 +31,7 @@ class LateOuter(Outer):
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
         self._sent_steps = 0
         self._trained: set[str] = set()     # in the open round
+        self._moving: set[str] = set()      # those of the newest code that are not frozen
 
     @property
     def is_open(self) -> bool:
@@ -47,9 +49,9 @@ class LateOuter(Outer):
                               else torch.zeros_like(common) for name, common in self.common.items()}
 
     def delay(self, step: int) -> int:
-        """Of a change that departs before this step. Beyond half of the next round, the site
-        could not react to a merge before it departs again, and the weights would oscillate."""
-        return 0 if self.unsettled else min(self._overlap, self.length(step) // 2)
+        """Of a change that departs before this step. The site needs a quarter of the next round to
+        react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
+        return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
 
     @torch.no_grad()
     def depart(self, trains_on: bool, coded: bool) -> dict[str, torch.Tensor]:
@@ -61,11 +63,12 @@ class LateOuter(Outer):
         if not coded:
             return self.changes()
         self._hold(())      # after drop_residual()
+        # A frozen one must come to rest. But a GAN freezes its parts between their steps.
+        self._moving = {name for name in self.common
+                        if self._parameters[name].requires_grad or name in trained}
         for name, common in self.common.items():
-            parameter = self._parameters[name]
-            # A frozen one must come to rest. But a GAN freezes its parts between their steps.
-            decay = RESIDUAL_DECAY if parameter.requires_grad or name in trained else 0
-            self._residual[name].mul_(decay).add_(common - parameter)
+            decay = RESIDUAL_DECAY if name in self._moving else 0
+            self._residual[name].mul_(decay).add_(common - self._parameters[name])
         return self._residual
 
     def room_for(self, names: Collection[str]) -> dict[str, torch.Tensor]:
@@ -81,6 +84,9 @@ class LateOuter(Outer):
             parameter, own = self._parameters[name], None
             if self._sent is not None:
                 own = _wide(parameter).sub_(self._sent.pop(name, common))
+                if name in self._moving:    # else the site would have to learn it again
+                    own.sub_(self._residual[name])
+                    self._residual[name].zero_()
             if name in mean:
                 change, memory = mean[name], self._momentum[name]
                 if parameter.requires_grad:

@@ -73,6 +73,9 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
     "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
+    "code_words": (c.c_uint64, [c.c_uint64, c.c_double]),
+    "encode": (None, [c.c_void_p, c.c_uint64, c.c_double, c.c_void_p]),
+    "decode": (c.c_char_p, [c.c_void_p, c.c_uint64, c.c_double, c.c_void_p, c.c_uint64, c.c_float]),
     "leave": (None, [_LINK]),
     "free": (None, [_LINK]),
 }
@@ -81,7 +84,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
 @functools.cache
 def _load() -> Any:
     loaded = library.load()
-    if not hasattr(loaded, "viaduct_link_open"):
+    if not all(hasattr(loaded, "viaduct_link_" + name) for name in _FUNCTIONS):
         raise ImportError(f"viaduct: {library.places()[0]} is older than this Python package. "
                           "Install both from one version.")
     for name, (result, arguments) in _FUNCTIONS.items():

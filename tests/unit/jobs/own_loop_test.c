@@ -185,11 +185,11 @@ static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
     expect_refused(own, "sync.between={mode: sync, overlap: 2}", "sync.between.overlap", "local");
     expect_refused(own, "sync.between.overlap=2", "sync.between.overlap", "local");
     expect_refused(own, "sync.between.codec=top-k", "sync.between.codec", "local steps");
-    expect_refused(own, "sync.between={mode: local, every: 9, overlap: 5}", "sync.between.overlap",
-                   "more than half");
+    expect_refused(own, "sync.between={mode: local, every: 9, overlap: 7}", "sync.between.overlap",
+                   "more than three quarters");
     expect_refused(own, "sync.between={mode: local, density: 0.1}", "sync.between.density",
                    "top-k");
-    load_resolved("sync.between={mode: local, every: 10, overlap: 5, codec: top-k}", NULL);
+    load_resolved("sync.between={mode: local, every: 7, overlap: 5, codec: top-k}", NULL);
     assert_true(a.spec.between.overlap == 5 && a.spec.between.density == TOP_K_DENSITY);
     assert_true(a.spec.between.momentum > 0);
     assert_int_equal(a.spec.codec, ENCODING_FLOAT32);
