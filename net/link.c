@@ -52,6 +52,17 @@ void link_arm(struct link *link, uint64_t ms)
     link->timer = timer_start(link->loop, ms, 0, on_timer, link);
 }
 
+/* A coordinator has thousands of links over which it sends nothing. */
+static void set_idle(struct link *link, bool idle)
+{
+    if (!link->look || idle == link->idle)
+        return;
+    link->idle = idle;
+    timer_pause(link->look, idle);
+    if (!idle)
+        link->moved_ms = link->looked_ms = loop_now_ms(link->loop);
+}
+
 void link_set_interest(struct link *link)
 {
     if (!link->watch)
@@ -129,6 +140,7 @@ void link_push(struct link *link)
     struct err err = ERR_INIT;
     int rc = flush(link, &err);
     link->blocked = rc == 0;
+    set_idle(link, false);
     if (rc < 0) {
         link->no_more_out = true;
         outbox_clear(&link->out);
@@ -299,6 +311,8 @@ void link_on_look(void *arg)
         link->moved_ms = now;
     link->confirmed = confirmed;
     link->looked_ms = now;
+    /* RDMA also sends without link_push. */
+    set_idle(link, !due && !link->blocked && confirmed == link->wire.sent && !link->rdma.stream);
     if (now - link->moved_ms < SILENT_MS)
         return;
     snprintf(link->silence, sizeof link->silence,

@@ -62,6 +62,7 @@ struct link {
     struct tls *tls;
     struct link_rdma rdma;
     struct timer *timer, *look;
+    bool idle;             /* all that was sent is confirmed, so `look` pauses */
     char silence[280];     /* it ended because nothing passed: what was seen */
     char host[HOST_BYTES]; /* dialled; "" on a local link, and on an accepted one */
     unsigned segment;      /* it was dialled with; 0: as the route allows */

@@ -271,6 +271,11 @@ void timer_stop(struct timer *t)
     close_object(t);
 }
 
+void timer_pause(struct timer *t, bool paused)
+{
+    (paused ? uv_timer_stop : uv_timer_again)(&t->uv);
+}
+
 /* ---- signals ---- */
 struct signal_watch {
     uv_signal_t uv;

@@ -21,6 +21,9 @@ void watch_set(struct watch *w, bool read, bool write);
 /* before the descriptor is closed; NULL is none */
 void watch_stop(struct watch *w);
 
+/* For a timer that repeats. Unlike a stop and a start, it needs no memory. */
+void timer_pause(struct timer *t, bool paused);
+
 /* Lists of things that end with their owner: drop is called once for each, and must leave the
  * list. */
 struct owned {

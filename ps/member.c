@@ -27,6 +27,7 @@ struct ps_member {
     char lost_why[400]; /* the last attempt's */
     const char *agent_socket;
     bool agent_there;
+    struct timer *retry; /* NULL: coordinator and agent are there */
     struct msg_heartbeat beat; /* the newest, and when it was sent */
     uint64_t beat_ms;
     struct pulse *pulse; /* NULL: no coordinator has offered to take it yet */
@@ -38,6 +39,14 @@ static void end(struct ps_member *m, const struct err *why)
         return;
     m->ended = true;
     m->config.over(m->config.arg, why);
+}
+
+static void on_retry(void *arg);
+
+static void start_retries(struct ps_member *m, uint64_t after_ms)
+{
+    if (!m->retry)
+        m->retry = timer_start(m->config.loop, after_ms, RETRY_MS, on_retry, m);
 }
 
 /* ---- the coordinator ---- */
@@ -102,6 +111,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     m->link = NULL;
     m->joined = false;
     pulse_want(m->pulse, false);
+    start_retries(m, RETRY_MS);
     if (!m->link_lost_ms)
         m->link_lost_ms = loop_now_ms(m->config.loop);
     snprintf(m->lost_why, sizeof m->lost_why, "%.*s", (int)sizeof m->lost_why - 1, why->text);
@@ -130,6 +140,7 @@ static void on_door(void *arg, const char *line)
     if (line)
         return;
     m->agent_there = false;
+    start_retries(m, RETRY_MS);
     m->agent_lost_ms = loop_now_ms(m->config.loop);
 }
 
@@ -155,6 +166,11 @@ static void on_retry(void *arg)
     struct err err = ERR_INIT;
     if (m->ended)
         return;
+    if (m->joined && (m->agent_there || !m->agent_socket)) {
+        timer_stop(m->retry);
+        m->retry = NULL;
+        return;
+    }
     if (!m->link)
         dial(m);
     if (m->link_lost_ms && now - m->link_lost_ms > patience_at_least_ms(COORDINATOR_LOST_MS)) {
@@ -209,7 +225,7 @@ int ps_member_open(const struct ps_member_config *config, struct ps_member **out
     m->agent_socket = launch_variables_read().agent_socket;
     m->link_lost_ms = m->agent_lost_ms = m->beat_ms = loop_now_ms(config->loop);
     m->beat.who = config->hello->who;
-    timer_start(config->loop, 0, RETRY_MS, on_retry, m);
+    start_retries(m, 0);
     timer_start(config->loop, HEARTBEAT_MS, HEARTBEAT_MS, on_beat, m);
     *out = m;
     return 0;

@@ -36,9 +36,18 @@ struct ps_peers {
     struct ps_peers_config config;
     size_t queue_max;
     uint32_t unwanted; /* bit per slot */
+    struct timer *redial; /* NULL: no link is missing */
     struct log_few few;
     struct peer peer[SLOTS_LIMIT];
 };
+
+static void on_timer(void *arg);
+
+static void redial_soon(struct ps_peers *p)
+{
+    if (!p->redial)
+        p->redial = timer_start(p->config.loop, REDIAL_MS, 0, on_timer, p);
+}
 
 static uint64_t sent_over(const struct link *link)
 {
@@ -149,6 +158,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     p->link = NULL;
     p->open = false;
     p->passed = 0;
+    redial_soon(p->owner);
 }
 
 static const struct link_ops peer_ops = {on_opened, on_message, on_closed};
@@ -169,6 +179,7 @@ void ps_peers_closed(struct ps_peers *p, const struct link *link)
         if (p->peer[s].link == link) {
             p->peer[s].link = NULL;
             p->peer[s].open = p->peer[s].theirs = false;
+            redial_soon(p);
         }
 }
 
@@ -183,12 +194,14 @@ static void dial(struct ps_peers *p, struct peer *q)
                  &q->link, &err) < 0) {
         log_info(p->config.log, "slot %u: %s", q->slot, err.text);
         q->link = NULL;
+        redial_soon(p);
     }
 }
 
 static void on_timer(void *arg)
 {
     struct ps_peers *p = arg;
+    p->redial = NULL;
     for (unsigned s = 0; s < SLOTS_LIMIT; s++)
         dial(p, &p->peer[s]);
 }
@@ -211,7 +224,6 @@ int ps_peers_open(const struct ps_peers_config *config, struct ps_peers **out, s
     p->queue_max = LINK_QUEUE_MAX;
     for (unsigned s = 0; s < SLOTS_LIMIT; s++)
         p->peer[s] = (struct peer){.owner = p, .slot = (uint8_t)s};
-    timer_start(config->loop, REDIAL_MS, REDIAL_MS, on_timer, p);
     *out = p;
     return 0;
 }

@@ -170,6 +170,7 @@ static int run_all(void **state)
     }
     assert_true(all.dead.opened && all.idle.opened && all.busy.opened);
     run_for(all.asleep, 1200); /* long enough for a look at what is confirmed */
+    run_for(all.loop, 100);    /* likewise, so its links are idle */
     drop_at(dead, 0);
     drop_at(idle, 0);
     all.cut_ms = clock_now_ms();
