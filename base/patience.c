@@ -28,7 +28,12 @@ void patience_set_crowded(bool crowded)
     CHECK((crowded ? setenv(CROWDED, "1", 1) : unsetenv(CROWDED)) == 0);
 }
 
+bool patience_is_crowded(void)
+{
+    return getenv(CROWDED) != NULL;
+}
+
 uint64_t patience_to_open_ms(uint64_t usual_ms)
 {
-    return getenv(CROWDED) ? CROWDED_OPEN_MS : usual_ms;
+    return patience_is_crowded() ? CROWDED_OPEN_MS : usual_ms;
 }

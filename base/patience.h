@@ -17,6 +17,7 @@ uint64_t patience_at_least_ms(uint64_t usual_ms);
 /* The ranks of a large site dial all at once, and one thread answers them in turn. If they gave up
  * as early as usual, it would work only for those who have left. Like patience_set. */
 void patience_set_crowded(bool crowded);
+bool patience_is_crowded(void);
 uint64_t patience_to_open_ms(uint64_t usual_ms);
 
 #endif

@@ -15,6 +15,8 @@
 #include "launch/launch.h"
 
 #define TICK_MS 100
+/* A tick looks at every rank. */
+#define CROWDED_TICK_MS 300
 #define DOOR_MS 50 /* between looks whether the front door is there */
 #define SYNC_MS 100
 #define REPORT_MS 2000
@@ -413,7 +415,8 @@ static int begin(struct shell *s, struct err *err)
     if (rundir_stop_asked(s->run.path, who)) /* the coordinator before this one died over it */
         shell_stop_asked(s, who);
     shell_report(s, "running");
-    timer_start(s->loop, TICK_MS, TICK_MS, shell_tick, s);
+    uint64_t tick_ms = patience_is_crowded() ? CROWDED_TICK_MS : TICK_MS;
+    timer_start(s->loop, tick_ms, tick_ms, shell_tick, s);
     timer_start(s->loop, SYNC_MS, SYNC_MS, shell_sync, s);
     timer_start(s->loop, REPORT_MS, REPORT_MS, on_report_timer, s);
     return 0;

@@ -9,6 +9,7 @@
 #include <string.h>
 #include <time.h>
 
+#include "base/patience.h"
 #include "net/tls.h"
 
 #if OPENSSL_VERSION_NUMBER < 0x30000000L
@@ -87,6 +88,15 @@ static BIO *memory_bio(struct tls *t)
 }
 
 /* ---- life ---- */
+/* A large run begins with thousands of handshakes, and a host that prefers P-384 triples their
+ * cost. P-256 is as strong as the certificates. From 3.5 on, OpenSSL's own choice is quick and
+ * post-quantum, so it stays. */
+static void offer_quick_key(SSL *ssl)
+{
+    if (patience_is_crowded() && OpenSSL_version_num() < 0x30500000UL)
+        (void)SSL_set1_groups_list(ssl, "P-256:X25519:P-384:P-521"); /* or the host's list stays */
+}
+
 int tls_new(const struct identity *identity, bool accepted, const char *server_name,
             struct wire *wire, struct tls **out, struct err *err)
 {
@@ -107,6 +117,8 @@ int tls_new(const struct identity *identity, bool accepted, const char *server_n
         return err_set(err, ERR_NO_MEMORY, "no memory for a TLS session");
     }
     SSL_set_bio(t->ssl, b, b);
+    if (!accepted)
+        offer_quick_key(t->ssl);
     if (accepted)
         SSL_set_accept_state(t->ssl);
     else

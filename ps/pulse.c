@@ -7,6 +7,7 @@
 #include <time.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 
 #define REDIAL_MS 2000
 
@@ -122,7 +123,8 @@ static int start(struct pulse *p, struct err *err)
     if (rc != 0)
         return err_errno(err, rc, "cannot read the CPU time of a thread");
     TRY(loop_new(&p->loop, err));
-    timer_start(p->loop, PULSE_LOOK_MS, PULSE_LOOK_MS, look, p);
+    uint64_t look_ms = patience_is_crowded() ? HEARTBEAT_MS : PULSE_LOOK_MS;
+    timer_start(p->loop, PULSE_LOOK_MS, look_ms, look, p);
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
