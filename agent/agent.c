@@ -236,6 +236,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         log_warn(&a->log, "%s", err.text);
     free(m);
     a->joined = a->accepted = true;
+    a->cadence = (struct cadence){0};
     a->leader.has_view = false;
     a->lost_since_ms = 0;
     if (!launch_variables_read().host_address)
@@ -336,6 +337,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         on_view(a, msg);
     } else if (type == MSG_PLAN) {
         a->embedded = ((const struct msg_plan *)msg)->embedded;
+    } else if (type == MSG_CADENCE) {
+        a->cadence = cadence_begin(((const struct msg_cadence *)msg)->seconds, a->hello.who.index,
+                                   loop_now_ms(a->loop));
     } else if (type == MSG_MANIFEST) {
         failpoint(FAIL_AGENT_MANIFEST);
         if (a->publisher)
@@ -433,8 +437,12 @@ static void keep_seals(const struct agent *a)
 void agent_beat(void *arg)
 {
     struct agent *a = arg;
-    struct msg_heartbeat m = {.who = a->hello.who, .progress = endings_scripts_work(a)};
-    agent_tell(a, MSG_HEARTBEAT, &m);
+    a->scripts_worked |= endings_scripts_work(a);
+    if (cadence_due(&a->cadence, loop_now_ms(a->loop))) {
+        struct msg_heartbeat m = {.who = a->hello.who, .progress = a->scripts_worked};
+        agent_tell(a, MSG_HEARTBEAT, &m);
+        a->scripts_worked = false;
+    }
     oom_look(&a->children.oom, loop_now_ms(a->loop));
     shm_hold_on(&a->shm, a->run.job, a->run.sockets);
     keep_seals(a);

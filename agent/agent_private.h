@@ -10,6 +10,7 @@
 #include "agent/segments.h"
 #include "agent/world.h"
 #include "base/base.h"
+#include "base/cadence.h"
 #include "coordinator/coordinator.h"
 #include "jobs/jobs.h"
 #include "launch/launch.h"
@@ -76,6 +77,8 @@ struct agent {
     bool drain;
     struct process_wishes wishes;
     char start_token[40]; /* of the start of the run that we belong to */
+    struct cadence cadence;
+    bool scripts_worked; /* since the last heartbeat */
     uint64_t lost_since_ms;
     char lost_why[400];
     struct children children;

@@ -3,9 +3,11 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/patience.h"
 #include "client/membership_private.h"
 
 #define TICK_MS 50
+#define CROWDED_TICK_MS 200 /* less than a line of metrics waits for the values of ranks */
 /* of the weights' bytes: what a rank's links carry both ways before they count */
 #define WARM_PART 32
 /* pulls are small, and a shard that was not ready yet knows nothing of them */
@@ -256,6 +258,8 @@ static void heartbeat(void *arg, struct msg_heartbeat *beat)
     beat->wan_sent_bytes = ps_peers_wan_bytes(m->peers);
     beat->progress = atomic_load(&m->progress);
     uint32_t needed = m->offer.ops->heartbeat(m->offer.arg, beat);
+    if (m->is.have_plan && beat->version >= m->is.plan.rounds) /* the end of the run waits for it */
+        ps_member_beat_often(m->member);
     stuck.slots = ps_peers_stuck(m->peers, needed, &stuck.ms);
     if (stuck.slots)
         membership_send(m, MSG_STUCK, &stuck, NULL, 0);
@@ -359,7 +363,8 @@ static int open_links(struct membership *m, struct err *err)
 static int start(struct membership *m, struct err *err)
 {
     TRY(open_links(m, err));
-    timer_start(m->is.loop, TICK_MS, TICK_MS, on_tick, m);
+    uint64_t tick_ms = patience_is_crowded() ? CROWDED_TICK_MS : TICK_MS;
+    timer_start(m->is.loop, tick_ms, tick_ms, on_tick, m);
     /* Signals are for the trainer's own threads. */
     sigset_t all, before;
     sigfillset(&all);

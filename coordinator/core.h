@@ -318,6 +318,8 @@ struct site_wait {
     uint64_t left_ms;
 };
 struct site_wait core_site_wait(const struct core *c, unsigned site);
+/* Between two heartbeats of a process that has joined. */
+uint16_t core_beat_seconds(const struct core *c, struct process_id who);
 /* For how long the open step has waited, if an event "waiting" holds for that site; else 0. */
 uint64_t core_waiting_ms(const struct core *c, unsigned site);
 bool core_is_waiting(const struct core *c); /* the newest event "waiting" still holds */

@@ -18,6 +18,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/cadence.h"
 
 enum { NAME_LEASES = 6, EXPORT_LEASES = 60, BACK_DOUBLINGS = 6 };
 #define MOVES_BYTES 32768 /* fewer are handshakes and questions */
@@ -452,6 +453,18 @@ bool silence_ends_stop(const struct core *c)
 {
     return c->stopping &&
            c->now_ms - c->silence.moved_ms >= MAX(hangs_stall_ms(c), 3 * c->silence.longest_ms);
+}
+
+/* The first agent stands for its site, and the first rank often evaluates or saves alone. */
+uint16_t core_beat_seconds(const struct core *c, struct process_id who)
+{
+    if ((who.role != ROLE_WORKER && who.role != ROLE_AGENT) || who.index == 0)
+        return 1;
+    /* Heartbeats also carry the progress within a step. Those of further agents do nothing else. */
+    uint64_t deadline_ms = c->config.step_ms ? c->config.step_ms : hangs_stall_ms(c);
+    if (who.role == ROLE_WORKER)
+        deadline_ms = MIN(deadline_ms, silence_ms(c));
+    return cadence_seconds(c->next.gang[who.site].ranks, deadline_ms);
 }
 
 uint64_t core_waiting_ms(const struct core *c, unsigned site)

@@ -216,6 +216,14 @@ void shell_tell_gang(struct shell *s, struct process_id joined)
     free(m);
 }
 
+static void tell_cadence(struct shell *s, const struct member *to)
+{
+    struct err err = ERR_INIT;
+    const struct msg_cadence m = {core_beat_seconds(s->core, to->who)};
+    if (m.seconds > 1 && link_send(to->link, MSG_CADENCE, 0, &m, NULL, 0, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+}
+
 bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
                 const uint8_t *payload, size_t size)
 {
@@ -245,6 +253,7 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
         return fails;
     }
     admit(s, me, m);
+    tell_cadence(s, me);
     if (m->who.role == ROLE_AGENT) {
         core_on_brings(s->core, loop_now_ms(s->loop), m->who.site, me->brings, s->out);
         shell_run(s);

@@ -259,6 +259,11 @@ static void code_failed(struct codec *c, struct msg_failed *m)
     text(c, m->text, sizeof m->text);
 }
 
+static void code_cadence(struct codec *c, struct msg_cadence *m)
+{
+    u16(c, &m->seconds);
+}
+
 static void code_heartbeat(struct codec *c, struct msg_heartbeat *m)
 {
     process(c, &m->who);
@@ -475,7 +480,7 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
     X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
     X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice) \
-    X(MSG_FETCH, fetch) X(MSG_PIECE, piece) X(MSG_MIRROR, mirror)
+    X(MSG_FETCH, fetch) X(MSG_PIECE, piece) X(MSG_MIRROR, mirror) X(MSG_CADENCE, cadence)
 /* clang-format on */
 #define SHIM(type, word)                             \
     static void any_##word(struct codec *c, void *m) \

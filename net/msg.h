@@ -96,6 +96,7 @@ enum msg_type {
     MSG_FETCH,
     MSG_PIECE,
     MSG_MIRROR,
+    MSG_CADENCE,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -304,6 +305,10 @@ struct msg_heartbeat {
      * that it wrote, calls of a trainer in its step. Of an agent: 1 if its scripts have computed
      * or printed since its last heartbeat. */
     uint64_t progress;
+};
+/* coordinator -> ranks and agents of a large site: the time between heartbeats over this link */
+struct msg_cadence {
+    uint16_t seconds;
 };
 struct msg_leave {
     struct process_id who;

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/cadence.h"
 #include "base/patience.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
@@ -27,9 +28,10 @@ struct ps_member {
     char lost_why[400]; /* the last attempt's */
     const char *agent_socket;
     bool agent_there;
-    struct timer *retry; /* NULL: coordinator and agent are there */
+    struct timer *retry;       /* NULL: coordinator and agent are there */
     struct msg_heartbeat beat; /* the newest, and when it was sent */
     uint64_t beat_ms;
+    struct cadence cadence;
     struct pulse *pulse; /* NULL: no coordinator has offered to take it yet */
 };
 
@@ -87,6 +89,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         return;
     }
     m->joined = true;
+    ps_member_beat_often(m); /* this coordinator may have another deadline */
     m->features = peer->features;
     m->link_lost_ms = 0;
     start_pulse(m);
@@ -98,7 +101,10 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
 {
     struct ps_member *m = arg;
     (void)link;
-    if (!m->ended)
+    if (type == MSG_CADENCE)
+        m->cadence = cadence_begin(((const struct msg_cadence *)msg)->seconds,
+                                   m->config.hello->who.index, loop_now_ms(m->config.loop));
+    else if (!m->ended)
         m->config.message(m->config.arg, type, msg, payload, payload_size);
 }
 
@@ -198,8 +204,14 @@ static void on_beat(void *arg)
     m->beat = (struct msg_heartbeat){.who = m->config.hello->who};
     m->config.heartbeat(m->config.arg, &m->beat);
     m->beat_ms = loop_now_ms(m->config.loop);
-    ps_member_send(m, MSG_HEARTBEAT, 0, &m->beat, NULL, 0);
+    if (cadence_due(&m->cadence, m->beat_ms))
+        ps_member_send(m, MSG_HEARTBEAT, 0, &m->beat, NULL, 0);
     pulse_beat(m->pulse, &m->beat);
+}
+
+void ps_member_beat_often(struct ps_member *m)
+{
+    m->cadence = (struct cadence){0};
 }
 
 void ps_member_works(struct ps_member *m)

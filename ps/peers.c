@@ -35,7 +35,7 @@ struct peer {
 struct ps_peers {
     struct ps_peers_config config;
     size_t queue_max;
-    uint32_t unwanted; /* bit per slot */
+    uint32_t unwanted;    /* bit per slot */
     struct timer *redial; /* NULL: no link is missing */
     struct log_few few;
     struct peer peer[SLOTS_LIMIT];

@@ -139,6 +139,8 @@ void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, cons
 /* While the loop is busy, a thread of its own sends the heartbeats (pulse.h). This tells it that a
  * piece of work is done, which may then go on for any time. Cheap: for every block. */
 void ps_member_works(struct ps_member *m);
+/* A heartbeat each second again, also if the coordinator has asked for fewer (MSG_CADENCE). */
+void ps_member_beat_often(struct ps_member *m);
 /* For an event, when that link ended because nothing passed. */
 void ps_member_silence(struct ps_member *m, struct process_id to, const struct link *link);
 

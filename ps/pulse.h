@@ -16,7 +16,7 @@
 
 /* ---- the decision, a pure function ---- */
 struct pulse_signs {  /* of the loop's thread */
-    uint64_t beat_ms; /* when it last sent a heartbeat itself */
+    uint64_t beat_ms; /* when it last sent a heartbeat itself, or found none due */
     uint64_t works;   /* pieces of long work that it has finished */
     uint64_t cpu_ns;
 };

@@ -39,6 +39,23 @@ def environment_of(pid):
         return set()
 
 
+def pid_of_rank(folder, rank):
+    found, = (pid for pid, words in harness.command_lines() if words[0].endswith(b"stub_rank")
+              and {f"VIADUCT_RUN={folder}", f"RANK={rank}"} <= environment_of(pid))
+    return found
+
+
+def test_rare_heartbeats_keep_one_site_and_reveal_a_stopped_rank_of_another(workspace):
+    run = StubRun(workspace, [site("a", 2, 65), site("b", 2, 66)], (100, 100, 6), held=[3])
+    run.reach(3)
+    os.kill(pid_of_rank(run.dir, 65), signal.SIGSTOP)
+    run.wait_for(lambda: harness.events(run.dir, "dead"))
+    run.release(3)
+    run.completes()
+    dead, = harness.events(run.dir, "dead")
+    assert "no heartbeat in time" in dead["text"] and " b/" in dead["who"], run.story()
+
+
 def test_a_joined_site_of_more_than_64_ranks_with_servers_on_both_nodes(workspace):
     sites = [hub(ps_shards=2), site("a", 2, 66, via="join", ps_nodes=2),
              site("b", 1, 1, via="join", ps_shards=0)]
@@ -51,9 +68,7 @@ def test_a_joined_site_of_more_than_64_ranks_with_servers_on_both_nodes(workspac
     run.wait_for(lambda: copies(run) == [{0: True, 2: False}, {1: True, 3: False}])
     found = servers(workspace / "a")
     assert {slot: node for slot, (_, node) in found.items()} == {2: 0, 3: 1}
-    last, = (pid for pid, words in harness.command_lines() if words[0].endswith(b"stub_rank")
-             and {f"VIADUCT_RUN={workspace}/a", "RANK=65"} <= environment_of(pid))
-    os.kill(last, signal.SIGKILL)
+    os.kill(pid_of_rank(workspace / "a", 65), signal.SIGKILL)
     os.kill(found[3][0], signal.SIGKILL)
     run.wait_for(lambda: len(harness.events(run.dir, "dead")) >= 2)
     run.release(3)

@@ -45,6 +45,22 @@ static void the_silence_of_the_last_rank_restarts_its_site(void **state)
     assert_true(rank_of(0).instance == 1 && rank_of(1).instance == 2);
 }
 
+static void only_further_ranks_and_agents_of_a_large_site_beat_rarely(void **state)
+{
+    (void)state;
+    config.silence_ms = 60000;
+    large_site_trains();
+    assert_int_equal(core_beat_seconds(core, large_rank(1)), 20);
+    assert_int_equal(core_beat_seconds(core, (struct process_id){ROLE_AGENT, 1, 1, 0}), 60);
+    assert_int_equal(core_beat_seconds(core, large_rank(0)), 1);
+    assert_int_equal(core_beat_seconds(core, (struct process_id){ROLE_AGENT, 1, 0, 0}), 1);
+    assert_int_equal(core_beat_seconds(core, (struct process_id){ROLE_PS, 1, 1, 1}), 1);
+    assert_int_equal(core_beat_seconds(core, (struct process_id){ROLE_WORKER, 0, 1, 1}), 1);
+    config.step_ms = 15000;
+    restart(false);
+    assert_int_equal(core_beat_seconds(core, large_rank(1)), 5);
+}
+
 static void a_restarted_coordinator_knows_the_large_site(void **state)
 {
     (void)state;
@@ -111,6 +127,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         OWN_TEST(the_silence_of_the_last_rank_restarts_its_site),
+        OWN_TEST(only_further_ranks_and_agents_of_a_large_site_beat_rarely),
         OWN_TEST(a_restarted_coordinator_knows_the_large_site),
         OWN_TEST(a_joined_site_works_when_its_last_rank_is_there),
         OWN_TEST(only_its_own_agent_can_say_that_a_server_is_gone),

@@ -66,6 +66,14 @@ static void saved_keep_and_notice_arrive(void **state)
     assert_memory_equal(&out, &notice, sizeof notice);
 }
 
+static void a_cadence_arrives(void **state)
+{
+    (void)state;
+    static struct msg_cadence in = {300}, out;
+    assert_int_equal(there_and_back(MSG_CADENCE, &in, &out), 2);
+    assert_int_equal(out.seconds, in.seconds);
+}
+
 static void the_messages_of_a_hub_arrive(void **state)
 {
     (void)state;
@@ -109,6 +117,7 @@ int main(void)
         cmocka_unit_test(totals_have_their_own_part_only_in_such_runs),
         cmocka_unit_test(a_plan_says_it_in_one_bit),
         cmocka_unit_test(saved_keep_and_notice_arrive),
+        cmocka_unit_test(a_cadence_arrives),
         cmocka_unit_test(the_messages_of_a_hub_arrive),
         cmocka_unit_test(a_mirror_has_a_step_that_a_run_can_reach),
     };
