@@ -19,6 +19,8 @@ import compare  # noqa: E402
 PORT = 7000
 START_S, STEP_S = 300, 1        # a run that takes longer hangs
 MOST_APART = 0.7                # sites that train alone are about 1 apart
+# As a rank of Viaduct sets them for itself, so that a step costs all systems the same.
+KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(256 << 20)}
 Json = dict[str, Any]
 
 
@@ -75,7 +77,7 @@ def _system(name: str, job: Json, setting: Json, sites: Pinned, folder: Path) ->
     system.script, system.setting, usual = HERE / f"site_{name}.py", setting, system.environment
     system.environment = lambda site, **more: {
         **usual(site, **more), "PYTHONPATH": str(HERE), "LINKS_JOB": json.dumps(job),
-        "LINKS_SETTING": json.dumps(setting)}
+        "LINKS_SETTING": json.dumps(setting), **({} if name == "viaduct" else KEEP_MEMORY)}
     return system
 
 
@@ -89,8 +91,17 @@ def _wait(system: Any, limit_s: float) -> list[Json]:
     return [json.loads(path.read_text()) for path in paths]
 
 
+def _synchronous(job: Json) -> Json:
+    done = subprocess.run([ROOT / "build/venv-oracle/bin/python", HERE / "synchronous.py",
+                           json.dumps(job)], env={**os.environ, **KEEP_MEMORY}, check=True,
+                          stdout=subprocess.PIPE)
+    return dict(json.loads(done.stdout))
+
+
 def train(name: str, job: Json, setting: Json, wire: Wire | None, folder: Path) -> Json:
     """The logs stay in `folder` until the next run."""
+    if name == "synchronous":
+        return _synchronous(job)
     if name != "viaduct":
         subprocess.run(["bash", str(ROOT / "bench/rivals.sh"), "--install"], check=True)
     shutil.rmtree(folder, ignore_errors=True)
