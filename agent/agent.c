@@ -237,7 +237,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     free(m);
     a->joined = a->accepted = true;
     a->cadence = (struct cadence){0};
-    a->leader.has_view = false;
+    leader_joined(a, peer);
     a->lost_since_ms = 0;
     if (!launch_variables_read().host_address)
         link_own_host(link, a->children.host_address, sizeof a->children.host_address);

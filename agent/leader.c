@@ -111,6 +111,15 @@ void leader_store(struct agent *a)
     l->has_news = !l->busy;
 }
 
+void leader_joined(struct agent *a, const struct msg_hello *coordinator)
+{
+    struct leader *l = &a->leader;
+    struct msg_mirror m = {.generation = l->mirror.generation, .step = l->mirror.step};
+    l->has_view = false;
+    if (l->number && m.step && coordinator->features & FEATURE_MIRROR)
+        agent_tell(a, MSG_MIRROR, &m);
+}
+
 void leader_heard(struct agent *a, const struct msg_mirror *m)
 {
     a->leader.mirror = (struct mirror){m->generation, m->step ? m->step : a->leader.mirror.step};

@@ -27,7 +27,7 @@ struct takeover {
     uint32_t leader;
     uint8_t needed;   /* any of them may have the newest state */
     uint8_t optional; /* needed only while the sites that are there lack `step` */
-    uint64_t step;    /* committed, as far as the site that took over has heard */
+    uint64_t step;    /* committed, as far as the sites that have joined have heard */
 };
 int takeover_read(const char *run_dir, struct takeover *out, struct err *err);
 int takeover_write(const char *run_dir, const struct takeover *t, struct err *err);

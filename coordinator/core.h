@@ -307,10 +307,13 @@ struct own_checkpoint {
 struct own_checkpoint core_own_checkpoint(const struct core *c);
 /* Whether a hub should fetch the last checkpoint now. *out gets site, generation and step. */
 bool core_hub_source(const struct core *c, struct msg_saved *out);
-/* That of the configuration, without the sites that were given up since. */
+/* That of the configuration, without the sites that were given up since, and with the step of the
+ * best mirror. */
 const struct takeover *core_takeover(const struct core *c);
 /* What joined sites keep of the log. False: no site has trained in this start. */
 bool core_mirror(const struct core *c, struct msg_mirror *out);
+/* The mirror of a site that joins. True: core_takeover has changed. */
+bool core_on_mirror(struct core *c, const struct msg_mirror *m);
 /* awaited: the run waits for it; left_ms: until one that is away loses its lane, or
  * WAIT_FOREVER_MS */
 struct site_wait {

@@ -12,7 +12,7 @@ struct hub {
     uint8_t leaving;     /* they were drained, and save first */
     uint8_t named;       /* an event has said that the run waits for their checkpoints */
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
-    bool has_begun;      /* after a takeover, some site trains */
+    bool has_begun;      /* after a takeover, the step was compared with the mirror */
 };
 
 /* Step of the site's newest checkpoint; 0: none. */

@@ -75,6 +75,18 @@ void takeover_progress(struct core *c, struct core_out *out)
                    (unsigned long long)t->step, (unsigned long long)c->own.step);
 }
 
+/* The site that took over may have been cut off, and then others have heard of later steps. */
+bool core_on_mirror(struct core *c, const struct msg_mirror *m)
+{
+    struct takeover *t = &c->config.takeover;
+    if (m->generation / LEADER_SPAN >= t->leader || m->step <= t->step ||
+        m->step >= LEADER_OFFERS_OWN || !RULE_TAKEHEARD)
+        return false;
+    t->step = m->step;
+    c->hub.has_begun = false;
+    return true;
+}
+
 const struct takeover *core_takeover(const struct core *c)
 {
     return &c->config.takeover;

@@ -206,7 +206,8 @@ static int listen_all(struct shell *s, struct err *err)
     char address[ADDRESS_LIMIT];
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
-                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES | FEATURE_PULSE;
+                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES | FEATURE_PULSE |
+                        FEATURE_MIRROR;
     snprintf(address, sizeof address, "unix:%s/c", s->run.sockets);
     s->superseded = true;
     TRY(net_listen(s->loop, address, NULL, &s->hello, &shell_link_ops, s, &s->listen_unix, err));

@@ -107,5 +107,6 @@
 #define RULE_TAKEMIRROR RULE(TAKEMIRROR)
 /* a state of an earlier leader does not stand in for a checkpoint of this one */
 #define RULE_TAKEFORK RULE(TAKEFORK)
+#define RULE_TAKEHEARD RULE(TAKEHEARD) /* the mirror of each site that joins counts */
 
 #endif

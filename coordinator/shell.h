@@ -412,7 +412,8 @@ int shell_recall_base(struct shell *s, struct err *err);
 
 /* shell_mirror.c: for a takeover */
 void shell_mirror(struct shell *s);
-void shell_keep_takeover(struct shell *s); /* after a site was given up */
+const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m);
+void shell_keep_takeover(struct shell *s); /* after core_takeover has changed */
 
 /* shell_hub.c: a hub fetches the last checkpoint, and begins where its log says */
 void shell_hub_tick(struct shell *s);

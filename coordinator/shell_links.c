@@ -273,6 +273,7 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
         return NULL;
     case MSG_SAVED: return on_saved(s, me, m);
     case MSG_PIECE: return shell_hub_piece(s, me, m, (struct bytes){payload, size});
+    case MSG_MIRROR: return shell_hear_mirror(s, me, m);
     case MSG_NOTICE: shell_notice(s, me->who, m); return NULL;
     case MSG_FAILED: on_failed(s, me, m); return NULL;
     case MSG_EXITED:

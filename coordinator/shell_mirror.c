@@ -22,6 +22,15 @@ void shell_mirror(struct shell *s)
     }
 }
 
+const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m)
+{
+    if (me->who.role != ROLE_AGENT)
+        return "sends a message that only agents may send";
+    if (core_on_mirror(s->core, m))
+        shell_keep_takeover(s);
+    return NULL;
+}
+
 /* Without the file, the next coordinator only waits for that site again. */
 void shell_keep_takeover(struct shell *s)
 {

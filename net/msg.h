@@ -471,7 +471,8 @@ struct msg_piece {
     char text[TEXT_LIMIT];
 };
 
-/* coordinator of an own loop -> agents of joined sites with FEATURE_MIRROR: where its log stands */
+/* coordinator of an own loop -> agents of joined sites with FEATURE_MIRROR: where its log stands.
+ * After its JOIN, such an agent sends the last one to a hub that has taken over. */
 struct msg_mirror {
     uint32_t generation;
     uint64_t step; /* committed and sealed; 0: as said before */

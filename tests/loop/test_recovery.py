@@ -163,3 +163,24 @@ def test_weights_are_compared_at_the_start_and_then_rarely():
         if drift.is_due(step, compared):
             due.append(compared := step)
     assert due == [0, 1, 100, 200]
+
+
+def test_what_an_earlier_leader_trained_again_replaces_no_later_steps():
+    first = 17 * recovery.LEADER_SPAN
+    a = [label(99, 99), label(100, 100)]
+
+    def alone(step, generation=2):
+        return [{**label(n, 200 + n, generation), "members": [["b", 1]]} for n in (step - 1, step)]
+
+    def choose(at_a, at_b, back=0):
+        return recovery.choose({"a": meets(*at_a, inherits=[1, first]),
+                                "b": meets(*at_b, inherits=[back + 1, first])})
+
+    assert choose(a, alone(60)) == choose(a, alone(60, generation=1)) == (1, 100, 100)
+    # b has got the state, and only a has sealed since
+    assert choose([a[1], label(100, 4, first + 1)], [a[1], *alone(60)]) == (1, 100, 100)
+    assert choose(a, alone(101)) == (2, 301, 101)
+    assert choose(a, alone(60), back=1) == (2, 260, 60)
+    for generation in (9 * recovery.LEADER_SPAN + 1, first + 1):        # of later leaders
+        assert choose(a, alone(60, generation)) == (generation, 260, 60)
+    assert recovery.choose({"a": meets(*a), "b": meets(*alone(60))}) == (2, 260, 60)

@@ -340,6 +340,8 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
         if (w->proc[packet->from]->linked_to == p->pid)
             w->proc[packet->from]->accepted = true;
         core_on_join(c, now_ms, &m->u.join, w->core_out);
+        if (w->k.takeovers && m->u.join.who.role == ROLE_AGENT)
+            takeover_agent_joins(w, p, m->u.join.who.site);
         break;
     case MSG_EXITED: core_on_exited(c, now_ms, &m->u.exited, w->core_out); break;
     case MSG_HEARTBEAT: core_on_heartbeat(c, now_ms, &m->u.heartbeat, w->core_out); break;

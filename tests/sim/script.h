@@ -38,6 +38,8 @@
 #define RULE_ONEROUND RULE(ONEROUND)
 /* and a seal names the one before it, which a kill may have torn */
 #define RULE_SEALAFTER RULE(SEALAFTER)
+/* what an earlier leader trained without a site does not replace later steps of that site */
+#define RULE_TAKESTEPS RULE(TAKESTEPS)
 
 enum {
     SCRIPT_SITES = 3,

@@ -54,6 +54,26 @@ static struct key before_newest_round(const struct note *note)
     return second;
 }
 
+static struct key furthest(const struct note *const *said, const uint8_t *site, unsigned count,
+                           struct key chosen)
+{
+    uint32_t leader = chosen.generation / LEADER_SPAN;
+    const struct state *state = NULL;
+    struct key best = chosen;
+    for (unsigned i = 0; i < count && !state; i++)
+        state = find(said[i]->holds, said[i]->hold_count, chosen);
+    if (!state || leader == said[0]->generation / LEADER_SPAN || !RULE_TAKESTEPS)
+        return chosen;
+    for (unsigned i = 0; i < count; i++)
+        for (unsigned k = 0; k < said[i]->hold_count && !(state->members >> site[i] & 1); k++) {
+            struct key key = said[i]->holds[k].key;
+            if (key.generation / LEADER_SPAN == leader && key_order(key, chosen) < 0 &&
+                key.step >= best.step)
+                best = key.step > best.step ? key : newer(key, best);
+        }
+    return best;
+}
+
 static struct key choose(const struct note *const *said, const uint8_t *site, unsigned count)
 {
     struct key oldest = {0}, newest = {0}, common = {0};
@@ -72,7 +92,8 @@ static struct key choose(const struct note *const *said, const uint8_t *site, un
             common = whole ? newer(common, state->key) : common;
         }
     if (common.generation && RULE_COMMON)
-        return common;
+        return furthest(said, site, count, common);
+    newest = furthest(said, site, count, newest);
     return newest.step == 0 && RULE_FIRST ? (struct key){0} : newest;
 }
 

@@ -151,7 +151,8 @@ void seals_save(struct world *w, struct proc *p, const struct state *state, bool
     at(w, 1000 + chance(w, 200000), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
 }
 
-/* It replaces one of the same step. The one with the lowest key gives way. */
+/* It replaces one of the same step. The one with the lowest key gives way, but never a new one that
+ * has more steps than the next. */
 void seals_publish(struct world *w, struct proc *p, const struct state *state)
 {
     struct state *kept = w->site[p->site].script.checkpoint;
@@ -166,6 +167,9 @@ void seals_publish(struct world *w, struct proc *p, const struct state *state)
             all[place] = all[place - 1];
         all[place] = kept[i];
     }
+    if (key_order(all[SCRIPT_CHECKPOINTS].key, state->key) == 0 &&
+        state->key.step > all[SCRIPT_CHECKPOINTS - 1].key.step)
+        all[SCRIPT_CHECKPOINTS - 1] = all[SCRIPT_CHECKPOINTS];
     memcpy(kept, all, SCRIPT_CHECKPOINTS * sizeof *kept);
     w->kept[state->key.step] |= script_counts(w, p->site);
     trace(w, "site %u has a checkpoint of step %lu", p->site, state->key.step);

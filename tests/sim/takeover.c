@@ -1,4 +1,4 @@
-/* The loss of a hub, what its user and the sites then do, and the invariants T1 to T3. Only one
+/* The loss of a hub, what its user and the sites then do, and the invariants T1 to T3 and T5. Only one
  * leader lives at a time; model/takeover.c has those that run side by side. */
 #include <string.h>
 
@@ -61,11 +61,39 @@ static uint32_t highest_followed(const struct world *w)
     return leader;
 }
 
+/* The old hub has come back for a while, and trained that site alone from its checkpoint. */
+static void train_with_old_hub(struct world *w, unsigned site)
+{
+    struct leaders *l = &w->leaders;
+    struct script_site *s = &w->site[site].script;
+    struct state state =
+        s->checkpoint[0].key.generation ? s->checkpoint[0] : script_first_state(w, site);
+    if (l->follows[site] != l->hub.leader || l->generation_before <= l->hub.leader * LEADER_SPAN ||
+        (l->hub.leader && !l->has_met) || state.key.step + 1 >= w->k.rounds)
+        return;
+    trace(w, "the old hub trains site %u from step %lu", site, state.key.step);
+    kill_site(w, site, "the old hub resumes");
+    script_lose_memory(w, site);
+    w->script.fewer_sites = true;
+    state.key.generation = ++l->generation_before;
+    state.members = (uint8_t)(1U << site);
+    state.ranks = (uint8_t)w->k.ranks[site];
+    s->memory.slot[0] = state;
+    state.after = state.key;
+    state.key.round++;
+    state.chain = hash2(state.chain, state.private_chain);
+    script_end_step(&state);
+    s->memory.slot[1] = state;
+    l->mirror[site] = (struct msg_mirror){state.key.generation, state.after.step};
+}
+
 static void take_over(struct world *w)
 {
     struct leaders *l = &w->leaders;
     unsigned taker = 1 + (unsigned)chance(w, w->k.sites - 1);
     taker = w->site[taker].gone_for_good ? 3 - taker : taker;
+    if (w->k.sites == 3 && hash2(w->seed, 3134) % 6 == 0)
+        train_with_old_hub(w, 3 - taker);
     uint8_t own = (uint8_t)(1U << taker), others = (uint8_t)((1U << w->k.sites) - 2 - own);
     l->alone = l->mirror[taker].generation && odds(w, 400);
     l->hub = (struct takeover){.leader = leader_next(highest_followed(w), taker),
@@ -75,6 +103,8 @@ static void take_over(struct world *w)
     l->taker = taker;
     l->no_hub = l->has_met = false;
     l->given_up = 0;
+    l->heard_step = 0;
+    l->has_told_loss = l->has_trained = false;
     trace(w, "site %u takes over as leader %u at step %lu%s", taker, l->hub.leader, l->hub.step,
           l->alone ? ", alone" : "");
     kill_site(w, 0, "another machine is the hub");
@@ -126,9 +156,36 @@ static void send_mirror(struct world *w, struct proc *p)
     }
 }
 
+static void check_loss_is_told(struct world *w, const struct proc *p)
+{
+    struct leaders *l = &w->leaders;
+    const struct core *c = p->coordinator.core;
+    struct msg_mirror m;
+    if (l->has_trained || p->coordinator.owner != w->log.owner || core_phase(c) >= CORE_DONE ||
+        !core_mirror(c, &m))
+        return;
+    l->has_trained = true;
+    if (core_step(c) < l->heard_step && !l->has_told_loss)
+        violate(w, "T5: the run is at step %lu without a notice, but a site has heard of step %lu",
+                core_step(c), l->heard_step);
+}
+
+/* The mirror follows the JOIN on the same stream. */
+void takeover_agent_joins(struct world *w, struct proc *p, unsigned site)
+{
+    struct leaders *l = &w->leaders;
+    if (p->coordinator.owner != w->log.owner)
+        return;
+    if (l->mirror[site].generation / LEADER_SPAN < l->hub.leader)
+        l->heard_step = MAX(l->heard_step, l->mirror[site].step);
+    if (core_on_mirror(p->coordinator.core, &l->mirror[site]))
+        l->hub = *core_takeover(p->coordinator.core);
+}
+
 /* A site may be lost for good after the notice that named it. Its user gives it up then, too. */
 void takeover_tick(struct world *w, struct proc *p)
 {
+    check_loss_is_told(w, p);
     for (unsigned site = 1; site < w->k.sites && w->leaders.hub.leader; site++) {
         struct site_wait wait = core_site_wait(p->coordinator.core, site);
         if (w->site[site].gone_for_good && wait.awaited && !wait.has_lane && odds(w, 20))
@@ -169,6 +226,7 @@ void takeover_given_up(struct world *w, const struct proc *p, unsigned site)
 
 void takeover_check_loss(struct world *w)
 {
+    w->leaders.has_told_loss = true;
     if (!w->script.any_lost_memory && !w->script.fewer_sites)
         violate(w, "W3: a takeover loses steps, though all sites have their seals");
 }

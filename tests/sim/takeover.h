@@ -11,7 +11,8 @@ struct leaders {
     uint32_t follows[SCRIPT_SITES];
     struct msg_mirror mirror[SCRIPT_SITES];
     /* What the checks know of the present leader. */
-    bool alone, has_met;
+    bool alone, has_met, has_trained, has_told_loss;
+    uint64_t heard_step; /* from earlier leaders, by any site that has joined */
     unsigned taker;
     uint8_t given_up;
     uint32_t generation_before; /* the highest of any earlier leader */
@@ -24,6 +25,7 @@ void takeover_event(struct world *w, const struct event *e);
 bool takeover_follows(const struct world *w, const struct proc *p);
 bool takeover_keeps_seals(const struct world *w, const struct proc *agent); /* at a stop */
 void takeover_tick(struct world *w, struct proc *p);                        /* of a coordinator */
+void takeover_agent_joins(struct world *w, struct proc *p, unsigned site);
 void takeover_heard(struct world *w, unsigned site, struct msg_mirror m);
 uint64_t takeover_offer(uint32_t generation, struct key held); /* recovery.offered */
 void takeover_given_up(struct world *w, const struct proc *p, unsigned site);

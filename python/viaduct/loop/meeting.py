@@ -47,6 +47,12 @@ def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
                            "run has now. Join again with a new token and a new --dir.")
 
 
+def _hear_back(result: Sum) -> None:
+    for note in result.notes.values():
+        if note.kind == MEET and note.said.get("back"):
+            origin.hear_back(int(note.said["back"][0]))
+
+
 class Meeting:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
@@ -148,6 +154,12 @@ class Meeting:
         is_own = label["steps_of"] == name and dict(label["members"])[name] <= self._site.data_size
         return {} if is_own else {"borrows": True}
 
+    def _inherits(self) -> dict[str, list[int]]:
+        """After a takeover: the range of generations whose steps must not be lost."""
+        generation = self._exchanges.link.generation
+        first = generation - generation % recovery.LEADER_SPAN
+        return {"inherits": [origin.heard_back() + 1, first]} if first else {}
+
     def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
         piece, data, spec = None, b"", self._settings.shared()
@@ -162,7 +174,10 @@ class Meeting:
                           for key, label in self._held().items()],
                 "after": self._keeper.after,
                 "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
-                "back": back, "piece": piece, "spec": spec, **self._borrows()}, data), totals)
+                "back": back, "piece": piece, "spec": spec, **self._borrows(),
+                **self._inherits()}, data), totals)
+            if not back and self._site.rank == 0:
+                _hear_back(result)
             _check_one_spec(result, spec, self._settings.hub)
             if result.notes[self._settings.site].kind == LEAVE:     # given before the restart
                 self._answer_if_over(result)

@@ -1,4 +1,4 @@
-"""What `viaduct run --from` leaves in the run directory. Joined machines have none of it."""
+"""What `viaduct run --from` leaves in the run directory. Joined machines only hear of it."""
 from __future__ import annotations
 
 import contextlib
@@ -26,6 +26,24 @@ def went_back(generation: int) -> list[int] | None:
     numbers = [int(word) for word in text.split()]
     # After the loss of the log, generations are counted again.
     return numbers if numbers[0] < generation else None
+
+
+def _heard_folder() -> Path:
+    return Path(os.environ["VIADUCT_RUN"], "state")
+
+
+def hear_back(generation: int) -> None:
+    """A joined site keeps the first number of went_back(), which a takeover would lose.
+
+    In the name of an empty file, so that a kill cannot tear it.
+    """
+    (_heard_folder() / f"heard-back-{generation}").touch()
+
+
+def heard_back() -> int:
+    """0: the site knows of no `--resume --from`."""
+    numbers = [path.name.rpartition("-")[2] for path in _heard_folder().glob("heard-back-*")]
+    return max(map(int, filter(str.isdecimal, numbers)), default=0)
 
 
 def load_weights(site: Site) -> bool:

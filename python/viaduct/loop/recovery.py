@@ -93,6 +93,21 @@ def _without_void(said: Said) -> Said:
             for site, note in said.items()}
 
 
+def _furthest(said: Said, chosen: Key, members: Collection[str]) -> Key:
+    """After a takeover: `chosen`, or more steps of a site that had no part in it.
+
+    An earlier leader may have come back, and trained some sites again from a checkpoint. `inherits`
+    of a note has the generations that count: after the last `--from`, before the present leader.
+    """
+    spans = [note["inherits"] for note in said.values() if "inherits" in note]
+    if not spans or chosen[0] >= spans[0][1]:
+        return chosen
+    first = max(chosen[0] - chosen[0] % LEADER_SPAN, *(span[0] for span in spans))
+    left_out = [(k[0], k[1], k[2]) for site, note in said.items() if site not in members
+                for k, *_ in note["holds"] if first <= k[0] and tuple(k) < chosen]
+    return max([chosen, *left_out], key=lambda key: (key[2], key))
+
+
 def choose(said: Said) -> Key | None:
     """The state that all sites go on from; None: the script's first.
 
@@ -114,6 +129,8 @@ def choose(said: Said) -> Key | None:
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
     chosen = max(whole or members, default=None)
+    if chosen:
+        chosen = _furthest(said, chosen, members[chosen])
     # Before the first step, a site without a seal is no loss: it can make its own first state.
     return chosen if whole or (chosen and chosen[2]) else None
 

@@ -13,6 +13,7 @@ enum { SITES = 2, LEADERS = 3, ALL_SITES = 3, TABLE_BITS = 22 };
 /* Ordered as in recovery.py: by leader, then by time. number 0 and time 0: none. */
 struct held {
     uint8_t number, time, step, history; /* history: two bits for each step */
+    uint8_t members;
 };
 struct site {
     uint8_t follows, mirror; /* a leader's place; a step */
@@ -110,7 +111,7 @@ static void seal(struct search *s, struct world *w, unsigned at, uint8_t sites, 
     struct leader *l = &w->leader[at];
     state.number = holds(s, TAKEABOVE) ? l->number : 0;
     state.time = ++l->time;
-    l->training = sites;
+    l->training = state.members = sites;
     for (unsigned i = 0; i < SITES; i++) {
         if (!(sites >> i & 1))
             continue;
@@ -152,13 +153,34 @@ static uint8_t awaited(const struct search *s, const struct world *w, unsigned a
     return wanted & (uint8_t)~sites;
 }
 
+/* Its leader went back below it, and made `later` without site i. */
+static bool was_left_out(struct held h, unsigned i, struct held later)
+{
+    return h.number == later.number && h.step > later.step && !(later.members >> i & 1);
+}
+
+/* recovery._furthest */
+static struct held furthest(const struct world *w, uint8_t sites, struct held newest)
+{
+    struct held best = newest;
+    for (unsigned i = 0; i < 2 * SITES; i++) {
+        struct held h = i % 2 ? w->site[i / 2].seal : w->site[i / 2].checkpoint;
+        if (sites >> (i / 2) & 1 && was_left_out(h, i / 2, newest) && h.step >= best.step)
+            best = h.step > best.step ? h : newer(h, best);
+    }
+    return best;
+}
+
 static void check_meeting(struct search *s, const struct world *w, unsigned at, uint8_t sites,
                           struct held chosen)
 {
     const struct leader *l = &w->leader[at];
     for (unsigned i = 0; i < SITES && at > 0; i++) {
         const struct site *other = &w->site[i];
-        bool has_newer = key_of(newest_of(other)) > key_of(chosen);
+        struct held its = newest_of(other);
+        bool has_newer = its.number == chosen.number && its.step != chosen.step
+                             ? its.step > chosen.step
+                             : key_of(its) > key_of(chosen);
         if (!l->has_met && !l->alone && has_newer)
             s->violation = "T2: a takeover loses a state that a site still has";
         if (!l->has_met && sites != ALL_SITES && chosen.step < l->floor &&
@@ -177,6 +199,8 @@ static void meet(struct search *s, struct world w, unsigned at, uint8_t sites)
     struct held chosen = {0};
     for (unsigned i = 0; i < SITES; i++)
         chosen = sites >> i & 1 ? newer(chosen, newest_of(&w.site[i])) : chosen;
+    if (chosen.number < l->number && holds(s, TAKESTEPS))
+        chosen = furthest(&w, sites, chosen);
     if (l->training & sites)
         chosen = w.site[(l->training & sites) >> 1].seal;
     else if (awaited(s, &w, at, sites))

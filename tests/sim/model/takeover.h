@@ -6,9 +6,9 @@
 #include <stdint.h>
 
 /* The first four are those of coordinator/rules.h. TAKESITE: a leader's number contains its site.
- * TAKEPROMISE: a site never follows a lower leader again. */
+ * TAKEPROMISE: a site never follows a lower leader again. TAKESTEPS: see ../script.h. */
 #define TAKEOVER_RULES(X) \
-    X(TAKEABOVE) X(TAKEWAITS) X(TAKEMIRROR) X(TAKEFORK) X(TAKESITE) X(TAKEPROMISE)
+    X(TAKEABOVE) X(TAKEWAITS) X(TAKEMIRROR) X(TAKEFORK) X(TAKESITE) X(TAKEPROMISE) X(TAKESTEPS)
 #define TAKEOVER_RULE(name) name,
 enum takeover_rule { TAKEOVER_RULES(TAKEOVER_RULE) TAKEOVER_RULE_COUNT };
 
