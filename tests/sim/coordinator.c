@@ -352,9 +352,10 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
         double norms[SIM_BLOCKS];
         static uint32_t bins[MAGNITUDE_BINS];
         memcpy(norms, packet->payload.v, sizeof norms);
-        memset(bins, 0, sizeof bins);
         magnitude_count(bins, packet->payload.weight, packet->payload.weight_count);
         core_on_prepared(c, now_ms, packet->from_id, &m->u.prepared, norms, bins, w->core_out);
+        if (packet->payload.weight_count) /* few reports have any, and the table is large */
+            memset(bins, 0, sizeof bins);
         break;
     }
     case MSG_SAVED: core_on_saved(c, now_ms, packet->from_id, &m->u.saved, w->core_out); break;
