@@ -49,6 +49,8 @@ int enrol_outdate(const char *run_dir, const char *site, struct err *err);
 bool enrol_is_outdated(const char *run_dir, const char *site);
 /* As `instance` of who spends a token: it only changes over to a new hub, and stays out of date. */
 #define ENROL_KEEPS_SPEC 1
+int enrol_spend_keeping_spec(const char *run_dir, const char *site, const char *secret,
+                             struct err *err);
 /* What a token says, without using it. */
 int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *err);
 /* Puts the token's certificate into dir/state/tls, so that identity_load(.., ROLE_JOIN, ..) finds

@@ -208,12 +208,20 @@ int enrol_make_token(const char *run_dir, const char *job, const struct job_spec
     return make_token(run_dir, job, spec, site, another, path, err);
 }
 
-int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err)
+int enrol_spend_keeping_spec(const char *run_dir, const char *site, const char *secret,
+                             struct err *err)
 {
     char path[700];
     TRY(check_secret(run_dir, site, secret, path, err));
     if (unlink(path) != 0)
         return err_errno(err, errno, "cannot mark the token %s as used", path);
+    return 0;
+}
+
+int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err)
+{
+    char path[700];
+    TRY(enrol_spend_keeping_spec(run_dir, site, secret, err));
     TRY(path_in(path, run_dir, OUTDATED_FILE, site, err));
     unlink(path);
     return 0;

@@ -304,15 +304,14 @@ static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m)
     struct msg_enrolled reply = {0};
     void *image = NULL;
     size_t size = 0;
-    bool stays_outdated = who->instance == ENROL_KEEPS_SPEC && enrol_is_outdated(s->run.path, site);
     int rc = strcmp(m->site, site) == 0
                  ? enrol_pack(s->run.path, site, s->job.spec.worker.program, &image, &size, &err)
                  : err_set(&err, ERR_DENIED, "the token belongs to another site");
     if (rc == 0)
         /* last: what it could not buy leaves it good */
-        rc = enrol_spend(s->run.path, site, m->secret, &err);
-    if (rc == 0 && stays_outdated)
-        rc = enrol_outdate(s->run.path, site, &err);
+        rc = who->instance == ENROL_KEEPS_SPEC
+                 ? enrol_spend_keeping_spec(s->run.path, site, m->secret, &err)
+                 : enrol_spend(s->run.path, site, m->secret, &err);
     snprintf(reply.name, sizeof reply.name, "%s", s->job.spec.name);
     struct bytes payload = {image, size};
     struct msg_failed refused = {.who = {.role = ROLE_COORDINATOR}, .code = err.code};
