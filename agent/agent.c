@@ -61,7 +61,7 @@ void agent_end_if_done(struct agent *a)
         leader_keep_seals(a);
     } else if (a->told_to_stop && a->job.spec.own_loop && a->end_rank > a->first_rank) {
         segments_end_seals(a->run.job, &a->job.spec, a->site_index);
-        shm_keep(&a->shm, 0);
+        leader_protect(a, 0);
     }
     struct msg_leave m = {.who = a->hello.who};
     agent_tell(a, MSG_LEAVE, &m);
@@ -431,7 +431,7 @@ static void keep_seals(const struct agent *a)
 {
     const struct job_spec *spec = &a->job.spec;
     if (spec->own_loop && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
-        shm_keep(&a->shm, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
+        leader_protect(a, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
 }
 
 void agent_beat(void *arg)

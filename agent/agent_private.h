@@ -136,7 +136,8 @@ bool leader_has_changed(const struct agent *a);
 void leader_look(struct agent *a); /* ends this agent if so */
 void leader_joined(struct agent *a, const struct msg_hello *coordinator);
 void leader_heard(struct agent *a, const struct msg_mirror *m);
-void leader_store(struct agent *a); /* the mirror, if that is due */
+void leader_store(struct agent *a);                           /* the mirror, if that is due */
+void leader_protect(const struct agent *a, uint32_t seconds); /* as shm_keep */
 bool leader_needs_seals(const struct agent *a);
 void leader_keep_seals(const struct agent *a);
 void leader_end(struct agent *a); /* before the loop is freed */

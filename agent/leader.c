@@ -25,6 +25,8 @@ int leader_begin(struct agent *a, struct err *err)
          nanosleep(&(struct timespec){0, LOOK_NS}, NULL)) {
         TRY(promise_read(a->run.path, &p, err));
         a->leader.number = p.leader;
+        if (p.leader)
+            shm_mark_taken_over(a->run.job);
         if (!promise_is_pending(&p))
             return 0;
     }
@@ -137,6 +139,13 @@ bool leader_needs_seals(const struct agent *a)
         return false;
     return a->told_to_stop ? !l->has_view || a->view.generation != l->mirror.generation
                            : !a->joined;
+}
+
+/* A host has one protection per run. A site of the first leader must not end that of a later. */
+void leader_protect(const struct agent *a, uint32_t seconds)
+{
+    if (a->leader.number || !shm_is_taken_over(a->run.job))
+        shm_keep(&a->shm, seconds);
 }
 
 void leader_keep_seals(const struct agent *a)

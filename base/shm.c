@@ -222,6 +222,28 @@ void shm_let_go(struct shm_hold *h)
     *h = (struct shm_hold){0};
 }
 
+static void mark_path(const char *job, char out[PATH_MAX])
+{
+    snprintf(out, PATH_MAX, SHM "/" PREFIX "%.*s-taken-over", JOB_MAX, job);
+}
+
+void shm_mark_taken_over(const char *job)
+{
+    char path[PATH_MAX];
+    mark_path(job, path);
+    int fd = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+    if (fd >= 0)
+        close(fd);
+}
+
+bool shm_is_taken_over(const char *job)
+{
+    char path[PATH_MAX];
+    struct stat st;
+    mark_path(job, path);
+    return lstat(path, &st) == 0 && st.st_uid == geteuid();
+}
+
 /* ---- what is left ---- */
 static void remove_from(const char *dir, const char *prefix)
 {

@@ -5,6 +5,7 @@
 #ifndef VIADUCT_BASE_SHM_H
 #define VIADUCT_BASE_SHM_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -41,6 +42,9 @@ void shm_hold_on(struct shm_hold *h, const char *job, const char *sockets);
 /* No sweep removes the run's segments within this time, also if nobody holds them. 0 ends that. */
 void shm_keep(const struct shm_hold *h, uint32_t seconds);
 void shm_let_go(struct shm_hold *h);
+/* A site on this host follows a hub that has taken over. The mark goes with the segments. */
+void shm_mark_taken_over(const char *job);
+bool shm_is_taken_over(const char *job);
 /* How the names of a site's lane snapshots begin; returns the length. */
 #define SHM_NAME_BYTES 200
 size_t shm_snapshot_prefix(char out[SHM_NAME_BYTES], const char *job, const char *site);

@@ -224,12 +224,14 @@ static int begin_anew(const char *dir, const struct origin *from, struct err *er
     return from->given ? origin_give_weights(from, dir, err) : 0;
 }
 
-/* A hub that has taken over shares its host with a site, whose seals may be all that is left. */
-static bool shares_host(const char *dir)
+/* A hub that has taken over shares its host with a site, whose seals may be all that is left. So
+ * may an earlier coordinator that has come back. */
+static bool shares_host(const struct rundir *run)
 {
     struct takeover took;
     struct err damaged = ERR_INIT;
-    return takeover_read(dir, &took, &damaged) < 0 || took.leader > 0;
+    return takeover_read(run->path, &took, &damaged) < 0 || took.leader > 0 ||
+           shm_is_taken_over(run->job);
 }
 
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
@@ -246,7 +248,7 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     TRY(make_sites(dir, &job->spec, err));
     rundirs_forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));
-    if (!shares_host(dir))
+    if (!shares_host(&o->run))
         shm_remove_run(o->run.job); /* a resume starts from a checkpoint */
     o->shm = shm_hold(o->run.job, o->run.sockets);
     shm_sweep(); /* what killed runs left, whoever would resume them */
@@ -396,7 +398,7 @@ void rundirs_close(struct opened_run *o)
         rundirs_give_back(o);
         return;
     }
-    if (shares_host(o->run.path)) {
+    if (shares_host(&o->run)) {
         lease_give_back(o->run.path);
         rundirs_give_back(o);
         shm_sweep();

@@ -92,6 +92,64 @@ def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
     assert steps[-6:] == list(range(7, 13))
 
 
+def test_an_old_hub_that_trains_before_the_new_one_replaces_no_later_steps(workspace):
+    """It runs on the host of the sites, and must leave their seals alone."""
+    job = Lost(workspace, holds=(10,), checkpoint={"every": 6, "keep": 1})
+    run, cluster, cloud = begin(job, 10)
+    job.wait_for(lambda: len(list(workspace.glob("c*/ckpt/*/step-00000006"))) == 2)
+    old_dir, lost_seals = job.dir, job.seals("cluster")
+    job.lose_hub(run, keep_as=workspace / "kept")
+    interrupt(cluster)
+    for path in lost_seals:
+        path.unlink(missing_ok=True)
+    wait_and_stop(job, "cloud")
+    job.ends(cloud)
+
+    new_dir, job.dir = job.dir, old_dir
+    (workspace / "kept").rename(old_dir)
+    (job.gates / "hold-8").touch()
+    run = job.run("--resume", "sync.between.wait=1s")
+    cluster = job.join("cluster")
+    job.at(8, "cluster")
+    harness.viaduct("stop", job.dir)
+    job.ends(run)
+    job.ends(cluster)
+    assert job.seals("cloud")
+
+    job.dir = new_dir
+    job.release(8)
+    job.release(10)
+    hub = start_again(job, "takeover", workspace / "cloud")
+    job.ends(job.join("cluster"))
+    job.ends(hub)
+    job.check_result()
+    assert first_step(job) >= 9
+    assert not job.notices("steps_lost")
+
+
+def test_lost_steps_are_named_that_only_another_site_has_heard_of(workspace):
+    job = Lost(workspace, holds=(3, 10), checkpoint={"every": 6})
+    run, cluster, cloud = begin(job, 3)
+    interrupt(cloud)
+    job.release(3)
+    job.at(10, "cluster")
+    job.wait_for(lambda: (workspace / "cluster/ckpt/cluster/step-00000006").exists())
+    seals = job.seals()
+    job.lose_hub(run)
+    interrupt(cluster)
+    for path in seals:      # as a reboot
+        path.unlink(missing_ok=True)
+    job.release(10)
+    heard = job.mirror("cluster")
+
+    hub = job.take_over("cloud")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.ends(job.join("cluster"))
+    job.ends(hub)
+    job.check_result()
+    assert f"had committed step {heard}," in "".join(job.notices("steps_lost"))
+
+
 def test_a_site_that_trained_is_lost_and_returns_on_another_machine(workspace):
     job = Lost(workspace, holds=(4, 8), names=["cloud"], hub={"name": "home", "ranks": 1},
                coordinator={"door": "home"})
