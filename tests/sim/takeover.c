@@ -61,6 +61,13 @@ static uint32_t highest_followed(const struct world *w)
     return leader;
 }
 
+/* Its user has agreed to lose what only that site has. */
+static void may_lose_steps(struct world *w, uint8_t sites)
+{
+    w->script.committed_at &= (uint8_t)~sites;
+    w->script.fewer_sites = true;
+}
+
 /* The old hub has come back for a while, and trained that site alone from its checkpoint. */
 static void train_with_old_hub(struct world *w, unsigned site)
 {
@@ -75,6 +82,9 @@ static void train_with_old_hub(struct world *w, unsigned site)
     kill_site(w, site, "the old hub resumes");
     script_lose_memory(w, site);
     w->script.fewer_sites = true;
+    /* A hub that has taken over begins without the other site only if its user gives that up. */
+    if (w->script.generation / LEADER_SPAN < l->hub.leader)
+        may_lose_steps(w, (uint8_t)(1U << (3 - site)));
     state.key.generation = ++l->generation_before;
     state.members = (uint8_t)(1U << site);
     state.ranks = (uint8_t)w->k.ranks[site];
@@ -207,13 +217,6 @@ uint64_t takeover_offer(uint32_t generation, struct key held)
 {
     uint32_t first = generation - (generation % LEADER_SPAN);
     return held.step + (first && first <= held.generation ? LEADER_OFFERS_OWN : 0);
-}
-
-/* Its user has agreed to lose what only that site has. */
-static void may_lose_steps(struct world *w, uint8_t sites)
-{
-    w->script.committed_at &= (uint8_t)~sites;
-    w->script.fewer_sites = true;
 }
 
 void takeover_given_up(struct world *w, const struct proc *p, unsigned site)
