@@ -6,7 +6,7 @@ import harness
 import own_runs
 import pytest
 
-from viaduct.loop import recovery
+from viaduct.loop import origin, recovery
 
 
 def spec_of(folder, steps=12, seed=1, rate=0.1, pause_s=0, every=100):
@@ -75,3 +75,12 @@ def test_later_states_of_a_joined_site_do_not_count():
     assert recovery.choose({"a": note([1, 4, 4]), "b": joined}) == (1, 12, 12)
     assert recovery.choose({"a": note([1, 4, 4], back=[1, 1, 4, 4]), "b": joined}) == (1, 4, 4)
     assert recovery.choose({"a": note([2, 2, 6], back=[1, 1, 4, 4]), "b": joined}) == (2, 2, 6)
+
+
+def test_a_joined_site_remembers_that_the_run_went_back(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_RUN", str(workspace))
+    (workspace / "state").mkdir()
+    assert origin.heard_back() == 0
+    for generation in (9, 12, 9):
+        origin.hear_back(generation)
+    assert origin.heard_back() == 12

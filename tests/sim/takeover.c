@@ -1,5 +1,5 @@
-/* The loss of a hub, what its user and the sites then do, and the invariants T1 to T3 and T5. Only one
- * leader lives at a time; model/takeover.c has those that run side by side. */
+/* The loss of a hub, what its user and the sites then do, and the invariants T1 to T3 and T5. Only
+ * one leader lives at a time; model/takeover.c has those that run side by side. */
 #include <string.h>
 
 #include "base/base.h"
