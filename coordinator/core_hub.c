@@ -190,6 +190,14 @@ static void let_go(struct core *c, struct core_out *out, bool all)
         }
 }
 
+/* A rollback has ended the save that a drained site was waiting for. */
+static void save_again(struct core *c, struct core_out *out)
+{
+    for (unsigned i = 0; i < c->next.site_count && !own_closed(c) && RULE_HUBAGAIN; i++)
+        if (c->hub.leaving >> i & 1 && hub_depends_on(c, i) && hub_newest_at(c, i) < c->own.step)
+            own_keep(c, out, STOP_DRAINED, 0, "");
+}
+
 /* A rank saves only once on request, so all begin anew. */
 void hub_go_on(struct core *c, struct core_out *out)
 {
@@ -219,6 +227,7 @@ void hub_progress(struct core *c, struct core_out *out)
 {
     if (!has_hub(c))
         return;
+    save_again(c, out);
     let_go(c, out, false);
     takeover_progress(c, out);
     if (c->now_ms - c->hub.started_ms >= c->config.lease_ms / 2) /* agents reconnect first */

@@ -98,6 +98,10 @@
 #define RULE_HUBKNOWS RULE(HUBKNOWS)
 #define RULE_HUBSAVES RULE(HUBSAVES) /* the last site with the state saves it before it leaves */
 #define RULE_HUBFETCH RULE(HUBFETCH) /* the run ends only when the hub has its last checkpoint */
+/* after a kill, a resume expects the sites whose seals may be ahead of the checkpoints */
+#define RULE_HUBSEALS RULE(HUBSEALS)
+/* a rollback does not let the last site leave without its save */
+#define RULE_HUBAGAIN RULE(HUBAGAIN)
 
 /* ---- a hub that has taken over ---- */
 #define RULE_TAKEABOVE RULE(TAKEABOVE) /* it counts above all earlier leaders */
