@@ -7,7 +7,7 @@ B=${B:-build/release}
 SEEDS=${SEEDS:-60000}
 sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
 script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED ENDSHERE ONEROUND WORKING OWNSTATE"    # own-loop runs
-hub="HUBWAITS HUBKNOWS HUBSAVES HUBFETCH"
+hub="HUBWAITS HUBSAVES HUBFETCH"
 takeover="TAKEABOVE TAKEWAITS TAKEMIRROR TAKEFORK TAKESTEPS TAKEHEARD SEALAFTER HUBSEALS HUBAGAIN"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
@@ -20,9 +20,10 @@ core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
 core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
+core_hub="HUBKNOWS"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 # Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [ENDSHERE]=24043 [ONEROUND]=11895 [TAKEMIRROR]=229 [TAKEFORK]=867 [TAKESTEPS]=320 [TAKEHEARD]=58 [HUBKNOWS]=11560 [HUBSEALS]=89881 [HUBAGAIN]=84575 [SEALAFTER]=6966)
+declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [ENDSHERE]=24043 [ONEROUND]=11895 [TAKEMIRROR]=229 [TAKEFORK]=867 [TAKESTEPS]=320 [TAKEHEARD]=58 [HUBSEALS]=89881 [HUBAGAIN]=84575 [SEALAFTER]=6966)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
 simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
@@ -42,7 +43,7 @@ for kind in sim script hub takeover; do
         report "without $rule" "$noticed"
     done
 done
-for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end ckpt_core rank; do
+for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end core_hub ckpt_core rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -59,7 +60,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $hub $takeover $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $sim $script $hub $takeover $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"
