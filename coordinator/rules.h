@@ -102,6 +102,8 @@
 #define RULE_HUBSEALS RULE(HUBSEALS)
 /* a rollback does not let the last site leave without its save */
 #define RULE_HUBAGAIN RULE(HUBAGAIN)
+/* the end does not wait for ever for a site that came too late to get the state */
+#define RULE_HUBLATE RULE(HUBLATE)
 
 /* ---- a hub that has taken over ---- */
 #define RULE_TAKEABOVE RULE(TAKEABOVE) /* it counts above all earlier leaders */
