@@ -85,9 +85,21 @@ def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_all_of_it_arrives():
         residual = outer.depart(trains_on=True, coded=True)["w"]
         sent = encoded(residual, 0.25)[1]
         residual -= sent
+        outer.steps = 3
         outer.apply({"w": sent}, last=False)
         assert torch.equal(weight, learned) and outer.common["w"].count_nonzero() == rounds
     assert torch.equal(outer.common["w"], learned)
+
+
+def test_a_pass_that_ends_right_after_a_departure_leaves_the_common_weights():
+    settings = Settings(local=LocalSteps(4, 0, 1.0, 0.0), overlap=3, density=0.25)
+    weight = torch.zeros(4, requires_grad=True)
+    outer = LateOuter(settings, {"w": weight})
+    outer.track(["w"])
+    weight.data += 1
+    unsent = outer.depart(trains_on=True, coded=True)["w"]
+    outer.apply({"w": torch.zeros(4)}, last=False)
+    assert not outer.is_open and torch.equal(weight, outer.common["w"]) and unsent.eq(-1).all()
 
 
 def test_a_parameter_keeps_its_residual_while_it_trains_and_rests_when_frozen():

@@ -84,7 +84,8 @@ class LateOuter(Outer):
             parameter, own = self._parameters[name], None
             if self._sent is not None:
                 own = _wide(parameter).sub_(self._sent.pop(name, common))
-                if name in self._moving:    # else the site would have to learn it again
+                # Else the site would have to learn it again. Without steps, the round is closed.
+                if self.steps and name in self._moving:
                     own.sub_(self._residual[name])
                     self._residual[name].zero_()
             if name in mean:
