@@ -310,8 +310,11 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
         if (!own->keeps && (own->last_meets || !own_has_lane(c, site)) && is_safe(c))
             return MEETING_LEASES * config->lease_ms;
         if (has_hub(c) && !hurries && own->last_meets && !(own->with_state >> site & 1) &&
-            RULE_HUBLATE)
-            return MAX(config->wait_ms, gang_ms(c));
+            RULE_HUBLATE) {
+            /* It cannot save, so not even `wait: forever` waits for it. */
+            const uint64_t wait_ms = MIN(config->wait_ms, SAVE_LEASES * config->lease_ms);
+            return MAX(wait_ms, gang_ms(c));
+        }
         return hurries || is_safe(c) ? SAVE_LEASES * config->lease_ms : WAIT_FOREVER_MS;
     }
     if (is_safe(c) && (hurries || view_copies_lost(c)))
