@@ -5,8 +5,8 @@
  *   marks       entry i sets bit i + (its place >> low_bits)
  * That is the code of Elias and Fano, whose length does not depend on the values. Places rise.
  * Zeros are not sent, so a group may have fewer than k marks. It ends at a 32-bit word. */
-#ifndef BASE_TOPK_H
-#define BASE_TOPK_H
+#ifndef VIADUCT_BASE_TOPK_H
+#define VIADUCT_BASE_TOPK_H
 
 #include <stdint.h>
 
@@ -18,7 +18,7 @@ struct topk_shape {
     uint32_t width, k, low_bits, group_words;
 };
 
-/* elems > 0, 0 < density <= 1 */
+/* elems > 0, 0 <= density <= 1 */
 struct topk_shape topk_shape_of(uint64_t elems, double density);
 /* Replaces `values` by what the code decodes to. A value that is not finite decodes to such. */
 void topk_encode(const struct topk_shape *shape, float *values, uint32_t *code);

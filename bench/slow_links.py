@@ -4,7 +4,8 @@ Two sites, each on one core, train the GPT of links/letters.py. The links have 5
 are scaled to the model: one fp32 exchange takes as long as 100 steps on `slow`, and 1,000 on
 `thin`, which also loses 1 % of its packets. Each setting runs over its link and over a fast one.
 Its loss is compared with synchronous training of the same seed, at that training's best rate. The
-part `rivals` compares the time to the same loss on `slow` with torchft and hivemind.
+part `rivals` compares the time to the same loss on `slow` with torchft and hivemind. The part
+`proposals` has the losses of settings that `viaduct plan --link` proposes.
 
 Each finished run is a line of --results, and is not repeated. So the same command continues.
 """
@@ -25,8 +26,8 @@ from links.systems import ROOT, Json, Wire
 
 FOLDER = ROOT / "build/bench"
 DELAY_MS = 50
-SYNC = {"mode": "sync"}
-FIRST_RATE = 1e-3
+FIRST_RATE, RATE_FACTOR = 6e-4, 1.5
+RATE_SHARE = "rate_share"       # in a setting: of the best rate of synchronous training
 
 
 def local(every: int, overlap: int, growth: int, codec: str, **more: Any) -> Json:
@@ -42,19 +43,17 @@ def diloco(every: int, fragments: int, delay: int, momentum: float) -> Json:
 class Link(NamedTuple):
     exchange_steps: int     # that one fp32 exchange takes
     packet_loss: float
-    least_speed: float      # the share of a fast link's that a setting should reach
-    settings: list[Json]    # of sync.between. The first seed chooses among them.
+    between: Json
 
 
-LINKS = {
-    "slow": Link(100, 0.0, 0.97, [local(24, 12, 2, "top-k", density=0.25,
-                                        outer={"lr": 1, "momentum": 0.5}),
-                                  local(50, 25, 0, "int4"), local(20, 10, 2, "top-k")]),
-    "thin": Link(1000, 0.01, 0.95, [local(80, 40, 0, "top-k"),
-                                    local(200, 100, 0, "top-k", density=0.125),
-                                    local(360, 180, 0, "int4")])}
+# Tuned for this job with another seed.
+TUNED: Json = {"density": 1 / 128, "outer": {"lr": 5, "momentum": 0}, RATE_SHARE: 0.5}
+LINKS = {"slow": Link(100, 0.0, local(16, 12, 0, "top-k", **TUNED)),
+         "thin": Link(1000, 0.01, local(24, 18, 0, "top-k", **TUNED))}
+PROPOSALS = [local(50, 25, 16, "int4"), local(50, 25, 16, "top-k"), local(200, 100, 16, "int4")]
 # A quarter of the model crosses in 25 steps and a few round trips. torchft's example has 0.9.
-RIVALS = {"torchft": [diloco(160, 4, 35, 0.6), diloco(160, 4, 35, 0.9), diloco(250, 1, 0, 0.6)],
+RIVALS = {"torchft": [diloco(160, 4, 35, 0.6), {**diloco(160, 4, 35, 0.9), RATE_SHARE: 0.5},
+                      diloco(250, 1, 0, 0.6)],
           "hivemind": [{"every": 150}, {"every": 50}, {"every": 500}]}
 FULL = {"steps": 3000, "width": 256, "layers": 4, "batch": 4, "context": 32, "held_back": 4096}
 TRIAL = {**FULL, "steps": 48, "width": 64, "held_back": 256}
@@ -79,7 +78,8 @@ class Results:
         if self._trial:
             setting = {**setting, **{key: setting[key] // TRIAL_DIVISOR
                                      for key in ("every", "overlap", "delay") if key in setting}}
-        job = {**self._job, "seed": seed, "lr": lr}
+        setting = dict(setting)
+        job = {**self._job, "seed": seed, "lr": lr * setting.pop(RATE_SHARE, 1)}
         run = {"system": system, "setting": setting, "job": job, "wire": wire and list(wire)}
         for line in map(json.loads, self._path.read_text().splitlines()):
             if line["run"] == run:
@@ -96,15 +96,17 @@ class Results:
 
 
 def best_rate(results: Results, seed: int) -> float:
-    """Doubles or halves it while the loss falls, and then tries the lowest point of a parabola."""
-    def loss(rate: float) -> float:
-        return float(results.of("viaduct", SYNC, seed, rate)["loss"])
+    """Raises or lowers it while the loss falls."""
+    def rate(power: int) -> float:
+        return float(f"{FIRST_RATE * RATE_FACTOR ** power:.3g}")
 
-    rate = FIRST_RATE
-    while (better := min(rate, rate / 2, rate * 2, key=loss)) != rate:
-        rate = better
-    low, high = loss(rate / 2) - loss(rate), loss(rate * 2) - loss(rate)
-    return min(rate, float(f"{rate * 2 ** ((low - high) / (2 * (low + high))):.2g}"), key=loss)
+    def loss(power: int) -> float:
+        return float(results.of("synchronous", {}, seed, rate(power))["loss"])
+
+    best = 0
+    while (better := min(best, best - 1, best + 1, key=loss)) != best:
+        best = better
+    return rate(best)
 
 
 def seconds_to(loss: float, curve: list[list[float]]) -> float:
@@ -124,42 +126,43 @@ class Benchmark:
 
     def _wire(self, link: Link) -> Wire:
         """One run sets the rates of both links, for all systems and seeds."""
-        fast = self._results.of("viaduct", LINKS["slow"].settings[0], self._seeds[0], self._lr)
+        fast = self._results.of("viaduct", LINKS["slow"].between, self._seeds[0], self._lr)
         mbits = 32e-6 * fast["parameters"] / (link.exchange_steps * fast["step_s"])
         return Wire(mbits, DELAY_MS, link.packet_loss)
 
+    def _above_sync(self, result: Json, seed: int) -> float:
+        sync = self._results.of("synchronous", {}, seed, self._lr)
+        return float(result["loss"] / sync["loss"] - 1)
+
     def _row(self, link: Link, between: Json, seed: int) -> Json:
-        sync, fast, slow = (self._results.of("viaduct", setting, seed, self._lr, wire) for
-                            setting, wire in ((SYNC, None), (between, None),
-                                              (between, self._wire(link))))
+        fast, slow = (self._results.of("viaduct", between, seed, self._lr, wire)
+                      for wire in (None, self._wire(link)))
         if slow["loss"] != fast["loss"]:
             raise RuntimeError(f"the link has changed the loss of {between}, seed {seed}")
-        return {"between": between, "seed": seed,
-                "loss_above_sync": slow["loss"] / sync["loss"] - 1,
+        return {"seed": seed, "loss_above_sync": self._above_sync(slow, seed),
                 "share_of_speed": fast["seconds"] / slow["seconds"],
-                "share_of_speed_of_sync": sync["seconds"] / slow["seconds"]}
-
-    def _tried(self, link: Link) -> list[Json]:
-        """The best is first: the lowest loss among those that are fast enough, or the fastest."""
-        rows = [self._row(link, between, self._seeds[0])
-                for between in self._between or link.settings[:self._tries]]
-        return sorted(rows, key=lambda row: (-min(row["share_of_speed"], link.least_speed),
-                                             row["loss_above_sync"]))
+                # The same, if the speed of the CPU had not changed between the two runs.
+                "share_of_busy_time": slow["busy_share"] / fast["busy_share"]}
 
     def link(self, name: str) -> Json:
-        best, *others = self._tried(LINKS[name])
-        rows = [self._row(LINKS[name], best["between"], seed) for seed in self._seeds]
-        means = {key: statistics.mean(row[key] for row in rows)
-                 for key in ("share_of_speed", "loss_above_sync")}
-        return {"link": name, "mbits": self._wire(LINKS[name]).mbits, "lr": self._lr, **means,
-                "seeds": rows, "not_chosen": others}
+        between = self._between or LINKS[name].between
+        rows = [self._row(LINKS[name], between, seed) for seed in self._seeds]
+        means = {key: statistics.mean(row[key] for row in rows) for key in rows[0] if key != "seed"}
+        return {"link": name, "mbits": self._wire(LINKS[name]).mbits, "between": between,
+                "lr": self._lr, **means, "seeds": rows}
+
+    def proposals(self) -> Json:
+        """Over a fast link, which gives the same loss."""
+        seed = self._seeds[0]
+        return {"proposals": [{"between": between, "loss_above_sync": self._above_sync(
+            self._results.of("viaduct", between, seed, self._lr), seed)} for between in PROPOSALS]}
 
     def rivals(self) -> Json:
         """With each setting, the time to the lowest loss that it and Viaduct both reach. The
         highest ratio is that of the best rival."""
         link, rows = LINKS["slow"], []
         alike = self._seeds[0], self._lr, self._wire(link)
-        own = self._results.of("viaduct", self._tried(link)[0]["between"], *alike)
+        own = self._results.of("viaduct", self._between or link.between, *alike)
         for name, settings in RIVALS.items():
             for setting in settings[:self._tries]:
                 rival = self._results.of(name, setting, *alike)
@@ -184,14 +187,14 @@ def dictionary() -> Path:
 
 
 def main() -> None:
-    parts = [*LINKS, "rivals"]
+    parts = [*LINKS, "rivals", "proposals"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=parts, help=", ".join(parts))
     parser.add_argument("--results", type=Path, default=FOLDER / "slow-links.jsonl")
     parser.add_argument("--runs", type=int, default=math.inf, help="ends after so many new runs")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--tries", type=int, default=3, help="settings of each link and rival")
-    parser.add_argument("--between", type=json.loads, nargs="+", help="other settings, as JSON")
+    parser.add_argument("--tries", type=int, default=3, help="settings of each rival")
+    parser.add_argument("--between", type=json.loads, help="another setting, as JSON")
     parser.add_argument("--rate", type=float, help="of AdamW, instead of the search for the best")
     parser.add_argument("--text", type=Path, help="instead of Debian's dict-gcide")
     parser.add_argument("--trial", action="store_true",
@@ -205,8 +208,8 @@ def main() -> None:
     try:
         benchmark = Benchmark(args)
         for part in args.parts:
-            print(json.dumps(benchmark.link(part) if part in LINKS else benchmark.rivals()),
-                  flush=True)
+            result = benchmark.link(part) if part in LINKS else getattr(benchmark, part)()
+            print(json.dumps(result), flush=True)
     except Enough:
         print("more runs are needed: the same command continues", file=sys.stderr)
     except RuntimeError as why:

@@ -375,7 +375,9 @@ const struct key keys[] = {
     {"sync.between.outer", KEY_MAP, .of = "local",
      .doc = "local: how the mean change is applied, by SGD with Nesterov momentum"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",
-     SPEC(between.lr), .doc = "learning rate; lr / (1 - momentum) is best between 1 and 1.75"},
+     SPEC(between.lr),
+     .doc = "learning rate; lr / (1 - momentum) is best between 1 and 1.75, but top-k with overlap "
+            "can gain from more"},
     {"sync.between.outer.momentum", KEY_NUMBER, 0, 0.99, .fallback = "0.6", SPEC(between.momentum),
      .doc = "momentum; rounds of fewer than 10 steps use half of it, and add a third of it to lr"},
     {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4", "top-k"), .fallback = "none",

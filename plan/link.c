@@ -125,7 +125,7 @@ static struct plan_way best_of(const struct run_plan *p)
 /* What the next round, of `steps` steps, does not hide of an exchange. */
 static double unhidden_ms(const struct run_plan *p, const struct plan_way *w, uint64_t steps)
 {
-    uint64_t delay = MIN((uint64_t)w->overlap, steps / 2);
+    uint64_t delay = MIN((uint64_t)w->overlap, (uint64_t)pace_overlap_max((uint32_t)steps));
     return MAX(w->exchange_ms - (double)delay * compute_ms(p), 0.0);
 }
 

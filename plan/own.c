@@ -2,6 +2,7 @@
 #include <stdlib.h>
 
 #include "base/base.h"
+#include "base/topk.h"
 #include "plan/plan_private.h"
 
 /* An epoch of a loop that has none: longer than any round. */
@@ -46,10 +47,9 @@ void plan_own_steps(struct run_plan *p, const struct plan_script *script)
 }
 
 /* ---- bytes ---- */
-/* A group of 4096 elements has two fp32 sizes, and 16 bits per element that is sent (topk.py). */
 double plan_top_k_share(double density)
 {
-    return 2.0 / 4096 + density / 2;
+    return (double)topk_shape_of(TOPK_GROUP_ELEMS, density).words / TOPK_GROUP_ELEMS;
 }
 
 /* Servers cannot add its codes up, so a rank fetches that of each site. */

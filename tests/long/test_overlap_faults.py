@@ -186,7 +186,7 @@ def test_plan_counts_codes_and_proposes_rounds_delay_and_codec(program, workspac
     assert plan["link"]["synchronous"]["exchange_seconds"] == pytest.approx(
         dense_s * (2 if hub else 1), rel=0.01)
     assert sum(plan["wan"].values()) == pytest.approx(
-        crossings * 4 * plan["parameters"] / 62, rel=0.01)
+        crossings * 4 * plan["parameters"] / 108, rel=0.01)
     assert proposed["codec"] == "top-k"
-    assert proposed["exchange_seconds"] == pytest.approx(crossings / 2 * dense_s / 62, rel=0.01)
+    assert proposed["exchange_seconds"] == pytest.approx(crossings / 2 * dense_s / 108, rel=0.01)
     assert 1 <= proposed["overlap"] <= proposed["every"] / 2

@@ -89,7 +89,7 @@ class Reference:
             for weight, sent, common, residual in zip(site.weights, site.sent_weights, self.common,
                                                       site.residuals):
                 unsent = residual.clone() if trained_on else 0
-                weight.copy_(common + (weight - sent - unsent))
+                weight.copy_(common + (weight - sent - 0.98 * unsent))
                 residual -= unsent
 
     def train(self, means=()):

@@ -42,7 +42,8 @@ def test_each_group_keeps_its_largest_elements(seed, elements, density):
         assert torch.equal(sent, wanted) and torch.equal(decoded(code, elements, density), wanted)
 
 
-@pytest.mark.parametrize(("density", "times"), [(1 / 4, 21), (1 / 8, 36), (1 / 32, 108)])
+@pytest.mark.parametrize(("density", "times"), [(1 / 4, 21), (1 / 8, 36), (1 / 32, 108),
+                                                (1 / 128, 315)])
 def test_codes_are_as_small_as_the_manual_says(density, times):
     assert round((1 << 22) / topk.words(1 << 22, density)) == times
 
@@ -75,7 +76,7 @@ def test_a_damaged_code_is_refused_or_stays_within_its_limits(seed):
     assert set(outcomes) == {"its length does", "taken", "it has a", "it has too", "its places are"}
 
 
-def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_all_of_it_arrives():
+def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_sends_it_later():
     settings = Settings(local=LocalSteps(4, 0, 1.0, 0.0), overlap=3, density=0.25)
     weight, learned = torch.zeros(4, requires_grad=True), torch.tensor([1.0, -4, 2, 3])
     outer = LateOuter(settings, {"w": weight})
@@ -87,8 +88,10 @@ def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_all_of_it_arrives():
         residual -= sent
         outer.steps = 3
         outer.apply({"w": sent}, last=False)
-        assert torch.equal(weight, learned) and outer.common["w"].count_nonzero() == rounds
-    assert torch.equal(outer.common["w"], learned)
+        waited = torch.tensor([3, 0, 2, 1]).clamp(max=rounds)
+        torch.testing.assert_close(weight.data, learned * 0.98 ** waited)
+        assert outer.common["w"].count_nonzero() == rounds
+    assert torch.equal(outer.common["w"], weight)
 
 
 def test_a_pass_that_ends_right_after_a_departure_leaves_the_common_weights():

@@ -15,6 +15,7 @@ from .outer import Outer, _wide
 from .settings import Settings
 
 RESIDUAL_DECAY = 0.95       # per round
+KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
 
 
 class LateOuter(Outer):
@@ -86,7 +87,7 @@ class LateOuter(Outer):
                 own = _wide(parameter).sub_(self._sent.pop(name, common))
                 # Else the site would have to learn it again. Without steps, the round is closed.
                 if self.steps and name in self._moving:
-                    own.sub_(self._residual[name])
+                    own.sub_(self._residual[name].mul_(KEPT_SHARE))
                     self._residual[name].zero_()
             if name in mean:
                 change, memory = mean[name], self._momentum[name]
