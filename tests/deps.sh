@@ -7,7 +7,8 @@ build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
 quick="git clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
-test="$quick clang libclang-rt-14-dev iptables chromium"
+# The releases that tests/compat builds need libzstd.
+test="$quick clang libclang-rt-14-dev iptables chromium libzstd-dev"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"
 [ "${1:-build}" = test ] && wanted="$build $test"
