@@ -40,8 +40,9 @@ same.update(joined=without_paths(os.environ.items()), putenv=repr(os.putenv),
             error=viaduct.errors.ViaductError.__name__, compiler=torch._dynamo.__spec__.origin,
             finders=[type(finder).__name__ for finder in sys.meta_path])
 note(same=same, draws=draws, forked=compiler_is_loaded, parent=os.getppid())
+hold = os.path.join(os.path.dirname(__file__), f"hold-{os.environ['VIADUCT_INCARNATION']}")
 for x in run.loader(data, batch_size=4):
-    while run.step == 5 and os.path.exists(f"hold-{os.environ['VIADUCT_INCARNATION']}"):
+    while run.step == 5 and os.path.exists(hold):
         time.sleep(0.05)
     model(x).square().mean().backward()
     optimizer.step()
