@@ -31,7 +31,8 @@ def base(tools, tmp_path_factory):
     words, folder = tiny_llama.tokenizer(), tmp_path_factory.mktemp("base")
     model = tiny_llama.new_model(words)
     tokens = torch.stack([sample["input_ids"] for sample in tiny_llama.samples(words)])
-    fit(model, lambda: model(tokens[::4], labels=tokens[::4]).loss, 12, lr=0.02)
+    lr = 0.02 if harness.FULL else 0.001        # a small vocabulary is learned much sooner
+    fit(model, lambda: model(tokens[::4], labels=tokens[::4]).loss, 12, lr=lr)
     model.save_pretrained(folder)
     words.save_pretrained(folder)
     return folder

@@ -1,8 +1,10 @@
 """A Llama of one layer that learns a few sentences. As a script it trains adapters in a run."""
 import itertools
+import os
 import sys
 
 import peft
+import tiny_tokenizer
 import torch
 import transformers
 
@@ -12,8 +14,10 @@ SENTENCES = [f"The {a} {b} a {c}." for a, b, c in itertools.product(
 
 
 def tokenizer():
-    """llama.cpp's converter accepts only the tokenizers that it knows."""
-    return transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    """TEST_FULL takes the tokenizer of a real model from the Hugging Face Hub."""
+    if os.environ.get("TEST_FULL"):
+        return transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    return tiny_tokenizer.of_words(" ".join(SENTENCES))
 
 
 def samples(words):

@@ -36,13 +36,15 @@ ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas
 
 
 def small_model(folder):
-    """In place of the pretrained one: its tokenizer and its kind of layers."""
+    """In place of the pretrained one: its kind of layers, without a download."""
     import torch
-    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+    from compress import tiny_tokenizer
+    from transformers import AutoModelForCausalLM, LlamaConfig
+    words = tiny_tokenizer.of_words("Debian package Description")
     torch.manual_seed(1)
-    config = AutoConfig.from_pretrained(MODEL, num_hidden_layers=2, hidden_size=32, intermediate_size=64, num_attention_heads=4, num_key_value_heads=2, head_dim=8)
+    config = LlamaConfig(vocab_size=len(words), tie_word_embeddings=True, num_hidden_layers=2, hidden_size=32, intermediate_size=64, num_attention_heads=4, num_key_value_heads=2, head_dim=8)
     AutoModelForCausalLM.from_config(config).save_pretrained(folder)
-    AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder)
+    words.save_pretrained(folder)
     return str(folder)
 
 
@@ -89,11 +91,11 @@ def lacking(name):
     for package in {"huggingface": ["transformers"], "lora": ["transformers", "peft"]}.get(name, []):
         if not importlib.util.find_spec(package):
             return f"{package} could not be installed"
-    if name != "lora":
+    if name != "lora" or not FULL:
         return ""
     from huggingface_hub import snapshot_download
     try:
-        snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", *["*.safetensors"] * FULL], ignore_patterns=["*/*"])
+        snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"], ignore_patterns=["*/*"])
     except Exception as why:        # of many kinds: no network, no such model, a full disk
         return f"the Hugging Face Hub does not answer ({type(why).__name__})"
     return ""
