@@ -5,7 +5,7 @@ MODE ?= release
 B := build/$(MODE)
 
 # Layers, leftmost first; a folder may include only what stands before it (tests/lint.sh proves it).
-L1 := device net model jobs report optim
+L1 := device net model jobs report optim store
 L2 := data engine ckpt launch
 L3 := collectives slurm export plan
 FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run cli
@@ -13,6 +13,7 @@ FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run cli
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))
 CLOSURE_device += optim
+CLOSURE_jobs += store
 $(foreach f,$(L2),$(eval CLOSURE_$f := $f $(L1) base))
 $(foreach f,$(L3),$(eval CLOSURE_$f := $f $(L2) $(L1) base))
 CLOSURE_coordinator := coordinator $(L3) $(L2) $(L1) base

@@ -64,6 +64,26 @@ def tools():
 
 
 @pytest.fixture(scope="session")
+def s3_server(tools, tmp_path_factory):
+    """A real S3 server on loopback: see store/s3.py."""
+    tools("store")
+    with importlib.import_module("store.s3").Server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(s3_server, monkeypatch):
+    """That server, running. The environment leads rclone to it, and to no other store."""
+    for name in list(os.environ):
+        if name.startswith(("AWS_", "RCLONE_")):
+            monkeypatch.delenv(name)
+    for name, value in s3_server.variables().items():
+        monkeypatch.setenv(name, value)
+    s3_server.start()
+    return s3_server
+
+
+@pytest.fixture(scope="session")
 def seed():
     """The seed for random input. It is fixed unless the caller asks for another."""
     return int(os.environ.get("VIADUCT_TEST_SEED", "1"))

@@ -9,9 +9,9 @@ say() { echo "lint: $*"; bad=1; }
 # ---- 1. includes go leftward only, across folders through the public header ----
 declare -A left=(
     [base]=""
-    [device]="base optim" [net]="base" [model]="base" [jobs]="base" [report]="base" [optim]="base"
+    [device]="base optim" [net]="base" [model]="base" [store]="base" [jobs]="base store" [report]="base" [optim]="base"
 )
-l1="base device net model jobs report optim"
+l1="base device net model jobs report optim store"
 for f in data engine ckpt launch; do left[$f]=$l1; done
 l2="$l1 data engine ckpt launch"
 for f in collectives slurm export plan; do left[$f]=$l2; done
@@ -27,7 +27,7 @@ left[cli]="${left[run]} run"
 for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'model|engine|data|jobs' | tr '\n' ' '); done
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
-folders="base device net model jobs report optim data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run cli"
+folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run cli"
 sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
 sources=$(sources_in $folders)
 for f in $folders; do

@@ -40,7 +40,7 @@ $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
-FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c run/mpi_addresses.c export/registry_card.c
+FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c store/address.c store/files.c store/environment.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c run/mpi_addresses.c export/registry_card.c
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
 FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined
 FUZZ_SECONDS ?= 5
@@ -134,7 +134,7 @@ quick-packages:
 	@bash tests/oracle/venv.sh pytest torch models
 all-packages:
 	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks shrink
-	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint
+	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
 # Builds run one after another where they write the same files: all modes share build/cuda.
 lint-and-build: lint
 	@$(MAKE) --no-print-directory all test-programs

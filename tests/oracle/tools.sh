@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of the tests that come from conda-forge, each group into a prefix of its
 # own, and links them into build/tools/bin. A program that cannot be installed is an error.
-# usage: tools.sh [llama|traefik|actionlint|kubernetes]...
+# usage: tools.sh [llama|traefik|actionlint|kubernetes|store]...
 set -eu
 cd "$(dirname "$0")/../.."
 mkdir -p build/tools/bin
@@ -16,6 +16,7 @@ choose() {
             programs=(llama-server llama-quantize llama-perplexity llama-bench)
             beside=(llama-tokenize llama-imatrix) ;;
         traefik) packages=(traefik=3.7.1) programs=(traefik) ;;
+        store) packages=(rclone=1.73.3 seaweedfs=4.18) programs=(rclone weed) ;;
         actionlint) packages=(actionlint=1.7.12) programs=(actionlint) ;;
         kubernetes)
             packages=(etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-client=1.34.3)

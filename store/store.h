@@ -1,0 +1,75 @@
+/* store: object stores, through the program rclone. An address names a folder or a file:
+ * s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or rclone://REMOTE/PATH.
+ *
+ * Each call blocks, for a bounded time. Its errors:
+ *   ERR_USAGE      a bad address, or no rclone
+ *   ERR_NOT_FOUND  the store answered, and has no such file or folder
+ *   ERR_CORRUPT    the store has other bytes than it should
+ *   ERR_TEMPORARY  all else: it is absent, slow or full, or it refuses the credentials */
+#ifndef VIADUCT_STORE_STORE_H
+#define VIADUCT_STORE_STORE_H
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "base/checksum.h"
+#include "base/err.h"
+
+#define STORE_ADDRESS_BYTES 768
+#define STORE_NAME_BYTES 256
+#define STORE_FILES_MAX 262144
+
+/* ---- address.c ---- */
+/* Whether it is meant as an address, also a bad one. Such a text must never become a local path. */
+bool store_is_address(const char *text);
+/* The error never repeats the text, which may contain credentials. */
+int store_check_address(const char *text, struct err *err);
+/* ADDRESS/NAME. name "": the address without slashes at its end. */
+int store_join(const char *address, const char *name, char out[STORE_ADDRESS_BYTES],
+               struct err *err);
+
+/* ---- files.c: lists of files ---- */
+struct store_file {
+    char name[STORE_NAME_BYTES]; /* below the folder, with "/" */
+    uint64_t size_bytes;
+    bool hashed;
+    uint8_t sha256[SHA256_BYTES];
+};
+/* Sorted by name. store_files_fini frees it; after an error it is empty. */
+struct store_files {
+    struct store_file *file;
+    uint32_t count, capacity;
+};
+void store_files_fini(struct store_files *files);
+struct store_file *store_files_find(const struct store_files *files, const char *name);
+/* The files in and below a local folder, without hashes. It follows symbolic links. */
+int store_files_of(const char *dir, struct store_files *out, struct err *err);
+/* Reads those that have no hash yet. */
+int store_files_hash(const char *dir, struct store_files *files, struct err *err);
+
+/* ---- rclone.c ---- */
+int store_check_tool(struct err *err);
+
+/* ---- objects.c ---- */
+/* All files below a folder, without hashes. A folder that does not exist has none. */
+int store_list(const char *address, struct store_files *out, struct err *err);
+/* One small file. *out: malloc, with a NUL past the end. An empty file counts as missing. */
+int store_read(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
+               struct err *err);
+/* Replaces one small file, and reads it back. */
+int store_write(const char *address, const void *data, size_t size_bytes, struct err *err);
+/* Uploads these files of a local folder, in place of any of their names. It verifies nothing. */
+int store_send(const char *dir, const char *address, const struct store_files *files,
+               struct err *err);
+/* Reads these files in the store, without a local copy, and compares their SHA-256. */
+int store_verify(const char *address, const struct store_files *files, struct err *err);
+/* Uploads and verifies a folder. Only then the file `last` follows, if that is not NULL. */
+int store_put(const char *dir, const char *address, const char *last, struct err *err);
+/* Downloads these files of a folder; NULL: all. It checks sizes. The caller checks the contents. */
+int store_get(const char *address, const char *dir, const struct store_files *files,
+              struct err *err);
+/* Deletes a file, or all files below a folder. It is no error if there are none. */
+int store_delete(const char *address, struct err *err);
+
+#endif
