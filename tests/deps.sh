@@ -6,7 +6,7 @@ libraries=$(dirname "$0")/../packaging/libraries.sh
 build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
-quick="git clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
+quick="age git clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
 # The releases that tests/compat builds need libzstd.
 test="$quick clang libclang-rt-14-dev iptables chromium libzstd-dev"
 wanted="$build"
@@ -14,7 +14,7 @@ wanted="$build"
 [ "${1:-build}" = test ] && wanted="$build $test"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"
 [ "${1:-build}" = walk ] && wanted="$build curl"
-[ "${1:-build}" = bench ] && wanted="$build cmake python3-doc"
+[ "${1:-build}" = bench ] && wanted="$build age cmake python3-doc"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
 # Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py). Only a user who is not root may lack them.
 optional=()
