@@ -5,17 +5,20 @@ import os
 import secrets
 import socket
 import subprocess
+import time
 from pathlib import Path
 
 import harness
 
 BUCKET = "bucket"
 PARTS = ("s3", "master", "volume", "filer")
+# A new master fails writes at random for so long. So it outlives kill(); it holds no files.
+WARM_UP_S = 15
 
 
 class Server:
     def __init__(self, folder):
-        self.folder, self.process = folder, None
+        self.folder, self.process, self.master = folder, None, None
         self.ports = harness.free_ports(8)
         self.port = self.ports[0]
         self.key, self.secret = secrets.token_hex(10), secrets.token_hex(20)
@@ -29,6 +32,9 @@ class Server:
 
     def __exit__(self, *_):
         self.kill()
+        if self.master:
+            self.master.kill()
+            self.master.wait()
 
     def variables(self, port=None):
         """What a user would set. port: of a proxy in front of the server."""
@@ -38,23 +44,32 @@ class Server:
                 "AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
                 "RCLONE_CONFIG": os.devnull, "RCLONE_LOW_LEVEL_RETRIES": "1"}
 
+    def _weed(self, *args):
+        with open(self.folder / "log", "ab") as log:
+            return subprocess.Popen(
+                ["setpriv", "--pdeathsig=KILL", "weed", "-logtostderr", *args, "-ip=127.0.0.1",
+                 "-ip.bind=127.0.0.1"], cwd=self.folder, stdout=log, stderr=log,
+                env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"})
+
     def start(self):
         """Returns when the server takes files. It keeps its data and ports over a kill."""
         if self.process:
             return
+        http, grpc = self.ports[2:4]
+        is_first = not self.master
+        self.master = self.master or self._weed(
+            "master", "-mdir=.", "-peers=none", "-telemetry=false", f"-port={http}",
+            f"-port.grpc={grpc}")
         names = [f"{part}.port{kind}" for part in PARTS for kind in ("", ".grpc")]
-        with open(self.folder / "log", "ab") as log:
-            self.process = subprocess.Popen(
-                ["setpriv", "--pdeathsig=KILL", "weed", "-logtostderr", "server", "-dir=.",
-                 "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
-                 "-master.peers=none", "-master.volumeSizeLimitMB=30000", "-volume.max=64",
-                 "-volume.minFreeSpace=0", "-s3", "-s3.port.iceberg=0", "-s3.config=s3.json",
-                 "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
-                 *(f"-{name}={port}" for name, port in zip(names, self.ports))],
-                # A second volume would come only 15 s after the start, and hold up writes.
-                env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"},
-                cwd=self.folder, stdout=log, stderr=log)
+        self.process = self._weed(
+            "server", "-dir=.", "-master=false", f"-master.peers=127.0.0.1:{http}.{grpc}",
+            "-master.telemetry=false", "-volume.max=64", "-volume.minFreeSpace=0", "-s3",
+            "-s3.port.iceberg=0", "-s3.config=s3.json", "-s3.localSocket=s3.sock",
+            "-filer.localSocket=filer.sock",
+            *(f"-{name}={port}" for name, port in zip(names, self.ports)))
         assert harness.wait_for(self._takes_files, 120, 0.1), (self.folder / "log").read_text()
+        if is_first:
+            time.sleep(WARM_UP_S)
 
     def _takes_files(self):
         assert self.process.poll() is None, (self.folder / "log").read_text()
