@@ -222,6 +222,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         return;
     }
     routes_opened(a);
+    renewal_ask(a);
     struct msg_join *m = calloc(1, sizeof *m);
     CHECK(m != NULL);
     m->who = a->hello.who;
@@ -350,6 +351,12 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         agent_send_piece(a, msg);
     } else if (type == MSG_MIRROR) {
         leader_heard(a, msg);
+    } else if (type == MSG_RENEWED) {
+        renewal_heard(a, msg, (struct bytes){payload, payload_size});
+    } else if (type == MSG_ACCESS) {
+        renewal_keep_list(a, (struct bytes){payload, payload_size});
+    } else if (type == MSG_FAILED) {
+        log_error(&a->log, "coordinator: %s", ((const struct msg_failed *)msg)->text);
     } else if (type == MSG_NOTICE) {
         keep_notice(a, msg);
     } else if (type == MSG_STOP) {
@@ -386,6 +393,8 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
     if (is_put_out(a, link, why)) {
         log_error(&a->log, "%s", why->text);
+        a->put_out = true;
+        snprintf(a->lost_why, sizeof a->lost_why, "%.390s", link_cause(link));
         agent_give_up(a, err_exit_code(ERR_DENIED));
     }
 }
@@ -445,6 +454,8 @@ void agent_beat(void *arg)
     }
     oom_look(&a->children.oom, loop_now_ms(a->loop));
     shm_hold_on(&a->shm, a->run.job, a->run.sockets);
+    if (a->joined && loop_now_ms(a->loop) >= a->renew_ms)
+        renewal_ask(a);
     keep_seals(a);
     leader_store(a);
     leader_look(a);

@@ -70,6 +70,7 @@ struct agent {
     bool joined, stopping, leaving, orphan, sent_away, goes_without_world;
     /* the run stops, and its MPI world is gone: this agent launches the ranks that save */
     bool saves_without_world;
+    bool put_out;  /* by the coordinator; lost_why has the cause */
     bool accepted; /* by the coordinator, once */
     /* which sends its signals to everyone, more than once, and ends by force what takes too long */
     bool in_slurm_job;
@@ -79,6 +80,7 @@ struct agent {
     char start_token[40]; /* of the start of the run that we belong to */
     struct cadence cadence;
     bool scripts_worked; /* since the last heartbeat */
+    uint64_t renew_ms;   /* when to ask for new certificates */
     uint64_t lost_since_ms;
     char lost_why[400];
     struct children children;
@@ -115,6 +117,12 @@ void agent_parent_line(void *arg, const char *line);
 bool agent_is_visiting(void);
 void agent_place_rank(struct agent *a, unsigned rank);
 int agent_own_host(const struct agent *a);
+
+/* ---- renewal.c ---- */
+bool renewal_is_ours(const struct agent *a);
+void renewal_ask(struct agent *a); /* over an open link */
+void renewal_heard(struct agent *a, const struct msg_renewed *m, struct bytes pems);
+void renewal_keep_list(struct agent *a, struct bytes text);
 
 /* ---- endings.c ---- */
 /* The run is over: ends who has not noticed it. A script behind its loop has its own work to do. */

@@ -243,7 +243,8 @@ static int set_up(struct agent *a, struct err *err)
     a->hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = a->site_index, .index = a->node},
                    a->run.job);
-    a->hello.features |= FEATURE_NOTICES | FEATURE_MIRROR;
+    a->hello.features |=
+        FEATURE_NOTICES | FEATURE_MIRROR | (renewal_is_ours(a) ? FEATURE_ACCESS : 0);
     if (a->node == 0 && !a->job.spec.own_loop) /* there the ranks publish checkpoints */
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
@@ -319,6 +320,8 @@ int agent_main(int argc, char **argv)
         rc = start(a, &err);
     if (rc == 0) {
         loop_run(a->loop);
+        if (a->put_out) /* `viaduct join` shows the last line */
+            fprintf(stderr, "viaduct: agent: %s\n", a->lost_why);
         if (a->sent_away)
             fprintf(stderr, "viaduct: agent: the run has failed, or it continues without this site "
                             "because the site's processes failed\n");

@@ -70,6 +70,10 @@ int verb_takeover(int argc, char **argv);
 int verb_relay(int argc, char **argv);
 int verb_token(int argc, char **argv);
 int verb_drain(int argc, char **argv);
+int verb_grant(int argc, char **argv);
+int verb_login(int argc, char **argv);
+int verb_access(int argc, char **argv);
+int verb_revoke(int argc, char **argv);
 int verb_top(int argc, char **argv);
 int verb_logs(int argc, char **argv);
 int verb_report(int argc, char **argv);
@@ -125,6 +129,14 @@ int cli_load_spec(const char *verb, struct job *job, const char *file, const str
 /* Warns on stderr if a partition's name suggests GPUs, but the site requests none. */
 void cli_warn_of_unrequested_gpus(const char *verb, const struct job_spec *spec);
 
+/* Whether RUN is the folder of a login; then cli_remote prints the answer, and gives the exit code. */
+bool cli_is_remote(const struct args *a);
+int cli_remote(const struct args *a, const struct msg_command *m);
+/* ERR_DENIED for the folder of a joined site or of a login. */
+int cli_check_authority(const char *dir, struct err *err);
+/* After a change of the access list. True: the coordinator has applied it. */
+bool cli_announce_access(const struct rundir *run);
+void cli_print_status(const char *status, bool json); /* the coordinator's answer */
 /* What `viaduct status` says of a run that no coordinator answers for, on stdout. */
 int cli_status_of_ended(const char *dir, bool json, struct err *err);
 

@@ -13,6 +13,7 @@
 #include "base/secrets.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
+#include "net/net.h"
 #include "run/run.h"
 
 #define LOOK_AGAIN_MS 250
@@ -48,6 +49,9 @@ struct reading {
     struct secrets masks; /* the agent may not have masked the newest lines yet */
     bool over;            /* nobody writes any more */
     unsigned long long unreadable;
+    const char *login; /* its folder, if the run is on another machine */
+    char *received;    /* from there: the beginning of a line */
+    size_t received_size;
 };
 
 static const char *const level_names[LEVELS] = {"error", "warn", "info", "debug", "trace"};
@@ -299,6 +303,48 @@ static int read_all(struct reading *r, const char *run_dir, struct err *err)
     }
 }
 
+/* ---- a run on another machine ---- */
+/* The coordinator sends what `viaduct logs --json` prints there, and last how the run has ended. */
+static bool show_received(void *arg, const char *text, size_t size, bool last)
+{
+    struct reading *r = arg;
+    if (last) {
+        if (size)
+            fprintf(stderr, "%s has ended: %.*s\n", r->login, (int)size, text);
+        return true;
+    }
+    r->received = realloc(r->received, r->received_size + size + 1);
+    CHECK(r->received != NULL);
+    memcpy(r->received + r->received_size, text, size);
+    char *line = r->received, *end = line + r->received_size + size;
+    for (char *stop; (stop = memchr(line, '\n', (size_t)(end - line))); line = stop + 1) {
+        *stop = '\0';
+        struct source s = {.line = line, .entry = json_loads(line, 0, NULL)};
+        s.time = text_at(s.entry, "@timestamp");
+        if (s.entry)
+            show(r, &s);
+        else
+            fprintf(stderr, "%s\n", text_plain(line));
+    }
+    r->received_size = (size_t)(end - line);
+    memmove(r->received, line, r->received_size);
+    return fflush(stdout) == 0;
+}
+
+static int read_remote(struct reading *r, struct err *err)
+{
+    struct msg_command m = {.action = ACTION_LOGS, .follow = r->follow};
+    snprintf(m.level, sizeof m.level, "%s", level_names[r->level]);
+    snprintf(m.name, sizeof m.name, "%s", r->who ? r->who : "");
+    return remote_command(r->login, &m, show_received, r, err);
+}
+
+static int look(struct reading *r, struct rundir *run, const char *dir, struct err *err)
+{
+    r->login = remote_is_login(dir) ? dir : NULL;
+    return r->login ? 0 : rundir_look(run, dir, err);
+}
+
 static void close_all(struct reading *r)
 {
     for (unsigned i = 0; i < r->count; i++) {
@@ -308,6 +354,7 @@ static void close_all(struct reading *r)
         json_decref(r->source[i].entry);
     }
     free(r->source);
+    free(r->received);
 }
 
 static int parse(struct reading *r, const struct args *a, struct rundir *run, char who[200],
@@ -321,9 +368,9 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
         bool before = strchr(a->positional[0], '/') && access(a->positional[0], F_OK) < 0;
         snprintf(who, 200, "%s %s", r->who, a->positional[before ? 0 : 1]);
         r->who = who;
-        TRY(rundir_look(run, a->positional[before ? 1 : 0], err));
+        TRY(look(r, run, a->positional[before ? 1 : 0], err));
     } else if (a->positional_count == 1) {
-        TRY(rundir_look(run, a->positional[0], err));
+        TRY(look(r, run, a->positional[0], err));
     } else {
         return err_set(err, ERR_USAGE,
                        "give one run directory: viaduct logs RUN [-f] [--who ROLE SITE/I] "
@@ -335,6 +382,8 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
     r->json = args_value(a, "--json") != NULL;
     r->follow = args_value(a, "--follow") != NULL;
     r->colour = process_has_colours(STDOUT_FILENO);
+    if (r->login)
+        return 0;
     (void)secrets_read(&r->masks, run->path, NULL);
     snprintf(r->dir, sizeof r->dir, "%s/log", run->path);
     return 0;
@@ -352,7 +401,7 @@ int verb_logs(int argc, char **argv)
     if (rc == 0)
         rc = parse(r, &a, &run, who, &err);
     if (rc == 0)
-        rc = read_all(r, run.path, &err);
+        rc = r->login ? read_remote(r, &err) : read_all(r, run.path, &err);
     if (rc == 0 && r->unreadable)
         fprintf(stderr, "viaduct logs: skipped %llu truncated or damaged lines\n", r->unreadable);
     close_all(r);

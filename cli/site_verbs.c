@@ -4,7 +4,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "cli/cli.h"
 #include "run/run.h"
@@ -41,6 +43,8 @@ static int with_site(const char *verb, int argc, char **argv,
     if (rc == 0 && (a.positional_count != 1 || !args_value(&a, "--site")))
         rc = args_usage(&a, &err);
     if (rc == 0)
+        rc = cli_check_authority(a.positional[0], &err);
+    if (rc == 0)
         rc = rundir_look(&run, recovery_follow(a.positional[0], second), &err);
     if (rc == 0)
         rc = find_site(run.path, args_value(&a, "--site"), job, &site, &err);
@@ -51,17 +55,42 @@ static int with_site(const char *verb, int argc, char **argv,
     return rc < 0 ? err_print(verb, &err) : 0;
 }
 
+/* Its earlier keys stay revoked. */
+static int admit_again(const struct rundir *run, const char *site, struct err *err)
+{
+    char by[AUDIT_WHO_BYTES];
+    audit_user(geteuid(), by);
+    TRY(access_store(run->path, access_entry_of(site, "", ACCESS_SITE, by), err));
+    audit_note(
+        run->path, NULL,
+        &(struct audit_entry){.action = AUDIT_GRANTED, .site = site, .text = "admitted again"});
+    cli_announce_access(run);
+    fprintf(stderr, "site %s was revoked, and may now join with a new token\n", site);
+    return 0;
+}
+
 static int make_token(const struct args *a, const struct rundir *run, const struct job *job,
                       unsigned site, struct err *err)
 {
     char path[700], address[ADDRESS_LIMIT];
+    const char *name = job->spec.sites[site].name;
+    struct access_entry holder;
     (void)a;
+    TRY(access_holder(run->path, name, &holder, err));
+    if (holder.revoked)
+        TRY(admit_again(run, name, err));
+    if (holder.revoked && job->spec.sites[site].kubernetes.on) {
+        fprintf(stderr, "the next start of the run submits its pods\n");
+        return 0;
+    }
     if (job->spec.sites[site].kubernetes.on)
         return err_set(err, ERR_USAGE,
                        "site '%s' is `via: kubernetes`, so each start of the run gives it a new "
                        "token; to start its pods again, stop and resume the run",
                        job->spec.sites[site].name);
     TRY(enrol_make_token(run->path, run->job, &job->spec, site, true, path, err));
+    audit_note(run->path, NULL,
+               &(struct audit_entry){.action = AUDIT_GRANTED, .site = name, .text = "a token"});
     printf("%s\n", path);
     fprintf(stderr,
             "single-use token; on the machine that joins as site %s, run: viaduct join %s --site "
@@ -98,6 +127,14 @@ int verb_token(int argc, char **argv)
 }
 int verb_drain(int argc, char **argv)
 {
+    struct args a;
+    if (args_parse(&a, argc, argv, &(struct err)ERR_INIT) == 0 && cli_is_remote(&a) &&
+        args_value(&a, "--site")) {
+        struct msg_command m = {.action =
+                                    args_value(&a, "--give-up") ? ACTION_GIVE_UP : ACTION_DRAIN};
+        snprintf(m.name, sizeof m.name, "%s", args_value(&a, "--site"));
+        return cli_remote(&a, &m);
+    }
     return with_site("drain", argc, argv, drain_site);
 }
 

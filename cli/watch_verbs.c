@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "net/net.h"
 #include "run/run.h"
 
 #define ANSWER_MS 5000
@@ -126,6 +127,17 @@ static bool ended_while_suspended(const char *dir)
     return *status && strcmp(status, "running") != 0 && lease_suspended_owner(dir) > 0;
 }
 
+void cli_print_status(const char *status, bool json)
+{
+    char line[512];
+    live_line(status, 0, line, sizeof line);
+    printf("%s\n", json ? status : line);
+    if (!json)
+        live_causes(status, stdout);
+    if (!json && live_metrics(status, line, sizeof line))
+        printf("metrics at %s\n", line);
+}
+
 int verb_status(int argc, char **argv)
 {
     struct args a;
@@ -133,6 +145,9 @@ int verb_status(int argc, char **argv)
     struct rundir run;
     if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("status", &err);
+    if (cli_is_remote(&a))
+        return cli_remote(&a, &(struct msg_command){.action = ACTION_STATUS,
+                                                    .json = args_value(&a, "--json") != NULL});
     char second[PATH_MAX];
     int rc = open_run("status", &a, &run, second);
     if (rc < 0)
@@ -141,16 +156,11 @@ int verb_status(int argc, char **argv)
     if (dir == second)
         fprintf(args_value(&a, "--json") ? stderr : stdout,
                 "the training is over; this is its recovery run, in %s\n", dir);
-    char *json = NULL, line[512];
+    char *json = NULL;
     struct holder owner;
     rc = reach(&run, dir, &json, &err);
     if (rc == 0) {
-        live_line(json, 0, line, sizeof line);
-        printf("%s\n", args_value(&a, "--json") ? json : line);
-        if (!args_value(&a, "--json"))
-            live_causes(json, stdout);
-        if (!args_value(&a, "--json") && live_metrics(json, line, sizeof line))
-            printf("metrics at %s\n", line);
+        cli_print_status(json, args_value(&a, "--json") != NULL);
         free(json);
     } else if (!unanswered_elsewhere(dir, &owner) && rundirs_lives(dir) &&
                !ended_while_suspended(dir)) {
@@ -216,6 +226,29 @@ static void wake(const char *dir)
         tell_suspended(dir, stderr);
 }
 
+/* A joined machine may not stop the run. */
+static int leave(const char *first, struct err *err)
+{
+    char second[PATH_MAX];
+    snprintf(second, sizeof second, "%s/recovery", first);
+    const char *dir = rundirs_lives(second) ? second : first;
+    pid_t join = rundirs_lives(dir) ? unanswered_supervisor(dir) : 0;
+    if (join <= 0 || kill(join, SIGTERM) < 0)
+        return err_set(err, ERR_CONFLICT,
+                       "%s belongs to a joined site, and its `viaduct join` is not running here; "
+                       "in a Slurm job, use scancel",
+                       dir);
+    fprintf(stderr,
+            "%s belongs to a joined site, so only that site leaves, and the run continues. To stop "
+            "the run from here, use `viaduct login`\n",
+            dir);
+    for (uint64_t until = clock_now_ms() + STOP_WAIT_MS; rundirs_lives(dir);
+         nanosleep(&(struct timespec){0, AGAIN_MS}, NULL))
+        if (clock_now_ms() > until)
+            return err_set(err, ERR_TEMPORARY, "the site is still leaving");
+    return 0;
+}
+
 int verb_stop(int argc, char **argv)
 {
     struct args a;
@@ -223,11 +256,15 @@ int verb_stop(int argc, char **argv)
     struct rundir run;
     if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("stop", &err);
+    if (cli_is_remote(&a))
+        return cli_remote(&a, &(struct msg_command){.action = ACTION_STOP});
     char second[PATH_MAX];
     int rc = open_run("stop", &a, &run, second);
     if (rc < 0)
         return err_exit_code(rc);
     wake(a.positional[0]);
+    if (rundirs_has_joined(a.positional[0]))
+        return leave(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
     if (reach(&run, a.positional[0], NULL, &err) < 0 && !stop_by_signal(a.positional[0])) {
         not_running(a.positional[0], &err);
         return err_print("stop", &err);

@@ -3,9 +3,11 @@
 #ifndef VIADUCT_COORDINATOR_COORDINATOR_H
 #define VIADUCT_COORDINATOR_COORDINATOR_H
 
+#include "base/rundir.h"
 #include "ckpt/ckpt.h"
 #include "coordinator/core.h"
 #include "jobs/jobs.h"
+#include "net/net.h"
 
 /* `viaduct coordinator --run DIR [--fresh] [--host ADDRESS]`; --host: where other hosts reach this
  * one when it listens at every address */
@@ -22,6 +24,19 @@ uint32_t coordinator_generation(const char *run_dir);
 /* job_resume_trained of that checkpoint */
 int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *m, struct err *err);
 
+/* ---- certificates and revocations (authority.c) ---- */
+/* Makes or renews those of the coordinator, the permanent sites and the metrics. */
+int authority_issue(const struct rundir *run, const struct job_spec *spec, struct err *err);
+/* Certificates for a site or a person. They may leave only after authority_list_key. */
+int authority_sign(const struct rundir *run, const char *name, struct bytes request,
+                   struct pem *out, struct key_facts *key, struct err *err);
+int authority_list_key(const struct rundir *run, const char *name, const char *key, const char *by,
+                       struct err *err);
+/* Revokes the holder m->name, or else the key m->key, and the holder's unused tokens. */
+int authority_revoke(const struct rundir *run, const struct job_spec *spec,
+                     const struct msg_command *m, const char *by, FILE *out, struct err *err);
+void authority_print(const struct access *list, bool json, FILE *out);
+
 /* ---- machines that become a site (`via: join`) ---- */
 /* What a visitor writes behind `viaduct join`: coordinator.address and other_addresses, with the
  * coordinator's name when it stands behind a front door. out: ADDRESS_LIMIT. */
@@ -31,12 +46,17 @@ struct enrol_token {
     char job[40], site[64], secret[80], address[ADDRESS_LIMIT];
     unsigned index;
     uint32_t leader; /* see base/leader.h */
+    bool readmits;   /* made after a revocation, so a folder that has joined uses it too */
 };
 /* RUN/state/tokens/SITE.token, 0600: good once, and the only one that is good. path: where it lies.
  * another: in place of one that nobody has used yet; else that one stays, because somebody may be
  * on the way with it. */
 int enrol_make_token(const char *run_dir, const char *job, const struct job_spec *spec,
                      unsigned site, bool another, char path[700], struct err *err);
+/* The same for a person. name begins with ACCESS_USER. */
+int enrol_make_login(const char *run_dir, const char *job, const struct job_spec *spec,
+                     const char *name, char path[700], struct err *err);
+int enrol_check_secret(const char *run_dir, const char *site, const char *secret, struct err *err);
 /* A run that a recovery run will follow prepares that one's job ID, authority and tokens, in a
  * folder that is laid out as a run directory. A machine gets its token with its first files. */
 #define ENROL_NEXT_DIR "state/next"
@@ -58,8 +78,8 @@ int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *e
 int enrol_read_token(const char *path, const char *dir, struct enrol_token *out, struct err *err);
 /* What a site's processes need of a run directory, as the payload of MSG_ENROLLED; *out: malloc.
  * script: that the ranks run, or NULL. */
-int enrol_pack(const char *run_dir, const char *site, const char *script, void **out, size_t *size,
-               struct err *err);
+int enrol_pack(const char *run_dir, const char *site, const char *script,
+               const struct pem *certificates, void **out, size_t *size, struct err *err);
 /* A folder in which state/job stands has them all; state/script is the image of a script, if there
  * is one. */
 int enrol_unpack(const char *dir, const char *site, const void *image, size_t size,

@@ -534,6 +534,14 @@ void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_ou
     settle(c, out);
 }
 
+void core_on_revoked(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
+{
+    begin(c, now_ms, out);
+    if (!core_over(c) && site < c->next.site_count && visiting(c, site))
+        site_revoked(c, out, site);
+    settle(c, out);
+}
+
 void core_on_given_up(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);

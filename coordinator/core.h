@@ -262,6 +262,8 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
                     struct core_out *out);
 /* a visiting site leaves: lanes and copies first */
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
+/* at once, because its links are cut; a hub still counts on its checkpoints */
+void core_on_revoked(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* likewise and at once; a hub no longer counts on its checkpoints */
 void core_on_given_up(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* The hub has the checkpoint of core_hub_source, or m->text says why not. site_failed: the fault is

@@ -384,6 +384,7 @@ void speeds_measured(struct core *c, const uint32_t busy_us[SITES_LIMIT]);
 bool speeds_committed(struct core *c, struct core_out *out); /* true: lanes move */
 void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_why how,
                const char *why);
+void site_revoked(struct core *c, struct core_out *out, unsigned site);
 void site_left(struct core *c, struct core_out *out, unsigned site, const char *why);
 /* likewise, unless an own-loop run waits for it */
 void site_gone(struct core *c, struct core_out *out, unsigned site, const char *why);

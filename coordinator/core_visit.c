@@ -134,3 +134,12 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     (how == STOP_DRAINED ? site_left : site_gone)(c, out, site, why);
     hub_lost_state(c, site); /* its agent removes the seals */
 }
+
+/* After a takeover, the run waits for it only if the others are known to lack steps. */
+void site_revoked(struct core *c, struct core_out *out, unsigned site)
+{
+    struct takeover *t = &c->config.takeover;
+    t->optional |= (uint8_t)(t->needed & 1U << site);
+    t->needed &= (uint8_t) ~(1U << site);
+    send_away(c, out, site, STOP_DRAINED, "it was revoked");
+}

@@ -19,20 +19,9 @@
 #define SECRET_BYTES 32
 #define OUTDATED_FILE "state/tokens/%s.outdated"
 
-/* %s: the site. Last on the disk of who gets them is the one that tells that all are there. */
+/* Last on the disk of who gets them is the one that tells that all are there. */
 #define LAST 1
-static const char *const files[] = {"spec.yaml",
-                                    "state/job",
-                                    "state/sites",
-                                    "state/tls/ca.pem",
-                                    "state/tls/agent-%s.pem",
-                                    "state/tls/agent-%s.key",
-                                    "state/tls/worker-%s.pem",
-                                    "state/tls/worker-%s.key",
-                                    "state/tls/ps-%s.pem",
-                                    "state/tls/ps-%s.key",
-                                    "state/tls/export-%s.pem",
-                                    "state/tls/export-%s.key"};
+static const char *const files[] = {"spec.yaml", "state/job", "state/sites", "state/tls/ca.pem"};
 
 static int path_in(char out[700], const char *dir, const char *name, const char *site,
                    struct err *err)
@@ -67,21 +56,25 @@ const char *enrol_address(const struct job_spec *spec, const char *job, char *ou
 
 /* ---- tokens ---- */
 static int token_text(const char *run_dir, const char *job, const struct job_spec *spec,
-                      unsigned index, const char *secret, char **out, size_t *size, struct err *err)
+                      const char *site, unsigned index, const char *secret, char **out,
+                      size_t *size, struct err *err)
 {
-    const char *site = spec->sites[index].name;
     char address[ADDRESS_LIMIT];
     static const char *const parts[] = {"state/tls/ca.pem", "state/tls/join-%s.pem",
                                         "state/tls/join-%s.key"};
     char path[700];
     struct takeover took;
+    struct access_entry holder;
     TRY(takeover_read(run_dir, &took, err));
+    TRY(access_holder(run_dir, site, &holder, err));
     FILE *f = open_memstream(out, size);
     CHECK(f != NULL);
     fprintf(f, TOKEN_WORD " %s %s %u %s\naddress %s\n", job, site, index, secret,
             enrol_address(spec, job, address));
     if (took.leader)
         fprintf(f, "leader %u\n", took.leader);
+    if (holder.role == ACCESS_SITE)
+        fputs("readmits\n", f);
     int rc = 0;
     for (unsigned i = 0; i < ARRAY_LEN(parts) && rc == 0; i++)
         if ((rc = path_in(path, run_dir, parts[i], site, err)) == 0)
@@ -97,6 +90,15 @@ static void hash_of(const char *secret, char hash[SHA256_HEX])
     hex_of(digest, sizeof digest, hash);
 }
 
+static int refuse_token(const char *name, const char *before, const char *after, struct err *err)
+{
+    const char *person = access_person(name);
+    return err_set(err, ERR_DENIED, "%s of %s '%s'%s; create a new one with: viaduct %s %s", before,
+                   person ? "user" : "site", person ? person : name, after,
+                   person ? "grant RUN --role ROLE --user" : "token RUN --site",
+                   person ? person : name);
+}
+
 /* path: of what stands for it until it is used. */
 static int check_secret(const char *run_dir, const char *site, const char *secret, char path[700],
                         struct err *err)
@@ -107,19 +109,18 @@ static int check_secret(const char *run_dir, const char *site, const char *secre
     size_t size;
     TRY(path_in(path, run_dir, "state/tokens/%s.sha256", site, err));
     if (fs_read_file(&fs_real, path, SHA256_HEX, &bytes, &size, err) < 0)
-        return err_set(err, ERR_DENIED,
-                       "the token of site '%s' has already been used; create a new one with: "
-                       "viaduct token RUN --site %s",
-                       site, site);
+        return refuse_token(site, "the token", " has already been used, or was revoked", err);
     hash_of(secret, hash);
     for (size_t i = 0; i < SHA256_HEX - 1; i++)
         differs |= (uint8_t)(i < size ? ((const char *)bytes)[i] ^ hash[i] : 1);
     free(bytes);
-    return differs ? err_set(err, ERR_DENIED,
-                             "this is not the newest token of site '%s'; create a new one with: "
-                             "viaduct token RUN --site %s",
-                             site, site)
-                   : 0;
+    return differs ? refuse_token(site, "this is not the newest token", "", err) : 0;
+}
+
+int enrol_check_secret(const char *run_dir, const char *site, const char *secret, struct err *err)
+{
+    char path[700];
+    return check_secret(run_dir, site, secret, path, err);
 }
 
 /* Of the token that lies there, if nobody has used it. */
@@ -150,9 +151,9 @@ static int new_secret(const char *run_dir, const char *site, char secret[2 * SEC
 }
 
 static int make_token(const char *run_dir, const char *job, const struct job_spec *spec,
-                      unsigned site, bool another, char path[700], struct err *err)
+                      const char *name, unsigned site, bool another, char path[700],
+                      struct err *err)
 {
-    const char *name = spec->sites[site].name;
     char tls[700], file[700], secret[2 * SECRET_BYTES + 1], hash[SHA256_HEX], *text = NULL;
     size_t size = 0;
     if (another || !unused(run_dir, name, secret))
@@ -163,7 +164,7 @@ static int make_token(const char *run_dir, const char *job, const struct job_spe
     TRY(fs_mkdirs(&fs_real, path, err));
     TRY(fs_make_private(path, NULL, err));
     TRY(path_in(path, run_dir, "state/tokens/%s.token", name, err));
-    int rc = token_text(run_dir, job, spec, site, secret, &text, &size, err);
+    int rc = token_text(run_dir, job, spec, name, site, secret, &text, &size, err);
     if (rc == 0)
         rc = fs_publish_secret(&fs_real, path, text, size, err);
     free(text);
@@ -200,12 +201,18 @@ int enrol_make_token(const char *run_dir, const char *job, const struct job_spec
     TRY(path_in(dir, run_dir, ENROL_NEXT_DIR, "", err));
     if (job_starts_recovery(spec)) {
         TRY(open_next(dir, &next, err));
-        TRY(make_token(dir, next.job, spec, site, another, path, err));
+        TRY(make_token(dir, next.job, spec, spec->sites[site].name, site, another, path, err));
     } else { /* a resume has taken the recovery out of the spec */
         TRY(path_in(path, dir, "state/tokens/%s.token", spec->sites[site].name, err));
         unlink(path);
     }
-    return make_token(run_dir, job, spec, site, another, path, err);
+    return make_token(run_dir, job, spec, spec->sites[site].name, site, another, path, err);
+}
+
+int enrol_make_login(const char *run_dir, const char *job, const struct job_spec *spec,
+                     const char *name, char path[700], struct err *err)
+{
+    return make_token(run_dir, job, spec, name, 0, true, path, err);
 }
 
 int enrol_spend_keeping_spec(const char *run_dir, const char *site, const char *secret,
@@ -287,6 +294,7 @@ static int parse_token(const char *text, const char *path, struct enrol_token *o
     unsigned long leader =
         third && strncmp(third, "\nleader ", 8) == 0 ? strtoul(third + 8, NULL, 10) : 0;
     out->leader = (uint32_t)leader;
+    out->readmits = strstr(text, "\nreadmits") != NULL;
     return leader <= LEADER_MAX ? 0 : err_set(err, ERR_USAGE, "%s is damaged; copy it again", path);
 }
 
@@ -350,8 +358,8 @@ static int read_if_there(const char *dir, const char *name, const char *site, si
     return access(path, F_OK) == 0 ? fs_read_file(&fs_real, path, most, bytes, size, err) : 0;
 }
 
-int enrol_pack(const char *run_dir, const char *site, const char *program, void **out, size_t *size,
-               struct err *err)
+int enrol_pack(const char *run_dir, const char *site, const char *program,
+               const struct pem *certificates, void **out, size_t *size, struct err *err)
 {
     size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = 0, secrets_size = 0;
     size_t token_size = 0;
@@ -369,6 +377,8 @@ int enrol_pack(const char *run_dir, const char *site, const char *program, void 
     uint8_t *image = malloc(most + more);
     CHECK(image != NULL);
     struct writer w = writer_over(image, most);
+    put_u32(&w, (uint32_t)certificates->size);
+    put_bytes(&w, certificates->text, certificates->size);
     int rc = pack_files(&w, run_dir, site, err);
     w.size += more;
     put_u32(&w, (uint32_t)script_size);
@@ -408,6 +418,8 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
     struct bytes file[ARRAY_LEN(files) + 1]; /* and the script */
     struct reader r = reader_over(image, size);
     char path[700];
+    struct bytes certificates = {.size = get_count(&r, FILE_MAX)};
+    certificates.data = get_bytes(&r, certificates.size);
     for (unsigned i = 0; i < ARRAY_LEN(file); i++) {
         file[i].size = get_count(&r, i < ARRAY_LEN(files) ? FILE_MAX : WORKER_PACK_BYTES);
         file[i].data = get_bytes(&r, file[i].size);
@@ -424,6 +436,8 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
         return err_set(err, ERR_CORRUPT,
                        "the coordinator's answer is longer than this program expects; install the "
                        "same version on all machines");
+    TRY(path_in(path, dir, "state/tls", site, err));
+    TRY(identity_install(path, site, certificates, err));
     const struct bytes *script = &file[ARRAY_LEN(files)];
     TRY(path_in(path, dir, "state/script", site, err));
     if (script->size)

@@ -207,7 +207,7 @@ static int listen_all(struct shell *s, struct err *err)
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
                         FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES | FEATURE_PULSE |
-                        FEATURE_MIRROR;
+                        FEATURE_MIRROR | FEATURE_ACCESS;
     snprintf(address, sizeof address, "unix:%s/c", s->run.sockets);
     s->superseded = true;
     TRY(net_listen(s->loop, address, NULL, &s->hello, &shell_link_ops, s, &s->listen_unix, err));
@@ -411,6 +411,7 @@ static int begin(struct shell *s, struct err *err)
     if (s->history.own)
         shell_own_checkpoint(s);
     TRY(has_begun(s, err));
+    TRY(shell_access_open(s, err));
     shell_fold(s); /* the long log of an earlier release */
     char who[200];
     if (rundir_stop_asked(s->run.path, who)) /* the coordinator before this one died over it */
@@ -524,6 +525,7 @@ static void tell_end(struct shell *s)
         restarts_unmended(s->restarts, made > saved ? made - saved : 0);
     shell_report(s, status);
     shell_scrape_end(s, status);
+    shell_people_end(s, s->superseded ? NULL : status);
 }
 
 /* A coordinator that was started again and could not read the log knows less than the report of the

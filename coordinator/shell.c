@@ -31,6 +31,7 @@ void shell_free(struct shell *s)
     shell_report_free(s->report);
     restarts_close(s->restarts);
     identity_free(s->identity);
+    free(s->access.shared);
     declaration_fini(&s->declaration);
     free(s->declaration_bytes);
     history_free(&s->history);

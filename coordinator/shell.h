@@ -197,6 +197,7 @@ enum {
 struct member {
     struct link *link;
     bool joined, left;
+    bool must_renew; /* its certificate has expired */
     struct process_id who;
     uint16_t brings;
     struct msg_mirror mirror; /* the newest that it was sent */
@@ -278,6 +279,13 @@ struct shell {
     /* the last words of a script that ended before the first step of this start */
     char early_end[TEXT_LIMIT];
     uint32_t first_incarnation; /* of this start's ranks; 0 if this coordinator did not begin it */
+    struct {
+        char *shared; /* the payload of MSG_ACCESS; NULL: no site has lost a key */
+        size_t shared_size;
+        int64_t renewed_s;
+        struct log_few failures;
+        struct caller *callers; /* shell_people.c */
+    } access;
     struct history history;
     FILE *events;
     /* each the business of its own file alone */
@@ -392,6 +400,22 @@ bool shell_is_current(const struct shell *s, struct process_id who);
 /* A site that visits is sent away instead. */
 void shell_fail_job(struct shell *s, struct process_id who, int code, int exit_code,
                     const char *text);
+/* person: as events and the audit log name them; NULL: the site's own agent drains */
+void shell_drain(struct shell *s, const struct msg_drain *m, const char *person);
+void shell_stop_by(struct shell *s, const char *person);
+/* shell_access.c */
+int shell_access_open(struct shell *s, struct err *err); /* before the loop runs */
+void shell_access_look(struct shell *s);                 /* reads the list again, and acts on it */
+void shell_access_tell(struct shell *s, const struct member *to);
+void shell_deny(struct shell *s, struct link *link, const struct err *why); /* sends MSG_FAILED */
+bool shell_renew(struct shell *s, struct link *link, const struct msg_renew *m,
+                 struct bytes request);
+/* The token stays unused. ERR_CONFLICT: the token is good, but that key was revoked. */
+int shell_sign_for_token(struct shell *s, const struct msg_enrol *m, struct bytes request,
+                         struct pem *out, struct key_facts *key, struct err *err);
+/* shell_people.c */
+void shell_people_take(struct shell *s, struct link *link);
+void shell_people_end(struct shell *s, const char *status); /* after the loop has stopped */
 /* shell_join.c */
 /* true: the core has something to do */
 bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,

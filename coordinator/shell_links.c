@@ -5,7 +5,9 @@
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
+#include "base/audit.h"
 #include "base/magnitude.h"
 #include "device/device.h"
 
@@ -296,7 +298,8 @@ static void answer_status(struct shell *s, struct link *link)
 }
 
 /* ---- visiting sites ---- */
-static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m)
+static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
+                  struct bytes request)
 {
     struct err err = ERR_INIT;
     const struct process_id *who = &link_peer(link)->who;
@@ -304,9 +307,13 @@ static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m)
     struct msg_enrolled reply = {0};
     void *image = NULL;
     size_t size = 0;
+    struct pem pems;
+    struct key_facts key;
     int rc = strcmp(m->site, site) == 0
-                 ? enrol_pack(s->run.path, site, s->job.spec.worker.program, &image, &size, &err)
+                 ? shell_sign_for_token(s, m, request, &pems, &key, &err)
                  : err_set(&err, ERR_DENIED, "the token belongs to another site");
+    if (rc == 0)
+        rc = enrol_pack(s->run.path, site, s->job.spec.worker.program, &pems, &image, &size, &err);
     if (rc == 0)
         /* last: what it could not buy leaves it good */
         rc = who->instance == ENROL_KEEPS_SPEC
@@ -314,31 +321,39 @@ static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m)
                  : enrol_spend(s->run.path, site, m->secret, &err);
     snprintf(reply.name, sizeof reply.name, "%s", s->job.spec.name);
     struct bytes payload = {image, size};
-    struct msg_failed refused = {.who = {.role = ROLE_COORDINATOR}, .code = err.code};
-    snprintf(refused.text, sizeof refused.text, "%.*s", (int)sizeof refused.text - 1, err.text);
-    struct err lost = ERR_INIT;
-    int sent = rc == 0 ? link_send(link, MSG_ENROLLED, 0, &reply, &payload, 1, &lost)
-                       : link_send(link, MSG_FAILED, 0, &refused, NULL, 0, &lost);
+    if (rc == 0)
+        rc = link_send(link, MSG_ENROLLED, 0, &reply, &payload, 1, &err);
     free(image);
-    if (sent < 0)
-        log_warn(&s->log, "%s", lost.text);
-    if (rc == 0) {
-        shell_event(s, "enrolled", site, core_round(s->core),
-                    "a machine used the token of this site");
-        core_on_enrolled(s->core, loop_now_ms(s->loop), who->site, s->out);
-        shell_run(s);
-    } else {
-        log_warn(&s->log, "%s", err.text);
-    }
-}
-
-static void drain(struct shell *s, const struct member *me, const struct msg_drain *m)
-{
-    if (me->who.role != ROLE_CLI &&
-        (me->who.role != ROLE_AGENT || me->who.site != m->site || m->gives_up)) {
-        shell_refuse(s, me->link, "is not allowed to drain that site");
+    if (rc < 0) {
+        shell_deny(s, link, &err);
         return;
     }
+    shell_event(s, "enrolled", site, core_round(s->core),
+                "a machine used the token of this site, with key %s", key.id);
+    core_on_enrolled(s->core, loop_now_ms(s->loop), who->site, s->out);
+    shell_run(s);
+}
+
+/* A Unix socket admits only the user who has the run directory. */
+static bool may(const struct shell *s, const struct member *me, enum access_action action)
+{
+    bool stays = me->who.role == ROLE_AGENT && me->joined && !shell_visits(s, me->who.site);
+    bool owns = me->who.role == ROLE_CLI && !link_is_tls(me->link);
+    return access_allows(owns ? ACCESS_OWNER : stays ? ACCESS_AGENT : ACCESS_SITE, action);
+}
+
+void shell_drain(struct shell *s, const struct msg_drain *m, const char *person)
+{
+    const char *site = m->site < s->job.spec.site_count ? s->job.spec.sites[m->site].name : NULL;
+    if (site && person)
+        shell_event(s, "drain asked", site, core_round(s->core), "by %s", person);
+    if (site)
+        audit_note(s->run.path, &s->log,
+                   &(struct audit_entry){.action = AUDIT_DRAINED,
+                                         .who = person ? person : "the site's agent",
+                                         .site = site,
+                                         .text = m->gives_up ? "its checkpoints are given up" : "",
+                                         .once = !person});
     (m->gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), m->site,
                                                      s->out);
     shell_run(s);
@@ -346,18 +361,41 @@ static void drain(struct shell *s, const struct member *me, const struct msg_dra
         shell_keep_takeover(s);
 }
 
+static void drain(struct shell *s, const struct member *me, const struct msg_drain *m)
+{
+    char user[AUDIT_WHO_BYTES];
+    if (me->who.role == ROLE_AGENT && me->who.site == m->site && !m->gives_up) {
+        shell_drain(s, m, NULL);
+    } else if (may(s, me, m->gives_up ? ACTION_GIVE_UP : ACTION_DRAIN)) {
+        audit_user(geteuid(), user);
+        shell_drain(s, m, user);
+    } else {
+        shell_refuse(s, me->link, "is not allowed to drain that site");
+    }
+}
+
+void shell_stop_by(struct shell *s, const char *person)
+{
+    char who[200];
+    snprintf(who, sizeof who, "viaduct stop of %.160s", person);
+    shell_stop_asked(s, who);
+}
+
 /* Slurm takes the nodes of a site that stays: its agent asks in the run's name. A visitor only
  * leaves. */
 static void stop(struct shell *s, const struct member *me)
 {
-    char who[120];
-    bool agent = me->who.role == ROLE_AGENT && me->joined && !shell_visits(s, me->who.site);
-    snprintf(who, sizeof who, agent ? "a signal to the agent of site %.60s" : "viaduct stop",
-             agent ? s->job.spec.sites[me->who.site].name : "");
-    if (me->who.role == ROLE_CLI || agent)
-        shell_stop_asked(s, who);
-    else
+    char who[AUDIT_WHO_BYTES];
+    if (!may(s, me, ACTION_STOP)) {
         shell_refuse(s, me->link, "is not allowed to stop the run");
+    } else if (me->who.role == ROLE_AGENT) {
+        snprintf(who, sizeof who, "a signal to the agent of site %.60s",
+                 s->job.spec.sites[me->who.site].name);
+        shell_stop_asked(s, who);
+    } else {
+        audit_user(geteuid(), who);
+        shell_stop_by(s, who);
+    }
 }
 
 static unsigned askers(const struct shell *s)
@@ -425,6 +463,12 @@ static void take_pulse(struct shell *s, struct link *link)
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct shell *s = arg;
+    if (access_person(link_peer_site(link))) {
+        shell_people_take(s, link);
+        return;
+    }
+    if (peer->who.role == ROLE_CLI) /* the command may have changed the list */
+        shell_access_look(s);
     if (link_is_tls(link) &&
         (peer->who.site >= s->job.spec.site_count ||
          strcmp(link_peer_site(link), s->job.spec.sites[peer->who.site].name) != 0)) {
@@ -446,8 +490,9 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         return;
     }
     *place = (struct member){.link = link, .who = peer->who, .number = s->links++};
+    place->must_renew = peer->features & FEATURE_ACCESS && link_peer_has_expired(link);
     if (peer->who.role == ROLE_JOIN)
-        link_limit_payload(link, 0); /* the question is all that it may send */
+        link_limit_payload(link, IDENTITY_REQUEST_MAX); /* the question is all that it may send */
 }
 
 static void on_work(struct shell *s, struct member *me, enum msg_type type, void *m,
@@ -489,12 +534,16 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         return;
     if (me->who.role == ROLE_JOIN && type != MSG_ENROL)
         shell_refuse(s, link, "has only a token, which does not permit this request");
-    else if (type == MSG_STATUS)
+    else if (type == MSG_RENEW && me->who.role == ROLE_AGENT && shell_visits(s, me->who.site))
+        me->must_renew &= !shell_renew(s, link, m, (struct bytes){payload, size});
+    else if (me->must_renew)
+        shell_refuse(s, link, "has an expired certificate");
+    else if (type == MSG_STATUS && may(s, me, ACTION_STATUS))
         answer_status(s, link);
     else if (type == MSG_STOP)
         stop(s, me);
     else if (type == MSG_ENROL && me->who.role == ROLE_JOIN && !s->ending)
-        enrol(s, link, m);
+        enrol(s, link, m, (struct bytes){payload, size});
     else if (type == MSG_BRINGS && me->who.role == ROLE_AGENT)
         me->brings = ((const struct msg_brings *)m)->ranks;
     else if (type == MSG_DRAIN && !s->ending)

@@ -10,6 +10,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -31,7 +32,6 @@ struct caller {
     struct watch *watch;
     struct tls *tls; /* NULL: plain */
     enum state state;
-    bool stranger; /* its certificate is no viewer's */
     uint64_t since_ms;
     size_t have, size, sent; /* of the head; of the reply */
     char head[HTTP_HEAD_MAX];
@@ -111,8 +111,7 @@ static void refuse(struct caller *c, unsigned status, const char *why)
     int n =
         snprintf(text, sizeof text - 1, "%u %s%s%s", status, phrase(status), *why ? ": " : "", why);
     n = MIN(n, (int)sizeof text - 2);
-    if (!c->stranger) /* that one has a line already */
-        tell(c->server, text);
+    tell(c->server, text);
     text[n] = '\n';
     reply(c, status, "text/plain; charset=utf-8", text, (size_t)n + 1);
 }
@@ -144,6 +143,29 @@ static const char *malformed(unsigned status)
     }
 }
 
+/* At the request, not at the handshake: a revocation may come between them. */
+static int check_caller(const struct caller *c, struct err *err)
+{
+    char uri[320] = "", name[ACCESS_NAME_BYTES] = "", role[16] = "";
+    const struct access *list = loop_access(c->server->loop);
+    const struct key_facts key = tls_peer_key(c->tls);
+    size_t begins = strlen(c->server->viewer);
+    bool named = tls_peer_uri(c->tls, uri, sizeof uri) &&
+                 strncmp(uri, c->server->viewer, begins) == 0 &&
+                 sscanf(uri + begins, "%63[^/]/role/%15s", name, role) == 2;
+    bool scrapes = named && strcmp(role, role_word(ROLE_VIEWER)) == 0,
+         is_person = named && strcmp(role, role_word(ROLE_CLI)) == 0;
+    if (scrapes || is_person)
+        TRY(access_check(list, scrapes ? ACCESS_METRICS : name, key.id, err));
+    enum access_role of_person = is_person ? access_role_of(list, name) : ACCESS_NOBODY;
+    if (!access_allows(scrapes ? ACCESS_SCRAPER : of_person, ACTION_METRICS))
+        return err_set(err, ERR_DENIED,
+                       "the certificate does not permit reading metrics; use "
+                       "RUN/state/tls/viewer-scraper.pem and .key, not '%s'",
+                       uri);
+    return key.until_s < time(NULL) ? err_set(err, ERR_DENIED, "the certificate has expired") : 0;
+}
+
 static void answer(struct caller *c, unsigned status, const struct http_head *head)
 {
     const struct http_page *page = c->server->pages;
@@ -151,11 +173,10 @@ static void answer(struct caller *c, unsigned status, const struct http_head *he
         page++;
     char why[REASON_MAX - 64];
     snprintf(why, sizeof why, "%s", malformed(status));
-    if (status == 200 && c->stranger) {
+    struct err denied = ERR_INIT;
+    if (status == 200 && c->tls && check_caller(c, &denied) < 0) {
         status = 403;
-        snprintf(why, sizeof why,
-                 "the certificate does not permit reading metrics; use "
-                 "RUN/state/tls/viewer-scraper.pem and .key");
+        snprintf(why, sizeof why, "%.500s", denied.text);
     } else if (status == 200 && !c->tls && !http_host_is_local(head->host)) {
         status = 403;
         snprintf(why, sizeof why,
@@ -184,17 +205,9 @@ static void answer(struct caller *c, unsigned status, const struct http_head *he
 /* 1: on with it, 0: not now, or an error. */
 static int shake(struct caller *c, struct err *err)
 {
-    char uri[320];
-    const char *begins = c->server->viewer, *role;
     int rc = tls_handshake(c->tls, err);
     if (rc != 1)
         return rc;
-    bool named = tls_peer_uri(c->tls, uri, sizeof uri);
-    role = named ? strstr(uri, "/role/") : NULL;
-    c->stranger =
-        !role || strncmp(uri, begins, strlen(begins)) != 0 || strcmp(role, "/role/viewer") != 0;
-    if (c->stranger)
-        tell(c->server, named ? uri : "its certificate does not name a process of a run");
     c->state = READING;
     return 1;
 }

@@ -7,7 +7,6 @@
 #include <openssl/ec.h>
 #include <openssl/err.h>
 #include <openssl/pem.h>
-#include <openssl/ssl.h>
 #include <openssl/x509v3.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -23,8 +22,9 @@
 
 #define DAY 86400L
 #define CA_DAYS 7300
-/* issued anew at a start that finds less than half of them left */
-#define CERT_DAYS 730
+#define CERT_DAYS 7
+/* Of tokens and of Prometheus, which cannot renew theirs. */
+#define COPIED_DAYS 730
 #define NAME_MAX_BYTES 128
 #define LOCK_MS 10000
 
@@ -162,9 +162,10 @@ static int pair_write(const struct pair *p, const char *cert_path, const char *k
 struct request {
     const char *common_name, *names;
     const char *const (*extensions)[2];
-    int days;
+    long life_s;
     const struct pair *ca;
     EVP_PKEY *key;
+    struct pair *made; /* for a key of another machine */
 };
 
 static const char *const ca_extensions[][2] = {{"basicConstraints", "critical,CA:TRUE,pathlen:0"},
@@ -221,11 +222,11 @@ static time_t time_at_least(void)
 
 /* The authority is of one run and its key is random, so an early begin gives nobody anything; a
  * later one would refuse hosts whose clock is behind. */
-static bool set_validity(X509 *cert, int days)
+static bool set_validity(X509 *cert, long life_s)
 {
     time_t epoch = 0, from = time_at_least();
     return X509_time_adj_ex(X509_getm_notBefore(cert), 0, 0, &epoch) &&
-           X509_time_adj_ex(X509_getm_notAfter(cert), days, 0, &from);
+           X509_time_adj_ex(X509_getm_notAfter(cert), 0, life_s, &from);
 }
 
 static bool has_begun(const X509 *cert)
@@ -240,7 +241,7 @@ static bool fill_cert(X509 *cert, EVP_PKEY *key, const struct request *r)
     random_bytes(&serial, sizeof serial);
     return X509_set_version(cert, 2) &&
            ASN1_INTEGER_set_uint64(X509_get_serialNumber(cert), serial >> 1 | 1) &&
-           set_validity(cert, r->days) && X509_set_pubkey(cert, key) && name_cert(cert, r) &&
+           set_validity(cert, r->life_s) && X509_set_pubkey(cert, key) && name_cert(cert, r) &&
            X509_sign(cert, r->ca ? r->ca->key : key, EVP_sha256()) > 0;
 }
 
@@ -287,8 +288,10 @@ static int make_ca_locked(const char *dir, const char *job, struct err *err)
                        cert, dir);
     snprintf(common_name, sizeof common_name, "viaduct run %.40s", job);
     /* with its key, what it has signed stays good */
-    struct request r = {
-        .common_name = common_name, .extensions = ca_extensions, .days = CA_DAYS, .key = old.key};
+    struct request r = {.common_name = common_name,
+                        .extensions = ca_extensions,
+                        .life_s = CA_DAYS * DAY,
+                        .key = old.key};
     int rc = make_pair(&r, &p, err);
     pair_free(&old);
     TRY(rc);
@@ -307,9 +310,20 @@ int identity_make_ca(const char *dir, const char *job, struct err *err)
 }
 
 /* ---- issue ---- */
-struct cert_files {
-    char cert[PATH_MAX], key[PATH_MAX], ca[PATH_MAX], ca_key[PATH_MAX];
-};
+long identity_life_s(void)
+{
+    const char *text = getenv("VIADUCT_CERTIFICATE_SECONDS");
+    long life_s = text ? strtol(text, NULL, 10) : 0;
+    return life_s >= 3 && life_s <= COPIED_DAYS * DAY ? life_s : CERT_DAYS * DAY;
+}
+
+/* After a third of its life, so that a peer's clock may be ahead by the rest. One that lives much
+ * too long is of an earlier release, or of a wrong clock. */
+bool identity_is_due(int64_t until_s, long life_s)
+{
+    time_t now = time_at_least();
+    return until_s <= now + (life_s * 2 / 3) || until_s > now + (2 * life_s);
+}
 
 static bool plain_word(const char *s, size_t max)
 {
@@ -324,6 +338,7 @@ static int files_named(const char *dir, const char *name, struct cert_files *f, 
     TRY(path_of(f->cert, dir, name, ".pem", err));
     TRY(path_of(f->key, dir, name, ".key", err));
     TRY(path_of(f->ca, dir, "ca", ".pem", err));
+    TRY(path_of(f->own_key, dir, IDENTITY_OWN_KEY, "", err));
     return path_of(f->ca_key, dir, "ca", ".key", err);
 }
 
@@ -338,29 +353,23 @@ static int files_of(const char *dir, const char *site, enum role role, struct ce
     return files_named(dir, name, f, err);
 }
 
-/* There, belonging together, signed by this authority and with half its days ahead. */
-static bool still_good(const struct cert_files *f, const struct pair *ca)
-{
-    struct pair p;
-    if (!pair_read(f->cert, f->key, &p))
-        return false;
-    time_t enough = time_at_least() + CERT_DAYS / 2 * DAY;
-    bool good = has_begun(p.cert) && X509_verify(p.cert, ca->key) == 1 &&
-                X509_cmp_time(X509_get0_notAfter(p.cert), &enough) > 0;
-    ERR_clear_error();
-    pair_free(&p);
-    return good;
-}
-
-static int issue_locked(const struct cert_files *f, const struct request *r, const struct pair *ca,
+/* A renewal keeps the key, so it replaces one file. With r->key, only the certificate is made. */
+static int issue_locked(const struct cert_files *f, struct request *r, const struct pair *ca,
                         struct err *err)
 {
-    struct pair p;
-    if (still_good(f, ca))
-        return 0;
-    TRY(make_pair(r, &p, err));
-    int rc = pair_write(&p, f->cert, f->key, err);
+    struct pair p = {0}, old = {0};
+    if (r->key)
+        return make_pair(r, r->made, err);
+    bool ours = pair_read(f->cert, f->key, &old) && X509_verify(old.cert, ca->key) == 1,
+         good = ours && has_begun(old.cert) &&
+                !identity_is_due(tls_key_of(old.cert).until_s, r->life_s);
+    ERR_clear_error();
+    r->key = ours ? old.key : NULL;
+    int rc = good ? 0 : make_pair(r, &p, err);
+    if (p.cert)
+        rc = ours ? write_pem(f->cert, p.cert, NULL, err) : pair_write(&p, f->cert, f->key, err);
     pair_free(&p);
+    pair_free(&old);
     return rc;
 }
 
@@ -376,15 +385,14 @@ static int issue(const char *dir, const struct cert_files *f, struct request *r,
             f->ca);
     }
     r->ca = &ca;
-    r->days = CERT_DAYS;
     int rc = issue_locked(f, r, &ca, err);
     pair_free(&ca);
     unlock_dir(lock);
     return rc;
 }
 
-int identity_issue(const char *dir, const char *job, const char *site, enum role role,
-                   struct err *err)
+static int issue_role(const char *dir, const char *job, const char *site, enum role role,
+                      struct request r, struct err *err)
 {
     struct cert_files f;
     char uri[256], common_name[64];
@@ -393,8 +401,17 @@ int identity_issue(const char *dir, const char *job, const char *site, enum role
         return err_set(err, ERR_USAGE, "'%s' is not a valid job ID", job);
     snprintf(uri, sizeof uri, "URI:viaduct://%s/site/%s/role/%s", job, site, role_word(role));
     snprintf(common_name, sizeof common_name, "%s %.40s", role_word(role), site);
-    struct request r = {.common_name = common_name, .names = uri, .extensions = leaf_extensions};
+    r.common_name = common_name;
+    r.names = uri;
+    r.extensions = leaf_extensions;
+    r.life_s = role == ROLE_JOIN || role == ROLE_VIEWER ? COPIED_DAYS * DAY : identity_life_s();
     return issue(dir, &f, &r, err);
+}
+
+int identity_issue(const char *dir, const char *job, const char *site, enum role role,
+                   struct err *err)
+{
+    return issue_role(dir, job, site, role, (struct request){0}, err);
 }
 
 int identity_issue_web(const char *dir, const char *host, struct err *err)
@@ -409,47 +426,139 @@ int identity_issue_web(const char *dir, const char *host, struct err *err)
     TRY(files_named(dir, "web", &f, err));
     unlink(f.cert); /* the host may be another than it was */
     snprintf(names, sizeof names, "DNS:viaduct-metrics,%s:%s", numeric ? "IP" : "DNS", host);
-    struct request r = {
-        .common_name = "viaduct-metrics", .names = names, .extensions = web_extensions};
+    struct request r = {.common_name = "viaduct-metrics",
+                        .names = names,
+                        .extensions = web_extensions,
+                        .life_s = identity_life_s()};
     return issue(dir, &f, &r, err);
 }
 
-/* ---- load ---- */
-static bool set_up(SSL_CTX *ctx, const struct cert_files *f)
+/* ---- keys that stay on their machine ---- */
+/* ROLE_NONE ends it. The one that asks for renewals is last, so a kill leaves it due. */
+static const enum role *roles_of(const char *name)
 {
-    SSL_CTX_set_options(ctx, SSL_OP_NO_TICKET | SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_COMPRESSION);
-    /* no resumption: every connection shows its certificate */
-    SSL_CTX_set_session_cache_mode(ctx, SSL_SESS_CACHE_OFF);
-    SSL_CTX_set_verify(ctx, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, NULL);
-    SSL_CTX_set_mode(ctx, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
-    return SSL_CTX_set_min_proto_version(ctx, TLS1_3_VERSION) &&
-           SSL_CTX_set_max_proto_version(ctx, TLS1_3_VERSION) && SSL_CTX_set_num_tickets(ctx, 0) &&
-           SSL_CTX_set_ciphersuites(
-               ctx, "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256") &&
-           SSL_CTX_use_certificate_file(ctx, f->cert, SSL_FILETYPE_PEM) == 1 &&
-           SSL_CTX_use_PrivateKey_file(ctx, f->key, SSL_FILETYPE_PEM) == 1 &&
-           SSL_CTX_check_private_key(ctx) == 1 &&
-           SSL_CTX_load_verify_locations(ctx, f->ca, NULL) == 1;
+    static const enum role site[] = {ROLE_WORKER, ROLE_PS, ROLE_EXPORT, ROLE_AGENT, ROLE_NONE};
+    static const enum role person[] = {ROLE_CLI, ROLE_NONE};
+    return access_person(name) ? person : site;
+}
+
+static bool take_text(BIO *b, struct pem *out)
+{
+    int n = b ? BIO_read(b, out->text, sizeof out->text) : 0;
+    out->size = (size_t)MAX(n, 0);
+    BIO_free(b);
+    return n > 0 && out->size < sizeof out->text;
+}
+
+int identity_request(const char *dir, struct pem *out, struct err *err)
+{
+    char path[PATH_MAX];
+    TRY(path_of(path, dir, IDENTITY_OWN_KEY, "", err));
+    int lock = lock_dir(dir, LOCK_EX);
+    bool is_new = access(path, F_OK) < 0 && errno == ENOENT;
+    EVP_PKEY *key = is_new ? make_key() : read_key(path);
+    int rc = is_new && key ? write_pem(path, NULL, key, err) : 0;
+    unlock_dir(lock);
+    X509_REQ *q = X509_REQ_new();
+    BIO *b = BIO_new(BIO_s_mem());
+    bool good = key && q && b && X509_REQ_set_pubkey(q, key) &&
+                X509_REQ_sign(q, key, EVP_sha256()) > 0 && PEM_write_bio_X509_REQ(b, q);
+    X509_REQ_free(q);
+    EVP_PKEY_free(key);
+    if (take_text(b, out) && good)
+        return rc;
+    return err_set(err, ERR_CORRUPT, "cannot use the key %s; remove it, and use a new token", path);
+}
+
+/* Of a request, only the key counts: the authority chooses all names. */
+static EVP_PKEY *requested_key(const void *request, size_t size)
+{
+    BIO *b = size && size <= IDENTITY_REQUEST_MAX ? BIO_new_mem_buf(request, (int)size) : NULL;
+    X509_REQ *q = b ? PEM_read_bio_X509_REQ(b, NULL, NULL, "") : NULL;
+    EVP_PKEY *key = q ? X509_REQ_get0_pubkey(q) : NULL;
+    bool good = key && EVP_PKEY_base_id(key) == EVP_PKEY_EC && EVP_PKEY_bits(key) == 256 &&
+                X509_REQ_verify(q, key) == 1 && EVP_PKEY_up_ref(key);
+    X509_REQ_free(q);
+    BIO_free(b);
+    ERR_clear_error();
+    return good ? key : NULL;
+}
+
+int identity_sign(const char *dir, const char *job, const char *name, struct bytes request,
+                  struct pem *out, struct key_facts *facts, struct err *err)
+{
+    EVP_PKEY *key = requested_key(request.data, request.size);
+    if (!key)
+        return err_set(err, ERR_DENIED,
+                       "no valid signing request came; install the same version on all machines");
+    BIO *b = BIO_new(BIO_s_mem());
+    int rc = 0;
+    for (const enum role *role = roles_of(name); *role && rc == 0; role++) {
+        struct pair p = {0};
+        rc = issue_role(dir, job, name, *role, (struct request){.key = key, .made = &p}, err);
+        if (rc == 0 && !(b && PEM_write_bio_X509(b, p.cert)))
+            rc = ssl_err(err, "cannot encode the certificate of", name);
+        *facts = tls_key_of(p.cert);
+        pair_free(&p);
+    }
+    EVP_PKEY_free(key);
+    return take_text(b, out) || rc < 0 ? rc : ssl_err(err, "cannot encode for", name);
+}
+
+static int install_next(BIO *b, const char *dir, const char *name, enum role role, struct err *err)
+{
+    struct cert_files f;
+    TRY(files_of(dir, name, role, &f, err));
+    struct pair p = {PEM_read_bio_X509(b, NULL, NULL, ""), read_key(f.own_key)};
+    int rc = p.cert && p.key && X509_check_private_key(p.cert, p.key) == 1
+                 ? write_pem(f.cert, p.cert, NULL, err)
+                 : ssl_err(err, "the coordinator sent no certificate for", f.own_key);
+    pair_free(&p);
+    if (rc == 0)
+        unlink(f.key); /* an earlier release got it from the coordinator */
+    return rc;
+}
+
+int identity_install(const char *dir, const char *name, struct bytes pems, struct err *err)
+{
+    BIO *b = BIO_new_mem_buf(pems.data, (int)MIN(pems.size, sizeof(struct pem)));
+    int lock = lock_dir(dir, LOCK_EX), rc = b ? 0 : ssl_err(err, "no certificates for", name);
+    for (const enum role *role = roles_of(name); *role && rc == 0; role++)
+        rc = install_next(b, dir, name, *role, err);
+    unlock_dir(lock);
+    BIO_free(b);
+    return rc;
+}
+
+/* ---- load ---- */
+struct key_facts identity_facts(const char *dir, const char *name, enum role role)
+{
+    struct cert_files f;
+    X509 *cert = files_of(dir, name, role, &f, &(struct err)ERR_INIT) ? NULL : read_cert(f.cert);
+    struct key_facts facts = tls_key_of(cert);
+    X509_free(cert);
+    return facts;
+}
+
+bool identity_read(const struct cert_files *f, X509 **cert, EVP_PKEY **key)
+{
+    struct pair p = {0};
+    bool good = pair_read(f->cert, f->key, &p) || pair_read(f->cert, f->own_key, &p);
+    *cert = p.cert;
+    *key = p.key;
+    return good;
 }
 
 static int load(const char *dir, const struct cert_files *f, struct identity **out, struct err *err)
 {
-    if (access(f->cert, R_OK) != 0 || access(f->key, R_OK) != 0 || access(f->ca, R_OK) != 0)
+    if (access(f->cert, R_OK) != 0 ||
+        (access(f->key, R_OK) != 0 && access(f->own_key, R_OK) != 0) || access(f->ca, R_OK) != 0)
         return err_set(err, ERR_NOT_FOUND, "cannot read the certificate %s, its key or %s", f->cert,
                        f->ca);
-    struct identity *i = calloc(1, sizeof *i);
-    if (!i)
-        return err_set(err, ERR_NO_MEMORY, "no memory for a certificate");
     int lock = lock_dir(dir, LOCK_SH);
-    i->ctx = SSL_CTX_new(TLS_method());
-    bool good = i->ctx && set_up(i->ctx, f);
+    int rc = tls_identity_open(f, out, err);
     unlock_dir(lock);
-    if (!good) {
-        identity_free(i);
-        return ssl_err(err, "cannot use the certificate", f->cert);
-    }
-    *out = i;
-    return 0;
+    return rc;
 }
 
 int identity_load(const char *dir, const char *site, enum role role, struct identity **out,
@@ -473,12 +582,4 @@ int identity_load_web(const char *dir, struct identity **out, struct err *err)
     struct cert_files f;
     TRY(files_named(dir, "web", &f, err));
     return load(dir, &f, out, err);
-}
-
-void identity_free(struct identity *i)
-{
-    if (!i)
-        return;
-    SSL_CTX_free(i->ctx);
-    free(i);
 }

@@ -27,7 +27,9 @@ static int check_certificate(struct link *link, const struct msg_hello *peer, st
                        role_word(peer->who.role), is + 6);
     snprintf(link->peer_site, sizeof link->peer_site, "%.*s",
              (int)(is - uri - (ptrdiff_t)strlen(job)), uri + strlen(job));
-    return 0;
+    link->peer_key = tls_peer_key(link->tls);
+    TRY(link_check_access(link, err));
+    return link_check_expiry(link, err);
 }
 
 static int check_hello(struct link *link, const struct msg_hello *peer, struct err *err)

@@ -72,6 +72,7 @@ struct link {
     uint64_t looked_ms; /* when we looked at that */
     struct msg_hello hello, peer;
     char peer_site[64];
+    struct key_facts peer_key;
     uint64_t job_hash, next_out, next_in;
     uint32_t payload_max;
     struct frame_head head; /* of the frame at the inbox's start, when need > 0 */
@@ -112,6 +113,10 @@ int link_rdma_message(struct link *link, const struct msg_rdma *m, struct err *e
 void link_rdma_settle(struct link *link);
 void link_rdma_record_failure(struct link *link); /* before closed(), which may end the process */
 void link_rdma_drop(struct link *link);
+
+/* link_access.c */
+int link_check_access(const struct link *link, struct err *err);
+int link_check_expiry(const struct link *link, struct err *err);
 
 /* link_in.c */
 void link_receive(struct link *link); /* everything that is there, or some of it */

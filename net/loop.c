@@ -44,6 +44,7 @@ struct loop {
     uv_async_t wake;
     bool stopping;
     struct owned owned; /* list head */
+    struct access access;
     struct paths paths;
     struct loop_rdma rdma;
     pthread_mutex_t lock; /* of the posts */
@@ -142,6 +143,7 @@ void loop_free(struct loop *l)
     if (!l)
         return;
     owned_drop_all(&l->owned);
+    access_free(&l->access);
     uv_walk(&l->uv, close_left, l);
     while (uv_run(&l->uv, UV_RUN_DEFAULT) != 0)
         continue;
@@ -189,32 +191,14 @@ int loop_post(struct loop *l, void (*fn)(void *arg), void *arg)
 }
 
 /* ---- owned things ---- */
-void owned_init(struct owned *list)
+struct owned *loop_owned(struct loop *l)
 {
-    list->prev = list->next = list;
+    return &l->owned;
 }
 
-void owned_add(struct owned *list, struct owned *o, void (*drop)(struct owned *o))
+struct access *loop_access(struct loop *l)
 {
-    o->drop = drop;
-    o->prev = list->prev;
-    o->next = list;
-    o->prev->next = o->next->prev = o;
-}
-
-void owned_remove(struct owned *o)
-{
-    if (!o->next)
-        return;
-    o->prev->next = o->next;
-    o->next->prev = o->prev;
-    o->prev = o->next = NULL;
-}
-
-void owned_drop_all(struct owned *list)
-{
-    while (list->next != list)
-        list->next->drop(list->next);
+    return &l->access;
 }
 
 void loop_own(struct loop *l, struct owned *o, void (*drop)(struct owned *o))

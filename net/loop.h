@@ -36,6 +36,7 @@ void owned_remove(struct owned *o); /* harmless when it is in no list */
 void owned_drop_all(struct owned *list);
 /* until loop_free */
 void loop_own(struct loop *l, struct owned *o, void (*drop)(struct owned *o));
+struct owned *loop_owned(struct loop *l);
 struct paths *loop_paths(struct loop *l); /* what the links of this loop have learned */
 
 /* What the links of a loop share for RDMA. */

@@ -4,6 +4,7 @@
 #include <math.h>
 #include <string.h>
 
+#include "base/access.h"
 #include "net/codec.h"
 #include "net/msg.h"
 
@@ -463,6 +464,36 @@ static void code_rdma(struct codec *c, struct msg_rdma *m)
         refuse(c);
 }
 
+static void code_renew(struct codec *c, struct msg_renew *m)
+{
+    u64(c, &m->until_s);
+}
+
+static void code_renewed(struct codec *c, struct msg_renewed *m)
+{
+    u32(c, &m->again_ms);
+}
+
+static void code_access(struct codec *c, struct msg_access *m)
+{
+    choice(c, &m->version, 0);
+}
+
+static void code_command(struct codec *c, struct msg_command *m)
+{
+    choice(c, &m->action, ACCESS_ACTIONS - 1);
+    flag(c, &m->json);
+    flag(c, &m->follow);
+    text(c, m->level, sizeof m->level);
+    text(c, m->name, sizeof m->name);
+    text(c, m->key, sizeof m->key);
+}
+
+static void code_output(struct codec *c, struct msg_output *m)
+{
+    flag(c, &m->last);
+}
+
 /* ---- dispatch ---- */
 typedef void (*code_fn)(struct codec *c, void *m);
 /* Each row's shim gives the typed function the table's signature. */
@@ -479,6 +510,8 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_TIMES, times) X(MSG_BRINGS, brings) X(MSG_READY, ready) X(MSG_WARM, warm) \
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
     X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
+    X(MSG_RENEW, renew) X(MSG_RENEWED, renewed) X(MSG_ACCESS, access) X(MSG_COMMAND, command) \
+    X(MSG_OUTPUT, output) \
     X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice) \
     X(MSG_FETCH, fetch) X(MSG_PIECE, piece) X(MSG_MIRROR, mirror) X(MSG_CADENCE, cadence)
 /* clang-format on */

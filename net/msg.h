@@ -97,6 +97,11 @@ enum msg_type {
     MSG_PIECE,
     MSG_MIRROR,
     MSG_CADENCE,
+    MSG_RENEW,
+    MSG_RENEWED,
+    MSG_ACCESS,
+    MSG_COMMAND,
+    MSG_OUTPUT,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -316,7 +321,7 @@ struct msg_leave {
 struct msg_status {
     uint8_t what;
 }; /* cli -> coordinator: 0 */
-/* role join -> coordinator: a token's secret, good once */
+/* role join -> coordinator: a token's secret, good once; payload: a signing request */
 struct msg_enrol {
     char site[64], secret[80];
 };
@@ -510,6 +515,30 @@ struct msg_rdma {
     char reason[TEXT_LIMIT];       /* with RDMA_DECLINE */
 };
 
+/* person, or first agent of a joined site -> coordinator; payload: a signing request */
+struct msg_renew {
+    uint64_t until_s; /* when its certificates expire; the coordinator's clock decides */
+};
+struct msg_renewed { /* payload: new certificates, if they were due */
+    uint32_t again_ms;
+};
+/* coordinator -> all; payload: the access list, as far as it concerns sites */
+struct msg_access {
+    uint8_t version; /* 0 */
+};
+/* person -> coordinator, which answers with MSG_OUTPUT or MSG_FAILED */
+struct msg_command {
+    uint8_t action; /* enum access_action */
+    bool json;
+    bool follow;    /* logs */
+    char level[8];  /* logs */
+    char name[200]; /* a site or a holder; logs: --who */
+    char key[72];   /* revoke */
+};
+struct msg_output { /* payload: text */
+    bool last;
+};
+
 enum feature {
     FEATURE_TIMES = 1,
     FEATURE_BRINGS = 2,
@@ -523,6 +552,8 @@ enum feature {
     /* Of a coordinator: it takes such links. Of others: this link carries only the heartbeats of a
      * process that has joined over another (ps/pulse.h). */
     FEATURE_PULSE = 512,
+    /* Of a coordinator: it signs requests. Of others: the first message is MSG_RENEW. */
+    FEATURE_ACCESS = 65536,
     FEATURE_MIRROR = 1024
 };
 struct msg_hello {

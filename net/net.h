@@ -8,6 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>
+#include "base/access.h"
 #include "base/err.h"
 #include "base/log.h"
 #include "net/msg.h"
@@ -57,18 +58,43 @@ void process_signal(const struct process_watch *w, int signo);
 int loop_read_lines(struct loop *l, int fd, void (*fn)(void *arg, const char *line), void *arg,
                     struct err *err);
 
+struct bytes {
+    const void *data;
+    size_t size;
+};
+
 /* ---- identity: the run's own certificate authority, ECDSA P-256, short-lived; files are 0600 in a
  * 0700 folder ---- */
 /* DIR/ca.pem, DIR/ca.key; kept when already there */
 int identity_make_ca(const char *dir, const char *job, struct err *err);
 /* Issues DIR/<role>-<site>.pem/.key signed by the CA in dir: URI SAN
- * viaduct://<job>/site/<site>/role/<role>. Kept when there and good for a day. */
+ * viaduct://<job>/site/<site>/role/<role>. Kept until it is due. */
 int identity_issue(const char *dir, const char *job, const char *site, enum role role,
                    struct err *err);
 /* DIR/web.pem/.key, anew each time: of a server that browsers and scrapers know by DNS name
  * viaduct-metrics or by `host`; no link takes it for a process. */
 int identity_issue_web(const char *dir, const char *host, struct err *err);
-/* loaded certificate, key and CA: one TLS context each way */
+long identity_life_s(void); /* of a new certificate */
+bool identity_is_due(int64_t until_s, long life_s);
+struct key_facts {
+    char id[ACCESS_KEY_BYTES];
+    int64_t until_s; /* Unix time at which its certificate expires */
+};
+/* zeros: there is no such certificate */
+struct key_facts identity_facts(const char *dir, const char *name, enum role role);
+/* A joined machine or a person has one key, DIR/own.key, for all its certificates. It sends a
+ * signing request, the authority signs, and it installs the answer. */
+#define IDENTITY_OWN_KEY "own.key"
+#define IDENTITY_REQUEST_MAX 1024
+struct pem {
+    char text[8192];
+    size_t size;
+};
+int identity_request(const char *dir, struct pem *out, struct err *err); /* makes a missing key */
+int identity_sign(const char *dir, const char *job, const char *name, struct bytes request,
+                  struct pem *out, struct key_facts *facts, struct err *err);
+int identity_install(const char *dir, const char *name, struct bytes pems, struct err *err);
+/* Loaded certificate, key and CA. Each new connection uses the newest certificate in the file. */
 struct identity;
 int identity_load(const char *dir, const char *site, enum role role, struct identity **out,
                   struct err *err);
@@ -121,10 +147,6 @@ void listener_close(struct listener *s);
 int net_dial(struct loop *l, const char *address, const struct identity *identity,
              const struct msg_hello *hello, const struct link_ops *ops, void *arg,
              struct link **out, struct err *err);
-struct bytes {
-    const void *data;
-    size_t size;
-};
 /* Queues a message (copied, encoded; not MSG_HELLO) with its payload pieces (copied). The queue is
  * bounded (256 MiB): ERR_TEMPORARY when full. Never blocks; FIFO; may be called before opened(): it
  * leaves once the other end is accepted. A link that is closing swallows it. */
@@ -162,6 +184,12 @@ void link_own_host(const struct link *link, char *out, size_t size);
 /* The name of the site in the certificate of the other end, accepted already; "" on a link without
  * TLS. HELLO's site index is the peer's word only. */
 const char *link_peer_site(const struct link *link);
+const char *link_peer_key(const struct link *link); /* its ID; "" without TLS */
+/* Only a coordinator opens such a link, and only for a renewal (FEATURE_ACCESS). */
+bool link_peer_has_expired(const struct link *link);
+/* Takes the list. Links and HTTP servers of the loop refuse what it revokes, and open links end. */
+void loop_set_access(struct loop *l, struct access *list);
+struct access *loop_access(struct loop *l);
 
 /* ---- RDMA inside a site ----
  * Later TLS links of this loop move to InfiniBand or RoCE if the peer has called this too, its

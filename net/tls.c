@@ -4,11 +4,14 @@
 #include <openssl/err.h>
 #include <openssl/ssl.h>
 #include <openssl/x509v3.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <time.h>
 
+#include "base/checksum.h"
 #include "base/patience.h"
 #include "net/tls.h"
 
@@ -16,6 +19,7 @@
 #define SSL_get1_peer_certificate SSL_get_peer_certificate
 #endif
 
+#define SERVER_GRACE_S (365 * 86400L)
 #define CHUNK (256u << 10)
 #define RECORD 16384u
 #define RECORD_ROOM (RECORD + 512u) /* one encrypted record, and a key update before it */
@@ -87,6 +91,138 @@ static BIO *memory_bio(struct tls *t)
     return b;
 }
 
+/* ---- the own certificate, which its file may renew ---- */
+struct renewable {
+    pthread_mutex_t lock; /* the threads of a process share an identity */
+    struct cert_files files;
+    struct stat seen;
+    X509 *cert;
+    EVP_PKEY *key;
+};
+
+struct key_facts tls_key_of(const X509 *cert)
+{
+    struct key_facts facts = {0};
+    uint8_t digest[EVP_MAX_MD_SIZE];
+    struct tm until;
+    if (cert && X509_pubkey_digest(cert, EVP_sha256(), digest, NULL) &&
+        ASN1_TIME_to_tm(X509_get0_notAfter(cert), &until)) {
+        hex_of(digest, sizeof facts.id / 2, facts.id);
+        facts.until_s = timegm(&until);
+    }
+    return facts;
+}
+
+struct key_facts tls_peer_key(struct tls *t)
+{
+    X509 *cert = SSL_get1_peer_certificate(t->ssl);
+    struct key_facts facts = tls_key_of(cert);
+    X509_free(cert);
+    return facts;
+}
+
+/* The accepting end judges the expiry after the handshake, when it knows whether the peer comes to
+ * renew. The dialing end may be a rented machine with a wrong clock. */
+static int on_verified(int good, X509_STORE_CTX *store)
+{
+    if (good || X509_STORE_CTX_get_error(store) != X509_V_ERR_CERT_HAS_EXPIRED ||
+        X509_STORE_CTX_get_error_depth(store) != 0)
+        return good;
+    const SSL *ssl = X509_STORE_CTX_get_ex_data(store, SSL_get_ex_data_X509_STORE_CTX_idx());
+    int64_t until_s = tls_key_of(X509_STORE_CTX_get_current_cert(store)).until_s;
+    if (!SSL_is_server(ssl) && until_s + SERVER_GRACE_S < time(NULL))
+        return 0;
+    X509_STORE_CTX_set_error(store, X509_V_OK);
+    return 1;
+}
+
+static bool set_up(SSL_CTX *ctx, const struct renewable *r)
+{
+    SSL_CTX_set_options(ctx, SSL_OP_NO_TICKET | SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_COMPRESSION);
+    /* no resumption: every connection shows its certificate */
+    SSL_CTX_set_session_cache_mode(ctx, SSL_SESS_CACHE_OFF);
+    SSL_CTX_set_verify(ctx, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, on_verified);
+    SSL_CTX_set_mode(ctx, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
+    return SSL_CTX_set_min_proto_version(ctx, TLS1_3_VERSION) &&
+           SSL_CTX_set_max_proto_version(ctx, TLS1_3_VERSION) && SSL_CTX_set_num_tickets(ctx, 0) &&
+           SSL_CTX_set_ciphersuites(
+               ctx, "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256") &&
+           SSL_CTX_use_certificate(ctx, r->cert) == 1 && SSL_CTX_use_PrivateKey(ctx, r->key) == 1 &&
+           SSL_CTX_load_verify_locations(ctx, r->files.ca, NULL) == 1;
+}
+
+/* After a takeover, the file belongs to the processes that follow the new authority. */
+static bool has_same_issuer(X509 *one, X509 *other)
+{
+    const ASN1_OCTET_STRING *a = X509_get0_authority_key_id(one),
+                            *b = X509_get0_authority_key_id(other);
+    return a && b && ASN1_OCTET_STRING_cmp(a, b) == 0;
+}
+
+static void read_if_renewed(struct renewable *r)
+{
+    struct stat now;
+    X509 *cert;
+    EVP_PKEY *key;
+    if (stat(r->files.cert, &now) < 0 ||
+        (r->cert && now.st_ino == r->seen.st_ino && now.st_mtim.tv_sec == r->seen.st_mtim.tv_sec &&
+         now.st_mtim.tv_nsec == r->seen.st_mtim.tv_nsec) ||
+        !identity_read(&r->files, &cert, &key))
+        return;
+    bool fits = !r->cert || has_same_issuer(cert, r->cert);
+    X509_free(fits ? r->cert : cert);
+    EVP_PKEY_free(fits ? r->key : key);
+    r->seen = now;
+    if (fits) {
+        r->cert = cert;
+        r->key = key;
+    }
+}
+
+static bool use_newest(SSL *ssl, struct renewable *r)
+{
+    pthread_mutex_lock(&r->lock);
+    read_if_renewed(r);
+    bool good = SSL_get_certificate(ssl) == r->cert ||
+                SSL_use_cert_and_key(ssl, r->cert, r->key, NULL, 1) == 1;
+    pthread_mutex_unlock(&r->lock);
+    return good;
+}
+
+int tls_identity_open(const struct cert_files *f, struct identity **out, struct err *err)
+{
+    struct identity *i = calloc(1, sizeof *i);
+    if (!i || !(i->own = calloc(1, sizeof *i->own))) {
+        free(i);
+        return err_set(err, ERR_NO_MEMORY, "no memory for a certificate");
+    }
+    pthread_mutex_init(&i->own->lock, NULL);
+    i->own->files = *f;
+    read_if_renewed(i->own);
+    i->ctx = SSL_CTX_new(TLS_method());
+    if (!i->own->cert || !i->ctx || !set_up(i->ctx, i->own)) {
+        const char *why = ERR_reason_error_string(ERR_peek_last_error());
+        ERR_clear_error();
+        identity_free(i);
+        return err_set(err, ERR_FAILED, "cannot use the certificate %s: %s", f->cert,
+                       why ? why : "it is damaged, or does not match its key");
+    }
+    *out = i;
+    return 0;
+}
+
+void identity_free(struct identity *i)
+{
+    if (!i)
+        return;
+    SSL_CTX_free(i->ctx);
+    X509_free(i->own->cert);
+    EVP_PKEY_free(i->own->key);
+    pthread_mutex_destroy(&i->own->lock);
+    free(i->own);
+    free(i);
+}
+
 /* ---- life ---- */
 /* A large run begins with thousands of handshakes, and a host that prefers P-384 triples their
  * cost. P-256 is as strong as the certificates. From 3.5 on, OpenSSL's own choice is quick and
@@ -111,7 +247,7 @@ int tls_new(const struct identity *identity, bool accepted, const char *server_n
     t->ssl = SSL_new(identity->ctx);
     BIO *b = memory_bio(t);
     bool named = t->ssl && (!*server_name || SSL_set_tlsext_host_name(t->ssl, server_name) == 1);
-    if (!t->in.data || !t->out.data || !named || !b) {
+    if (!t->in.data || !t->out.data || !named || !b || !use_newest(t->ssl, identity->own)) {
         BIO_free(b);
         tls_free(t);
         return err_set(err, ERR_NO_MEMORY, "no memory for a TLS session");

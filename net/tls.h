@@ -12,11 +12,21 @@
 #define TLS_RECORDS_PER_KEY (1u << 23)
 
 struct ssl_ctx_st;
-/* immutable once loaded; sessions of both sides come from it */
+/* sessions of both sides come from it */
 struct identity {
     struct ssl_ctx_st *ctx;
+    struct renewable *own;
     uint32_t records_per_key; /* 0: TLS_RECORDS_PER_KEY */
 };
+/* The certificate belongs to `key` or to `own_key`. */
+struct cert_files {
+    char cert[PATH_MAX], key[PATH_MAX], own_key[PATH_MAX], ca[PATH_MAX], ca_key[PATH_MAX];
+};
+struct x509_st;
+struct evp_pkey_st;
+bool identity_read(const struct cert_files *f, struct x509_st **cert, struct evp_pkey_st **key);
+int tls_identity_open(const struct cert_files *f, struct identity **out, struct err *err);
+struct key_facts tls_key_of(const struct x509_st *cert); /* NULL: zeros */
 
 const char *role_word(unsigned role); /* as in certificates: "worker" */
 
@@ -35,6 +45,8 @@ ssize_t tls_read(struct tls *t, void *p, size_t n, struct err *err);
 ssize_t tls_write(struct tls *t, const void *p, size_t n, struct err *err);
 int tls_flush(struct tls *t, struct err *err); /* 1: all sent; 0: not now */
 void tls_goodbye(struct tls *t);               /* says that no more comes; flush follows */
+/* An accepting end must check until_s: the handshake lets an expired certificate pass. */
+struct key_facts tls_peer_key(struct tls *t);
 /* URI of the peer's certificate; false: none, several or too long */
 bool tls_peer_uri(struct tls *t, char *out, size_t size);
 

@@ -96,6 +96,19 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     m->config.linked(m->config.arg);
 }
 
+/* A process that cannot follow a revocation must not go on serving. */
+static void on_access(struct ps_member *m, const uint8_t *text, size_t size)
+{
+    struct access list;
+    struct err err = ERR_INIT;
+    if (access_decode(text, size, &list, &err) == 0) {
+        loop_set_access(m->config.loop, &list);
+        return;
+    }
+    err_wrap(&err, "the coordinator's access list");
+    end(m, &err);
+}
+
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
                        const uint8_t *payload, size_t payload_size)
 {
@@ -104,6 +117,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     if (type == MSG_CADENCE)
         m->cadence = cadence_begin(((const struct msg_cadence *)msg)->seconds,
                                    m->config.hello->who.index, loop_now_ms(m->config.loop));
+    else if (type == MSG_ACCESS)
+        on_access(m, payload, payload_size);
     else if (!m->ended)
         m->config.message(m->config.arg, type, msg, payload, payload_size);
 }

@@ -47,10 +47,15 @@ bool rundirs_lost_records(const char *dir)
            !has_file(dir, "log/decisions.db");
 }
 
+bool rundirs_has_joined(const char *dir)
+{
+    return !has_file(dir, "log/decisions.db") && has_file(dir, "state/tls/ca.pem") &&
+           !has_file(dir, "state/tls/ca.key");
+}
+
 int rundirs_check_not_joined(const char *dir, struct err *err)
 {
-    if (has_file(dir, "log/decisions.db") || !has_file(dir, "state/tls/ca.pem") ||
-        has_file(dir, "state/tls/ca.key"))
+    if (!rundirs_has_joined(dir))
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "%s belongs to a machine that joined a run. To resume from its checkpoints, "

@@ -48,13 +48,20 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
 {
     struct joining *j = arg;
     struct msg_enrol m = {{0}, {0}};
-    (void)peer;
     j->opened = true;
+    if (!(peer->features & FEATURE_ACCESS)) {
+        err_set(
+            &j->err, ERR_DENIED,
+            "the coordinator is of an earlier release; install the same version on all machines");
+        link_close(link);
+        return;
+    }
     hold_sigterm(j, SIG_BLOCK);
     timer_start(j->loop, ANSWER_MS, 0, on_late, j);
     snprintf(m.site, sizeof m.site, "%s", j->token.site);
     snprintf(m.secret, sizeof m.secret, "%s", j->token.secret);
-    link_send(link, MSG_ENROL, 0, &m, NULL, 0, &j->err);
+    link_send(link, MSG_ENROL, 0, &m, &(struct bytes){j->request.text, j->request.size}, 1,
+              &j->err);
 }
 
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
@@ -310,13 +317,19 @@ int joining_make_folders(struct joining *j, struct err *err)
     return fs_probe(path, err); /* before the token is used */
 }
 
-static int enrol(struct joining *j, const char *token_file, struct err *err)
+static int use_token(struct joining *j, const char *token_file, struct err *err)
 {
+    char tls[PATH_MAX + 16];
     struct identity *identity;
     TRY(enrol_read_token(token_file, j->dir, &j->token, err));
+    if (access_person(j->token.site))
+        return err_set(err, ERR_USAGE, "%s is the token of a person; use it with `viaduct login`",
+                       token_file);
     if (strcmp(j->token.site, j->site) != 0)
         return err_set(err, ERR_USAGE, "%s is the token of site '%s', not of '%s'", token_file,
                        j->token.site, j->site);
+    snprintf(tls, sizeof tls, "%s/state/tls", j->dir);
+    TRY(identity_request(tls, &j->request, err));
     TRY(identity_load_run(j->dir, j->site, ROLE_JOIN, &identity, err));
     int rc = loop_new(&j->loop, err);
     if (rc == 0)
@@ -328,6 +341,34 @@ static int enrol(struct joining *j, const char *token_file, struct err *err)
     return rc;
 }
 
+/* A machine keeps its key, so that one revocation covers it. With a good token and a revoked key,
+ * it makes a new one. */
+static int enrol(struct joining *j, const char *token_file, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    int rc = use_token(j, token_file, err);
+    if (rc != ERR_CONFLICT)
+        return rc;
+    snprintf(path, sizeof path, "%s/state/tls/" IDENTITY_OWN_KEY, j->dir);
+    unlink(path);
+    *err = j->err = (struct err)ERR_INIT;
+    j->opened = false;
+    return use_token(j, token_file, err);
+}
+
+/* Its key is lost, or may be revoked. */
+static bool needs_token(const struct joining *j)
+{
+    struct enrol_token token;
+    struct identity *own = NULL;
+    struct err none = ERR_INIT;
+    bool needs =
+        enrol_look_at_token(j->q->token, &token, &none) == 0 &&
+        (token.readmits || identity_load_run(j->dir, j->site, ROLE_AGENT, &own, &none) < 0);
+    identity_free(own);
+    return needs;
+}
+
 /* Of a first try that enrolled nothing, nothing stays; a folder that somebody else made, or has put
  * something into, does. */
 static void unmake_folders(const struct joining *j)
@@ -337,6 +378,7 @@ static void unmake_folders(const struct joining *j)
     } parts[] = {{"state/tls/", "ca", ".pem"},
                  {"state/tls/join-", j->token.site, ".pem"},
                  {"state/tls/join-", j->token.site, ".key"},
+                 {"state/tls/", IDENTITY_OWN_KEY, ""},
                  {"state/tls/", "lock", ""},
                  {"state/tls", "", ""},
                  {"state/", "lock", ""},
@@ -415,6 +457,23 @@ static int keep_promise(const struct joining *j, struct err *err)
     return p.leader ? promise_write(j->dir, &p, err) : 0;
 }
 
+/* The machine has the same key in the recovery run, whose folder lies in the first. */
+static int take_first_key(const struct joining *j, struct err *err)
+{
+    char path[PATH_MAX + 64];
+    void *key = NULL;
+    size_t size = 0;
+    snprintf(path, sizeof path, "%s/../state/tls/" IDENTITY_OWN_KEY, j->dir);
+    if (access(path, F_OK) < 0)
+        return 0;
+    TRY(fs_read_file(&fs_real, path, sizeof(struct pem), &key, &size, err));
+    snprintf(path, sizeof path, "%s/state/tls/" IDENTITY_OWN_KEY, j->dir);
+    int rc = fs_publish_secret(&fs_real, path, key, size, err);
+    explicit_bzero(key, size);
+    free(key);
+    return rc;
+}
+
 /* A folder that is enrolled already goes on with what it has: the token was for once. */
 static int fill_folder(struct joining *j, struct err *err)
 {
@@ -423,9 +482,11 @@ static int fill_folder(struct joining *j, struct err *err)
     if (access(path, F_OK) == 0) {
         TRY(joining_check_folder(j, err));
         bool has_token = j->q->token && access(j->q->token, R_OK) == 0;
-        bool renews = j->q->managed || (has_token && rundirs_has_hub(j->dir));
+        bool renews = j->q->managed || (has_token && (rundirs_has_hub(j->dir) || needs_token(j)));
         return renews && !j->q->has_old_token ? renew(j, err) : 0;
     }
+    if (j->second)
+        TRY(take_first_key(j, err));
     if (enrol(j, j->q->token, err) < 0) {
         unmake_folders(j);
         return err->code;

@@ -60,6 +60,7 @@ static int copy_files(const char *stage, const char *dir, const char *site, stru
     char name[160];
     for (unsigned i = 0; i < ARRAY_LEN(names); i++)
         TRY(copy_file(stage, dir, names[i], err));
+    TRY(copy_file(stage, dir, "state/tls/" IDENTITY_OWN_KEY, err));
     for (unsigned i = 0; i < 2 * ARRAY_LEN(roles); i++) {
         snprintf(name, sizeof name, "state/tls/%s-%.64s.%s", roles[i / 2], site,
                  i % 2 ? "key" : "pem");

@@ -23,6 +23,7 @@ struct joining {
     /* the question */
     struct loop *loop;
     const struct identity *identity; /* of the token */
+    struct pem request;              /* for this machine's own key */
     unsigned dials, route;           /* route: which of several addresses */
     uint64_t asked_ms;
     bool opened, answered;

@@ -210,4 +210,18 @@ void live_summary(const char *run_dir, FILE *out);
 int live_summary_json(const char *run_dir, const char *status, const char *resume, FILE *out,
                       struct err *err);
 
+/* The folder of a joined site or of a login, not a run directory. */
+bool rundirs_has_joined(const char *dir);
+
+/* ---- a run on another machine (remote.c) ---- */
+struct msg_command;
+/* Gets each piece of the answer. False: it wants no more. */
+typedef bool (*remote_output)(void *arg, const char *text, size_t size, bool last);
+/* address NULL: that of the token */
+int remote_login(const char *token, const char *dir, const char *address, remote_output output,
+                 void *arg, struct err *err);
+bool remote_is_login(const char *dir);
+int remote_command(const char *dir, const struct msg_command *m, remote_output output, void *arg,
+                   struct err *err);
+
 #endif

@@ -13,7 +13,7 @@
 #include "base/fsprobe.h"
 #include "base/leader.h"
 #include "ckpt/ckpt.h"
-#include "net/net.h"
+#include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "run/origin.h"
 
@@ -149,32 +149,12 @@ void rundirs_forget_earlier_start(const char *dir)
         closedir(d);
 }
 
-/* A server's certificate that names the host, and one for who scrapes it. */
-static int issue_for_metrics(const char *dir, const char *job, const char *listen, struct err *err)
-{
-    char host[HOST_BYTES];
-    bool bracket = *listen == '[';
-    snprintf(host, sizeof host, "%.*s", (int)(strrchr(listen, ':') - listen - 2 * bracket),
-             listen + bracket);
-    if (host_is_everywhere(host) && gethostname(host, sizeof host - 1) < 0)
-        return err_errno(err, errno, "cannot find the name of this machine");
-    TRY(identity_issue_web(dir, host, err));
-    return identity_issue(dir, job, "scraper", ROLE_VIEWER, err);
-}
-
 int rundirs_identities(const struct rundir *run, const struct job_spec *spec, struct err *err)
 {
-    static const enum role roles[] = {ROLE_AGENT, ROLE_WORKER, ROLE_PS, ROLE_EXPORT};
     char dir[600];
     snprintf(dir, sizeof dir, "%s/state/tls", run->path);
     TRY(identity_make_ca(dir, run->job, err));
-    TRY(identity_issue(dir, run->job, "coordinator", ROLE_COORDINATOR, err));
-    for (unsigned s = 0; s < spec->site_count; s++)
-        for (unsigned r = 0; r < ARRAY_LEN(roles); r++)
-            TRY(identity_issue(dir, run->job, spec->sites[s].name, roles[r], err));
-    return spec->metrics && !http_is_loopback(spec->metrics)
-               ? issue_for_metrics(dir, run->job, spec->metrics, err)
-               : 0;
+    return authority_issue(run, spec, err);
 }
 
 /* The run stays the job that its checkpoints name. */

@@ -55,7 +55,7 @@ int rundirs_beat(struct opened_run *o, const char *dir, struct err *err);
 int rundirs_check_there(const char *dir, struct err *err);
 /* Removes what processes of an earlier start have noted in DIR/state. */
 void rundirs_forget_earlier_start(const char *dir);
-/* Certificates for coordinator and the processes of every site. */
+/* Certificates for coordinator and the processes of each permanent site. */
 int rundirs_identities(const struct rundir *run, const struct job_spec *spec, struct err *err);
 
 /* ---- between the files that make an opened run ---- */

@@ -374,6 +374,13 @@ static int expect_visitors(struct supervisor *s, struct err *err)
                  spec->address);
         if (!launch_variables_read().host_address)
             TRY(launch_variables_keep(&(struct launch_variables){.host_address = host}, err));
+        struct access_entry holder;
+        TRY(access_holder(s->dir.run.path, spec->sites[i].name, &holder, err));
+        if (holder.revoked) {
+            fprintf(stderr, "site %s is revoked; to admit it again: viaduct token %s --site %s\n",
+                    holder.name, s->dir.run.path, holder.name);
+            continue;
+        }
         bool pods = spec->sites[i].kubernetes.on; /* a new token renews their spec and script */
         TRY(enrol_make_token(s->dir.run.path, s->dir.run.job, spec, i, pods, path, err));
         if (pods) {

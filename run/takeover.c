@@ -170,6 +170,20 @@ static int choose_terms(struct taking *t, struct err *err)
     return 0;
 }
 
+/* Keys end with their authority, but a revoked site gets no token, and nobody waits for it. */
+static int inherit_revocations(struct taking *t, struct err *err)
+{
+    for (unsigned i = 0; i < t->hub.spec.site_count; i++) {
+        struct access_entry holder;
+        TRY(access_holder(t->site_dir.path, t->hub.spec.sites[i].name, &holder, err));
+        if (!holder.revoked || !(t->terms.needed >> i & 1))
+            continue;
+        TRY(access_store(t->run, holder, err));
+        t->terms.needed &= (uint8_t) ~(1U << i);
+    }
+    return 0;
+}
+
 static int go_alone(struct taking *t, struct err *err)
 {
     unsigned own = 0;
@@ -233,8 +247,10 @@ static int prepare_run(struct taking *t, bool lives, bool again, struct err *err
     TRY(is_followed || lives ? keep_spec(t, err) : store_spec(t, err));
     if (lives)
         return 0;
-    if (!again)
+    if (!again) {
         TRY(choose_terms(t, err));
+        TRY(inherit_revocations(t, err));
+    }
     if (t->q->alone)
         TRY(go_alone(t, err));
     TRY(leader_write_made(t->site_dir.path, t->terms.leader, err));

@@ -29,7 +29,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct probe *p = arg;
-    (void)link, (void)why;
+    (void)why;
+    /* It may have refused an expired or a revoked certificate. */
+    p->answers = p->answers || link_peer(link)->who.role == ROLE_COORDINATOR;
     if (--p->open == 0 || p->answers)
         loop_stop(p->loop);
 }

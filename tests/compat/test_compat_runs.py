@@ -158,6 +158,17 @@ def test_token_and_joined_folder_still_admit(name, workspace):
         assert harness.wait_for(lambda n=wanted: len(harness.events(run, "site works")) >= n)
         build.call("stop", run, cwd=folder)
         assert [p.wait(60) for p in (process, *visitors)] == [0] * (1 + len(names))
+        if build is old:
+            shutil.copytree(folder / "known", folder / "copy")
+
+    # The site now has its own key. Its revocation also covers the keys from the release.
+    assert not (folder / "known/state/tls/agent-known.key").exists()
+    key, = (entry["key"] for entry in TODAY.json("access", run, cwd=folder)["access"]
+            if entry["name"] == "known")
+    TODAY.call("revoke", run, "--key", key, cwd=folder)
+    TODAY.start_slowly("run", run / "spec.yaml", "--dir", run, "--resume", cwd=folder)
+    assert TODAY.start("join", address, "--site", "known", "--token", tokens["known"], "--dir",
+                       folder / "copy", cwd=folder).wait(harness.TIMEOUT_S) == 5
 
 
 # ---- registries ----

@@ -15,6 +15,7 @@ for f in build/fuzz/*; do
         */manifest) cp tests/fixtures/manifest-v*.json "$work"/ ;;
         */client_hello) grep -v '^#' tests/fixtures/client_hello.txt | while IFS='|' read -r name _ _ hex; do
                             printf '%b' "$(tr -d ' ' <<<"$hex" | sed 's/../\\x&/g')" >"$work/$(tr -d ' ' <<<"$name")"; done ;;
+        */access) printf 'viaduct-access-1\nedge - site revoked 1 a b\nuser.a %032d viewer valid 2 c\nend\n' 7 >"$work/list" ;;
         */http) printf 'GET /metrics?a=b HTTP/1.1\r\nHost: localhost:9464\r\nAccept: text/plain\r\nContent-Length: 0\r\n\r\n' >"$work/get" ;;
         */sparse) printf '\0\0\5%b%b' '\1\0\0\0\0\0\0\0\1\0\0\0\0\0\200\177'{,} >"$work/two" ;;
         */idx) printf '\0\0\10\3\0\0\0\1\0\0\0\1\0\0\0\1\5' >"$work/images"; printf '\0\0\10\1\0\0\0\1\1' >"$work/labels" ;;

@@ -12,6 +12,7 @@
 #define SITE "edge"
 
 struct room {
+    struct pem certificates;
     char dir[64], run[96], visitor[96];
     struct job_spec spec;
 };
@@ -26,7 +27,8 @@ static void write_text(const struct room *r, const char *name, const char *text)
 
 static int set_up(void **state)
 {
-    static const enum role roles[] = {ROLE_AGENT, ROLE_WORKER, ROLE_PS, ROLE_EXPORT};
+    struct pem request;
+    struct key_facts key;
     struct room *r = calloc(1, sizeof *r);
     struct err e = ERR_INIT;
     char tls[128];
@@ -36,10 +38,11 @@ static int set_up(void **state)
     snprintf(r->visitor, sizeof r->visitor, "%s/visitor", r->dir);
     snprintf(tls, sizeof tls, "%s/state/tls", r->visitor);
     assert_ok(fs_mkdirs(&fs_real, tls, &e));
+    assert_ok(identity_request(tls, &request, &e));
     snprintf(tls, sizeof tls, "%s/state/tls", r->run);
     assert_ok(identity_make_ca(tls, JOB, &e));
-    for (unsigned i = 0; i < ARRAY_LEN(roles); i++)
-        assert_ok(identity_issue(tls, JOB, SITE, roles[i], &e));
+    assert_ok(identity_sign(tls, JOB, SITE, (struct bytes){request.text, request.size},
+                            &r->certificates, &key, &e));
     write_text(r, "spec.yaml", "name: x\n");
     write_text(r, "state/job", JOB "\n");
     write_text(r, "state/sites", SITE "\n");
@@ -134,12 +137,13 @@ static void what_is_cut_off_leaves_nothing(void **state)
     struct err e = ERR_INIT;
     void *image;
     size_t size;
-    assert_ok(enrol_pack(r->run, SITE, NULL, &image, &size, &e));
+    assert_ok(enrol_pack(r->run, SITE, NULL, &r->certificates, &image, &size, &e));
+    assert_null(memmem(image, size, "PRIVATE KEY", 11));
     for (size_t n = 0; n < size; n += 7)
         assert_int_equal(enrol_unpack(r->visitor, SITE, image, n, &e), ERR_CORRUPT);
-    assert_false(visitor_has(r, "spec.yaml") || visitor_has(r, "state/tls/agent-edge.key"));
+    assert_false(visitor_has(r, "spec.yaml") || visitor_has(r, "state/tls/agent-edge.pem"));
     assert_ok(enrol_unpack(r->visitor, SITE, image, size, &e));
-    assert_true(visitor_has(r, "state/job") && visitor_has(r, "state/tls/agent-edge.key"));
+    assert_true(visitor_has(r, "state/job") && visitor_has(r, "state/tls/agent-edge.pem"));
     free(image);
 }
 
@@ -151,9 +155,9 @@ static void what_cannot_be_written_is_no_enrolment(void **state)
     void *image;
     size_t size;
     char in_the_way[200];
-    snprintf(in_the_way, sizeof in_the_way, "%s/state/tls/export-edge.key", r->visitor);
+    snprintf(in_the_way, sizeof in_the_way, "%s/state/tls/export-edge.pem", r->visitor);
     assert_int_equal(mkdir(in_the_way, 0700), 0);
-    assert_ok(enrol_pack(r->run, SITE, NULL, &image, &size, &e));
+    assert_ok(enrol_pack(r->run, SITE, NULL, &r->certificates, &image, &size, &e));
     assert_true(enrol_unpack(r->visitor, SITE, image, size, &e) < 0);
     assert_false(visitor_has(r, "state/job"));
     assert_int_equal(rmdir(in_the_way), 0);

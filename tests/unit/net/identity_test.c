@@ -134,9 +134,7 @@ static void certificates_of_the_future(void **state)
     listener_close(b->listener);
 }
 
-/* Links are made again at any time of a run: a start leaves no certificate that a long run could
- * outlast. */
-static void a_start_leaves_certificates_a_year(void **state)
+static void certificates_live_a_week(void **state)
 {
     struct bench *b = *state;
     struct err e = ERR_INIT;
@@ -144,13 +142,45 @@ static void a_start_leaves_certificates_a_year(void **state)
     snprintf(path, sizeof path, "%s/ca.pem", b->tls);
     assert_true(days_left(path) > 10 * 365);
     snprintf(path, sizeof path, "%s/worker-here.pem", b->tls);
-    assert_true(days_left(path) > 700);
-    ends_in(b, path, 360);
+    const struct key_facts first = identity_facts(b->tls, "here", ROLE_WORKER);
+    static const long due[] = {-30, 4, 700}; /* the last: of an earlier release */
+    for (unsigned i = 0; i < ARRAY_LEN(due); i++) {
+        ends_in(b, path, due[i]);
+        assert_ok(identity_issue(b->tls, "job-a", "here", ROLE_WORKER, &e));
+        assert_in_range(days_left(path), 6, 7);
+    }
+    const struct key_facts last = identity_facts(b->tls, "here", ROLE_WORKER);
+    assert_string_equal(first.id, last.id);
+    ends_in(b, path, 5);
     assert_ok(identity_issue(b->tls, "job-a", "here", ROLE_WORKER, &e));
-    assert_true(days_left(path) > 700);
-    ends_in(b, path, 370);
+    assert_true(days_left(path) <= 5); /* kept */
+}
+
+/* The server's stays expired, as it looks to a machine whose clock is ahead. */
+static void a_loaded_identity_follows_its_renewal(void **state)
+{
+    struct bench *b = *state;
+    struct err e = ERR_INIT;
+    skew = 30 * 86400l;
     assert_ok(identity_issue(b->tls, "job-a", "here", ROLE_WORKER, &e));
-    assert_true(days_left(path) < 371); /* kept */
+    exchange(b, true);
+    listener_close(b->listener);
+    skew = 0;
+}
+
+static void a_damaged_request_is_not_signed(void **state)
+{
+    struct bench *b = *state;
+    struct err e = ERR_INIT;
+    struct pem request, pems;
+    struct key_facts key;
+    assert_ok(identity_request(b->strange, &request, &e));
+    const struct bytes sent = {request.text, request.size};
+    assert_ok(identity_sign(b->tls, "job-a", "edge", sent, &pems, &key, &e));
+    char *in_signature = strstr(request.text, "-----END") - 12;
+    in_signature -= *in_signature == '\n';
+    *in_signature = *in_signature == 'A' ? 'B' : 'A';
+    assert_int_equal(identity_sign(b->tls, "job-a", "edge", sent, &pems, &key, &e), ERR_DENIED);
 }
 
 #define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
@@ -158,7 +188,9 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         T(identities),
-        T(a_start_leaves_certificates_a_year),
+        T(certificates_live_a_week),
+        T(a_loaded_identity_follows_its_renewal),
+        T(a_damaged_request_is_not_signed),
         T(clocks_that_differ),
         T(certificates_of_the_future),
     };
