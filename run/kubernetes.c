@@ -98,6 +98,14 @@ static int kubectl(struct kubernetes *k, const char *const *words, struct err *e
 /* It does not wait for the pods, whose scripts may use worker.grace. */
 static int delete_objects(struct kubernetes *k, struct err *err)
 {
+    char taken[200];
+    snprintf(taken, sizeof taken, "--selector=" KUBERNETES_LABEL "=%s," KUBERNETES_TAKEN, k->name);
+    TRY(kubectl(k, (const char *[]){"get", "jobs", taken, "--output=name", NULL}, err));
+    if (strstr(k->output, k->name))
+        return err_set(err, ERR_CONFLICT,
+                       "%s has the label " KUBERNETES_TAKEN ", so its pods serve another hub and "
+                       "stay. Use the folder of that hub",
+                       k->job);
     return kubectl(
         k,
         (const char *[]){"delete", k->job, k->secret, "--ignore-not-found", "--wait=false", NULL},
@@ -363,7 +371,10 @@ void kubernetes_close(struct kubernetes *k, bool deletes)
         kill(-k->looking, SIGKILL);
         process_wait(k->looking, &end);
     }
-    if (deletes && k->made && delete_objects(k, &why) < 0)
+    int rc = deletes && k->made ? delete_objects(k, &why) : 0;
+    if (rc == ERR_CONFLICT)
+        fprintf(stderr, "viaduct run: warning: %s\n", why.text);
+    else if (rc < 0)
         fprintf(stderr,
                 "viaduct run: warning: site %s may still have pods: %s. Remove them with: kubectl "
                 "%s %s delete %s %s\n",

@@ -16,12 +16,13 @@ int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsi
 /* Call it once a second; it never blocks. Warns of pods that do not start or fail. */
 void kubernetes_watch(struct kubernetes *k, struct live *live, struct log *log);
 bool kubernetes_is_child(const struct kubernetes *k, pid_t pid);
-/* deletes: the Job and the Secret too. */
+/* deletes: the Job and the Secret too, unless the Job has the label KUBERNETES_TAKEN. */
 void kubernetes_close(struct kubernetes *k, bool deletes);
 
 /* ---- kubernetes_objects.c: JSON, without I/O ---- */
 #define KUBERNETES_NAME_BYTES 64
 #define KUBERNETES_LABEL "app.kubernetes.io/instance" /* its value is the name */
+#define KUBERNETES_TAKEN "viaduct-taken-over" /* a label of a Job that serves another hub now */
 /* Of the Job, the Secret, and the site's folder on the volume. job: the ID of the run. */
 void kubernetes_name(const struct job_spec *spec, unsigned site, const char *job,
                      char out[KUBERNETES_NAME_BYTES]);

@@ -12,6 +12,7 @@
 #include "launch/launch.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
+#include "run/kubernetes.h"
 #include "run/takeover.h"
 
 #define PATH_BYTES (PATH_MAX + 200)
@@ -278,6 +279,24 @@ static void tell_terms(const struct taking *t)
     }
 }
 
+/* This machine may have no access to those clusters. */
+static void tell_jobs(const struct taking *t)
+{
+    const struct job_spec *was = &t->before.spec;
+    char name[KUBERNETES_NAME_BYTES];
+    for (unsigned i = 0; i < was->site_count; i++) {
+        const struct job_kubernetes *k = &was->sites[i].kubernetes;
+        if (!k->on)
+            continue;
+        kubernetes_name(was, i, t->site_dir.job, name);
+        fprintf(stderr,
+                "keep the old coordinator from deleting the pods of site %s: kubectl%s%s%s%s label "
+                "job/%s " KUBERNETES_TAKEN "=true\n",
+                was->sites[i].name, k->context ? " --context=" : "", k->context ? k->context : "",
+                k->space ? " --namespace=" : "", k->space ? k->space : "", name);
+    }
+}
+
 /* ---- processes ---- */
 /* a signal handler has no other way to say it */
 static volatile sig_atomic_t pending_signal;
@@ -436,8 +455,10 @@ static int take_over(struct taking *t, struct err *err)
         fprintf(stderr, "viaduct takeover: warning: --alone has no effect on a hub that runs; use "
                         "`viaduct drain --give-up`\n");
     TRY(prepare_run(t, lives, again, err));
-    if (t->followed.leader < t->terms.leader)
+    if (t->followed.leader < t->terms.leader) {
         tell_terms(t);
+        tell_jobs(t);
+    }
     return run_hub(t, lives, err);
 }
 

@@ -164,6 +164,21 @@ def test_gpus_and_a_patch_reach_the_job_and_troubles_reach_the_terminal(workspac
     assert not kubectl.objects("gpus")
 
 
+def test_an_old_coordinator_leaves_the_job_of_a_takeover(workspace, kubectl):
+    kubectl.create(pod_rig.namespace("taken"))
+    run = Run(workspace, kubectl, "taken")
+    supervisor = run.start()
+    name = kubectl.objects("taken")["Job"]["metadata"]["name"]
+    kubectl("label", "-n", "taken", f"job/{name}", "viaduct-taken-over=true")
+    before = kubectl.objects("taken")
+    run.wait_for(lambda: harness.step_of(run.dir))
+    supervisor.terminate()
+    assert run.end(supervisor) == [143] and "serve another hub" in run.said(), run.story()
+    result = run.to_end("--resume")
+    assert result.returncode and "serve another hub" in result.stderr, result.stderr
+    assert kubectl.objects("taken") == before
+
+
 def test_a_run_does_not_start_without_its_job(workspace, kubectl):
     kubectl.create(pod_rig.namespace("refusing"))
     (workspace / "wrong.yaml").write_text("spec: {template: {spec: {restartPolicy: Always}}}\n")
