@@ -205,6 +205,8 @@ void plan_own_endless(struct run_plan *p); /* instead, if nothing is known of th
 void plan_own_costs(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop);
 void plan_own_servers(struct run_plan *p);               /* the memory of each shard */
 void plan_own_top_k(struct run_plan *p, double density); /* corrects the bytes of a round */
+/* losses.c: what the benchmark has measured for this way with overlap, or for the nearest one */
+void plan_print_loss(const struct plan_way *w, FILE *out);
 /* shapes.c */
 int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err);
 int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,

@@ -195,8 +195,7 @@ static void print_link(const struct run_plan *p, FILE *out)
             out,
             "    long rounds can raise the loss; compare with a run that has a smaller `every`\n");
     if (best->overlap)
-        fprintf(out, "    no benchmark has measured the loss of this setting; compare it with a "
-                     "short run on a fast link\n");
+        plan_print_loss(best, out);
 }
 
 static void print_costs(const struct run_plan *p, FILE *out)

@@ -123,6 +123,19 @@ def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str) -
     assert "does NOT fit" not in text  # the hub is another machine
 
 
+@pytest.mark.parametrize("rate, nearest", [
+    ("1000Gbit/s", ("50", "25", "int4")), ("10Gbit/s", ("200", "100", "int4")),
+    ("1Gbit/s", ("50", "25", "top-k"))])
+def test_a_proposal_names_the_loss_of_the_benchmark(spec: Path, rate: str,
+                                                    nearest: tuple[str, ...]) -> None:
+    text = text_of(spec, LOCAL, "--link", rate, "--step-time", "2")
+    (loss, *setting), = re.findall(r"training: (\S+ %) with the nearest measured setting "
+                                   r"\(every (\d+), overlap (\d+), (\S+)\)", text)
+    assert tuple(setting) == nearest
+    assert f"| {' | '.join(setting)} | {loss} |" in (
+        harness.ROOT / "docs/benchmarks.md").read_text()
+
+
 def test_a_refusal_names_the_largest_model(spec: Path) -> None:
     refusal = harness.viaduct("plan", spec, "--model", "405B").stderr
     most = float(re.findall(r"at most ([\d.]+) billion", refusal)[0])
