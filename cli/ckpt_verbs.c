@@ -9,6 +9,7 @@
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
 #include "cli/cli.h"
+#include "cli/drill.h"
 #include "export/export.h"
 
 #define LIST_MAX 4096
@@ -284,6 +285,8 @@ int verb_ckpt(int argc, char **argv)
     struct err err = ERR_INIT;
     int rc = args_parse(&a, argc, argv, &err);
     const char *noun = a.positional_count ? a.positional[0] : "";
+    if (rc == 0 && strcmp(noun, "drill") == 0)
+        return cli_ckpt_drill(&a);
     bool json = args_value(&a, "--json") != NULL;
     if (rc == 0 && strcmp(noun, "merge") == 0)
         rc = cli_ckpt_merge(&a, &err);
@@ -299,7 +302,8 @@ int verb_ckpt(int argc, char **argv)
         rc = convert(&a, json, &err);
     else if (rc == 0)
         rc = err_set(&err, ERR_USAGE,
-                     "unknown command 'ckpt %s'; use ls, show, verify, convert or merge", noun);
+                     "unknown command 'ckpt %s'; use ls, show, verify, convert, merge or drill",
+                     noun);
     advise(&err);
     return rc < 0 ? err_print("ckpt", &err) : 0;
 }

@@ -70,6 +70,8 @@ static const char *why_idle(const char *verb, const char *noun, const char *over
         return "here: only data.eval of the spec counts";
     if (strcmp(verb, "rehearse") == 0 && is_below(override, "export|coordinator|checkpoint"))
         return "here: a rehearsal sets that key itself";
+    if (strcmp(noun, "drill") == 0 && is_below(override, "export|coordinator|checkpoint"))
+        return "here: a drill sets that key itself";
     return NULL;
 }
 
@@ -97,7 +99,8 @@ void cli_warn_of_idle_arguments(int argc, char **argv)
             warn(&a, v->options[i].name, strlen(v->options[i].name), why);
     warn_of_pairs(&a);
     for (unsigned i = 0; i < a.override_count; i++) {
-        const char *idle = v->overrides                 ? why_idle(v->name, noun, a.override[i])
+        bool applies = v->overrides || strcmp(noun, "drill") == 0;
+        const char *idle = applies                      ? why_idle(v->name, noun, a.override[i])
                            : refuses_overrides(v->name) ? NULL
                                                         : "with this command";
         if (idle)

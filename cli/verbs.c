@@ -401,9 +401,9 @@ const struct verb verbs[] = {
 
     {"ckpt",
      "ls RUN | show CKPT | verify CKPT|RUN | convert CKPT|RUN OUT.safetensors | "
-     "merge CKPT|RUN CKPT|RUN...",
+     "merge CKPT|RUN CKPT|RUN... | drill COPY",
      "lists, shows, verifies, converts and averages checkpoints",
-     .nouns = "ls|show|verify|convert|merge", .takes = TAKES_CKPT,
+     .nouns = "ls|show|verify|convert|merge|drill", .takes = TAKES_CKPT,
      .more = "CKPT is a folder like RUN/ckpt/SITE/step-00000200. `ls` lists the checkpoints of a "
              "run, newest first. `show` prints step, position in the data, optimizer, tensors and "
              "files of a checkpoint. `verify` reads every byte and compares it with the manifest; "
@@ -412,7 +412,10 @@ const struct verb verbs[] = {
              "with RUN it converts the newest valid checkpoint. `merge` averages the weights of 2 "
              "to 32 checkpoints of one model. It writes a run directory, which `convert`, `viaduct "
              "export` and `viaduct run --from` accept. To copy a checkpoint, copy the "
-             "whole folder: model.h5 reads the weights from the files beside it.",
+             "whole folder: model.h5 reads the weights from the files beside it. `drill` restores "
+             "from one COPY (a site's folder, a store or a CKPT) into a temporary folder, trains a "
+             "few steps, and compares them with the run's. It takes key.path=value; see "
+             "docs/manual/losses.md.",
      .options = {{"--dtype", "TYPE", "convert: type of the weights, default: as in the model",
                   .choices = "fp32|fp16|bf16"},
                  {"--split", "SIZE",
@@ -422,10 +425,19 @@ const struct verb verbs[] = {
                  {"--out", "DIR", "merge: the folder to create", TAKES_DIR},
                  {"--weights", "LIST",
                   "merge: a weight for each source, like 2,1,1; default: equal", TAKES_TEXT},
+                 {"--run", "RUN", "drill: the run to compare with, default: the one around COPY",
+                  TAKES_RUN},
+                 {"--steps", "N", "drill: steps to train, default 8", TAKES_NUMBER},
+                 {"--spec", "SPEC", "drill: replaces the spec in the checkpoint", TAKES_SPEC},
+                 {"--tolerance", "X",
+                  "drill: allowed relative difference of the losses, default 0.001, or 0.1 for an "
+                  "own loop at several sites",
+                  TAKES_NUMBER},
                  JSON_OPTION("ls: one list; show: the manifest; verify: one object per line; "
                              "convert: {bytes, checkpoint, file, files, step, tensors}; merge: "
-                             "{averaged, checkpoint, copied, run, sources}")},
-     .exits = "3 a part is damaged; the command names it|4 no such checkpoint",
+                             "{averaged, checkpoint, copied, run, sources}; drill: "
+                             "{checkpoints, run, verdict}")},
+     .exits = "3 a part is damaged, which the command names, or a drill failed|4 no such checkpoint",
      .examples = {"viaduct ckpt ls runs/fashion-mnist",
                   "viaduct ckpt verify runs/fashion-mnist/ckpt/onprem/step-00000200",
                   "viaduct ckpt convert runs/fashion-mnist model.safetensors",

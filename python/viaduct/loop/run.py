@@ -67,8 +67,10 @@ class Run:
             seeds.seed_apart(self.rank)
             self._agreement = Agreement(self._steps, self._link)
             if orders := os.environ.get("VIADUCT_REHEARSAL"):
+                from .drill import Drill
                 from .rehearsal import Rehearsal
-                self._steps.rehearsal = Rehearsal(self._steps, orders)
+                kind = Drill if '"drill": true' in orders else Rehearsal
+                self._steps.rehearsal = kind(self._steps, orders)
 
     # ---- where the run stands ----
     @property

@@ -1,0 +1,60 @@
+/* `viaduct ckpt drill`: restores checkpoints of one copy into a temporary folder, trains a few
+ * steps there, and compares them with the run's records. */
+#ifndef VIADUCT_CLI_DRILL_H
+#define VIADUCT_CLI_DRILL_H
+
+#include <limits.h>
+#include <signal.h>
+
+#include "ckpt/ckpt.h"
+#include "cli/cli.h"
+
+#define DRILL_PATH_BYTES (PATH_MAX + 200)
+#define DRILL_TRIALS 2
+
+enum drill_weights { WEIGHTS_NOT_COMPARED, WEIGHTS_SAME, WEIGHTS_DIFFER };
+
+/* One checkpoint of the copy, and what came of it. */
+struct trial {
+    char source[PATH_MAX];
+    char folder[PATH_MAX + 16]; /* has spec.yaml, restored/ and run/ */
+    uint64_t step, bytes;
+    unsigned files;
+    uint64_t last_step;  /* that the drill trained; `step` if none was left */
+    bool extended;       /* beyond the run's end, so with another schedule */
+    const char *inexact; /* why equal numbers cannot be expected, or NULL */
+    unsigned losses, equal_losses;
+    double deviation, tolerance; /* of the losses, relative to the run's */
+    enum drill_weights weights;
+};
+
+struct drill {
+    const struct args *a;
+    const char *copy;
+    char run[PATH_MAX]; /* "": there are no records to compare with */
+    uint64_t steps;
+    double tolerance; /* below 0: not given */
+    const volatile sig_atomic_t *interrupted;
+    unsigned found, done;
+    struct trial trial[DRILL_TRIALS]; /* newest first */
+};
+
+int cli_ckpt_drill(const struct args *a); /* the exit code */
+
+/* ---- drill_copy.c ---- */
+/* Sets `found`, and the source of so many trials. */
+int drill_find(struct drill *d, struct err *err);
+/* Into FOLDER/restored, verified. After success the caller frees the manifest. */
+int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err);
+
+/* ---- drill_train.c ---- */
+/* Trains, and calls drill_compare. */
+int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m, struct err *err);
+
+/* ---- drill_compare.c ---- */
+int drill_compare(const struct drill *d, struct trial *t, struct err *err);
+bool trial_is_compared(const struct trial *t);
+/* Prints the result. False: the drill has failed. */
+bool drill_print(const struct drill *d, bool json);
+
+#endif

@@ -1,0 +1,96 @@
+/* The copy of a drill. Unlike a resume, a drill passes over no damaged checkpoint. */
+#include <dirent.h>
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "cli/drill.h"
+
+static bool has(const char *dir, const char *name)
+{
+    char path[DRILL_PATH_BYTES];
+    snprintf(path, sizeof path, "%s/%s", dir, name);
+    return access(path, F_OK) == 0;
+}
+
+static bool is_step(const char *name)
+{
+    return strncmp(name, "step-", 5) == 0 && name[5] && !name[5 + strspn(name + 5, "0123456789")];
+}
+
+/* Keeps the newest ones. */
+static void offer(struct drill *d, const char *name)
+{
+    struct trial t = {0};
+    if (!is_step(name))
+        return;
+    t.step = strtoull(name + 5, NULL, 10);
+    snprintf(t.source, sizeof t.source, "%s%s%s", d->copy,
+             d->copy[strlen(d->copy) - 1] == '/' ? "" : "/", name);
+    unsigned at = d->found;
+    for (; at > 0 && d->trial[at - 1].step < t.step; at--)
+        if (at < DRILL_TRIALS)
+            d->trial[at] = d->trial[at - 1];
+    if (at < DRILL_TRIALS)
+        d->trial[at] = t;
+    d->found = MIN(d->found + 1, (unsigned)DRILL_TRIALS);
+}
+
+static int find_in_folder(struct drill *d, struct err *err)
+{
+    if (has(d->copy, "ckpt"))
+        return err_set(err, ERR_USAGE,
+                       "%s is a run, and a drill proves one copy. Name a site's folder, such as "
+                       "%s/ckpt/SITE, or a store; `viaduct ckpt ls %s` shows them",
+                       d->copy, d->copy, d->copy);
+    DIR *dir = opendir(d->copy);
+    if (!dir)
+        return err_errno(err, errno, "cannot open %s", d->copy);
+    for (const struct dirent *e; (e = readdir(dir));)
+        offer(d, e->d_name);
+    closedir(dir);
+    return 0;
+}
+
+int drill_find(struct drill *d, struct err *err)
+{
+    TRY(find_in_folder(d, err));
+    if (!d->found) /* it is one checkpoint, or nothing */
+        snprintf(d->trial[d->found++].source, PATH_MAX, "%s", d->copy);
+    return 0;
+}
+
+static int open_whole(const char *dir, struct ckpt_manifest *m, struct err *err)
+{
+    if (!has(dir, CKPT_MANIFEST_NAME))
+        return err_set(err, ERR_CORRUPT,
+                       "it has no " CKPT_MANIFEST_NAME ", so it is incomplete or no checkpoint. If "
+                       "a run is still writing it, try again, or name an earlier checkpoint");
+    TRY(ckpt_open(&fs_real, dir, m, err));
+    int rc = ckpt_verify(&fs_real, dir, m, err);
+    if (rc == 0)
+        rc = ckpt_verify_model(&fs_real, dir, m, err);
+    if (rc < 0)
+        ckpt_manifest_fini(m);
+    return rc;
+}
+
+int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err)
+{
+    char restored[DRILL_PATH_BYTES];
+    snprintf(restored, sizeof restored, "%s/restored", t->folder);
+    TRY(open_whole(t->source, m, err));
+    if (ckpt_copy(&fs_real, t->source, restored, err) < 0) {
+        ckpt_manifest_fini(m);
+        return err->code;
+    }
+    t->step = t->last_step = m->meta.trained_steps;
+    t->files = m->part_count + m->file_count;
+    for (uint32_t i = 0; i < m->part_count; i++)
+        t->bytes += m->part[i].size_bytes;
+    for (uint32_t i = 0; i < m->file_count; i++)
+        t->bytes += m->file[i].size_bytes;
+    return 0;
+}

@@ -1,0 +1,254 @@
+/* The run of a drill: `viaduct run --resume` on this machine, without stores, export, registry,
+ * open ports or launchers. The ranks of an own loop halt as in a rehearsal. */
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "cli/drill.h"
+#include "cli/json_fields.h"
+#include "cli/scratch.h"
+#include "launch/launch.h"
+#include "report/report.h"
+
+#define POLL_NS 20000000
+
+struct training {
+    const struct drill *d;
+    struct trial *t;
+    struct ckpt_manifest *m;
+    struct job job;
+    uint64_t goal_step;
+    char run[PATH_MAX + 32], terminal[DRILL_PATH_BYTES];
+};
+
+/* ---- the spec ---- */
+static int load(struct training *g, const char *file, struct err *err)
+{
+    const struct args *a = g->d->a;
+    const char *text = g->m->meta.spec_yaml ? g->m->meta.spec_yaml : "";
+    int rc = file ? job_load(&g->job, file, a->override, a->override_count, false, err)
+                  : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), a->override,
+                                  a->override_count, false, err);
+    for (uint32_t i = 0; rc < 0 && i < g->job.problems.count; i++) {
+        const struct problem *p = &g->job.problems.item[i];
+        if (p->level == PROBLEM_ERROR)
+            return err_set(err, rc, "%s: %s: %s", p->file, p->path ? p->path : "", p->text);
+    }
+    return rc;
+}
+
+/* The manifest has no secrets, so a script with secrets needs the run's spec. */
+static int load_spec(struct training *g, struct err *err)
+{
+    const char *given = args_value(g->d->a, "--spec");
+    char of_run[DRILL_PATH_BYTES];
+    TRY(load(g, given, err));
+    if (!given && g->job.spec.worker.lost && *g->d->run) {
+        snprintf(of_run, sizeof of_run, "%s/spec.yaml", g->d->run);
+        fprintf(stderr, "the checkpoint lacks the script's secrets; using %s\n", of_run);
+        job_fini(&g->job);
+        memset(&g->job, 0, sizeof g->job);
+        TRY(load(g, of_run, err));
+    }
+    if (g->job.spec.recovery.teacher || g->m->meta.merged_json)
+        return err_set(err, ERR_USAGE,
+                       "the files of %s are valid, but it is %s; drill the run that it comes from",
+                       g->t->source,
+                       g->m->meta.merged_json ? "an average, which has no state to train on"
+                                              : "of a recovery run, which needs its teacher too");
+    return job_worker_is_whole(&g->job.spec.worker, err);
+}
+
+static const char *why_inexact(const struct training *g)
+{
+    const struct job_spec *s = &g->job.spec;
+    for (unsigned i = 0; s->own_loop && i < g->d->a->override_count; i++)
+        if (strncmp(g->d->a->override[i], "sites", 5) == 0)
+            return "other ranks have other random numbers";
+    if (s->own_loop && job_training_sites(s) > 1)
+        return "a copy has the random numbers and buffers of one site only";
+    return NULL;
+}
+
+/* "NAME=JSON"; takes the value. The caller frees the text. */
+static char *assignment(const char *name, json_t *value)
+{
+    char *json = json_dumps(value, JSON_ENCODE_ANY), *text = NULL;
+    CHECK(json != NULL && asprintf(&text, "%s=%s", name, json) >= 0);
+    free(json);
+    json_decref(value);
+    return text;
+}
+
+static json_t *local_sites(const struct job_spec *s)
+{
+    json_t *sites = json_array();
+    for (unsigned i = job_has_hub(s); i < s->site_count; i++) {
+        const struct job_site *from = &s->sites[i];
+        json_t *site = json_pack("{sssisi}", "name", from->name, "ranks", from->ranks, "threads",
+                                 from->threads);
+        if (!from->gpus || s->worker.program == NULL)
+            json_object_set_new(site, "gpus", from->gpus ? json_string("auto") : json_integer(0));
+        json_array_append_new(sites, site);
+    }
+    return sites;
+}
+
+/* A run that has begun to prune must go on with it. */
+static json_t *export_of(const struct training *g)
+{
+    const struct job_spec *s = &g->job.spec;
+    return s->prune.sparsity > 0 ? json_pack("{s{sfsf}s[s]}", "prune", "sparsity",
+                                             s->prune.sparsity, "epochs", s->prune.epochs, "to",
+                                             "safetensors")
+                                 : json_null();
+}
+
+/* ---- the run directory ---- */
+/* Shared memory has the job's ID in its names. Under the same ID, the drill would remove that of
+ * the run, which may be training on this machine. */
+static int place_as_new_job(struct training *g, struct err *err)
+{
+    const struct job_spec *s = &g->job.spec;
+    struct ckpt_meta *meta = &g->m->meta;
+    char restored[DRILL_PATH_BYTES], dir[DRILL_PATH_BYTES];
+    uint8_t id[8];
+    unsigned first = job_has_hub(s),
+             site = meta->site_index < s->site_count ? MAX(meta->site_index, first) : first;
+    snprintf(restored, sizeof restored, "%s/restored", g->t->folder);
+    snprintf(dir, sizeof dir, "%s/ckpt/%.64s/step-%08llu", g->run, s->sites[site].name,
+             (unsigned long long)meta->step);
+    TRY(fs_mkdirs(&fs_real, dir, err));
+    int rc = rename(restored, dir) < 0 ? -errno : ckpt_withdraw(&fs_real, dir);
+    if (rc < 0)
+        return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
+    random_bytes(id, sizeof id);
+    hex_of(id, sizeof id, meta->job_id);
+    return ckpt_publish(&fs_real, dir, g->m, err);
+}
+
+/* ---- the run ---- */
+static int start(const struct training *g, pid_t *pid, struct err *err)
+{
+    char spec[DRILL_PATH_BYTES], output[DRILL_PATH_BYTES], checkpoint[80], steps[48];
+    unsigned long long goal = g->goal_step;
+    snprintf(spec, sizeof spec, "%s/spec.yaml", g->t->folder);
+    snprintf(output, sizeof output, "%s/output", g->t->folder);
+    snprintf(checkpoint, sizeof checkpoint, "checkpoint={every: %llu steps, keep: 1000}", goal);
+    snprintf(steps, sizeof steps, "train.steps=%llu", goal);
+    char *sites = assignment("sites", local_sites(&g->job.spec)),
+         *export = assignment("export", export_of(g)),
+         *orders = assignment("VIADUCT_REHEARSAL",
+                              json_pack("{sssssisisIsb}", "folder", g->t->folder, "output", output,
+                                        "life", 0, "kill", 0, "halt", (json_int_t)goal, "drill", 1));
+    const char *argv[12] = {"run", spec,   "--dir",    g->run,            "--resume",
+                            sites, export, checkpoint, "coordinator=null"};
+    if (g->job.spec.own_loop) {
+        argv[9] = "sync.between.wait=forever";
+    } else if (g->t->extended) {
+        argv[9] = "train.epochs=null";
+        argv[10] = steps;
+    }
+    int rc = launch_local(&(struct launch){.argv = argv,
+                                           .env = (const char *const[]){orders, NULL},
+                                           .output_path = g->terminal,
+                                           .keep_fd = -1,
+                                           .own_session = true,
+                                           .dies_with_us = true,
+                                           .kind = PROGRAM_MPIRUN},
+                          pid, err);
+    free(sites);
+    free(export);
+    free(orders);
+    return rc;
+}
+
+static bool has_arrived(const struct training *g)
+{
+    const struct job_spec *s = &g->job.spec;
+    char path[DRILL_PATH_BYTES];
+    struct metric newest;
+    if (!s->own_loop)
+        return metrics_newest(g->run, &newest) && newest.step >= g->goal_step;
+    for (unsigned i = 0; i < s->site_count; i++)
+        for (unsigned rank = 0; rank < s->sites[i].ranks; rank++) {
+            snprintf(path, sizeof path, "%s/%.64s-%u.0.halted", g->t->folder, s->sites[i].name,
+                     rank);
+            if (access(path, F_OK) < 0)
+                return false;
+        }
+    return true;
+}
+
+static int explain_failure(const struct training *g, struct process_end end, struct err *err)
+{
+    struct err ignored = ERR_INIT;
+    void *said = NULL;
+    size_t size;
+    if (fs_read_file(&fs_real, g->terminal, (size_t)1 << 20, &said, &size, &ignored) == 0)
+        fputs(said, stderr);
+    free(said);
+    return err_set(err, process_exit_code(end) == 2 ? ERR_USAGE : ERR_JOB,
+                   "the files of %s are valid, but no run resumes from them on this machine (see "
+                   "above). To change a path or the sites, add key.path=value",
+                   g->t->source);
+}
+
+static int resume(const struct training *g, struct err *err)
+{
+    struct process_end end;
+    bool arrived = false;
+    pid_t pid;
+    TRY(start(g, &pid, err));
+    while (process_look(pid, &end) == PROCESS_RUNS) {
+        arrived = has_arrived(g);
+        if (arrived || *g->d->interrupted) {
+            kill(pid, SIGTERM);
+            process_wait(pid, &end);
+            break;
+        }
+        nanosleep(&(struct timespec){0, POLL_NS}, NULL);
+    }
+    if (*g->d->interrupted)
+        return err_set(err, ERR_ABORTED, "interrupted");
+    return arrived || has_arrived(g) || process_exit_code(end) == 0 ? 0
+                                                                    : explain_failure(g, end, err);
+}
+
+static int train(struct training *g, struct scratch *scratch, struct err *err)
+{
+    const struct job_spec *s = &g->job.spec;
+    struct trial *t = g->t;
+    TRY(load_spec(g, err));
+    t->inexact = why_inexact(g);
+    t->extended = !s->worker.program && s->prune.sparsity == 0 && g->m->meta.samples_per_pass &&
+                  t->step >= job_steps(s, g->m->meta.samples_per_pass);
+    TRY(place_as_new_job(g, err));
+    if (s->worker.program)
+        TRY(scratch_open(scratch, &g->job, err));
+    TRY(job_store(&g->job, t->folder, "spec.yaml", err));
+    fprintf(stderr, "training up to step %llu with %u rank%s on this machine\n",
+            (unsigned long long)g->goal_step, job_ranks(s), job_ranks(s) == 1 ? "" : "s");
+    return resume(g, err);
+}
+
+int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m, struct err *err)
+{
+    struct scratch scratch = {0};
+    struct training *g = calloc(1, sizeof *g);
+    CHECK(g != NULL);
+    g->d = d, g->t = t, g->m = m;
+    g->goal_step = t->step + d->steps;
+    snprintf(g->run, sizeof g->run, "%s/run", t->folder);
+    snprintf(g->terminal, sizeof g->terminal, "%s/terminal.txt", t->folder);
+    int rc = train(g, &scratch, err);
+    if (rc == 0) /* an overlay may hold the drill's own folder too */
+        rc = drill_compare(d, t, err);
+    scratch_close(&scratch);
+    job_fini(&g->job);
+    free(g);
+    return rc;
+}

@@ -1,0 +1,35 @@
+"""A rank under `viaduct ckpt drill`: it halts as in a rehearsal, but writes down no values."""
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from .rehearsal import Rehearsal
+
+
+class Drill(Rehearsal):
+    def boundary(self) -> None:
+        self._step = self._steps.progress.step
+        if self._step >= self._halt_step:
+            self.halt()
+
+    def delivered(self, batch: Any) -> None:
+        pass
+
+    def _on_forward(self, _: torch.nn.Module, args: Any, kwargs: Any) -> None:
+        pass
+
+    def averages(self, loss: float | None) -> None:
+        pass
+
+    def watch(self, loop: Iterator[int]) -> Iterator[int]:
+        """The last checkpoint has no step left, and the code behind the loop must not run."""
+        yield from super().watch(loop)
+        if self._steps.position.goal is None:
+            self.end()
+
+    def end(self) -> None:
+        self._steps.end_step()
+        self.halt()

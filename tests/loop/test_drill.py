@@ -1,0 +1,138 @@
+"""`viaduct ckpt drill`, for runs with lanes and for own loops."""
+import json
+import os
+import shutil
+import signal
+from pathlib import Path
+
+import harness
+import pytest
+from loop import own_runs
+
+
+def files(folder):
+    return {path: (path.stat().st_mtime_ns, path.read_bytes())
+            for path in folder.rglob("*") if path.is_file()}
+
+
+def drill(*words, code=0):
+    with harness.workspace() as temporary:
+        result = harness.viaduct("ckpt", "drill", *words, timeout=600,
+                                 env=harness.environment(TMPDIR=str(temporary)))
+        assert result.returncode == code, result.stdout + result.stderr
+        assert not list(Path(temporary).glob("viaduct-drill-*"))
+    return result
+
+
+def verdict(*words, code=0):
+    """With the step, last step, equal losses and equal weights of each checkpoint."""
+    said = json.loads(drill(*words, "--json", code=code).stdout)
+    return said["verdict"], [(c["step"], c["last_step"], c["equal_losses"], c["equal_weights"])
+                             for c in said["checkpoints"]]
+
+
+def train(folder, *words, **top):
+    result = harness.run(harness.tiny_spec(folder, **top), folder / "run", *words)
+    assert result.returncode == 0, result.stderr
+    return folder / "run"
+
+
+# ---- lanes ----
+@pytest.fixture(scope="module")
+def run(program):
+    with harness.workspace() as folder:
+        yield train(Path(folder), f"export.registry={folder}/models")
+
+
+def test_a_copy_trains_as_the_run_did_and_nothing_changes(run):
+    before = files(run.parent)
+    assert verdict(run / "ckpt/cloud", "--steps", 20) == (
+        "same", [(60, 80, 0, None), (40, 60, 20, True)])
+    slurm = "sites=[{name: far, via: slurm, ranks: 1, time: 2d}]"
+    said = drill(run / "ckpt/cloud/step-00000020", slurm).stdout
+    assert "steps 21 to 28" in said and f"8 of 8 equal those in {run}/metrics.jsonl" in said
+    assert "weights  not compared" in said
+    assert files(run.parent) == before
+
+
+def test_a_copy_elsewhere_is_compared_only_with_its_own_run(run, workspace):
+    copy = shutil.copytree(run / "ckpt/cloud/step-00000040", workspace / "tape")
+    assert verdict(copy) == ("trained", [(40, 48, 0, None)])
+    assert verdict(copy, "--run", run)[0] == "same"
+    assert verdict(copy, "--run", run, "train.steps=6000", code=3)[0] == "differs"
+    assert "is no backup of" in drill(copy, "--run", train(workspace), code=6).stderr
+
+
+@pytest.mark.parametrize("name", ["part-*", "manifest.json", "model.h5"])
+@pytest.mark.parametrize("harm", ["changed", "cut", "missing"])
+def test_no_other_site_or_step_stands_in_for_a_damaged_copy(run, workspace, name, harm):
+    site = shutil.copytree(run / "ckpt", workspace / "run/ckpt") / "cloud"
+    path = next((site / "step-00000060").glob(name))
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.unlink()
+    if harm != "missing":
+        path.write_bytes(data if harm == "changed" else data[:len(data) // 2])
+    result = drill(site, "--run", run, code=3)
+    assert "step-00000060 cannot be restored" in result.stderr and not result.stdout
+
+
+def test_wrong_requests_are_refused(run, workspace):
+    assert "proves one copy" in drill(run, code=2).stderr
+    assert "--tolerance takes" in drill(run / "ckpt/cloud", "--tolerance", "nan", code=2).stderr
+    assert "no run resumes" in drill(run / "ckpt/cloud", "train.seed=8", code=2).stderr
+    drill(workspace / "nothing", code=4)
+    drill(workspace, code=3)
+
+
+@pytest.mark.parametrize("key", ["sync.between={mode: local, every: 4}", "sync.between.codec=int8",
+                                 "export={prune: {sparsity: 0.1}, gate: {max_total_drop: 1}}"])
+def test_other_ways_to_train_are_repeated_too(workspace, key):
+    assert verdict(train(workspace, key) / "ckpt/cloud")[0] == "same"
+
+
+def test_a_run_on_the_same_machine_is_not_disturbed(run, workspace):
+    live, paced = workspace / "run", harness.paced("worker-contribute:stop:30")
+    process = harness.start(harness.tiny_spec(workspace), live, failpoint=paced)
+    copy = live / "ckpt/cloud/step-00000020"
+    assert harness.wait_for(lambda: harness.paused_pids(live, "worker")
+                            and (copy / "manifest.json").exists())
+    lock, = Path("/dev/shm").glob(f"*{(live / 'state/job').read_text().strip()}.*")
+    inode = lock.stat().st_ino
+    assert verdict(copy, "--steps", 4)[0] == "same"
+    assert process.poll() is not None or lock.stat().st_ino == inode
+    for pid in harness.paused_pids(live, "worker"):
+        os.kill(pid, signal.SIGCONT)
+    process.communicate(timeout=300)
+    assert harness.report(live)["weights_sha256"] == harness.report(run)["weights_sha256"]
+
+
+# ---- own loops ----
+def train_script(folder, *words, keys=(), **top):
+    work = folder / "work"
+    spec = own_runs.write_spec(work, own_runs.HERE / "drilled_script.py",
+                               str(folder / "ended")[::-1], *words,
+                               **{"checkpoint": {"every": "10 steps"}, **top})
+    own_runs.completed(spec, f"worker.folder={work}", *keys)
+    (folder / "ended").unlink()
+    return work / "run"
+
+
+def test_an_own_loop_is_repeated_bitwise_and_its_files_stay(workspace):
+    run = train_script(workspace, ranks=(1,), keys=["worker.env={API_TOKEN: k3y-0f-th3-t3st}"])
+    before = files(workspace)
+    assert verdict(run / "ckpt/a/step-00000010", "--steps", 10) == ("same", [(10, 20, 10, True)])
+    assert verdict(run / "ckpt/a") == ("same", [(24, 24, 0, None), (20, 24, 4, None)])
+    assert files(workspace) == before
+
+
+def test_state_that_no_checkpoint_has_fails_the_drill(workspace, forked):
+    run = train_script(workspace, "forgets", ranks=(1,))
+    assert verdict(run / "ckpt/a/step-00000010", code=3) == ("differs", [(10, 18, 0, None)])
+
+
+@pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 5, "growth": 0}])
+def test_one_of_two_sites_lacks_the_random_numbers_of_the_other(workspace, forked, between):
+    run = train_script(workspace, sync={"between": between})
+    said = drill(min((run / "ckpt/b").glob("step-*")), "--steps", 7).stdout
+    assert "\nclose: " in said and "of one site only" in said
