@@ -55,6 +55,11 @@ static int expand_home(const struct option *o, unsigned k, const char **value, s
     const char *home, *below = path_below_home(*value, &home);
     bool is_path = o->takes == TAKES_FILE || o->takes == TAKES_DIR || o->takes == TAKES_SPEC ||
                    o->takes == TAKES_RUN || o->takes == TAKES_CKPT || o->takes == TAKES_MODEL;
+    if (strcmp(o->name, "--registry") == 0 && path_is_url(*value))
+        return err_set(err, ERR_USAGE,
+                       "--registry is a URL, but must be a folder. `viaduct models replicate URL` "
+                       "keeps a copy in a store, and `viaduct models clone URL` makes a registry "
+                       "from that copy");
     if (is_path && path_is_url(*value))
         return err_set(err, ERR_USAGE,
                        "%s: '%.100s' is a URL, but this must be a path in the file system; mount "

@@ -32,7 +32,7 @@ struct option {
     char letter;           /* 'f': -f is the same */
     bool required, hidden; /* hidden: between our own processes, nobody is told of it */
 };
-#define CLI_OPTIONS_MAX 20
+#define CLI_OPTIONS_MAX 24
 struct verb {
     /* arguments: what is no option, as the synopsis has it */
     const char *name, *arguments, *does;

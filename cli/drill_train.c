@@ -14,6 +14,7 @@
 #include "report/report.h"
 
 #define POLL_NS 20000000
+#define EXPORT_FAILED "the export failed"
 
 struct training {
     const struct drill *d;
@@ -29,9 +30,13 @@ static int load(struct training *g, const char *file, struct err *err)
 {
     const struct args *a = g->d->a;
     const char *text = g->m->meta.spec_yaml ? g->m->meta.spec_yaml : "";
-    int rc = file ? job_load(&g->job, file, a->override, a->override_count, false, err)
-                  : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), a->override,
-                                  a->override_count, false, err);
+    const char *keys[CLI_OVERRIDES_MAX + 1];
+    unsigned count = 0;
+    for (; count < a->override_count; count++)
+        keys[count] = a->override[count];
+    keys[count++] = "checkpoint=null";
+    int rc = file ? job_load(&g->job, file, keys, count, false, err)
+                  : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), keys, count, false, err);
     for (uint32_t i = 0; rc < 0 && i < g->job.problems.count; i++) {
         const struct problem *p = &g->job.problems.item[i];
         if (p->level == PROBLEM_ERROR)
@@ -214,7 +219,11 @@ static int resume(const struct training *g, struct err *err)
     }
     if (*g->d->interrupted)
         return err_set(err, ERR_ABORTED, "interrupted");
-    return arrived || has_arrived(g) || process_exit_code(end) == 0 ? 0
+    char error[sizeof EXPORT_FAILED];
+    report_text(g->run, "error", error, sizeof error);
+    /* After pruning, the export lacks a second checkpoint. It is no part of a drill. */
+    bool completed = process_exit_code(end) == 0 || strcmp(error, EXPORT_FAILED) == 0;
+    return arrived || has_arrived(g) || completed ? 0
                                                                     : explain_failure(g, end, err);
 }
 

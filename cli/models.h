@@ -20,6 +20,20 @@ int models_promote(const struct models_command *c, struct err *err);
 int models_rollout(const struct models_command *c, struct err *err);
 int models_rollback(const struct models_command *c, struct err *err);
 
+/* models_copies.c */
+int models_replicate(const struct models_command *c, struct err *err);
+int models_clone(const struct models_command *c, struct err *err);
+int models_restore(const struct models_command *c, struct err *err);
+int models_sync(const struct models_command *c, struct err *err);
+/* The COPY of the first three. */
+int models_check_copy(const struct args *a, struct registry_copy *copy, struct err *err);
+void models_warn_of_copies(struct registry *r);
+
+/* models_roles.c, models_open.c */
+int models_grant(const struct models_command *c, struct err *err);
+int models_roles(const struct models_command *c, struct err *err);
+int models_open(const struct models_command *c, struct err *err);
+
 /* models_python.c: the verbs of python/viaduct/serve. These two return only after a failure. */
 int models_serve(const struct models_command *c, struct err *err);
 int models_deploy(const struct models_command *c, struct err *err);

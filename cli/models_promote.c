@@ -3,6 +3,7 @@
 #include <dirent.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "cli/models.h"
@@ -126,6 +127,8 @@ static int check(const struct models_command *c, struct promotion *p, bool *is_n
     if (!*is_new)
         return 0;
     TRY(registry_candidate(c->r, m->model, m->version, &p->candidate, err));
+    if (!p->force) /* an owner may promote without the key */
+        TRY(registry_plain(c->root, &p->candidate, NULL, err));
     if (champion) {
         TRY(registry_get(c->r, m->model, champion, &p->champion, err));
         registry_compare(c->root, &p->candidate, &p->champion, p->max_drop, &verdict);
@@ -197,10 +200,27 @@ static int await_servers(const struct models_command *c, const struct registry_m
                    (long long)returned);
 }
 
+static void warn_of_stale_triton(const struct models_command *c, const struct registry_move *m,
+                                 int64_t to)
+{
+    char dir[PATH_MAX];
+    struct registry_version v;
+    struct err ignored = ERR_INIT;
+    snprintf(dir, sizeof dir, "%s/triton/%s%s%s", c->root, m->model, is_champion(m) ? "" : ".",
+             is_champion(m) ? "" : m->alias);
+    if (access(dir, F_OK) == 0 && registry_get(c->r, m->model, to, &v, &ignored) == 0 &&
+        registry_is_encrypted(c->root, &v))
+        fprintf(stderr,
+                "viaduct models: warning: version %lld is encrypted, so %s keeps an earlier one; "
+                "use `viaduct models serve`\n",
+                (long long)to, dir);
+}
+
 static int move(const struct models_command *c, const struct registry_move *m, struct err *err)
 {
     int64_t from, to;
     TRY(registry_move(c->r, m, &from, &to, err));
+    warn_of_stale_triton(c, m, to);
     if (is_champion(m) && has_servers(c))
         TRY(await_servers(c, m, from, to, err));
     print_move(c->a, m, from, to);

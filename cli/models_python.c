@@ -34,7 +34,7 @@ static void words_of(const struct models_command *c, const char *verb, int64_t v
 {
     static const char *const passed_on[] = {"--listen", "--share",        "--watch",
                                             "--out",    "--timeout",      "--max-drop",
-                                            "--server", "--max-slowdown", "--replay-every"};
+                                            "--server", "--max-slowdown", "--replay-every", "--sync-every"};
     char program[PATH_MAX], number[24];
     ssize_t n = readlink("/proc/self/exe", program, sizeof program - 1);
     program[MAX(n, (ssize_t)0)] = '\0';
@@ -132,6 +132,7 @@ int models_serve(const struct models_command *c, struct err *err)
 {
     struct registry_version v;
     TRY(version_or_champion(c, &v, err));
+    TRY(registry_plain(c->root, &v, NULL, err));
     return become(c, "serve", 0, NULL, err);
 }
 
@@ -141,5 +142,10 @@ int models_deploy(const struct models_command *c, struct err *err)
     if (!args_value(c->a, "--out"))
         return err_set(err, ERR_USAGE, "name the folder for the manifests with --out DIR");
     TRY(version_or_champion(c, &v, err));
+    if (registry_is_encrypted(c->root, &v))
+        return err_set(err, ERR_USAGE,
+                       "version %lld is encrypted, and the pods of `deploy` cannot decrypt it; run "
+                       "`viaduct models serve` with the key instead",
+                       (long long)v.version);
     return become(c, "deploy", v.version, v.serve, err);
 }

@@ -308,25 +308,88 @@ static const struct job_spec *spec_of(const char *run, struct job *job)
 }
 
 enum noun { LS, SHOW, REGISTER, VERIFY, PROMOTE, ROLLBACK, ROLLOUT, SERVE, DEPLOY };
+/* PULLS, PUSHES: an exchange with the copies before, and after. No store delays a rollback. */
+enum { PULLS = 1, PUSHES = 2, NAMES_COPY = 4 };
 static const struct {
     const char *name, *use;
     unsigned least, most;
     int (*run)(const struct models_command *c, struct err *err);
+    enum registry_role role;
+    unsigned traits;
 } nouns[] = {
     [LS] = {"ls", "ls [MODEL]", 1, 2},
     [SHOW] = {"show", "show MODEL [VERSION] [--audit]", 2, 3},
-    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2},
+    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2, NULL, REGISTRY_OPERATOR, PULLS | PUSHES},
     [VERIFY] = {"verify", "verify", 1, 1},
     [PROMOTE] = {"promote", "promote MODEL VERSION [--alias NAME] [--expect N] [--reason TEXT]", 3,
-                 3, models_promote},
+                 3, models_promote, REGISTRY_PROMOTER, PULLS | PUSHES},
     [ROLLBACK] = {"rollback", "rollback MODEL [--alias NAME] [--expect N] [--reason TEXT]", 2, 2,
-                  models_rollback},
+                  models_rollback, REGISTRY_OPERATOR, PUSHES},
     [ROLLOUT] = {"rollout", "rollout MODEL VERSION [--share PERCENT] [--watch SECONDS]", 3, 3,
-                 models_rollout},
+                 models_rollout, REGISTRY_PROMOTER, PULLS | PUSHES},
     [SERVE] = {"serve", "serve MODEL [--listen HOST:PORT] [serve.KEY=VALUE ...]", 2, 2,
                models_serve},
     [DEPLOY] = {"deploy", "deploy MODEL [VERSION] --out DIR [serve.KEY=VALUE ...]", 2, 3,
-                models_deploy}};
+                models_deploy},
+    {"open", "open MODEL VERSION", 3, 3, models_open},
+    {"roles", "roles", 1, 1, models_roles},
+    {"grant", "grant USER viewer|operator|promoter|owner", 3, 3, models_grant, REGISTRY_OWNER, PUSHES},
+    {"sync", "sync [--repair]", 1, 1, models_sync},
+    {"replicate", "replicate COPY [--samples] [--remove]", 2, 2, models_replicate, REGISTRY_OWNER, NAMES_COPY},
+    {"clone", "clone COPY [--samples]", 2, 2, models_clone, REGISTRY_OWNER, NAMES_COPY},
+    {"restore", "restore COPY [--samples]", 2, 2, models_restore, REGISTRY_OWNER, NAMES_COPY}};
+
+static int permit(struct registry *r, const struct args *a, unsigned n, struct err *err)
+{
+    TRY(registry_permit(r, nouns[n].role, nouns[n].name, err));
+    if (args_value(a, "--force") && nouns[n].role == REGISTRY_PROMOTER)
+        return registry_permit(r, REGISTRY_OWNER, "--force", err);
+    return args_value(a, "--repair") ? registry_permit(r, REGISTRY_OPERATOR, "--repair", err) : 0;
+}
+
+struct wanted_alias {
+    const char *name;
+    int64_t version;
+};
+
+static int check_alias(void *arg, const struct registry_alias *a, struct err *err)
+{
+    const struct wanted_alias *w = arg;
+    return strcmp(a->name, w->name) != 0 || a->version == w->version
+               ? 0
+               : err_set(err, ERR_CONFLICT,
+                         "a change in another registry has overruled this promotion; '%s' points "
+                         "to version %lld",
+                         a->name, (long long)a->version);
+}
+
+/* An absent copy gets a warning and fails no command. */
+static int carry_out(const struct models_command *c, unsigned n, const char *model, struct err *err)
+{
+    const struct args *a = c->a;
+    struct registry_copies copies;
+    struct err printed = ERR_INIT;
+    TRY(permit(c->r, a, n, err));
+    TRY(registry_copies(c->r, &copies, err));
+    unsigned traits = copies.count ? nouns[n].traits : 0;
+    if (traits & PULLS && registry_sync_all(c->r, false, &copies, &printed) == ERR_TEMPORARY &&
+        copies.count == 1)
+        traits = 0; /* one wait is enough */
+    int rc = n == LS         ? ls(c->r, a->positional_count > 1 ? a->positional[1] : NULL,
+                                  args_value(a, "--json") != NULL, err)
+             : n == SHOW     ? show(c->r, a, err)
+             : n == REGISTER ? enter(c->r, a, model, err)
+             : n == VERIFY   ? verify(c->r, c->root, a, err)
+                             : nouns[n].run(c, err);
+    if (!(traits & PUSHES) || rc == ERR_USAGE)
+        return rc;
+    (void)registry_sync_all(c->r, false, &copies, &printed);
+    if (rc < 0 || nouns[n].role != REGISTRY_PROMOTER)
+        return rc;
+    const char *alias = args_value(a, "--alias");
+    struct wanted_alias w = {alias ? alias : REGISTRY_CHAMPION, strtoll(a->positional[2], NULL, 10)};
+    return registry_aliases(c->r, a->positional[1], check_alias, &w, err);
+}
 
 static int act(const struct args *a, struct job *job, struct err *err)
 {
@@ -356,17 +419,17 @@ static int act(const struct args *a, struct job *job, struct err *err)
         return err_set(err, ERR_USAGE, "%s", bad);
     if (n == REGISTER)
         TRY(registry_check_run(run, model, err));
-    TRY(registry_open(root, n == REGISTER, &r, err));
+    bool takes_copy = nouns[n].traits & NAMES_COPY && !args_value(a, "--remove");
+    if (takes_copy)
+        TRY(models_check_copy(a, &(struct registry_copy){0}, err));
+    TRY(registry_open(root, n == REGISTER || takes_copy, &r, err));
     struct err behind = ERR_INIT; /* told, and what was asked for is done all the same */
     bool looks = n == LS || n == SHOW || n == VERIFY;
-    if (looks)
+    if (looks) {
         registry_complete(r, &behind);
-    int rc = n == LS         ? ls(r, a->positional_count > 1 ? a->positional[1] : NULL,
-                                  args_value(a, "--json") != NULL, err)
-             : n == SHOW     ? show(r, a, err)
-             : n == REGISTER ? enter(r, a, model, err)
-             : n == VERIFY   ? verify(r, root, a, err)
-                             : nouns[n].run(&(struct models_command){a, root, r}, err);
+        models_warn_of_copies(r);
+    }
+    int rc = carry_out(&(struct models_command){a, root, r}, n, model, err);
     if (rc == 0 && !looks && registry_complete(r, &behind) < 0)
         fprintf(stderr,
                 "viaduct models: the command succeeded, but an earlier change is still incomplete: "

@@ -446,9 +446,12 @@ const struct verb verbs[] = {
 
     {"models",
      "ls [MODEL] | show MODEL [VERSION] | register RUN | promote MODEL VERSION | rollback MODEL | "
-     "verify | serve MODEL | rollout MODEL VERSION | deploy MODEL [VERSION]",
+     "verify | serve MODEL | rollout MODEL VERSION | deploy MODEL [VERSION] | open MODEL VERSION | "
+     "replicate COPY | sync | clone COPY | restore COPY | grant USER ROLE | roles",
      "manages the model registry: versions, and which of them is served",
-     .nouns = "ls|show|register|promote|rollback|verify|serve|rollout|deploy", .takes = TAKES_TEXT,
+     .nouns = "ls|show|register|promote|rollback|verify|serve|rollout|deploy|open|replicate|sync|"
+              "clone|restore|grant|roles",
+     .takes = TAKES_TEXT,
      .more = "`ls` lists versions with accuracy, aliases and origin. `show` prints the aliases and "
              "versions of a model, or everything about one VERSION. `register` adds the model in "
              "RUN/export as the next version; a repeated call adds nothing. `promote` compares a "
@@ -457,7 +460,12 @@ const struct verb verbs[] = {
              "compares every file with the database. `serve` runs the champion in a model server, "
              "and follows promotions. `rollout` gives a version a share of the traffic, then "
              "promotes it or rolls back. `deploy` writes manifests for Kubernetes, a dashboard and "
-             "alerts. `serve` and `deploy` take settings as serve.KEY=VALUE. See "
+             "alerts. `serve` and `deploy` take settings as serve.KEY=VALUE. `open` prints a "
+             "folder with a version's decrypted files, and keeps it until its input ends. "
+             "`replicate` keeps a COPY of the registry in a store or a folder. `sync` exchanges "
+             "changes with all copies. `clone` makes a registry at another site from a copy, and "
+             "`restore` replaces a lost one. `grant` makes a user viewer, operator, promoter or "
+             "owner, and `roles` lists the users. See "
              "docs/manual/serving.md.",
      .options =
          {{"--registry", "DIR",
@@ -501,12 +509,19 @@ const struct verb verbs[] = {
           {"--spec", "SPEC", "serve, deploy: uses the section `serve` of this spec",
            .takes = TAKES_SPEC},
           {"--out", "DIR", "deploy: folder for the files", .takes = TAKES_DIR},
+          {"--sync-every", "SECONDS",
+           "serve: interval between exchanges with the copies, default 30; 0: none",
+           .takes = TAKES_NUMBER},
+          {"--samples", .help = "replicate, clone, restore: evaluation samples travel too"},
+          {"--remove", .help = "replicate: sends no more changes to this copy"},
+          {"--repair", .help = "sync: reads all versions on both sides, and replaces damaged ones"},
           {"--audit", .help = "show: prints who changed which alias, when and why"},
           JSON_OPTION("the output as JSON")},
      .exits =
          "3 damaged, or a gate, a canary or a server failed|4 no such registry, model, version or "
          "program|5 no "
-         "permission to change it|6 the alias points to another version, which the command prints",
+         "permission to change it|6 the alias points to another version, which the command "
+         "prints|75 a copy is absent",
      .examples = {"viaduct models register runs/fashion-mnist && viaduct models promote "
                   "fashion-mnist 1 --reason 'first one'",
                   "viaduct models rollback fashion-mnist --expect 2",

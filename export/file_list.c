@@ -31,6 +31,11 @@ static int by_name(const void *a, const void *b)
     return strcmp(((const struct listed_file *)a)->name, ((const struct listed_file *)b)->name);
 }
 
+void file_list_sort(struct file_list *list)
+{
+    qsort(list->file, list->count, sizeof *list->file, by_name);
+}
+
 static int append(struct file_list *list, const char *dir, const char *name, struct err *err)
 {
     if (list->count == FILE_LIST_MAX)
@@ -80,7 +85,7 @@ int file_list_read(struct file_list *list, const char *dir, const char *skip, st
 {
     list->count = 0;
     TRY(read_below(list, dir, "", skip, 1, err));
-    qsort(list->file, list->count, sizeof *list->file, by_name);
+    file_list_sort(list);
     return 0;
 }
 
@@ -102,7 +107,7 @@ int file_list_add(struct file_list *list, const char *dir, const char *name, str
 {
     TRY(append(list, dir, name, err));
     TRY(hash_one(&list->file[list->count - 1], dir, err));
-    qsort(list->file, list->count, sizeof *list->file, by_name);
+    file_list_sort(list);
     return 0;
 }
 

@@ -25,6 +25,7 @@ struct file_list *file_list_new(void);
 /* Sets the list to the names below dir, except `skip` (a file or folder; may be NULL). Anything but
  * folders and regular files is an error, and so is a name that `sha256sum` would escape. */
 int file_list_read(struct file_list *list, const char *dir, const char *skip, struct err *err);
+void file_list_sort(struct file_list *list);
 int file_list_hash(struct file_list *list, const char *dir, struct err *err);
 /* Hashes one more file. */
 int file_list_add(struct file_list *list, const char *dir, const char *name, struct err *err);

@@ -15,12 +15,6 @@
 #include "export/registry_db.h"
 #include "export/registry_files.h"
 
-bool registry_name_ok(const char *name)
-{
-    size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyz0123456789-");
-    return n > 0 && n < REGISTRY_NAME_MAX && !name[n] && *name != '-';
-}
-
 static int check_name(const char *what, const char *name, struct err *err)
 {
     return registry_name_ok(name)
@@ -37,7 +31,7 @@ static int render_one(struct registry *r, const struct standing *s, struct err *
     struct registry_version *v = malloc(sizeof *v);
     CHECK(v != NULL);
     int rc = registry_db_version(r->db, s->alias.model, s->alias.version, v, err);
-    if (rc == 0 && registry_is_onnx(v))
+    if (rc == 0 && registry_is_onnx(v) && !registry_is_encrypted(r->root, v))
         rc = registry_render(r->root, &s->alias, v, err);
     free(v);
     return rc < 0 ? rc : registry_db_rendered(r->db, s, err);
@@ -75,9 +69,20 @@ int registry_complete(struct registry *r, struct err *err)
     return rc;
 }
 
+/* Also "s3:/bucket", and an address that was taken for a relative path. */
+static int check_root(const char *root, struct err *err)
+{
+    return strstr(root, ":/") && access(root, F_OK) < 0
+               ? err_set(err, ERR_USAGE,
+                         "the registry's path is a URL, but must be a folder. To use a store, see "
+                         "`viaduct models replicate` and `clone`")
+               : 0;
+}
+
 int registry_open(const char *root, bool create, struct registry **out, struct err *err)
 {
     char path[PATH_MAX + 16];
+    TRY(check_root(root, err));
     struct registry *r = calloc(1, sizeof *r);
     CHECK(r != NULL);
     snprintf(path, sizeof path, "%s/registry.db", root);
@@ -112,6 +117,7 @@ int registry_probe(const char *root, struct err *err)
 {
     char dir[PATH_MAX];
     struct stat st;
+    TRY(check_root(root, err));
     snprintf(dir, sizeof dir, "%s", root);
     while (stat(dir, &st) < 0 && errno == ENOENT) { /* the nearest folder that is there */
         char *slash = strrchr(dir, '/');
@@ -131,8 +137,8 @@ void registry_close(struct registry *r)
 }
 
 /* ---- the log ---- */
-static int add_line(struct registry *r, const char *action, const char *model, const char *alias,
-                    int64_t from, int64_t to, const char *reason, struct err *err)
+struct registry_audit registry_line(const char *action, const char *model, const char *alias,
+                                    int64_t from, int64_t to, const char *reason)
 {
     struct registry_audit a = {.from = from, .to = to, .uid = (int64_t)geteuid()};
     const struct passwd *user = getpwuid(geteuid());
@@ -145,6 +151,13 @@ static int add_line(struct registry *r, const char *action, const char *model, c
     text_plain(a.reason);
     for (char *c = a.reason; (c = strpbrk(c, "\n\t"));) /* a line is a line */
         *c = ' ';
+    return a;
+}
+
+static int add_line(struct registry *r, const char *action, const char *model, const char *alias,
+                    int64_t from, int64_t to, const char *reason, struct err *err)
+{
+    struct registry_audit a = registry_line(action, model, alias, from, to, reason);
     return registry_db_audit_add(r->db, &a, err);
 }
 
@@ -248,7 +261,8 @@ static int check_file(const char *dir, const struct registry_version *v, bool *a
     struct exported_model m;
     char file[PATH_MAX];
     *any_cpu = true;
-    if (*v->signature || !registry_is_onnx(v)) /* of a script: its export has run it */
+    /* of a script, or encrypted and so not of an earlier release: its export has run it */
+    if (*v->signature || !registry_is_onnx(v) || model_is_encrypted(dir))
         return 0;
     TRY(path_in(dir, "model.onnx", file, err));
     TRY(exported_model_open(file, &m, err));
@@ -332,8 +346,14 @@ static int store(struct registry *r, struct registration *g, struct err *err)
 {
     struct err damaged = ERR_INIT; /* then it is replaced */
     TRY(look_up(r, g, err));
-    if (g->known && version_verify(r->root, &g->v, &damaged) == 0)
-        return 0;
+    if (g->known && !samples_are_absent(r->root, &g->v) &&
+        version_verify(r->root, &g->v, &damaged) == 0)
+        return model_is_encrypted(g->from.model) && !registry_is_encrypted(r->root, &g->v)
+                   ? err_set(err, ERR_CONFLICT,
+                             "this model is encrypted now, but the registry has it in plain as "
+                             "version %lld, and versions never change; use a new registry",
+                             (long long)g->v.version)
+                   : 0;
     if (g->known && !*g->v.files_sha256)
         *g->from.evaluation = *g->from.labels = '\0';
     TRY(registry_db_begin(r->db, err));
@@ -351,7 +371,11 @@ int registry_register(struct registry *r, const char *run, const char *model,
     bool any_cpu = true;
     struct registration *g = calloc(1, sizeof *g);
     CHECK(g != NULL);
-    int rc = read_run(run, model, &g->v, &g->from, err);
+    int rc = registry_permit(r, REGISTRY_OPERATOR, "register", err);
+    if (rc == 0)
+        rc = registry_check_home(r, "register", err);
+    if (rc == 0)
+        rc = read_run(run, model, &g->v, &g->from, err);
     if (rc == 0)
         rc = check_file(g->from.model, &g->v, &any_cpu, err);
     if (rc == 0)
@@ -442,9 +466,12 @@ static int move(struct registry *r, const struct registry_move *m, const struct 
 {
     TRY(registry_db_begin(r->db, err));
     TRY(registry_db_move(r->db, was, to, m->version == 0, err));
-    TRY(add_line(r, m->version ? "promote" : "rollback", m->model, m->alias, was->alias.version, to,
-                 m->reason, err));
-    return registry_db_commit(r->db, err);
+    struct registry_audit line = registry_line(m->version ? "promote" : "rollback", m->model,
+                                               m->alias, was->alias.version, to, m->reason);
+    TRY(registry_db_audit_add(r->db, &line, err));
+    TRY(registry_db_commit(r->db, err));
+    registry_tell_runs(r, &line);
+    return 0;
 }
 
 /* Also where it stood already: files that someone changed are made anew. */

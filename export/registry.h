@@ -20,6 +20,7 @@
 #include <string.h>
 
 #include "base/checksum.h"
+#include "base/crypt.h"
 #include "base/err.h"
 
 #define REGISTRY_NAME_MAX 64
@@ -168,6 +169,54 @@ int registry_verify(struct registry *r, void (*wrong)(void *arg, const char *tex
 
 /* Whether this user may not read the version's evaluation samples. */
 bool registry_hides_samples(const char *root, const struct registry_version *v);
+
+/* ---- encrypted versions ---- */
+bool registry_is_encrypted(const char *root, const struct registry_version *v);
+/* Zero it first, and close its scratch in every case. */
+struct registry_plain {
+    char dir[PATH_MAX];
+    struct crypt_scratch scratch;
+};
+/* The version's own folder, or a decrypted one in memory. out NULL: only checks the key. */
+int registry_plain(const char *root, const struct registry_version *v, struct registry_plain *out,
+                   struct err *err);
+
+/* ---- roles: each includes those before it ---- */
+enum registry_role { REGISTRY_VIEWER, REGISTRY_OPERATOR, REGISTRY_PROMOTER, REGISTRY_OWNER };
+/* ERR_DENIED, and a line in the log, unless this process's user has the role. */
+int registry_permit(struct registry *r, enum registry_role needed, const char *action,
+                    struct err *err);
+/* user: a login name or a user ID */
+int registry_grant(struct registry *r, const char *user, const char *role, struct err *err);
+int registry_roles(struct registry *r, void (*visit)(void *arg, const char *user, const char *role),
+                   void *arg, struct err *err);
+
+/* ---- copies: see registry_copies.h ---- */
+#define REGISTRY_COPIES_MAX 8
+struct registry_copy {
+    char address[384];    /* of a store, or a whole path */
+    bool samples;         /* evaluation samples travel too */
+    int64_t lines_behind; /* of the log */
+    char failure[768];    /* of the last exchange */
+    unsigned sent, fetched;
+};
+struct registry_copies {
+    bool is_clone; /* it gives no version numbers and no roles */
+    unsigned count;
+    struct registry_copy copy[REGISTRY_COPIES_MAX];
+};
+int registry_copies(struct registry *r, struct registry_copies *out, struct err *err);
+int registry_copy_name(const char *given, struct registry_copy *out, struct err *err);
+/* The last two add the copy, and say what the registry is from now on. */
+enum registry_link { LINK_ADD, LINK_REMOVE, LINK_CLONE, LINK_HOME };
+int registry_link(struct registry *r, const struct registry_copy *c, enum registry_link how,
+                  struct err *err);
+/* Takes what the copy has and gives what it lacks. thorough: reads all versions on both sides, and
+ * replaces damaged ones. ERR_TEMPORARY: the copy is absent. */
+int registry_sync(struct registry *r, struct registry_copy *c, bool thorough, struct err *err);
+/* With each copy, whatever the others do. Failures and conflicts are printed on stderr. */
+int registry_sync_all(struct registry *r, bool thorough, struct registry_copies *out,
+                      struct err *err);
 
 /* As JSON, without the braces: "model":"small","version":1,… */
 void registry_version_json(const struct registry_version *v, FILE *out);

@@ -81,7 +81,8 @@ static int predict(const char *dir, const struct dataset *data, uint8_t *predict
 }
 
 struct folders {
-    char candidate[PATH_MAX], champion[PATH_MAX], evaluation[PATH_MAX];
+    struct registry_plain candidate, champion;
+    char evaluation[PATH_MAX];
 };
 
 static int measure_built_in(const struct folders *f, const struct registry_version *v,
@@ -96,9 +97,9 @@ static int measure_built_in(const struct folders *f, const struct registry_versi
     uint8_t *by_champion = malloc(2 * data.count + 1), *by_candidate = by_champion + data.count;
     CHECK(by_champion != NULL);
     *out = (struct comparison){.metric = "accuracy", .samples = (int64_t)data.count};
-    int rc = predict(f->champion, &data, by_champion, &out->champion, err);
+    int rc = predict(f->champion.dir, &data, by_champion, &out->champion, err);
     if (rc == 0)
-        rc = predict(f->candidate, &data, by_candidate, &out->candidate, err);
+        rc = predict(f->candidate.dir, &data, by_candidate, &out->candidate, err);
     if (rc == 0)
         out->gate = gate_decide(data.labels, by_champion, by_candidate, data.count, SEED, max_drop);
     free(by_champion);
@@ -111,7 +112,7 @@ static int measure_in_python(const struct folders *f, double max_drop, struct co
 {
     char limit[48], answer[ANSWER_BYTES];
     snprintf(limit, sizeof limit, "--max-drop=%.17g", max_drop);
-    const char *const words[] = {"compare", f->candidate, f->champion, f->evaluation, limit, NULL};
+    const char *const words[] = {"compare", f->candidate.dir, f->champion.dir, f->evaluation, limit, NULL};
     TRY(registry_python("viaduct.compress", words, answer, sizeof answer, err));
     return registry_comparison_decode(answer, strlen(answer), out, err);
 }
@@ -120,15 +121,20 @@ static int measure(const char *root, const struct registry_version *v,
                    const struct registry_version *champion, const struct registry_version *owner,
                    double max_drop, struct comparison *out, struct err *err)
 {
-    struct folders f;
-    char dir[PATH_MAX];
+    struct folders f = {0};
     TRY(version_verify(root, champion, err));
-    TRY(version_dir(root, v, f.candidate, err));
-    TRY(version_dir(root, champion, f.champion, err));
-    TRY(version_dir(root, owner, dir, err));
-    TRY(path_in(dir, VERSION_EVALUATION, f.evaluation, err));
-    return v->classes ? measure_built_in(&f, v, max_drop, out, err)
-                      : measure_in_python(&f, max_drop, out, err);
+    int rc = registry_plain(root, v, &f.candidate, err);
+    if (rc == 0)
+        rc = registry_plain(root, champion, &f.champion, err);
+    if (rc == 0)
+        rc = path_in(owner == v ? f.candidate.dir : f.champion.dir, VERSION_EVALUATION,
+                     f.evaluation, err);
+    if (rc == 0)
+        rc = v->classes ? measure_built_in(&f, v, max_drop, out, err)
+                        : measure_in_python(&f, max_drop, out, err);
+    crypt_scratch_close(&f.candidate.scratch);
+    crypt_scratch_close(&f.champion.scratch);
+    return rc;
 }
 
 static int labels_sha256(const char *root, const struct registry_version *v, char out[SHA256_HEX])
@@ -157,6 +163,8 @@ void registry_compare(const char *root, const struct registry_version *v,
     const struct registry_version *owner = *champion->evaluation_sha256 ? champion : v;
     struct comparison c;
     struct err why = ERR_INIT;
+    if (samples_are_absent(root, owner) && strcmp(owner->evaluation_sha256, v->evaluation_sha256) == 0)
+        owner = v;
     if (labels_differ(root, v, champion))
         say(out, REGISTRY_UNKNOWN, "its serve.labels differ from those of the champion");
     else if (!*owner->evaluation_sha256 && isnan(v->accuracy - champion->accuracy))
@@ -168,6 +176,10 @@ void registry_compare(const char *root, const struct registry_version *v,
         judge_recorded("accuracy", v->accuracy, champion->accuracy, max_drop, out);
     else if (strcmp(owner->metric, "custom") == 0)
         judge_custom(v, champion, max_drop, out);
+    else if (samples_are_absent(root, owner))
+        say(out, REGISTRY_UNKNOWN,
+            "the evaluation samples have not come to this registry; promote at home, or register "
+            "the champion's run again");
     else if (measure(root, v, champion, owner, max_drop, &c, &why) < 0)
         say(out, REGISTRY_UNKNOWN, why.text);
     else

@@ -87,7 +87,7 @@ static int add_view(struct registry_db *d, int64_t have, struct err *err)
 }
 
 /* In a transaction. Another process may have done it since this one opened the file. */
-static int upgrade(struct registry_db *d, struct err *err)
+int registry_db_upgrade(struct registry_db *d, struct err *err)
 {
     struct page p = {0};
     int64_t have;
@@ -252,7 +252,7 @@ int registry_db_version(struct registry_db *d, const char *model, int64_t versio
 
 int registry_db_insert(struct registry_db *d, const struct registry_version *v, struct err *err)
 {
-    TRY(upgrade(d, err));
+    TRY(registry_db_upgrade(d, err));
     return sql_insert(d, "version", version_fields, VERSION_FIELDS, v, NULL, err);
 }
 
@@ -432,7 +432,8 @@ int registry_db_audit_add(struct registry_db *d, struct registry_audit *a, struc
     sqlite3_finalize(s);
     if (step != SQLITE_ROW && step != SQLITE_DONE)
         return sql_fail(d, "read", err);
-    time_text(a->at);
+    if (!*a->at)
+        time_text(a->at);
     TRY(chain_of(before, a, a->chain, err));
     return sql_insert(d, "audit", audit_fields, AUDIT_FIELDS, a, a->chain, err);
 }
@@ -449,7 +450,7 @@ static int check_against_audit(struct registry_db *d, struct err *err)
         "now AS (SELECT model, alias, depth, count(*) AS moves, max(position) FROM line GROUP BY "
         "model, alias), "
         "stack AS (SELECT l.model, l.alias, l.depth, l.\"to\", max(l.position) FROM line l JOIN "
-        "now n USING (model, alias) WHERE l.depth <= n.depth GROUP BY 1, 2, 3), "
+        "now n USING (model, alias) WHERE l.depth BETWEEN 1 AND n.depth GROUP BY 1, 2, 3), "
         "wanted AS (SELECT 'stack', model, alias, depth, \"to\" FROM stack UNION SELECT 'alias', "
         "model, alias, depth, moves FROM now UNION "
         "SELECT 'version', model, \"to\", \"to\", reason FROM audit WHERE action = 'register'), "

@@ -50,6 +50,13 @@ struct registry {
     struct registry_db *db;
     char root[PATH_MAX];
 };
+/* A line of this process's user. */
+struct registry_audit registry_line(const char *action, const char *model, const char *alias,
+                                    int64_t from, int64_t to, const char *reason);
+void registry_tell_runs(struct registry *r, const struct registry_audit *move);
+/* ERR_CONFLICT in a clone. */
+int registry_check_home(struct registry *r, const char *action, struct err *err);
+
 int registry_db_open(const char *path, bool create, struct registry_db **out, struct err *err);
 void registry_db_close(struct registry_db *db);
 bool registry_db_read_only(const struct registry_db *db);
@@ -59,6 +66,9 @@ int registry_db_begin(struct registry_db *db, struct err *err);
 int registry_db_commit(struct registry_db *db, struct err *err);
 /* ends a transaction, if there is one */
 void registry_db_abandon(struct registry_db *db);
+
+/* In a transaction: to the present schema. */
+int registry_db_upgrade(struct registry_db *db, struct err *err);
 
 /* ERR_NOT_FOUND names what there is. */
 int registry_db_version(struct registry_db *db, const char *model, int64_t version,
@@ -95,7 +105,7 @@ int registry_db_move(struct registry_db *db, const struct standing *was, int64_t
                      struct err *err);
 int registry_db_rendered(struct registry_db *db, const struct standing *s, struct err *err);
 
-/* In a transaction; position, at and chain are filled in. */
+/* In a transaction; position, chain and an empty `at` are filled in. */
 int registry_db_audit_add(struct registry_db *db, struct registry_audit *a, struct err *err);
 int registry_db_audit(struct registry_db *db,
                       int (*visit)(void *arg, const struct registry_audit *a, struct err *err),

@@ -18,7 +18,6 @@
 #define SUMS VERSION_OWN "/SHA256SUMS"
 #define SUMS_MAX ((size_t)FILE_LIST_MAX * sizeof(struct listed_file))
 #define INCOMING "incoming-"
-#define COPY "copy"       /* the version's folder inside an incoming one */
 #define ABANDONED_S 86400 /* where no lock shows that the owner lives */
 
 /* ---- a group's folder ---- */
@@ -53,7 +52,8 @@ static int list_model(const char *dir, const struct registry_version *v, struct 
     unsigned kept = 0;
     TRY(file_list_read(list, dir, VERSION_OWN, err));
     for (unsigned i = 0; i < list->count; i++) {
-        const char *name = list->file[i].name;
+        struct listed_file file = list->file[i];
+        const char *name = plain_name(file.name);
         if (!registry_is_onnx(v) || strcmp(name, "model.onnx") == 0 ||
             strcmp(name, "model.onnx.data") == 0)
             list->file[kept++] = list->file[i];
@@ -67,7 +67,8 @@ static int identify(const struct version_source *from, struct registry_version *
 {
     const char *main_sha256 = NULL;
     TRY(list_model(from->model, v, list, err));
-    TRY(file_list_hash(list, from->model, err));
+    TRY(model_is_encrypted(from->model) ? model_hash_plain(list, from->model, from->model, err)
+                                        : file_list_hash(list, from->model, err));
     v->bytes = 0;
     for (unsigned i = 0; i < list->count; i++) {
         v->bytes += list->file[i].bytes;
@@ -200,35 +201,63 @@ static void text_sha256(const char *text, size_t size, char out[SHA256_HEX])
     hex_of(sha256, sizeof sha256, out);
 }
 
-/* The stored list is only read when it is the registered one, so it has the right form. */
-static int verify_all(const char *dir, const struct registry_version *v, struct file_list *list,
-                      struct err *err)
+static void drop_sums_of_samples(char *sums)
+{
+    for (char *line = sums, *next; *line;) {
+        next = strchr(line, '\n') + 1;
+        if (strncmp(line + SHA256_HEX + 1, VERSION_EVALUATION "/", sizeof VERSION_EVALUATION) == 0)
+            memmove(line, next, strlen(next) + 1);
+        else
+            line = next;
+    }
+}
+
+/* A copy brings both the list and its hash. */
+static bool has_form_of_sums(const char *line)
+{
+    for (size_t n; *line; line += n + 1)
+        if ((n = strcspn(line, "\n")) <= SHA256_HEX + 1 || !line[n])
+            return false;
+    return true;
+}
+
+static int verify_all(const char *dir, const struct registry_version *v, bool with_samples,
+                      struct file_list *list, struct err *err)
 {
     char path[PATH_MAX], sha256[SHA256_HEX];
     struct page have = {0};
     void *want;
     size_t size;
-    TRY(file_list_read(list, dir, SUMS, err));
+    TRY(file_list_read(list, dir, with_samples ? NULL : VERSION_EVALUATION, err));
     TRY(file_list_hash(list, dir, err));
     TRY(path_in(dir, SUMS, path, err));
     TRY(fs_read_file(&fs_real, path, SUMS_MAX, &want, &size, err));
     text_sha256(want, size, sha256);
-    file_list_print(list, NULL, &have);
-    int rc = strcmp(sha256, v->files_sha256) == 0
+    file_list_print(list, SUMS, &have);
+    bool is_registered = strcmp(sha256, v->files_sha256) == 0 && has_form_of_sums(want);
+    if (is_registered && !with_samples)
+        drop_sums_of_samples(want);
+    int rc = is_registered
                  ? compare_sums(dir, want, have.at, err)
                  : err_set(err, ERR_CORRUPT, "%s is damaged", path);
     page_free(&have);
     free(want);
-    return rc < 0 ? rc : check_model(dir, list, v, err);
+    return rc < 0 || model_is_encrypted(dir) ? rc : check_model(dir, list, v, err);
 }
 
 int version_verify(const char *root, const struct registry_version *v, struct err *err)
 {
     char dir[PATH_MAX];
     TRY(version_dir(root, v, dir, err));
+    return version_verify_folder(
+        dir, v, !registry_hides_samples(root, v) && !samples_are_absent(root, v), err);
+}
+
+int version_verify_folder(const char *dir, const struct registry_version *v, bool with_samples,
+                          struct err *err)
+{
     struct file_list *list = file_list_new();
-    int rc = *v->files_sha256 && !registry_hides_samples(root, v)
-                 ? verify_all(dir, v, list, err)
+    int rc = *v->files_sha256 ? verify_all(dir, v, with_samples, list, err)
                  : version_verify_model(dir, v, err);
     free(list);
     if (rc == ERR_NOT_FOUND)
@@ -300,9 +329,14 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
                   const struct registry_version *v, struct err *err)
 {
     char copy[PATH_MAX], to[PATH_MAX];
-    TRY(path_in(in->dir, COPY, copy, err));
+    TRY(path_in(in->dir, INCOMING_COPY, copy, err));
     TRY(list_model(from->model, v, in->files, err));
     TRY(transfer(root, in->files, from->model, copy, file_copy, err));
+    bool encrypted = model_is_encrypted(copy);
+    if (encrypted) {
+        TRY(model_hash_plain(in->files, copy, from->model, err));
+        TRY(check_model(from->model, in->files, v, err));
+    }
     if (*from->evaluation) {
         TRY(path_in(copy, VERSION_EVALUATION, to, err));
         TRY(file_list_read(in->files, from->evaluation, NULL, err));
@@ -323,7 +357,7 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
     }
     TRY(file_list_read(in->files, copy, NULL, err));
     TRY(file_list_hash(in->files, copy, err));
-    return check_model(from->model, in->files, v, err);
+    return encrypted ? 0 : check_model(from->model, in->files, v, err);
 }
 
 /* version.json and SHA256SUMS. With them a folder explains itself, also as a copy elsewhere. */
@@ -347,21 +381,29 @@ static int describe(const char *root, const char *copy, struct file_list *files,
 int incoming_publish(const char *root, struct incoming *in, struct registry_version *v,
                      bool repairs, struct err *err)
 {
-    char copy[PATH_MAX], named[PATH_MAX], store[PATH_MAX], of_model[PATH_MAX], number[24],
-        sha256[SHA256_HEX] = "";
-    snprintf(number, sizeof number, "%lld", (long long)v->version);
-    TRY(path_in(in->dir, COPY, copy, err));
-    TRY(path_in(in->dir, number, named, err));
-    TRY(path_in(root, "store", store, err));
-    TRY(path_in(store, v->model, of_model, err));
+    char copy[PATH_MAX], sha256[SHA256_HEX] = "";
+    TRY(path_in(in->dir, INCOMING_COPY, copy, err));
     if (!repairs || *v->files_sha256)
         TRY(describe(root, copy, in->files, v, sha256, err));
     if (repairs && strcmp(sha256, v->files_sha256) != 0)
         return err_set(err, ERR_CONFLICT,
-                       "version %s is damaged, and the run has another evaluation or other labels "
-                       "now; restore %s/%s from a backup",
-                       number, of_model, number);
+                       "version %lld is damaged or lacks its samples, and the run has another "
+                       "evaluation, other labels or another encryption now; restore "
+                       "%s/store/%s/%lld from a backup, or with `viaduct models sync --repair`",
+                       (long long)v->version, root, v->model, (long long)v->version);
     memcpy(v->files_sha256, sha256, SHA256_HEX);
+    return incoming_place(root, in, v, err);
+}
+
+int incoming_place(const char *root, struct incoming *in, const struct registry_version *v,
+                   struct err *err)
+{
+    char copy[PATH_MAX], named[PATH_MAX], store[PATH_MAX], of_model[PATH_MAX], number[24];
+    snprintf(number, sizeof number, "%lld", (long long)v->version);
+    TRY(path_in(in->dir, INCOMING_COPY, copy, err));
+    TRY(path_in(in->dir, number, named, err));
+    TRY(path_in(root, "store", store, err));
+    TRY(path_in(store, v->model, of_model, err));
     TRY(registry_mkdirs(root, of_model, err));
     fs_share(store);
     fs_share(of_model);

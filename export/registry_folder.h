@@ -31,11 +31,24 @@ struct file_list;
 int samples_copy(const char *root, const struct file_list *list, const char *from, const char *to,
                  struct err *err);
 
+/* A version that came from a copy without its samples has a file N.no-samples beside it. */
+int samples_mark_absent(const char *root, const struct registry_version *v, struct err *err);
+bool samples_are_absent(const char *root, const struct registry_version *v);
+/* Copies those of the version's folder `from`, if it has any, to the version's folder `to`. */
+int samples_keep(const char *root, const char *from, const char *to, bool *kept, struct err *err);
+
+/* ---- registry_crypt.c ---- */
+bool model_is_encrypted(const char *dir);
+char *plain_name(char *name); /* cuts ".age" off */
+/* Gives the list the names, sizes and hashes of the plain files. keys_at: see crypt_keys_find. */
+int model_hash_plain(struct file_list *list, const char *dir, const char *keys_at, struct err *err);
+
 /* Reads the model's files, and sets v->sha256 and v->bytes. */
 int version_identify(const struct version_source *from, struct registry_version *v,
                      struct err *err);
 
 /* A copy on its way into the store. Copying needs no lock, so a large model delays no rollback. */
+#define INCOMING_COPY "copy" /* the version's folder inside `dir` */
 struct incoming {
     char dir[PATH_MAX];
     int lock_fd;
@@ -48,13 +61,18 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
 /* Under the lock, once v has its number. Sets v->files_sha256, or for a repair checks it. */
 int incoming_publish(const char *root, struct incoming *in, struct registry_version *v,
                      bool repairs, struct err *err);
+/* The same for a folder that is complete and verified. */
+int incoming_place(const char *root, struct incoming *in, const struct registry_version *v,
+                   struct err *err);
 void incoming_close(struct incoming *in); /* also of a zeroed one */
 
 int version_dir(const char *root, const struct registry_version *v, char out[PATH_MAX],
                 struct err *err);
-/* ERR_CORRUPT unless the store holds exactly the version's files. For a user who may not read the
- * samples, only the model counts. */
+/* ERR_CORRUPT unless the store holds exactly the version's files. Samples do not count where they
+ * are absent, nor for a user who may not read them. */
 int version_verify(const char *root, const struct registry_version *v, struct err *err);
+int version_verify_folder(const char *dir, const struct registry_version *v, bool with_samples,
+                          struct err *err);
 /* The model's files under a second name, for a server; and the check of that folder. */
 int version_link_model(const char *root, const struct registry_version *v, const char *to,
                        struct err *err);

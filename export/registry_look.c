@@ -41,7 +41,7 @@ struct audit_visit {
 static int visit_line(void *arg, const struct registry_audit *a, struct err *err)
 {
     const struct audit_visit *to = arg;
-    return to->visit && (!to->model || strcmp(to->model, a->model) == 0)
+    return to->visit && (!to->model || !*a->model || strcmp(to->model, a->model) == 0)
                ? to->visit(to->arg, a, err)
                : 0;
 }
@@ -94,7 +94,7 @@ static int verify_alias(void *arg, const struct standing *s, struct err *err)
     do {
         before = now;
         rc = registry_db_version(to->r->db, before.alias.model, before.alias.version, v, err);
-        looked = rc < 0 || !registry_is_onnx(v)
+        looked = rc < 0 || !registry_is_onnx(v) || registry_is_encrypted(to->r->root, v)
                      ? 0
                      : registry_render_verify(to->r->root, &before.alias, v, &why);
         if (looked < 0)

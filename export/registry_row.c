@@ -67,6 +67,12 @@ const struct field audit_fields[AUDIT_FIELDS] = {
     TEXT(A, user),       TEXT(A, host),    TEXT(A, reason),
 };
 
+bool registry_name_ok(const char *name)
+{
+    size_t n = strspn(name, "abcdefghijklmnopqrstuvwxyz0123456789-");
+    return n > 0 && n < REGISTRY_NAME_MAX && !name[n] && *name != '-';
+}
+
 void row_json(const struct field *fields, unsigned count, const void *row, struct page *p)
 {
     for (unsigned i = 0; i < count; i++) {

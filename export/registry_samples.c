@@ -12,6 +12,8 @@
 #include "export/parts.h"
 #include "export/registry_folder.h"
 
+#define ABSENT ".no-samples"
+
 /* Of S_IRGRP for `group` and S_IROTH, those with which one can reach and read the file. */
 static mode_t readers_of(const char *file, gid_t group)
 {
@@ -67,6 +69,43 @@ int samples_copy(const char *root, const struct file_list *list, const char *fro
         to, S_IRWXU | (st.st_mode & S_ISGID) | readers | readers >> 2 | (writers & S_IWGRP), err));
     TRY(fs_fsync_dir(&fs_real, to, err));
     return fs_fsync_parent(&fs_real, to, err);
+}
+
+int samples_keep(const char *root, const char *from, const char *to, bool *kept, struct err *err)
+{
+    char source[PATH_MAX], target[PATH_MAX];
+    TRY(path_in(from, VERSION_EVALUATION, source, err));
+    TRY(path_in(to, VERSION_EVALUATION, target, err));
+    *kept = access(source, F_OK) == 0;
+    if (!*kept)
+        return 0;
+    struct file_list *list = file_list_new();
+    int rc = file_list_read(list, source, NULL, err);
+    if (rc == 0)
+        rc = samples_copy(root, list, source, target, err);
+    free(list);
+    return rc;
+}
+
+int samples_mark_absent(const char *root, const struct registry_version *v, struct err *err)
+{
+    char dir[PATH_MAX], mark[PATH_MAX + sizeof ABSENT];
+    TRY(version_dir(root, v, dir, err));
+    snprintf(mark, sizeof mark, "%s" ABSENT, dir);
+    *strrchr(dir, '/') = '\0';
+    TRY(registry_mkdirs(root, dir, err));
+    return fs_publish_file(&fs_real, mark, "", 0, err);
+}
+
+bool samples_are_absent(const char *root, const struct registry_version *v)
+{
+    char dir[PATH_MAX], mark[PATH_MAX + sizeof ABSENT], samples[PATH_MAX];
+    struct err ignored = ERR_INIT;
+    if (version_dir(root, v, dir, &ignored) < 0 ||
+        path_in(dir, VERSION_EVALUATION, samples, &ignored) < 0)
+        return false;
+    snprintf(mark, sizeof mark, "%s" ABSENT, dir);
+    return access(mark, F_OK) == 0 && access(samples, F_OK) < 0;
 }
 
 bool registry_hides_samples(const char *root, const struct registry_version *v)

@@ -266,6 +266,10 @@ static int enter(struct stage *s, struct err *err)
     int rc = registry_open(s->job.spec.registry, true, &r, err);
     if (rc == 0) {
         rc = registry_register(r, s->run, s->job.spec.registry_model, v, err);
+        struct registry_copies copies;
+        struct err behind = ERR_INIT; /* printed, and `viaduct models ls` repeats it */
+        if (rc == 0)
+            (void)registry_sync_all(r, false, &copies, &behind);
         registry_close(r);
     }
     s->registered = v->version;

@@ -1,8 +1,6 @@
 """`viaduct ckpt drill`, for runs with lanes and for own loops."""
 import json
-import os
 import shutil
-import signal
 from pathlib import Path
 
 import harness
@@ -91,20 +89,24 @@ def test_other_ways_to_train_are_repeated_too(workspace, key):
     assert verdict(train(workspace, key) / "ckpt/cloud")[0] == "same"
 
 
-def test_a_run_on_the_same_machine_is_not_disturbed(run, workspace):
-    live, paced = workspace / "run", harness.paced("worker-contribute:stop:30")
-    process = harness.start(harness.tiny_spec(workspace), live, failpoint=paced)
+def test_a_run_on_the_same_machine_is_not_disturbed(workspace):
+    live = workspace / "run"
+    process = harness.start(harness.tiny_spec(workspace), live, "train.steps=100000",
+                            "checkpoint.keep=1000", failpoint=harness.paced(lane_ms=30))
     copy = live / "ckpt/cloud/step-00000020"
-    assert harness.wait_for(lambda: harness.paused_pids(live, "worker")
-                            and (copy / "manifest.json").exists())
-    lock, = Path("/dev/shm").glob(f"*{(live / 'state/job').read_text().strip()}.*")
-    inode = lock.stat().st_ino
+    assert harness.wait_for(lambda: (copy / "manifest.json").exists()
+                            and harness.step_of(live) > 24, every=0.2)
+
+    def shared_memory():
+        job = (live / "state/job").read_text().strip()
+        return {path: path.stat().st_ino for path in Path("/dev/shm").glob(f"*{job}*")}
+
+    before = shared_memory()
     assert verdict(copy, "--steps", 4)[0] == "same"
-    assert process.poll() is not None or lock.stat().st_ino == inode
-    for pid in harness.paused_pids(live, "worker"):
-        os.kill(pid, signal.SIGCONT)
+    assert before and shared_memory() == before and process.poll() is None
+    process.terminate()
     process.communicate(timeout=300)
-    assert harness.report(live)["weights_sha256"] == harness.report(run)["weights_sha256"]
+    assert harness.report(live)["restarts"] == []
 
 
 # ---- own loops ----

@@ -32,4 +32,5 @@ class Drill(Rehearsal):
 
     def end(self) -> None:
         self._steps.end_step()
+        self._steps.tally.seal()
         self.halt()

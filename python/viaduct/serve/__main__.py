@@ -25,7 +25,8 @@ def _parse() -> argparse.Namespace:
     for name in ("server", "out", "settings", "changes"):
         parser.add_argument(f"--{name}")
     for name, default in (("share", 10), ("watch", 60), ("timeout", checks.LOAD_S),
-                          ("max-drop", 0.02), ("max-slowdown", 2), ("replay-every", 600)):
+                          ("max-drop", 0.02), ("max-slowdown", 2), ("replay-every", 600),
+                          ("sync-every", 30)):
         parser.add_argument(f"--{name}", type=float, default=default)
     parser.add_argument("--version", type=int, default=0)
     parser.add_argument("--listen", default="127.0.0.1:8000")
@@ -41,8 +42,10 @@ def _settings(given: argparse.Namespace, version: Version) -> Settings:
 def _serve(registry: Registry, given: argparse.Namespace) -> None:
     if not (1 <= given.timeout < math.inf and 0 <= given.replay_every < math.inf):
         raise ServeError("--timeout takes seconds from 1, and --replay-every from 0", USAGE)
+    if not 0 <= given.sync_every <= 1e6:
+        raise ServeError("--sync-every takes seconds from 0 to 1000000", USAGE)
     options = supervisor.Options(given.listen, given.timeout, given.replay_every,
-                                 lambda version: _settings(given, version))
+                                 lambda version: _settings(given, version), given.sync_every)
     with tempfile.TemporaryDirectory(prefix="viaduct-serve-") as work:
         running = supervisor.Supervisor(registry, options, Path(work))
         supervisor.say(f"the logs of the servers are in {work}")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from . import servers
 from .errors import USAGE, ServeError
+from .plain import Plain
 from .processes import Process, connections_to, find
 from .replay import Replay, replay
 from .settings import Settings
@@ -49,6 +50,7 @@ class Backend:
         self.process: Process | None = None
         self._folder = Path(tempfile.mkdtemp(prefix=f"viaduct-v{version.number}-", dir=work))
         self._lock, self._closed = threading.Lock(), False
+        self._plain = Plain(version) if version.opener else None
 
     @property
     def name(self) -> str:
@@ -79,7 +81,9 @@ class Backend:
 
     def load(self, timeout_s: float) -> None:
         """Returns when the server has answered the evaluation, which also warms it up."""
-        if self.version.sha256:
+        if self._plain:
+            self.version = self._plain.version()
+        elif self.version.sha256:
             verify(self.version)
         process, deadline = self._start(), time.monotonic() + timeout_s
         while not self._is_ready():
@@ -118,6 +122,8 @@ class Backend:
             self._closed = True
             if self.process:
                 self.process.stop(patience_s)
+            if self._plain:
+                self._plain.close()
             shutil.rmtree(self._folder, ignore_errors=True)
             for port in self._ports:
                 port.release()

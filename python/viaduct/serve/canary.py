@@ -1,6 +1,7 @@
 """`viaduct models rollout`: tries a version beside the champion, at each running server."""
 from __future__ import annotations
 
+import contextlib
 import secrets
 import time
 from concurrent.futures import Future
@@ -9,6 +10,7 @@ from dataclasses import dataclass, replace
 from . import judge, live, routes
 from .errors import CONFLICT, NOT_FOUND, ServeError
 from .judge import Verdict
+from .plain import Plain
 from .replay import Replay, replay
 from .supervisor import in_thread, say
 from .traffic import Traffic, traffic_of
@@ -158,6 +160,15 @@ class Trial:
 
 def try_out(registry: Registry, number: int, options: Options) -> Verdict:
     trial = Trial(registry, number, options)
+    owner = trial.champion if trial.champion.evaluation else trial.canary
+    if not owner.opener or not owner.evaluation:
+        return _lease_and_run(registry, trial)
+    with contextlib.closing(Plain(owner)) as plain:
+        trial.evaluation = plain.version().evaluation
+        return _lease_and_run(registry, trial)
+
+
+def _lease_and_run(registry: Registry, trial: Trial) -> Verdict:
     beacon, passed = live.request(registry.live, trial.lease), False
     try:
         text, passed = trial.run(beacon), True

@@ -24,7 +24,7 @@ def measure_version(version: Version, timeout_s: float) -> dict[str, Any]:
     backend = Backend(version, replace(version.settings, cache_mib=0))
     try:
         backend.load(timeout_s)
-        warm = replay(backend.client, version, version.evaluation)
+        warm = replay(backend.client, backend.version, backend.version.evaluation)
         assert backend.process
         return {"server": backend.name, "stand_in": backend.stand_in, "metric": warm.metric or None,
                 "score": warm.score, "samples": len(warm.latencies_ms),

@@ -37,6 +37,7 @@ class Options:
     timeout_s: float
     replay_every_s: float
     settings_of: Callable[[Version], Settings]
+    sync_every_s: float = 0
 
 
 def say(text: str) -> None:
@@ -61,6 +62,19 @@ def _retire(backend: Backend) -> None:
         backend.drain()
     finally:
         backend.close()
+
+
+def _follow_copies(registry: Registry, every_s: float) -> None:
+    said = ""
+    while True:
+        time.sleep(every_s)
+        try:
+            warnings = registry.sync()
+        except OSError as why:
+            warnings = f"warning: cannot sync the registry: {why}"
+        if warnings != said:
+            say(warnings or "the registry and its copies are up to date")
+        said = warnings
 
 
 class Supervisor:
@@ -225,6 +239,8 @@ class Supervisor:
 
     def run(self) -> None:
         """Until KeyboardInterrupt."""
+        if self.options.sync_every_s:
+            in_thread(_follow_copies, self.registry, self.options.sync_every_s)
         while True:
             lease = self._read_wishes()
             self._collect()

@@ -31,6 +31,7 @@ class Version:
     sha256: str = ""
     files_sha256: str = ""
     settings: Settings = field(default_factory=Settings)
+    opener: tuple[str, ...] = ()        # of an encrypted version: the command that decrypts it
 
 
 def image_signature(channels: int, height: int, width: int, classes: int) -> str:
@@ -40,14 +41,18 @@ def image_signature(channels: int, height: int, width: int, classes: int) -> str
             f'output [ {{ name: "logits" data_type: TYPE_FP32 dims: [ {classes} ] }} ]\n')
 
 
-def _version_of(root: Path, row: Mapping[str, Any]) -> Version:
+def _version_of(program: str, root: Path, row: Mapping[str, Any]) -> Version:
     folder = root / "store" / row["model"] / str(row["version"])
     sizes = [row[key] for key in ("channels", "height", "width", "classes")]
+    samples = folder / OWN / "evaluation"
+    stayed_home = os.path.exists(f"{folder}.no-samples") and not os.path.exists(samples)
+    opener = program, "models", "open", row["model"], str(row["version"]), f"--registry={root}"
     return Version(row["model"], row["version"], row["format"], folder,
                    image_signature(*sizes) if row["classes"] else row["signature"] or "",
-                   folder / OWN / "evaluation" if row["evaluation_sha256"] else None,
+                   samples if row["evaluation_sha256"] and not stayed_home else None,
                    row["bytes"], row["sha256"], row["files_sha256"] or "",
-                   Settings().changed(json.loads(row["serve"] or "{}")))
+                   Settings().changed(json.loads(row["serve"] or "{}")),
+                   opener if any(folder.glob("*.age")) else ())
 
 
 @dataclass(frozen=True)
@@ -90,7 +95,15 @@ class Registry:
         moves = [line["position"] for line in shown["audit"] if line["alias"] == "champion"]
         return Snapshot(shown["aliases"].get("champion", {}).get("version", 0),
                         max(moves, default=0),
-                        {row["version"]: _version_of(self.root, row) for row in shown["versions"]})
+                        {row["version"]: _version_of(self.program, self.root, row)
+                         for row in shown["versions"]})
+
+    def sync(self) -> str:
+        """Exchanges changes with the registry's copies, if it has any. Returns the warnings."""
+        result = subprocess.run([self.program, "models", "sync", f"--registry={self.root}"],
+                                capture_output=True, text=True, errors="replace", check=False)
+        has_none = result.returncode == NOT_FOUND and not result.stdout
+        return "" if has_none else result.stderr.strip().removeprefix("viaduct models: ")
 
 
 def _check(path: Path, sha256: str) -> None:
