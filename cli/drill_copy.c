@@ -79,6 +79,16 @@ int drill_find(struct drill *d, struct err *err)
     return 0;
 }
 
+static bool has_its_spec(const struct ckpt_meta *meta)
+{
+    const char *text = meta->spec_yaml ? meta->spec_yaml : "";
+    uint8_t sha256[SHA256_BYTES];
+    char hex[SHA256_HEX];
+    sha256_of(text, strlen(text), sha256);
+    hex_of(sha256, sizeof sha256, hex);
+    return strcmp(hex, meta->spec_sha256) == 0;
+}
+
 static int open_whole(const char *dir, struct ckpt_manifest *m, struct err *err)
 {
     if (!has(dir, CKPT_MANIFEST_NAME))
@@ -89,6 +99,8 @@ static int open_whole(const char *dir, struct ckpt_manifest *m, struct err *err)
     int rc = ckpt_verify(&fs_real, dir, m, err);
     if (rc == 0)
         rc = ckpt_verify_model(&fs_real, dir, m, err);
+    if (rc == 0 && !has_its_spec(&m->meta))
+        rc = err_set(err, ERR_CORRUPT, "the spec in its manifest is damaged");
     if (rc < 0)
         ckpt_manifest_fini(m);
     return rc;
