@@ -35,15 +35,21 @@ static int compare_losses(const struct drill *d, struct trial *t, const char *dr
     FILE *ours = open_metrics(drilled), *theirs = t->extended ? NULL : open_metrics(d->run);
     struct metric got, was = {0};
     double difference = 0, size = 0;
+    uint64_t was_before = 0;
     bool from_start = false;
     while (t->last_step < t->step + d->steps && next_metric(ours, &got)) {
         from_start = from_start || (got.step == 1 && t->step > 1);
         if (got.step <= t->step)
             continue;
+        while (was.step < got.step) {
+            was_before = MAX(was.step, t->step);
+            if (!next_metric(theirs, &was))
+                break;
+        }
+        /* a line may have the mean of several steps */
+        bool same_steps = was.step == got.step && was_before == t->last_step;
         t->last_step = got.step;
-        while (was.step < got.step && next_metric(theirs, &was))
-            ;
-        if (was.step != got.step || !isfinite(was.loss))
+        if (!same_steps || !isfinite(was.loss))
             continue;
         t->losses++;
         t->equal_losses += got.loss == was.loss;
@@ -148,8 +154,8 @@ static enum verdict verdict_of(const struct trial *t)
 static void print_trial(const struct drill *d, const struct trial *t)
 {
     unsigned long long step = t->step, last = t->last_step;
-    printf("%s\n  files    step %llu: %u with %.1f MB match the SHA-256 in the manifest\n",
-           t->source, step, t->files, (double)t->bytes / 1e6);
+    printf("%s\n  files    step %llu: %u files of %llu bytes match the SHA-256 in the manifest\n",
+           t->source, step, t->files, (unsigned long long)t->bytes);
     if (last == step) {
         printf("  trained  nothing: the state loads, and the run has no step left\n");
         return;

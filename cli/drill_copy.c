@@ -55,25 +55,11 @@ static int find_in_folder(struct drill *d, struct err *err)
     return 0;
 }
 
-static int find_in_store(struct drill *d, struct err *err)
-{
-    struct store_files files = {0};
-    TRY(store_check_address(d->copy, err));
-    TRY(store_list(d->copy, &files, err));
-    for (uint32_t i = 0; i < files.count; i++) {
-        char *name = files.file[i].name;
-        name[strcspn(name, "/")] = '\0';
-        if (i == 0 || strcmp(name, files.file[i - 1].name) != 0)
-            offer(d, name);
-    }
-    bool any = files.count > 0;
-    store_files_fini(&files);
-    return any ? 0 : err_set(err, ERR_NOT_FOUND, "%s has no files", d->copy);
-}
-
 int drill_find(struct drill *d, struct err *err)
 {
-    TRY(store_is_address(d->copy) ? find_in_store(d, err) : find_in_folder(d, err));
+    if (store_is_address(d->copy))
+        return err_set(err, ERR_USAGE, "download the copy first");
+    TRY(find_in_folder(d, err));
     if (!d->found) /* it is one checkpoint, or nothing */
         snprintf(d->trial[d->found++].source, PATH_MAX, "%s", d->copy);
     return 0;

@@ -34,9 +34,10 @@ static int load(struct training *g, const char *file, struct err *err)
     unsigned count = 0;
     for (; count < a->override_count; count++)
         keys[count] = a->override[count];
-    keys[count++] = "checkpoint=null";
+    keys[count++] = "checkpoint.replicas=null";
     int rc = file ? job_load(&g->job, file, keys, count, false, err)
-                  : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), keys, count, false, err);
+                  : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), keys, count,
+                                  false, err);
     for (uint32_t i = 0; rc < 0 && i < g->job.problems.count; i++) {
         const struct problem *p = &g->job.problems.item[i];
         if (p->level == PROBLEM_ERROR)
@@ -106,10 +107,10 @@ static json_t *local_sites(const struct job_spec *s)
 static json_t *export_of(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
-    return s->prune.sparsity > 0 ? json_pack("{s{sfsf}s[s]}", "prune", "sparsity",
-                                             s->prune.sparsity, "epochs", s->prune.epochs, "to",
-                                             "safetensors")
-                                 : json_null();
+    return s->prune.sparsity > 0
+               ? json_pack("{s{sfsf}s[s]}", "prune", "sparsity", s->prune.sparsity, "epochs",
+                           s->prune.epochs, "to", "safetensors")
+               : json_null();
 }
 
 /* ---- the run directory ---- */
@@ -138,24 +139,28 @@ static int place_as_new_job(struct training *g, struct err *err)
 /* ---- the run ---- */
 static int start(const struct training *g, pid_t *pid, struct err *err)
 {
-    char spec[DRILL_PATH_BYTES], output[DRILL_PATH_BYTES], checkpoint[80], steps[48];
+    char spec[DRILL_PATH_BYTES], output[DRILL_PATH_BYTES], checkpoint[80], more[48];
     unsigned long long goal = g->goal_step;
     snprintf(spec, sizeof spec, "%s/spec.yaml", g->t->folder);
     snprintf(output, sizeof output, "%s/output", g->t->folder);
     snprintf(checkpoint, sizeof checkpoint, "checkpoint={every: %llu steps, keep: 1000}", goal);
-    snprintf(steps, sizeof steps, "train.steps=%llu", goal);
     char *sites = assignment("sites", local_sites(&g->job.spec)),
          *export = assignment("export", export_of(g)),
-         *orders = assignment("VIADUCT_REHEARSAL",
-                              json_pack("{sssssisisIsb}", "folder", g->t->folder, "output", output,
-                                        "life", 0, "kill", 0, "halt", (json_int_t)goal, "drill", 1));
-    const char *argv[12] = {"run", spec,   "--dir",    g->run,            "--resume",
-                            sites, export, checkpoint, "coordinator=null"};
+         *orders =
+             assignment("VIADUCT_REHEARSAL",
+                        json_pack("{sssssisisIsb}", "folder", g->t->folder, "output", output,
+                                  "life", 0, "kill", 0, "halt", (json_int_t)goal, "drill", 1));
+    const char *argv[12] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
+                            export, checkpoint, "coordinator=null"};
     if (g->job.spec.own_loop) {
         argv[9] = "sync.between.wait=forever";
+        /* a line of the metrics has the mean loss of so many steps */
+        snprintf(more, sizeof more, "checkpoint.ram_every=%u", g->job.spec.ram_every);
+        argv[10] = g->job.spec.ram_every ? more : NULL;
     } else if (g->t->extended) {
         argv[9] = "train.epochs=null";
-        argv[10] = steps;
+        snprintf(more, sizeof more, "train.steps=%llu", goal);
+        argv[10] = more;
     }
     int rc = launch_local(&(struct launch){.argv = argv,
                                            .env = (const char *const[]){orders, NULL},
@@ -223,8 +228,7 @@ static int resume(const struct training *g, struct err *err)
     report_text(g->run, "error", error, sizeof error);
     /* After pruning, the export lacks a second checkpoint. It is no part of a drill. */
     bool completed = process_exit_code(end) == 0 || strcmp(error, EXPORT_FAILED) == 0;
-    return arrived || has_arrived(g) || completed ? 0
-                                                                    : explain_failure(g, end, err);
+    return arrived || has_arrived(g) || completed ? 0 : explain_failure(g, end, err);
 }
 
 static int train(struct training *g, struct scratch *scratch, struct err *err)

@@ -42,7 +42,8 @@ static int find_run(struct drill *d, const struct trial *t, const char *job_id, 
     if (rc == 0 && strcmp(run.job, job_id) != 0)
         rc = err_set(err, ERR_CONFLICT, "%s is no backup of %s: it is of job %s, not of job %s",
                      t->source, run.path, job_id, run.job);
-    snprintf(d->run, sizeof d->run, "%s", rc == 0 ? run.path : "");
+    if (rc < 0 || !realpath(run.path, d->run))
+        *d->run = '\0';
     return given || rc == ERR_CONFLICT ? rc : 0;
 }
 

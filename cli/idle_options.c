@@ -70,7 +70,7 @@ static const char *why_idle(const char *verb, const char *noun, const char *over
         return "here: only data.eval of the spec counts";
     if (strcmp(verb, "rehearse") == 0 && is_below(override, "export|coordinator|checkpoint"))
         return "here: a rehearsal sets that key itself";
-    if (strcmp(noun, "drill") == 0 && is_below(override, "checkpoint"))
+    if (strcmp(noun, "drill") == 0 && is_below(override, "checkpoint.every|checkpoint.keep"))
         return "here: a drill sets that key itself";
     return NULL;
 }

@@ -14,9 +14,9 @@ static void print_copies(const struct args *a, const struct registry_copy *all, 
 {
     json_t *list = json_array();
     for (const struct registry_copy *c = all; c < all + count; c++) {
-        json_array_append_new(list, json_pack("{sssbsbsisi}", "address", c->address, "current",
-                                              !*c->failure, "samples", c->samples, "sent", c->sent,
-                                              "fetched", c->fetched));
+        json_array_append_new(
+            list, json_pack("{sssbsbsisi}", "address", c->address, "current", !*c->failure,
+                            "samples", c->samples, "sent", c->sent, "fetched", c->fetched));
         if (!args_value(a, "--json"))
             printf("%s: %s; versions: %u sent, %u fetched, %s evaluation samples\n", c->address,
                    *c->failure ? "not up to date" : "up to date", c->sent, c->fetched,

@@ -32,9 +32,9 @@ static void words_free(struct words *w)
 static void words_of(const struct models_command *c, const char *verb, int64_t version,
                      struct words *w)
 {
-    static const char *const passed_on[] = {"--listen", "--share",        "--watch",
-                                            "--out",    "--timeout",      "--max-drop",
-                                            "--server", "--max-slowdown", "--replay-every", "--sync-every"};
+    static const char *const passed_on[] = {
+        "--listen",   "--share",  "--watch",        "--out",          "--timeout",
+        "--max-drop", "--server", "--max-slowdown", "--replay-every", "--sync-every"};
     char program[PATH_MAX], number[24];
     ssize_t n = readlink("/proc/self/exe", program, sizeof program - 1);
     program[MAX(n, (ssize_t)0)] = '\0';

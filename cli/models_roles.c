@@ -38,8 +38,7 @@ int models_roles(const struct models_command *c, struct err *err)
         json_dumpf(all, stdout, JSON_COMPACT | JSON_SORT_KEYS);
         printf("\n");
     } else if (rc == 0) {
-        json_object_foreach(all, user, role)
-            printf("%-24s %s\n", user, json_string_value(role));
+        json_object_foreach(all, user, role) printf("%-24s %s\n", user, json_string_value(role));
         puts(any ? "all other users are viewers"
                  : "no roles: each user who can write the registry's files may promote");
     }

@@ -319,7 +319,8 @@ static const struct {
 } nouns[] = {
     [LS] = {"ls", "ls [MODEL]", 1, 2},
     [SHOW] = {"show", "show MODEL [VERSION] [--audit]", 2, 3},
-    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2, NULL, REGISTRY_OPERATOR, PULLS | PUSHES},
+    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2, NULL, REGISTRY_OPERATOR,
+                  PULLS | PUSHES},
     [VERIFY] = {"verify", "verify", 1, 1},
     [PROMOTE] = {"promote", "promote MODEL VERSION [--alias NAME] [--expect N] [--reason TEXT]", 3,
                  3, models_promote, REGISTRY_PROMOTER, PULLS | PUSHES},
@@ -333,9 +334,11 @@ static const struct {
                 models_deploy},
     {"open", "open MODEL VERSION", 3, 3, models_open},
     {"roles", "roles", 1, 1, models_roles},
-    {"grant", "grant USER viewer|operator|promoter|owner", 3, 3, models_grant, REGISTRY_OWNER, PUSHES},
+    {"grant", "grant USER viewer|operator|promoter|owner", 3, 3, models_grant, REGISTRY_OWNER,
+     PUSHES},
     {"sync", "sync [--repair]", 1, 1, models_sync},
-    {"replicate", "replicate COPY [--samples] [--remove]", 2, 2, models_replicate, REGISTRY_OWNER, NAMES_COPY},
+    {"replicate", "replicate COPY [--samples] [--remove]", 2, 2, models_replicate, REGISTRY_OWNER,
+     NAMES_COPY},
     {"clone", "clone COPY [--samples]", 2, 2, models_clone, REGISTRY_OWNER, NAMES_COPY},
     {"restore", "restore COPY [--samples]", 2, 2, models_restore, REGISTRY_OWNER, NAMES_COPY}};
 
@@ -387,7 +390,8 @@ static int carry_out(const struct models_command *c, unsigned n, const char *mod
     if (rc < 0 || nouns[n].role != REGISTRY_PROMOTER)
         return rc;
     const char *alias = args_value(a, "--alias");
-    struct wanted_alias w = {alias ? alias : REGISTRY_CHAMPION, strtoll(a->positional[2], NULL, 10)};
+    struct wanted_alias w = {alias ? alias : REGISTRY_CHAMPION,
+                             strtoll(a->positional[2], NULL, 10)};
     return registry_aliases(c->r, a->positional[1], check_alias, &w, err);
 }
 

@@ -437,7 +437,8 @@ const struct verb verbs[] = {
                              "convert: {bytes, checkpoint, file, files, step, tensors}; merge: "
                              "{averaged, checkpoint, copied, run, sources}; drill: "
                              "{checkpoints, run, verdict}")},
-     .exits = "3 a part is damaged, which the command names, or a drill failed|4 no such checkpoint",
+     .exits =
+         "3 a part is damaged, which the command names, or a drill failed|4 no such checkpoint",
      .examples = {"viaduct ckpt ls runs/fashion-mnist",
                   "viaduct ckpt verify runs/fashion-mnist/ckpt/onprem/step-00000200",
                   "viaduct ckpt convert runs/fashion-mnist model.safetensors",

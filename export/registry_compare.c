@@ -112,7 +112,8 @@ static int measure_in_python(const struct folders *f, double max_drop, struct co
 {
     char limit[48], answer[ANSWER_BYTES];
     snprintf(limit, sizeof limit, "--max-drop=%.17g", max_drop);
-    const char *const words[] = {"compare", f->candidate.dir, f->champion.dir, f->evaluation, limit, NULL};
+    const char *const words[] = {"compare", f->candidate.dir, f->champion.dir, f->evaluation, limit,
+                                 NULL};
     TRY(registry_python("viaduct.compress", words, answer, sizeof answer, err));
     return registry_comparison_decode(answer, strlen(answer), out, err);
 }
@@ -163,7 +164,8 @@ void registry_compare(const char *root, const struct registry_version *v,
     const struct registry_version *owner = *champion->evaluation_sha256 ? champion : v;
     struct comparison c;
     struct err why = ERR_INIT;
-    if (samples_are_absent(root, owner) && strcmp(owner->evaluation_sha256, v->evaluation_sha256) == 0)
+    if (samples_are_absent(root, owner) &&
+        strcmp(owner->evaluation_sha256, v->evaluation_sha256) == 0)
         owner = v;
     if (labels_differ(root, v, champion))
         say(out, REGISTRY_UNKNOWN, "its serve.labels differ from those of the champion");

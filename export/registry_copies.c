@@ -94,7 +94,9 @@ static int set_copy(struct registry *r, const struct registry_copy *c, enum regi
                     "write", err));
     TRY(how == LINK_REMOVE
             ? sql_prepare(r->db, &s, err, "DELETE FROM copy WHERE address = ?1", "t", c->address)
-            : sql_prepare(r->db, &s, err, "INSERT INTO copy (address, samples) VALUES (?1, ?2) ON CONFLICT (address) DO UPDATE SET samples = ?2",
+            : sql_prepare(r->db, &s, err,
+                          "INSERT INTO copy (address, samples) VALUES (?1, ?2) ON CONFLICT "
+                          "(address) DO UPDATE SET samples = ?2",
                           "ti", c->address, (int64_t)c->samples));
     TRY(sql_finish(r->db, s, err));
     return registry_db_commit(r->db, err);

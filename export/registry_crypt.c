@@ -50,7 +50,8 @@ static int decrypt_files(const char *root, const struct registry_version *v, con
     char source[PATH_MAX], target[PATH_MAX];
     struct crypt_keys keys;
     TRY(keys_of(v, &keys, err));
-    TRY(file_list_read(list, dir, registry_hides_samples(root, v) ? VERSION_EVALUATION : NULL, err));
+    TRY(file_list_read(list, dir, registry_hides_samples(root, v) ? VERSION_EVALUATION : NULL,
+                       err));
     for (unsigned i = 0; i < list->count; i++) {
         TRY(path_in(dir, list->file[i].name, source, err));
         if (!to && crypt_is_name(source))

@@ -237,9 +237,8 @@ static int verify_all(const char *dir, const struct registry_version *v, bool wi
     bool is_registered = strcmp(sha256, v->files_sha256) == 0 && has_form_of_sums(want);
     if (is_registered && !with_samples)
         drop_sums_of_samples(want);
-    int rc = is_registered
-                 ? compare_sums(dir, want, have.at, err)
-                 : err_set(err, ERR_CORRUPT, "%s is damaged", path);
+    int rc = is_registered ? compare_sums(dir, want, have.at, err)
+                           : err_set(err, ERR_CORRUPT, "%s is damaged", path);
     page_free(&have);
     free(want);
     return rc < 0 || model_is_encrypted(dir) ? rc : check_model(dir, list, v, err);
@@ -258,7 +257,7 @@ int version_verify_folder(const char *dir, const struct registry_version *v, boo
 {
     struct file_list *list = file_list_new();
     int rc = *v->files_sha256 ? verify_all(dir, v, with_samples, list, err)
-                 : version_verify_model(dir, v, err);
+                              : version_verify_model(dir, v, err);
     free(list);
     if (rc == ERR_NOT_FOUND)
         err->code = rc = ERR_CORRUPT;

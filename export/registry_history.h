@@ -13,7 +13,7 @@
 struct event {
     struct registry_audit line;
     int64_t order; /* its time in ms, but above that of all events that its writer knew */
-    /* Of a move: the names of the last moves of its alias that its writer knew, one after another */
+    /* Of a move: the names of the last moves of its alias that its writer knew, in a row */
     char after[EVENT_AFTER_MAX * (SHA256_HEX - 1) + 1];
 };
 

@@ -94,8 +94,8 @@ int registry_grant(struct registry *r, const char *user, const char *role, struc
     if (!n || n >= REGISTRY_NAME_MAX || user[n])
         return err_set(err, ERR_USAGE, "'%.70s' is neither a login name nor a user ID", user);
     if (role_named(role) < 0)
-        return err_set(err, ERR_USAGE, "'%.40s' is no role; use viewer, operator, promoter or owner",
-                       role);
+        return err_set(err, ERR_USAGE,
+                       "'%.40s' is no role; use viewer, operator, promoter or owner", role);
     TRY(registry_check_home(r, "grant", err));
     snprintf(text, sizeof text, "%s %s", user, role);
     struct registry_audit line = registry_line("grant", "", "", 0, 0, text);

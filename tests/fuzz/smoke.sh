@@ -11,6 +11,7 @@ for f in build/fuzz/*; do
     case "$f" in
         */spec) cp jobs/examples/*.yaml tests/fixtures/specs/*.yaml "$work"/ ;;
         */digest) head -c 2000 /dev/zero >"$work/core"; head -c 2001 /dev/zero >"$work/history" ;;
+        */history) cp tests/fixtures/registry-history-v1.json "$work"/ ;;
         */card) cp tests/fixtures/model-card.json "$work"/ ;;
         */manifest) cp tests/fixtures/manifest-v*.json "$work"/ ;;
         */client_hello) grep -v '^#' tests/fixtures/client_hello.txt | while IFS='|' read -r name _ _ hex; do

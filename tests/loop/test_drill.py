@@ -48,7 +48,7 @@ def test_a_copy_trains_as_the_run_did_and_nothing_changes(run):
         "same", [(60, 80, 0, None), (40, 60, 20, True)])
     slurm = "sites=[{name: far, via: slurm, ranks: 1, time: 2d}]"
     said = drill(run / "ckpt/cloud/step-00000020", slurm).stdout
-    assert "steps 21 to 28" in said and f"8 of 8 equal those in {run}/metrics.jsonl" in said
+    assert "steps 21 to 28" in said and f"8 of 8 equal those in {run.resolve()}/metrics.jsonl" in said
     assert "weights  not compared" in said
     assert files(run.parent) == before
 
@@ -126,6 +126,11 @@ def test_an_own_loop_is_repeated_bitwise_and_its_files_stay(workspace):
     assert verdict(run / "ckpt/a/step-00000010", "--steps", 10) == ("same", [(10, 20, 10, True)])
     assert verdict(run / "ckpt/a") == ("same", [(24, 24, 0, None), (20, 24, 4, None)])
     assert files(workspace) == before
+
+
+def test_a_loss_of_several_steps_is_compared_with_the_same_steps(workspace, forked):
+    run = train_script(workspace, ranks=(1,), keys=["checkpoint.ram_every=3"])
+    assert verdict(run / "ckpt/a/step-00000010", "--steps", 13)[0] == "same"
 
 
 def test_state_that_no_checkpoint_has_fails_the_drill(workspace, forked):

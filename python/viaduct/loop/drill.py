@@ -32,5 +32,6 @@ class Drill(Rehearsal):
 
     def end(self) -> None:
         self._steps.end_step()
-        self._steps.tally.seal()
+        if self._step is not None:
+            self._steps.boundary()      # seals the last step, so that its loss is reported
         self.halt()
