@@ -8,7 +8,7 @@ B := build/$(MODE)
 L1 := device net model jobs report optim store
 L2 := data engine ckpt launch
 L3 := collectives slurm export plan
-FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run cli
+FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run audit cli
 
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))
@@ -22,7 +22,8 @@ CLOSURE_client := client $(CLOSURE_ps)
 CLOSURE_worker := worker $(CLOSURE_client)
 CLOSURE_agent := agent $(CLOSURE_client)
 CLOSURE_run := run worker agent $(CLOSURE_client)
-CLOSURE_cli := cli $(CLOSURE_run)
+CLOSURE_audit := audit $(L2) $(L1) base
+CLOSURE_cli := cli audit $(CLOSURE_run)
 
 CC ?= gcc
 ifeq ($(origin CC),default)
@@ -123,7 +124,9 @@ $B/%.o: %.c | $(NOT_READY)
 
 # The run page's template, style and script stand as they are in report/; each becomes a C string for report/page.c.
 CFLAGS_FILE_report/page := -I$B
-$B/report/%.inc: report/%
+CFLAGS_FILE_audit/page := -I$B
+$B/audit/page.o: $B/audit/page.css.inc
+$B/%.inc: %
 	@mkdir -p $(@D)
 	@sed -e 's/\\/\\\\/g' -e 's/"/\\"/g' -e 's/^/"/' -e 's/$$/\\n"/' $< >$@
 $B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page.js.inc

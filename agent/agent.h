@@ -13,6 +13,7 @@
 #include <sys/types.h>
 
 int agent_main(int argc, char **argv);
+int agent_mask_main(int argc, char **argv); /* `viaduct mask RUN FD`: see filter.h */
 
 /* How a script that ran as a rank ended: one line each in RUN/state/scripts, of those that failed.
  */

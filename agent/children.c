@@ -11,9 +11,9 @@
 #include <unistd.h>
 
 #include "agent/scripts.h"
+#include "base/patterns.h"
 #include "launch/launch.h"
 
-#define WORDS_BYTES 8192
 #define WORLD_MS 5000 /* mpirun ends its ranks within 2 s */
 
 static const char *role_word(uint8_t role)
@@ -140,28 +140,6 @@ static bool is_world(const struct child *k)
     return k->owner->mpirun && k->who.role == ROLE_WORKER;
 }
 
-/* mpirun ends with rules and blank lines; what happened stands above them: a worker's own words, or
- * which rank was killed. */
-static void last_words_of_world(const char *path, char *out, size_t size)
-{
-    char *text = NULL, *rest;
-    size_t length = 0;
-    out[0] = '\0';
-    FILE *f = fopen(path, "re");
-    if (f && fseek(f, -(long)WORDS_BYTES, SEEK_END) < 0)
-        rewind(f);
-    if (f && getdelim(&text, &length, '\0', f) > 0) {
-        rest = text;
-        for (char *line; (line = strsep(&rest, "\n"));)
-            if (strncmp(line, "viaduct: worker: ", 17) == 0 ||
-                strncmp(line, "mpirun noticed ", 15) == 0)
-                snprintf(out, size, "%s", line);
-    }
-    free(text);
-    if (f)
-        fclose(f);
-}
-
 static bool is_script(const struct child *k)
 {
     return k->owner->worker && k->who.role == ROLE_WORKER;
@@ -256,6 +234,7 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     struct msg_exited m = {.who = k->who, .code = code, .signal = signo};
     char path[700];
     output_path_of(c, k->who, path, sizeof path);
+    filter_finish(&k->filter);
     time_output(k); /* before anything quotes it */
     /* mpirun tells of its ranks with a code of its own */
     bool killed = k->killed,
@@ -394,9 +373,19 @@ static int launch(struct children *c, struct child *k, struct process_id who,
     uint64_t from = script_output_size(what->output_path);
     if (who.role != ROLE_PS)
         script_output_prepare(what->output_path, &c->masks, c->private_output);
-    if (who.role != ROLE_WORKER || !spare_launch(c->spare, what, visible_gpus, &pid))
-        TRY(launch_local(what, &pid, err));
+    struct filter filter = {0};
+    struct launch masked = *what;
+    if (who.role != ROLE_PS && patterns_exist(&c->masks)) {
+        TRY(filter_start(&filter, c->loop, c->run_dir, what->output_path, err));
+        masked.output_path = filter.input;
+    }
+    if ((who.role != ROLE_WORKER || !spare_launch(c->spare, &masked, visible_gpus, &pid)) &&
+        launch_local(&masked, &pid, err) < 0) {
+        filter_finish(&filter);
+        return err->code;
+    }
     *k = (struct child){.used = true,
+                        .filter = filter,
                         .who = who,
                         .pid = pid,
                         .start_ticks = process_start_ticks(pid),

@@ -4,6 +4,7 @@
 #ifndef VIADUCT_AGENT_CHILDREN_H
 #define VIADUCT_AGENT_CHILDREN_H
 
+#include "agent/filter.h"
 #include "agent/spare.h"
 #include "base/base.h"
 #include "device/device.h"
@@ -24,6 +25,7 @@ struct child {
     uint64_t start_ticks;
     struct process_watch *watch;
     struct timer *patience; /* an MPI world was asked to end, and gets a moment */
+    struct filter filter;
     struct children *owner;
 };
 

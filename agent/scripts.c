@@ -13,6 +13,7 @@
 #include "agent/offspring.h"
 
 #define TAIL_BYTES 65536
+#define WORDS_BYTES 8192
 #define LATE_OUTPUT_BYTES ((uint64_t)1 << 20)
 #define METRICS_TAIL_BYTES 4096
 
@@ -87,6 +88,28 @@ void script_last_words(const char *path, uint64_t from, char *out, size_t size)
         line = words + 2;
     text_shorten(out, size, line);
     free(text);
+}
+
+/* mpirun ends with rules and blank lines; what happened stands above them: a worker's own words, or
+ * which rank was killed. */
+void last_words_of_world(const char *path, char *out, size_t size)
+{
+    char *text = NULL, *rest;
+    size_t length = 0;
+    out[0] = '\0';
+    FILE *f = fopen(path, "re");
+    if (f && fseek(f, -(long)WORDS_BYTES, SEEK_END) < 0)
+        rewind(f);
+    if (f && getdelim(&text, &length, '\0', f) > 0) {
+        rest = text;
+        for (char *line; (line = strsep(&rest, "\n"));)
+            if (strncmp(line, "viaduct: worker: ", 17) == 0 ||
+                strncmp(line, "mpirun noticed ", 15) == 0)
+                snprintf(out, size, "%s", line);
+    }
+    free(text);
+    if (f)
+        fclose(f);
 }
 
 /* ---- how scripts ended ---- */

@@ -11,6 +11,7 @@
 /* What the process that wrote bytes [from, to) of a file said last: of a Python traceback the line
  * that names the error. Empty: nothing. */
 void script_last_words(const char *path, uint64_t from, char *out, size_t size);
+void last_words_of_world(const char *path, char *out, size_t size); /* of mpirun */
 /* Adds a line to RUN/state/scripts. */
 int script_end_add(const char *run_dir, const struct script_end *e, struct err *err);
 /* How long a rank may take that has not heard of the end yet, because it computes: three times the

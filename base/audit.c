@@ -150,7 +150,7 @@ static void facts_of(const char *run_dir, const struct audit_entry *e, char out[
     snprintf(masked, sizeof masked, "%s", e->text ? e->text : "");
     quote(who, sizeof who, e->who ? e->who : user);
     quote(site, sizeof site, e->site);
-    quote(text, sizeof text, secrets_mask_of_run(run_dir, masked));
+    quote(text, sizeof text, secrets_mask_values_of_run(run_dir, masked));
     snprintf(out, FACTS_BYTES, "\"action\":\"%s\",\"who\":%s,\"site\":%s,\"text\":%s",
              audit_action_name(e->action), who, site, text);
 }
@@ -288,4 +288,18 @@ void audit_note(const char *run_dir, struct log *log, const struct audit_entry *
         log_warn(log, "%s", why.text);
     else
         fprintf(stderr, "viaduct: warning: %s\n", why.text);
+}
+
+void audit_note_above(const char *folder, const struct audit_entry *e)
+{
+    char run[PATH_MAX], job[PATH_BYTES];
+    if (!realpath(folder, run))
+        return;
+    for (char *slash; (slash = strrchr(run, '/')); *slash = '\0') {
+        snprintf(job, sizeof job, "%s/state/job", run);
+        if (access(job, F_OK) == 0) {
+            audit_note(run, NULL, e);
+            return;
+        }
+    }
 }

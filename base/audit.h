@@ -14,10 +14,17 @@
 
 #define AUDIT_FILE "audit.jsonl"
 #define AUDIT_HEAD_FILE "state/audit-head"
+#define AUDIT_SPEC_FILE "state/audit-spec" /* of the last start: a user may edit RUN/spec.yaml */
 #define AUDIT_FAILURE "cannot add to the audit log" /* `viaduct audit` finds it in RUN/log */
 #define AUDIT_WHO_BYTES 200
 #define AUDIT_TEXT_BYTES 2000 /* a longer text is cut */
 #define AUDIT_LINE_BYTES 8192
+
+/* Words that `viaduct audit` reads again: in RUN/log/run.jsonl, and in `started` and `ended`. */
+#define AUDIT_WITNESS "the audit log has the head "
+#define AUDIT_NEW_RUN "a new run"
+#define AUDIT_RECOVERY "the recovery run"
+#define AUDIT_UNDONE "the resume was refused, and its changes were undone"
 
 enum audit_action {
     AUDIT_STARTED,
@@ -35,7 +42,6 @@ enum audit_action {
     AUDIT_EXPORTED,
     AUDIT_REGISTERED,
     AUDIT_PROMOTED,
-    AUDIT_DRILLED,
     AUDIT_GAP, /* the log's own: an entry may be missing before this one */
     AUDIT_ACTIONS
 };
@@ -45,7 +51,7 @@ struct audit_entry {
     enum audit_action action;
     const char *who;  /* NULL: the user of this process */
     const char *site; /* NULL: none */
-    const char *text; /* the run's masks apply to it */
+    const char *text; /* never a script's words: only secrets are masked in it */
     bool once;        /* left out if an equal entry follows the last AUDIT_STARTED */
 };
 
@@ -53,6 +59,8 @@ struct audit_entry {
 int audit_add(const char *run_dir, const struct audit_entry *e, struct err *err);
 /* The same for what has happened in any case: a failure is a warning. log NULL: on stderr. */
 void audit_note(const char *run_dir, struct log *log, const struct audit_entry *e);
+/* The same for the run that contains this folder, if there is one. */
+void audit_note_above(const char *folder, const struct audit_entry *e);
 /* "NAME (uid N) on HOST" */
 void audit_user(uid_t uid, char out[AUDIT_WHO_BYTES]);
 /* The folder that has the log: a recovery run writes into the log of its first run. */
@@ -73,5 +81,7 @@ size_t audit_line_encode(struct audit_head *head, const char *members, char out[
 /* What a line, without its newline, claims to be. False: it is no entry. */
 bool audit_line_decode(const char *line, size_t size, struct audit_head *out);
 bool audit_line_follows(const struct audit_head *before, const char *line, size_t size);
+/* A text member of a terminated line; empty if it has none of that name. */
+void audit_line_text(const char *line, const char *key, char out[AUDIT_TEXT_BYTES]);
 
 #endif

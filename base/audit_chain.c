@@ -17,7 +17,7 @@ const char *audit_action_name(enum audit_action action)
     static const char *const names[AUDIT_ACTIONS] = {
         "started",  "changed",    "joined",   "read",    "drained", "stopped",
         "ended",    "taken-over", "granted",  "renewed", "revoked", "refused",
-        "exported", "registered", "promoted", "drilled", "gap"};
+        "exported", "registered", "promoted", "gap"};
     return names[action];
 }
 
@@ -95,4 +95,19 @@ bool audit_line_follows(const struct audit_head *before, const char *line, size_
         return false;
     chain_of(before->chain, line, size - END_BYTES, chain);
     return strcmp(chain, head.chain) == 0;
+}
+
+/* An entry escapes only quotes and backslashes. */
+void audit_line_text(const char *line, const char *key, char out[AUDIT_TEXT_BYTES])
+{
+    char member[40];
+    size_t n = 0;
+    snprintf(member, sizeof member, ",\"%s\":\"", key);
+    const char *at = strstr(line, member);
+    for (at = at ? at + strlen(member) : ""; *at && *at != '"' && n < AUDIT_TEXT_BYTES - 1; at++) {
+        at += *at == '\\' && at[1];
+        out[n++] = *at;
+    }
+    out[n] = '\0';
+    text_plain(out);
 }

@@ -8,7 +8,9 @@
 #include <time.h>
 
 #include "base/base.h"
+#include "base/patterns.h"
 
+#define MESSAGE_BYTES 1024
 #define FEW_MS 10000
 
 static const char *const level_name[] = {"error", "warn", "info", "debug", "trace"};
@@ -175,6 +177,8 @@ void log_close(struct log *l)
     if (l->file)
         fclose(l->file);
     l->file = NULL;
+    patterns_close(l->mask);
+    l->mask = NULL;
     pthread_mutex_destroy(&l->lock);
 }
 
@@ -182,11 +186,13 @@ void log_at(struct log *l, enum log_level level, const char *fmt, ...)
 {
     if (!l || (level > l->stderr_level && (!l->file || level > l->file_level)))
         return;
-    char text[1024], quoted[2100], stamp[32];
+    char text[2 * MESSAGE_BYTES], quoted[2100], stamp[32];
     va_list ap;
     va_start(ap, fmt);
     vsnprintf(text, sizeof text, fmt, ap);
     va_end(ap);
+    patterns_mask_text(l->mask, text); /* before the cut, which may go through a match */
+    text[MESSAGE_BYTES - 1] = '\0';
     time_text(stamp);
     pthread_mutex_lock(&l->lock);
     if (l->file && level <= l->file_level) {

@@ -15,6 +15,7 @@ struct log {
     enum log_level file_level, stderr_level;
     char who[64]; /* "worker onprem/0" */
     char job[40];
+    struct patterns *mask; /* for each message, or NULL; log_close frees it */
 };
 
 /* path NULL: stderr only. Appends; lines are written whole. Environment VIADUCT_LOG=debug: every

@@ -7,10 +7,13 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/patterns.h"
 #include "base/secrets.h"
 
 #define CHUNK_BYTES (1u << 20)
 #define CUT_BYTES_MIN 6 /* a shorter beginning of a secret is more likely a chance */
+#define LINE_BYTES_MAX ((size_t)64 << 10) /* a longer line is written in parts */
+#define MATCH_BYTES_MAX 4096              /* ... which overlap by this */
 #define DESCRIPTORS_CLOSED 4096
 
 /* NULL: the pair is no mask. */
@@ -28,7 +31,7 @@ size_t secrets_longest_mask(const struct secrets *s)
     return 0;
 }
 
-static void overwrite(char *at, size_t size, const char *name)
+void secrets_overwrite(char *at, size_t size, const char *name)
 {
     size_t n = strlen(name);
     memset(at, '*', size);
@@ -48,7 +51,7 @@ bool secrets_mask(const struct secrets *s, char *bytes, size_t size)
         size_t n = strlen(value);
         for (char *at = bytes; name && (at = memmem(at, size - (size_t)(at - bytes), value, n));
              at += n) {
-            overwrite(at, n, name);
+            secrets_overwrite(at, n, name);
             found = true;
         }
     }
@@ -72,10 +75,10 @@ static void mask_cut(const struct secrets *s, char *text, size_t size)
 {
     size_t n = open_end(s, text, size);
     if (n >= CUT_BYTES_MIN)
-        overwrite(text + size - n, n, "");
+        secrets_overwrite(text + size - n, n, "");
 }
 
-char *secrets_mask_text(const struct secrets *s, char *text)
+char *secrets_mask_values(const struct secrets *s, char *text)
 {
     secrets_mask(s, text, strlen(text));
     mask_cut(s, text, strlen(text));
@@ -84,14 +87,36 @@ char *secrets_mask_text(const struct secrets *s, char *text)
     return text;
 }
 
-char *secrets_mask_of_run(const char *run_dir, char *text)
+char *secrets_mask_text(const struct secrets *s, char *text)
+{
+    struct patterns *p = patterns_open(s);
+    char *raw = p ? strdup(text) : NULL;
+    secrets_mask_values(s, text);
+    patterns_mask(p, raw ? raw : text, text, strlen(text));
+    patterns_close(p);
+    free(raw);
+    return text;
+}
+
+static char *mask_of_run(const char *run_dir, char *text,
+                         char *mask(const struct secrets *, char *))
 {
     struct secrets s = {0};
     (void)secrets_read(&s, run_dir, NULL); /* a script that has the values can read the file */
     secrets_note_environment(&s);
-    secrets_mask_text(&s, text);
+    mask(&s, text);
     secrets_free(&s);
     return text;
+}
+
+char *secrets_mask_of_run(const char *run_dir, char *text)
+{
+    return mask_of_run(run_dir, text, secrets_mask_text);
+}
+
+char *secrets_mask_values_of_run(const char *run_dir, char *text)
+{
+    return mask_of_run(run_dir, text, secrets_mask_values);
 }
 
 void secrets_mask_file(const struct secrets *s, const char *path, uint64_t from)
@@ -113,10 +138,10 @@ void secrets_mask_file(const struct secrets *s, const char *path, uint64_t from)
 }
 
 /* ---- streams ---- */
-static void write_out(const char *bytes, size_t size)
+static void write_out(int to, const char *bytes, size_t size)
 {
     while (size) {
-        ssize_t n = write(STDOUT_FILENO, bytes, size);
+        ssize_t n = write(to, bytes, size);
         if (n < 0 && errno != EINTR && errno != EAGAIN)
             return;
         bytes += MAX(n, (ssize_t)0);
@@ -124,33 +149,62 @@ static void write_out(const char *bytes, size_t size)
     }
 }
 
-/* It ends when the script has ended: signals for the script must not take its last words. */
-static _Noreturn void filter(const struct secrets *s, int from, int to)
+/* How many of the last bytes wait for the end of their line. */
+static size_t open_line(const char *bytes, size_t size)
 {
-    sigset_t all;
-    size_t room = CHUNK_BYTES + secrets_longest_mask(s), held = 0;
-    char *bytes = malloc(room);
-    sigfillset(&all);
-    sigprocmask(SIG_BLOCK, &all, NULL);
-    if (!bytes || dup2(from, STDIN_FILENO) < 0 || dup2(to, STDOUT_FILENO) < 0)
-        _exit(1);
-    for (int fd = STDERR_FILENO; fd < DESCRIPTORS_CLOSED; fd++)
-        close(fd);
-    for (ssize_t n; (n = read(STDIN_FILENO, bytes + held, room - held)) > 0;) {
+    size_t n = 0;
+    while (n < size && bytes[size - n - 1] != '\n' && bytes[size - n - 1] != '\r')
+        n++;
+    return n < LINE_BYTES_MAX ? n : MATCH_BYTES_MAX;
+}
+
+/* Patterns see the bytes as they came, so that no mask spoils the match of another. */
+void secrets_mask_stream(const struct secrets *s, int from, int to)
+{
+    size_t room = 2 * LINE_BYTES_MAX + secrets_longest_mask(s), held = 0;
+    char *raw = malloc(room), *bytes = malloc(room + 1);
+    struct patterns *p = patterns_open(s);
+    CHECK(raw != NULL && bytes != NULL);
+    for (ssize_t n; (n = read(from, raw + held, room - held)) > 0;) {
         size_t size = held + (size_t)n;
+        memcpy(bytes + held, raw + held, (size_t)n);
         secrets_mask(s, bytes, size);
         held = open_end(s, bytes, size);
-        write_out(bytes, size - held);
-        memmove(bytes, bytes + size - held, held);
+        held += p ? open_line(raw, size - held) : 0;
+        size_t done = size - held;
+        bool within_line = done && raw[done - 1] != '\n' && raw[done - 1] != '\r';
+        if (done)
+            patterns_mask(p, raw, bytes, within_line ? size : done);
+        write_out(to, bytes, done);
+        memmove(raw, raw + done, held);
+        memmove(bytes, bytes + done, held);
     }
     bytes[held] = '\0';
-    write_out(secrets_mask_text(s, bytes), held);
+    secrets_mask_values(s, bytes);
+    patterns_mask(p, raw, bytes, held);
+    write_out(to, bytes, held);
+    patterns_close(p);
+    free(raw);
+    free(bytes);
+}
+
+/* It ends when the script has ended: signals for the script must not take its last words. */
+void secrets_filter(const struct secrets *s, int from, int to)
+{
+    sigset_t all;
+    sigfillset(&all);
+    sigprocmask(SIG_BLOCK, &all, NULL);
+    for (int fd = 0; fd < DESCRIPTORS_CLOSED; fd++)
+        if (fd != from && fd != to)
+            close(fd);
+    secrets_mask_stream(s, from, to);
     _exit(0);
 }
 
 void secrets_mask_output(const struct secrets *s)
 {
-    for (int fd = STDOUT_FILENO; secrets_longest_mask(s) && fd <= STDERR_FILENO; fd++) {
+    bool masks = secrets_longest_mask(s) || patterns_exist(s);
+    for (int fd = STDOUT_FILENO; masks && fd <= STDERR_FILENO; fd++) {
         int ends[2];
         struct process_end end;
         if (pipe2(ends, O_CLOEXEC) < 0)
@@ -159,7 +213,7 @@ void secrets_mask_output(const struct secrets *s)
         if (between == 0) {
             pid_t pid = fork();
             if (pid == 0)
-                filter(s, ends[0], fd);
+                secrets_filter(s, ends[0], fd);
             _exit(pid < 0);
         }
         if (between > 0)

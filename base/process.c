@@ -316,6 +316,13 @@ uint64_t process_start_ticks(pid_t pid)
     return field ? strtoull(field, NULL, 10) : 0;
 }
 
+bool process_is_busy(pid_t pid)
+{
+    char text[1024];
+    const char *state = read_stat(pid, text, sizeof text);
+    return state && (*state == 'R' || *state == 'D');
+}
+
 bool process_is_suspended(pid_t pid)
 {
     char text[1024];

@@ -70,6 +70,7 @@ void process_reap_adopted(bool (*is_own)(void *arg, pid_t child), void *arg);
  * names one process for ever. 0: gone. */
 uint64_t process_start_ticks(pid_t pid);
 bool process_is_suspended(pid_t pid); /* by Ctrl-Z or SIGSTOP; false when there is none */
+bool process_is_busy(pid_t pid);      /* it runs, or waits for a core or a disk */
 
 /* Signals that come within a second are one wish to stop: a terminal, a wrapper and a service
  * manager may all pass on the same one. */

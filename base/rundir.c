@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/patterns.h"
 
 int rundir_denied(const char *path, struct err *err)
 {
@@ -95,6 +96,7 @@ int rundir_begin(const struct rundir *r, const char *name, const char *who, stru
     char path[700];
     snprintf(path, sizeof path, "%s/log/%s.jsonl", r->path, name);
     log_open(log, path, who, r->job);
+    log->mask = patterns_of_run(r->path);
     snprintf(path, sizeof path, "%s/state", r->path);
     const char *wrong = failpoint_init(path);
     return wrong ? err_set(err, ERR_USAGE, "%s", wrong) : 0;

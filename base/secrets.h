@@ -49,14 +49,22 @@ size_t secrets_longest_mask(const struct secrets *s);
 /* Each masked text becomes "[NAME]****" of the same length, so offsets stay valid. Returns whether
  * one was found. */
 bool secrets_mask(const struct secrets *s, char *bytes, size_t size);
-/* The same for a string, which may have been cut off within a masked text. Returns it. */
+/* The same for a string, which may have been cut off within a masked text, and with the patterns
+ * (patterns.h). Returns it. */
 char *secrets_mask_text(const struct secrets *s, char *text);
 /* With the masks of a run and of this process's environment. */
 char *secrets_mask_of_run(const char *run_dir, char *text);
+/* Without the patterns: for the spec, and for a text that a program compares. */
+char *secrets_mask_values(const struct secrets *s, char *text);
+char *secrets_mask_values_of_run(const char *run_dir, char *text);
+void secrets_overwrite(char *at, size_t size, const char *name);
 /* In a file to which others append; the bytes before `from` were masked already. */
 void secrets_mask_file(const struct secrets *s, const char *path, uint64_t from);
 /* For a process that is about to become a script: its stdout and stderr pass through processes
  * that mask them. No effect without masks. */
 void secrets_mask_output(const struct secrets *s);
+/* Copies and masks until the end of the input; secrets_filter is a process that does only that. */
+void secrets_mask_stream(const struct secrets *s, int from, int to);
+_Noreturn void secrets_filter(const struct secrets *s, int from, int to);
 
 #endif

@@ -5,6 +5,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
@@ -256,6 +257,10 @@ static int convert(const struct args *a, bool json, struct err *err)
     if (rc < 0)
         return rc;
     snprintf(file, sizeof file, "%s%s", how.out, done.files > 1 ? ".index.json" : "");
+    char text[AUDIT_TEXT_BYTES], real[PATH_MAX];
+    snprintf(text, sizeof text, "the checkpoint of step %llu, to %.1000s", step,
+             realpath(file, real) ? real : file);
+    audit_note_above(dir, &(struct audit_entry){.action = AUDIT_EXPORTED, .text = text});
     json_quote(quoted, sizeof quoted, file);
     json_quote(from, sizeof from, dir);
     if (json)

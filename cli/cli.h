@@ -77,6 +77,7 @@ int verb_revoke(int argc, char **argv);
 int verb_top(int argc, char **argv);
 int verb_logs(int argc, char **argv);
 int verb_report(int argc, char **argv);
+int verb_audit(int argc, char **argv);
 int verb_eval(int argc, char **argv);
 int verb_export(int argc, char **argv);
 int verb_models(int argc, char **argv);

@@ -38,6 +38,7 @@ static const struct entry environment[] =
                               {"RUN/metrics.jsonl, RUN/tb/",
                                "metrics, one line per step, and the same for TensorBoard"},
                               {"RUN/events.jsonl, RUN/log/", "events, and the log of each process"},
+                              {"RUN/audit.jsonl", "the audit log: who did what"},
                               {"RUN/ckpt/SITE/step-N/", "checkpoints"},
                               {"RUN/export/", "the exported model"},
                               {"RUN/state/", "internal state of the run; do not change it"},

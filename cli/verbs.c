@@ -349,6 +349,16 @@ const struct verb verbs[] = {
                   "viaduct report runs/killed && xdg-open runs/killed/report.html"},
      .main = verb_report},
 
+    {"audit", "RUN", "verifies the audit log, checks the configuration and writes a report",
+     .takes = TAKES_RUN,
+     .options = {{"--head", "HEAD", "head of an earlier audit, which the log must contain",
+                  TAKES_TEXT},
+                 {"--out", "FILE", "the HTML report; default: RUN/audit.html", TAKES_FILE},
+                 JSON_OPTION("{head, counts, findings, entries}; writes HTML only with --out")},
+     .exits = "1 a finding needs attention|3 the log is damaged|4 no such run",
+     .examples = {"viaduct audit runs/fashion-mnist", "viaduct audit runs/gpt --json"},
+     .main = verb_audit},
+
     {"eval", "MODEL", "measures loss and accuracy of a checkpoint or an exported ONNX file",
      .takes = TAKES_MODEL, .overrides = true,
      .more = "MODEL is a run directory (its newest valid checkpoint), a checkpoint folder, or an "
@@ -558,6 +568,7 @@ const struct verb verbs[] = {
     {"complete", .main = verb_complete, .role = true},
     {"coordinator", .main = coordinator_main, .role = true},
     {"agent", .main = agent_main, .role = true},
+    {"mask", .main = agent_mask_main, .role = true},
     {"worker", .main = worker_main, .role = true},
     {"ps", .main = ps_main, .role = true},
     {.name = NULL},

@@ -92,7 +92,7 @@ void letters_free(struct membership *m)
 }
 
 /* ---- failures and notices ---- */
-void letter_text(char out[TEXT_LIMIT], const char *text)
+static void cut_text(char out[TEXT_LIMIT], const char *text)
 {
     size_t at = 0;
     for (const unsigned char *p = (const unsigned char *)text; *p;) {
@@ -106,14 +106,21 @@ void letter_text(char out[TEXT_LIMIT], const char *text)
     out[at] = '\0';
 }
 
+/* The mask comes first, because the cut may go through a match. */
+void letter_text(const char *run_dir, char out[TEXT_LIMIT], const char *text)
+{
+    char whole[4 * TEXT_LIMIT];
+    snprintf(whole, sizeof whole, "%s", text);
+    cut_text(out, *whole ? secrets_mask_of_run(run_dir, whole) : whole);
+}
+
 static void tell_failure(struct membership *m, enum role of, int code, uint64_t step,
                          const char *text)
 {
     struct err err = ERR_INIT;
     struct msg_failed failed = {.who = m->is.who, .code = code, .step = step};
     failed.who.role = (uint8_t)of;
-    letter_text(failed.text, text);
-    secrets_mask_of_run(m->is.run.path, failed.text);
+    letter_text(m->is.run.path, failed.text, text);
     char whole[2 * TEXT_LIMIT];
     snprintf(whole, sizeof whole, "%s", text);
     log_error(&m->log, "%s", secrets_mask_of_run(m->is.run.path, whole));
@@ -177,8 +184,13 @@ int membership_notice(struct membership *m, const char *kind, uint64_t step, con
     if (!text || !*text)
         return err_set(err, ERR_USAGE, "the notice '%s' has no text", kind);
     snprintf(notice.kind, sizeof notice.kind, "%s", kind);
-    letter_text(notice.text, text);
-    log_info(&m->log, "%s", secrets_mask_of_run(m->is.run.path, notice.text));
+    if (strncmp(kind, "same/", 5) == 0) { /* patterns would make different hashes look equal */
+        cut_text(notice.text, text);
+        secrets_mask_values_of_run(m->is.run.path, notice.text);
+    } else {
+        letter_text(m->is.run.path, notice.text, text);
+    }
+    log_info(&m->log, "%s", notice.text);
     return membership_letter(m, MSG_NOTICE, &notice, err);
 }
 

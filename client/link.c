@@ -249,7 +249,7 @@ int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final, const 
                           .step = step,
                           .final = final,
                           .ok = !*why_not};
-    letter_text(m.text, why_not);
+    letter_text(l->is->run.path, m.text, why_not);
     return result(membership_letter(l->member, MSG_SAVED, &m, &err), &err, error);
 }
 

@@ -127,7 +127,7 @@ void membership_works(struct membership *m); /* see ps_member_works */
 struct rank_config membership_core_config(const struct membership *m);
 
 /* As much of a text as a message holds, in sound UTF-8. */
-void letter_text(char out[TEXT_LIMIT], const char *text);
+void letter_text(const char *run_dir, char out[TEXT_LIMIT], const char *text);
 /* Copies an error for a caller of the library; returns its code. */
 int client_error(struct viaduct_error *out, const struct err *err);
 

@@ -1,5 +1,6 @@
 /* The core's actions, done in their order: what is logged before it is shown stands in the list. */
 #include "coordinator/shell.h"
+#include "base/patterns.h"
 
 #include <inttypes.h>
 #include <stdlib.h>
@@ -60,6 +61,7 @@ void shell_error(struct shell *s, int code, const char *text)
 {
     s->error_code = code;
     snprintf(s->error, sizeof s->error, "%.*s", (int)sizeof s->error - 1, text);
+    patterns_mask_text(s->log.mask, s->error);
 }
 
 static void fatal(struct shell *s, const struct err *err)
@@ -352,8 +354,10 @@ static void on_core_event(struct shell *s, const struct core_action *a)
     shell_own_event(s, a);
     shell_tell_cause(s, a, who);
     if (a->u.event.died) {
+        char cause[TEXT_LIMIT];
+        snprintf(cause, sizeof cause, "%s", a->u.event.text);
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
-                      a->u.event.text, loop_now_ms(s->loop));
+                      patterns_mask_text(s->log.mask, cause), loop_now_ms(s->loop));
         shell_report_soon(s);
     }
 }
@@ -453,6 +457,7 @@ void shell_stop_asked(struct shell *s, const char *who)
     rundir_stop_asked(s->run.path, first);
     shell_event(s, "stop asked", "coordinator", core_round(s->core),
                 "by %s: saving a checkpoint, then stopping", *first ? first : who);
+    shell_audit_stop(s, *first ? first : who);
     core_on_stop(s->core, loop_now_ms(s->loop), s->out);
     shell_run(s);
 }

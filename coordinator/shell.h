@@ -490,4 +490,10 @@ void shell_report_due(struct shell *s);                             /* on every 
 /* report.json and topology.json; the run page too unless it is running */
 void shell_report(struct shell *s, const char *status);
 
+/* ---- shell_audit.c ---- */
+void shell_audit_join(struct shell *s, const struct member *me);
+void shell_audit_enrolled(struct shell *s, const char *site, const char *key);
+#define STOP_OF "viaduct stop of " /* a cause that names a person */
+void shell_audit_stop(struct shell *s, const char *cause);
+
 #endif

@@ -330,6 +330,7 @@ static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
     }
     shell_event(s, "enrolled", site, core_round(s->core),
                 "a machine used the token of this site, with key %s", key.id);
+    shell_audit_enrolled(s, site, key.id);
     core_on_enrolled(s->core, loop_now_ms(s->loop), who->site, s->out);
     shell_run(s);
 }
@@ -377,7 +378,7 @@ static void drain(struct shell *s, const struct member *me, const struct msg_dra
 void shell_stop_by(struct shell *s, const char *person)
 {
     char who[200];
-    snprintf(who, sizeof who, "viaduct stop of %.160s", person);
+    snprintf(who, sizeof who, STOP_OF "%.160s", person);
     shell_stop_asked(s, who);
 }
 

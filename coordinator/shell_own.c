@@ -2,6 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/patterns.h"
 #include "coordinator/shell.h"
 
 /* ---- notices ---- */
@@ -23,14 +24,15 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
 {
     char who[120];
     bool at_site = from.role > ROLE_COORDINATOR && from.site < s->job.spec.site_count;
+    struct msg_notice masked = *m;
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
-                                  m->text, m->step};
+                                  patterns_mask_text(s->log.mask, masked.text), m->step};
     if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
         return;
     shell_who(s, from, who);
     report_notice(s->events, who, &notice);
     log_warn(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
-    tell_visitors(s, UINT8_MAX, m);
+    tell_visitors(s, UINT8_MAX, &masked);
     shell_report(s, "running"); /* the next coordinator knows it from there */
 }
 

@@ -1,4 +1,5 @@
 /* What people are told: events, the answer to `status`, report.json. */
+#include "base/patterns.h"
 #include "coordinator/shell.h"
 
 #include <inttypes.h>
@@ -94,7 +95,9 @@ void shell_event(struct shell *s, const char *kind, const char *who, uint64_t ve
 void shell_event_at(struct shell *s, const char *kind, const char *who, uint64_t step,
                     const char *text)
 {
-    report_event(s->events, kind, who, step, text);
+    char masked[2 * TEXT_LIMIT];
+    snprintf(masked, sizeof masked, "%s", text);
+    report_event(s->events, kind, who, step, patterns_mask_text(s->log.mask, masked));
     bool own = strcmp(who, "coordinator") == 0; /* whose log it is anyway */
     log_at(&s->log, event_is_warning(kind) ? LOG_WARN : LOG_INFO, "%s%s%s (step %llu): %s", kind,
            own ? "" : ": ", own ? "" : who, (unsigned long long)step, text);

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patterns.h"
 #include "export/stage.h"
 
 static int parse(struct stage *s, int argc, char **argv, struct err *err)
@@ -144,6 +145,7 @@ int export_run(const char *run_dir, const char *const *overrides, unsigned overr
     s->overrides = overrides;
     s->override_count = override_count;
     log_open(&s->log, NULL, "export", "");
+    s->log.mask = patterns_of_run(run_dir);
     int rc = check_overrides(s, err);
     if (rc == 0)
         rc = newest(s, found, err);

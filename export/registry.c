@@ -8,6 +8,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "report/report.h"
 #include "base/fsprobe.h"
@@ -385,8 +386,13 @@ int registry_register(struct registry *r, const char *run, const char *model,
     registry_db_abandon(r->db);
     incoming_close(&g->copy);
     g->v.needs_vnni = !any_cpu;
-    if (rc == 0)
+    if (rc == 0) {
+        char text[AUDIT_TEXT_BYTES];
         *out = g->v;
+        snprintf(text, sizeof text, "version %lld of the model %s", (long long)out->version,
+                 out->model);
+        audit_note_above(run, &(struct audit_entry){.action = AUDIT_REGISTERED, .text = text});
+    }
     free(g);
     return rc < 0 ? err_wrap(err, "registering %s", run) : 0;
 }

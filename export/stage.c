@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 
 /* ---- set-up ---- */
@@ -281,6 +282,20 @@ static int enter(struct stage *s, struct err *err)
                   : result_publish(s, err);
 }
 
+static int record_export(struct stage *s, struct err *err)
+{
+    char text[AUDIT_TEXT_BYTES];
+    (void)err; /* the files are there in any case */
+    size_t n = (size_t)snprintf(text, sizeof text, "the model of step %llu, to %.600s",
+                                (unsigned long long)s->trained_steps, s->export_dir);
+    for (unsigned i = 0; i < s->override_count && n < sizeof text; i++)
+        n += (size_t)snprintf(text + n, sizeof text - n, "%s %.*s", i ? "," : "; with other",
+                              (int)strcspn(s->overrides[i], "="), s->overrides[i]);
+    audit_note(s->run, &s->log,
+               &(struct audit_entry){.action = AUDIT_EXPORTED, .site = s->site, .text = text});
+    return 0;
+}
+
 static int publish_result(struct stage *s, struct err *err)
 {
     return result_publish(s, err);
@@ -345,6 +360,7 @@ static const struct step {
     {"triton", has_triton, write_triton},
     {"card", has_export, write_card},
     {"publish", always, publish},
+    {"audit", has_export, record_export},
     {"result", always, publish_result},
     {"registry", has_registry, enter},
     {"finish", always, finish},

@@ -272,6 +272,20 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     return rc;
 }
 
+/* ---- for the audit log ---- */
+static void on_change(void *out, const char *path, const char *was, const char *is)
+{
+    (void)was, (void)is;
+    fprintf(out, "%s%s", ftell(out) ? ", " : "", path);
+}
+
+int job_changed_keys(const struct job *was, const struct job *now, FILE *out, struct err *err)
+{
+    if (job_renewed_variable(was))
+        fprintf(out, "${%s}", job_renewed_variable(was));
+    return compare_jobs(&(struct comparison){.differs = on_change, .arg = out}, was, now, err);
+}
+
 /* ---- a site that joins ---- */
 struct joining {
     const char *own[12];

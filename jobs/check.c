@@ -568,6 +568,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     check_doors(job, root);
     check_joined_sites(job, root);
     check_metrics(job, root);
+    read_mask(job, root);
     read_serve(job, root);
     if (check_files && reads_here(&job->spec) && worker)
         check_worker_file(job, worker);

@@ -74,6 +74,7 @@ void private_mask_problems(struct job *job);
 /* job->resolved_yaml from the filled spec. */
 void resolve_text(struct job *job);
 void check_formats(struct job *job, const struct tree *root); /* export.c */
+void read_mask(struct job *job, const struct tree *root);     /* mask.c */
 /* recovery.c: after the keys of `export` are read. */
 void check_recovery(struct job *job, const struct tree *root);
 

@@ -234,6 +234,7 @@ struct job_spec {
     /* coordinator.silence_seconds and start_seconds; 0: by the size of the model */
     uint32_t silence_s, start_s;
     uint32_t step_timeout_s; /* or WAIT_FOREVER; 0: by the model and the steps so far */
+    uint32_t mask_count;     /* log.mask; the patterns are in job.secrets */
     uint32_t site_count;
     struct job_site sites[SITES_MAX];
     enum job_inside inside;
@@ -385,6 +386,8 @@ void job_init_print(FILE *out, const struct job_init *what);
  * steps; ERR_USAGE naming each such key with old and new value. *changes: a line for each other key
  * that differs, or NULL; malloc. */
 int job_resume_check(const struct job *was, const struct job *now, char **changes, struct err *err);
+/* Prints "key, key", without values, into an empty stream. */
+int job_changed_keys(const struct job *was, const struct job *now, FILE *out, struct err *err);
 /* Whether training can resume from a checkpoint: the spec's steps include its step, and the next
  * step begins where the checkpoint says, in an even epoch or an uneven one (base/ledger.h).
  * ERR_USAGE with both numbers. */

@@ -492,6 +492,10 @@ const struct key keys[] = {
     {"export.model", KEY_NAME, SPEC(registry_model),
      .doc = "name of the model in the registry, default: name of the job"},
 
+    {"log", KEY_MAP, .doc = "what logs and reports may contain"},
+    {"log.mask", KEY_VARIABLES, 0, 32,
+     .doc = "regular expressions (PCRE2) by name; their matches are masked in logs and reports"},
+
     {"serve", KEY_MAP,
      .doc = "how `viaduct models serve` and `deploy` run the model; stored with each version"},
     {"serve.cpus", KEY_INT, 1, 1024, .fallback = "1", .doc = "cores of one replica"},

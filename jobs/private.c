@@ -294,7 +294,7 @@ void private_mask_problems(struct job *job)
         for (unsigned k = 0; k < ARRAY_LEN(texts); k++) {
             if (!*texts[k])
                 continue;
-            char *copy = secrets_mask_text(&job->secrets, job_text(job, "%s", *texts[k]));
+            char *copy = secrets_mask_values(&job->secrets, job_text(job, "%s", *texts[k]));
             char *users_words = k == 0 ? copy : strstr(copy, "found '");
             if (users_words)
                 mask_assignments(users_words);

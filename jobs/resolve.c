@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patterns.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 
@@ -376,6 +377,18 @@ char *job_export_override(const struct job *job)
     return t.at;
 }
 
+static void add_mask(struct text *t, const struct secrets *s)
+{
+    if (patterns_exist(s))
+        add(t, "log:\n  mask:\n");
+    for (unsigned i = 0; i < s->count; i++)
+        if (pattern_name(&s->item[i])) {
+            add(t, "    \"%s\": ", pattern_name(&s->item[i]));
+            add_quoted(t, s->item[i].value);
+            add(t, "\n");
+        }
+}
+
 void resolve_text(struct job *job)
 {
     struct job_spec spec = as_written(job), *s = &spec;
@@ -396,6 +409,7 @@ void resolve_text(struct job *job)
         add_keys(&t, "data", s, "\n  ");
         add(&t, "\n");
     }
+    add_mask(&t, &job->secrets);
     add(&t, "train:\n  ");
     if (s->own_loop)
         add_own_train(&t, s);

@@ -307,27 +307,31 @@ static bool is_variable(const char *name)
 static void check_variables(struct job *job, const struct key *k, const struct tree *t,
                             const char *path)
 {
+    bool masks = strcmp(k->path, "log.mask") == 0;
+    const char *noun = masks ? "pattern" : "variable";
     if (t->kind != TREE_MAP) {
-        wrong_type(job, t, path, "a map of variables, like {OMP_NUM_THREADS: 1}");
+        wrong_type(job, t, path,
+                   masks ? "a map of patterns, like {patient: 'P-[0-9]+'}"
+                         : "a map of variables, like {OMP_NUM_THREADS: 1}");
         return;
     }
     if (t->count > k->max)
-        problem_at(job, t, path, NULL, "%u variables; the maximum is %.0f", t->count, k->max);
+        problem_at(job, t, path, NULL, "%u %ss; the maximum is %.0f", t->count, noun, k->max);
     for (uint32_t i = 0; i < t->count; i++) {
         const char *name = t->key[i]->text, *below = job_text(job, "%s.%s", path, name ? name : "");
         if (!name)
             continue; /* the parser has told of it */
         if (!is_variable(name))
             problem_at(job, t->key[i], below, NULL,
-                       "'%.60s' is not a valid name of an environment variable: letters, digits "
+                       "'%.60s' is not a valid name of %s: letters, digits "
                        "and _, not beginning with a digit",
-                       name);
+                       name, masks ? "a pattern" : "an environment variable");
         else if (strncmp(name, "VIADUCT_", 8) == 0)
             problem_at(job, t->key[i], below, NULL,
                        "Viaduct sets the variables that begin with VIADUCT_; choose another name");
         else if (tree_is_null(t->item[i]))
-            problem_at(job, t->key[i], below, "for an empty value write \"\"",
-                       "the variable %.60s has no value", name);
+            problem_at(job, t->key[i], below, masks ? NULL : "for an empty value write \"\"",
+                       "the %s %.60s has no value", noun, name);
         else if (t->item[i]->kind != TREE_SCALAR)
             wrong_type(job, t->item[i], below, "a string or a number");
     }

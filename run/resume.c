@@ -8,6 +8,7 @@
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
+#include "run/audit_entries.h"
 #include "run/origin.h"
 #include "run/rundirs.h"
 
@@ -214,14 +215,16 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
 {
     bool matters =
         changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
-                    strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer"));
+                    strstr(changes, "  worker.program") ||
+                    strstr(changes, "  sync.between.outer") || strstr(changes, "  log"));
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
         if (job_written_via(&spec->sites[i]) == VIA_JOIN)
-            fprintf(stderr,
-                    "viaduct run: warning: a machine that has joined as site %s keeps the `worker` "
-                    "and `sync` that it got then. For the new ones, join with a new token and a "
-                    "new --dir\n",
-                    spec->sites[i].name);
+            fprintf(
+                stderr,
+                "viaduct run: warning: a machine that has joined as site %s keeps the `worker`, "
+                "`log` and `sync` that it got then. For the new ones, join with a new token and a "
+                "new --dir\n",
+                spec->sites[i].name);
 }
 
 /* With a hub all sites have such a copy. They would agree on the old values, and the report would
@@ -230,10 +233,10 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                          struct err *err)
 {
     static const char *const read_by_sites[] = {
-        "  worker.args",          "  worker.env",          "  worker.program",
-        "  worker.python",        " has a new value",      "  train.",
-        "  checkpoint.",          "  sync.between.outer",  "  sync.between.codec",
-        "  sync.between.density", "  sync.between.overlap"};
+        "  worker.args",          "  worker.env",           "  worker.program",
+        "  worker.python",        " has a new value",       "  train.",
+        "  checkpoint.",          "  sync.between.outer",   "  sync.between.codec",
+        "  sync.between.density", "  sync.between.overlap", "  log"};
     bool matters = false;
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);
@@ -274,6 +277,8 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
         rc = check_checkpoints(dir, err);
     if (rc == 0)
         rc = resume_check_data(dir, &old->spec, &job->spec, err);
+    if (rc == 0)
+        rc = record_changes(dir, old, job, err);
     if (rc == 0) {
         tell_changes(changes);
         if (job_has_hub(&job->spec))

@@ -8,6 +8,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "base/secrets.h"
 #include "data/data.h"
@@ -75,7 +76,8 @@ static const char *const kept_files[] = {
     "spec.yaml",        "report.json",      "report.html",      "plan.json",
     SECRETS_FILE,       "state/same-data0", "state/same-data1", "state/same-data2",
     "state/same-data3", "state/same-data4", "state/same-data5", "state/same-data6",
-    "state/same-data7", "state/same-data8", "state/same-data9", "state/same-versions"};
+    "state/same-data7", "state/same-data8", "state/same-data9", "state/same-versions",
+    AUDIT_SPEC_FILE};
 
 static void paths_of(const char *dir, unsigned i, char own[PATH_MAX + 64], char kept[PATH_MAX + 64])
 {

@@ -7,10 +7,12 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/patterns.h"
 #include "coordinator/coordinator.h"
 #include "device/device.h"
 #include "export/export.h"
 #include "launch/launch.h"
+#include "run/audit_entries.h"
 #include "run/join.h"
 #include "run/mpi_world.h"
 #include "run/origin.h"
@@ -253,6 +255,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
+    TRY(record_start(s, from, err));
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
     TRY(keep_words(s, q, err));
@@ -270,6 +273,7 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
         return 0;
     snprintf(path, sizeof path, "%s/log/run.jsonl", s->dir.run.path);
     log_open(&s->log, path, "run", s->dir.run.job);
+    s->log.mask = patterns_open(&s->job.secrets);
     TRY(find_shared_memory(s, err));
     show_plan(s);
     recovery_link(s->dir.run.path);
@@ -287,7 +291,9 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     }
     mpi_world_take_terminal();
     *code = supervisor_end(s);
-    if (resume_settle_end(s->dir.run.path, *code == err_exit_code(ERR_USAGE)))
+    bool refused = resume_settle_end(s->dir.run.path, *code == err_exit_code(ERR_USAGE));
+    record_end(s, *code, refused);
+    if (refused)
         fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before\n");
     return 0;
 }

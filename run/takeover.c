@@ -8,6 +8,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/audit.h"
 #include "base/fsprobe.h"
 #include "launch/launch.h"
 #include "run/join_leader.h"
@@ -261,6 +262,16 @@ static int prepare_run(struct taking *t, bool lives, bool again, struct err *err
     return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
+static int record_takeover(const struct taking *t, struct err *err)
+{
+    char text[100];
+    snprintf(text, sizeof text, "after step %llu%s", (unsigned long long)t->terms.step,
+             t->q->alone ? ", with --alone" : "");
+    return audit_add(
+        t->run,
+        &(struct audit_entry){.action = AUDIT_TAKEN_OVER, .site = site_name(t), .text = text}, err);
+}
+
 static void tell_terms(const struct taking *t)
 {
     fprintf(stderr,
@@ -456,6 +467,8 @@ static int take_over(struct taking *t, struct err *err)
                         "`viaduct drain --give-up`\n");
     TRY(prepare_run(t, lives, again, err));
     if (t->followed.leader < t->terms.leader) {
+        if (!lives)
+            TRY(record_takeover(t, err));
         tell_terms(t);
         tell_jobs(t);
     }

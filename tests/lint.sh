@@ -22,12 +22,13 @@ left[client]="${left[ps]} ps"
 left[worker]="${left[client]} client"
 left[agent]="${left[client]} client"
 left[run]="${left[client]} client worker agent"
-left[cli]="${left[run]} run"
+left[audit]=$l2
+left[cli]="${left[run]} run audit"
 # A training process of any kind uses client/, and that ps/: they must not drag the built-in trainer's parts along.
 for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'model|engine|data|jobs' | tr '\n' ' '); done
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
-folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run cli"
+folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run audit cli"
 sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
 sources=$(sources_in $folders)
 for f in $folders; do
@@ -66,6 +67,7 @@ confined 'mpi\.h' 1 MPI
 confined 'uv\.h' 2 libuv
 confined 'openssl/' 3 OpenSSL
 confined 'xxhash\.h' 1 xxHash
+confined 'pcre2\.h' 1 PCRE2
 confined 'jansson\.h' 10 jansson
 confined 'zlib\.h' 2 zlib
 confined 'nccl\.h' 1 NCCL

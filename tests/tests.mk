@@ -22,7 +22,7 @@ lint-new:
 TIDY = clang-tidy-14 --quiet $* -- -w -fno-caret-diagnostics $(CUDA_CFLAGS)
 TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
 TIDY_KERNEL = -x c++ -std=c++17 -I.
-tidy/%: $B/build_id.h $B/device_id.h $B/commit.h always
+tidy/%: $B/build_id.h $B/device_id.h $B/commit.h $B/audit/page.css.inc always
 	@$(TIDY) $(if $(filter %.cu %.cuh,$*),$(TIDY_KERNEL),$(TIDY_C))
 
 # ---- oracles: small drivers linked with everything the program has ----
@@ -52,7 +52,7 @@ build/fuzz/obj/%.o: %.c
 build/fuzz/obj/all.a: $(FUZZ_SRC:%.c=build/fuzz/obj/%.o)
 	@rm -f $@ && ar rcsD $@ $^
 build/fuzz/%: build/fuzz/obj/tests/fuzz/%_fuzz.o build/fuzz/obj/all.a
-	@clang $(FUZZ_FLAGS) -fsanitize=fuzzer -o $@ $^ -lxxhash -lcrypto -lyaml -lz -ljansson -lm -lpthread
+	@clang $(FUZZ_FLAGS) -fsanitize=fuzzer -o $@ $^ -lxxhash -lpcre2-8 -lcrypto -lyaml -lz -ljansson -lm -lpthread
 
 #: fuzz           builds the fuzz targets (clang)
 fuzz: $(FUZZERS)
@@ -134,7 +134,7 @@ test-gpu: test-builds
 quick-packages:
 	@bash tests/oracle/venv.sh pytest torch models
 all-packages:
-	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks shrink
+	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks shrink presidio
 	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
 # Builds run one after another where they write the same files: all modes share build/cuda.
 lint-and-build: lint

@@ -309,7 +309,7 @@ class Rank:
     def fail(self, text: str, code: int) -> None:
         """Ends the job with this text."""
         if self._handle:
-            self._lib.viaduct_fail(self._handle, code, text.encode(errors="replace")[:700])
+            self._lib.viaduct_fail(self._handle, code, text.encode(errors="replace")[:2000])
 
     @property
     def joined(self) -> bool:

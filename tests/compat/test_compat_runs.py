@@ -1,5 +1,6 @@
 """Run directories, checkpoints, exports and registries of each release, used by today's build."""
 import contextlib
+import json
 import os
 import shutil
 import signal
@@ -68,6 +69,20 @@ def test_completed_run_stays_and_exports_again(stored):
     assert now["final"] == was["final"]
     assert now["export"]["float"]["accuracy"] == was["export"]["float"]["accuracy"]
     TODAY.call("models", "verify", cwd=folder)
+
+
+def test_an_audit_says_what_was_not_recorded(stored):
+    _, folder = stored
+
+    def of_the_log():
+        result = harness.viaduct("audit", folder / "run", "--json")
+        assert result.returncode == 1, result.stderr
+        return "".join(each["text"] for each in json.loads(result.stdout)["findings"]
+                       if (each["topic"], each["result"]) == ("log", "attention"))
+
+    assert "There is no audit log" in of_the_log()
+    TODAY.train(folder, "--resume", "--from", EPOCH_STEPS)
+    assert "after the start of the run" in of_the_log()
 
 
 def test_a_long_log_gets_a_digest(original, workspace):

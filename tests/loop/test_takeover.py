@@ -38,6 +38,9 @@ def test_a_lost_hub_costs_no_step(workspace):
     assert min(line["step"] for line in harness.json_lines(job.dir / "metrics.jsonl")) > 1
     assert not job.notices("steps_lost") + job.notices("global_batch_changed")
     assert not job.seals()
+    audit = json.loads(harness.viaduct("audit", job.dir, "--json").stdout)
+    assert [audit["entries"][0][key] for key in ("action", "site")] == ["taken-over", "cloud"]
+    assert audit["head"] and "before the takeover" in str(audit["findings"])
 
 
 def test_what_cannot_be_taken_over_is_refused_with_the_way_out(workspace):

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|pytest|torch|models|frameworks|shrink|rare_frameworks|tools]...
+# usage: venv.sh [lint|pytest|torch|models|frameworks|shrink|presidio|rare_frameworks|tools]...
 # Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
@@ -70,6 +70,12 @@ group_shrink() {
     install --no-deps torch-pruning
     install --no-deps --upgrade --target "$venv/torchao" torchao
     imports torch_pruning
+}
+
+# For jobs/examples/masking. It has a folder too, because datasets imports spaCy where it finds it.
+group_presidio() {
+    install --no-warn-conflicts --upgrade --target "$venv/presidio" presidio-analyzer
+    PYTHONPATH=$venv/presidio "$venv/bin/python" -c 'import presidio_analyzer'
 }
 
 # For tests/long. torchtitan asks for older versions of datasets and pyarrow, but works with ours.

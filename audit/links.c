@@ -1,0 +1,41 @@
+/* Which connections of a run are encrypted, by its spec. */
+#include "audit/findings.h"
+
+void audit_check_links(struct audit *a)
+{
+    finding_add(a, FINDING_NOTE,
+                "Viaduct's own connections between machines and sites always use TLS 1.3, with a "
+                "certificate at both ends. No setting turns that off.");
+    for (unsigned i = 0; i < a->spec->site_count; i++) {
+        const struct job_site *site = &a->spec->sites[i];
+        bool through_library =
+            a->spec->own_loop || job_model_ranks(a->spec) > 1 || job_required_gpus(site) > 0;
+        if (site->ranks == 0)
+            continue;
+        if (site->nodes > 1 && through_library)
+            finding_add(a, FINDING_ATTENTION,
+                        "The %u machines of site %s exchange model updates through PyTorch or "
+                        "NCCL, without encryption. Keep them in a private network.",
+                        site->nodes, site->name);
+        else if (site->nodes > 1)
+            finding_add(a, FINDING_UNCHECKED,
+                        "Site %s has %u machines. If they have GPUs, they exchange model updates "
+                        "through NCCL, without encryption.",
+                        site->name, site->nodes);
+        else if (site->ranks > 1 && (site->via == VIA_MPIRUN || job_written_via(site) == VIA_JOIN))
+            finding_add(a, FINDING_UNCHECKED,
+                        "If mpirun spread site %s over several machines, they exchanged model "
+                        "updates without encryption.",
+                        site->name);
+        else
+            finding_add(a, FINDING_PASSED,
+                        "Site %s has one machine, so its workers need no network among themselves.",
+                        site->name);
+    }
+    if (a->spec->worker.program)
+        finding_add(a, FINDING_UNCHECKED, "The training script may open connections of its own.");
+    if (a->spec->registry || a->spec->serve)
+        finding_add(a, FINDING_UNCHECKED,
+                    "Servers of the model are outside the run. `viaduct models serve` has no TLS "
+                    "and no passwords.");
+}

@@ -1,0 +1,81 @@
+/* Whether weights lie in plain. The first bytes of each file decide, not the spec. */
+#include <errno.h>
+#include <fnmatch.h>
+#include <string.h>
+
+#include "audit/walk.h"
+
+#define AGE_HEADER "age-encryption.org/v1\n"
+
+struct stock {
+    const char *what;
+    const char *const *folders; /* patterns */
+    struct tally encrypted, plain, unread;
+};
+
+static bool matches(const char *const *patterns, const char *name)
+{
+    while (*patterns && fnmatch(*patterns, name, 0) != 0)
+        patterns++;
+    return *patterns != NULL;
+}
+
+static void look(void *arg, const struct visit *v)
+{
+    static const char *const descriptions[] = {"*/manifest.json",      "*/model.h5",
+                                               "*/export/result.json", "*/export/card/*",
+                                               "*/export/serving/*",   NULL};
+    char head[sizeof AGE_HEADER] = "";
+    struct stock *s = arg;
+    if (!S_ISREG(v->st->st_mode) || !v->st->st_size || !matches(s->folders, v->name) ||
+        matches(descriptions, v->name))
+        return;
+    FILE *f = fopen(v->path, "re");
+    if (!f && errno == ENOENT)
+        return;
+    bool known = f && fread(head, 1, sizeof head - 1, f) > 0;
+    tally_add(!known                          ? &s->unread
+              : strcmp(head, AGE_HEADER) == 0 ? &s->encrypted
+                                              : &s->plain,
+              v->name);
+    if (f)
+        fclose(f);
+}
+
+static void check_stock(struct audit *a, const char *top, struct stock s)
+{
+    bool whole = audit_walk(a, top, look, &s) && !s.unread.count;
+    if (s.unread.count)
+        finding_add(a, FINDING_UNCHECKED, "Some files cannot be read, such as %s.",
+                    s.unread.example);
+    if (s.plain.count)
+        finding_add(a, FINDING_ATTENTION, "%s: %u of %u data files are not encrypted, such as %s.",
+                    s.what, s.plain.count, s.plain.count + s.encrypted.count, s.plain.example);
+    else if (whole && s.encrypted.count)
+        finding_add(a, FINDING_PASSED, "%s: %u of %u data files are encrypted with age.", s.what,
+                    s.encrypted.count, s.encrypted.count);
+    else if (whole)
+        finding_add(a, FINDING_NOTE, "%s: there are none.", s.what);
+}
+
+void audit_check_storage(struct audit *a)
+{
+    static const char *const checkpoints[] = {"*/ckpt/*", "/from/*", NULL}, *const exports[] = {
+                                                                                "*/export/*", NULL};
+    const struct job_spec *spec = a->spec;
+    check_stock(a, a->run.path,
+                (struct stock){.what = "Checkpoints in this folder", .folders = checkpoints});
+    check_stock(a, a->run.path,
+                (struct stock){.what = "Exported models in this folder", .folders = exports});
+    if (spec->registry)
+        finding_add(a, FINDING_UNCHECKED, "The registry %s and its copies were not examined.",
+                    spec->registry);
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (spec->sites[i].via == VIA_JOIN && !a->is_joined)
+            finding_add(a, FINDING_UNCHECKED,
+                        "Site %s keeps checkpoints in a folder of its own. Audit that folder, too.",
+                        spec->sites[i].name);
+    finding_add(a, FINDING_NOTE,
+                "Viaduct does not encrypt settings, logs, reports, descriptions of checkpoints and "
+                "models, or the training data.");
+}
