@@ -114,6 +114,25 @@ static json_t *export_of(const struct training *g)
 }
 
 /* ---- the run directory ---- */
+/* A resume compares its spec with the manifest's, and may not drop a hub. */
+static int publish_without_hub(struct training *g, const char *dir, struct err *err)
+{
+    struct ckpt_manifest m = *g->m;
+    struct job *was = calloc(1, sizeof *was);
+    CHECK(was != NULL);
+    char *sites = assignment("sites", local_sites(&g->job.spec));
+    const char *keys[] = {sites, "coordinator=null", "checkpoint=null"};
+    int rc = job_load_text(was, CKPT_MANIFEST_NAME, m.meta.spec_yaml, strlen(m.meta.spec_yaml), keys,
+                           ARRAY_LEN(keys), false, err);
+    m.meta.spec_yaml = was->resolved_yaml;
+    if (rc == 0)
+        rc = ckpt_publish(&fs_real, dir, &m, err);
+    job_fini(was);
+    free(was);
+    free(sites);
+    return rc;
+}
+
 /* Shared memory has the job's ID in its names. Under the same ID, the drill would remove that of
  * the run, which may be training on this machine. */
 static int place_as_new_job(struct training *g, struct err *err)
@@ -133,7 +152,7 @@ static int place_as_new_job(struct training *g, struct err *err)
         return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
     random_bytes(id, sizeof id);
     hex_of(id, sizeof id, meta->job_id);
-    return ckpt_publish(&fs_real, dir, g->m, err);
+    return job_has_hub(s) ? publish_without_hub(g, dir, err) : ckpt_publish(&fs_real, dir, g->m, err);
 }
 
 /* ---- the run ---- */
@@ -201,7 +220,8 @@ static int explain_failure(const struct training *g, struct process_end end, str
     if (fs_read_file(&fs_real, g->terminal, (size_t)1 << 20, &said, &size, &ignored) == 0)
         fputs(said, stderr);
     free(said);
-    return err_set(err, process_exit_code(end) == 2 ? ERR_USAGE : ERR_JOB,
+    int code = -process_exit_code(end);
+    return err_set(err, code == ERR_USAGE || code == ERR_DENIED ? code : ERR_JOB,
                    "the files of %s are valid, but no run resumes from them on this machine (see "
                    "above). To change a path or the sites, add key.path=value",
                    g->t->source);

@@ -162,7 +162,7 @@ void registry_compare(const char *root, const struct registry_version *v,
                       struct registry_verdict *out)
 {
     const struct registry_version *owner = *champion->evaluation_sha256 ? champion : v;
-    struct comparison c;
+    struct comparison c = {0};
     struct err why = ERR_INIT;
     if (samples_are_absent(root, owner) &&
         strcmp(owner->evaluation_sha256, v->evaluation_sha256) == 0)

@@ -10,6 +10,7 @@ of the step, so a turn's gradient depends on its samples and on the step alone.
 from __future__ import annotations
 
 import math
+import os
 from typing import Any, Callable, Iterator, List, NamedTuple, Optional, Tuple
 
 import torch
@@ -166,7 +167,8 @@ class Steps:
     def advance(self) -> None:
         """Waits for the next step's weights and puts them into the model."""
         self.now = now = self._wait(self.rank.next)
-        if now.finished and now.step < now.steps:       # stopped; what was trained is saved
+        # Stopped, and what was trained is saved; or a drill, which must publish no model.
+        if now.finished and (now.step < now.steps or "VIADUCT_REHEARSAL" in os.environ):
             self.rank.leave()
             raise ending.stopped()
         self.weights.load(now.weights)

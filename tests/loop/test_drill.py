@@ -5,6 +5,7 @@ from pathlib import Path
 
 import harness
 import pytest
+from hub_runs import Hub
 from loop import own_runs
 
 
@@ -48,7 +49,8 @@ def test_a_copy_trains_as_the_run_did_and_nothing_changes(run):
         "same", [(60, 80, 0, None), (40, 60, 20, True)])
     slurm = "sites=[{name: far, via: slurm, ranks: 1, time: 2d}]"
     said = drill(run / "ckpt/cloud/step-00000020", slurm).stdout
-    assert "steps 21 to 28" in said and f"8 of 8 equal those in {run.resolve()}/metrics.jsonl" in said
+    assert "steps 21 to 28" in said
+    assert f"8 of 8 equal those in {run.resolve()}/metrics.jsonl" in said
     assert "weights  not compared" in said
     assert files(run.parent) == before
 
@@ -143,3 +145,38 @@ def test_one_of_two_sites_lacks_the_random_numbers_of_the_other(workspace, forke
     run = train_script(workspace, sync={"between": between})
     said = drill(min((run / "ckpt/b").glob("step-*")), "--steps", 7).stdout
     assert "\nclose: " in said and "of one site only" in said
+
+
+def test_the_sites_of_a_hub_run_on_this_machine(workspace, forked):
+    job = Hub(workspace, checkpoint={"every": "4 steps"})
+    for process in job.run(), job.join("cluster"), job.join("cloud"):
+        job.ends(process)
+    assert verdict(job.dir / "ckpt/hub") == ("loaded", [(12, 12, 0, None)])
+    said = verdict(workspace / "cloud/ckpt/cloud/step-00000008", "--run", job.dir, "--steps", 3)
+    assert said == ("same", [(8, 11, 3, None)])
+
+
+EARLIER = """import sys, torch, viaduct
+torch.manual_seed(1)
+data, model = torch.randn(64, 4), torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+run = viaduct.join(model, optimizer, samples=len(data))
+for x in run.loader(data, batch_size=16):
+    model(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+open(sys.argv[1][::-1], "w").close()
+run.leave()
+"""
+
+
+def test_a_script_of_the_earlier_interface_ends_with_its_loop(workspace, forked):
+    work = workspace / "work"
+    spec = own_runs.write_spec(work, work / "train.py", str(workspace / "ended")[::-1], ranks=(1,),
+                               parallel=None, train={"steps": 12, "batch": 16},
+                               checkpoint={"every": "8 steps"})
+    (work / "train.py").write_text(EARLIER)
+    own_runs.completed(spec, f"worker.folder={work}")
+    (workspace / "ended").unlink()
+    assert verdict(work / "run/ckpt/a") == ("same", [(12, 12, 0, None), (8, 12, 4, True)])
+    assert not (workspace / "ended").exists()
