@@ -12,7 +12,7 @@ const struct words topic_words[TOPICS] = {
     {"storage", "Are checkpoints and models encrypted?"},
     {"links", "Are connections encrypted?"},
     {"ports", "Which network ports are open?"},
-    {"files", "Can other users open the files?"},
+    {"files", "Are the files closed to other users?"},
     {"access", "Who has access?"},
 };
 const struct words result_words[FINDING_RESULTS] = {
@@ -87,7 +87,8 @@ int audit_run(const char *run_dir, const struct audit_head *kept, struct audit *
     a->run = run;
     time_text(a->at);
     audit_user(geteuid(), a->by);
-    a->is_joined = access(audit_path(a, "state/tls/ca.key", path), F_OK) < 0 &&
+    a->is_joined = access(audit_path(a, "state/tls/ca.pem", path), F_OK) == 0 &&
+                   access(audit_path(a, "state/tls/ca.key", path), F_OK) < 0 &&
                    access(audit_path(a, "log/decisions.db", path), F_OK) < 0;
     if (job_load(&a->job, audit_path(a, "spec.yaml", path), NULL, 0, false, &why) == 0)
         a->spec = &a->job.spec;

@@ -1,6 +1,14 @@
 /* Which connections of a run are encrypted, by its spec. */
 #include "audit/findings.h"
 
+/* With lanes, a site that joins chooses its own number of ranks. */
+static bool may_span_hosts(const struct job_spec *spec, const struct job_site *site)
+{
+    if (job_written_via(site) == VIA_JOIN)
+        return site->ranks > 1 || !spec->own_loop;
+    return site->via == VIA_MPIRUN && site->ranks > 1;
+}
+
 void audit_check_links(struct audit *a)
 {
     finding_add(a, FINDING_NOTE,
@@ -22,7 +30,7 @@ void audit_check_links(struct audit *a)
                         "Site %s has %u machines. If they have GPUs, they exchange model updates "
                         "through NCCL, without encryption.",
                         site->name, site->nodes);
-        else if (site->ranks > 1 && (site->via == VIA_MPIRUN || job_written_via(site) == VIA_JOIN))
+        else if (may_span_hosts(a->spec, site))
             finding_add(a, FINDING_UNCHECKED,
                         "If mpirun spread site %s over several machines, they exchanged model "
                         "updates without encryption.",

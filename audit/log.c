@@ -138,6 +138,9 @@ static bool check_head(struct audit *a, const struct audit_head *head, const cha
 static void check_coverage(struct audit *a, unsigned lost)
 {
     const struct logged *first = a->entry;
+    bool registered = false;
+    for (unsigned i = 0; i < a->entry_count; i++)
+        registered = registered || logged_is(&a->entry[i], AUDIT_REGISTERED);
     if (!a->entry_count)
         finding_add(a, FINDING_ATTENTION, "%s",
                     a->is_joined ? "This folder belongs to a joined site. The run's audit log is "
@@ -159,6 +162,10 @@ static void check_coverage(struct audit *a, unsigned lost)
             finding_add(a, FINDING_ATTENTION,
                         "Something may be missing before entry %" PRIu64 ": %s.",
                         a->entry[i].head.position, a->entry[i].field[LOGGED_TEXT]);
+    if (registered)
+        finding_add(a, FINDING_UNCHECKED,
+                    "Promotions by other users or at other sites may be only in the registry's "
+                    "log: `viaduct models show MODEL --audit`.");
     if (lost)
         finding_add(a, FINDING_ATTENTION,
                     "Entries that could not be written: %u. `viaduct logs` has the causes.", lost);

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "cli/scratch.h"
 
@@ -112,6 +113,8 @@ static int merge(const struct args *a, struct sources *s, struct err *err)
         return rc;
     }
     TRY(fs_fsync_parent(&fs_real, out, err));
+    for (unsigned i = 0; i < s->count; i++)
+        audit_note_export(s->at[i].dir, out);
     tell(s, &done, out, checkpoint, args_value(a, "--json") != NULL);
     return 0;
 }

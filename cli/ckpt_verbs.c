@@ -257,10 +257,7 @@ static int convert(const struct args *a, bool json, struct err *err)
     if (rc < 0)
         return rc;
     snprintf(file, sizeof file, "%s%s", how.out, done.files > 1 ? ".index.json" : "");
-    char text[AUDIT_TEXT_BYTES], real[PATH_MAX];
-    snprintf(text, sizeof text, "the checkpoint of step %llu, to %.1000s", step,
-             realpath(file, real) ? real : file);
-    audit_note_above(dir, &(struct audit_entry){.action = AUDIT_EXPORTED, .text = text});
+    audit_note_export(dir, file);
     json_quote(quoted, sizeof quoted, file);
     json_quote(from, sizeof from, dir);
     if (json)

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "ckpt/ckpt.h"
 #include "cli/cli.h"
@@ -346,6 +347,8 @@ static int export_files(const char *path, const char *dir, bool json, struct err
     unsigned formats = exported_model_formats(&m, EXPORT_ONNX | EXPORT_SAFETENSORS, &why);
     int rc = exported_model_write(&m, dir, formats, err);
     exported_model_close(&m);
+    if (rc == 0)
+        audit_note_export(from, dir);
     if (rc == 0 && why)
         fprintf(stderr, "viaduct export: %s\n", why);
     return rc < 0 ? rc : print_files(from, dir, json, err);

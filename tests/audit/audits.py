@@ -5,6 +5,11 @@ import sys
 import harness
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
+TRAIN = {"steps": 4, "batch": 8, "lanes": 2, "optimizer": {"name": "sgd", "lr": 0.01}}
+
+
+def small_spec(folder, **top):
+    return harness.tiny_spec(folder, **{"train": TRAIN, "sites": harness.two_sites(1, 1), **top})
 
 
 def call(*words, code=0):

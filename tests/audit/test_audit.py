@@ -8,13 +8,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from audits import Audit, call
-
-TRAIN = {"steps": 4, "batch": 8, "lanes": 2, "optimizer": {"name": "sgd", "lr": 0.01}}
-
-
-def small_spec(folder, **top):
-    return harness.tiny_spec(folder, **{"train": TRAIN, "sites": harness.two_sites(1, 1), **top})
+from audits import TRAIN, Audit, call, small_spec
 
 
 @pytest.fixture(scope="module")
@@ -111,6 +105,17 @@ def test_a_log_that_cannot_be_written_stops_a_start(run):
     assert "cannot add to the audit log" in call(
         "run", run / "spec.yaml", "--dir", run, "--resume", "train.steps=8", code=3).stderr
     assert harness.report(run)["steps"] == TRAIN["steps"]
+
+
+def test_each_way_of_weights_out_of_the_run(run):
+    out = run.parent.resolve()
+    call("export", run, "export.to=[safetensors]")
+    call("export", run, "--out", out / "a")
+    call("ckpt", "convert", run, out / "b.safetensors")
+    resume(run)
+    call("ckpt", "merge", *(run / "ckpt/cloud").glob("step-*"), "--out", out / "c")
+    said = "\n".join(Audit(run).entries("exported"))
+    assert "with other export.to" in said and all(f"to {out / name}" in said for name in "abc")
 
 
 def test_file_modes(run):

@@ -51,7 +51,7 @@ def test_a_joined_site_prints_dies_and_fails(workspace):
     assert not files_with(workspace, b"patient4")
     printed = (workspace / "cloud/log/worker-cloud-0.out").read_text()
     assert all(f"{words} [email]***" in printed for words in ("in pieces", "of a child", "step 3"))
-    for path in (job.output, *(job.dir / n for n in ("events.jsonl", "report.json", "report.html"))):
+    for path in job.output, *(job.dir / n for n in ("events.jsonl", "report.json", "report.html")):
         assert all(f"{words} [email]***" in path.read_text()
                    for words in ("last words", "bad rows", "too long")), path
 
