@@ -130,7 +130,7 @@ int cli_load_spec(const char *verb, struct job *job, const char *file, const str
 /* Warns on stderr if a partition's name suggests GPUs, but the site requests none. */
 void cli_warn_of_unrequested_gpus(const char *verb, const struct job_spec *spec);
 
-/* Whether RUN is the folder of a login; then cli_remote prints the answer, and gives the exit code. */
+/* Whether RUN is the folder of a login. cli_remote prints the answer and gives the exit code. */
 bool cli_is_remote(const struct args *a);
 int cli_remote(const struct args *a, const struct msg_command *m);
 /* ERR_DENIED for the folder of a joined site or of a login. */

@@ -109,7 +109,7 @@ static int check_secret(const char *run_dir, const char *site, const char *secre
     size_t size;
     TRY(path_in(path, run_dir, "state/tokens/%s.sha256", site, err));
     if (fs_read_file(&fs_real, path, SHA256_HEX, &bytes, &size, err) < 0)
-        return refuse_token(site, "the token", " has already been used, or was revoked", err);
+        return refuse_token(site, "the token", " was revoked or has already been used", err);
     hash_of(secret, hash);
     for (size_t i = 0; i < SHA256_HEX - 1; i++)
         differs |= (uint8_t)(i < size ? ((const char *)bytes)[i] ^ hash[i] : 1);

@@ -51,14 +51,14 @@ def sign_again(certificate, authority, days):
 
 
 class Run:
-    def __init__(self, folder, gateway=False, **variables):
+    def __init__(self, folder, gateway=False, steps=100000, **variables):
         self.folder, self.dir = folder, folder / "run"
         port, self.metrics_port = harness.free_ports(2)
         address = f"127.0.0.1:{port}"
         way = {"door": "home"} if gateway else {"listen": address, "address": address}
         self.spec = harness.tiny_spec(
             folder, export=None, checkpoint={"every": "1000 steps"},
-            train={"steps": 2000, "batch": 16, "lanes": 4, "seed": 7, "deterministic": True,
+            train={"steps": steps, "batch": 16, "lanes": 4, "seed": 7, "deterministic": True,
                    "optimizer": {"name": "sgd", "lr": 0.02}},
             sites=[{"name": "home", "ps_shards": 1, **({"door": address} if gateway else {})},
                    {"name": "edge", "via": "join", "ps_shards": 1},

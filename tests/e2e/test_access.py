@@ -8,8 +8,18 @@ import subprocess
 
 import harness
 import pytest
-from access_runs import (LISTEN, SLOW, Run, ends_as_revoked, has_expired, openssl, reads_metrics,
-                         sign_again, sockets, spawn)
+from access_runs import (
+    LISTEN,
+    SLOW,
+    Run,
+    ends_as_revoked,
+    has_expired,
+    openssl,
+    reads_metrics,
+    sign_again,
+    sockets,
+    spawn,
+)
 
 COMMANDS = {"status": ["status"], "logs": ["logs"], "drain": ["drain", "--site", "edge"],
             "give up": ["drain", "--site", "edge", "--give-up"], "access": ["access"],
@@ -91,7 +101,7 @@ def test_each_action_with_each_kind_of_certificate(workspace, role):
             assert not has_expired(certificate)     # a command renews it
     assert found == {"valid": ALLOWED[role], "expired": ALLOWED[role] - {"metrics"},
                      "foreign": set(), "revoked": set(), "revoked and expired": set()}
-    for action in {"viewer": ["refused"], "owner": ["drained", "revoked"]}.get(role, []):
+    for action in {"viewer": ["refused"], "owner": ["stopped", "drained", "revoked"]}.get(role, []):
         assert any(f"{role} ({role}, key " in entry["who"] for entry in audited(run, action))
 
 
@@ -104,7 +114,7 @@ def server_answer(run, site):
 
 def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
     harness.driver("impostor")
-    run = Run(workspace)
+    run = Run(workspace, steps=4000)
     edge, other = run.join("edge"), run.join("other")
     key = (workspace / "edge/state/tls/own.key").read_text()
     assert not [file for file in run.dir.glob("state/tls/*.key") if file.read_text() == key]

@@ -1,4 +1,4 @@
-/* The access list. What decodes is encoded and decoded to the same entries, and a revocation holds. */
+/* The access list. Its entries survive a round trip, and a revocation holds. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,9 +1,14 @@
-"""A revocation in an own loop that waits forever for its sites, and after a takeover."""
+"""Revocations in own loops: with a hub, a takeover, several nodes and a recovery run."""
+import json
 import shutil
 
 import harness
 import pytest
+from access_runs import has_expired
+from cloud.node_rig import kill_node, start_node
+from second_runs import Pruned
 from takeover_runs import Lost
+from test_own_launchers import Job
 
 
 @pytest.mark.usefixtures("forked")
@@ -34,3 +39,60 @@ def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkey
     for process in (hub, cloud):
         job.ends(process)
     job.check_result()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("forked")
+def test_a_hub_keeps_the_checkpoint_that_only_a_revoked_site_has(workspace):
+    job = Lost(workspace, holds=(7,), checkpoint={"every": "2 steps"},
+               sync={"between": {"wait": "1m"}})
+    run, cluster = job.run(), job.join("cluster")
+    job.at(7, "cluster")
+    job.wait_for(lambda: harness.events(job.dir, "checkpoint"))
+    assert harness.viaduct("revoke", job.dir, "--site", "cluster").returncode == 0
+    job.ends(cluster, code=5)
+    job.release(7)
+    cloud = job.join("cloud")
+    job.wait_for(lambda: harness.events(job.dir, "site needed"))
+    assert harness.viaduct("token", job.dir, "--site", "cluster").returncode == 0
+    for process in (job.join("cluster"), cloud, run):
+        job.ends(process)
+    job.check_result()
+
+
+@pytest.mark.full
+def test_two_nodes_come_back_expired_and_are_revoked_together(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_CERTIFICATE_SECONDS", "6")
+    job = Job.with_edge(workspace, {}, {"nodes": 2, "ranks": 2}, (3, 6))
+    run = job.run()
+    job.wait_for(job.takes_joins)
+    nodes = [start_node(job, node) for node in (0, 1)]
+    job.ranks_at(3, 3)
+    for node in nodes:
+        kill_node(node)
+    job.wait_for(lambda: has_expired(workspace / "edge/state/tls/agent-edge.pem"))
+    nodes = [start_node(job, node) for node in (1, 0)]
+    job.release(3)
+    job.ranks_at(6, 3)
+    assert harness.viaduct("revoke", job.dir, "--site", "edge").returncode == 0
+    for node in nodes:
+        job.ends(node, code=5)
+    job.release(6)
+    job.ends(run)
+    assert harness.report(job.dir)["status"] == "completed"
+
+
+@pytest.mark.full
+def test_a_machine_has_one_key_for_both_runs_of_a_recovery(workspace):
+    job = Pruned.with_edge(workspace, {}, {}, ())
+    run = job.run()
+    job.wait_for(job.takes_joins)
+    joined = job.start("join", *job.way_in())
+    job.held(2, run)
+    entry, = json.loads(harness.viaduct("access", job.dir, "--json").stdout)["access"]
+    assert harness.viaduct("revoke", job.dir, "--key", entry["key"]).returncode == 0
+    job.ends(joined, code=5)
+    job.let_go()
+    job.ends(run)
+    assert harness.report(job.second)["status"] == "completed"
+    assert f"{entry['key']} site revoked" in (job.dir / "state/access").read_text()
