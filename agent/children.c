@@ -212,6 +212,8 @@ static void last_words_of_script(const struct child *k, const char *output, int 
         snprintf(out, size,
                  "its script ended with code 0 before the run was over; the script must call "
                  "viaduct.join and train until its loop ends by itself");
+    else if (k->owner->withholds_output)
+        snprintf(out, size, "its script ended with code %d; " SCRIPT_WITHHELD, code);
     else
         script_last_words(output, k->output_from, out, size);
 }
@@ -244,7 +246,7 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
     else if (signo > 0)
         snprintf(m.text, sizeof m.text, "killed by signal %d%s", signo,
                  process_signal_words(signo));
-    else if (is_world(k))
+    else if (is_world(k) && !c->withholds_output)
         last_words_of_world(path, m.text, sizeof m.text);
     if (signo <= 0 && !m.text[0] && is_script(k))
         last_words_of_script(k, path, code, m.text, sizeof m.text);

@@ -35,11 +35,12 @@ struct children {
     const char *run_dir, *site;
     /* how a rank's script is started; NULL: ranks are `viaduct worker` */
     const struct worker_command *worker;
-    struct secrets masks; /* for what scripts print */
-    bool private_output;  /* only the owner may read it, because it is masked a moment late */
-    struct spare *spare;  /* forks the ranks of a script; NULL: none */
-    const char *script;   /* its file; a rank that is started again runs what it has by then */
-    int64_t script_ns;    /* when it was changed last */
+    bool withholds_output; /* of that script from other sites: it may quote restricted samples */
+    struct secrets masks;  /* for what scripts print */
+    bool private_output;   /* only the owner may read it, because it is masked a moment late */
+    struct spare *spare;   /* forks the ranks of a script; NULL: none */
+    const char *script;    /* its file; a rank that is started again runs what it has by then */
+    int64_t script_ns;     /* when it was changed last */
     /* the run has failed: only scripts that have trained all steps are behind their loops for good
      * reason */
     bool run_failed;

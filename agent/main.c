@@ -180,6 +180,7 @@ static int take_over(struct agent *a, struct err *err)
                            .host = a->node,
                            .hosts = a->nodes,
                            .grace_s = a->script.grace_s,
+                           .withholds_output = job_site_has_restricted(&a->job.spec, a->site),
                            .cut_short = endings_cut_short,
                            .ended = agent_child_ended,
                            .arg = a};

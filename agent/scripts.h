@@ -22,4 +22,6 @@ uint64_t script_output_size(const char *path);
 /* Before a start: masks what the helpers of the last start have printed after its end. */
 void script_output_prepare(const char *path, const struct secrets *masks, bool only_for_owner);
 
+#define SCRIPT_WITHHELD "its output stays at that site, because it could quote a restricted source"
+
 #endif

@@ -131,6 +131,11 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     snprintf(output, sizeof output, "%s/output", r->folder);
     if (leg->life == LIFE_FIRST)
         scratch_remove(output);
+    char *sources = job_sources_override(r->spec, r->sites.name, r->sites.count);
+    if (!sources)
+        return err_set(err, ERR_USAGE,
+                       "this machine counts as site %s, which may read none of data.sources",
+                       job_home_site(r->spec));
     char *sites = assignment("sites", sites_of(r)),
          *orders = assignment("VIADUCT_REHEARSAL",
                               json_pack("{sssssisisi}", "folder", traces, "output", output, "life",
@@ -141,6 +146,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
                           "--dir",
                           run,
                           sites,
+                          sources,
                           "export=null",
                           "coordinator=null",
                           "train.batch=null",
@@ -157,6 +163,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
                                            .kind = PROGRAM_MPIRUN},
                           pid, err);
     free(sites);
+    free(sources);
     free(orders);
     return rc;
 }

@@ -166,6 +166,8 @@ struct core_config {
     uint64_t silence_ms;
     /* for the workers of a site to contribute; or WAIT_FOREVER_MS; 0: see core_hangs.c */
     uint64_t step_ms;
+    /* own loop: for each restricted source with `away: wait`, the sites that may read it; or 0 */
+    uint8_t source_sites[SITES_LIMIT];
     uint64_t wait_ms;         /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */

@@ -64,6 +64,9 @@ void own_committed(struct core *c, const struct record *r); /* also in a replay 
 bool own_has_lane(const struct core *c, unsigned site);
 bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link */
 bool own_can_spare(const struct core *c, unsigned site);
+/* It is the last site with a lane that may read a source for which the run waits. */
+bool own_holds_source(const struct core *c, unsigned site);
+uint64_t own_wait_ms(const struct core *c, unsigned site);
 void own_first_view(struct core *c);
 /* A visiting site's processes are gone. True: it has a lane, and keeps it for the wait. */
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site);

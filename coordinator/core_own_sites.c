@@ -48,11 +48,38 @@ bool own_can_spare(const struct core *c, unsigned site)
     return false;
 }
 
+bool own_holds_source(const struct core *c, unsigned site)
+{
+    unsigned lanes = 0;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        lanes |= (unsigned)own_has_lane(c, i) << i;
+    for (unsigned k = 0; k < ARRAY_LEN(c->config.source_sites); k++)
+        if ((c->config.source_sites[k] & lanes) == 1U << site)
+            return !own_closed(c);
+    return false;
+}
+
+uint64_t own_wait_ms(const struct core *c, unsigned site)
+{
+    return own_holds_source(c, site) ? WAIT_FOREVER_MS : c->config.wait_ms;
+}
+
+/* The run must not begin before such a site has joined. */
+static bool brings_source(const struct core *c, unsigned site)
+{
+    for (unsigned k = 0; k < ARRAY_LEN(c->config.source_sites); k++) {
+        unsigned sites = c->config.source_sites[k];
+        if (sites >> site & 1 && !(sites & ~(unsigned)c->config.placement.visiting))
+            return true;
+    }
+    return false;
+}
+
 void own_first_view(struct core *c)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
         if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
-            (has_hub(c) && c->own.with_state >> i & 1))
+            (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i))
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
 }
 
@@ -113,7 +140,7 @@ bool own_awaits_servers(const struct core *c)
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {
     bool starts = c->own.starting >> site & 1 && c->agent[site].joined;
-    return starts ? MAX(c->config.wait_ms, gang_ms(c)) : c->config.wait_ms;
+    return starts ? MAX(own_wait_ms(c, site), gang_ms(c)) : own_wait_ms(c, site);
 }
 
 static void name_away(struct core *c, struct core_out *out, unsigned site)
@@ -124,7 +151,12 @@ static void name_away(struct core *c, struct core_out *out, unsigned site)
     if (c->own.named >> site & 1 || c->own.away_ms[site] < after_ms)
         return;
     c->own.named |= (uint8_t)(1U << site);
-    if (c->config.wait_ms == WAIT_FOREVER_MS)
+    if (own_holds_source(c, site))
+        core_event(c, out, "waiting", who,
+                   "site %s is away; the others wait until it is back, because they may not read "
+                   "its data (data.sources[].away: wait)",
+                   c->plan.site_name[site]);
+    else if (c->config.wait_ms == WAIT_FOREVER_MS)
         core_event(c, out, "waiting", who,
                    "site %s is away; the others wait until it is back (sync.between.wait: forever)",
                    c->plan.site_name[site]);
@@ -178,7 +210,7 @@ struct site_wait core_site_wait(const struct core *c, unsigned site)
     }
     w.away = w.has_lane && !own_is_there(c, site);
     w.awaited = w.away || (w.has_lane && silence_lags(c, site)) || hub_awaited(c) >> site & 1;
-    if (w.away && own_can_spare(c, site) && c->config.wait_ms != WAIT_FOREVER_MS)
+    if (w.away && own_can_spare(c, site) && own_wait_ms(c, site) != WAIT_FOREVER_MS)
         w.left_ms = limit_ms(c, site) - MIN(limit_ms(c, site), c->own.away_ms[site]);
     return w;
 }

@@ -340,7 +340,8 @@ static bool judge_gap(struct core *c, struct core_out *out, int site, const stru
     name_process(c, g->shard, other);
     snprintf(why, sizeof why, "no data between %s and %s", one, other);
     bool awaited = c->plan.own && RULE_OWNWAIT && (site < 0 || own_has_lane(c, (unsigned)site));
-    uint64_t limit_ms = awaited ? MAX(aside_ms(c), c->config.wait_ms) : aside_ms(c);
+    uint64_t wait_ms = site < 0 ? c->config.wait_ms : own_wait_ms(c, (unsigned)site);
+    uint64_t limit_ms = awaited ? MAX(aside_ms(c), wait_ms) : aside_ms(c);
     if (site >= 0 && g->ms >= limit_ms && waited >= limit_ms)
         set_aside(c, out, (unsigned)site, g);
     else if (site < 0 && g->ms >= limit_ms && too_long(c, waited))

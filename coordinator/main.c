@@ -128,8 +128,7 @@ static int open_log(struct shell *s, struct err *err)
         spec->step_timeout_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->step_timeout_s * 1000ULL;
     s->config.silence_ms = spec->silence_s * 1000ULL;
     patience_set_crowded(job_has_large_site(spec));
-    s->config.wait_ms =
-        spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
+    shell_set_waits(s);
     s->config.lr = learning_rate;
     s->config.lr_arg = &s->job.spec.optimizer;
     s->config.tensor = name_tensor;

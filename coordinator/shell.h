@@ -457,7 +457,8 @@ bool shell_facts(struct shell *s, struct process_id from, const struct msg_notic
 /* Keys of the spec that the program of this rank does not follow. */
 void shell_tell_unused(struct shell *s, const struct msg_join *m);
 void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */
-void shell_own_checkpoint(struct shell *s);                         /* `saved`, from the core */
+void shell_set_waits(struct shell *s);      /* config.wait_ms and source_sites */
+void shell_own_checkpoint(struct shell *s); /* `saved`, from the core */
 uint64_t shell_saved_step(const struct shell *s);
 
 /* shell_report.c */

@@ -3,7 +3,35 @@
 #include <string.h>
 
 #include "base/patterns.h"
+#include "base/audit.h"
 #include "coordinator/shell.h"
+
+/* ---- data.sources ---- */
+void shell_set_waits(struct shell *s)
+{
+    const struct job_spec *spec = &s->job.spec;
+    s->config.wait_ms =
+        spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
+    _Static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");
+    for (uint32_t i = 0; i < spec->source_count; i++)
+        if (spec->sources[i].residency.count && spec->sources[i].away == AWAY_WAIT)
+            s->config.source_sites[i] = (uint8_t)job_source_sites(spec, &spec->sources[i]);
+}
+
+/* A rank sends this before it opens a source. Only names of the spec reach the audit log. */
+static bool is_source_read(struct shell *s, const char *site, const struct msg_notice *n)
+{
+    char who[AUDIT_WHO_BYTES];
+    if (!site || strcmp(n->kind, "same/read") != 0)
+        return false;
+    snprintf(who, sizeof who, "site %s", site);
+    const struct audit_entry entry = {
+        .action = AUDIT_READ, .who = who, .site = site, .text = n->text, .once = true};
+    for (uint32_t i = 0; i < s->job.spec.source_count; i++)
+        if (strcmp(s->job.spec.sources[i].name, n->text) == 0)
+            audit_note(s->run.path, &s->log, &entry);
+    return true;
+}
 
 /* ---- notices ---- */
 /* `viaduct run` finds notices in events.jsonl; a visitor has no such file of the run. */
@@ -27,6 +55,8 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     struct msg_notice masked = *m;
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
                                   patterns_mask_text(s->log.mask, masked.text), m->step};
+    if (is_source_read(s, notice.site, m))
+        return;
     if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
         return;
     shell_who(s, from, who);
@@ -59,6 +89,11 @@ void shell_own_event(struct shell *s, const struct core_action *a)
                                         "site needed",       "given up"};
     struct process_id who = a->u.event.who;
     struct msg_notice m = {.step = core_step(s->core)};
+    if (strcmp(a->u.event.kind, "waiting") == 0 && strstr(a->u.event.text, "(data.sources")) {
+        snprintf(m.kind, sizeof m.kind, "source_awaited");
+        snprintf(m.text, sizeof m.text, "%s", a->u.event.text);
+        shell_notice(s, who, &m);
+    }
     for (unsigned i = 0; i < ARRAY_LEN(kinds); i++) {
         if (strcmp(kinds[i], a->u.event.kind) != 0)
             continue;

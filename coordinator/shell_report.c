@@ -440,6 +440,7 @@ static void fill_own(struct shell *s, struct report *r)
     r->samples = current ? saved->samples : steps_samples(st);
     r->epochs = current ? saved->epochs : NAN;
     r->batch = saved->batch;
+    r->sources_json = saved->sources_json;
     r->have_ledger = saved->have_ledger;
     r->passes = saved->passes;
     r->missing = saved->missing;

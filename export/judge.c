@@ -60,8 +60,6 @@ static int judge_on_training_data(const struct stage *s, struct verdict *v, stru
     const struct job_spec *spec = &s->job.spec;
     const struct model_config *c = &s->model.config;
     struct dataset d;
-    if (spec->site_count && !spec->sites[0].reads_data)
-        return err_set(err, ERR_USAGE, "data.residency keeps the training data from this site");
     TRY(dataset_open_idx(&d, spec->train.images, spec->train.labels, c->channels, c->height,
                          c->width, c->classes, err));
     struct dataset some = d;
@@ -203,6 +201,8 @@ int judge_store_evaluation(struct stage *s, struct err *err)
     struct page p = {0};
     uint32_t count = (uint32_t)MIN(d->count, (uint64_t)MAX(STORED_BYTES / d->sample_bytes, 1u));
     const uint32_t dims[] = {count, d->channels, d->height, d->width};
+    if (s->job.spec.residency.count) /* they would go to registries, stores and servers */
+        return 0;
     TRY(path_in(s->attempt_dir, "evaluation", dir, err));
     TRY(fs_mkdirs(&fs_real, dir, err));
     struct sha256 *sum = sha256_new();

@@ -114,7 +114,7 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
 }
 
 /* Every member that the table of keys names below `path`: what the map says, else the default. */
-static void read_keys(const struct tree *map, const char *path, void *into)
+void read_keys(const struct tree *map, const char *path, void *into)
 {
     size_t length = strlen(path);
     for (const struct key *k = keys; k->path; k++) {
@@ -169,8 +169,7 @@ static void read_sites(struct job *job, const struct tree *root)
                                         .threads = 1,
                                         .gpus = GPUS_AUTO,
                                         .ps_shards = 0,
-                                        .nodes = 1,
-                                        .reads_data = true};
+                                        .nodes = 1};
         return;
     }
     s->site_count = MIN(list->count, (uint32_t)SITES_MAX);
@@ -179,7 +178,6 @@ static void read_sites(struct job *job, const struct tree *root)
         struct job_site *site = &s->sites[i];
         read_keys(t, "sites[]", site);
         site->name = site->name ? site->name : "";
-        site->reads_data = true;
         read_kubernetes(job, t, i);
         if (site->via == VIA_SLURM && site->door_address && !site->door)
             site->door = DOOR_OF_A_JOB;
@@ -348,38 +346,6 @@ static void check_servers(struct job *job, const struct tree *root)
                    "%u parameter servers over all sites; the maximum is %u", servers, SERVERS_MAX);
 }
 
-static void check_residency(struct job *job, const struct tree *root)
-{
-    const struct tree *list = tree_at(root, "data.residency");
-    const char *names[SITES_MAX];
-    struct job_spec *s = &job->spec;
-    if (!list || list->kind != TREE_LIST)
-        return;
-    for (uint32_t i = 0; i < s->site_count; i++) {
-        names[i] = s->sites[i].name;
-        s->sites[i].reads_data = false;
-    }
-    for (uint32_t k = 0; k < list->count; k++) {
-        bool known = false;
-        for (uint32_t i = 0; i < s->site_count; i++)
-            if (list->item[k]->kind == TREE_SCALAR &&
-                strcmp(list->item[k]->text, s->sites[i].name) == 0)
-                known = s->sites[i].reads_data = true;
-        if (!known && list->item[k]->kind == TREE_SCALAR) {
-            const char *near = nearest_name(list->item[k]->text, names, s->site_count);
-            problem_at(job, list->item[k], job_text(job, "data.residency[%u]", k),
-                       near ? job_text(job, "did you mean '%s'?", near) : NULL,
-                       "there is no site named '%.60s'", list->item[k]->text);
-        }
-    }
-    for (uint32_t i = 0; i < s->site_count; i++)
-        if (!s->sites[i].reads_data)
-            problem_at(job, list, "data.residency", NULL,
-                       "site '%s' may not read the data, so its ranks cannot train; this version "
-                       "does not support ranks without data",
-                       s->sites[i].name);
-}
-
 /* ---- the rest ---- */
 static void read_model(struct job *job, const struct tree *root)
 {
@@ -470,11 +436,6 @@ static void read_export(struct job *job, const struct tree *root)
         problem_at(job, quantize, "export.quantize", NULL,
                    "quantization (%s) needs data.eval to check the accuracy",
                    line_of(job, quantize));
-    if (quantize && s->site_count && !s->sites[0].reads_data)
-        problem_at(job, quantize, "export.quantize", NULL,
-                   "quantization (%s) reads training images at the first site, but data.residency "
-                   "(%s) does not allow that",
-                   line_of(job, quantize), line_of(job, tree_at(root, "data.residency")));
 }
 
 static uint32_t slurm_nodes(const struct job_spec *s)
@@ -560,8 +521,8 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
         check_servers(job, root);
     check_nodes(job, root);
     read_slurm(job, tree_at(root, "sites"));
-    check_residency(job, root);
     read_export(job, root);
+    read_residency(job, root);
     if (!worker)
         read_model(job, root);
     check_optimizer(job, root);
@@ -576,6 +537,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
         check_data_files(job, root);
     if (!job->problems.errors) {
         warn_whole(job, root);
+        warn_residency(job, root);
         resolve_text(job);
     }
 }

@@ -41,6 +41,11 @@ void read_serve(struct job *job, const struct tree *root);
 /* check_joined.c. The first makes a site with `via: kubernetes` a joined one. */
 void read_kubernetes(struct job *job, const struct tree *site, uint32_t index);
 void check_joined_sites(struct job *job, const struct tree *root);
+/* residency.c. Whether `data` beside `worker` is about residency; then only `sources` may be. */
+bool residency_of_script(struct job *job, const struct tree *data);
+void read_residency(struct job *job, const struct tree *root); /* after sites and export */
+void warn_residency(struct job *job, const struct tree *root);
+void read_keys(const struct tree *map, const char *path, void *into); /* check.c */
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

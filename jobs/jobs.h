@@ -58,6 +58,19 @@ struct job_dataset {
     const char *images, *labels;
 }; /* format idx */
 
+#define SOURCES_MAX 8
+struct job_residency {
+    uint32_t count; /* 0: any site may read the data */
+    const char *site[SITES_MAX];
+};
+enum job_away { AWAY_WAIT, AWAY_SKIP };
+struct job_source { /* of data.sources */
+    const char *name;
+    double share;  /* relative to those of the others */
+    uint32_t away; /* enum job_away */
+    struct job_residency residency;
+};
+
 struct job_model {
     enum job_family family;
     uint32_t classes;
@@ -151,7 +164,6 @@ struct job_site {
     uint32_t ps_nodes;                         /* that have parameter servers; 0 counts as 1 */
     /* HOST:PORT of its front door, and as others see it; or NULL */
     const char *door, *door_address;
-    bool reads_data; /* named by data.residency */
     struct job_slurm slurm;
     struct job_kubernetes kubernetes;
 };
@@ -213,6 +225,9 @@ struct job_spec {
     struct job_model model; /* model, train, eval: only without worker.program */
     struct job_dataset train, eval;
     bool has_eval;
+    struct job_residency residency; /* of train and eval */
+    uint32_t source_count;          /* only with own_loop */
+    struct job_source sources[SOURCES_MAX];
     struct job_worker worker;
     /* `parallel: script`: the script owns its loop. epochs, steps and batch are then 0 unless the
      * spec says them, and lanes is site_count. */
@@ -403,6 +418,20 @@ int job_resume_trained(const struct job_spec *spec, const struct job_trained *t,
 
 /* Whether any key of train.optimizer differs from its default. */
 bool job_sets_optimizer(const struct job_spec *spec);
+
+/* ---- residency ---- */
+bool job_permits(const struct job_residency *r, const char *site);
+/* A bit for each site that has ranks and may read it. */
+unsigned job_source_sites(const struct job_spec *s, const struct job_source *source);
+/* Whether the output of that site's scripts could quote samples that must not leave it. */
+bool job_site_has_restricted(const struct job_spec *s, const char *site);
+/* A site that may not read the source, but has one run directory with a site that may; or NULL. */
+const char *job_source_shares_folder(const struct job_spec *s, const struct job_source *source);
+/* The site that the machine of `viaduct run` counts as. */
+const char *job_home_site(const struct job_spec *s);
+/* For a trial of an own loop with these sites on that machine: an override that leaves the sources
+ * which it may read; malloc. NULL: it may read none of them. */
+char *job_sources_override(const struct job_spec *s, const char *const *sites, unsigned site_count);
 
 /* ---- a script as a worker ---- */
 /* The script that runs as the ranks: `worker` of the spec, or what `run --worker` named

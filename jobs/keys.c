@@ -1,7 +1,6 @@
 #include "jobs/keys.h"
 
 #include <stddef.h>
-#include <string.h>
 
 #define BIG 1e15
 _Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
@@ -74,8 +73,25 @@ const struct key keys[] = {
      .doc = "IDX file of labels, plain or gzip"},
     {"data.augment", KEY_ENUM, CHOICES("none"), .fallback = "none",
      .doc = "augmentation of training samples"},
-    {"data.residency", KEY_LIST, 1, SITES_MAX, .doc = "sites that may read the data, default: all"},
+    {"data.residency", KEY_LIST, 1, SITES_MAX, SPEC_TEXTS(residency.site, residency.count),
+     .doc = "built-in models: sites that may read the data, default: all"},
     {"data.residency[]", KEY_NAME, .doc = "name of a site"},
+    {"data.sources", KEY_LIST, 1, SOURCES_MAX,
+     .doc = "with `parallel: script`: the data sets that `run.sources` mixes"},
+    {"data.sources[]", KEY_MAP, .doc = "one source"},
+    {"data.sources[].name", KEY_NAME, .required = true, IN(job_source, name),
+     .doc = "its name in `run.sources`"},
+    {"data.sources[].share", KEY_NUMBER, 0, 1e12, .exclusive_min = true, .required = true,
+     IN(job_source, share), .doc = "its part of each global batch, relative to the sum of shares"},
+    {"data.sources[].residency", KEY_LIST, 1, SITES_MAX, .field = FIELD_TEXTS,
+     .at = offsetof(struct job_source, residency.site),
+     .count_at = offsetof(struct job_source, residency.count),
+     .doc = "sites that may read it; default: it is not restricted"},
+    {"data.sources[].residency[]", KEY_NAME, .doc = "name of a site"},
+    {"data.sources[].away", KEY_ENUM, CHOICES("wait", "skip"), .fallback = "wait",
+     IN(job_source, away),
+     .doc = "when all those sites are away: wait without a limit, or train without this source "
+            "after `sync.between.wait`"},
 
     {"worker", KEY_MAP,
      .doc = "your own training script, instead of `model` and `data`; every rank of every site "
@@ -550,44 +566,3 @@ const struct key keys[] = {
     {"serve.clusters[].memory_mib", KEY_INT, 64, 1e7, .doc = "as serve.memory_mib"},
     {.path = NULL},
 };
-
-const struct key *key_find(const char *path)
-{
-    for (const struct key *k = keys; k->path; k++)
-        if (strcmp(k->path, path) == 0)
-            return k;
-    return NULL;
-}
-
-const char *key_last(const struct key *k)
-{
-    const char *dot = strrchr(k->path, '.');
-    return dot ? dot + 1 : k->path;
-}
-
-const struct key *key_chooser(const struct key *k)
-{
-    size_t above = (size_t)(key_last(k) - k->path);
-    const struct key *first = keys;
-    while (first->type != KEY_ENUM || (size_t)(key_last(first) - first->path) != above ||
-           strncmp(first->path, k->path, above) != 0)
-        first++;
-    return first;
-}
-
-unsigned key_children(const char *path, const struct key **out, unsigned max)
-{
-    unsigned n = 0;
-    size_t length = strlen(path);
-    for (const struct key *k = keys; k->path && n < max; k++) {
-        const char *rest = k->path;
-        if (length) {
-            if (strncmp(k->path, path, length) != 0 || k->path[length] != '.')
-                continue;
-            rest += length + 1;
-        }
-        if (!strchr(rest, '.') && !strstr(rest, "[]"))
-            out[n++] = k;
-    }
-    return n;
-}

@@ -286,6 +286,15 @@ static void add_worker(struct text *t, const struct job *job)
     add(t, "\n  grace: %us\n", w->grace_s);
 }
 
+static void add_sources(struct text *t, const struct job_spec *s)
+{
+    for (uint32_t i = 0; i < s->source_count; i++) {
+        add(t, "%s    - {", i ? "" : "data:\n  sources:\n");
+        add_keys(t, "data.sources[]", &s->sources[i], ", ");
+        add(t, "}\n");
+    }
+}
+
 static void add_site(struct text *t, const struct job_site *site, bool first)
 {
     struct job_site plain = *site; /* its door stands behind what Slurm is told */
@@ -402,6 +411,7 @@ void resolve_text(struct job *job)
     add(&t, "viaduct: v1\nname: %s%s%s\n", quote_of(s->name), s->name, quote_of(s->name));
     if (s->worker.program) {
         add_worker(&t, job);
+        add_sources(&t, s);
     } else {
         add(&t, "model: {");
         add_keys(&t, "model", s, ", ");

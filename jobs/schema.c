@@ -26,7 +26,7 @@ static void print_children(FILE *out, const char *path, unsigned indent)
     }
     fprintf(out, "}, \"required\": [");
     for (unsigned i = 0, r = 0; i < n; i++)
-        if (children[i]->required && !children[i]->instead)
+        if (children[i]->required && !children[i]->instead && strcmp(path, "data") != 0)
             fprintf(out, "%s\"%s\"", r++ ? ", " : "", key_last(children[i]));
     fprintf(out, "]");
 }
@@ -147,15 +147,18 @@ static void print_key(FILE *out, const struct key *k, unsigned indent)
 static void print_instead(FILE *out)
 {
     const char *other = NULL;
-    char required[200] = "", null[200] = "", object[200] = "";
+    char required[200] = "", null[400] = "", object[200] = "";
     for (const struct key *k = keys; k->path; k++) {
         if (!k->instead)
             continue;
         const char *comma = other ? ", " : "";
         size_t r = strlen(required), n = strlen(null), o = strlen(object);
         snprintf(required + r, sizeof required - r, "%s\"%s\"", comma, k->path);
-        snprintf(null + n, sizeof null - n, "%s\"%s\": {\"type\": \"null\"}", comma, k->path);
-        snprintf(object + o, sizeof object - o, "%s\"%s\": {\"type\": \"object\"}", comma, k->path);
+        bool data = strcmp(k->path, "data") == 0; /* a script has only its `sources` */
+        snprintf(null + n, sizeof null - n, "%s\"%s\": {%s}", comma, k->path,
+                 data ? "\"required\": [\"sources\"], \"maxProperties\": 1" : "\"type\": \"null\"");
+        snprintf(object + o, sizeof object - o, "%s\"%s\": {\"type\": \"object\"%s}", comma,
+                 k->path, data ? ", \"required\": [\"train\"]" : "");
         other = k->instead;
     }
     fprintf(out,
@@ -175,6 +178,7 @@ void job_schema_print(FILE *out)
     fprintf(out, ",\n  {\"if\": {\"required\": [\"export\"], \"properties\": {\"export\": "
                  "{\"type\": \"object\", \"required\": [\"quantize\"], "
                  "\"properties\": {\"quantize\": {\"type\": \"object\"}}}}},\n"
-                 "  \"then\": {\"properties\": {\"data\": {\"required\": [\"eval\"], "
+                 "  \"then\": {\"properties\": {\"data\": {\"dependencies\": "
+                 "{\"train\": [\"eval\"]}, "
                  "\"properties\": {\"eval\": {\"type\": \"object\"}}}}}}]}\n");
 }

@@ -75,6 +75,8 @@ void job_follow_takeover(struct job *job, const struct job_spec *hub)
     s->silence_s = hub->silence_s;
     s->between.wait_s = hub->between.wait_s;
     s->checkpoint_replicas = hub->checkpoint_replicas;
+    for (uint32_t i = 0; i < MIN(s->source_count, hub->source_count); i++)
+        s->sources[i].away = hub->sources[i].away;
     s->has_export = hub->has_export;
     s->export_to = hub->export_to;
     s->quantize = hub->quantize;

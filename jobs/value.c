@@ -561,6 +561,11 @@ void check_map(struct job *job, const struct tree *t, const char *path, const ch
             if (!hint && (near || elsewhere))
                 hint = job_text(job, "did you mean '%s'?", near ? near : elsewhere);
             problem_at(job, t->key[i], child_path, hint, "unknown key '%.60s'", name);
+        } else if (replaced_by(k, t) && strcmp(k->path, "data") == 0 &&
+                   residency_of_script(job, t->item[i])) {
+            const struct tree *sources = tree_get(t->item[i], "sources");
+            if (sources)
+                check_value(job, key_find("data.sources"), sources, "data.sources");
         } else if (replaced_by(k, t)) {
             if (!tree_is_null(t->item[i]))
                 problem_at(job, t->key[i], child_path, NULL,

@@ -19,6 +19,22 @@ static void print_given(FILE *f, const char *before, double value)
     fprintf(f, "%s%s", before, value > 0 ? number : "null");
 }
 
+static void print_sources(FILE *f, const struct job_spec *s)
+{
+    for (uint32_t i = 0; i < s->source_count; i++) {
+        const struct job_source *one = &s->sources[i];
+        fprintf(f, "%s{\"name\": \"%s\", \"waits\": %s, \"residency\": [",
+                i ? ", " : ", \"sources\": [", one->name,
+                one->away == AWAY_WAIT ? "true" : "false");
+        for (uint32_t k = 0; k < one->residency.count; k++)
+            fprintf(f, "%s\"%s\"", k ? ", " : "", one->residency.site[k]);
+        print_given(f, "], \"share\": ", one->share);
+        fputc('}', f);
+    }
+    if (s->source_count)
+        fprintf(f, "], \"home\": \"%s\"", job_home_site(s));
+}
+
 char *loop_settings(const struct job_spec *s)
 {
     char *text = NULL, lr[NUMBER_TEXT_BYTES], momentum[NUMBER_TEXT_BYTES];
@@ -47,7 +63,9 @@ char *loop_settings(const struct job_spec *s)
     print_given(f, "}, \"train\": {\"batch\": ", s->batch);
     print_given(f, ", \"epochs\": ", s->epochs);
     print_given(f, ", \"steps\": ", (double)s->steps);
-    fputs("}}", f);
+    fputc('}', f);
+    print_sources(f, s);
+    fputc('}', f);
     CHECK(fclose(f) == 0);
     return text;
 }

@@ -358,6 +358,11 @@ function results() {
   if (R.recovery) fact('Recovery run', h('a', { href: 'recovery/report.html' }, 'its page has the candidates'), R.recovery.status ? ` (${R.recovery.status})` : '');
   const l = R.ledger;
   if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled`);
+  for (const s of R.sources || []) {
+    const sites = Object.entries(s.sites || {}).map(([site, samples]) => `${grouped(samples)} at ${site}`);
+    fact(`Source ${s.name}`, `${grouped(s.samples)} samples`, sites.length ? `: ${sites.join(', ')}` : '',
+      s.batches_without ? `; away for ${plural(s.batches_without, 'batch', 'batches')}` : '');
+  }
   if (R.checkpoint) {
     fact('Checkpoint', h('span', { class: 'mono' }, R.checkpoint.path), ` (step ${grouped(R.checkpoint.step)})`);
     const sites = R.checkpoint.verified_sites || [];

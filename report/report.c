@@ -321,6 +321,9 @@ bool summary_read(const char *script_json, struct summary *out)
                             .passes = count_at(ledger, "passes"),
                             .missing = count_at(ledger, "missing"),
                             .duplicated = count_at(ledger, "duplicated")};
+    const json_t *sources = json_object_get(all, "sources");
+    if (json_is_array(sources)) /* one that is cut off does not load */
+        json_dumpb(sources, out->sources_json, sizeof out->sources_json - 1, JSON_COMPACT);
     json_decref(script);
     return out->have;
 }
@@ -429,6 +432,8 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
     json_object_set_new(all, "weights_sha256", from_result(result, "weights_sha256"));
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "ledger", ledger_of(r));
+    if (r->sources_json && *r->sources_json)
+        json_object_set_new(all, "sources", json_loads(r->sources_json, 0, NULL));
     json_object_set(all, "restarts", b->list);
     if (json_object_size(b->omitted))
         json_object_set(all, "restarts_omitted", b->omitted);

@@ -41,6 +41,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
     bool own;
     uint64_t batch;               /* own: global; 0: null */
+    const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */
 };
 
@@ -56,6 +57,7 @@ struct summary {
     uint64_t steps, samples, batch; /* 0: not known */
     double epochs;                  /* NAN: not known */
     uint64_t passes, missing, duplicated;
+    char sources_json[8192]; /* an array with the counts of data.sources, or empty */
 };
 /* script_json: of a manifest, or NULL. Returns out->have. */
 bool summary_read(const char *script_json, struct summary *out);

@@ -81,7 +81,8 @@ static void print_resources(FILE *out, const struct job_site *site)
 }
 
 /* jobs/check_joined.c allows no character in image, volume, mount or memory that JSON escapes. */
-static void print_container(FILE *out, const struct job_site *site, const char *name)
+static void print_container(FILE *out, const struct job_site *site, const char *name,
+                            bool restricted)
 {
     const struct job_kubernetes *k = &site->kubernetes;
     fprintf(out,
@@ -102,12 +103,13 @@ static void print_container(FILE *out, const struct job_site *site, const char *
           out);
     print_resources(out, site);
     fprintf(out,
-            "     \"terminationMessagePolicy\": \"FallbackToLogsOnError\",\n"
+            "     \"terminationMessagePolicy\": \"%s\",\n"
             "     \"volumeMounts\": [{\"name\": \"data\", \"mountPath\": \"%s\"},\n"
             "      {\"name\": \"shm\", \"mountPath\": \"/dev/shm\"},\n"
             "      {\"name\": \"token\", \"mountPath\": \"" TOKEN_FOLDER "\", \"readOnly\": true}]"
             "}],\n",
-            k->mount);
+            /* The run reads that message, and a pod's last lines may quote a sample. */
+            restricted ? "File" : "FallbackToLogsOnError", k->mount);
 }
 
 /* Exit codes of `viaduct join`: 143 follows SIGTERM. The others would come again. */
@@ -137,7 +139,7 @@ void kubernetes_print_job(FILE *out, const struct job_spec *spec, unsigned site,
             "\"terminationGracePeriodSeconds\": %llu,\n"
             "    \"automountServiceAccountToken\": false, \"enableServiceLinks\": false,\n",
             (unsigned long long)spec->worker.grace_s + LEAVE_S);
-    print_container(out, s, name);
+    print_container(out, s, name, job_site_has_restricted(spec, s->name));
     fprintf(out,
             "    \"volumes\": [{\"name\": \"data\", \"persistentVolumeClaim\": {\"claimName\": "
             "\"%s\"}},\n"

@@ -232,11 +232,19 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
 static int outdate_sites(const char *dir, const struct job_spec *spec, const char *changes,
                          struct err *err)
 {
-    static const char *const read_by_sites[] = {
-        "  worker.args",          "  worker.env",           "  worker.program",
-        "  worker.python",        " has a new value",       "  train.",
-        "  checkpoint.",          "  sync.between.outer",   "  sync.between.codec",
-        "  sync.between.density", "  sync.between.overlap", "  log"};
+    static const char *const read_by_sites[] = {"  worker.args",
+                                                "  worker.env",
+                                                "  worker.program",
+                                                "  worker.python",
+                                                " has a new value",
+                                                "  train.",
+                                                "  checkpoint.",
+                                                "  sync.between.outer",
+                                                "  sync.between.codec",
+                                                "  sync.between.density",
+                                                "  sync.between.overlap",
+                                                "  log",
+                                                "  data"};
     bool matters = false;
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);

@@ -2,6 +2,7 @@
  * `viaduct run` in it, and lets the site change over. The same command continues after a kill. */
 #include <dirent.h>
 #include <errno.h>
+#include <fnmatch.h>
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
@@ -69,6 +70,8 @@ static bool may_change(const char *override)
     for (unsigned i = 0; i < ARRAY_LEN(keys); i++)
         if (strncmp(override, keys[i], strlen(keys[i])) == 0)
             return true;
+    if (fnmatch("data.sources.[0-9].away=*", override, 0) == 0)
+        return true;
     return strncmp(override, "sites.", site_bytes - 1) == 0 && strlen(override) > site_bytes &&
            strncmp(override + site_bytes, ".ps_", strlen(".ps_")) == 0;
 }
@@ -79,7 +82,7 @@ static int check_overrides(const struct takeover_request *q, struct err *err)
         if (!may_change(q->overrides[i]))
             return err_set(err, ERR_USAGE,
                            "%.*s: a takeover can change only export, serve, coordinator.*, "
-                           "sites.N.ps_shards and sync.between.wait",
+                           "data.sources.N.away, sites.N.ps_shards and sync.between.wait",
                            (int)strcspn(q->overrides[i], "="), q->overrides[i]);
     return 0;
 }

@@ -29,6 +29,8 @@ OWN_LOOP = ("The new interface, viaduct.join(model, state=...), trains such a sc
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
 GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
 GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")
+WITHHELD = ("its text stays in the worker's output at that site, because it could quote a "
+            "restricted source")
 TAIL_BYTES = 2000
 PRINTED_ERROR = re.compile(r"^(?:[\w.]*(?:Error|Exception)): .*", re.MULTILINE)
 LOADER_DIED = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
@@ -93,6 +95,15 @@ def describe(kind: Type[BaseException], value: Optional[BaseException],
     return f"{text} ({os.path.basename(where[0][0])}:{where[0][1]})" if where else text
 
 
+def may_leave_site(value: Optional[BaseException]) -> bool:
+    """Whether its text surely quotes no data. A DataLoader adds lines of its process."""
+    return getattr(value, "may_leave_site", False) is True and "\n" not in str(value)
+
+
+def _without_text(kind: Type[BaseException], trace: Optional[TracebackType]) -> str:
+    return f"{kind.__name__}{describe(Exception, Exception(), trace)[len('Exception'):]}"
+
+
 def _output_size() -> int:
     with contextlib.suppress(OSError):
         return os.fstat(2).st_size      # a pipe has none
@@ -115,10 +126,11 @@ class Reporter:
     """Hears of exceptions that nobody catches, in any thread, while a run is joined."""
 
     def __init__(self, fail: Callable[[str, int], None],
-                 passes: Callable[[Optional[BaseException]], bool]) -> None:
+                 passes: Callable[[Optional[BaseException]], bool],
+                 withholds: bool = False) -> None:
         """passes(exception): it is no mistake of the script, and a new start of the ranks may well
-        go on."""
-        self._fail, self._passes = fail, passes
+        go on. withholds: the texts of exceptions must not leave the site."""
+        self._fail, self._passes, self._withholds = fail, passes, withholds
         self._hook, self._thread_hook = sys.excepthook, threading.excepthook
         self._interrupt = signal.SIG_DFL
         self._output_from = _output_size()
@@ -151,6 +163,7 @@ class Reporter:
         if uncaught is not None:
             self._tell(type(uncaught), uncaught, uncaught.__traceback__)
         elif printed:
+            printed = f"an error was printed ({WITHHELD})" if self._withholds else printed
             self._fail(f"{printed}; then {text}", UNKNOWN_CAUSE)
         else:
             self._fail(text, JOB_FAILED)
@@ -159,7 +172,9 @@ class Reporter:
               trace: Optional[TracebackType]) -> None:
         if not self.told:
             self.told = True
-            self._fail(describe(kind, value, trace, short=True), failure_code(value, trace))
+            hides = self._withholds and not may_leave_site(value)
+            self._fail(f"{_without_text(kind, trace)}; {WITHHELD}" if hides
+                       else describe(kind, value, trace, short=True), failure_code(value, trace))
 
     def _exit_if_passing(self, kind: Type[BaseException], value: Optional[BaseException],
                          trace: Optional[TracebackType]) -> None:

@@ -41,8 +41,8 @@ def versions() -> dict[str, str]:
             **{name: version for name, version in found.items() if version}}
 
 
-def script_files() -> dict[str, str]:
-    """Checksums of the script and of the modules in its folder that it has imported."""
+def script_paths() -> dict[str, str]:
+    """Of the script and of the modules in its folder that it has imported."""
     def file_of(module: object) -> str:
         path = getattr(module, "__dict__", {}).get("__file__")      # lazy modules stay unloaded
         return path if isinstance(path, str) else ""
@@ -57,8 +57,13 @@ def script_files() -> dict[str, str]:
         if path.startswith(folder) and path != main and path.endswith(".py") and (
                 "-packages" not in path[len(folder):] and name.partition(".")[0] != "viaduct"):
             paths[path[len(folder):]] = path
+    return paths
+
+
+def script_files() -> dict[str, str]:
+    """Their checksums."""
     found = {}
-    for key, path in list(paths.items())[:FILES_MAX]:
+    for key, path in list(script_paths().items())[:FILES_MAX]:
         try:
             with open(path, "rb") as file:
                 found[key] = f"{zlib.crc32(b''.join(file.read().splitlines())):08x}"

@@ -6,6 +6,8 @@ import importlib
 import os
 from typing import Any, TypeVar, cast
 
+from .settings import refuse_sources
+
 T = TypeVar("T")
 # By the package and name of a base class: the module here whose adapt(trainer) changes it in place.
 ADAPTERS = {("transformers", "Trainer"): "hf_trainer"}
@@ -14,6 +16,7 @@ ADAPTERS = {("transformers", "Trainer"): "hf_trainer"}
 def in_run() -> bool:
     """Whether a run, its export or its plan has started this process."""
     if os.environ.get("VIADUCT_LOOP"):
+        refuse_sources()
         return True
     if os.environ.get("VIADUCT_RUN") or os.environ.get("VIADUCT_PHASE"):
         raise ValueError("viaduct.adapt and viaduct.Accelerator need the line `parallel: script` "

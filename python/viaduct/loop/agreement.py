@@ -11,6 +11,7 @@ from .. import data_survey, facts, first_values
 from ..metric_names import MetricNames
 from . import own_data, seeds
 from .link import Link
+from .mixture import Mixture
 from .recipe import LOOKAHEAD, Recipe
 from .steps import Steps
 from .watch import flat
@@ -39,6 +40,9 @@ class Agreement:
         """Before anything is restored, when the script has made its loaders and named its state."""
         steps = self._steps
         for number in range(self._surveyed, min(len(steps.loaders), LOADERS_MAX)):
+            if isinstance(loader := steps.loaders[number], Mixture):
+                loader.survey(self._notice)
+                continue
             self._check_options(steps.loaders[number].recipe)
             if data_survey.is_wanted():
                 self._survey(number, steps.loaders[number].recipe)

@@ -38,7 +38,7 @@ class Codes:
         return chunks
 
     @torch.no_grad()
-    def add_up(self, exchanges: Exchanges, result: Sum, readers: Mapping[str, int],
+    def add_up(self, exchanges: Exchanges, result: Sum, readers: Mapping[str, float],
                names: Collection[str]) -> None:
         """Into the outboxes of the chunks. A site counts once for each of its `readers`."""
         for chunk in self._sums.own_chunks(names):

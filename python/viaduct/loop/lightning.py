@@ -19,7 +19,7 @@ from . import collectives, lightning_state
 from .lightning_fit import Fit, hooks_of
 from .recipe import nested
 from .run import Run
-from .settings import rehearsal_folder
+from .settings import refuse_sources, rehearsal_folder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 TUNE_BEFORE = "It trains and then rewinds. Find the value without this strategy, and set it."
@@ -38,6 +38,7 @@ def strategy(*, state: Mapping[str, Any] | None = None, export: Mapping[str, Any
     export   the arguments of run.export
     package  "lightning.pytorch" or "pytorch_lightning"; by default the first that is imported
     """
+    refuse_sources()
     package = package or next((name for name in PACKAGES if name in sys.modules), PACKAGES[0])
     if package not in PACKAGES:
         raise ValueError(f"LightningStrategy: package must be one of {PACKAGES}.")

@@ -14,11 +14,12 @@ import torch
 
 from .dealing import DataError, Json
 from .indexed import IndexedFeed
+from .mixed import MixedFeed
 from .recipe import UNSET, Recipe, recipe_of
 from .sharded import ShardedFeed
 from .streams import StreamFeed
 
-Feed = Union[IndexedFeed, StreamFeed, ShardedFeed]
+Feed = Union[IndexedFeed, StreamFeed, ShardedFeed, MixedFeed]
 SHARDS = "checksum of the shards' names, order and seed"
 
 
@@ -277,6 +278,10 @@ class Loader:
 
     def ledger(self) -> Json | None:
         return self._book.ledger()
+
+    def summary(self) -> dict[str, Json]:
+        """What it adds to the report."""
+        return {}
 
     def _data(self) -> dict[str, Json]:
         """What a resume must not change."""

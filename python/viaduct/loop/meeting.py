@@ -44,7 +44,8 @@ def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
                            "its newest token and the same --dir, which has its checkpoints.")
     if first != spec:
         raise RuntimeError("this site has another seed, sync.between or checkpoint.every than the "
-                           "run has now. Join again with a new token and a new --dir.")
+                           "run has now, or other data.sources. Join again with a new token and "
+                           "a new --dir.")
 
 
 def _hear_back(result: Sum) -> None:
@@ -72,8 +73,12 @@ class Meeting:
         journal = exchanges.begin(
             f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
         version = exchanges.version
-        own = exchanges.stored(version - 1).notes.get(self._settings.site)
+        notes = exchanges.stored(version - 1).notes
+        own = notes.get(self._settings.site)
         took_part = own is not None and own.kind != MEET
+        averaged = [site for site, note in notes.items() if note.kind == "average"]
+        if averaged and self._settings.awaited_source(averaged):
+            took_part = False       # no site applies that sum, so all meet
         slot = recovery.slot_to_resume(keeper.slots, exchanges.link.generation, journal, version,
                                        took_part)
         if slot is not None:

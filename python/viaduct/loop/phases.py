@@ -14,6 +14,8 @@ import torch
 
 from . import settings
 from .batches import Feeds
+from .mixing import SourceError
+from .mixture import Mixture, Openers
 from .position import EPOCHS
 from .run import Run
 from .steps import Steps
@@ -47,6 +49,19 @@ class ShortRun(Run):
         self._feeds = _Feeds(self._steps, self)
         # Other sites are missing from the global batch, so the spec's cannot be compared.
         self._settings = settings.from_environment()._replace(batch=None)
+
+    def _permits(self, source: settings.DataSource) -> bool:
+        return source.permits(self._settings.home)
+
+    def _readable(self) -> list[settings.DataSource]:
+        return [each._replace(residency=()) for each in self._settings.sources
+                if self._permits(each)]
+
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+        if not self._readable():
+            raise SourceError(f"this machine counts as site {self._settings.home}, which may read "
+                              "none of data.sources.")
+        return Mixture(self._feeds, self._readable(), openers, epoch_batches, **options)
 
     def step_begins(self) -> None:
         """Called at each boundary."""

@@ -25,8 +25,10 @@ from .boxes import canonical_name, local, unwrap
 from .checkpoints import Checkpoints
 from .inventory import Inventory
 from .loader import Loader
+from .mixture import Mixture, Openers
 from .phases import ShortRun
 from .phases_call import Call
+from .settings import DataSource
 from .site import Site
 from .state import State
 from .tensor_file import SAFETENSORS, memory_of, row_major
@@ -48,6 +50,19 @@ class OneReader:
 
     def agree(self, value: Any) -> dict[str, Any]:
         return {self.reader: value}
+
+
+class _StandIn:
+    """For restricted sources: the samples of run.export(eval=...), which may be called later."""
+
+    def __init__(self, run: ExportRun) -> None:
+        self._run = run
+
+    def __len__(self) -> int:
+        return JUDGED
+
+    def __getitem__(self, index: int) -> Any:
+        return self._run.data[index % len(self._run.data)]
 
 
 def set_stance(stance: str) -> None:
@@ -94,6 +109,36 @@ class ExportRun(ShortRun):
             self.batch_size = getattr(loader, "batch_size", None) or 1
             self.collate = getattr(loader, "collate_fn", None)
         return super().batches(loader)
+
+    def _permits(self, source: DataSource) -> bool:
+        """What the export writes goes to registries, stores and servers."""
+        return not source.residency
+
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+        sources = self._readable()
+        mixture = Mixture(self._feeds, sources or [DataSource("eval")],
+                          openers if sources else {"eval": lambda: _StandIn(self)}, epoch_batches,
+                          **options)
+        self.batch_size, self.collate = options["batch_size"], mixture.collate_fn
+        if sources:
+            self._draw_from(mixture.data_of(max(sources, key=lambda each: each.share).name))
+        return mixture
+
+    def _draw_from(self, data: Any) -> None:
+        self.source = Loader(OneReader(), data, self.batch_size, collate_fn=self.collate)
+        self.data = None if self.source.recipe.is_stream else data
+
+    def _check_sources(self) -> None:
+        super()._check_sources()
+        if self._mixture is None or self.source is not None:
+            return
+        if not self.runs_model:
+            self.finish()
+        if not is_indexed(self.options.get("eval")):
+            raise ExportError("all of data.sources are restricted, so the export has no samples. "
+                              "Give it a data set that may leave the site: run.export(eval=data). "
+                              "Or export only the weights: export.to=[safetensors]")
+        self._draw_from(self.options["eval"])
 
     def delivered(self, batch: Any) -> None:
         self._batch = batch

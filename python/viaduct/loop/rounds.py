@@ -105,7 +105,7 @@ class Rounds:
 
     def _apply(self, heard: Heard, last: bool) -> None:
         room = self.outer.room_for(heard.used)
-        self.outer.apply(self._team.mean(heard, room, len(heard.readers)), last)
+        self.outer.apply(self._team.mean(heard, room, heard.total_weight), last)
         if not self.outer.steps:        # else they would undo this site's newer ones
             self._steps.weights.take_buffers(heard)
 

@@ -18,11 +18,14 @@ from . import seeds
 from .agreement import Agreement
 from .batches import Feeds, RunLoader
 from .buffers import shares_by_default
+from .egress import Egress
 from .link import Link
 from .loader import Loader
+from .mixing import SourceError
+from .mixture import Mixture, Openers, check_openers
 from .position import EPOCHS, MANUAL, STEPS
 from .recipe import UNSET
-from .settings import Settings, check_agrees
+from .settings import DataSource, Settings, check_agrees
 from .site import Site, lost_peer
 from .steps import Steps
 
@@ -55,14 +58,18 @@ class Run:
         self._feeds = Feeds(self._steps)
         self._link: Link | None = None
         self._agreement: Agreement | None = None
+        self._mixture: Mixture | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
             self._link = self._steps.connect().link
             self._reporter = Reporter(self._fail,
-                                      lambda why: lost_peer(why) or ends_only_process(why))
+                                      lambda why: lost_peer(why) or ends_only_process(why),
+                                      settings.restricts)
             self._reporter.install()
             atexit.register(self._on_exit, os.getpid())
+            if any(source.residency for source in settings.sources):
+                self._steps.egress = Egress([*settings.sites, *(s.name for s in settings.sources)])
             self._steps.find_start()
             seeds.seed_apart(self.rank)
             self._agreement = Agreement(self._steps, self._link)
@@ -105,6 +112,7 @@ class Run:
 
         data: a data set, a stream, or a DataLoader. options: those of DataLoader.
         """
+        self._check_no_sources("run.loader")
         if self._steps.position.kind == EPOCHS:
             raise RuntimeError("run.loader(...) was called inside the loop. Call it once, before "
                                "the loop: each `for batch in loader` is the next pass.")
@@ -115,9 +123,61 @@ class Run:
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Iterates over a loader of the script's own. It, or its sampler, must be in `state`."""
+        self._check_no_sources("run.batches")
         if self._agreement:
             self._agreement.own_loader(loader, self.world_size)
         return self._feeds.own(loader)
+
+    def sources(self, openers: Openers, batch_size: int, shuffle: bool | None = None,
+                seed: int | None = None, *, epoch_batches: int | None = None,
+                shareable: Iterable[str] = (), **options: Any) -> Loader:
+        """Batches of data.sources, in the spec's shares. Outside a run the shares are equal.
+
+        openers        by name, a function that returns the data set or stream; it is called only
+                       at the sites that may read it
+        epoch_batches  ends each loop over the loader after so many; by default it does not end
+        shareable      entries of `state` that never hold a sample
+        options        collate_fn, and those of DataLoader about workers
+        """
+        if self._steps.loaders or self._steps.position.loop:
+            raise SourceError("call run.sources once, before the loop, and without run.loader.")
+        # A rehearsal has only the sources of its machine.
+        check_openers(openers, self._settings.sources, not self.site or bool(
+            self._settings.sources and self._steps.rehearsal))
+        if self._steps.egress:
+            self._steps.egress.shareable.update(shareable)
+        self._mixture = self._mix(openers, epoch_batches, batch_size=batch_size, shuffle=shuffle,
+                                  seed=seed, **options)
+        self._steps.loaders.append(self._mixture)
+        return self._mixture
+
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+        sources = self._settings.sources or [DataSource(name) for name in openers]
+        return Mixture(self._feeds, sources, openers, epoch_batches, **options)
+
+    def may_read(self, source: str) -> bool:
+        """Whether this process may open that source, for example to validate on it."""
+        for each in self._settings.sources:
+            if each.name == source:
+                return self._permits(each)
+        if self.site and not self._steps.rehearsal:
+            raise ValueError(f"run.may_read: data.sources of the spec has no '{source}'.")
+        return not self.site
+
+    def _permits(self, source: DataSource) -> bool:
+        return source.permits(self.site)
+
+    def _check_no_sources(self, call: str) -> None:
+        if self._settings.sources or self._mixture is not None:
+            raise SourceError(f"{call} would ignore the residency and the shares of data.sources. "
+                              "Train with run.sources(...), and evaluate with a DataLoader.")
+
+    def _check_sources(self) -> None:
+        if self._settings.sources and self._mixture is None:
+            raise SourceError("the spec has data.sources, but the script has not called "
+                              "run.sources(...) before its loop. See docs/manual/residency.md.")
+        if self._steps.egress:
+            self._steps.egress.check_state(self.state)
 
     # ---- the loop ----
     def epochs(self, count: int) -> Iterator[int]:
@@ -153,6 +213,7 @@ class Run:
         if position.kind == MANUAL:
             self._check_averaged()
         else:
+            self._check_sources()
             for key in ("steps", "epochs"):
                 check_agrees(key, getattr(self._settings, key), None, "has a framework's loop")
             if self._agreement:
@@ -177,6 +238,7 @@ class Run:
 
     def _indices(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
+        self._check_sources()
         steps, position = self._steps, self._steps.position
         steps.end_step()
         if not self.resumed:
@@ -240,6 +302,8 @@ class Run:
         if self._link:
             self._link.progress()
         self._feeds.check_average()
+        if self._mixture is not None:
+            self._mixture.check_used()
         if steps.rehearsal:
             steps.rehearsal.averages(None if loss is None else _number(loss))
         steps.weights.average(only, amount)
@@ -256,6 +320,8 @@ class Run:
         position = self._steps.position
         if position.goal:
             return list(position.recall())
+        if self._steps.egress:
+            self._steps.egress.check_texts("run.gather", value)
         heard = self._steps.exchange("gather", {"value": value}, b"", {}, True)
         return list(position.note([said.get("value") for said in heard.readers.values()]))
 
@@ -282,6 +348,8 @@ class Run:
                 warnings.warn("run.log was called after run.leave(), when the run is over. Call it "
                               "before.", stacklevel=2)
             return
+        if steps.egress:
+            steps.egress.check_texts("run.log", list(values))
         for name, value in values.items():
             if name == "loss" and not steps.due:
                 steps.tally.add_loss(_number(value), 1.0)

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Collection
 from typing import NamedTuple
 
 
@@ -13,6 +14,18 @@ class LocalSteps(NamedTuple):
     growth: int
     lr: float
     momentum: float
+
+
+class DataSource(NamedTuple):
+    """An entry of data.sources."""
+
+    name: str
+    share: float = 1.0
+    residency: tuple[str, ...] = ()     # empty: it is not restricted
+    waits: bool = True                  # the run makes no step without it
+
+    def permits(self, site: str) -> bool:
+        return not self.residency or site in self.residency
 
 
 class Settings(NamedTuple):
@@ -34,17 +47,29 @@ class Settings(NamedTuple):
     overlap: int = 0
     density: float = 0.0            # of the codec top-k
     hub: bool = False               # the first site has no ranks
+    sources: tuple[DataSource, ...] = ()
+    home: str = ""                  # with sources: the site of the machine that starts the run
+
+    @property
+    def restricts(self) -> bool:
+        """Whether this site may read a source that must not leave it."""
+        return any(self.site in source.residency for source in self.sources)
 
     @property
     def across(self) -> bool:
         """Whether several sites may train."""
         return len(self.sites) - self.hub > 1
 
+    def awaited_source(self, sites: Collection[str]) -> str:
+        """One with `away: wait` that none of these sites may read; or nothing."""
+        return next((source.name for source in self.sources
+                     if source.waits and not any(map(source.permits, sites))), "")
+
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
         late = [self.overlap, self.density] if self.overlap or self.density else []
         return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
-                           self.local, *late])
+                           self.local, *late, *self.sources])
 
 
 def from_environment() -> Settings:
@@ -61,7 +86,18 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
-                    hub=said.get("ranks", [1])[0] == 0)
+                    hub=said.get("ranks", [1])[0] == 0, home=said.get("home", ""),
+                    sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),
+                                             each["waits"]) for each in said.get("sources", ())))
+
+
+def refuse_sources() -> None:
+    """For the adapter of a framework, which opens its data at every site."""
+    if "sources" in json.loads(os.environ.get("VIADUCT_LOOP") or "{}"):
+        from .mixing import SourceError
+        raise SourceError("data.sources needs a loop of your own with run.sources(...). A "
+                          "framework opens its data at every site, and may keep samples in its "
+                          "state. See docs/manual/residency.md.")
 
 
 def rehearsal_folder() -> str | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..errors import EXIT_AGAIN, WITHHELD, exit_now, may_leave_site
 from . import drift, origin
 from .codes import CODED
 from .dealing import DataError
@@ -19,6 +20,7 @@ from .late_outer import LateOuter
 from .link import Totals
 from .loader import Loader
 from .meeting import Meeting, Members, Outcome
+from .mixing import SourceError
 from .notes import LEAVE, Note
 from .position import EPOCHS, Position
 from .recovery import Label
@@ -32,6 +34,7 @@ from .watch import draws, flat
 from .weights import Weights
 
 if TYPE_CHECKING:
+    from .egress import Egress
     from .rehearsal import Rehearsal
 
 COMMITS_SAMPLES = ("average", "merge", CODED)
@@ -73,6 +76,7 @@ class Steps:
         self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
         self.keeper: Keeper | None = None
         self.rehearsal: Rehearsal | None = None
+        self.egress: Egress | None = None
         self.expected_steps: int | None = None
         self.averaged = False       # since the step began
         self.due = True             # a boundary must come before the next batch
@@ -155,7 +159,8 @@ class Steps:
         except DataError as why:
             label, met, _ = self._start
             if self.team.exchanges and label and met and self.progress.step == label["step"]:
-                self.team.exchanges.link.fail(f"site {self.settings.site}: {why}", WRONG_REQUEST)
+                text = why if not self.settings.restricts or may_leave_site(why) else WITHHELD
+                self.team.exchanges.link.fail(f"site {self.settings.site}: {text}", WRONG_REQUEST)
             raise
 
     def _tell_copies(self) -> None:
@@ -220,9 +225,24 @@ class Steps:
             self.keeper.committed()
         self.progress.newcomers |= heard.newcomers
         if between_sites and given.note.kind in COMMITS_SAMPLES:
+            self._check_sources(heard)
             self.progress.save_asked |= any("save" in each for each in heard.readers.values())
             self.progress.samples += sum(each["taken"] for each in heard.readers.values())
         return heard
+
+    def _check_sources(self, heard: Heard) -> None:
+        """The coordinator waits for their sites. But one that is back without its seals can only
+        ask for a meeting. A synchronous step is then repeated after that meeting."""
+        source = self.settings.awaited_source(heard.sites)
+        if source and not heard.newcomers:
+            raise SourceError(f"no site that may read source '{source}' takes part any more. "
+                              "Resume the run when one is back, or set `away: skip` for it.")
+        if source and not self.settings.local:
+            print(f"viaduct: starts again: the step is repeated with source '{source}'", flush=True)
+            exit_now(EXIT_AGAIN)
+        if source:
+            self.notice("source_away", f"this round of local steps lacks source '{source}', "
+                        "because its site has lost those steps. Their samples are dealt again")
 
     def _totals(self, last: bool = False) -> Totals:
         sealed = self.keeper.newest if self.keeper else None
@@ -366,6 +386,8 @@ class Steps:
 
     def _capture(self, thorough: bool = False) -> Any:
         outer, watch = self.weights.outer, self.weights.watch
+        if self.egress:
+            self.egress.check_state(self.named)
         snapshot = self.state.capture({
             "who": self._who(), "progress": dict(vars(self.progress)),
             "tally": dict(vars(self.tally)), "batches": dict(self.open_batches),
@@ -390,7 +412,8 @@ class Steps:
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
                             "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
-                            "samples": progress.samples if ledger else None}}
+                            "samples": progress.samples if ledger else None,
+                            **(self.loaders[0].summary() if self.loaders else {})}}
 
     def _seal(self, final: bool = False, thorough: bool = False) -> None:
         assert self.keeper and self.team.exchanges

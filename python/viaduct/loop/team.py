@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from . import notes, wire_proof
+from . import notes, shares, wire_proof
 from .codes import CODED, Codes
 from .exchanges import Exchanges, Sum
 from .link import Totals
@@ -21,6 +21,7 @@ from .site import Site
 from .sums import Sums
 
 Tensors = Mapping[str, torch.Tensor]
+WEIGHTED = ("average", "merge", CODED)      # kinds whose sums have the shares of data.sources
 # What the script does when it makes an exchange of each kind.
 CALLS = {"first": "calls run.average()", "average": "calls run.average()",
          "gather": "calls run.mean() or run.gather()", "agree": "asks for a batch",
@@ -37,6 +38,14 @@ class Heard(NamedTuple):
     used: list[str]                         # parameters for which somebody gave a value
     sum: Sum | None                      # None: the values have not left this site
     newcomers: bool = False                 # some site waits for a meeting
+
+    def weight(self, reader: str) -> float:
+        """In the sum. Only the shares of data.sources make it other than 1."""
+        return float(self.sites[reader.rpartition("/")[0]].said.get("weight", 1))
+
+    @property
+    def total_weight(self) -> float:
+        return sum(map(self.weight, self.readers))
 
 
 class Given(NamedTuple):
@@ -65,7 +74,7 @@ class Team:
         """Collective."""
         self.site, self.name = site, settings.site
         self.sums = Sums(site, parameters, modules)
-        self.across = settings.across
+        self.across, self._sources = settings.across, settings.sources
         self.exchanges: Exchanges | None = None
         self.codes = Codes(self.sums, settings.density) if settings.density else None
         self.reader = f"{self.name}/{site.data_rank}"
@@ -103,10 +112,14 @@ class Team:
         exchanges, readers = self.exchanges, note.said["readers"]
         while wire_proof.notices:
             exchanges.link.notice("gpu_fallback", 0, wire_proof.notices.pop())
+        weight = float(shares.parts(self._sources, self.members)[self.name].weight
+                       ) if self._sources else 1.0
+        if weight != 1 and note.kind in WEIGHTED:
+            note.said["weight"] = weight
         losses = [said["loss"] for said in readers if said.get("loss")]
         totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
-                                 loss_sum=sum(loss[0] for loss in losses),
-                                 weight=sum(loss[1] for loss in losses),
+                                 loss_sum=weight * sum(loss[0] for loss in losses),
+                                 weight=weight * sum(loss[1] for loss in losses),
                                  lr=readers[0].get("lr", math.nan))
         if not self.across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
@@ -114,7 +127,7 @@ class Team:
         names, copies = self._used(int(note.said["used"], 16)), note.kind == "copy"
 
         def fill() -> list[int]:
-            return self.sums.collect(values, 1.0 if copies else float(self.site.data_size),
+            return self.sums.collect(values, 1.0 if copies else weight * self.site.data_size,
                                      exchanges.outbox, names, first_only=copies)
 
         if note.kind == CODED:      # also if the round is committed, for the sake of `values`
@@ -145,7 +158,8 @@ class Team:
             return self.sums.average(values, self.site.data_size / divisor, heard.used)
         chunk = heard.sum.chunk
         if self.codes and self.exchanges and heard.sites[self.name].kind == CODED:
-            readers = {name: len(note.said["readers"]) for name, note in heard.sites.items()}
+            readers = {name: len(note.said["readers"]) * note.said.get("weight", 1)
+                       for name, note in heard.sites.items()}
             self.codes.add_up(self.exchanges, heard.sum, readers, heard.used)
             chunk = self.exchanges.outbox
         return self.sums.deliver(chunk, heard.used, 1 / divisor, values)

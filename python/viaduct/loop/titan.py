@@ -16,7 +16,7 @@ from torchtitan.distributed.utils import dist_sum
 
 from .. import join
 from .run import Run
-from .settings import rehearsal_folder
+from .settings import refuse_sources, rehearsal_folder
 from .titan_data import Shares
 from .titan_model import Loads, joined
 
@@ -28,6 +28,7 @@ DEGREES = ("data_parallel_replicate", "data_parallel_shard", "tensor_parallel", 
 
 def adapt(config: Any) -> Any:
     """The same recipe, trained as torchrun would train it with the data ranks of all sites."""
+    refuse_sources()
     version = metadata.version("torchtitan")
     if not version.startswith("0.4."):
         raise RuntimeError(f"viaduct.torchtitan needs torchtitan 0.4, not {version}. Install it.")

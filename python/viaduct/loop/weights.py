@@ -77,7 +77,7 @@ class Weights:
         changes = self.outer.changes()
         listed, data = self.buffers.pack(whole=True) if self._team.leads else ([], b"")
         heard = self._exchange("merge", {"buffers": listed}, data, changes, True)
-        self.outer.apply(self._team.mean(heard, changes, len(heard.readers)), last)
+        self.outer.apply(self._team.mean(heard, changes, heard.total_weight), last)
         self.take_buffers(heard)
 
     def take_buffers(self, heard: Heard) -> None:
@@ -127,8 +127,8 @@ class Weights:
 def _divisor(heard: Heard) -> float:
     counts = [said.get("count") for said in heard.readers.values()]
     if all(count is None for count in counts):
-        return len(counts)
+        return heard.total_weight
     if any(count is None or not count >= 0 for count in counts):
         raise ValueError("run.average: all ranks must give count=, a number from 0, or none may; "
                          f"they gave {counts}.")
-    return float(sum(count or 0 for count in counts)) or 1.0
+    return sum(heard.weight(who) * (count or 0) for who, count in zip(heard.readers, counts)) or 1.0

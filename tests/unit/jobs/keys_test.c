@@ -31,6 +31,10 @@ static const char *const specs[] = {
     "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
     "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local, codec: top-k}}\n",
     "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\nexport: {prune: {}}\n",
+    "viaduct: v1\nname: job\nworker: {program: train.py}\nparallel: script\n"
+    "sites: [{name: one}, {name: two}]\n"
+    "data: {sources: [{name: a, share: 1}, {name: b, share: 1}]}\n",
+    CNN "sites: [{name: two}]\n",
 };
 
 static bool load(struct job *job, const char *text, const char *override)
@@ -192,10 +196,10 @@ static bool is_taken(const struct key *k)
     return !k->refused && !(k->later && strcmp(k->later, "*") == 0);
 }
 
-/* One choice is the default. Of data.residency all sites must be named, as without it. */
+/* One choice is the default. */
 static bool has_one_value(const struct key *k)
 {
-    return (k->type == KEY_ENUM && !k->words[1]) || strcmp(k->path, "data.residency[]") == 0;
+    return k->type == KEY_ENUM && !k->words[1];
 }
 
 static void every_key_reaches_every_process(void **state)
