@@ -46,6 +46,19 @@ static int load(struct training *g, const char *file, struct err *err)
     return rc;
 }
 
+/* This machine plays all sites, so it would open all sources. */
+static int check_sources(const struct job_spec *s, struct err *err)
+{
+    for (const struct job_source *one = s->sources; one < s->sources + s->source_count; one++)
+        if (!job_permits(&one->residency, job_home_site(s)))
+            return err_set(err, ERR_USAGE,
+                           "the files are valid, but this machine counts as site %s, which may not "
+                           "read source '%s'. Drill at a site that may read all sources, and add "
+                           "coordinator=null 'sites=[{name: SITE, ranks: %u}]'",
+                           job_home_site(s), one->name, job_ranks(s));
+    return 0;
+}
+
 /* The manifest has no secrets, so a script with secrets needs the run's spec. */
 static int load_spec(struct training *g, struct err *err)
 {
@@ -65,6 +78,7 @@ static int load_spec(struct training *g, struct err *err)
                        g->t->source,
                        g->m->meta.merged_json ? "an average, which has no state to train on"
                                               : "of a recovery run, which needs its teacher too");
+    TRY(check_sources(&g->job.spec, err));
     return job_worker_is_whole(&g->job.spec.worker, err);
 }
 

@@ -78,6 +78,11 @@ def test_the_run_waits_for_a_source(workspace, forked):
     torch.testing.assert_close(sites.weights(), plain_pytorch(sites.rows, (0.25, 0.75), (2, 6), 8),
                                rtol=0, atol=1e-6)
     assert sites.check_counted_once()[0]["batches_without"] == 0
+    drill = ("ckpt", "drill", sites.dir / "ckpt/cloud/step-00000003")
+    assert "may not read source 'patients'" in harness.viaduct(*drill).stderr
+    if harness.FULL:
+        at_clinic = harness.viaduct(*drill, "coordinator=null", "sites=[{name: clinic, ranks: 2}]")
+        assert at_clinic.returncode == 0, at_clinic.stderr + at_clinic.stdout
 
 
 @FULL

@@ -63,7 +63,7 @@ def _flows(demand: Mapping[Group, Fraction], ranks: Mapping[str, int],
     flows = {group: {site: share * ranks[site] / sum(ranks[each] for each in group)
                      for site in group} for group, share in demand.items()}
     while True:
-        excess = {site: sum((flow.get(site, 0) for flow in flows.values()), -load)
+        excess = {site: sum((flow[site] for flow in flows.values() if site in flow), -load)
                   for site, load in loads.items()}
         path = _relief(flows, excess)
         if not path:
