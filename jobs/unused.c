@@ -101,6 +101,27 @@ static void warn_sites(struct job *job, const struct tree *root)
              "remove it");
 }
 
+/* A step of twice the change ends as far behind the goal as it began before it. */
+static void warn_outer_rate(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    const char *path = "sync.between.outer.lr";
+    const struct tree *t = tree_at(root, path);
+    struct problems *p = &job->problems;
+    bool is_sparse = s->between.codec == CODEC_TOP_K && s->between.density < TOP_K_DENSITY;
+    if (!t || s->between.lr <= 2 || is_sparse || p->count == PROBLEMS_MAX)
+        return;
+    p->item[p->count++] =
+        (struct problem){.level = PROBLEM_WARNING,
+                         .file = t->file,
+                         .line = t->line,
+                         .column = t->column,
+                         .length = t->length,
+                         .path = path,
+                         .text = "above 2, the weights can overshoot more with each round",
+                         .hint = "use at most 1; higher rates are for top-k with a low density"};
+}
+
 static void warn_threads(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
@@ -163,6 +184,7 @@ void warn_whole(struct job *job, const struct tree *root)
     if (!job->spec.own_loop)
         warn_optimizer(job, root);
     warn_sites(job, root);
+    warn_outer_rate(job, root);
     if (job->spec.worker.program)
         warn_threads(job, root);
 }

@@ -29,4 +29,6 @@ void plan_print_loss(const struct plan_way *w, FILE *out)
             "docs/manual/overlap.md shows how to lower it\n",
             m->above_sync_percent, same ? "this setting" : "the nearest measured setting", m->every,
             m->overlap, m->top_k ? "top-k" : "int4");
+    if (w->every > 2 * m->every)
+        fprintf(out, "    expect more loss than that: these rounds are much longer\n");
 }

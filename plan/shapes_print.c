@@ -41,7 +41,7 @@ void plan_shapes_print(const struct run_plan *p, FILE *out)
             p->parameters);
     fprintf(out, "%18s%-45s  %-20s  %s\n", "", "memory of a node for Viaduct, GB",
             pace_is_local(p->pace) ? "GB per round" : "GB per step", "seconds");
-    fprintf(out, "    %-7s %5s %7s %6s %7s %7s %6s %7s  %6s %6s %6s  %5s %8s\n", "nodes", "ranks",
+    fprintf(out, "    %-7s %5s %7s %6s %7s %7s %6s %7s  %6s %6s %6s  %5s %8s\n", "node", "ranks",
             "seals", "sums", "journal", "servers", "tables", "total", "out", "in", "inside", "seal",
             "exchange");
     for (uint32_t i = 0; i < p->site_count; i++)

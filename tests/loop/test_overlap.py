@@ -1,4 +1,6 @@
 """`sync.between.overlap` and top-k in real runs. tests/long/test_overlap_faults.py has more."""
+import harness
+import pytest
 from hub_runs import Hub
 from loop import overlap_runs, own_runs
 
@@ -15,8 +17,18 @@ def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, works
                                 checkpoint={"every": 7})
     report = overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault-5", "fault-6"))
     assert "overlap_cut_short" in [notice["kind"] for notice in report["notices"]]
-    own_runs.completed(spec, "--resume")
+    notices = own_runs.completed(spec, "--resume")["notices"]
+    assert any("as long as 5 rounds, and needs more than 10." in n["text"] for n in notices)
     overlap_runs.assert_as_the_reference(workspace, ranks, between, faults, means)
+
+
+@pytest.mark.parametrize("lr, codec, warns", [
+    (5, {"codec": "int4"}, True), (5, {"codec": "top-k"}, True), (2, {}, False),
+    (5, {"codec": "top-k", "density": 1 / 128}, False)])
+def test_validate_warns_of_an_outer_step_that_overshoots(program, workspace, lr, codec, warns):
+    spec = overlap_runs.spec_of(workspace, (1, 1), {"outer": {"lr": lr}, **codec})
+    result = harness.viaduct("validate", spec)
+    assert (result.returncode, "overshoot" in result.stderr) == (0, warns)
 
 
 def test_a_hub_passes_the_codes_on(program, workspace, monkeypatch):

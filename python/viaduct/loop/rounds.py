@@ -81,6 +81,18 @@ class Rounds:
         self.outer.drop_residual()
         self._exchange("merge", last=True)
 
+    def tell_of_unsent(self) -> None:
+        """At the end. The train loss can be far better than the model that the run leaves."""
+        settings = self._steps.settings
+        if not settings.density or not settings.local:
+            return
+        rounds, needed = self._steps.progress.step // settings.local.every, 1 / settings.density
+        advice = "Evaluate them" if rounds > needed else (
+            f"They may be much worse: the run is as long as {rounds} rounds, and needs more than "
+            f"{needed:.0f}. Raise sync.between.density, or use int4")
+        self._steps.notice("changes_not_sent", "the train loss is that of each site's own weights. "
+                           f"The final weights lack what top-k has not sent. {advice}")
+
     def make_way(self, kind: str) -> None:
         """Before another exchange between the sites."""
         flight = self._flight

@@ -439,6 +439,8 @@ class Steps:
                 self.rounds.settle_last()
             else:
                 self.weights.merge(last=True)
+        elif self.rounds:
+            self.rounds.tell_of_unsent()
         self._compare(last=True)
         self.tally.seal()
         self.expect(self.progress.step)
