@@ -46,16 +46,29 @@ static int load(struct training *g, const char *file, struct err *err)
     return rc;
 }
 
-/* This machine plays all sites, so it would open all sources. */
-static int check_sources(const struct job_spec *s, struct err *err)
+static bool names_sites(const struct args *a)
 {
-    for (const struct job_source *one = s->sources; one < s->sources + s->source_count; one++)
-        if (!job_permits(&one->residency, job_home_site(s)))
-            return err_set(err, ERR_USAGE,
-                           "the files are valid, but this machine counts as site %s, which may not "
-                           "read source '%s'. Drill at a site that may read all sources, and add "
-                           "coordinator=null 'sites=[{name: SITE, ranks: %u}]'",
-                           job_home_site(s), one->name, job_ranks(s));
+    for (unsigned i = 0; i < a->override_count; i++)
+        if (strncmp(a->override[i], "sites=", 6) == 0)
+            return true;
+    return false;
+}
+
+/* All sites run on this machine, so it would read the data of each. */
+static int check_residency(const struct training *g, struct err *err)
+{
+    const struct job_spec *s = &g->job.spec;
+    const char *here = args_value(g->d->a, "--site");
+    if (!here && names_sites(g->d->a))
+        here = job_home_site(s);
+    for (unsigned i = 0; i <= s->source_count; i++) {
+        const struct job_residency *r = i ? &s->sources[i - 1].residency : &s->residency;
+        if (r->count && !(here && job_permits(r, here)))
+            return err_set(err, ERR_DENIED,
+                           "the files of %s are valid, but other sites may not read source '%s'. "
+                           "Run the drill at a permitted site, and name it, as in --site %s",
+                           g->t->source, i ? s->sources[i - 1].name : "train", r->site[0]);
+    }
     return 0;
 }
 
@@ -78,16 +91,15 @@ static int load_spec(struct training *g, struct err *err)
                        g->t->source,
                        g->m->meta.merged_json ? "an average, which has no state to train on"
                                               : "of a recovery run, which needs its teacher too");
-    TRY(check_sources(&g->job.spec, err));
+    TRY(check_residency(g, err));
     return job_worker_is_whole(&g->job.spec.worker, err);
 }
 
 static const char *why_inexact(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
-    for (unsigned i = 0; s->own_loop && i < g->d->a->override_count; i++)
-        if (strncmp(g->d->a->override[i], "sites", 5) == 0)
-            return "other ranks have other random numbers";
+    if (s->own_loop && names_sites(g->d->a))
+        return "other ranks have other random numbers";
     if (s->own_loop && job_training_sites(s) > 1)
         return "a copy has the random numbers and buffers of one site only";
     return NULL;
@@ -136,8 +148,8 @@ static int publish_without_hub(struct training *g, const char *dir, struct err *
     CHECK(was != NULL);
     char *sites = assignment("sites", local_sites(&g->job.spec));
     const char *keys[] = {sites, "coordinator=null", "checkpoint=null"};
-    int rc = job_load_text(was, CKPT_MANIFEST_NAME, m.meta.spec_yaml, strlen(m.meta.spec_yaml), keys,
-                           ARRAY_LEN(keys), false, err);
+    int rc = job_load_text(was, CKPT_MANIFEST_NAME, m.meta.spec_yaml, strlen(m.meta.spec_yaml),
+                           keys, ARRAY_LEN(keys), false, err);
     m.meta.spec_yaml = was->resolved_yaml;
     if (rc == 0)
         rc = ckpt_publish(&fs_real, dir, &m, err);
@@ -166,7 +178,8 @@ static int place_as_new_job(struct training *g, struct err *err)
         return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
     random_bytes(id, sizeof id);
     hex_of(id, sizeof id, meta->job_id);
-    return job_has_hub(s) ? publish_without_hub(g, dir, err) : ckpt_publish(&fs_real, dir, g->m, err);
+    return job_has_hub(s) ? publish_without_hub(g, dir, err)
+                          : ckpt_publish(&fs_real, dir, g->m, err);
 }
 
 /* ---- the run ---- */

@@ -439,6 +439,8 @@ const struct verb verbs[] = {
                   TAKES_RUN},
                  {"--steps", "N", "drill: steps to train, default 8", TAKES_NUMBER},
                  {"--spec", "SPEC", "drill: replaces the spec in the checkpoint", TAKES_SPEC},
+                 {"--site", "NAME", "drill: the site of this machine, if the spec restricts data",
+                  TAKES_TEXT},
                  {"--tolerance", "X",
                   "drill: allowed relative difference of the losses, default 0.001, or 0.1 for an "
                   "own loop at several sites",

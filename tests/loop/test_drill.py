@@ -91,6 +91,13 @@ def test_other_ways_to_train_are_repeated_too(workspace, key):
     assert verdict(train(workspace, key) / "ckpt/cloud")[0] == "same"
 
 
+def test_restricted_data_is_read_only_at_its_site(workspace):
+    copy = train(workspace, "data.residency=[onprem, cloud]") / "ckpt/cloud/step-00000040"
+    for words in (), ("--site", "archive"):
+        assert "may not read source" in drill(copy, *words, code=5).stderr
+    assert verdict(copy, "--site", "onprem")[0] == "same"
+
+
 def test_a_run_on_the_same_machine_is_not_disturbed(workspace):
     live = workspace / "run"
     process = harness.start(harness.tiny_spec(workspace), live, "train.steps=100000",

@@ -136,6 +136,14 @@ def test_samples_travel_only_on_request(home, copy, workspace):
     again("verify", code=3)
 
 
+def test_restricted_samples_do_not_travel_even_on_request(program, copy, workspace):
+    home = Models(workspace / "home")
+    home("replicate", copy, "--samples")
+    for name, keys in ("restricted", ["data.residency=[onprem, cloud]"]), ("free", []):
+        home.register(train(workspace / name, *keys, sites=harness.two_sites(1, 1)))
+    assert [path.relative_to(copy).parts[2][0] for path in copy.rglob("images.idx")] == ["2"]
+
+
 def test_damage_never_spreads_and_is_repaired(home, copy):
     (next(copy.glob("versions/small/3-*")) / "model.gguf").write_bytes(b"GGUF x")
     cloud = clone(home, "cloud", copy, code=3)
