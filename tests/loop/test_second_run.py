@@ -47,3 +47,8 @@ def test_a_joined_machine_follows_through_a_stop_into_the_registry(workspace):
     card = json.loads((job.second / "export/card/model-card.json").read_text())
     assert stored["recovers"] == card["lineage"]["recovers"] == teacher
     assert teacher["job"] in (job.second / "export/card/model-card.md").read_text()
+    audit = json.loads(harness.viaduct("audit", job.second, "--json").stdout)      # one log
+    assert [each["text"].partition(";")[0] for each in audit["entries"]
+            if each["action"] == "started"] == ["a new run", *["the recovery run"] * 2]
+    assert {each["result"] for each in audit["findings"]
+            if each["topic"] == "log"} == {"passed", "unchecked"}

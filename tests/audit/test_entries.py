@@ -1,0 +1,82 @@
+"""Each kind of entry gets into the one log of a run, and the checks agree with what happened."""
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import harness
+from audits import TRAIN, Audit, call, small_spec
+from hub_runs import Hub
+
+
+def test_the_life_of_a_run(workspace):
+    run, registry = workspace / "run", workspace / "models"
+    address = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    spec = small_spec(workspace, train={**TRAIN, "steps": 100_000},
+                      sites=[{"name": "home"}, {"name": "edge", "via": "join"}],
+                      coordinator={"listen": address, "address": address},
+                      export={"to": ["onnx"], "registry": str(registry), "model": "small"})
+    home = harness.start(spec, run, failpoint=harness.paced(lane_ms=30))
+    assert harness.wait_for(lambda: harness.step_of(run))
+    edge = subprocess.Popen([harness.PROGRAM, "join", "--token", run / "state/tokens/edge.token",
+                             "--dir", workspace / "edge"])
+    assert harness.wait_for(lambda: "edge" in Audit(run).entries("read", "site"), every=0.3)
+    assert f"listens on {address}" in Audit(run).said("ports", "note")
+    token = call("grant", run, "--user", "oncall", "--role", "operator").stdout.strip()
+    call("login", "--token", token, "--dir", workspace / "remote")
+    call("revoke", workspace / "remote", "--site", "edge", code=5)
+    call("drain", run, "--site", "edge")
+    edge.wait(harness.TIMEOUT_S)
+    backup = (run / "state/access").read_bytes()
+    call("revoke", run, "--site", "edge")
+    call("stop", workspace / "remote")
+    home.communicate(timeout=harness.TIMEOUT_S)
+    call("run", spec, "--dir", run, "--resume", f"train.steps={harness.report(run)['steps'] + 2}")
+    call("models", "promote", "small", 1, "--registry", registry)
+
+    audit = Audit(run)
+    assert not audit.said("log", "damaged") + audit.said("log", "attention")
+    actions = iter(each["action"] for each in audit.report["entries"])
+    assert all(action in actions for action in (        # in this order
+        "started", "joined", "read", "granted", "refused", "drained", "revoked", "stopped", "ended",
+        "changed", "started", "exported", "registered", "ended", "promoted")), audit.report
+    for action in ("started", "changed", "drained", "revoked", "exported", "promoted"):
+        assert f"(uid {os.geteuid()})" in audit.entries(action, "who")[0]
+    assert audit.entries("stopped", "who")[0].startswith("oncall (operator")
+    assert audit.entries("joined")[1].partition("key: ")[2][:32].encode() in backup.split()
+    assert "revocation of site edge still holds" in audit.said("access", "passed")
+    assert "oncall has had the role operator" in audit.said("access", "note")
+    assert "belongs to a joined site" in Audit(workspace / "edge").said("log", "attention")
+    (run / "state/access").write_bytes(backup)
+    assert "revocation of site edge is missing" in Audit(run).said("access", "attention")
+
+
+def test_sources_and_ports_of_an_own_loop(workspace):
+    worker = {"program": str(Path(__file__).with_name("sources_job.py")),
+              "args": [str(workspace / "gates")], "env": {"API_KEY": "first0secret0value"}}
+    job = Hub(workspace, (2,), ("clinic", "cloud"), worker=worker, export=None, data={"sources": [
+        {"name": "patients", "share": 0.25, "residency": ["clinic"]},
+        {"name": "web", "share": 0.75}]})
+    processes = job.run(), job.join("clinic"), job.join("cloud")
+    port = job.at(2, "cloud")
+    open_ports = Audit(workspace / "cloud").said("ports", "attention").splitlines()
+    assert len(open_ports) == 1 and f"0.0.0.0:{port}." in open_ports[0]
+    assert Audit(job.dir).said("ports", "passed")
+    job.release(2)
+    for process in processes:
+        job.ends(process)
+    audit = Audit(job.dir)
+    assert sorted(zip(audit.entries("read", "site"), audit.entries("read"))) == [
+        ("clinic", "patients"), ("clinic", "web"), ("cloud", "web")]
+    assert "reading only at: clinic." in audit.said("data", "passed")
+    assert not Audit(workspace / "cloud").said("data", "passed")
+
+    again = job.run("--resume", "train.steps=9", "worker.env.API_KEY=other0secret0value")
+    harness.kill_all(job.dir)
+    again.wait()
+    spec = job.dir / "spec.yaml"
+    spec.write_text(re.sub(r"residency: \[.*?]", "residency: [cloud]", spec.read_text()))
+    audit = Audit(job.dir)
+    assert "worker.env.API_KEY" in audit.entries("changed")[0]
+    assert "0secret0" not in str(audit.report)
+    assert "But the log shows reading at: clinic." in audit.said("data", "attention")
