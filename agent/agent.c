@@ -221,6 +221,8 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         link_close(link);
         return;
     }
+    if (keys_differ(a, peer))
+        return;
     routes_opened(a);
     renewal_ask(a);
     struct msg_join *m = calloc(1, sizeof *m);

@@ -162,4 +162,9 @@ void agent_ask_to_end(struct agent *a);
 void agent_give_up(struct agent *a, int code); /* ends all processes of this node at once */
 void agent_begin_stop(struct agent *a, int code);
 
+/* ---- keys.c ---- */
+/* Whether this node can encrypt. Puts the key's ID into a->hello. */
+int keys_check_node(struct agent *a, struct err *err);
+bool keys_differ(struct agent *a, const struct msg_hello *coordinator); /* then the agent ends */
+
 #endif

@@ -1,5 +1,5 @@
-/* Random access over a program that only streams. A cursor is a process of age that has come to some
- * offset. A read takes the nearest cursor before it, or starts a new one. */
+/* Random access over a program that only streams. A cursor is a process of age that has come to
+ * some offset. A read takes the nearest cursor before it, or starts a new one. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>

@@ -12,6 +12,7 @@
 
 #include "base/base.h"
 #include "base/patterns.h"
+#include "base/crypt.h"
 
 int rundir_denied(const char *path, struct err *err)
 {
@@ -80,6 +81,17 @@ static int open_run(struct rundir *r, const char *path, bool make, struct err *e
     return 0;
 }
 
+int rundir_make(const char *path, struct err *err)
+{
+    struct stat st;
+    bool is_new = stat(path, &st) < 0;
+    TRY(fs_mkdirs_shared(path, err));
+    /* A file system without modes gets its warning for RUN/state. */
+    if (is_new && stat(path, &st) == 0)
+        (void)chmod(path, st.st_mode & 07700);
+    return 0;
+}
+
 int rundir_open(struct rundir *r, const char *path, struct err *err)
 {
     return open_run(r, path, true, err);
@@ -97,6 +109,7 @@ int rundir_begin(const struct rundir *r, const char *name, const char *who, stru
     snprintf(path, sizeof path, "%s/log/%s.jsonl", r->path, name);
     log_open(log, path, who, r->job);
     log->mask = patterns_of_run(r->path);
+    crypt_keys_expect(r->path);
     snprintf(path, sizeof path, "%s/state", r->path);
     const char *wrong = failpoint_init(path);
     return wrong ? err_set(err, ERR_USAGE, "%s", wrong) : 0;

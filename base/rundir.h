@@ -15,6 +15,8 @@ struct rundir {
     char sockets[SOCKET_DIR_BYTES]; /* folder of this run's Unix sockets on this host, 0700 */
 };
 
+/* Creates a run directory that only its owner can enter. One that exists keeps its mode. */
+int rundir_make(const char *path, struct err *err);
 /* The folder for sockets is made when it is missing. */
 int rundir_open(struct rundir *r, const char *path, struct err *err);
 /* The same for a command that only looks: nothing is made. The user of a socket is checked when it

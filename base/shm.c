@@ -16,6 +16,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/crypt.h"
 #include "base/fsprobe.h"
 
 #define SHM "/dev/shm"
@@ -327,6 +328,7 @@ static bool job_of(const char *name, char job[JOB_MAX + 1])
 
 void shm_sweep(void)
 {
+    crypt_scratch_sweep();
     char path[PATH_MAX], job[JOB_MAX + 1];
     DIR *d = opendir(SHM);
     for (struct dirent *e; d && (e = readdir(d));) {

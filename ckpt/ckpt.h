@@ -8,6 +8,7 @@
 #include <stdint.h>
 #include "base/arena.h"
 #include "base/checksum.h"
+#include "base/crypt.h"
 #include "base/err.h"
 #include "base/fs.h"
 #include "base/layout.h"
@@ -140,7 +141,7 @@ struct ckpt_own {
     /* Of each: name, kind, type, alias, and dims as the script has them, zeros too. */
     const struct tensor_desc *tensor;
     uint32_t tensor_count;
-    const char *const *file; /* in DIR already */
+    const char *const *file; /* in DIR already; NAME.age is listed as NAME */
     uint32_t file_count;
     /* At most BLOCK_ELEMS elements of a tensor, as fp32 or as their bytes; not 0: it failed. */
     int (*read)(void *arg, uint32_t tensor, uint64_t first, uint64_t count, void *out);
@@ -193,6 +194,22 @@ int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint
                     void *out, struct err *err);
 void ckpt_reader_close(struct ckpt_reader *r);
 
+/* ---- encryption. All functions above write and read with the keys of crypt_keys_find(dir).
+ * ckpt_verify and ckpt_present need none. ---- */
+/* Where DIR has that one of the parts, and then the files. */
+int ckpt_stored_path(const char *dir, const struct ckpt_manifest *m, uint32_t index,
+                     char out[PATH_MAX], struct err *err);
+/* Whether an entry of a folder is the file of the manifest with that name and hash, encrypted. */
+bool ckpt_is_encrypted_as(const char *entry, const char *name, const uint8_t *sha256);
+/* ERR_DENIED: an undamaged file needs another key. It reports no damage. */
+int ckpt_check_key(const char *dir, const struct ckpt_manifest *m, const struct crypt_keys *keys,
+                   struct err *err);
+/* After ckpt_verify: decrypts each encrypted file, and compares it with the manifest. */
+int ckpt_verify_plain(const char *dir, const struct ckpt_manifest *m, const struct crypt_keys *keys,
+                      struct err *err);
+/* Replaces a plain or encrypted part or file. The checkpoint is valid at every moment. */
+int ckpt_file_encrypt(const struct crypt_keys *keys, const char *path, struct err *err);
+
 /* ---- averages ---- */
 #define CKPT_SOURCES_MAX 32
 struct ckpt_source {
@@ -244,7 +261,8 @@ int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, str
 /* ---- a checkpoint that comes from another machine, piece by piece ---- */
 #define CKPT_MANIFEST_NAME "manifest.json"
 #define CKPT_MANIFEST_BYTES_MAX ((size_t)64 << 20)
-/* Reads at most *size_bytes of a file of that checkpoint, fewer at its end. */
+/* Reads at most *size_bytes of a file of that checkpoint, fewer at its end. The manifest of an
+ * encrypted one is followed by a NUL, and a line with tag and size for each part and file. */
 int ckpt_read_piece(const char *site_dir, uint64_t step, const char *name, uint64_t offset_bytes,
                     void *out, size_t *size_bytes, struct err *err);
 /* It is collected in a hidden folder of site_dir, where a later attempt finds what has come. */

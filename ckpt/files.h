@@ -31,4 +31,16 @@ int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file
 /* The manifest first, then all else. */
 int ckpt_remove_folder(const struct fs *fs, const char *dir, struct err *err);
 
+/* ---- stored.c ---- */
+/* The tags under which the file of that path and hash lies encrypted; returns their number. */
+unsigned stored_tags(const char *path, const uint8_t *sha256, char tag[][CRYPT_TAG_BYTES + 1],
+                     unsigned max);
+/* Adds the tag to the path if the file is encrypted. False: it is missing. */
+bool stored_find(const struct fs *fs, char path[PATH_MAX], const uint8_t *sha256);
+/* ckpt_file_check of an encrypted file. */
+int stored_check(const struct fs *fs, const char *path, uint64_t plain_bytes, bool hash,
+                 struct err *err);
+/* Describes the plain bytes of NAME.age in f, and gives the file its tag. */
+int stored_take(const struct fs *fs, const char *path, struct ckpt_file *f, struct err *err);
+
 #endif

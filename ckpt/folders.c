@@ -254,12 +254,19 @@ static int copy_checked(const struct fs *fs, const char *from, const char *to_di
     uint64_t size;
     uint8_t digest[SHA256_BYTES];
     struct stream *copy;
-    TRY(ckpt_path(to_dir, want->name, to, err));
-    TRY(stream_create(fs, to_dir, want->name, &copy, err));
-    int rc = stream_read(fs, from, copy, &size, digest, err);
+    struct crypt_keys keys;
+    TRY(crypt_keys_find(to_dir, &keys, err));
+    /* A folder with a key gets all files under that key. Elsewhere ciphertext stays as it is. */
+    bool opens = crypt_is_name(from) && keys.encrypts, keeps = crypt_is_name(from) && !opens;
+    TRY(ckpt_path(to_dir, keeps ? strrchr(from, '/') + 1 : want->name, to, err));
+    TRY(stream_create(fs, &keys, to_dir, want->name, &copy, err));
+    int rc = opens ? crypt_file_pour(&keys, from, stream_put, copy, err)
+                   : stream_read(fs, from, copy, &size, digest, err);
     if (rc == 0)
         rc = stream_finish(copy, &size, digest, err);
-    if (rc == 0 && (size != want->size_bytes || memcmp(digest, want->sha256, sizeof digest) != 0))
+    if (rc == 0 &&
+        (keeps ? !crypt_has_tag(from, NULL, digest)
+               : size != want->size_bytes || memcmp(digest, want->sha256, sizeof digest) != 0))
         rc = err_set(err, ERR_CORRUPT, "%s %s of the checkpoint is damaged", kind, from);
     if (rc == 0)
         return stream_publish(copy, to, err);
@@ -305,6 +312,7 @@ static int copy_file(const struct fs *fs, const char *from_dir, const char *to_d
                        "%s already has a different checkpoint of this step; keeping that one",
                        to_dir);
     TRY(ckpt_path(from_dir, f->name, from, err));
+    stored_find(fs, from, f->sha256);
     return copy_checked(fs, from, to_dir, f, "file", err);
 }
 

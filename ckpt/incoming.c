@@ -15,8 +15,11 @@
 #define HIDDEN ".incoming-"
 #define MARK_BYTES 8 /* of the manifest's hash, in the name of the folder */
 
+#define LINE_BYTES (CRYPT_TAG_BYTES + 21) /* a tag or blanks, 20 digits, the end of the line */
+
 struct ckpt_incoming {
     struct ckpt_manifest manifest;
+    char *lines; /* NULL: no file is encrypted */
     char dir[PATH_MAX], final[PATH_MAX];
 };
 
@@ -25,6 +28,40 @@ static int step_path(const char *site_dir, uint64_t step, char out[PATH_MAX], st
     char name[32];
     snprintf(name, sizeof name, "step-%08llu", (unsigned long long)step);
     return ckpt_path(site_dir, name, out, err);
+}
+
+static int list_stored(const char *dir, const struct ckpt_manifest *m, char *lines, struct err *err)
+{
+    char path[PATH_MAX];
+    for (uint32_t i = 0; i < m->part_count + m->file_count; i++) {
+        TRY(ckpt_stored_path(dir, m, i, path, err));
+        int64_t size = fs_real.size(fs_real.state, path);
+        snprintf(lines + ((size_t)i * LINE_BYTES), LINE_BYTES + 1, "%*.*s%020llu\n",
+                 CRYPT_TAG_BYTES, CRYPT_TAG_BYTES,
+                 crypt_is_name(path) ? path + strlen(path) - CRYPT_TAG_BYTES : "",
+                 (unsigned long long)MAX(size, (int64_t)0));
+    }
+    return 0;
+}
+
+/* Adds what follows the manifest, from offset_bytes after its end, to the *have bytes in out. */
+static int read_lines(const char *dir, uint64_t offset_bytes, char *out, size_t *have, size_t room,
+                      struct err *err)
+{
+    struct ckpt_manifest m;
+    TRY(ckpt_open(&fs_real, dir, &m, err));
+    size_t size = 1 + ((size_t)(m.part_count + m.file_count) * LINE_BYTES);
+    char *all = calloc(1, size + 1);
+    int rc = all ? list_stored(dir, &m, all + 1, err)
+                 : err_set(err, ERR_NO_MEMORY, "no memory to list %s", dir);
+    if (all && rc == 0 && offset_bytes < size) {
+        size_t n = MIN(size - offset_bytes, room - *have);
+        memcpy(out + *have, all + offset_bytes, n);
+        *have += n;
+    }
+    free(all);
+    ckpt_manifest_fini(&m);
+    return rc;
 }
 
 int ckpt_read_piece(const char *site_dir, uint64_t step, const char *name, uint64_t offset_bytes,
@@ -45,6 +82,9 @@ int ckpt_read_piece(const char *site_dir, uint64_t step, const char *name, uint6
     }
     if (fd >= 0)
         fs_real.close(fs_real.state, fd);
+    if (got == 0 && strcmp(name, CKPT_MANIFEST_NAME) == 0 && crypt_folder_is_encrypted(dir))
+        TRY(read_lines(dir, offset_bytes + have - (uint64_t)fs_real.size(fs_real.state, path), out,
+                       &have, *size_bytes, err));
     *size_bytes = have;
     return got < 0 ? err_errno(err, (int)-got, "cannot read %s", path) : 0;
 }
@@ -101,19 +141,40 @@ static int check_room(const struct ckpt_incoming *in, uint64_t spare_bytes, stru
                    (double)need_bytes / 1e6, (double)free_bytes / 1e6);
 }
 
+/* rest: what follows the manifest. A sender chooses only hex digits of a name. */
+static int take_lines(struct ckpt_incoming *in, const char *site_dir, const char *rest, size_t size,
+                      struct err *err)
+{
+    struct crypt_keys keys;
+    struct ckpt_file file;
+    uint64_t have_bytes;
+    size_t count = (size_t)in->manifest.part_count + in->manifest.file_count;
+    in->lines = size ? strndup(rest + 1, size - 1) : NULL;
+    if (size && (!in->lines || strlen(in->lines) != count * LINE_BYTES))
+        return err_set(err, ERR_CORRUPT, "its list of encrypted files does not fit its manifest");
+    TRY(crypt_keys_find(site_dir, &keys, err));
+    for (uint32_t i = 0; keys.encrypts && ckpt_incoming_file(in, i, &file, &have_bytes); i++)
+        if (!crypt_has_tag(file.name, NULL, NULL))
+            return err_set(err, ERR_CORRUPT, "%s is missing, or is not encrypted", file.name);
+    return 0;
+}
+
 int ckpt_incoming_open(const char *site_dir, const struct ckpt_wanted *wanted, const void *manifest,
                        size_t size, struct ckpt_incoming **out, struct err *err)
 {
     struct ckpt_incoming *in = calloc(1, sizeof *in);
     if (!in)
         return err_set(err, ERR_NO_MEMORY, "no memory for a checkpoint");
-    if (ckpt_manifest_decode(manifest, size, &in->manifest, err) < 0) {
+    size_t text_bytes = size ? strnlen(manifest, size) : 0;
+    if (ckpt_manifest_decode(manifest, text_bytes, &in->manifest, err) < 0) {
         free(in);
         return err->code = ERR_CORRUPT;
     }
     int rc = is_wanted(&in->manifest.meta, wanted)
                  ? make_folder(in, site_dir, manifest, size, err)
                  : err_set(err, ERR_CORRUPT, "its manifest is of another checkpoint than the last");
+    if (rc == 0)
+        rc = take_lines(in, site_dir, (const char *)manifest + text_bytes, size - text_bytes, err);
     if (rc == 0)
         rc = check_room(in, wanted->spare_bytes, err);
     if (rc < 0)
@@ -137,6 +198,15 @@ bool ckpt_incoming_file(const struct ckpt_incoming *in, uint32_t index, struct c
         part_name(m->meta.generation, m->meta.step, part->index, part->sha256, out->name);
     } else {
         *out = m->file[index - m->part_count];
+    }
+    const char *line = in->lines ? in->lines + ((size_t)index * LINE_BYTES) : "";
+    struct ckpt_file tagged = {0};
+    if (*line &&
+        snprintf(tagged.name, sizeof tagged.name, "%s%.*s", out->name, CRYPT_TAG_BYTES, line) <
+            (int)sizeof tagged.name &&
+        crypt_has_tag(tagged.name, NULL, NULL)) {
+        tagged.size_bytes = strtoull(line + CRYPT_TAG_BYTES, NULL, 10);
+        *out = tagged;
     }
     int64_t there =
         ckpt_path(in->dir, out->name, path, &ignored) == 0 ? fs_real.size(fs_real.state, path) : 0;
@@ -191,7 +261,9 @@ int ckpt_incoming_publish(struct ckpt_incoming *in, struct err *err)
 
 void ckpt_incoming_close(struct ckpt_incoming *in)
 {
-    if (in)
-        ckpt_manifest_fini(&in->manifest);
+    if (!in)
+        return;
+    ckpt_manifest_fini(&in->manifest);
+    free(in->lines);
     free(in);
 }

@@ -92,8 +92,11 @@ static int write_parts(const struct fs *fs, const char *dir, struct writing *w, 
         struct ckpt_part_data data = {.layout = l, .floats = floats_of, .arg = w};
         layout_shard(l, m->part_count, p, &w->first_block, &data.block_count);
         data.block = w->block + w->first_block;
-        TRY(ckpt_part_write(fs, dir, m->meta.generation, m->meta.step, p, &data, &m->meta,
-                            &m->part[p], err));
+        int rc = ERR_TEMPORARY; /* a scheduler's signal to all processes ends age */
+        for (unsigned attempt = 0; attempt < 3 && rc == ERR_TEMPORARY; attempt++)
+            rc = ckpt_part_write(fs, dir, m->meta.generation, m->meta.step, p, &data, &m->meta,
+                                 &m->part[p], err);
+        TRY(rc);
     }
     return 0;
 }
@@ -120,6 +123,8 @@ static int take_file(const void *arg, uint32_t index, struct err *err)
         fs->close(fs->state, fd);
     if (rc < 0)
         return err_errno(err, -rc, "cannot sync %s", path);
+    if (crypt_is_name(name))
+        return stored_take(fs, path, f, err);
     return stream_read(fs, path, NULL, &f->size_bytes, f->sha256, err);
 }
 

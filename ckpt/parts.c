@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "ckpt/each.h"
+#include "ckpt/encrypted_part.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"
 #include "ckpt/stream.h"
@@ -54,7 +55,8 @@ int ckpt_part_path(const struct fs *fs, const char *dir, const struct ckpt_manif
     TRY(ckpt_path(dir, name, earlier, err));
     part_name(m->meta.generation, m->meta.step, m->part[p].index, m->part[p].sha256, name);
     TRY(ckpt_path(dir, name, out, err));
-    *plain = fs->size(fs->state, out) == -ENOENT && fs->size(fs->state, earlier) >= 0;
+    *plain =
+        !stored_find(fs, out, m->part[p].sha256) && stored_find(fs, earlier, m->part[p].sha256);
     if (*plain)
         memcpy(out, earlier, PATH_MAX);
     return 0;
@@ -67,9 +69,11 @@ int ckpt_part_write(const struct fs *fs, const char *dir, uint32_t generation, u
     char name[PART_NAME_BYTES], path[PATH_MAX];
     struct ckpt_part part = {.index = index};
     struct stream *s;
+    struct crypt_keys keys;
+    TRY(crypt_keys_find(dir, &keys, err));
     part_name(generation, step, index, NULL, name);
     TRY(fs_mkdirs(fs, dir, err));
-    TRY(stream_create(fs, dir, name, &s, err));
+    TRY(stream_create(fs, &keys, dir, name, &s, err));
     int rc = h5_part_write(data, meta, index, stream_put, s, err);
     if (rc == 0)
         rc = stream_finish(s, &part.size_bytes, part.sha256, err);
@@ -94,6 +98,12 @@ int ckpt_part_check(const struct fs *fs, const char *dir, const struct ckpt_mani
     uint64_t size;
     bool plain;
     TRY(ckpt_part_path(fs, dir, m, p, path, &plain, err));
+    if (crypt_is_name(path) && stored_check(fs, path, part->size_bytes, true, err) == 0)
+        return 0;
+    if (crypt_is_name(path)) /* another writer of this part may have replaced the file */
+        return err->code == ERR_NOT_FOUND && ckpt_part_path(fs, dir, m, p, path, &plain, err) == 0
+                   ? stored_check(fs, path, part->size_bytes, true, err)
+                   : err->code;
     int rc = stream_read(fs, path, NULL, &size, digest, err);
     if (rc == ERR_NOT_FOUND)
         return err_set(err, ERR_CORRUPT, "part %s of the checkpoint is missing", path);
@@ -112,6 +122,8 @@ int ckpt_file_check(const struct fs *fs, const char *dir, const struct ckpt_file
     char path[PATH_MAX];
     uint8_t digest[SHA256_BYTES];
     TRY(ckpt_path(dir, f->name, path, err));
+    if (stored_find(fs, path, f->sha256) && crypt_has_tag(path, f->sha256, NULL))
+        return stored_check(fs, path, f->size_bytes, hash, err);
     int64_t there = fs->size(fs->state, path);
     if (there < 0)
         return err_set(err, ERR_CORRUPT, "file %s of the checkpoint is missing", path);
@@ -162,7 +174,9 @@ int ckpt_present(const struct fs *fs, const char *dir, const struct ckpt_manifes
         int64_t size = fs->size(fs->state, path);
         if (size < 0)
             return err_set(err, ERR_CORRUPT, "part %s of the checkpoint is missing", path);
-        if ((uint64_t)size != m->part[p].size_bytes)
+        if (crypt_is_name(path))
+            TRY(stored_check(fs, path, m->part[p].size_bytes, false, err));
+        else if ((uint64_t)size != m->part[p].size_bytes)
             return err_set(
                 err, ERR_CORRUPT,
                 "part %s of the checkpoint is damaged: its size is not the one in the manifest",
@@ -247,7 +261,13 @@ int ckpt_read_blocks(const struct fs *fs, const char *dir, const struct ckpt_man
         if (i == block_count)
             continue;
         TRY(ckpt_part_check(fs, dir, m, p, path, err));
-        TRY(read_blocks_of(path, m, p, block_count, block, weights, slots, err));
+        struct encrypted_part *e = NULL;
+        if (crypt_is_name(path))
+            TRY(encrypted_part_open(fs, path, m, p, &e, err));
+        int rc = e ? encrypted_part_fill(e, block_count, block, weights, slots, err)
+                   : read_blocks_of(path, m, p, block_count, block, weights, slots, err);
+        encrypted_part_close(e);
+        TRY(rc);
     }
     return 0;
 }

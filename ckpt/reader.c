@@ -4,13 +4,16 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "ckpt/encrypted_part.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"
 
 struct ckpt_reader {
     const struct ckpt_manifest *manifest;
     int64_t file[CKPT_PARTS_MAX]; /* 0: not open */
-    uint32_t held;                /* 0, or 1 + the block that `floats` has */
+    struct encrypted_part *encrypted[CKPT_PARTS_MAX];
+    struct encrypted_part *awake[2]; /* the last two that were read; the others rest */
+    uint32_t held;                   /* 0, or 1 + the block that `floats` has */
     float floats[BLOCK_ELEMS];
 };
 
@@ -20,7 +23,9 @@ static int open_parts(struct ckpt_reader *r, const char *dir, struct err *err)
     bool plain;
     for (uint32_t p = 0; p < r->manifest->part_count; p++) {
         TRY(ckpt_part_path(&fs_real, dir, r->manifest, p, path, &plain, err));
-        TRY(h5_part_open(path, &r->file[p], err));
+        TRY(crypt_is_name(path)
+                ? encrypted_part_open(&fs_real, path, r->manifest, p, &r->encrypted[p], err)
+                : h5_part_open(path, &r->file[p], err));
     }
     return 0;
 }
@@ -43,6 +48,15 @@ int ckpt_reader_open(const char *dir, const struct ckpt_manifest *m, struct ckpt
 int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct err *err)
 {
     const struct ckpt_manifest *m = r->manifest;
+    struct encrypted_part *e = r->encrypted[m->part_of_block[block]];
+    if (e && e != r->awake[0]) {
+        if (r->awake[1] && r->awake[1] != e)
+            encrypted_part_rest(r->awake[1]);
+        r->awake[1] = r->awake[0];
+        r->awake[0] = e;
+    }
+    if (e)
+        return encrypted_part_block(e, block, out, err);
     return h5_part_block(r->file[m->part_of_block[block]], &m->layout, &m->meta, block, 0, out,
                          err);
 }
@@ -86,5 +100,7 @@ void ckpt_reader_close(struct ckpt_reader *r)
     for (uint32_t p = 0; p < CKPT_PARTS_MAX; p++)
         if (r->file[p])
             h5_part_close(r->file[p]);
+        else
+            encrypted_part_close(r->encrypted[p]);
     free(r);
 }

@@ -10,19 +10,26 @@
 
 #define HELD_BYTES ((size_t)64 << 10)
 #define READ_BYTES ((size_t)1 << 20)
+#define EARLIER_MAX 16
 
 struct stream {
     const struct fs *fs;
     char path[PATH_MAX];
     int fd; /* -1: closed */
-    uint64_t at;
-    struct sha256 *sha; /* NULL: finished */
-    size_t held;        /* small pieces go out together */
+    uint64_t at, plain_bytes;
+    struct crypt_writer *age; /* NULL: plain, or finished */
+    struct sha256 *stored_sha;
+    uint8_t plain_sha256[SHA256_BYTES];
+    char tag[CRYPT_TAG_BYTES + 1]; /* "": plain */
+    struct sha256 *sha;            /* NULL: finished */
+    size_t held;                   /* small pieces go out together */
     uint8_t small[HELD_BYTES];
 };
 
-int stream_create(const struct fs *fs, const char *dir, const char *name, struct stream **out,
-                  struct err *err)
+static crypt_sink store;
+
+int stream_create(const struct fs *fs, const struct crypt_keys *keys, const char *dir,
+                  const char *name, struct stream **out, struct err *err)
 {
     uint32_t id;
     struct stream *s = calloc(1, sizeof *s);
@@ -43,13 +50,21 @@ int stream_create(const struct fs *fs, const char *dir, const char *name, struct
         return err->code;
     }
     s->sha = sha256_new();
+    s->stored_sha = keys->encrypts ? sha256_new() : NULL;
+    if (keys->encrypts && crypt_writer_open(keys, store, s, &s->age, err) < 0) {
+        stream_drop(s);
+        return err->code;
+    }
     *out = s;
     return 0;
 }
 
-static int write_all(struct stream *s, const uint8_t *p, size_t n, struct err *err)
+static int store(void *stream, const void *bytes, size_t n, struct err *err)
 {
-    sha256_add(s->sha, p, n);
+    struct stream *s = stream;
+    const uint8_t *p = bytes;
+    if (s->stored_sha)
+        sha256_add(s->stored_sha, p, n);
     for (size_t done = 0; done < n;) {
         ssize_t k = s->fs->pwrite(s->fs->state, s->fd, p + done, n - done, (off_t)(s->at + done));
         if (k <= 0)
@@ -58,6 +73,13 @@ static int write_all(struct stream *s, const uint8_t *p, size_t n, struct err *e
     }
     s->at += n;
     return 0;
+}
+
+static int write_all(struct stream *s, const uint8_t *p, size_t n, struct err *err)
+{
+    sha256_add(s->sha, p, n);
+    s->plain_bytes += n;
+    return s->age ? crypt_writer_put(s->age, p, n, err) : store(s, p, n, err);
 }
 
 static int write_held(struct stream *s, struct err *err)
@@ -86,21 +108,38 @@ static int close_file(struct stream *s)
     return rc;
 }
 
+static void end_encryption(struct stream *s)
+{
+    uint8_t digest[SHA256_BYTES];
+    if (!s->stored_sha)
+        return;
+    crypt_writer_close(s->age);
+    sha256_end(s->stored_sha, digest);
+    crypt_tag(s->plain_sha256, digest, s->tag);
+    s->age = NULL;
+    s->stored_sha = NULL;
+}
+
 int stream_finish(struct stream *s, uint64_t *size, uint8_t sha256[SHA256_BYTES], struct err *err)
 {
     TRY(write_held(s, err));
+    if (s->age)
+        TRY(crypt_writer_finish(s->age, err));
     int synced = s->fs->fsync(s->fs->state, s->fd), closed = close_file(s);
     if (synced < 0 || closed < 0)
         return err_errno(err, synced < 0 ? -synced : -closed, "cannot write %s", s->path);
     sha256_end(s->sha, sha256);
     s->sha = NULL;
-    *size = s->at;
+    memcpy(s->plain_sha256, sha256, SHA256_BYTES);
+    end_encryption(s);
+    *size = s->plain_bytes;
     return 0;
 }
 
 void stream_drop(struct stream *s)
 {
     uint8_t unused[SHA256_BYTES];
+    end_encryption(s);
     close_file(s);
     s->fs->unlink(s->fs->state, s->path);
     if (s->sha)
@@ -111,14 +150,25 @@ void stream_drop(struct stream *s)
 int stream_publish(struct stream *s, const char *path, struct err *err)
 {
     const struct fs *fs = s->fs;
-    int renamed = fs->rename(fs->state, s->path, path);
+    char name[PATH_MAX + CRYPT_TAG_BYTES], earlier[1 + EARLIER_MAX][CRYPT_TAG_BYTES + 1] = {""};
+    /* Listed before the rename, so that two writers never remove each other's file. */
+    unsigned count = *s->tag ? 1 + stored_tags(path, s->plain_sha256, earlier + 1, EARLIER_MAX) : 0;
+    snprintf(name, sizeof name, "%s%s", path, s->tag);
+    int renamed = fs->rename(fs->state, s->path, name);
     if (renamed < 0) {
         err_errno(err, -renamed, "cannot rename %s to its final name", s->path);
         stream_drop(s);
         return err->code;
     }
     free(s);
-    return fs_fsync_parent(fs, path, err);
+    TRY(fs_fsync_parent(fs, path, err));
+    for (unsigned i = 0; i < count; i++) {
+        snprintf(name, sizeof name, "%s%.*s", path, CRYPT_TAG_BYTES, earlier[i]);
+        int rc = fs->unlink(fs->state, name);
+        if (rc < 0 && rc != -ENOENT)
+            return err_errno(err, -rc, "cannot remove %s", name);
+    }
+    return 0;
 }
 
 int stream_read(const struct fs *fs, const char *path, struct stream *copy, uint64_t *size,

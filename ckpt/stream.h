@@ -6,9 +6,10 @@
 
 /* A file that comes in pieces under a temporary name, and is hashed on its way. */
 struct stream;
-/* A new file in DIR whose temporary name begins with `name`. */
-int stream_create(const struct fs *fs, const char *dir, const char *name, struct stream **out,
-                  struct err *err);
+/* A new file in DIR whose temporary name begins with `name`. If the keys encrypt, size and hash
+ * are still those of the plain bytes, and the final name gets a tag. */
+int stream_create(const struct fs *fs, const struct crypt_keys *keys, const char *dir,
+                  const char *name, struct stream **out, struct err *err);
 /* `stream` is void * so that this is an h5_put. */
 int stream_put(void *stream, const void *p, size_t n, struct err *err);
 /* All bytes are on disk, and these are they. Nothing can be put any more. */

@@ -131,6 +131,8 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
         printf("  file     %10llu bytes  sha256 %s  %s\n",
                (unsigned long long)m->file[f].size_bytes, hex, m->file[f].name);
     }
+    if (crypt_folder_is_encrypted(dir))
+        printf("  It is encrypted with age. Sizes and hashes are those of the plain files.\n");
     printf("  model.h5 contains no weights: it reads them from the part files. Always copy the "
            "whole folder.\n"
            "  To write all weights into one file: viaduct ckpt convert %s model.safetensors\n",
@@ -161,6 +163,19 @@ static int show(const char *dir, bool json, struct err *err)
     return rc;
 }
 
+static int verify_key(const char *dir, const struct ckpt_manifest *m, struct err *err)
+{
+    struct crypt_keys keys;
+    if (!crypt_folder_is_encrypted(dir))
+        return 0;
+    TRY(crypt_keys_find(dir, &keys, err));
+    if (keys.count)
+        return ckpt_verify_plain(dir, m, &keys, err);
+    fprintf(stderr, "viaduct ckpt: the checkpoint is encrypted, and its key was not tried; for "
+                    "that, set " CRYPT_VARIABLE "=FILE\n");
+    return 0;
+}
+
 /* With --json: one object a line, also for a damaged one. */
 static int verify_one(const char *dir, bool json, struct err *err)
 {
@@ -173,6 +188,8 @@ static int verify_one(const char *dir, bool json, struct err *err)
         rc = ckpt_verify(&fs_real, dir, &m, err);
         if (rc == 0)
             rc = ckpt_verify_model(&fs_real, dir, &m, err);
+        if (rc == 0)
+            rc = verify_key(dir, &m, err);
         if (rc == 0 && !json && m.meta.script_json)
             printf("%s: step %llu, %u parts, %u files of state and model.h5 are valid\n", dir,
                    (unsigned long long)step, m.part_count, m.file_count);
@@ -205,12 +222,14 @@ static int verify(const char *path, bool json, struct err *err)
         whole++;
         if (verify_one(found[i].dir, json, &why) < 0) {
             fprintf(stderr, "viaduct ckpt verify: %s\n", why.text);
-            worst = (*err = why, why.code);
+            worst = worst && why.code == ERR_DENIED ? worst : why.code;
         }
     }
     free(found);
     if (!whole)
         return err_set(err, ERR_NOT_FOUND, "%s contains no published checkpoint", path);
+    if (worst == ERR_DENIED)
+        return err_set(err, worst, "%s has checkpoints that cannot be opened (see above)", path);
     return worst ? err_set(err, worst,
                            "%s has damaged checkpoints (see above); the others are valid", path)
                  : 0;

@@ -57,6 +57,8 @@ int verb_schema(int argc, char **argv);
 int verb_version(int argc, char **argv);
 int verb_doctor(int argc, char **argv);
 int verb_ckpt(int argc, char **argv);
+int verb_decrypt(int argc, char **argv);
+int verb_rekey(int argc, char **argv);
 int verb_bench(int argc, char **argv);
 int verb_plan(int argc, char **argv);
 int verb_rehearse(int argc, char **argv);

@@ -417,6 +417,15 @@ static enum state probe_aware(struct look *l)
     return probe_needs(l, recovery_needs, "{\"quantize\": {\"aware\": true}}");
 }
 
+static enum state probe_age(struct look *l)
+{
+    char text[1000];
+    if (slurm_command((const char *const[]){"age", "--version", NULL}, COMMAND_MS, text,
+                      sizeof text, &(struct err)ERR_INIT) == ERR_NOT_FOUND)
+        return FOUND(l, "no age on the PATH"), MISSING;
+    return FOUND(l, "found"), OK;
+}
+
 static enum state probe_proxy(struct look *l)
 {
     char text[1000];
@@ -455,6 +464,7 @@ static const struct check {
      "apt-get install chrony (in a container: on its host)"},
     {"TLS", probe_tls, true, "all connections between sites", "apt-get install libssl3"},
     {"HDF5", probe_hdf5, true, "checkpoints", "apt-get install libhdf5-103-1"},
+    {"age", probe_age, false, "a spec with `encryption`", "apt-get install age"},
     {"Fashion-MNIST", probe_data, false, "`viaduct init`, the examples and `make demo`",
      "apt-get install dataset-fashion-mnist"},
     {"Open MPI", probe_mpi, false, "mpirun viaduct run", "apt-get install openmpi-bin"},

@@ -147,9 +147,10 @@ static int print_files(const char *model, const char *dir, bool json, struct err
         printf("{\"files\":[");
     for (unsigned i = 0, n = 0; i < FILES_MAX; i++) {
         char file[2 * PATH_MAX];
-        if (!has(dir, name[i]))
+        snprintf(file, sizeof file, "%s%s", name[i], has(dir, name[i]) ? "" : CRYPT_SUFFIX);
+        if (!has(dir, file))
             continue;
-        if (snprintf(path, sizeof path, "%s/%s", dir, name[i]) >= (int)sizeof path)
+        if (snprintf(path, sizeof path, "%s/%s", dir, file) >= (int)sizeof path)
             return err_set(err, ERR_USAGE, "the path %s is too long", dir);
         json_quote(file, sizeof file, path);
         if (json)

@@ -127,7 +127,7 @@ static int put_secrets_aside(const struct job *job, const char *run_dir, const c
             continue;
         new_id(id);
         snprintf(dir, sizeof dir, "%s/slurm/value-%s", run_dir, id);
-        if (fs_mkdirs_shared(run_dir, err) < 0 ||
+        if (rundir_make(run_dir, err) < 0 ||
             job_store_override(overrides[i], dir, &kept[i], err) < 0)
             return err_wrap(err,
                             "%.*s may be a secret; write '${VARIABLE}' in single quotes and export "
@@ -430,7 +430,8 @@ static int submit(const struct job *job, const struct args *a, struct submitted 
     snprintf(s->script, sizeof s->script, "%s/slurm/job.sh", s->dir);
     size_t there = there_of(path);
     bool used = there >= strlen(s->dir);
-    int rc = fs_mkdirs_shared(s->dir, err);
+    TRY(encryption_check(s->dir, &job->spec, used, err));
+    int rc = rundir_make(s->dir, err);
     if (rc == 0)
         rc = fs_mkdirs(&fs_real, path, err);
     if (rc == 0)

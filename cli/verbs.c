@@ -457,6 +457,18 @@ const struct verb verbs[] = {
                   "viaduct ckpt merge runs/first runs/second --out runs/average"},
      .main = verb_ckpt},
 
+    {"decrypt", "FILE|FOLDER OUT", "writes a plain copy of an encrypted checkpoint or model",
+     .takes = TAKES_FILE,
+     .more = "Only you can read OUT. Outside a run directory, set VIADUCT_KEY=FILE.",
+     .exits = "3 a file is damaged|4 no such file|5 the key is wrong or missing|6 OUT exists",
+     .examples = {"viaduct decrypt runs/secret/export/float /dev/shm/model"}, .main = verb_decrypt},
+
+    {"rekey", "RUN|CKPT KEY", "encrypts all checkpoints and models of a run with another key",
+     .takes = TAKES_FILE,
+     .more = "Afterwards no earlier key opens them. After an interruption, repeat the command.",
+     .exits = "3 a file is damaged|4 no such run|5 a key is wrong or missing|6 the run is active",
+     .examples = {"viaduct rekey runs/secret new.key"}, .main = verb_rekey},
+
     {"models",
      "ls [MODEL] | show MODEL [VERSION] | register RUN | promote MODEL VERSION | rollback MODEL | "
      "verify | serve MODEL | rollout MODEL VERSION | deploy MODEL [VERSION] | open MODEL VERSION | "

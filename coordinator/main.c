@@ -10,6 +10,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/crypt.h"
 #include "base/patience.h"
 #include "coordinator/shell.h"
 #include "launch/launch.h"
@@ -207,6 +208,10 @@ static int listen_all(struct shell *s, struct err *err)
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
                         FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES | FEATURE_PULSE |
                         FEATURE_MIRROR | FEATURE_ACCESS;
+    struct crypt_keys keys = {0};
+    if (s->job.spec.encryption.key)
+        TRY(crypt_keys_find(s->run.path, &keys, err));
+    s->hello.features |= keys.id & FEATURE_KEY_BITS;
     snprintf(address, sizeof address, "unix:%s/c", s->run.sockets);
     s->superseded = true;
     TRY(net_listen(s->loop, address, NULL, &s->hello, &shell_link_ops, s, &s->listen_unix, err));

@@ -501,6 +501,11 @@ static void on_work(struct shell *s, struct member *me, enum msg_type type, void
 {
     s->out->count = 0;
     s->exited = (struct process_id){0};
+    if (type == MSG_JOIN && me->who.role == ROLE_AGENT &&
+        (link_peer(me->link)->features ^ s->hello.features) & FEATURE_KEY_BITS) {
+        shell_refuse(s, me->link, "does not encrypt with the key of the run");
+        return;
+    }
     if (type == MSG_JOIN) {
         struct process_id who = me->who;
         if (shell_join(s, me, m, payload, size)) {

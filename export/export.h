@@ -77,4 +77,7 @@ struct ckpt_manifest;
 int checkpoint_convert(const char *dir, const struct ckpt_manifest *m, const struct conversion *how,
                        struct converted *done, struct err *err);
 
+/* Whether an encrypted run encrypts that path below RUN/export. */
+bool export_is_secret(const char *below);
+
 #endif

@@ -99,7 +99,8 @@ static int open_onnx(const char *path, struct exported_model *out, struct err *e
     struct exported_model m = {0};
     void *bytes;
     size_t size;
-    TRY(fs_read_file(&fs_real, path, ONNX_BYTES_MAX, &bytes, &size, err));
+    TRY(crypt_is_name(path) ? encrypted_read(path, ONNX_BYTES_MAX, &bytes, &size, err)
+                            : fs_read_file(&fs_real, path, ONNX_BYTES_MAX, &bytes, &size, err));
     bool quantized = onnx_is_quantized(bytes, size);
     int rc = quantized ? onnx_read_quantized(bytes, size, &m.quantized, err)
                        : onnx_read(bytes, size, &m.graph, &m.layout, &m.weights, err);

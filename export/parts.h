@@ -128,4 +128,7 @@ int64_t folder_newest(const char *dir);
 void folder_settle(const char *dir, int64_t after);
 bool folder_is_shared(const char *dir);
 
+/* fs_read_file of an encrypted file. */
+int encrypted_read(const char *path, size_t max_bytes, void **out, size_t *size, struct err *err);
+
 #endif

@@ -251,8 +251,12 @@ static int publish(struct stage *s, struct err *err)
         {"triton", has_triton(s) && s->floats.done},
         {"serving", has_triton(s) && s->floats.done},
         {"card", has_export(s)}};
+    for (unsigned i = 0; *s->disk_dir && i < ARRAY_LEN(folder); i++)
+        if (folder[i].made)
+            TRY(encrypted_move(s, folder[i].name, err));
+    const char *made = *s->disk_dir ? s->disk_dir : s->attempt_dir;
     for (unsigned i = 0; i < ARRAY_LEN(folder); i++)
-        TRY(folder[i].made ? attempt_publish(s->export_dir, s->attempt_dir, folder[i].name, err)
+        TRY(folder[i].made ? attempt_publish(s->export_dir, made, folder[i].name, err)
                            : attempt_withdraw(s->export_dir, folder[i].name, err));
     return 0;
 }
@@ -345,6 +349,7 @@ static const struct step {
     int (*run)(struct stage *s, struct err *err);
 } steps[] = {
     {"spec", always, load_spec},
+    {"key", always, encrypted_begin},
     {"checkpoint", always, open_model},
     {"script", has_script, script_run},
     {"evaluate", has_eval, evaluate},
@@ -384,6 +389,7 @@ int stage_run(struct stage *s, struct err *err)
         }
     if (rc < 0)
         clear_attempt(s);
+    encrypted_end(s);
     return rc;
 }
 

@@ -48,6 +48,10 @@ struct stage {
     struct log log;
 
     char export_dir[PATH_MAX], attempt_dir[PATH_MAX];
+    /* Of an encrypted run, attempt_dir lies in `scratch`, and disk_dir is not "". */
+    char disk_dir[PATH_MAX], *tmpdir_before;
+    struct crypt_scratch scratch;
+    struct crypt_keys keys;
     char spec_sha256[SHA256_HEX];
     char weights_sha256[SHA256_HEX], state_sha256[SHA256_HEX]; /* of what training ended with */
     char exported_sha256[SHA256_HEX];                          /* parameters of `model` */
@@ -175,5 +179,10 @@ void card_json(const struct stage *s, struct page *p);
 void card_markdown(const struct stage *s, struct page *p);
 void card_html(const struct stage *s, const struct confusion *floats,
                const struct confusion *integers, struct page *p);
+
+/* ---- encrypted.c; begin and end do nothing for a run without a key ---- */
+int encrypted_begin(struct stage *s, struct err *err);
+int encrypted_move(const struct stage *s, const char *name, struct err *err); /* into disk_dir */
+void encrypted_end(struct stage *s);
 
 #endif

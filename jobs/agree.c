@@ -288,7 +288,7 @@ int job_changed_keys(const struct job *was, const struct job *now, FILE *out, st
 
 /* ---- a site that joins ---- */
 struct joining {
-    const char *own[12];
+    const char *own[16];
     struct err *err;
 };
 
@@ -312,7 +312,8 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
     struct err found = ERR_INIT;
     struct joining j = {
         .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
-                "worker.program", "worker.folder", "coordinator", "serve.labels", gpus,
+                "worker.program", "worker.folder", "coordinator", "serve.labels", "encryption",
+                gpus,
                 /* in an own-loop run, all sites number their ranks by the spec */
                 run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
         .err = &found};

@@ -468,6 +468,7 @@ static void read_rest(struct job *job, const struct tree *root)
     read_keys(tree_at(root, "data"), "data", s);
     read_keys(tree_at(root, "coordinator"), "coordinator", s);
     read_keys(tree_at(root, "sync"), "sync", s);
+    read_keys(tree_at(root, "encryption"), "encryption", s);
     read_keys(tree_at(root, "checkpoint"), "checkpoint", s);
     read_checkpoint_time(root, s);
     if (!tree_at(root, "coordinator.listen") && slurm_nodes(s) > 1)
@@ -527,6 +528,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
         read_model(job, root);
     check_optimizer(job, root);
     check_doors(job, root);
+    check_encryption(job, root);
     check_joined_sites(job, root);
     check_metrics(job, root);
     read_mask(job, root);

@@ -83,6 +83,9 @@ void read_mask(struct job *job, const struct tree *root);     /* mask.c */
 /* recovery.c: after the keys of `export` are read. */
 void check_recovery(struct job *job, const struct tree *root);
 
+/* encryption.c */
+void check_encryption(struct job *job, const struct tree *root);
+
 /* checkpoint.c */
 void read_checkpoint_time(const struct tree *root, struct job_spec *s);
 

@@ -12,7 +12,7 @@
 bool job_override_is_local(const char *override)
 {
     return strncmp(override, "data.train.", 11) == 0 || strncmp(override, "data.eval.", 10) == 0 ||
-           strncmp(override, "worker.", 7) == 0;
+           strncmp(override, "worker.", 7) == 0 || strncmp(override, "encryption", 10) == 0;
 }
 
 static bool consists_of(const char *text, const char *characters)
@@ -76,7 +76,8 @@ static void check_overrides(struct job *job, const struct tree *list, uint32_t i
             continue;
         if (!job_override_is_local(t->text) || !strchr(t->text, '='))
             problem_at(job, t, path, NULL,
-                       "expected KEY=VALUE; only data.train.*, data.eval.* and worker.* can differ "
+                       "expected KEY=VALUE; only data.train.*, data.eval.*, encryption.* and "
+                       "worker.* can differ "
                        "in the pods");
         else if (job_override_has_secret(t->text))
             problem_at(job, t, path, "set it in worker.env, which reaches the pods over TLS",

@@ -271,6 +271,10 @@ struct job_spec {
     struct {
         double sparsity, epochs;
     } prune; /* export.prune; sparsity 0: none */
+    struct {
+        const char *key, *old[8]; /* key NULL: new files are plain */
+        uint32_t old_count;
+    } encryption;
     /* of a script: ranks of a site that hold one model together; 1: each has a whole one */
     struct {
         uint32_t shard, tensor;
@@ -504,6 +508,9 @@ void job_follow_takeover(struct job *job, const struct job_spec *hub);
 
 /* Whether a site that joins may have this "key.path=value" for itself. */
 bool job_override_is_local(const char *override);
+struct crypt_keys;
+int job_keys(const struct job_spec *spec, struct crypt_keys *out, struct err *err);
+int job_check_keys(const struct job_spec *spec, struct err *err); /* on this machine */
 /* Whether a spec given at a site that joins says what the run's says: ERR_USAGE naming the key with
  * both values. Where the data lies, how the coordinator is reached and how many ranks that site has
  * may differ. */

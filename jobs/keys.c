@@ -248,7 +248,7 @@ const struct key keys[] = {
      .count_at = offsetof(struct job_site, kubernetes.override_count), .field = FIELD_TEXTS,
      .doc = "keys that differ in the pods, as for `viaduct join`"},
     {"sites[].kubernetes.overrides[]", KEY_TEXT,
-     .doc = "KEY=VALUE, for data.train.*, data.eval.* or worker.*"},
+     .doc = "KEY=VALUE, for data.train.*, data.eval.*, encryption.* or worker.*"},
     {"sites[].kubernetes.patch", KEY_PATH, .beside = true, SITE(kubernetes.patch),
      .doc = "strategic merge patch of the Job, for node selectors, tolerations, labels or volumes"},
     {"sites[].time", KEY_DURATION,
@@ -417,6 +417,12 @@ const struct key keys[] = {
     {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
      .doc = "steps between two snapshots in memory, from which a restarted worker continues; "
             "default 1, and on GPUs or between local steps as often as 1 % of the time allows"},
+
+    {"encryption", KEY_MAP, .nullable = true, .doc = "encrypts stored weights and state with age"},
+    {"encryption.key", KEY_PATH, SPEC(encryption.key), .doc = "file from `age-keygen -o FILE`"},
+    {"encryption.old_keys", KEY_LIST, 0, 8, SPEC_TEXTS(encryption.old, encryption.old_count),
+     .doc = "earlier keys, which only decrypt"},
+    {"encryption.old_keys[]", KEY_PATH, .doc = "file with one or more keys"},
 
     {"export", KEY_MAP, .nullable = true, .doc = "export of the trained model; null: none"},
     {"export.prune", KEY_MAP,

@@ -148,10 +148,11 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
  * that reads the run directory's spec later may run elsewhere, so it gets the whole path. */
 static void complete_path(struct job *job, struct tree *t, const char *path)
 {
-    char here[PATH_MAX], of_site[200];
-    const char *in_site = strncmp(path, "sites[", 6) == 0 ? strchr(path, ']') : NULL;
-    snprintf(of_site, sizeof of_site, "sites[%s", in_site ? in_site : "");
-    const struct key *key = key_find(in_site ? of_site : path);
+    char here[PATH_MAX], of_list[200];
+    const char *in_list = strchr(path, ']');
+    snprintf(of_list, sizeof of_list, "%.*s[%s", (int)strcspn(path, "["), path,
+             in_list ? in_list : "");
+    const struct key *key = key_find(in_list ? of_list : path);
     const char *slash = t->line ? strrchr(t->file, '/') : NULL;
     if (!key || key->type != KEY_PATH || !scalar_is_text(t) || tree_is_null(t) ||
         strchr("/~", *t->text) || strstr(t->text, "${") || path_is_url(t->text) ||

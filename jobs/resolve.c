@@ -455,6 +455,11 @@ void resolve_text(struct job *job)
         add_keys(&t, "export", s, "\n  ");
         add(&t, "\n");
     }
+    if (s->encryption.key || s->encryption.old_count) {
+        add(&t, "encryption: {");
+        add_keys(&t, "encryption", s, ", ");
+        add(&t, "}\n");
+    }
     if (s->serve)
         add_serve(&t, s->serve);
     job->resolved_yaml = arena_strdup(&job->arena, t.at);

@@ -556,6 +556,8 @@ enum feature {
     FEATURE_ACCESS = 65536,
     FEATURE_MIRROR = 1024
 };
+/* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */
+#define FEATURE_KEY_BITS 0xffffffff00000000ULL
 struct msg_hello {
     uint16_t version_min, version_max;
     uint64_t features; /* bits of enum feature that this end understands */

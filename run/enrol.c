@@ -154,9 +154,10 @@ int join_check_override(const char *override, struct err *err)
 {
     if (job_override_is_local(override))
         return 0;
-    return err_set(err, ERR_USAGE,
-                   "%s: only data.train.*, data.eval.* and worker.* can differ on this machine",
-                   override);
+    return err_set(
+        err, ERR_USAGE,
+        "%s: only data.train.*, data.eval.*, encryption.* and worker.* can differ on this machine",
+        override);
 }
 
 void joining_path_override(char out[PATH_MAX + 40], const char *key, const char *path)
@@ -223,6 +224,11 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     int rc = job_load(job, path, o->override, o->override_count, true, err);
+    const struct job *keys = j->q->job ? j->q->job : j->q->keys_of;
+    if (rc == 0 && keys && (keys->spec.encryption.key || keys->spec.encryption.old_count)) {
+        job->spec.encryption = keys->spec.encryption; /* this machine's paths */
+        job_resolve_again(job);
+    }
     if (rc == ERR_USAGE && job->problems.count) {
         problems_print(&job->problems, stderr);
         err_set(err, rc,
@@ -294,7 +300,7 @@ int joining_make_folders(struct joining *j, struct err *err)
     TRY(routes_check(j->address, err));
     join_default_dir(j->site, j->q->dir, path, sizeof path);
     j->made = access(path, F_OK) < 0 && errno == ENOENT;
-    TRY(fs_mkdirs(&fs_real, path, err));
+    TRY(rundir_make(path, err));
     real = realpath(path, NULL);
     if (!real)
         return err_errno(err, errno, "cannot resolve %s", path);

@@ -14,6 +14,7 @@
 
 #include "launch/launch.h"
 #include "report/report.h"
+#include "run/encryption.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
 #include "run/mpi_hosts.h"
@@ -412,6 +413,8 @@ static int follow_spec(struct joining *j, struct err *err)
     int rc = job_load(&job, path, NULL, 0, false, err);
     if (rc == 0)
         rc = run_check_file_limits(j->q->verb, &job.spec, j->site, err);
+    if (rc == 0)
+        rc = encryption_join(j->dir, &job.spec, j->q->node == 0, err);
     if (rc == 0)
         rc = open_nodes(j, &job.spec, err);
     job_fini(&job);

@@ -96,6 +96,10 @@ static int prepare(struct second *s, const struct join_request *q, const char *d
     s->q.token = s->token;
     s->q.address = s->address;
     s->q.job = NULL;
+    s->q.keys_of = q->job ? q->job : &s->first;
+    for (unsigned i = 0; !q->job && i < q->override_count; i++)
+        if (strncmp(q->overrides[i], "encryption", strlen("encryption")) == 0)
+            s->q.keys_of = NULL;
     s->q.overrides = s->override;
     s->q.override_count = 0;
     const char *const keys[] = {"worker.program", "worker.folder"},

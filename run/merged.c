@@ -3,11 +3,13 @@
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "base/fsprobe.h"
 #include "ckpt/ckpt.h"
 #include "report/report.h"
+#include "run/encryption.h"
 #include "run/run.h"
 
 /* ---- the spec ---- */
@@ -150,7 +152,9 @@ static int make(const char *dir, const struct ckpt_source *source, unsigned coun
     snprintf(checkpoint, PATH_MAX, "ckpt/%s/step-%08llu", job->spec.sites[0].name,
              (unsigned long long)meta.step);
     snprintf(path, sizeof path, "%s/%s", dir, checkpoint);
-    int rc = fs_mkdirs_shared(dir, err);
+    int rc = rundir_make(dir, err);
+    if (rc == 0)
+        rc = encryption_record(dir, &job->spec, err);
     if (rc == 0)
         rc = ckpt_merge(&fs_real, path, source, count, &meta, done, err);
     if (rc == 0)
@@ -174,13 +178,35 @@ static int check_unpruned(const struct ckpt_source *source, unsigned count, stru
     return 0;
 }
 
+/* An average would give away an encrypted source, so it gets the key of the first such one. */
+static int take_key(const struct ckpt_source *source, unsigned count, struct crypt_keys *keys,
+                    struct job *job, struct err *err)
+{
+    job->spec.encryption.key = NULL;
+    job->spec.encryption.old_count = 0;
+    for (unsigned i = 0; i < count && !job->spec.encryption.key; i++) {
+        if (!crypt_folder_is_encrypted(source[i].dir))
+            continue;
+        TRY(crypt_keys_find(source[i].dir, keys, err));
+        TRY(ckpt_check_key(source[i].dir, source[i].manifest, keys, err));
+        for (unsigned k = keys->count; k-- > 0;)
+            if (access(keys->path[k], R_OK) == 0)
+                job->spec.encryption.key = keys->path[k];
+    }
+    job_resolve_again(job);
+    return 0;
+}
+
 int merged_run_make(const char *dir, const struct ckpt_source *source, unsigned count,
                     struct ckpt_merged *done, char checkpoint[PATH_MAX], struct err *err)
 {
     TRY(check_unpruned(source, count, err));
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
+    struct crypt_keys keys;
     int rc = load_spec(&source[0], job, err);
+    if (rc == 0)
+        rc = take_key(source, count, &keys, job, err);
     if (rc == 0)
         rc = make(dir, source, count, job, done, checkpoint, err);
     job_fini(job);

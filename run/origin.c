@@ -9,6 +9,7 @@
 
 #include "base/base.h"
 #include "coordinator/coordinator.h"
+#include "run/encryption.h"
 
 #define RECORD_BYTES_MAX ((size_t)16 << 20)
 
@@ -125,6 +126,7 @@ int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
 {
     TRY(check_order_of_sites(spec, err));
     TRY(find(o, err));
+    TRY(encryption_check_origin(o->dir, &o->manifest, spec, err));
     if (spec->own_loop == (o->manifest.meta.script_json != NULL))
         return check_model(o, spec, err);
     return err_set(err, ERR_USAGE,
@@ -241,6 +243,7 @@ int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, 
             site++;
     snprintf(path, sizeof path, "%s/ckpt/%s/step-%08llu", run_dir, spec->sites[site].name,
              (unsigned long long)o->manifest.meta.step);
+    TRY(encryption_record(run_dir, spec, err));
     TRY(ckpt_copy(&fs_real, o->dir, path, err));
     return give_records(o, run_dir, err);
 }

@@ -159,10 +159,9 @@ static int set_aside(const struct recovery *r, struct err *err)
 static void take_identity(const struct recovery *r)
 {
     char from[PATH_MAX + 32], to[PATH_MAX + 32];
-    struct err none = ERR_INIT;
     snprintf(from, sizeof from, "%s/" ENROL_NEXT_DIR "/state", r->first);
     snprintf(to, sizeof to, "%s/state", r->dir);
-    if (access(from, F_OK) == 0 && (fs_mkdirs_shared(r->dir, &none) < 0 || rename(from, to) < 0))
+    if (access(from, F_OK) == 0 && rename(from, to) < 0)
         fprintf(stderr,
                 "viaduct run: warning: cannot move %s to %s (%s), so joined machines need the "
                 "new tokens of the recovery run\n",
@@ -187,6 +186,7 @@ int recovery_prepare(struct recovery *r, const char *first, struct job *job, str
     r->resume = recovery_matches(first, &job->spec);
     if (!r->resume) {
         TRY(set_aside(r, err));
+        TRY(fs_mkdirs_shared(r->dir, err)); /* as private as the first run around it */
         take_identity(r);
     }
     char *request = job_recovery_json(&job->spec, true);

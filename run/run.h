@@ -90,6 +90,7 @@ struct join_request {
     /* command line, kept for the line that comes again */
     int argc;
     char **argv;
+    const struct job *keys_of; /* not NULL: without `job`, its section `encryption` counts */
 };
 /* Stays until the site has left. Returns the exit code. */
 int join_site(const struct join_request *q);
@@ -223,5 +224,11 @@ int remote_login(const char *token, const char *dir, const char *address, remote
 bool remote_is_login(const char *dir);
 int remote_command(const char *dir, const struct msg_command *m, remote_output output, void *arg,
                    struct err *err);
+
+/* ---- encryption.c, rekey.c ---- */
+/* ERR_DENIED unless the spec's keys work here, and for a resume open all checkpoints of dir. */
+int encryption_check(const char *dir, const struct job_spec *spec, bool resume, struct err *err);
+/* Encrypts a run that is not running, or a checkpoint, with that key alone. *count: files. */
+int run_rekey(const char *dir, const char *key, unsigned *count, struct err *err);
 
 #endif

@@ -15,6 +15,7 @@
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
+#include "run/encryption.h"
 #include "run/origin.h"
 
 #define DIR_MAX 480
@@ -53,8 +54,8 @@ static int write_text(const char *dir, const char *name, const char *text, struc
     return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
-/* Report, metrics and exported models are for other users, too (servers, collectors). `state` is
- * for nobody else. All else has the modes that the umask leaves. */
+/* Report, metrics and exported models are for other users, too (servers, collectors), once the
+ * owner opens the directory. `state` is for nobody else. All else follows the umask. */
 static int make_folders(const char *dir, struct err *err)
 {
     static const struct {
@@ -82,7 +83,7 @@ static int make_folders(const char *dir, struct err *err)
 /* What a file system lacks is found out before the first step, not at the first checkpoint. */
 static int probe_folder(const char *dir, struct err *err)
 {
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(rundir_make(dir, err));
     int rc = fs_probe(dir, err);
     if (rc < 0)
         rmdir(dir); /* unless there is a run in it */
@@ -217,7 +218,11 @@ static bool shares_host(const struct rundir *run)
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
                 struct err *err)
 {
-    TRY(o->resumed ? check_resume(dir, job, from, err) : begin_anew(dir, from, err));
+    if (o->resumed)
+        TRY(check_resume(dir, job, from, err));
+    TRY(encryption_begin(dir, &job->spec, err));
+    if (!o->resumed)
+        TRY(begin_anew(dir, from, err));
     bool empty, has_id = false; /* of a start that never trained; its certificates name the ID */
     TRY(look_into(dir, &empty, &has_id, err));
     TRY(o->resumed || has_id ? restore_id(dir, err) : new_id(dir, "state/job", err));
@@ -294,6 +299,7 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
     struct opened_run made = {.supervisor_fd = -1, .lock_fd = -1, .me = holder_self()};
     TRY(origin_check_spec(from, &job->spec, err));
     TRY(check_contents(dir, resume, from->given != NULL, &made.me, &made.resumed, err));
+    TRY(encryption_check(dir, &job->spec, made.resumed, err));
     if (from->given && !made.resumed)
         TRY(origin_open(from, &job->spec, err));
     TRY(probe_folder(dir, err));

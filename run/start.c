@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/patterns.h"
+#include "base/crypt.h"
 #include "coordinator/coordinator.h"
 #include "device/device.h"
 #include "export/export.h"
@@ -239,6 +240,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
+    if (s->job.spec.encryption.key && s->job.spec.own_loop)
+        TRY(crypt_check_memory(err));
     TRY(check_gpus(&s->job.spec, err));
     TRY(kubernetes_check(&s->job.spec, err));
     TRY(recovery_check_idle(dir, err));
@@ -275,6 +278,8 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     log_open(&s->log, path, "run", s->dir.run.job);
     s->log.mask = patterns_open(&s->job.secrets);
     TRY(find_shared_memory(s, err));
+    if (s->job.spec.encryption.key)
+        TRY(crypt_check_memory(err));
     show_plan(s);
     recovery_link(s->dir.run.path);
     TRY(supervisor_start(s, q->external_gang, err));

@@ -106,6 +106,7 @@ static int open_site(struct taking *t, struct err *err)
                        "checkpoints instead: copy %s/ckpt into a new directory, and name that one "
                        "in: viaduct run SPEC --resume --dir NEW",
                        dir);
+    TRY(encryption_check(dir, spec, true, err));
     if (spec->recovery.teacher)
         return err_set(err, ERR_USAGE,
                        "%s belongs to a recovery run; take over the first run, in the folder above "
@@ -212,7 +213,7 @@ static int store_spec(struct taking *t, struct err *err)
                        "add --door HOST:PORT: the address of this machine at which all sites "
                        "reach the new hub");
     snprintf(path, sizeof path, "%s/state", t->run);
-    TRY(fs_mkdirs_shared(t->run, err));
+    TRY(rundir_make(t->run, err));
     TRY(fs_mkdirs(&fs_real, path, err));
     TRY(fs_make_private(path, NULL, err));
     TRY(load_spec(t->site_dir.path, &t->hub, NULL, err));

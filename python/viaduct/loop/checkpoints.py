@@ -6,6 +6,7 @@ part of the model. Rank 0 waits for them, turns the model's parts into HDF5, and
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import queue
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import ViaductError
-from . import hashes, hdf5, joined_model, parcel
+from . import encrypted, hashes, hdf5, joined_model, parcel
 from .boxes import box_of, local
 from .frozen import Frozen
 from .seals import SealFile, Seals
@@ -158,9 +159,9 @@ class Checkpoints:
         with attempt.guarded():
             attempt.wait(ranks)
             if not self._is_published(label):
-                files = [_state_file(rank) for rank in ranks]
+                files = [_state_file(rank) + attempt.suffix for rank in ranks]
                 parts = sorted(folder.glob("weights-*"))
-                files += [path.name for path in sorted(folder.glob("state-*-frozen.safetensors"))]
+                files += [path.name for path in sorted(folder.glob("state-*-frozen.*"))]
                 source = Source(f"the seals of step {label['step']}",
                                 [*(TensorFile(folder / name) for name in files),
                                  *map(TensorFile, parts)],
@@ -203,6 +204,10 @@ class Attempt:
                  done: Future[None]) -> None:
         self.folder, self.rank = folder.absolute(), rank
         self.label, self.summary, self.done = label, summary, done
+
+    @functools.cached_property
+    def suffix(self) -> str:
+        return encrypted.suffix_in(self.folder)
 
     @contextlib.contextmanager
     def guarded(self) -> Iterator[None]:
@@ -251,14 +256,15 @@ class Attempt:
                 items[f"parameters/{name}"] = Item(f"parameters/{name}", local(p), tuple(p.shape),
                                                    box_of(p).first)
             if items:
-                write_safetensors(self.folder / file.format(self.rank), self._header(seal, None),
+                write_safetensors(self.folder / (file.format(self.rank) + self.suffix),
+                                  self._header(seal, None),
                                   [item.piece(0) for item in items.values()], chunks)
 
     def write_sealed(self, seal: SealFile) -> None:
         """The state file comes last: it tells rank 0 that this rank is done."""
         for role, name, tree in ((WEIGHTS, f"weights-{self.rank:05}", None),
                                  (STATE, _state_file(self.rank), seal.tree)):
-            write_safetensors(self.folder / name, self._header(seal, tree),
+            write_safetensors(self.folder / (name + self.suffix), self._header(seal, tree),
                               [piece for piece in seal.pieces if piece.role == role], seal.chunks)
 
     def wait(self, ranks: range) -> None:
@@ -269,7 +275,7 @@ class Attempt:
                 if f"failed-{rank}" in names:
                     text = (self.folder / f"failed-{rank}").read_text().strip()
                     raise ViaductError(f"rank {rank}: {text or 'its files cannot be written'}")
-            if all(_state_file(rank) in names for rank in ranks):
+            if all(_state_file(rank) + self.suffix in names for rank in ranks):
                 return
             time.sleep(pause_s)
             pause_s = min(1.5 * pause_s, POLL_S[1])

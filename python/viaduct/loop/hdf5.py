@@ -17,6 +17,7 @@ from typing import Any, Callable, NamedTuple, Union
 
 from .. import library
 from ..errors import ViaductError
+from .encrypted import stored_names
 
 Folder = Union[str, Path]
 # in the order of enum tensor_type
@@ -207,16 +208,18 @@ def script_of(folder: Folder) -> Any:
 
 
 def files_of(folder: Folder) -> list[str]:
-    """What `write` got as `files`, sorted."""
-    return [f["name"] for f in _manifest(folder)["files"]]
+    """What `write` got as `files`, sorted, under the names that they have now."""
+    return stored_names(folder, [(f["name"], f["sha256"]) for f in _manifest(folder)["files"]])
 
 
 def all_files(folder: Folder) -> list[str]:
     """Every file of the checkpoint, the manifest last."""
     manifest = _manifest(folder)
     stem = "part-{generation:04}-{step:08}".format(**manifest["meta"])
-    parts = [f"{stem}-{p['index']:02}-{p['sha256'][:16]}.h5" for p in manifest["parts"]]
-    return [*parts, *(f["name"] for f in manifest["files"]), "model.h5", MANIFEST]
+    files = [(f"{stem}-{p['index']:02}-{p['sha256'][:16]}.h5", p["sha256"])
+             for p in manifest["parts"]]
+    files += [(f["name"], f["sha256"]) for f in manifest["files"]]
+    return [*stored_names(folder, files), "model.h5", MANIFEST]
 
 
 def verify(folder: Folder) -> None:

@@ -67,16 +67,19 @@ def write(folder: Path, source: Source, files: Sequence[str], meta: Any) -> None
 
     def read(index: int, first: int, count: int, address: int) -> None:
         entry = listed[index]
-        if window[0] != index or not window[1] <= first <= window[1] + len(window[2]) - count:
-            box, row = whole(entry.shape), math.prod(entry.shape[1:])
-            if entry.shape:
-                end = min(entry.shape[0], -(-(first + max(count, CHUNK_BYTES // 4)) // row))
-                box = Box((first // row, *box.first[1:]), (end - first // row, *entry.shape[1:]))
-            values = torch.empty(box.count, dtype=_dtype(entry), device="cpu")
-            source.read(keys[index], entry.shape, box, values, 0)
-            window[:] = index, first // row * row, values.to(_moved(entry)).view(-1)
-        part = window[2][first - window[1]:][:count]
-        ctypes.memmove(address, part.data_ptr(), part.nbytes)
+        while count:        # no element is read twice, which is slow in an encrypted file
+            if window[0] != index or not 0 <= first - window[1] < len(window[2]):
+                box, row = whole(entry.shape), math.prod(entry.shape[1:])
+                if entry.shape:
+                    end = min(entry.shape[0], -(-(first + CHUNK_BYTES // 4) // row))
+                    box = Box((first // row, *box.first[1:]),
+                              (end - first // row, *entry.shape[1:]))
+                values = torch.empty(box.count, dtype=_dtype(entry), device="cpu")
+                source.read(keys[index], entry.shape, box, values, 0)
+                window[:] = index, first // row * row, values.to(_moved(entry)).view(-1)
+            part = window[2][first - window[1]:][:count]
+            ctypes.memmove(address, part.data_ptr(), part.nbytes)
+            first, count, address = first + len(part), count - len(part), address + part.nbytes
 
     hdf5.write(folder, listed, read, files, meta)
 
@@ -91,6 +94,7 @@ def elements(reader: hdf5.Reader, entry: hdf5.Entry, first: int, count: int) -> 
 def attach(folder: Path, source: Source) -> None:
     """Lets the source read parameters from HDF5."""
     reader = hdf5.Reader(folder)
+    source.also_closes.append(reader.close)
     stored = {entry.name: entry for entry in reader.entries}
 
     for listed, key in zip(*entries(_rows(source))):

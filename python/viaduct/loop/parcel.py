@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import ViaductError
-from . import hdf5
+from . import encrypted, hdf5
 from .shelf import same, sync
 
 MAX_LIST_BYTES, MAX_FILES, MAX_MANIFEST_BYTES = 16 << 20, 100_000, 64 << 20
-NAME = re.compile(r"part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors|"
-                  r"manifest\.json")
+NAME = re.compile(r"(part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors)"
+                  rf"({encrypted.TAG})?|manifest\.json")
 
 
 def pack(folder: Path, offset: int, size: int) -> tuple[bytes, int]:
@@ -99,6 +99,9 @@ class Unpacker:
             return b""
         self._left = _listed(bytes(self._head[8:8 + length]), self.total - 8 - length)
         self._names = [name for name, _ in self._left]
+        suffix = encrypted.suffix_in(self.folder)
+        if not all(name.endswith(suffix) for name in self._names[:-1]):
+            raise _refusal("it is not encrypted")
         return bytes(self._head[8 + length:])
 
     def _finish(self) -> None:

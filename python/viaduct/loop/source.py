@@ -29,6 +29,7 @@ class Source:
         self.mine = (files[0].site, files[0].size) == (site_name, site.size)
         self.rank = site.rank if self.mine else 0
         self.is_checkpoint = False      # a seal leaves large frozen parameters out
+        self.also_closes: list[Callable[[], None]] = []
         self._held: dict[str, list[Held]] = {}
         for file in files:
             for piece in file.pieces:
@@ -72,4 +73,6 @@ class Source:
         """Optional: the files also close when the source is dropped."""
         for file in self.files:
             file.close()
+        for close in self.also_closes:
+            close()
         self._held.clear()

@@ -125,6 +125,8 @@ class Steps:
         reseed = zlib.crc32(f"{self.settings.seed} {label['step']} {self.team.reader}".encode())
         source = self.keeper.open(label)
         own, pending = self.state.restore(source, reseed, early=not arrived)
+        if source.is_checkpoint:
+            source.close()      # an encrypted one holds processes and memory
         if len(own["loaders"]) != len(self.loaders):
             raise RuntimeError(f"the script had {len(own['loaders'])} loaders at step "
                                f"{label['step']}, and has {len(self.loaders)} now. Call "

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ..errors import ViaductError
+from . import encrypted
 from .boxes import Box, cut, intersect
 
 FORMAT = 1
@@ -114,9 +115,10 @@ class TensorFile:
             self.fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as why:
             raise ViaductError(f"cannot read {path}: {why.strerror}") from None
-        self.close = weakref.finalize(self, os.close, self.fd)
-        self.close.atexit = False       # a checkpoint's thread may still read
-        self.size_bytes = os.fstat(self.fd).st_size
+        self._close = weakref.finalize(self, os.close, self.fd)
+        self._close.atexit = False      # a checkpoint's thread may still read
+        self._plain = encrypted.Reader(path) if str(path).endswith(encrypted.SUFFIX) else None
+        self.size_bytes = self._plain.size_bytes if self._plain else os.fstat(self.fd).st_size
         with self.parsing():
             text, self.data_at, data_bytes = self.locate()
             self.header = json.loads(text)
@@ -125,6 +127,21 @@ class TensorFile:
             self.rank, self.size = sizes([self.header["rank"], self.header["size"]])
             self.site, self.label, self.tree = (self.header[k] for k in ("site", "label", "tree"))
             self.pieces = [_checked(row, data_bytes) for row in self.header["tensors"]]
+        if self._plain:     # of most ranks' files, only the header is read
+            self._close()
+            self._plain.rest()
+
+    def close(self) -> None:
+        self._close()
+        if self._plain:
+            self._plain.close()
+
+    def _read(self, size_bytes: int, offset: int) -> bytes | bytearray:
+        if not self._plain:
+            return os.pread(self.fd, size_bytes, offset)
+        data = bytearray(size_bytes)
+        self._plain.read_into(data, offset)
+        return data
 
     @contextmanager
     def parsing(self) -> Iterator[None]:
@@ -135,13 +152,16 @@ class TensorFile:
 
     def locate(self) -> tuple[str | bytes, int, int]:
         """The header, and the offset and length of the data."""
-        length = int.from_bytes(os.pread(self.fd, 8, 0), "little")
+        length = int.from_bytes(self._read(8, 0), "little")
         if length > min(MAX_HEADER_BYTES, self.size_bytes - 8):
             raise ValueError("the header is too long")
-        text = json.loads(os.pread(self.fd, length, 8))["__metadata__"]["viaduct"]
+        text = json.loads(self._read(length, 8))["__metadata__"]["viaduct"]
         return text, 8 + length, self.size_bytes - 8 - length
 
     def read_into(self, into: memoryview, offset: int) -> None:
+        if self._plain:
+            self._plain.read_into(into, self.data_at + offset)
+            return
         while len(into):
             count = os.preadv(self.fd, [into], self.data_at + offset)
             if count == 0:
@@ -203,12 +223,18 @@ def write_safetensors(path: Path, header: dict[str, Any], pieces: Sequence[Piece
     text += b" " * (-len(text) % 8)
     if len(text) > MAX_HEADER_BYTES:
         raise too_long(len(text))
+
+    def all_chunks() -> Iterator[Any]:
+        yield len(text).to_bytes(8, "little") + text
+        for piece in pieces:
+            yield from chunks(piece)
+
     draft = path.with_name(f".{path.name}")
     with open(draft, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as out:
-        out.write(len(text).to_bytes(8, "little") + text)
-        for piece in pieces:
-            for chunk in chunks(piece):
-                out.write(chunk)
+        if path.suffix == encrypted.SUFFIX:
+            encrypted.write(out, path, all_chunks)
+        else:
+            out.writelines(all_chunks())
     draft.replace(path)
 
 
