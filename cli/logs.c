@@ -52,6 +52,7 @@ struct reading {
     const char *login; /* its folder, if the run is on another machine */
     char *received;    /* from there: the beginning of a line */
     size_t received_size;
+    struct job job; /* loaded if the lines go to another machine */
 };
 
 static const char *const level_names[LEVELS] = {"error", "warn", "info", "debug", "trace"};
@@ -79,6 +80,11 @@ static bool is_of(const char *service, const char *who)
 static bool is_shown(const struct reading *r, const json_t *e)
 {
     int level = level_index(text_at(e, "log.level"));
+    const struct job_spec *spec = &r->job.spec;
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (is_of(text_at(e, "service.name"), spec->sites[i].name) &&
+            job_site_has_restricted(spec, spec->sites[i].name))
+            return false;
     return (level < 0 || level <= (int)r->level) &&
            (!r->who || is_of(text_at(e, "service.name"), r->who));
 }
@@ -339,6 +345,20 @@ static int read_remote(struct reading *r, struct err *err)
     return remote_command(r->login, &m, show_received, r, err);
 }
 
+/* The lines of a site with restricted data may quote samples, so they stay on this machine. */
+static int withhold_restricted(struct reading *r, const struct rundir *run, struct err *err)
+{
+    char path[PATH_MAX];
+    const struct job_spec *spec = &r->job.spec;
+    snprintf(path, sizeof path, "%s/spec.yaml", run->path);
+    TRY(job_load(&r->job, path, NULL, 0, false, err));
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (job_site_has_restricted(spec, spec->sites[i].name))
+            fprintf(stderr, "viaduct logs: site %s reads restricted data, so its logs stay there\n",
+                    spec->sites[i].name);
+    return 0;
+}
+
 static int look(struct reading *r, struct rundir *run, const char *dir, struct err *err)
 {
     r->login = remote_is_login(dir) ? dir : NULL;
@@ -355,6 +375,7 @@ static void close_all(struct reading *r)
     }
     free(r->source);
     free(r->received);
+    job_fini(&r->job);
 }
 
 static int parse(struct reading *r, const struct args *a, struct rundir *run, char who[200],
@@ -384,6 +405,8 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
     r->colour = process_has_colours(STDOUT_FILENO);
     if (r->login)
         return 0;
+    if (args_value(a, "--remote"))
+        TRY(withhold_restricted(r, run, err));
     (void)secrets_read(&r->masks, run->path, NULL);
     snprintf(r->dir, sizeof r->dir, "%s/log", run->path);
     return 0;

@@ -253,3 +253,26 @@ def test_mistakes_are_refused_and_change_nothing(workspace):
     path.write_text(path.read_text().removesuffix("end\n"))
     result = harness.run(run.spec, run.dir, "--resume")
     assert (result.returncode, "state/access" in result.stderr) == (3, True), result.stderr
+
+
+def test_the_output_of_a_site_with_restricted_data_stays_there(workspace):
+    address, run = f"127.0.0.1:{harness.free_ports(1)[0]}", workspace / "run"
+    (workspace / "train.py").write_text(
+        "import os, signal\nprint('sample of', os.environ['VIADUCT_SITE'], flush=True)\n"
+        "signal.pause()\n")
+    (workspace / "job.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "own", "parallel": "script", "export": None,
+        "worker": {"program": str(workspace / "train.py")},
+        "coordinator": {"listen": address, "address": address},
+        "sites": [{"name": "clinic"}, {"name": "cloud"}],
+        "data": {"sources": [{"name": "patients", "residency": ["clinic"], "share": 0.5},
+                             {"name": "web", "share": 0.5}]}}))
+    harness.start(workspace / "job.yaml", run, VIADUCT_SPARE="off")
+    assert harness.wait_for(lambda: harness.viaduct("logs", run).stdout.count("sample of c") == 2,
+                            every=0.3)
+    token = harness.viaduct("grant", run, "--user", "admin", "--role", "owner").stdout.strip()
+    harness.viaduct("login", "--token", token, "--dir", workspace / "admin")
+    shown = harness.viaduct("logs", workspace / "admin")
+    assert "sample of cloud" in shown.stdout
+    assert "sample of clinic" not in shown.stdout + shown.stderr
+    assert "site clinic reads restricted data" in shown.stderr
