@@ -26,6 +26,19 @@ static void tell(struct audit *a, const struct tally *t, const char *what)
                     what, t->count, t->example);
 }
 
+static void check_key(struct audit *a, const char *path)
+{
+    struct stat st;
+    if (stat(path, &st) < 0)
+        finding_add(a, FINDING_UNCHECKED, "The encryption key %s was not found on this machine.",
+                    path);
+    else if (st.st_mode & (S_IRWXG | S_IRWXO))
+        finding_add(a, FINDING_ATTENTION,
+                    "Other users may open the encryption key %s. Close it with `chmod 600`.", path);
+    else
+        finding_add(a, FINDING_PASSED, "Only its owner may open the encryption key %s.", path);
+}
+
 void audit_check_files(struct audit *a)
 {
     struct exposure x = {0};
@@ -33,6 +46,10 @@ void audit_check_files(struct audit *a)
     tell(a, &x.writable, "Files and folders that other users may change");
     tell(a, &x.secret, "Keys, tokens and secrets that other users may read");
     tell(a, &x.readable, "Files that other users may read");
+    if (a->spec->encryption.key)
+        check_key(a, a->spec->encryption.key);
+    for (unsigned i = 0; i < a->spec->encryption.old_count; i++)
+        check_key(a, a->spec->encryption.old[i]);
     if (whole && !x.writable.count && !x.secret.count && !x.readable.count)
         finding_add(a, FINDING_PASSED,
                     "By their modes, only the owner and the machine's administrators can open the "

@@ -22,9 +22,17 @@ static bool matches(const char *const *patterns, const char *name)
 
 static void look(void *arg, const struct visit *v)
 {
-    static const char *const descriptions[] = {"*/manifest.json",      "*/model.h5",
-                                               "*/export/result.json", "*/export/card/*",
-                                               "*/export/serving/*",   NULL};
+    static const char *const descriptions[] = {"*/manifest.json",
+                                               "*/model.h5",
+                                               "*/export/result.json",
+                                               "*/export/card/*",
+                                               "*/export/serving/*",
+                                               "*/viaduct/SHA256SUMS",
+                                               "*/viaduct/version.json",
+                                               "*/viaduct/lineage.json",
+                                               "*/viaduct/labels.txt",
+                                               "*/step-*/kept",
+                                               NULL};
     char head[sizeof AGE_HEADER] = "";
     struct stock *s = arg;
     if (!S_ISREG(v->st->st_mode) || !v->st->st_size || !matches(s->folders, v->name) ||
@@ -58,6 +66,17 @@ static void check_stock(struct audit *a, const char *top, struct stock s)
         finding_add(a, FINDING_NOTE, "%s: there are none.", s.what);
 }
 
+static void check_registry(struct audit *a)
+{
+    static const char *const all[] = {"*", NULL};
+    char folder[PATH_BYTES];
+    snprintf(folder, sizeof folder, "%s/store/%s", a->spec->registry, a->spec->registry_model);
+    check_stock(a, folder,
+                (struct stock){.what = "This model's versions in the registry", .folders = all});
+    finding_add(a, FINDING_UNCHECKED,
+                "The registry's copies, roles and file modes were not examined.");
+}
+
 void audit_check_storage(struct audit *a)
 {
     static const char *const checkpoints[] = {"*/ckpt/*", "/from/*", NULL}, *const exports[] = {
@@ -67,9 +86,12 @@ void audit_check_storage(struct audit *a)
                 (struct stock){.what = "Checkpoints in this folder", .folders = checkpoints});
     check_stock(a, a->run.path,
                 (struct stock){.what = "Exported models in this folder", .folders = exports});
-    if (spec->registry)
-        finding_add(a, FINDING_UNCHECKED, "The registry %s and its copies were not examined.",
-                    spec->registry);
+    if (!spec->encryption.key)
+        finding_add(a, FINDING_ATTENTION,
+                    "The settings have no key (encryption.key), so new checkpoints and models are "
+                    "stored in plain.");
+    if (spec->registry && !a->is_joined)
+        check_registry(a);
     for (unsigned i = 0; i < spec->site_count; i++)
         if (spec->sites[i].via == VIA_JOIN && !a->is_joined)
             finding_add(a, FINDING_UNCHECKED,

@@ -6,6 +6,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "base/crypt.h"
 #include "cli/cli.h"
@@ -68,6 +69,8 @@ int verb_decrypt(int argc, char **argv)
     if (rc == 0)
         rc = a.positional_count == 2 ? decrypt(a.positional[0], a.positional[1], &err)
                                      : args_usage(&a, &err);
+    if (rc == 0)
+        audit_note_export(a.positional[0], a.positional[1]);
     return rc < 0 ? err_print("decrypt", &err) : 0;
 }
 

@@ -80,3 +80,20 @@ def test_sources_and_ports_of_an_own_loop(workspace):
     assert "worker.env.API_KEY" in audit.entries("changed")[0]
     assert "0secret0" not in str(audit.report)
     assert "But the log shows reading at: clinic." in audit.said("data", "attention")
+
+
+def test_an_encrypted_run_passes_until_one_file_is_plain(workspace):
+    run, key = workspace / "run", workspace / "key"
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    call("run", small_spec(workspace, encryption={"key": str(key)}, export={
+        "to": ["onnx"], "registry": str(workspace / "models")}), "--dir", run)
+    call("decrypt", run / "export/float", workspace / "plain")
+    call("audit", run)
+    assert Audit(run).said("storage", "passed").count("are encrypted") == 3
+    assert Audit(run).entries("exported")[-1].endswith("/plain")
+
+    next((run / "ckpt").rglob("*.age")).write_bytes(b"weights")
+    key.chmod(0o644)
+    audit = Audit(run)
+    assert "Checkpoints in this folder: 1 of" in audit.said("storage", "attention")
+    assert "encryption key" in audit.said("files", "attention")
