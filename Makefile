@@ -7,7 +7,7 @@ B := build/$(MODE)
 # Layers, leftmost first; a folder may include only what stands before it (tests/lint.sh proves it).
 L1 := device net model jobs report optim store
 L2 := data engine ckpt launch
-L3 := collectives slurm export plan
+L3 := collectives slurm export plan backup
 FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run audit cli
 
 CLOSURE_base := base

@@ -258,6 +258,16 @@ int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep,
  * last. */
 int ckpt_copy(const struct fs *fs, const char *from_dir, const char *to_dir, struct err *err);
 
+/* ---- members.c ---- */
+/* Parts, then files. hashed_name false: as earlier releases named a part. */
+struct ckpt_file ckpt_member(const struct ckpt_manifest *m, uint32_t index, bool hashed_name);
+/* When the manifest was written; 0: there is none. */
+uint64_t ckpt_written_ns(const char *dir);
+/* ckpt_prune leaves a folder that has this file. */
+#define CKPT_KEPT_NAME "kept"
+bool ckpt_is_kept(const char *dir);
+int ckpt_set_kept(const char *dir, bool kept, struct err *err);
+
 /* ---- a checkpoint that comes from another machine, piece by piece ---- */
 #define CKPT_MANIFEST_NAME "manifest.json"
 #define CKPT_MANIFEST_BYTES_MAX ((size_t)64 << 20)

@@ -241,7 +241,7 @@ int ckpt_prune(const struct fs *fs, const char *site_dir, struct ckpt_keep keep,
     uint32_t doomed = ckpt_to_prune(all, count, keep);
     int rc = 0;
     for (uint32_t i = 0; i < doomed && rc == 0; i++)
-        rc = ckpt_remove_folder(fs, all[i].dir, err);
+        rc = ckpt_is_kept(all[i].dir) ? 0 : ckpt_remove_folder(fs, all[i].dir, err);
     free(all);
     return rc;
 }

@@ -6,6 +6,7 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
+#include "store/store.h"
 
 static bool is_override(const char *text)
 {
@@ -47,24 +48,45 @@ static int refuse(const struct verb *v, const char *text, struct err *err)
                    nearest ? "'?" : "", n ? known : "none");
 }
 
+static bool takes_path(enum takes t)
+{
+    return t == TAKES_FILE || t == TAKES_DIR || t == TAKES_SPEC || t == TAKES_RUN ||
+           t == TAKES_CKPT || t == TAKES_MODEL;
+}
+
+static int refuse_address(const char *name, const char *text, struct err *err)
+{
+    return err_set(err, ERR_USAGE,
+                   "%s: '%.100s' is a URL, but this must be a path in the file system; mount "
+                   "the storage, or copy the files with a tool such as rclone",
+                   name, strpbrk(text, "@?") ? "..." : text); /* it may have credentials */
+}
+
+/* Whether the next word may name an object store. */
+static bool takes_address(const struct args *a)
+{
+    if (strcmp(a->verb->name, "ckpt") != 0 || !a->positional_count)
+        return !takes_path(a->verb->takes) || strcmp(a->verb->name, "models") == 0;
+    /* An average records the paths of its sources, and reads the runs around them. */
+    return strcmp(a->positional[0], "merge") != 0 &&
+           a->positional_count == (strcmp(a->positional[0], "upload") == 0 ? 2 : 1);
+}
+
 /* A shell expands the ~ of `--dir ~/x`, but bash leaves that of `--dir=~/x` alone. The whole path
  * lives as long as argv does. */
 static int expand_home(const struct option *o, unsigned k, const char **value, struct err *err)
 {
     static char *whole[CLI_OPTIONS_MAX];
     const char *home, *below = path_below_home(*value, &home);
-    bool is_path = o->takes == TAKES_FILE || o->takes == TAKES_DIR || o->takes == TAKES_SPEC ||
-                   o->takes == TAKES_RUN || o->takes == TAKES_CKPT || o->takes == TAKES_MODEL;
     if (strcmp(o->name, "--registry") == 0 && path_is_url(*value))
         return err_set(err, ERR_USAGE,
                        "--registry is a URL, but must be a folder. `viaduct models replicate URL` "
                        "keeps a copy in a store, and `viaduct models clone URL` makes a registry "
                        "from that copy");
-    if (is_path && path_is_url(*value))
-        return err_set(err, ERR_USAGE,
-                       "%s: '%.100s' is a URL, but this must be a path in the file system; mount "
-                       "the storage, or copy the files with a tool such as rclone",
-                       o->name, *value);
+    bool is_path = takes_path(o->takes);
+    if (is_path && store_is_address(*value))
+        return strcmp(o->name, "--from") == 0 ? store_check_address(*value, err)
+                                              : refuse_address(o->name, *value, err);
     if (!below || !is_path)
         return 0;
     if (!home)
@@ -112,6 +134,8 @@ int args_parse(struct args *a, int argc, char **argv, struct err *err)
         } else {
             if (a->positional_count == CLI_POSITIONALS_MAX)
                 return err_set(err, ERR_USAGE, "too many arguments: '%s'", text);
+            if (store_is_address(text) && !takes_address(a))
+                return refuse_address("an argument", text, err);
             a->positional[a->positional_count++] = text;
         }
     }

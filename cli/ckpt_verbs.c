@@ -9,6 +9,7 @@
 #include "base/base.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
+#include "cli/ckpt_store.h"
 #include "cli/cli.h"
 #include "cli/drill.h"
 #include "export/export.h"
@@ -62,13 +63,18 @@ static int ls(const char *run, bool json, struct err *err)
         char quoted[2200];
         json_quote(quoted, sizeof quoted, f->dir);
         if (json)
-            printf(
-                "%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s,\"path\":%s}",
-                i ? "," : "", f->site, (unsigned long long)steps_of(f), f->generation,
-                f->published ? "true" : "false", quoted);
+            printf("%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s,\"kept\":%"
+                   "s,\"path\":%s}",
+                   i ? "," : "", f->site, (unsigned long long)steps_of(f), f->generation,
+                   f->published ? "true" : "false", ckpt_is_kept(f->dir) ? "true" : "false",
+                   quoted);
         else
             printf("%-16s %10llu %10u  %-10s %s\n", f->site, (unsigned long long)steps_of(f),
-                   f->generation, f->published ? "published" : "unfinished", f->dir);
+                   f->generation,
+                   !f->published          ? "unfinished"
+                   : ckpt_is_kept(f->dir) ? "kept"
+                                          : "published",
+                   f->dir);
     }
     if (json)
         printf("]\n");
@@ -146,7 +152,8 @@ static int show(const char *dir, bool json, struct err *err)
         return err_set(err, ERR_NOT_FOUND,
                        "%s is a run, not a checkpoint; `viaduct ckpt ls %s` lists its checkpoints",
                        dir, dir);
-    TRY(ckpt_open(&fs_real, dir, &m, err));
+    TRY(store_is_address(dir) ? cli_store_manifest(dir, &m, err)
+                              : ckpt_open(&fs_real, dir, &m, err));
     int rc = 0;
     if (json) {
         char *text;
@@ -247,6 +254,10 @@ int cli_open_verified(const char *path, char dir[PATH_MAX], struct ckpt_manifest
 {
     char root[PATH_MAX];
     struct ckpt_found found;
+    if (store_is_address(path)) {
+        TRY(cli_store_fetch(path, dir, err));
+        return ckpt_open(&fs_real, dir, m, err);
+    }
     if (is_file(path, "manifest.json") || !is_file(path, "ckpt")) {
         TRY(ckpt_open(&fs_real, path, m, err));
         int rc = ckpt_verify(&fs_real, path, m, err);
@@ -278,7 +289,7 @@ static int convert(const struct args *a, bool json, struct err *err)
     snprintf(file, sizeof file, "%s%s", how.out, done.files > 1 ? ".index.json" : "");
     audit_note_export(dir, file);
     json_quote(quoted, sizeof quoted, file);
-    json_quote(from, sizeof from, dir);
+    json_quote(from, sizeof from, cli_store_origin(dir));
     if (json)
         printf("{\"bytes\":%llu,\"checkpoint\":%s,\"file\":%s,\"files\":%u,\"step\":%llu,"
                "\"tensors\":%u}\n",
@@ -309,6 +320,8 @@ int verb_ckpt(int argc, char **argv)
     if (rc == 0 && strcmp(noun, "drill") == 0)
         return cli_ckpt_drill(&a);
     bool json = args_value(&a, "--json") != NULL;
+    if (rc == 0 && cli_ckpt_is_of_store(&a))
+        return cli_ckpt_store(&a, &err) < 0 ? err_print("ckpt", &err) : 0;
     if (rc == 0 && strcmp(noun, "merge") == 0)
         rc = cli_ckpt_merge(&a, &err);
     else if (rc == 0 && a.positional_count != (strcmp(noun, "convert") == 0 ? 3 : 2))
@@ -323,7 +336,8 @@ int verb_ckpt(int argc, char **argv)
         rc = convert(&a, json, &err);
     else if (rc == 0)
         rc = err_set(&err, ERR_USAGE,
-                     "unknown command 'ckpt %s'; use ls, show, verify, convert, merge or drill",
+                     "unknown command 'ckpt %s'; use ls, show, verify, keep, upload, download, "
+                     "convert, merge or drill",
                      noun);
     advise(&err);
     return rc < 0 ? err_print("ckpt", &err) : 0;

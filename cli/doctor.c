@@ -23,6 +23,7 @@
 #include "launch/launch.h"
 #include "net/net.h"
 #include "slurm/slurm.h"
+#include "store/store.h"
 
 enum state { OK, MISSING, TOO_OLD, TOO_SMALL, FAILED };
 static const char *const state_names[] = {"ok", "missing", "too old", "too small", "failed"};
@@ -193,6 +194,13 @@ static enum state probe_tls(struct look *l)
            : strncmp(text(0), "OpenSSL 1", 9) == 0 || strncmp(text(0), "OpenSSL 0", 9) == 0
                ? TOO_OLD
                : OK;
+}
+
+static enum state probe_rclone(struct look *l)
+{
+    struct err e = ERR_INIT;
+    bool found = store_check_tool(&e) == 0;
+    return FOUND(l, "%s on the PATH", found ? "rclone is" : "no rclone"), found ? OK : MISSING;
 }
 
 static enum state probe_hdf5(struct look *l)
@@ -470,6 +478,7 @@ static const struct check {
     {"Open MPI", probe_mpi, false, "mpirun viaduct run", "apt-get install openmpi-bin"},
     {"MPI plugin", probe_plugin, false, "mpirun viaduct run",
      "apt-get install libopenmpi-dev, then make"},
+    {"rclone", probe_rclone, false, "object stores", "conda install -c conda-forge rclone"},
     {"Slurm", probe_slurm, false, "`viaduct submit`",
      "apt-get install slurm-client (22.05 or newer)"},
     {"Slurm cluster", probe_cluster, false, "`viaduct submit`",

@@ -109,7 +109,7 @@ static int take_from(const struct args *a, struct from_text *text, struct slurm_
     TRY(whole_path(from, text->path, sizeof text->path, err));
     new_id(text->once);
     what->resume = args_value(a, "--resume") != NULL;
-    what->from = is_step && what->resume ? from : text->path;
+    what->from = (is_step && what->resume) || path_is_url(from) ? from : text->path;
     what->once = text->once;
     return 0;
 }

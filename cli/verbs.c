@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "agent/agent.h"
+#include "backup/backup.h"
 #include "base/base.h"
 #include "cli/cli.h"
 #include "coordinator/coordinator.h"
@@ -411,9 +412,10 @@ const struct verb verbs[] = {
 
     {"ckpt",
      "ls RUN | show CKPT | verify CKPT|RUN | convert CKPT|RUN OUT.safetensors | "
+     "keep CKPT|RUN | upload RUN [ADDRESS] | download ADDRESS DIR | "
      "merge CKPT|RUN CKPT|RUN... | drill COPY",
      "lists, shows, verifies, converts and averages checkpoints",
-     .nouns = "ls|show|verify|convert|merge|drill", .takes = TAKES_CKPT,
+     .nouns = "ls|show|verify|convert|keep|upload|download|merge|drill", .takes = TAKES_CKPT,
      .more = "CKPT is a folder like RUN/ckpt/SITE/step-00000200. `ls` lists the checkpoints of a "
              "run, newest first. `show` prints step, position in the data, optimizer, tensors and "
              "files of a checkpoint. `verify` reads every byte and compares it with the manifest; "
@@ -425,7 +427,10 @@ const struct verb verbs[] = {
              "whole folder: model.h5 reads the weights from the files beside it. `drill` restores "
              "from one COPY (a site's folder, a store or a CKPT) into a temporary folder, trains a "
              "few steps, and compares them with the run's. It takes key.path=value; see "
-             "docs/manual/losses.md.",
+             "docs/manual/losses.md. "
+             "`keep` exempts a checkpoint from checkpoint.keep. CKPT may also be the ADDRESS of an "
+             "object store, like s3://bucket/run. `upload` brings the stores of an ended run up "
+             "to date. `download` writes the newest valid copy into a new folder.",
      .options = {{"--dtype", "TYPE", "convert: type of the weights, default: as in the model",
                   .choices = "fp32|fp16|bf16"},
                  {"--split", "SIZE",
@@ -433,6 +438,7 @@ const struct verb verbs[] = {
                   "format of Hugging Face",
                   TAKES_TEXT},
                  {"--out", "DIR", "merge: the folder to create", TAKES_DIR},
+                 {"--undo", NULL, "keep: the run may delete it again", TAKES_NOTHING},
                  {"--weights", "LIST",
                   "merge: a weight for each source, like 2,1,1; default: equal", TAKES_TEXT},
                  {"--run", "RUN", "drill: the run to compare with, default: the one around COPY",
@@ -581,6 +587,7 @@ const struct verb verbs[] = {
 
     {"complete", .main = verb_complete, .role = true},
     {"coordinator", .main = coordinator_main, .role = true},
+    {"uploader", .main = backup_uploader_main, .role = true},
     {"agent", .main = agent_main, .role = true},
     {"mask", .main = agent_mask_main, .role = true},
     {"worker", .main = worker_main, .role = true},

@@ -8,6 +8,7 @@
 #include "base/base.h"
 #include "cli/cli.h"
 #include "net/net.h"
+#include "report/report.h"
 #include "run/run.h"
 
 #define ANSWER_MS 5000
@@ -161,6 +162,8 @@ int verb_status(int argc, char **argv)
     rc = reach(&run, dir, &json, &err);
     if (rc == 0) {
         cli_print_status(json, args_value(&a, "--json") != NULL);
+        if (!args_value(&a, "--json"))
+            stores_print(dir, stdout);
         free(json);
     } else if (!unanswered_elsewhere(dir, &owner) && rundirs_lives(dir) &&
                !ended_while_suspended(dir)) {

@@ -105,7 +105,8 @@ static int open_log(struct shell *s, struct err *err)
     TRY(work_thread_open(s->loop, &s->syncer, err));
     const struct job_spec *spec = &s->job.spec;
     placement_of(spec, &s->config.placement);
-    s->config.checkpoint_replicas = (uint8_t)MIN(spec->checkpoint_replicas, spec->site_count);
+    s->config.checkpoint_replicas =
+        (uint8_t)MIN(spec->checkpoint_replicas, spec->site_count - job_has_hub(spec));
     s->config.checkpoint_ms = spec->checkpoint_every_s * 1000ULL;
     s->config.epochs = spec->epochs;
     s->config.steps = spec->steps;

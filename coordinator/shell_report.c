@@ -323,7 +323,12 @@ static void add_checkpoint(const struct shell *s, struct text *t)
     }
     add(t, "\"checkpoint\":{\"path\":\"%s\",\"step\":%" PRIu64 ",", s->saved.path,
         shell_saved_step(s));
-    add(t, "\"replicas\":%u,", s->config.checkpoint_replicas);
+    add(t, "\"replicas\":%u,", s->job.spec.checkpoint_replicas);
+    char stores[STORES_JSON_BYTES];
+    if (s->job.spec.checkpoint_to_count &&
+        *stores_json(s->run.path, s->saved.path, shell_saved_step(s),
+                     (unsigned)__builtin_popcountll(s->saved.sites), stores))
+        add(t, "%.*s,", (int)strlen(stores) - 2, stores + 1);
     add(t, "\"verified_sites\":[");
     for (unsigned i = 0, n = 0; i < s->job.spec.site_count; i++)
         if (s->saved.sites >> i & 1)
@@ -477,7 +482,7 @@ static void fill(struct shell *s, const char *status)
     r->have_checkpoint = s->saved.have;
     r->checkpoint_step = shell_saved_step(s);
     r->checkpoint_sites = s->saved.sites;
-    r->checkpoint_replicas = s->config.checkpoint_replicas;
+    r->checkpoint_replicas = s->job.spec.checkpoint_replicas;
     snprintf(r->checkpoint_path, sizeof r->checkpoint_path, "%s", s->saved.path);
     snprintf(r->kernels, sizeof r->kernels, "%s", s->kernels);
     snprintf(r->data_sha256, sizeof r->data_sha256, "%s", s->declaration.data_sha256);

@@ -114,13 +114,31 @@ static double durable_since(const struct shell *s)
     return NAN;
 }
 
+static void fill_stores(const struct shell *s, struct scrape *out)
+{
+    out->store_count = 0;
+    for (unsigned i = 0; i < s->job.spec.checkpoint_to_count; i++) {
+        unsigned n = out->store_count;
+        struct store_status *status = &out->store[n];
+        if (!store_status_read(s->run.path, i, status))
+            continue;
+        out->store_count++;
+        out->store_up[n] = !*status->error;
+        out->store_step[n] = status->has_copy ? (double)status->step : 0;
+        out->stored[n] = NAN;
+        if (s->saved.have)
+            out->stored[n] =
+                store_status_counts(status, s->run.path, s->saved.path, shell_saved_step(s));
+    }
+}
+
 static void fill_checkpoint(struct shell *s, struct scrape *out)
 {
     bool have = s->saved.have, began = s->config.checkpoint.have && !s->history.own;
     bool by_time = s->job.spec.checkpoint_every_s > 0;
     out->checkpoint_every = by_time ? NAN : (double)s->job.spec.checkpoint_every;
     out->checkpoint_every_s = by_time ? (double)s->job.spec.checkpoint_every_s : NAN;
-    out->checkpoint_replicas = s->config.checkpoint_replicas;
+    out->checkpoint_replicas = s->job.spec.checkpoint_replicas;
     out->checkpoint_step = have    ? (double)shell_saved_step(s)
                            : began ? (double)history_steps(&s->history, s->config.checkpoint.step)
                                    : NAN;
@@ -210,6 +228,7 @@ static const struct scrape *fill(struct shell *s)
     fill_progress(s, out);
     fill_sites(s, out);
     fill_checkpoint(s, out);
+    fill_stores(s, out);
     return out;
 }
 

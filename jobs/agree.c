@@ -232,7 +232,8 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
                        "in another --dir",
                        was->spec.own_loop ? "with" : "without");
     TRY(check_same_recovery(&was->spec, &now->spec, err));
-    TRY(hub_check_resume(&was->spec, &now->spec, err));
+    if (!was->is_of_checkpoint || job_has_hub(&now->spec))
+        TRY(hub_check_resume(&was->spec, &now->spec, err));
     struct resume r = {.spec = &now->spec,
                        .kept = open_memstream(&kept, &size),
                        .changed = open_memstream(changes, &changed_size),

@@ -330,7 +330,7 @@ static void check_sites(struct job *job, const struct tree *root)
     if (!s->own_loop)
         check_lanes(job, root, ranks);
     const struct tree *replicas = tree_at(root, "checkpoint.replicas");
-    if (replicas && s->checkpoint_replicas > s->site_count)
+    if (replicas && s->checkpoint_replicas > s->site_count && !s->checkpoint_to_count)
         problem_at(job, replicas, "checkpoint.replicas", NULL,
                    "%u replicas need as many sites, but there are only %u (%s)",
                    s->checkpoint_replicas, s->site_count, line_of(job, list));
@@ -515,6 +515,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_own_loop(job, root);
     read_overlap(job, root);
     read_hub(job, root);
+    check_stores(job, root);
     read_sizes(job, root);
     read_deadlines(job, root);
     check_sites(job, root);

@@ -87,6 +87,7 @@ void check_recovery(struct job *job, const struct tree *root);
 void check_encryption(struct job *job, const struct tree *root);
 
 /* checkpoint.c */
+void check_stores(struct job *job, const struct tree *root);
 void read_checkpoint_time(const struct tree *root, struct job_spec *s);
 
 #endif

@@ -36,7 +36,8 @@ static void check_hub(struct job *job, const struct tree *root, const struct tre
     check_others(job, list);
     if (!replicas)
         s->checkpoint_replicas = s->site_count > 2 ? 2 : 1;
-    else if (s->checkpoint_replicas == s->site_count && s->site_count > 1)
+    else if (s->checkpoint_replicas == s->site_count && s->site_count > 1 &&
+             !s->checkpoint_to_count)
         problem_at(job, replicas, "checkpoint.replicas",
                    job_text(job, "set it to %u or less", s->site_count - 1),
                    "a hub stores only the last checkpoint, so it does not count for the replicas");

@@ -154,6 +154,7 @@ struct job_kubernetes {
     const char *overrides[POD_OVERRIDES_MAX];
 };
 
+#define CHECKPOINT_STORES_MAX 4
 #define OTHER_ADDRESSES_MAX 3
 
 struct job_site {
@@ -268,6 +269,8 @@ struct job_spec {
     uint64_t checkpoint_every;   /* steps; 0: by time */
     uint32_t checkpoint_every_s; /* 0: by steps */
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;
+    const char *checkpoint_to[CHECKPOINT_STORES_MAX];
+    uint32_t checkpoint_to_count;
     struct {
         double sparsity, epochs;
     } prune; /* export.prune; sparsity 0: none */
@@ -323,6 +326,7 @@ struct job {
     struct job_spec spec;
     struct problems problems;
     bool lanes_follow_ranks; /* train.lanes is not given, and local steps have one per rank */
+    bool is_of_checkpoint;   /* set by the caller: only this checkpoint is left of its run */
     bool goes_back;          /* set by the caller: a resume with --from, which may change rates */
     char *resolved_yaml;     /* for anyone to read: it only refers to the values in `secrets` */
     struct secrets secrets;

@@ -410,10 +410,12 @@ const struct key keys[] = {
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
      .doc = "steps or time between checkpoints; the last step always gets one"},
     {"checkpoint.keep", KEY_INT, 1, 1000, .fallback = "3", SPEC(checkpoint_keep),
-     .doc = "number of checkpoints that each site keeps"},
+     .doc = "number of checkpoints that each site and each store keeps"},
     {"checkpoint.replicas", KEY_INT, 1, SITES_MAX, SPEC(checkpoint_replicas),
-     .doc = "number of sites that must store a checkpoint before it counts as durable, default "
-            "min(2, sites)"},
+     .doc = "number of sites and stores that must have each checkpoint, default min(2, sites)"},
+    {"checkpoint.to", KEY_LIST, 1, CHECKPOINT_STORES_MAX, .doc = "object stores that get copies",
+     SPEC_TEXTS(checkpoint_to, checkpoint_to_count)},
+    {"checkpoint.to[]", KEY_TEXT, .doc = "address that begins with s3://, gs://, az://, rclone://"},
     {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
      .doc = "steps between two snapshots in memory, from which a restarted worker continues; "
             "default 1, and on GPUs or between local steps as often as 1 % of the time allows"},

@@ -11,6 +11,7 @@
 #include "base/base.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
+#include "store/store.h"
 
 /* ---- scalars (YAML 1.2 core schema) ---- */
 bool scalar_number(const struct tree *t, double *out)
@@ -386,7 +387,7 @@ static void check_path(struct job *job, const struct tree *t, const char *path)
 {
     if (!scalar_is_text(t) || !*t->text)
         wrong_type(job, t, path, "a file path");
-    else if (path_is_url(t->text))
+    else if (store_is_address(t->text))
         problem_at(job, t, path, "mount the storage, or copy the files with a tool such as rclone",
                    "'%.100s' is a URL, but this must be a path in the file system", t->text);
     else if (t->text[0] == '~')

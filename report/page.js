@@ -365,7 +365,9 @@ function results() {
   }
   if (R.checkpoint) {
     fact('Checkpoint', h('span', { class: 'mono' }, R.checkpoint.path), ` (step ${grouped(R.checkpoint.step)})`);
-    const sites = R.checkpoint.verified_sites || [];
+    const stores = R.checkpoint.stores || [];
+    const sites = [...R.checkpoint.verified_sites || [], ...stores.filter(s => s.verified).map(s => s.address)];
+    for (const s of stores.filter(s => !s.verified)) fact('Store behind', s.address, s.error ? `: ${s.error}` : '');
     fact('Verified at', sites.join(', ') || 'no site yet', sites.length < R.checkpoint.replicas ? ` (${sites.length} of ${R.checkpoint.replicas} copies)` : '');
   }
   if (facts.length) out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Ledger and checkpoint')), h('dl', { class: 'facts' },

@@ -2,7 +2,6 @@
 #include "report/report.h"
 
 #include <ctype.h>
-#include <jansson.h>
 #include <limits.h>
 #include <math.h>
 #include <stdlib.h>
@@ -10,6 +9,7 @@
 #include <sys/stat.h>
 
 #include "base/base.h"
+#include "report/whole.h"
 
 #ifdef VIADUCT_COMMIT
 #define COMMIT json_string(VIADUCT_COMMIT)
@@ -260,7 +260,7 @@ bool event_is_warning(const char *kind)
     for (unsigned i = 0; i < ARRAY_LEN(kinds); i++)
         if (strcmp(kinds[i], kind) == 0)
             return true;
-    return false;
+    return strncmp(kind, "store ", 6) == 0;
 }
 
 /* False: the event is not for the terminal. */
@@ -468,11 +468,11 @@ static void add_from(const char *run_dir, json_t *all)
     json_object_update_new(json_object_get(all, "lineage"), json_load_file(path, 0, NULL));
 }
 
-/* Takes `all`. */
-static int write_whole(const char *run_dir, json_t *all, struct err *err)
+int report_write_whole(const char *run_dir, json_t *all, struct err *err)
 {
     add_stopped_by(run_dir, all);
     add_from(run_dir, all);
+    report_add_stores(run_dir, all);
     char path[700], *dump = all ? json_dumps(all, JSON_INDENT(2) | JSON_REAL_PRECISION(17)) : NULL,
                     *text = NULL;
     size_t size = 0;
@@ -517,7 +517,7 @@ int report_write(const char *run_dir, const struct report *r, const struct resta
 {
     json_t *result = result_of(run_dir), *all = whole(r, b, result);
     json_decref(result);
-    return write_whole(run_dir, all, err);
+    return report_write_whole(run_dir, all, err);
 }
 
 int report_close(const char *run_dir, const char *name, const char *status, const char *error,
@@ -548,7 +548,7 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
     json_object_set_new(all, "status", text_of(status));
     if (error)
         set_error(all, error, NULL);
-    return write_whole(run_dir, all, err);
+    return report_write_whole(run_dir, all, err);
 }
 
 int report_renew(const char *run_dir, struct err *err)
@@ -570,7 +570,7 @@ int report_renew(const char *run_dir, struct err *err)
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "export", export_of(result));
     json_decref(result);
-    return write_whole(run_dir, all, err);
+    return report_write_whole(run_dir, all, err);
 }
 
 int report_link_recovery(const char *run_dir, struct err *err)
@@ -587,5 +587,5 @@ int report_link_recovery(const char *run_dir, struct err *err)
         json_pack("{s:s, s:o, s:o}", "dir", REPORT_RECOVERY_DIR, "status",
                   from_result(second, "status"), "error", from_result(second, "error")));
     json_decref(second);
-    return write_whole(run_dir, all, err);
+    return report_write_whole(run_dir, all, err);
 }

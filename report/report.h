@@ -118,6 +118,29 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
 /* Merges a renewed RUN/export/result.json into the report of a run that is over. */
 int report_renew(const char *run_dir, struct err *err);
 
+/* Writes the report of a run that is over again, with what its stores have now. */
+void report_refresh(const char *run_dir);
+
+/* ---- stores.c: what the stores of checkpoint.to have ---- */
+#define REPORT_STORES_MAX 4
+#define STORES_JSON_BYTES (REPORT_STORES_MAX * 1400)
+struct store_status {
+    char address[768], error[768]; /* error: of the last attempt, or "" */
+    bool has_copy;
+    uint64_t step;       /* of the newest verified copy */
+    uint64_t written_ns; /* of its local manifest; a later one of that step is another checkpoint */
+};
+/* s NULL: the run has no such store. */
+void store_status_write(const char *run_dir, unsigned index, const struct store_status *s);
+bool store_status_read(const char *run_dir, unsigned index, struct store_status *out);
+/* Whether the store has the checkpoint at that path of the run. */
+bool store_status_counts(const struct store_status *s, const char *run_dir, const char *path,
+                         uint64_t step);
+/* {"stores": [...], "copies": N} for a checkpoint that so many sites have; "" without stores. */
+const char *stores_json(const char *run_dir, const char *path, uint64_t step, unsigned sites,
+                        char out[STORES_JSON_BYTES]);
+void stores_print(const char *run_dir, FILE *out);
+
 /* ---- topology.json: who holds what ---- */
 #define REPORT_SHARDS_MAX 32
 #define REPORT_COPIES_MAX 4
@@ -270,6 +293,9 @@ struct scrape {
         anomalies[ANOMALY_KINDS];
     double checkpoint_step, checkpoint_time, checkpoint_every, checkpoint_replicas, start_time;
     double checkpoint_every_s;
+    unsigned store_count;
+    struct store_status store[REPORT_STORES_MAX];
+    double store_up[REPORT_STORES_MAX], store_step[REPORT_STORES_MAX], stored[REPORT_STORES_MAX];
     struct metric_values own;
     struct {
         uint64_t count[SCRAPE_BUCKETS + 1];

@@ -22,6 +22,7 @@ static const char *const version[] = {VIADUCT_VERSION};
 enum of {
     OF_RUN,
     OF_SITE,
+    OF_STORE,
     OF_ROLE,
     OF_PART,
     OF_PHASE,
@@ -37,6 +38,7 @@ static const struct {
 } labels[] = {
     [OF_RUN] = {NULL, NULL, 1},
     [OF_SITE] = {"site", NULL, 0},
+    [OF_STORE] = {"store", NULL, 0},
     [OF_ROLE] = {"role", scrape_role_name, SCRAPE_ROLES},
     [OF_PART] = {"part", metric_part_name, METRIC_PARTS},
     [OF_PHASE] = {"phase", phases, SCRAPE_PHASES},
@@ -123,6 +125,12 @@ static const struct family {
      "Copies of each checkpoint that the spec asks for."},
     {"viaduct_checkpoint_durable", GAUGE, OF_SITE, AT(durable),
      "1 when the site has verified the newest durable checkpoint."},
+    {"viaduct_checkpoint_stored", GAUGE, OF_STORE, AT(stored),
+     "1 when the object store has a verified copy of the newest durable checkpoint."},
+    {"viaduct_store_step", GAUGE, OF_STORE, AT(store_step),
+     "Step of the newest verified copy in the object store; none yet: 0."},
+    {"viaduct_store_up", GAUGE, OF_STORE, AT(store_up),
+     "0 when the last attempt to bring the object store up to date failed."},
     {"viaduct_log_sync_seconds", HISTOGRAM, OF_RUN, AT(timing[TIMING_LOG]),
      "How long the disk took to make decisions durable."},
     {"viaduct_log_waits_total", COUNTER, OF_RUN, AT(log_waits),
@@ -199,6 +207,8 @@ static void put_histogram(FILE *f, const struct scrape *s, const struct family *
 
 static const char *value_of(const struct scrape *s, enum of of, unsigned i)
 {
+    if (of == OF_STORE)
+        return s->store[i].address;
     return of == OF_RUN ? NULL : of == OF_SITE ? s->site[i] : labels[of].value[i];
 }
 
@@ -223,7 +233,9 @@ static void put_family(FILE *f, const struct scrape *s, const struct family *m, 
             put_sample(f, s, m->name, "", labels[m->of].label, s->own.at[i].name,
                        s->own.at[i].value);
     const double *v = (const double *)(const void *)((const char *)s + m->at);
-    unsigned count = m->of == OF_SITE ? s->site_count : labels[m->of].count;
+    unsigned count = m->of == OF_SITE    ? s->site_count
+                     : m->of == OF_STORE ? s->store_count
+                                         : labels[m->of].count;
     for (unsigned i = 0; i < count; i++)
         if (!isnan(v[i]))
             put_sample(f, s, m->name, "", labels[m->of].label, value_of(s, m->of, i), v[i]);

@@ -112,12 +112,26 @@ static void status_of_both(const struct supervisor *s, const char *dir, char *st
         snprintf(status, size, "stopped");
 }
 
+static void end_uploads(struct supervisor *s)
+{
+    bool hurry = slurm_run_signalled(s->slurm);
+    int signo = s->wishes.again ? 0 : uploads_finish(&s->uploads, &s->dir, hurry, s->signo != 0);
+    if (signo && !s->signo) { /* so no recovery run follows now */
+        s->signo = signo;
+        if (s->slurm)
+            slurm_run_signal(s->slurm, signo);
+    }
+    uploads_close(&s->uploads);
+    report_refresh(s->dir.run.path);
+}
+
 int supervisor_end(struct supervisor *s)
 {
     char status[32], reason[800] = "";
     if (s->cause && !s->wishes.again)
         reason_of(s, s->cause, reason, sizeof reason);
     tell_end(s, reason);
+    end_uploads(s);
     rundirs_status(s->dir.run.path, status, sizeof status);
     bool over = strcmp(status, "completed") == 0 || strcmp(status, "stopped") == 0,
          script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);

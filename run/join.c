@@ -79,6 +79,8 @@ static int start_agent(struct joining *j, struct err *err)
         .own_session = true};
     if (j->nodes)
         what.tell.mpi_world_spread = LAUNCH_NUMBER(1);
+    if (!j->q->node)
+        uploads_start_joined(&j->uploads, j->dir);
     j->quits = false;
     j->started_ms = clock_now_ms();
     return launch_local(&what, &j->agent, err);
@@ -248,7 +250,8 @@ static bool agent_ended(struct joining *j, int code)
 static bool is_own(void *arg, pid_t child)
 {
     const struct joining *j = arg;
-    return j->agent == child || steps_is_child(j->steps, child);
+    return j->agent == child || steps_is_child(j->steps, child) ||
+           uploads_is_child(&j->uploads, child);
 }
 
 /* The coordinator tells all nodes of the site at once. */
@@ -309,6 +312,7 @@ static int supervise(struct joining *j, struct err *err)
         }
         TRY(follow_nodes(j, err));
         tell_progress(j);
+        uploads_tend(&j->uploads);
         drain_or_kill(j);
         int beaten = rundirs_beat(&j->run, j->node_dir, err);
         if (beaten == ERR_CONFLICT || beaten == ERR_JOB)
@@ -514,6 +518,9 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     nodes_close(j.nodes);
     joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
     rundirs_end_all(&j.run);
+    if (rc == 0 && !j.wishes.again)
+        signals += !!uploads_finish(&j.uploads, &j.run, slurm_run_signalled(j.slurm), signals > 0);
+    uploads_close(&j.uploads);
     orphans_end();
     if (!rundirs_is_lost(&j.run))
         lease_give_back(j.node_dir);

@@ -10,6 +10,7 @@
 #include "run/join_steps.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
+#include "run/uploads.h"
 
 struct joining {
     const struct join_request *q;
@@ -37,6 +38,7 @@ struct joining {
     /* the agent */
     struct opened_run run;
     pid_t agent;
+    struct uploads uploads;
     bool quits; /* it was told to end, until all nodes are there again */
     int parent_pipe[2];
     unsigned signals;             /* that were looked at */

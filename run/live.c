@@ -159,6 +159,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     const json_t *checkpoint = json_object_get(s, "checkpoint");
     double copies = (double)json_array_size(json_object_get(checkpoint, "verified_sites")),
            replicas = number(checkpoint, "replicas");
+    copies = fmax(copies, number(checkpoint, "copies")); /* with stores */
     /* else nothing is trained that a rate would tell of */
     bool running = strcmp(string(s, "phase"), "running") == 0;
     /* its processes leave, which is no loss */
@@ -494,9 +495,10 @@ static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)
             whole ? "" : "/", path, *path ? ", " : "", number(ckpt, "step"),
             json_array_size(sites) ? "" : " no site");
     json_array_foreach(sites, i, site) fprintf(out, "%s %s", i ? "," : "", json_string_value(site));
-    if ((double)json_array_size(sites) < number(ckpt, "replicas"))
-        fprintf(out, " (%zu of %.0f copies)", json_array_size(sites), number(ckpt, "replicas"));
-    fputc('\n', out);
+    double copies = fmax((double)json_array_size(sites), number(ckpt, "copies")),
+           all = number(ckpt, "replicas");
+    fprintf(out, copies < all ? " (%.0f of %.0f copies)\n" : "\n", copies, all);
+    stores_print(run_dir, out);
 }
 
 /* A line for each compressed model. The report of an earlier version has only `gate`. */

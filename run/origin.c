@@ -18,6 +18,9 @@ void origin_close(struct origin *o)
     if (o->dir[0])
         ckpt_manifest_fini(&o->manifest);
     o->dir[0] = '\0';
+    backup_temporary_close(&o->downloads);
+    if (o->made_dir)
+        rmdir(o->made_dir); /* unless the run has begun */
 }
 
 bool origin_is_step(const struct origin *o, uint64_t *steps)
@@ -41,6 +44,11 @@ int origin_take(struct origin *o, const char *dir, struct err *err)
     return rc;
 }
 
+static const char *name_of(const struct origin *o)
+{
+    return o->address[0] ? o->address : o->dir;
+}
+
 static bool has(const char *dir, const char *name)
 {
     char path[PATH_MAX + 64];
@@ -52,6 +60,8 @@ static int find(struct origin *o, struct err *err)
 {
     struct ckpt_found newest;
     uint64_t steps;
+    if (o->address[0])
+        return 0;
     if (has(o->given, "manifest.json"))
         return origin_take(o, o->given, err);
     if (has(o->given, "ckpt")) {
@@ -108,7 +118,7 @@ static int check_model(const struct origin *o, const struct job_spec *spec, stru
     return differs ? err_set(err, ERR_USAGE,
                              "--from: the spec has another model than the checkpoint; `viaduct "
                              "ckpt show %s` lists its tensors",
-                             o->dir)
+                             name_of(o))
                    : 0;
 }
 
@@ -149,7 +159,7 @@ int origin_give_weights(const struct origin *o, const char *run_dir, struct err 
     if (is_at(o, path) && has(run_dir, CKPT_FROM_RECORD))
         return 0;
     TRY(ckpt_copy(&fs_real, o->dir, path, err));
-    json_quote(dir, sizeof dir, o->dir);
+    json_quote(dir, sizeof dir, name_of(o));
     json_quote(job, sizeof job, o->manifest.meta.job_id);
     snprintf(text, sizeof text, "{\"checkpoint\": %s, \"job_id\": %s, \"step\": %llu}\n", dir, job,
              steps);
@@ -158,7 +168,7 @@ int origin_give_weights(const struct origin *o, const char *run_dir, struct err 
     fprintf(stderr,
             "viaduct run: a new run from the weights of %s (step %llu); its steps, optimizer and "
             "schedule begin anew\n",
-            o->dir, steps);
+            name_of(o), steps);
     return 0;
 }
 
@@ -233,17 +243,24 @@ static int give_records(const struct origin *o, const char *run_dir, struct err 
     return rc;
 }
 
-int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, const char *run_dir,
-                           struct err *err)
+unsigned origin_site(const struct origin *o, const struct job_spec *spec)
 {
-    char path[PATH_MAX + 128];
     unsigned site = o->manifest.meta.site_index;
     if (site >= spec->site_count || spec->sites[site].via == VIA_JOIN)
         for (site = 0; site + 1 < spec->site_count && spec->sites[site].via == VIA_JOIN;)
             site++;
+    return site;
+}
+
+int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, const char *run_dir,
+                           struct err *err)
+{
+    char path[PATH_MAX + 128];
+    unsigned site = origin_site(o, spec);
     snprintf(path, sizeof path, "%s/ckpt/%s/step-%08llu", run_dir, spec->sites[site].name,
              (unsigned long long)o->manifest.meta.step);
     TRY(encryption_record(run_dir, spec, err));
     TRY(ckpt_copy(&fs_real, o->dir, path, err));
+    TRY(origin_give_others(o, spec, run_dir, err));
     return give_records(o, run_dir, err);
 }

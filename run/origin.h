@@ -4,6 +4,7 @@
 
 #include <limits.h>
 
+#include "backup/backup.h"
 #include "ckpt/ckpt.h"
 #include "jobs/jobs.h"
 
@@ -11,6 +12,11 @@ struct origin {
     const char *given; /* a folder, a run directory, or a number of steps */
     char dir[PATH_MAX];
     struct ckpt_manifest manifest; /* once dir is set */
+    /* if `given` is in a store */
+    char address[PATH_MAX]; /* of the copy */
+    struct backup_temporary downloads;
+    uint32_t other_count; /* further checkpoints that a resume uses */
+    const char *made_dir; /* the run directory, if it was made for the downloads */
 };
 void origin_close(struct origin *o);
 
@@ -31,6 +37,15 @@ int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, 
 /* Sets dir and manifest, if it verifies. */
 int origin_take(struct origin *o, const char *dir, struct err *err);
 bool origin_is_step(const struct origin *o, uint64_t *steps);
+
+/* The site whose folder gets the checkpoint. */
+unsigned origin_site(const struct origin *o, const struct job_spec *spec);
+
+/* ---- origin_store.c ---- */
+/* Before origin_open. run_dir NULL: it only looks whether the store has a copy. */
+int origin_download(struct origin *o, const char *run_dir, bool resume, struct err *err);
+int origin_give_others(const struct origin *o, const struct job_spec *spec, const char *run_dir,
+                       struct err *err);
 
 /* ---- origin_back.c: a run goes back to one of its checkpoints ---- */
 /* A copy in the run that verifies. */

@@ -98,6 +98,11 @@ static int choose(struct origin *o, const char *run_dir, const struct listing *l
 int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err)
 {
     struct listing l;
+    if (store_is_address(o->given))
+        return err_set(err, ERR_USAGE,
+                       "--from a store needs an empty --dir, but %s has a run; to resume that run, "
+                       "leave --from out",
+                       run_dir);
     int rc = list(run_dir, &l, err);
     if (rc == 0)
         rc = choose(o, run_dir, &l, err);
@@ -281,6 +286,7 @@ static int set_aside(const struct ckpt_meta *m, const char *run_dir, const struc
     if (has_exported_model(run_dir))
         keep_export(run_dir, aside);
     TRY(write_record(m, run_dir, err));
+    TRY(backup_begin_branch(run_dir, err));
     for (uint32_t i = 0; i < l->count; i++)
         if (is_later(&l->found[i], m)) {
             TRY(move_aside(run_dir, aside, &l->found[i], err));

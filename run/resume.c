@@ -186,6 +186,7 @@ static int load_from_manifest(const char *dir, const struct job *job, struct job
                      "release that wrote it",
                      dir, old->problems.count ? ": " : "",
                      old->problems.count ? old->problems.item[0].text : "");
+    old->is_of_checkpoint = true;
     if (rc == 0)
         rc = job_resume_check(old, job, changes, err);
     if (rc == 0)

@@ -181,6 +181,8 @@ static int check_resume(const char *dir, const struct job *job, struct origin *f
 {
     if (!from->given || from->dir[0]) { /* or it has only the checkpoint that was just copied */
         TRY(rundirs_check_resume(dir, job, NULL, err));
+        if (rundirs_lost_records(dir))
+            TRY(backup_begin_branch(dir, err));
         return origin_keep_export(dir, job->spec.has_export, err);
     }
     TRY(origin_find_in_run(from, dir, err));
@@ -300,6 +302,8 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
     TRY(origin_check_spec(from, &job->spec, err));
     TRY(check_contents(dir, resume, from->given != NULL, &made.me, &made.resumed, err));
     TRY(encryption_check(dir, &job->spec, made.resumed, err));
+    if (from->given && !made.resumed && store_is_address(from->given))
+        TRY(origin_download(from, dir, resume, err));
     if (from->given && !made.resumed)
         TRY(origin_open(from, &job->spec, err));
     TRY(probe_folder(dir, err));
@@ -354,6 +358,8 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
     TRY(check_contents(dir, resume, true, &me, &resumed, err));
     if (resumed)
         TRY(check_changes(dir, job, err));
+    else if (store_is_address(from))
+        return origin_download(&origin, NULL, resume, err);
     int rc =
         resumed ? origin_find_in_run(&origin, dir, err) : origin_open(&origin, &job->spec, err);
     origin_close(&origin);

@@ -217,6 +217,9 @@ static int tell_completed(struct supervisor *s, int *code)
     if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");
+    if (s->job.spec.checkpoint_to_count)
+        fprintf(stderr, "viaduct run: to bring a store up to date: viaduct ckpt upload %s\n",
+                s->dir_name);
     supervisor_print_report(s->dir_name);
     return 0;
 }
@@ -242,6 +245,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         return tell_completed(s, code);
     if (s->job.spec.encryption.key && s->job.spec.own_loop)
         TRY(crypt_check_memory(err));
+    if (s->job.spec.checkpoint_to_count && store_check_tool(err) < 0)
+        return err_wrap(err, "checkpoint.to");
     TRY(check_gpus(&s->job.spec, err));
     TRY(kubernetes_check(&s->job.spec, err));
     TRY(recovery_check_idle(dir, err));
@@ -318,6 +323,7 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     int code = 0;
     if (supervise(s, q, &code, &err) < 0)
         code = err_print("run", &err);
+    uploads_close(&s->uploads);
     for (unsigned i = 0; i < SITES_MAX; i++) /* a start that took over has a Job of that name */
         kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT);
     if (s->opened && !s->lost.code)

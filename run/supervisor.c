@@ -200,7 +200,7 @@ static bool is_minded(void *arg, pid_t child)
     for (unsigned i = 0; i < SITES_MAX; i++)
         if (kubernetes_is_child(s->pods[i], child))
             return true;
-    return false;
+    return uploads_is_child(&s->uploads, child);
 }
 
 static uint64_t at_least_ms(const struct supervisor *s, uint64_t usual_ms)
@@ -246,6 +246,7 @@ static void on_tick(void *arg)
     struct err err = ERR_INIT;
     process_reap_adopted(is_minded, s); /* those whose agent died */
     live_tick(s->live);
+    uploads_tend(&s->uploads);
     replace_hung_coordinator(s);
     if (waits_in_vain(s)) {
         log_error(&s->log,
@@ -429,6 +430,7 @@ int supervisor_start(struct supervisor *s, const char *external_site, struct err
         TRY(loop_on_signal(s->loop, SIGHUP, on_interrupt, s, err));
     if (s->slurm)
         TRY(loop_on_signal(s->loop, SIGUSR1, on_interrupt, s, err));
+    uploads_start(&s->uploads, s->dir.run.path, &s->job.spec);
     add_minder(s, "coordinator", NULL, "--fresh");
     for (unsigned i = 0; i < s->job.spec.site_count; i++) {
         const char *site = s->job.spec.sites[i].name;

@@ -9,6 +9,7 @@
 #include "run/recovery.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
+#include "run/uploads.h"
 
 struct supervisor;
 struct minder { /* one process that we keep alive */
@@ -42,6 +43,7 @@ struct supervisor {
     struct minder minder[1 + SITES_MAX * SITE_NODES_MAX];
     unsigned minder_count;
     struct live *live;
+    struct uploads uploads;
     struct kubernetes *pods[SITES_MAX]; /* of each site; NULL: it has no Job */
     struct slurm_run *slurm;            /* NULL: no site is `via: slurm` */
     char mpi_address[128];      /* where other hosts of an MPI job reach this one, or empty */

@@ -61,6 +61,13 @@ int store_write(const char *address, const void *data, size_t size_bytes, struct
     return same ? 0 : err_set(err, ERR_CORRUPT, "%s differs from what was written", address);
 }
 
+int store_touch(const char *address, struct err *err)
+{
+    char remote[REMOTE_BYTES];
+    TRY(store_remote(address, remote, err));
+    return rclone_run(&(struct rclone_call){address, "write", .argv = {"rcat", remote}}, err);
+}
+
 /* The call has --files-from-raw=-. */
 static int run_on(struct rclone_call *call, const struct store_files *files, struct err *err)
 {
@@ -117,7 +124,7 @@ int store_verify(const char *address, const struct store_files *files, struct er
     free(call.output);
     for (uint32_t i = 0; rc == 0 && i < files->count; i++) {
         const struct store_file *want = &files->file[i], *is = store_files_find(&read, want->name);
-        if (!is || memcmp(is->sha256, want->sha256, sizeof is->sha256) != 0)
+        if (!is || memcmp(is->sha256, want->sha256, SHA256_BYTES - want->unknown_bytes) != 0)
             rc = err_set(err, ERR_CORRUPT, "%s/%s is %s", address, want->name,
                          is ? "damaged" : "missing");
     }

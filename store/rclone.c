@@ -10,6 +10,7 @@
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -38,6 +39,25 @@ int store_check_tool(struct err *err)
 {
     char path[PATH_MAX];
     return find_tool(path, err);
+}
+
+enum { NICE = 10, IO_OF_PROCESS = 1, IO_LOWEST_BEST_EFFORT = 2 << 13 | 7 };
+static char yield_path[PATH_MAX];
+
+void store_yield_until(const char *path)
+{
+    (void)snprintf(yield_path, sizeof yield_path, "%s", path);
+}
+
+/* With autogroups, only a session's own value counts against other sessions. */
+static void yield(void)
+{
+    const char digits[] = {'0' + NICE / 10, '0' + NICE % 10};
+    (void)!nice(NICE);
+    (void)syscall(SYS_ioprio_set, IO_OF_PROCESS, 0, IO_LOWEST_BEST_EFFORT);
+    int fd = setsid() > 0 ? open("/proc/self/autogroup", O_WRONLY | O_CLOEXEC) : -1;
+    if (fd >= 0)
+        (void)!write(fd, digits, sizeof digits);
 }
 
 struct child {
@@ -72,6 +92,8 @@ static int start(const struct rclone_call *call, struct child *c, struct err *er
     c->pid = process_fork();
     if (c->pid == 0) {
         process_before_exec(false);
+        if (*yield_path && access(yield_path, F_OK) < 0)
+            yield();
         prctl(PR_SET_PDEATHSIG, SIGTERM); /* on which it aborts its multipart uploads */
         process_close_at_exec(STDERR_FILENO + 1);
         if (getppid() == parent && dup2(c->in, STDIN_FILENO) >= 0 &&

@@ -34,6 +34,7 @@ struct store_file {
     char name[STORE_NAME_BYTES]; /* below the folder, with "/" */
     uint64_t size_bytes;
     bool hashed;
+    uint8_t unknown_bytes; /* at the end of sha256 */
     uint8_t sha256[SHA256_BYTES];
 };
 /* Sorted by name. store_files_fini frees it; after an error it is empty. */
@@ -50,6 +51,8 @@ int store_files_hash(const char *dir, struct store_files *files, struct err *err
 
 /* ---- rclone.c ---- */
 int store_check_tool(struct err *err);
+/* The calls of this process get a low priority for as long as that file does not exist. */
+void store_yield_until(const char *path);
 
 /* ---- objects.c ---- */
 /* All files below a folder, without hashes. A folder that does not exist has none. */
@@ -59,6 +62,8 @@ int store_read(const char *address, size_t max_bytes, void **out, size_t *size_b
                struct err *err);
 /* Replaces one small file, and reads it back. */
 int store_write(const char *address, const void *data, size_t size_bytes, struct err *err);
+/* Creates an empty file. */
+int store_touch(const char *address, struct err *err);
 /* Uploads these files of a local folder, in place of any of their names. It verifies nothing. */
 int store_send(const char *dir, const char *address, const struct store_files *files,
                struct err *err);

@@ -14,8 +14,8 @@ declare -A left=(
 l1="base device net model jobs report optim store"
 for f in data engine ckpt launch; do left[$f]=$l1; done
 l2="$l1 data engine ckpt launch"
-for f in collectives slurm export plan; do left[$f]=$l2; done
-l3="$l2 collectives slurm export plan"
+for f in collectives slurm export plan backup; do left[$f]=$l2; done
+l3="$l2 collectives slurm export plan backup"
 left[coordinator]=$l3
 left[ps]="$l3 coordinator"
 left[client]="${left[ps]} ps"
@@ -28,7 +28,7 @@ left[cli]="${left[run]} run audit"
 for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'model|engine|data|jobs' | tr '\n' ' '); done
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
-folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan coordinator ps client worker agent run audit cli"
+folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan backup coordinator ps client worker agent run audit cli"
 sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
 sources=$(sources_in $folders)
 for f in $folders; do
@@ -94,7 +94,7 @@ while read -r hit; do say "banned call: $hit"; done < <(grep -nE '\b(strcpy|strc
 while read -r hit; do say "exit() outside cli/: $hit"; done < <(grep -nE '[^_a-z]exit\(' $(ls $sources | grep -v '^cli/') | grep -vE '_exit\(|//|\*')
 while read -r hit; do say "unfinished: $hit"; done < <(grep -nE '\b(TODO|FIXME|XXX)\b' $sources)
 while read -r hit; do say "an error's text decides, not its code: $hit"; done < <(grep -nE '\bstr(n?(case)?cmp|(case)?str)\([^;]*\b(e|err|why|end|failure)(\.|->)text\b' $sources)
-while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c ckpt/core*.c plan/first_view.c plan/placement.c client/core*.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
+while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c ckpt/core*.c backup/core.c plan/first_view.c plan/placement.c client/core*.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
 
 # libviaduct.so runs inside other people's programs: there a call without memory returns an error.
 library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)

@@ -40,7 +40,7 @@ $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
-FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c store/address.c store/files.c store/environment.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c run/mpi_addresses.c export/registry_card.c
+FUZZ_SRC := $(wildcard base/*.c) net/msg.c net/decision.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard store/*.c) backup/catalog.c backup/core.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c run/mpi_addresses.c export/registry_card.c
 FUZZ_SRC += $(wildcard export/registry_history*.c) export/registry_row.c export/page.c export/attempt.c
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
 FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined
@@ -171,7 +171,7 @@ check-all: all fuzz
 	    tests/long/test_second_run_sites.py tests/long/test_cloud_sites.py tests/long/test_hub_faults.py \
 	    tests/long/test_slurm_and_kubernetes.py tests/long/test_takeover_faults.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
-	    tests/long/test_more_endings.py tests/long/test_long_waits.py \
+	    tests/long/test_more_endings.py tests/long/test_long_waits.py tests/long/test_store_faults.py \
 	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \
 	    tests/long/test_hf_adapters_more.py tests/long/test_lightning_runs.py \
 	    tests/long/test_torchtitan.py tests/long/test_overlap_faults.py \

@@ -44,19 +44,26 @@ groups:
           summary: "{{ $labels.run }}: no durable checkpoint for {{ $value }} s"
           description: "More than twice the interval of the spec: a site's disk is full, slow or gone, or no step ends."
       - alert: ViaductCheckpointOneSite
-        expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable) < 2 and on (job, instance, run, job_id) count by (job, instance, run, job_id) (viaduct_checkpoint_durable) > 1
+        expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable or viaduct_checkpoint_stored) < 2 and on (job, instance, run, job_id) count by (job, instance, run, job_id) (viaduct_checkpoint_durable) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.run }}: the newest checkpoint is at one site only"
           description: "A loss of that site would lose it."
       - alert: ViaductCheckpointFewCopies
-        expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable) < on (job, instance, run, job_id) viaduct_checkpoint_replicas
+        expr: sum by (job, instance, run, job_id) (viaduct_checkpoint_durable or viaduct_checkpoint_stored) < on (job, instance, run, job_id) viaduct_checkpoint_replicas
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.run }}: the newest checkpoint has only {{ $value }} of the copies that checkpoint.replicas asks for"
           description: "A site is away, or its disk is full or slow. `viaduct status RUN` names the sites that have it."
+      - alert: ViaductStoreFails
+        expr: viaduct_store_up == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.run }}: uploads to {{ $labels.store }} fail"
+          description: "Training continues. `viaduct status RUN` shows the cause."
       - alert: ViaductAnomaly
         expr: increase(viaduct_anomalies_total[5m]) > 0
         labels: {severity: warning}

@@ -17,7 +17,8 @@ WARM_UP_S = 15
 
 
 class Server:
-    def __init__(self, folder):
+    def __init__(self, folder, nice=0):
+        self.nice = nice
         self.folder, self.process, self.master = folder, None, None
         self.ports = harness.free_ports(8)
         self.port = self.ports[0]
@@ -47,8 +48,9 @@ class Server:
     def _weed(self, *args):
         with open(self.folder / "log", "ab") as log:
             return subprocess.Popen(
-                ["setpriv", "--pdeathsig=KILL", "weed", "-logtostderr", *args, "-ip=127.0.0.1",
-                 "-ip.bind=127.0.0.1"], cwd=self.folder, stdout=log, stderr=log,
+                ["nice", f"-n{self.nice}", "setpriv", "--pdeathsig=KILL", "weed", "-logtostderr",
+                 *args, "-ip=127.0.0.1", "-ip.bind=127.0.0.1"],
+                cwd=self.folder, stdout=log, stderr=log,
                 env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"})
 
     def start(self):

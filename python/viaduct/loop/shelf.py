@@ -15,6 +15,7 @@ from ..errors import ViaductError
 from . import hdf5
 
 NEW, OLD = ".new-", ".old-"
+KEPT = "kept"       # the mark of `viaduct ckpt keep`
 
 
 def folder_name(label: Any) -> str:
@@ -79,6 +80,8 @@ class Shelf:
         final = self.folder / folder_name(label)
         old = self.folder / (OLD + final.name)
         shutil.rmtree(old, ignore_errors=True)
+        if (final / KEPT).exists():
+            (made / KEPT).touch()
         if final.exists():
             final.rename(old)
         made.rename(final)

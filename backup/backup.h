@@ -1,0 +1,82 @@
+/* backup: copies of a run's checkpoints in object stores. */
+#ifndef VIADUCT_BACKUP_BACKUP_H
+#define VIADUCT_BACKUP_BACKUP_H
+
+#include <limits.h>
+
+#include "ckpt/ckpt.h"
+#include "jobs/jobs.h"
+#include "store/store.h"
+
+/* ---- catalog.c ---- */
+#define BACKUP_HASH_BYTES 4
+/* The folder ADDRESS/JOB[-BRANCH]/SITE/step-STEPS-PHASE-GENERATION-SEQUENCE-INDEX-ID. */
+struct backup_copy {
+    char job[40], site[64];
+    uint64_t branch;
+    uint64_t steps, generation, sequence, site_index; /* as in ckpt_meta */
+    bool pruned;                                      /* of the phase prune */
+    /* the starts of the SHA-256 of manifest.json, of model.h5, and of all names and sizes */
+    struct backup_id {
+        uint8_t manifest[BACKUP_HASH_BYTES], model[BACKUP_HASH_BYTES], files[BACKUP_HASH_BYTES];
+    } id;
+    enum backup_state { BACKUP_UNFINISHED, BACKUP_VERIFIED, BACKUP_DAMAGED } state;
+    bool kept;
+    struct store_files files; /* without marks */
+};
+struct backup_catalog {
+    char root[STORE_ADDRESS_BYTES]; /* ADDRESS */
+    struct backup_copy *copy;       /* newest first */
+    uint32_t count;
+    struct store_files listing; /* owns the files of all copies */
+};
+/* address: as in checkpoint.to, or a folder below it, down to one copy. */
+int backup_list(const char *address, struct backup_catalog *out, struct err *err);
+void backup_catalog_fini(struct backup_catalog *c);
+/* Returns out. name: of a file in the copy, or "". */
+const char *backup_address(const char *root, const struct backup_copy *copy, const char *name,
+                           char out[PATH_MAX]);
+
+/* ---- restore.c ---- */
+int backup_manifest(const char *root, const struct backup_copy *copy, struct ckpt_manifest *out,
+                    struct err *err);
+/* Reads every byte, and needs neither disk nor key. */
+int backup_verify(const char *root, const struct backup_copy *copy, struct err *err);
+/* backup_list with at least one copy that was finished, and all of one run. */
+int backup_list_run(const char *address, struct backup_catalog *out, struct err *err);
+/* Downloads and verifies one copy. After an error, `dir` is gone. */
+int backup_fetch(const char *root, const struct backup_copy *copy, const char *dir,
+                 struct err *err);
+/* The newest that is not damaged; it names others on stderr. Returns its index, or an error. */
+int backup_fetch_newest(const struct backup_catalog *c, const char *dir, struct err *err);
+/* Whether a resume from copy `base` also uses copy i. */
+bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i);
+int backup_keep(const char *root, const struct backup_copy *copy, bool keep, struct err *err);
+
+/* ---- temporary.c: a private folder, which also goes when this process is killed ---- */
+struct backup_temporary {
+    char path[PATH_MAX - 64];
+    pid_t janitor; /* 0: not open */
+    int pipe_fd;
+};
+int backup_temporary_open(struct backup_temporary *t, const char *parent, struct err *err);
+void backup_temporary_close(struct backup_temporary *t);
+
+/* ---- uploader.c ---- */
+/* `viaduct uploader --run DIR --store ADDRESS`. Once this file is there, it tries once more and
+ * ends. */
+#define BACKUP_END_FILE "state/uploads-end"
+int backup_uploader_main(int argc, char **argv);
+/* Where that run's copies go: a recovery run has a folder of its own. */
+int backup_root(const struct job_spec *spec, const char *address, char out[STORE_ADDRESS_BYTES],
+                struct err *err);
+/* Brings one store up to date with a run. It reads the copies that are there, and replaces damaged
+ * ones. *steps: of the newest copy. */
+int backup_upload(const char *run_dir, const struct job_spec *spec, const char *address,
+                  uint64_t *steps, struct err *err);
+
+/* ---- shelf.c ---- */
+/* The run's numbers no longer follow those in its stores: it has lost its log, or goes back. */
+int backup_begin_branch(const char *run_dir, struct err *err);
+
+#endif

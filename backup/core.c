@@ -1,0 +1,118 @@
+/* Which copy is the newest, which checkpoints a store lacks, and which copies it may lose. */
+#include <string.h>
+
+#include "backup/private.h"
+#include "base/base.h"
+#include "base/leader.h"
+
+static uint64_t leader(const struct backup_copy *c)
+{
+    return c->generation / LEADER_SPAN;
+}
+
+/* Negative: a is newer. Sites that take over know nothing of branches, so leaders come first. */
+static int state_order(const struct backup_copy *a, const struct backup_copy *b)
+{
+    const uint64_t x[] = {leader(a), a->branch, a->generation, a->steps, a->sequence},
+                   y[] = {leader(b), b->branch, b->generation, b->steps, b->sequence};
+    int order = strcmp(a->job, b->job);
+    for (unsigned i = 0; !order && i < ARRAY_LEN(x); i++)
+        order = (x[i] < y[i]) - (x[i] > y[i]);
+    return order;
+}
+
+int copy_order(const void *a, const void *b)
+{
+    const struct backup_copy *x = a, *y = b;
+    int order = state_order(x, y);
+    order = order ? order : (x->site_index > y->site_index) - (x->site_index < y->site_index);
+    return order ? order : strcmp(x->site, y->site);
+}
+
+bool copy_same_state(const struct backup_copy *a, const struct backup_copy *b)
+{
+    return state_order(a, b) == 0;
+}
+
+bool copy_is_twin(const struct backup_copy *a, const struct backup_copy *b)
+{
+    return copy_same_state(a, b) && memcmp(a->id.manifest, b->id.manifest, BACKUP_HASH_BYTES) == 0;
+}
+
+bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b)
+{
+    return copy_same_state(a, b) && memcmp(&a->id, &b->id, sizeof a->id) == 0;
+}
+
+/* A newer state has made its step again, or will. */
+static bool is_void(const struct backup_copy *all, const struct backup_copy *c)
+{
+    for (const struct backup_copy *newer = all; newer < c; newer++)
+        if (newer->state == BACKUP_VERIFIED && !copy_same_state(newer, c) &&
+            newer->steps <= c->steps)
+            return true;
+    return false;
+}
+
+static bool is_local(const struct holdings *h, const struct backup_copy *s)
+{
+    for (uint32_t i = 0; i < h->local_count; i++)
+        if (copy_is_equal(&h->local[i], s))
+            return true;
+    return false;
+}
+
+const struct backup_copy *holdings_copy_of(const struct holdings *h, const struct backup_copy *l)
+{
+    for (uint32_t i = 0; i < h->stored_count; i++) {
+        const struct backup_copy *s = &h->stored[i];
+        if (s->state == BACKUP_VERIFIED && copy_is_twin(s, l) && is_local(h, s))
+            return s;
+    }
+    return NULL;
+}
+
+bool holdings_lack(const struct holdings *h, const struct backup_copy *l)
+{
+    return l->state == BACKUP_VERIFIED && !is_void(h->local, l) && !holdings_copy_of(h, l);
+}
+
+static bool is_mine(const struct holdings *h, const struct backup_copy *s)
+{
+    return h->local_count && leader(s) <= leader(h->local) &&
+           (!h->site || strcmp(h->site, s->site) == 0);
+}
+
+bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s)
+{
+    if (s->kept || !is_mine(h, s))
+        return false;
+    if (s->state == BACKUP_UNFINISHED)
+        return true;
+    if (is_local(h, s))
+        return false;
+    if (holdings_copy_of(h, s)) /* it has a former key */
+        return true;
+    uint32_t later = 0;
+    uint64_t counted_steps = UINT64_MAX;
+    for (const struct backup_copy *n = h->stored; n < s && !copy_same_state(n, s); n++)
+        if (n->state == BACKUP_VERIFIED && is_mine(h, n) && n->steps < counted_steps) {
+            counted_steps = n->steps;
+            later += n->steps >= s->steps;
+        }
+    /* A void copy stays until the run has come as far again. */
+    return later >= h->keep || (later && counted_steps <= s->steps);
+}
+
+bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i)
+{
+    const struct backup_copy *b = &c->copy[base], *other = &c->copy[i];
+    if (i <= base || other->state != BACKUP_VERIFIED)
+        return false;
+    /* The export compares a pruned model with the last one of the phase train. */
+    bool wanted = b->pruned ? !other->pruned : copy_same_state(b, other);
+    for (const struct backup_copy *before = b; wanted && before < other; before++)
+        if (before->state == BACKUP_VERIFIED)
+            wanted = b->pruned ? before->pruned : before->site_index != other->site_index;
+    return wanted;
+}

@@ -1,0 +1,84 @@
+/* What the files of backup/ share. */
+#ifndef VIADUCT_BACKUP_PRIVATE_H
+#define VIADUCT_BACKUP_PRIVATE_H
+
+#include "backup/backup.h"
+
+#define MARK_VERIFIED "verified"
+#define MARK_DAMAGED "damaged" /* as any further file, it makes the copy BACKUP_DAMAGED */
+#define MODEL_NAME "model.h5"
+
+/* ---- catalog.c ---- */
+/* Fills the rest of `c` from its listing, which is of that address. */
+int catalog_decode(struct backup_catalog *c, const char *address, struct err *err);
+void catalog_branch_name(const struct backup_copy *copy, char out[64]);
+void catalog_hash_files(const struct store_files *files, uint8_t out[BACKUP_HASH_BYTES]);
+
+/* ---- core.c: decisions, without I/O. All lists are sorted by copy_order. ---- */
+int copy_order(const void *a, const void *b);
+/* The same point of the training, maybe at different sites. */
+bool copy_same_state(const struct backup_copy *a, const struct backup_copy *b);
+/* The same checkpoint, maybe with different encryption. */
+bool copy_is_twin(const struct backup_copy *a, const struct backup_copy *b);
+bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b);
+struct holdings { /* of one branch */
+    const struct backup_copy *local, *stored;
+    uint32_t local_count, stored_count, keep;
+    const char *site; /* with a hub: the only site whose copies this writer deletes; else NULL */
+};
+/* The verified copy of a local checkpoint, or NULL. */
+const struct backup_copy *holdings_copy_of(const struct holdings *h, const struct backup_copy *l);
+bool holdings_lack(const struct holdings *h, const struct backup_copy *l);
+bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
+
+/* ---- contents.c ---- */
+/* Gives each file of the checkpoint the hash that it must have, and drops other files. */
+int contents_expect(const struct ckpt_manifest *m, struct backup_copy *copy, struct err *err);
+
+/* ---- shelf.c: the checkpoints on the run's own disk ---- */
+struct shelf {
+    struct backup_copy *copy; /* each owns its files */
+    char (*dir)[1024];
+    uint32_t count;
+    struct err damage; /* of the newest, if it is left out */
+};
+uint64_t shelf_branch(const char *run_dir);
+/* Changes when a checkpoint comes or goes. It reads no file. */
+uint64_t shelf_fingerprint(const char *run_dir);
+/* run: has the job and the branch. */
+int shelf_read(const char *run_dir, const struct backup_copy *run, struct shelf *out,
+               struct err *err);
+void shelf_fini(struct shelf *s);
+
+/* ---- send.c ---- */
+/* Uploads, verifies and marks a local checkpoint. */
+int send_copy(const char *dir, const char *root, const struct backup_copy *copy, struct err *err);
+int send_mark(const char *root, const struct backup_copy *copy, const char *mark, struct err *err);
+
+/* ---- sync.c ---- */
+#define SYNC_DAMAGED_MAX 64
+struct sync {
+    const char *run_dir, *site; /* site: as in struct holdings */
+    char root[STORE_ADDRESS_BYTES];
+    struct backup_copy run; /* job and branch */
+    uint32_t keep;
+    enum { REREAD_NONE, REREAD_NEWEST, REREAD_ALL } reread; /* once */
+    /* kind NULL: only `newest` may have changed */
+    void (*tell)(struct sync *s, const char *kind, uint64_t steps, const char *text);
+    void *arg;
+    struct {
+        bool have;
+        uint64_t steps, written_ns; /* as in struct store_status */
+    } newest;
+    uint64_t damaged[SYNC_DAMAGED_MAX]; /* local checkpoints that are not tried again */
+    unsigned damaged_count;
+    bool behind;
+};
+/* Until the store has all local checkpoints, or the first error. */
+int sync_store(struct sync *s, struct err *err);
+
+/* ---- temporary.c ---- */
+void temporary_remove(const char *path);
+void temporary_close_inherited(int first_fd);
+
+#endif

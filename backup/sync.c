@@ -1,0 +1,207 @@
+/* Brings a store up to date. Each pass lists both sides anew, so nothing must survive a kill. */
+#include <stdio.h>
+#include <string.h>
+
+#include "backup/private.h"
+#include "base/base.h"
+
+enum { AGAIN = 1 };
+
+struct pass {
+    struct sync *s;
+    struct shelf shelf;
+    struct backup_catalog catalog;
+    struct holdings holdings;
+    struct backup_copy sent; /* by the pass before; state: whether there is one */
+};
+
+static uint64_t key_of(const struct shelf *shelf, uint32_t i)
+{
+    return xxh64_of(shelf->dir[i], strlen(shelf->dir[i]), ckpt_written_ns(shelf->dir[i]));
+}
+
+static int look(struct pass *p, struct err *err)
+{
+    const struct sync *s = p->s;
+    char branch[64], address[STORE_ADDRESS_BYTES];
+    catalog_branch_name(&s->run, branch);
+    TRY(store_join(s->root, branch, address, err));
+    TRY(backup_list(address, &p->catalog, err));
+    TRY(shelf_read(s->run_dir, &s->run, &p->shelf, err));
+    for (uint32_t i = 0; i < p->shelf.count; i++)
+        for (unsigned k = 0; k < MIN(s->damaged_count, SYNC_DAMAGED_MAX); k++)
+            if (s->damaged[k] == key_of(&p->shelf, i))
+                p->shelf.copy[i].state = BACKUP_DAMAGED;
+    p->holdings = (struct holdings){p->shelf.copy,    p->catalog.copy, p->shelf.count,
+                                    p->catalog.count, s->keep,         s->site};
+    return 0;
+}
+
+static int unmark(const struct sync *s, struct backup_copy *copy, struct err *err)
+{
+    char address[PATH_MAX];
+    bool marked = copy->state != BACKUP_UNFINISHED;
+    copy->state = BACKUP_UNFINISHED;
+    return marked ? store_delete(backup_address(s->root, copy, MARK_VERIFIED, address), err) : 0;
+}
+
+/* Copies that an earlier process has verified may have changed since. */
+static int reread(struct pass *p, struct err *err)
+{
+    struct sync *s = p->s;
+    const struct backup_copy *good = NULL;
+    for (uint32_t i = 0; i < p->catalog.count && s->reread != REREAD_NONE; i++) {
+        struct backup_copy *copy = &p->catalog.copy[i];
+        if (copy->state != BACKUP_VERIFIED || (s->site && strcmp(s->site, copy->site) != 0))
+            continue;
+        if (good && s->reread == REREAD_NEWEST && !copy_same_state(good, copy))
+            break;
+        int rc = backup_verify(s->root, copy, err);
+        if (rc == ERR_CORRUPT) /* a fault of the read must not cost a good copy */
+            rc = backup_verify(s->root, copy, err);
+        if (rc == 0)
+            good = copy;
+        if (rc == ERR_CORRUPT) {
+            s->newest.have = false;
+            s->tell(s, "store damaged", copy->steps, err->text);
+            copy->state = BACKUP_DAMAGED;
+            rc = send_mark(s->root, copy, MARK_DAMAGED, err);
+        }
+        TRY(rc);
+    }
+    s->reread = REREAD_NONE;
+    return 0;
+}
+
+static void find_newest(const struct pass *p)
+{
+    struct sync *s = p->s;
+    s->newest.have = false;
+    for (uint32_t i = 0; i < p->catalog.count && !s->newest.have; i++) {
+        const struct backup_copy *copy = &p->catalog.copy[i];
+        s->newest.have = copy->state == BACKUP_VERIFIED;
+        s->newest.steps = copy->steps;
+        s->newest.written_ns = 0;
+        for (uint32_t k = 0; k < p->shelf.count; k++) {
+            uint64_t ns =
+                copy_same_state(&p->shelf.copy[k], copy) ? ckpt_written_ns(p->shelf.dir[k]) : 0;
+            s->newest.written_ns = MAX(s->newest.written_ns, ns);
+        }
+    }
+    s->tell(s, NULL, 0, NULL);
+}
+
+/* A copy loses its mark first, so that it never counts with files missing. */
+static int discard(const struct sync *s, struct backup_copy *copy, struct err *err)
+{
+    char address[PATH_MAX];
+    TRY(unmark(s, copy, err));
+    return store_delete(backup_address(s->root, copy, "", address), err);
+}
+
+static int prune(struct pass *p, struct err *err)
+{
+    for (uint32_t i = p->catalog.count; i-- > 0;)
+        if (holdings_may_delete(&p->holdings, &p->catalog.copy[i]))
+            TRY(discard(p->s, &p->catalog.copy[i], err));
+    return 0;
+}
+
+/* whole: every byte; else only model.h5, whose hash no manifest has. */
+static int check_local(const char *dir, bool whole, struct err *err)
+{
+    struct ckpt_manifest m;
+    TRY(ckpt_open(&fs_real, dir, &m, err));
+    int rc = (whole ? ckpt_verify : ckpt_verify_model)(&fs_real, dir, &m, err);
+    ckpt_manifest_fini(&m);
+    return rc;
+}
+
+static int clear_place(struct pass *p, const struct backup_copy *local, struct err *err)
+{
+    for (uint32_t i = 0; i < p->catalog.count; i++) {
+        struct backup_copy *old = &p->catalog.copy[i];
+        if (old->state != BACKUP_DAMAGED || !copy_is_equal(old, local))
+            continue;
+        p->s->tell(p->s, "store damaged", old->steps, "a damaged copy is uploaded again");
+        TRY(discard(p->s, old, err));
+        if (old->kept)
+            TRY(send_mark(p->s->root, local, CKPT_KEPT_NAME, err));
+    }
+    return 0;
+}
+
+static int upload(struct pass *p, uint32_t i, struct err *err)
+{
+    struct sync *s = p->s;
+    const struct backup_copy *local = &p->shelf.copy[i];
+    const char *dir = p->shelf.dir[i];
+    char address[PATH_MAX];
+    struct err why = ERR_INIT;
+    uint64_t key = key_of(&p->shelf, i);
+    if (check_local(dir, false, &why) == 0) {
+        TRY(clear_place(p, local, err));
+        int rc = send_copy(dir, s->root, local, err);
+        if (rc == 0) {
+            p->sent = *local;
+            s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
+            return AGAIN;
+        }
+        if (rc != ERR_CORRUPT || check_local(dir, true, &why) == 0)
+            return rc;
+    }
+    if (key != key_of(&p->shelf, i)) /* the site has pruned or replaced it */
+        return AGAIN;
+    s->damaged[s->damaged_count++ % SYNC_DAMAGED_MAX] = key;
+    s->tell(s, "store skipped", local->steps, why.text);
+    return AGAIN;
+}
+
+static int check_sent(struct pass *p, struct err *err)
+{
+    bool listed = false, local = false;
+    if (p->sent.state != BACKUP_VERIFIED)
+        return 0;
+    p->sent.state = BACKUP_UNFINISHED;
+    for (uint32_t i = 0; i < p->catalog.count; i++)
+        listed |= p->catalog.copy[i].state == BACKUP_VERIFIED &&
+                  copy_is_equal(&p->catalog.copy[i], &p->sent);
+    for (uint32_t i = 0; i < p->shelf.count; i++)
+        local |= copy_same_state(&p->shelf.copy[i], &p->sent);
+    if (!local && !p->s->behind)
+        p->s->tell(p->s, "store slow", p->sent.steps,
+                   "checkpoints come faster than their uploads, so the store gets only some");
+    p->s->behind |= !local;
+    return listed ? 0 : err_set(err, ERR_TEMPORARY, "%s does not list the new copy", p->s->root);
+}
+
+static int one_pass(struct pass *p, struct err *err)
+{
+    struct err undeleted = ERR_INIT;
+    TRY(look(p, err));
+    TRY(reread(p, err));
+    find_newest(p);
+    TRY(check_sent(p, err));
+    int pruned = prune(p, &undeleted); /* a store that forbids it still gets new copies */
+    for (uint32_t i = 0; i < p->shelf.count; i++)
+        if (holdings_lack(&p->holdings, &p->shelf.copy[i]))
+            return upload(p, i, err);
+    if (p->shelf.damage.code || (p->shelf.count && !holdings_copy_of(&p->holdings, p->shelf.copy)))
+        return err_set(err, ERR_CORRUPT, "the newest checkpoint is damaged on the run's disk: %s",
+                       p->shelf.damage.code ? p->shelf.damage.text : p->shelf.dir[0]);
+    *err = undeleted;
+    return pruned;
+}
+
+int sync_store(struct sync *s, struct err *err)
+{
+    struct pass p = {.s = s};
+    unsigned damaged_before = s->damaged_count;
+    int rc = AGAIN;
+    while (rc == AGAIN && s->damaged_count - damaged_before <= SYNC_DAMAGED_MAX) {
+        rc = one_pass(&p, err);
+        shelf_fini(&p.shelf);
+        backup_catalog_fini(&p.catalog);
+    }
+    return rc == AGAIN ? err_set(err, ERR_CORRUPT, "too many local checkpoints are damaged") : rc;
+}

@@ -1,0 +1,157 @@
+/* The process that follows a run for one store, and the same work as a command. Both report into
+ * the run directory. */
+#include <inttypes.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "backup/private.h"
+#include "base/base.h"
+#include "report/report.h"
+
+enum { LOOK_MS = 250, RETRY_MS = 1000, RETRY_MAX_MS = 30000 };
+/* A hub learns only from a listing what its sites have uploaded. */
+enum { LIST_MS = 60000, HUB_LIST_MS = 10000 };
+
+struct uploader {
+    struct sync sync;
+    struct store_status status;
+    int index; /* in checkpoint.to; -1: another address */
+    bool prints, is_hub;
+    char site[64];
+};
+
+static void tell(struct sync *s, const char *kind, uint64_t steps, const char *text)
+{
+    struct uploader *u = s->arg;
+    char path[PATH_MAX + 32];
+    u->status.has_copy = s->newest.have;
+    u->status.step = s->newest.steps;
+    u->status.written_ns = s->newest.written_ns;
+    if (u->index >= 0)
+        store_status_write(s->run_dir, (unsigned)u->index, &u->status);
+    if (!kind)
+        return;
+    if (u->prints && strcmp(kind, "store failed") != 0)
+        (void)fprintf(stderr, "viaduct ckpt: step %" PRIu64 ": %s: %s\n", steps, kind, text);
+    (void)snprintf(path, sizeof path, "%s/events.jsonl", s->run_dir);
+    FILE *events = fopen(path, "ae");
+    report_event(events, kind, s->root, steps, text);
+    if (events)
+        (void)fclose(events);
+}
+
+/* The folder of a joined machine has the checkpoints of one site. That of a hub has all folders. */
+static void find_site(struct uploader *u, const char *run_dir, const struct job_spec *spec)
+{
+    char path[PATH_MAX + 80];
+    (void)snprintf(path, sizeof path, "%s/state/tls/ca.key", run_dir);
+    u->is_hub = access(path, F_OK) == 0;
+    for (uint32_t i = !u->is_hub; i < spec->site_count && !*u->site; i++) {
+        (void)snprintf(path, sizeof path, "%s/ckpt/%s", run_dir, spec->sites[i].name);
+        if (access(path, F_OK) == 0)
+            (void)snprintf(u->site, sizeof u->site, "%s", spec->sites[i].name);
+    }
+    u->sync.site = u->is_hub && !job_has_hub(spec) ? NULL : u->site;
+    u->is_hub = u->is_hub && job_has_hub(spec);
+}
+
+int backup_root(const struct job_spec *spec, const char *address, char out[STORE_ADDRESS_BYTES],
+                struct err *err)
+{
+    return store_join(address, spec->recovery.teacher ? REPORT_RECOVERY_DIR : "", out, err);
+}
+
+static int prepare(struct uploader *u, const char *run_dir, const struct job_spec *spec,
+                   const char *address, struct err *err)
+{
+    char root[STORE_ADDRESS_BYTES];
+    struct rundir run;
+    struct sync *s = &u->sync;
+    *s = (struct sync){.run_dir = run_dir, .keep = spec->checkpoint_keep, .tell = tell, .arg = u};
+    TRY(backup_root(spec, address, s->root, err));
+    TRY(rundir_look(&run, run_dir, err));
+    memcpy(s->run.job, run.job, sizeof run.job);
+    s->run.branch = job_has_hub(spec) ? 0 : shelf_branch(run_dir);
+    find_site(u, run_dir, spec);
+    u->index = -1;
+    for (uint32_t i = 0; i < spec->checkpoint_to_count; i++)
+        if (backup_root(spec, spec->checkpoint_to[i], root, err) == 0 && !strcmp(root, s->root))
+            u->index = (int)i;
+    (void)snprintf(u->status.address, sizeof u->status.address, "%s", s->root);
+    return 0;
+}
+
+/* One event per outage. */
+static int attempt(struct uploader *u, struct err *err)
+{
+    bool failed_before = *u->status.error;
+    int rc = sync_store(&u->sync, err);
+    (void)snprintf(u->status.error, sizeof u->status.error, "%s", rc < 0 ? err->text : "");
+    const char *kind = rc < 0 ? "store failed" : "caught up";
+    tell(&u->sync, failed_before == (rc < 0) ? NULL : kind, u->status.step,
+         rc < 0 ? err->text : "it has the run's checkpoints again");
+    return rc;
+}
+
+int backup_upload(const char *run_dir, const struct job_spec *spec, const char *address,
+                  uint64_t *steps, struct err *err)
+{
+    struct uploader u = {.prints = true};
+    TRY(prepare(&u, run_dir, spec, address, err));
+    u.sync.reread = REREAD_ALL;
+    TRY(attempt(&u, err));
+    *steps = u.status.step;
+    return u.status.has_copy ? 0 : err_set(err, ERR_NOT_FOUND, "%s has no checkpoint", run_dir);
+}
+
+static int follow(struct uploader *u, struct err *err)
+{
+    char end_file[PATH_MAX];
+    (void)snprintf(end_file, sizeof end_file, "%s/" BACKUP_END_FILE, u->sync.run_dir);
+    store_yield_until(end_file);
+    uint64_t seen = 0, due_ms = 0, retry_ms = 0;
+    for (int rc = 0;;) {
+        bool last = access(end_file, F_OK) == 0;
+        uint64_t now = shelf_fingerprint(u->sync.run_dir);
+        if (!last && clock_now_ms() < due_ms && (now == seen || rc < 0)) {
+            nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL);
+            continue;
+        }
+        seen = now;
+        rc = attempt(u, err);
+        if (last)
+            return rc;
+        retry_ms = rc < 0 ? MIN(MAX(2 * retry_ms, RETRY_MS), RETRY_MAX_MS) : 0;
+        due_ms = clock_now_ms() + (rc < 0 ? retry_ms : u->is_hub ? HUB_LIST_MS : LIST_MS);
+    }
+}
+
+static int serve(struct job *job, const char *run_dir, const char *address, struct err *err)
+{
+    char path[PATH_MAX + 32];
+    struct uploader u = {0};
+    (void)snprintf(path, sizeof path, "%s/spec.yaml", run_dir);
+    TRY(job_load(job, path, NULL, 0, false, err));
+    TRY(prepare(&u, run_dir, &job->spec, address, err));
+    u.sync.reread = REREAD_NEWEST;
+    return follow(&u, err);
+}
+
+int backup_uploader_main(int argc, char **argv)
+{
+    struct err err = ERR_INIT;
+    struct job job = {0};
+    /* Without the run's lock, so that it outlives the processes that train. */
+    temporary_close_inherited(STDERR_FILENO + 1);
+    (void)signal(SIGUSR1, SIG_IGN); /* Slurm's */
+    int rc = argc == 5 ? serve(&job, argv[2], argv[4], &err)
+                       : err_set(&err, ERR_USAGE, "use: viaduct ckpt upload RUN");
+    job_fini(&job);
+    if (rc < 0)
+        (void)fprintf(stderr, "viaduct: uploader: %s\n", err.text);
+    return rc < 0 ? err_exit_code(rc) : 0;
+}

@@ -1,0 +1,34 @@
+"""The script of object_store.py: steps of equal work, and a large state.
+
+usage: object_store_script.py MEGABYTES STEPS OUT
+"""
+import json
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+import viaduct
+
+
+def main(megabytes: int, steps: int, out: Path) -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(8, 1)
+    ballast, work = torch.rand(250_000).repeat(megabytes), torch.rand(1024, 1024)
+    run = viaduct.join(model, state={"ballast": ballast})
+    batches = iter(run.loader(torch.rand(steps, 8), batch_size=1))
+    ends_s = []
+    for _ in run.steps(steps):
+        model(next(batches)).sum().backward()
+        for _ in range(4):
+            work.matmul(work)
+        run.average()
+        model.zero_grad()
+        ends_s.append(time.monotonic())
+    out.write_text(json.dumps(ends_s))
+    run.leave()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]))

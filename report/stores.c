@@ -1,0 +1,122 @@
+/* What the stores of checkpoint.to have. Each uploader writes one file, RUN/state/store-INDEX, with
+ * the lines "HAS_COPY STEP WRITTEN_NS", the address, and the error. */
+#include <inttypes.h>
+#include <limits.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "report/report.h"
+#include "report/whole.h"
+
+#define STATUS_FILE "%s/state/store-%u"
+
+void store_status_write(const char *run_dir, unsigned index, const struct store_status *s)
+{
+    char path[PATH_MAX + 32], text[sizeof *s + 64];
+    struct err none = ERR_INIT;
+    (void)snprintf(path, sizeof path, STATUS_FILE, run_dir, index);
+    int n = s ? snprintf(text, sizeof text, "%d %" PRIu64 " %" PRIu64 "\n%s\n%s\n", s->has_copy,
+                         s->step, s->written_ns, s->address, s->error)
+              : 0;
+    /* An outdated file could count a copy that is gone. */
+    if (!s || fs_publish_file(&fs_real, path, text, (size_t)n, &none) < 0)
+        unlink(path);
+}
+
+static void read_line(FILE *f, char *out, int size)
+{
+    if (!fgets(out, size, f))
+        *out = '\0';
+    out[strcspn(out, "\n")] = '\0';
+}
+
+bool store_status_read(const char *run_dir, unsigned index, struct store_status *out)
+{
+    char path[PATH_MAX + 32], numbers[64], *at = numbers;
+    (void)snprintf(path, sizeof path, STATUS_FILE, run_dir, index);
+    FILE *f = fopen(path, "re");
+    if (!f)
+        return false;
+    read_line(f, numbers, sizeof numbers);
+    read_line(f, out->address, sizeof out->address);
+    read_line(f, out->error, sizeof out->error);
+    (void)fclose(f);
+    out->has_copy = strtoull(at, &at, 10) == 1;
+    out->step = strtoull(at, &at, 10);
+    out->written_ns = strtoull(at, &at, 10);
+    return *out->address;
+}
+
+bool store_status_counts(const struct store_status *s, const char *run_dir, const char *path,
+                         uint64_t step)
+{
+    char manifest[2 * PATH_MAX];
+    struct stat st;
+    if (!s->has_copy || s->step != step)
+        return false;
+    (void)snprintf(manifest, sizeof manifest, "%s/%s/manifest.json", run_dir, path);
+    return stat(manifest, &st) < 0 ||
+           (uint64_t)st.st_mtim.tv_sec * 1000000000 + (uint64_t)st.st_mtim.tv_nsec <= s->written_ns;
+}
+
+const char *stores_json(const char *run_dir, const char *path, uint64_t step, unsigned sites,
+                        char out[STORES_JSON_BYTES])
+{
+    struct store_status s;
+    char address[600], error[600], shorter[280], number[24];
+    size_t n = 0;
+    *out = '\0';
+    for (unsigned i = 0; i < REPORT_STORES_MAX; i++) {
+        if (!store_status_read(run_dir, i, &s))
+            continue;
+        bool counts = store_status_counts(&s, run_dir, path ? path : "", step);
+        sites += counts;
+        text_shorten(shorter, sizeof shorter, s.error);
+        json_quote(address, sizeof address, s.address);
+        json_quote(error, sizeof error, shorter);
+        (void)snprintf(number, sizeof number, "%" PRIu64, s.step);
+        n += (size_t)snprintf(out + n, STORES_JSON_BYTES - n,
+                              "%s{\"address\":%s,\"step\":%s,\"verified\":%s,\"error\":%s}",
+                              n ? "," : "{\"stores\":[", address, s.has_copy ? number : "null",
+                              counts ? "true" : "false", *s.error ? error : "null");
+    }
+    if (n)
+        (void)snprintf(out + n, STORES_JSON_BYTES - n, "],\"copies\":%u}", sites);
+    return out;
+}
+
+void report_add_stores(const char *run_dir, json_t *all)
+{
+    char text[STORES_JSON_BYTES];
+    json_t *c = json_object_get(all, "checkpoint");
+    stores_json(run_dir, json_string_value(json_object_get(c, "path")),
+                (uint64_t)json_integer_value(json_object_get(c, "step")),
+                (unsigned)json_array_size(json_object_get(c, "verified_sites")), text);
+    json_object_update_new(c, json_loads(text, 0, NULL));
+}
+
+void report_refresh(const char *run_dir)
+{
+    char path[PATH_MAX + 32];
+    struct store_status any;
+    struct err none = ERR_INIT;
+    (void)snprintf(path, sizeof path, "%s/report.json", run_dir);
+    json_t *all = store_status_read(run_dir, 0, &any) ? json_load_file(path, 0, NULL) : NULL;
+    if (all && report_write_whole(run_dir, all, &none) == 0)
+        (void)page_write(run_dir, &none);
+}
+
+void stores_print(const char *run_dir, FILE *out)
+{
+    struct store_status s;
+    for (unsigned i = 0; i < REPORT_STORES_MAX; i++) {
+        if (!store_status_read(run_dir, i, &s))
+            continue;
+        (void)fprintf(out, "  %-18s %s, ", "store", text_plain(s.address));
+        (void)fprintf(out, s.has_copy ? "step %" PRIu64 " verified" : "no verified copy", s.step);
+        (void)fprintf(out, "%s%s\n", *s.error ? "; " : "", text_plain(s.error));
+    }
+}

@@ -1,0 +1,78 @@
+/* `--from ADDRESS`: the checkpoint comes into a temporary folder of the new run directory. */
+#include <stdio.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "run/origin.h"
+
+static int open_folder(struct origin *o, const char *run_dir, struct err *err)
+{
+    o->made_dir = access(run_dir, F_OK) < 0 ? run_dir : NULL;
+    TRY(rundir_make(run_dir, err));
+    return backup_temporary_open(&o->downloads, run_dir, err);
+}
+
+static const char *folder_of(const struct origin *o, uint32_t i, char out[PATH_MAX])
+{
+    (void)snprintf(out, PATH_MAX, "%s/%u", o->downloads.path, i);
+    return out;
+}
+
+/* A store that fails now is an error, because the resume would silently differ. */
+static int fetch_others(struct origin *o, const struct backup_catalog *c, uint32_t base,
+                        struct err *err)
+{
+    char dir[PATH_MAX];
+    for (uint32_t i = 0; i < c->count; i++) {
+        if (!backup_goes_with(c, base, i))
+            continue;
+        int rc = backup_fetch(c->root, &c->copy[i], folder_of(o, o->other_count + 1, dir), err);
+        o->other_count += rc == 0;
+        if (rc != ERR_CORRUPT)
+            TRY(rc);
+        else
+            (void)fprintf(stderr, "viaduct run: warning: skipped: %s\n", err->text);
+    }
+    return 0;
+}
+
+static int fetch(struct origin *o, const struct backup_catalog *c, const char *run_dir, bool resume,
+                 struct err *err)
+{
+    char dir[PATH_MAX];
+    TRY(open_folder(o, run_dir, err));
+    (void)fprintf(stderr, "viaduct run: downloading a checkpoint from %s\n", o->given);
+    int base = backup_fetch_newest(c, folder_of(o, 0, dir), err);
+    TRY(base);
+    backup_address(c->root, &c->copy[base], "", o->address);
+    if (resume)
+        TRY(fetch_others(o, c, (uint32_t)base, err));
+    return origin_take(o, dir, err);
+}
+
+int origin_download(struct origin *o, const char *run_dir, bool resume, struct err *err)
+{
+    struct backup_catalog c;
+    TRY(backup_list_run(o->given, &c, err));
+    int rc = run_dir ? fetch(o, &c, run_dir, resume, err) : 0;
+    backup_catalog_fini(&c);
+    return rc;
+}
+
+int origin_give_others(const struct origin *o, const struct job_spec *spec, const char *run_dir,
+                       struct err *err)
+{
+    char dir[PATH_MAX];
+    for (uint32_t i = 1; i <= o->other_count; i++) {
+        struct origin other = {0};
+        TRY(origin_take(&other, folder_of(o, i, dir), err));
+        const struct ckpt_meta *m = &other.manifest.meta;
+        unsigned site = origin_site(&other, spec);
+        bool has_place = m->step != o->manifest.meta.step ||
+                         (site == m->site_index && site != origin_site(o, spec));
+        int rc = has_place ? origin_give_checkpoint(&other, spec, run_dir, err) : 0;
+        origin_close(&other);
+        TRY(rc);
+    }
+    return 0;
+}

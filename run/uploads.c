@@ -1,0 +1,167 @@
+#include "run/uploads.h"
+
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "launch/launch.h"
+#include "report/report.h"
+
+_Static_assert(CHECKPOINT_STORES_MAX == REPORT_STORES_MAX, "the report has each store");
+enum { RESTART_MS = 5000, HURRY_MS = 10000, TELL_MS = 3000, LOOK_MS = 20, BEAT_MS = 1000 };
+enum { SAME_WISH_MS = 1000 }; /* the signal that stopped the run may come more than once */
+
+static void note_failure(const struct uploads *u, unsigned i, const char *text)
+{
+    struct store_status status;
+    if (!store_status_read(u->dir, i, &status) || *status.error)
+        return;
+    (void)snprintf(status.error, sizeof status.error, "%s", text);
+    store_status_write(u->dir, i, &status);
+}
+
+static void start(struct uploads *u, unsigned i)
+{
+    char log[PATH_MAX + 32];
+    struct err err = ERR_INIT;
+    const char *argv[] = {"uploader", "--run", u->dir, "--store", u->to[i].address, NULL};
+    (void)snprintf(log, sizeof log, "%s/log/uploader-%u.out", u->dir, i);
+    const struct launch what = {.argv = argv,
+                                .output_path = log,
+                                .keep_fd = -1,
+                                .own_session = true,
+                                .dies_with_us = true,
+                                .unbound = true};
+    u->to[i].restart_ms = clock_now_ms() + RESTART_MS;
+    if (launch_local(&what, &u->to[i].pid, &err) < 0)
+        note_failure(u, i, err.text);
+}
+
+void uploads_start(struct uploads *u, const char *dir, const struct job_spec *spec)
+{
+    char path[PATH_MAX + 32];
+    struct err none = ERR_INIT;
+    *u = (struct uploads){.dir = dir, .count = spec->checkpoint_to_count};
+    (void)snprintf(path, sizeof path, "%s/" BACKUP_END_FILE, dir);
+    unlink(path);
+    for (unsigned i = u->count; i < CHECKPOINT_STORES_MAX; i++)
+        store_status_write(dir, i, NULL);
+    for (unsigned i = 0; i < u->count; i++) {
+        struct store_status status = {0};
+        (void)backup_root(spec, spec->checkpoint_to[i], status.address, &none);
+        store_status_write(dir, i, &status);
+        (void)snprintf(u->to[i].address, sizeof u->to[i].address, "%s", spec->checkpoint_to[i]);
+        start(u, i);
+    }
+}
+
+void uploads_start_joined(struct uploads *u, const char *dir)
+{
+    char path[PATH_MAX + 32];
+    struct job job = {0};
+    struct err none = ERR_INIT;
+    (void)snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    if (!u->count && job_load(&job, path, NULL, 0, false, &none) == 0 && job_has_hub(&job.spec))
+        uploads_start(u, dir, &job.spec);
+    job_fini(&job);
+}
+
+/* Returns how many still run. */
+static unsigned reap(struct uploads *u)
+{
+    struct process_end end;
+    unsigned running = 0;
+    for (unsigned i = 0; i < u->count; i++) {
+        struct upload *to = &u->to[i];
+        if (to->pid && process_look(to->pid, &end) != PROCESS_RUNS) {
+            to->pid = 0;
+            to->done = end.code == 0;
+            if (!to->done)
+                note_failure(u, i, "the uploader has died");
+        }
+        running += to->pid != 0;
+    }
+    return running;
+}
+
+static void restart(struct uploads *u, uint64_t now_ms)
+{
+    reap(u);
+    for (unsigned i = 0; i < u->count; i++)
+        if (!u->to[i].pid && now_ms >= u->to[i].restart_ms)
+            start(u, i);
+}
+
+void uploads_tend(struct uploads *u)
+{
+    restart(u, clock_now_ms());
+}
+
+bool uploads_is_child(const struct uploads *u, pid_t child)
+{
+    for (unsigned i = 0; i < u->count; i++)
+        if (u->to[i].pid == child)
+            return true;
+    return false;
+}
+
+static volatile sig_atomic_t interrupted;
+static void on_signal(int signo)
+{
+    interrupted = signo;
+}
+
+static void await(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled)
+{
+    struct err none = ERR_INIT;
+    for (uint64_t waited_ms = 0; reap(u) && !(hurry && waited_ms > HURRY_MS);
+         waited_ms += LOOK_MS) {
+        if (was_signalled && waited_ms < SAME_WISH_MS)
+            interrupted = 0;
+        int beaten = waited_ms % BEAT_MS ? 0 : rundirs_beat(run, u->dir, &none);
+        if (interrupted || beaten == ERR_CONFLICT || beaten == ERR_JOB)
+            return;
+        if (waited_ms == TELL_MS)
+            (void)fputs("uploading the last checkpoints; press Ctrl-C to end without them\n",
+                        stderr);
+        nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL);
+    }
+}
+
+int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled)
+{
+    static const int signals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
+    struct sigaction before[ARRAY_LEN(signals)], act = {.sa_handler = on_signal};
+    char path[PATH_MAX + 32];
+    struct err none = ERR_INIT;
+    if (!u->count)
+        return 0;
+    restart(u, UINT64_MAX);
+    (void)snprintf(path, sizeof path, "%s/" BACKUP_END_FILE, u->dir);
+    bool told = fs_write_file(&fs_real, path, "", 0, &none) == 0;
+    interrupted = 0;
+    for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
+        sigaction(signals[i], process_ignores(signals[i]) ? NULL : &act, &before[i]);
+    await(u, run, hurry || !told, was_signalled);
+    for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
+        sigaction(signals[i], &before[i], NULL);
+    return interrupted;
+}
+
+void uploads_close(struct uploads *u)
+{
+    struct process_end end;
+    for (unsigned i = 0; i < u->count; i++) {
+        if (u->to[i].pid && kill(u->to[i].pid, SIGKILL) == 0)
+            process_wait(u->to[i].pid, &end);
+        if (!u->to[i].done)
+            (void)fprintf(stderr,
+                          "warning: %s may lack the last checkpoint; catch up with: viaduct ckpt "
+                          "upload %s\n",
+                          u->to[i].address, u->dir);
+    }
+    u->count = 0;
+}

@@ -1,0 +1,32 @@
+/* The uploaders of a run directory, one process per address of checkpoint.to. No training waits for
+ * them, and their failure ends nothing. */
+#ifndef VIADUCT_RUN_UPLOADS_H
+#define VIADUCT_RUN_UPLOADS_H
+
+#include "backup/backup.h"
+#include "run/rundirs.h"
+
+struct uploads { /* zeroed: none */
+    const char *dir;
+    unsigned count;
+    struct upload {
+        char address[STORE_ADDRESS_BYTES];
+        pid_t pid;
+        uint64_t restart_ms;
+        bool done;
+    } to[CHECKPOINT_STORES_MAX];
+};
+
+void uploads_start(struct uploads *u, const char *dir, const struct job_spec *spec);
+/* On a joined machine, which uploads only for a hub. After a takeover, a later call starts them. */
+void uploads_start_joined(struct uploads *u, const char *dir);
+/* Restarts those that died. */
+void uploads_tend(struct uploads *u);
+bool uploads_is_child(const struct uploads *u, pid_t child);
+/* Waits for a last attempt of each, or for a signal. hurry: the machine is about to be taken.
+ * Returns the signal that ended the wait, or 0. */
+int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled);
+/* Ends them, and warns of each store that may lack a checkpoint. */
+void uploads_close(struct uploads *u);
+
+#endif

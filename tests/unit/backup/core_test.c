@@ -1,0 +1,71 @@
+/* Which copies a store may lose, and which ones a resume fetches. */
+#include <setjmp.h>
+#include <stdarg.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <stdlib.h>
+
+#include <cmocka.h>
+
+#include "backup/private.h"
+#include "base/leader.h"
+
+static struct backup_copy at(uint64_t generation, uint64_t steps)
+{
+    return (struct backup_copy){
+        .site = "a", .generation = generation, .steps = steps, .state = BACKUP_VERIFIED};
+}
+
+/* A bit for each of three copies. */
+static unsigned deleted(struct backup_copy local, const struct backup_copy *stored, uint32_t keep)
+{
+    const struct holdings h = {&local, stored, 1, 3, keep, "a"};
+    unsigned bits = 0;
+    for (unsigned i = 0; i < h.stored_count; i++)
+        bits |= (unsigned)holdings_may_delete(&h, &stored[i]) << i;
+    return bits;
+}
+
+static void test_only_own_verified_copies_replace_others(void **state)
+{
+    struct backup_copy stored[] = {at(1, 30), at(1, 20), at(1, 10)};
+    (void)state;
+    assert_int_equal(deleted(at(1, 40), stored, 2), 4);
+    stored[0].state = BACKUP_DAMAGED;
+    assert_int_equal(deleted(at(1, 40), stored, 2), 0);
+    stored[0] = at(LEADER_SPAN, 30);
+    stored[0].state = BACKUP_UNFINISHED;
+    stored[1].site[0] = 'b';
+    assert_int_equal(deleted(at(1, 40), stored, 1), 0);
+}
+
+static void test_a_void_copy_stays_until_its_step_is_made_again(void **state)
+{
+    struct backup_copy stored[] = {at(2, 20), at(1, 30), at(1, 10)};
+    const struct holdings empty = {.local = stored, .local_count = 3};
+    (void)state;
+    assert_true(!holdings_lack(&empty, &stored[1]) && holdings_lack(&empty, &stored[2]));
+    assert_int_equal(deleted(stored[0], stored, 2), 0);
+    stored[0].steps = 30;
+    assert_int_equal(deleted(stored[0], stored, 2), 2);
+}
+
+static void test_a_pruned_copy_needs_the_last_trained_one(void **state)
+{
+    struct backup_copy stored[] = {at(1, 40), at(1, 30), at(1, 20), at(1, 10)};
+    const struct backup_catalog c = {.copy = stored, .count = 4};
+    (void)state;
+    stored[0].pruned = stored[1].pruned = true;
+    for (uint32_t i = 0; i < c.count; i++)
+        assert_int_equal(backup_goes_with(&c, 0, i), i == 2);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(test_only_own_verified_copies_replace_others),
+        cmocka_unit_test(test_a_void_copy_stays_until_its_step_is_made_again),
+        cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
+    cmocka_set_message_output(CM_OUTPUT_TAP);
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
