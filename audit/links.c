@@ -1,4 +1,7 @@
 /* Which connections of a run are encrypted, by its spec. */
+#include <stdlib.h>
+#include <strings.h>
+
 #include "audit/findings.h"
 
 /* With lanes, a site that joins chooses its own number of ranks. */
@@ -7,6 +10,23 @@ static bool may_span_hosts(const struct job_spec *spec, const struct job_site *s
     if (job_written_via(site) == VIA_JOIN)
         return site->ranks > 1 || !spec->own_loop;
     return site->via == VIA_MPIRUN && site->ranks > 1;
+}
+
+static void check_store(struct audit *a, const char *address)
+{
+    static const char *const variables[] = {"RCLONE_S3_ENDPOINT", "AWS_ENDPOINT_URL_S3",
+                                            "AWS_ENDPOINT_URL"};
+    const char *endpoint = NULL;
+    for (unsigned i = 0; i < ARRAY_LEN(variables) && !(endpoint && *endpoint); i++)
+        endpoint = getenv(variables[i]);
+    if (strncasecmp(address, "s3:", 3) == 0 && endpoint && strncasecmp(endpoint, "http:", 5) == 0)
+        finding_add(a, FINDING_ATTENTION,
+                    "With this audit's environment variables, the store %s is reached without TLS.",
+                    address);
+    else
+        finding_add(a, FINDING_UNCHECKED,
+                    "The settings of rclone decide whether the store %s is reached with TLS.",
+                    address);
 }
 
 void audit_check_links(struct audit *a)
@@ -40,6 +60,8 @@ void audit_check_links(struct audit *a)
                         "Site %s has one machine, so its workers need no network among themselves.",
                         site->name);
     }
+    for (unsigned i = 0; i < a->spec->checkpoint_to_count; i++)
+        check_store(a, a->spec->checkpoint_to[i]);
     if (a->spec->worker.program)
         finding_add(a, FINDING_UNCHECKED, "The training script may open connections of its own.");
     if (a->spec->registry || a->spec->serve)

@@ -92,6 +92,12 @@ void audit_check_storage(struct audit *a)
                     "stored in plain.");
     if (spec->registry && !a->is_joined)
         check_registry(a);
+    for (unsigned i = 0; i < spec->checkpoint_to_count; i++)
+        finding_add(a, spec->encryption.key ? FINDING_UNCHECKED : FINDING_ATTENTION,
+                    "The store %s receives %s. Its contents and permissions were not examined.",
+                    spec->checkpoint_to[i],
+                    spec->encryption.key ? "encrypted checkpoints"
+                                         : "checkpoints that Viaduct does not encrypt");
     for (unsigned i = 0; i < spec->site_count; i++)
         if (spec->sites[i].via == VIA_JOIN && !a->is_joined)
             finding_add(a, FINDING_UNCHECKED,

@@ -82,7 +82,7 @@ def test_sources_and_ports_of_an_own_loop(workspace):
     assert "But the log shows reading at: clinic." in audit.said("data", "attention")
 
 
-def test_an_encrypted_run_passes_until_one_file_is_plain(workspace):
+def test_an_encrypted_run_passes_until_one_file_is_plain(workspace, monkeypatch):
     run, key = workspace / "run", workspace / "key"
     subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
     call("run", small_spec(workspace, encryption={"key": str(key)}, export={
@@ -94,6 +94,11 @@ def test_an_encrypted_run_passes_until_one_file_is_plain(workspace):
 
     next((run / "ckpt").rglob("*.age")).write_bytes(b"weights")
     key.chmod(0o644)
+    spec = run / "spec.yaml"
+    spec.write_text(spec.read_text().replace("checkpoint: {", 'checkpoint: {to: ["s3://abc/d"], '))
+    monkeypatch.setenv("RCLONE_S3_ENDPOINT", "http://127.0.0.1:1")      # an audit never connects
     audit = Audit(run)
     assert "Checkpoints in this folder: 1 of" in audit.said("storage", "attention")
+    assert "s3://abc/d" in audit.said("storage", "unchecked")
+    assert "s3://abc/d is reached without TLS" in audit.said("links", "attention")
     assert "encryption key" in audit.said("files", "attention")
