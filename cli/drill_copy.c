@@ -5,13 +5,13 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "backup/backup.h"
 #include "base/base.h"
 #include "cli/drill.h"
-#include "store/store.h"
 
 static bool has(const char *dir, const char *name)
 {
-    char path[DRILL_PATH_BYTES];
+    char path[DRILL_PATH_BYTES + 32];
     snprintf(path, sizeof path, "%s/%s", dir, name);
     return access(path, F_OK) == 0;
 }
@@ -55,10 +55,41 @@ static int find_in_folder(struct drill *d, struct err *err)
     return 0;
 }
 
+static bool same_state(const struct backup_copy *a, const struct backup_copy *b)
+{
+    return a->branch == b->branch && a->steps == b->steps;
+}
+
+/* Several sites may upload one step. An upload that was cut counts only if none was finished. */
+static int find_in_store(struct drill *d, struct err *err)
+{
+    struct backup_catalog c;
+    TRY(backup_list_run(d->copy, &c, err));
+    for (uint32_t i = 0; i < c.count && d->found < DRILL_TRIALS;) {
+        const struct backup_copy *chosen = &c.copy[i];
+        for (; i < c.count && same_state(chosen, &c.copy[i]); i++)
+            if (chosen->state == BACKUP_UNFINISHED)
+                chosen = &c.copy[i];
+        backup_address(c.root, chosen, "", d->trial[d->found++].source);
+    }
+    backup_catalog_fini(&c);
+    return 0;
+}
+
+static int download(const char *address, const char *dir, struct err *err)
+{
+    struct backup_catalog c;
+    TRY(backup_list(address, &c, err));
+    int rc = c.count == 1 ? backup_fetch(c.root, c.copy, dir, err)
+                          : err_set(err, ERR_TEMPORARY, "its run has removed it; try again");
+    backup_catalog_fini(&c);
+    return rc;
+}
+
 int drill_find(struct drill *d, struct err *err)
 {
     if (store_is_address(d->copy))
-        return err_set(err, ERR_USAGE, "download the copy first");
+        return find_in_store(d, err);
     TRY(find_in_folder(d, err));
     if (!d->found) /* it is one checkpoint, or nothing */
         snprintf(d->trial[d->found++].source, PATH_MAX, "%s", d->copy);
@@ -96,8 +127,11 @@ int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err)
 {
     char restored[DRILL_PATH_BYTES];
     snprintf(restored, sizeof restored, "%s/restored", t->folder);
-    TRY(open_whole(t->source, m, err));
-    if (ckpt_copy(&fs_real, t->source, restored, err) < 0) {
+    bool remote = store_is_address(t->source);
+    if (remote)
+        TRY(download(t->source, restored, err));
+    TRY(open_whole(remote ? restored : t->source, m, err));
+    if (!remote && ckpt_copy(&fs_real, t->source, restored, err) < 0) {
         ckpt_manifest_fini(m);
         return err->code;
     }

@@ -72,15 +72,35 @@ static int check_residency(const struct training *g, struct err *err)
     return 0;
 }
 
-/* The manifest has no secrets, so a script with secrets needs the run's spec. */
+static bool has_all_steps(const struct training *g)
+{
+    const struct job_spec *s = &g->job.spec;
+    const struct ckpt_meta *meta = &g->m->meta;
+    return s->own_loop ? meta->sequence % 2 == 1
+                       : s->prune.sparsity == 0 && meta->samples_per_pass &&
+                             g->t->step >= job_steps(s, meta->samples_per_pass);
+}
+
+/* Why the manifest's spec does not do, or NULL. */
+static const char *why_runs_spec(const struct training *g)
+{
+    struct metric newest;
+    if (g->job.spec.worker.lost)
+        return "the checkpoint lacks the script's secrets";
+    return has_all_steps(g) && metrics_newest(g->d->run, &newest) && newest.step > g->t->step
+               ? "the run was made longer after this checkpoint"
+               : NULL;
+}
+
 static int load_spec(struct training *g, struct err *err)
 {
     const char *given = args_value(g->d->a, "--spec");
     char of_run[DRILL_PATH_BYTES];
     TRY(load(g, given, err));
-    if (!given && g->job.spec.worker.lost && *g->d->run) {
+    const char *why = !given && *g->d->run ? why_runs_spec(g) : NULL;
+    if (why) {
         snprintf(of_run, sizeof of_run, "%s/spec.yaml", g->d->run);
-        fprintf(stderr, "the checkpoint lacks the script's secrets; using %s\n", of_run);
+        fprintf(stderr, "%s; using %s\n", why, of_run);
         job_fini(&g->job);
         memset(&g->job, 0, sizeof g->job);
         TRY(load(g, of_run, err));
@@ -284,8 +304,7 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     struct trial *t = g->t;
     TRY(load_spec(g, err));
     t->inexact = why_inexact(g);
-    t->extended = !s->worker.program && s->prune.sparsity == 0 && g->m->meta.samples_per_pass &&
-                  t->step >= job_steps(s, g->m->meta.samples_per_pass);
+    t->extended = !s->worker.program && has_all_steps(g);
     TRY(place_as_new_job(g, err));
     if (s->worker.program)
         TRY(scratch_open(scratch, &g->job, err));

@@ -1,0 +1,74 @@
+"""The commands of docs/manual/losses.md, on an encrypted run with a real S3 server."""
+import re
+import shlex
+import shutil
+import subprocess
+
+import harness
+from serve_rig import Models
+
+
+def commands_by_heading(root):
+    sections = (root / "docs/manual/losses.md").read_text().split("\n## ")[1:]
+    return {text.split("\n")[0]: re.findall(r"^    viaduct (.*)", text, re.M) for text in sections}
+
+
+def test_each_command_of_the_page(root, program, workspace, s3):
+    page, bucket, models = commands_by_heading(root), s3.address(), Models(workspace / "models")
+    key, runs = workspace / "lost.key", workspace / "runs"
+
+    def viaduct(line, code=0):
+        for old, new in (("s3://bucket", bucket), ("/srv", workspace), ("/media/safe", workspace)):
+            line = line.replace(old, str(new))
+        result = subprocess.run([program, *shlex.split(line)], cwd=workspace, text=True,
+                                capture_output=True, timeout=600, check=False)
+        assert result.returncode == code, line + "\n" + result.stdout + result.stderr
+        return result.stdout + result.stderr
+
+    def follow(heading, more=""):
+        return [viaduct(f"{line} {more}") for line in page.pop(heading)]
+
+    def stored():
+        return sorted(s3.rclone("lsl", s3.remote(bucket)).stdout.splitlines())
+
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    shutil.copy(key, workspace / "first.key")
+    harness.tiny_spec(workspace, encryption={"key": str(key)},
+                      train={"steps": 40, "batch": 128},
+                      checkpoint={"every": "20 steps", "to": [f"{bucket}/first"]},
+                      export={"registry": str(models.root)})
+    models("replicate", f"{bucket}/models")
+    viaduct("run job.yaml --dir runs/first")
+    viaduct("run job.yaml --dir runs/first --resume train.steps=60")
+    models("promote", "small", 1)
+
+    before = stored()
+    assert all("\nsame: " in said for said in follow("The drill"))
+    assert stored() == before
+
+    weights = harness.report(runs / "first")["weights_sha256"]
+    shutil.rmtree(runs / "first")
+    follow("A disk", "train.steps=60")
+    assert harness.report(runs / "again")["weights_sha256"] == weights
+
+    shutil.rmtree(runs / "again/ckpt/cloud", ignore_errors=True)
+    follow("A site", "train.steps=80")
+    assert harness.report(runs / "again")["steps"] == 80
+
+    s3.rclone("delete", s3.remote(bucket))
+    viaduct("ckpt drill s3://bucket/first", code=4)
+    follow("The store")
+
+    shown = models.shown()
+    shutil.rmtree(models.root)
+    follow("The registry")
+    assert models.shown() == shown
+
+    key.unlink()
+    viaduct("ckpt drill s3://bucket/first", code=5)
+    assert "steps 81 to 88" in follow("A key")[0]
+    assert not page
+
+    part = f"{bucket}/" + next(name for name in s3.names(bucket) if re.search("0080-.*part-", name))
+    s3.write(part, s3.read(part)[::-1])
+    assert "cannot be restored" in viaduct("ckpt drill s3://bucket/first --run runs/again", code=3)
