@@ -197,7 +197,7 @@ int cli_unknown_verb(const char *name)
 {
     const char *names[64];
     unsigned count = 0;
-    for (const struct verb *v = verbs; v->name && count < ARRAY_LEN(names); v++)
+    for (const struct verb *v = verb_after(NULL); v && count < ARRAY_LEN(names); v = verb_after(v))
         if (!v->role)
             names[count++] = v->name;
     const char *nearest = nearest_name(name, names, count);

@@ -48,7 +48,8 @@ struct verb {
     /* a process of a run, or what a shell asks: no person types it */
     bool role;
 };
-extern const struct verb verbs[];               /* ends with name NULL */
+const struct verb *verb_after(
+    const struct verb *before);                 /* NULL: before the first, after the last */
 const struct verb *verb_find(const char *name); /* or NULL */
 
 int verb_validate(int argc, char **argv);

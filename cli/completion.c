@@ -144,7 +144,7 @@ static void offer_sites(const struct typing *t, const char *const *words, unsign
 
 static void offer_verbs(const struct typing *t)
 {
-    for (const struct verb *v = verbs; v->name; v++)
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
         if (!v->role)
             offer(t, v->name, "", v->does);
 }

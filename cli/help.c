@@ -149,7 +149,7 @@ void cli_print_help(FILE *out)
             "viaduct " VIADUCT_VERSION
             ": trains one model across several sites as if they were one machine\n\n  viaduct init "
             "> job.yaml && viaduct validate job.yaml\n  viaduct run job.yaml\n\ncommands:\n");
-    for (const struct verb *v = verbs; v->name; v++)
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
         if (!v->role)
             fprintf(out, "  %-10s %s\n", v->name, v->does);
     fprintf(out, "\n`viaduct COMMAND --help` shows options and examples. Exit codes:");
@@ -259,7 +259,7 @@ static void print_man(FILE *out)
           "any key on the command line with \\fIkey.path=value\\fR.\nThe value is YAML; null "
           "restores the default.\n.SH COMMANDS\n",
           out);
-    for (const struct verb *v = verbs; v->name; v++)
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
         if (!v->role)
             roff_verb(out, v);
     fputs(".SH EXIT STATUS\n", out);

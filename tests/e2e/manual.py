@@ -164,7 +164,7 @@ def specs_are_valid(work):
     for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name in ("language-models.md", "shrink.md"):       # no built-in model has these keys
+            if page.name in ("language-models.md", "shrink.md", "residency.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if "ranks: 0," in fragment:       # a hub needs a script, so its spec is whole
                 text = fragment
@@ -277,7 +277,7 @@ def doctors(work):
 
 
 # ---- completion ----
-CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "merge", "drill"]), ("viaduct ckpt show --", ["--dtype", "--split", "--out", "--weights", "--run", "--steps", "--spec", "--site", "--tolerance", "--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
+CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "keep", "upload", "download", "merge", "drill"]), ("viaduct ckpt show --", ["--dtype", "--split", "--out", "--undo", "--weights", "--run", "--steps", "--spec", "--site", "--tolerance", "--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
          ("viaduct run job.yaml train.op", ["train.optimizer."]), ("viaduct run job.yaml train.optimizer.name=", ["train.optimizer.name=sgd", "train.optimizer.name=adamw"]),
          ("viaduct run job.yaml train.lane", ["train.lanes="]), ("viaduct status ", ["runs/", "runs/first"]), ("viaduct status runs/f", ["runs/first"]), ("viaduct plan j", ["job.yaml"]),
          ("viaduct drain runs/first --site ", ["edge", "home"]), ("viaduct run job.yaml --dir=ru", ["--dir=runs/", "--dir=runs/first"]), ("viaduct nonsense ", []), ("viaduct validate ./none/", [])]

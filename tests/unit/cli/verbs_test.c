@@ -17,7 +17,7 @@ static void rows_are_whole(void **state)
 {
     (void)state;
     unsigned verbs_seen = 0;
-    for (const struct verb *v = verbs; v->name; v++) {
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v)) {
         assert_non_null(v->main);
         if (v->role)
             continue;
@@ -118,7 +118,7 @@ static void examples_parse(void **state)
 {
     (void)state;
     char *spec = first_spec();
-    for (const struct verb *v = verbs; v->name; v++)
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
         for (unsigned i = 0; !v->role && i < ARRAY_LEN(v->examples) && v->examples[i]; i++) {
             char line[400];
             bool own = false;

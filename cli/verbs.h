@@ -1,0 +1,14 @@
+/* What the files of the table of verbs share. */
+#ifndef VIADUCT_CLI_VERBS_H
+#define VIADUCT_CLI_VERBS_H
+
+#include "cli/cli.h"
+
+#define JSON_OPTION(text)      \
+    {                          \
+        "--json", .help = text \
+    }
+
+extern const struct verb verbs_of_models[]; /* ends with name NULL */
+
+#endif
