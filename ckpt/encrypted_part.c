@@ -202,6 +202,7 @@ int encrypted_part_fill(struct encrypted_part *e, uint32_t block_count, const ui
                         float *const *weights, float *const *slots, struct err *err)
 {
     const struct layout *l = &e->m->layout;
+    CHECK(e->place != NULL);
     for (uint32_t i = 0; i < block_count; i++) {
         struct place *place = place_of(e, block[i]);
         bool state = l->tensors[l->blocks[block[i]].tensor].kind == TENSOR_STATE;

@@ -217,6 +217,17 @@ def test_a_rollback_reads_the_encrypted_checkpoint(made, workspace):
     assert weights(run) == weights(made.plain)
 
 
+def test_a_completed_run_is_encrypted_registered_and_drilled(made, workspace):
+    run, registry = shutil.copytree(made.plain, workspace / "run"), workspace / "models"
+    command("rekey", run, made.key)
+    command("models", "register", run, "--registry", registry)
+    longer(run, f"export.registry={registry}")
+    assert len(list(registry.glob("store/small/*/model.onnx.age"))) == 2
+    command("models", "verify", "--registry", registry)
+    command("ckpt", "drill", run / LAST, "--steps", "3", f"encryption.key={made.key}")
+    assert not files_with(workspace, *made.marks)
+
+
 def test_a_new_directory_is_private_and_another_keeps_its_mode(made, workspace):
     assert made.plain.stat().st_mode & 0o777 == 0o700
     (workspace / "open").mkdir()
