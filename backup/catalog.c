@@ -88,6 +88,7 @@ static void add_file(struct backup_copy *copy, const char *name, uint64_t size_b
 int catalog_decode(struct backup_catalog *c, const char *address, struct err *err)
 {
     char folder[PATH_MAX], last[PATH_MAX] = "";
+    c->count = 0;
     c->copy = calloc(c->listing.count + 1, sizeof *c->copy);
     if (!c->copy)
         return err_set(err, ERR_NO_MEMORY, "no memory to list %s", address);

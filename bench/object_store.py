@@ -39,12 +39,13 @@ def extra_mb(secret: str) -> float:
 
 def write_spec(options: argparse.Namespace, folder: Path, address: str) -> Path:
     steps = 2 if options.only_memory else options.every * (options.rounds + 1) - 1
-    spec = {"viaduct": "v1", "name": "store", "parallel": "script", "export": None,
-            "worker": {"program": str(ROOT / "bench/object_store_script.py"), "grace": "30m",
-                       "args": [options.mb, steps, str(folder / "ends.json")]},
-            "sites": [{"name": "a", "threads": 1}],
-            "checkpoint": {"every": f"{options.every} steps", "keep": 1, "ram_every": 1000000,
-                           "to": [address]}}
+    spec: dict[str, Any] = {
+        "viaduct": "v1", "name": "store", "parallel": "script", "export": None,
+        "worker": {"program": str(ROOT / "bench/object_store_script.py"), "grace": "30m",
+                   "args": [options.mb, steps, str(folder / "ends.json")]},
+        "sites": [{"name": "a", "threads": 1}],
+        "checkpoint": {"every": f"{options.every} steps", "keep": 1, "ram_every": 1000000,
+                       "to": [address]}}
     if not options.plain:
         subprocess.run(["age-keygen", "-o", folder / "key"], check=True, capture_output=True)
         spec["encryption"] = {"key": str(folder / "key")}

@@ -11,4 +11,5 @@ def test_50_faults(s3, workspace, seed, first):
     for each in range(200 * seed + first, 200 * seed + first + 50):
         ends[KINDS[each % len(KINDS)], rig.check(each)] += 1
     print("kind and exit code of the upload:", sorted(ends.items()))
-    assert {kind for kind, code in ends if code} == set(KINDS)
+    # rclone may overcome the other kinds with a second request.
+    assert {kind for kind, code in ends if code} >= {"killed", "full", "changed"}

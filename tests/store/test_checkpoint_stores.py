@@ -174,7 +174,8 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
 
 def test_one_fault_of_each_kind(s3, workspace, seed):
     rig = Rig(s3, workspace)
-    assert sum(rig.check(36 * seed + kind) != 0 for kind in range(len(KINDS))) >= 3
+    codes = {kind: rig.check(36 * seed + i) for i, kind in enumerate(KINDS)}
+    assert (codes["full"], codes["changed"]) == (75, 3)
 
 
 @pytest.mark.parametrize("words", [
