@@ -188,6 +188,11 @@ void children_time_output(struct children *c)
 /* For `viaduct run`, which tells it when everything is over. */
 static void keep_end(const struct child *k, const char *output, int code, int signo)
 {
+    if (signo < 0) { /* an earlier agent has started it */
+        struct process_end end = process_zombie_end(k->pid, k->start_ticks);
+        code = end.code;
+        signo = end.signo;
+    }
     bool finished = children_has_finished(k), cleans = children_cleans_up(k);
     bool fell = cleans ? code != 0 : !k->killed && (code != 0 || signo != 0 || !finished);
     struct script_end e = {.rank = k->who.index,

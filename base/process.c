@@ -303,17 +303,35 @@ static const char *read_stat(pid_t pid, char *text, size_t size)
     return after_name && after_name[1] ? after_name + 2 : NULL;
 }
 
+enum { STAT_STATE = 3, STAT_START = 22, STAT_EXIT = 52 }; /* as proc(5) counts them */
+
+static uint64_t stat_number(const char *field, int number)
+{
+    for (int i = STAT_STATE; i < number && field; i++) {
+        field = strchr(field, ' ');
+        field = field ? field + 1 : NULL;
+    }
+    return field ? strtoull(field, NULL, 10) : 0;
+}
+
 uint64_t process_start_ticks(pid_t pid)
 {
     char text[1024];
     const char *field = read_stat(pid, text, sizeof text);
     if (!field || *field == 'Z')
         return 0; /* a zombie runs no more */
-    for (int i = 3; i < 22 && field; i++) {
-        field = strchr(field, ' ');
-        field = field ? field + 1 : NULL;
-    }
-    return field ? strtoull(field, NULL, 10) : 0;
+    return stat_number(field, STAT_START);
+}
+
+struct process_end process_zombie_end(pid_t pid, uint64_t start_ticks)
+{
+    char text[1024];
+    const char *state = read_stat(pid, text, sizeof text);
+    if (!state || *state != 'Z' || stat_number(state, STAT_START) != start_ticks)
+        return (struct process_end){-1, -1};
+    int status = (int)stat_number(state, STAT_EXIT);
+    return WIFEXITED(status) ? (struct process_end){WEXITSTATUS(status), 0}
+                             : (struct process_end){-1, WTERMSIG(status)};
 }
 
 bool process_is_busy(pid_t pid)

@@ -60,6 +60,8 @@ enum process_state {
 };
 enum process_state process_look(pid_t child, struct process_end *end); /* never waits */
 enum process_state process_wait(pid_t child, struct process_end *end); /* never PROCESS_RUNS */
+/* How a child of another process has ended; {-1, -1} once that process has reaped it. */
+struct process_end process_zombie_end(pid_t pid, uint64_t start_ticks);
 /* as a shell has it: 128 + signal; 1: lost */
 int process_exit_code(struct process_end end);
 /* A subreaper gets children that it did not start. Takes the exit status of those that have ended;

@@ -55,6 +55,11 @@ static void print_end(const char *run_dir, const struct script_end *e, FILE *out
                 "worker %s/%u was stopped, because it still ran when worker.grace was over; if the "
                 "code after the training loop needs longer, increase worker.grace\n",
                 e->site, e->rank);
+    else if (e->signo < 0)
+        fprintf(out,
+                "the exit code of worker %s/%u is unknown, because its agent was restarted; its "
+                "last output (%s):\n",
+                e->site, e->rank, path);
     else if (e->signo)
         fprintf(out, "worker %s/%u was killed by signal %d%s%s; its last output (%s):\n", e->site,
                 e->rank, e->signo, process_signal_words(e->signo),
@@ -143,6 +148,10 @@ bool script_ends_tell(const char *run_dir, bool run_over, FILE *out)
     for (unsigned i = 0; run_over && i < count; i++) {
         if (ends[i].when == SCRIPT_TRAINS)
             continue; /* another was started in its place */
+        if (ends[i].when == SCRIPT_AFTER && ends[i].signo < 0) {
+            print_end(run_dir, &ends[i], out);
+            continue;
+        }
         add_event(run_dir, &ends[i], failed == 0);
         if (failed++ == 0)
             print_end(run_dir, &ends[i], out);
