@@ -42,7 +42,7 @@ static bool grants(const struct logged *e, const char *what)
     if (!logged_is(e, AUDIT_GRANTED))
         return false;
     if (strncmp(what, "site ", 5) == 0)
-        return strcmp(e->field[LOGGED_SITE], what + 5) == 0;
+        return strcmp(e->field[LOGGED_SITE], what + 5) == 0 && strcmp(text, AUDIT_READMITTED) == 0;
     return strncmp(text, what, strlen(what)) == 0 && text[strlen(what)] == ' ';
 }
 

@@ -37,7 +37,8 @@ bool audit_walk(struct audit *a, const char *top, void (*fn)(void *arg, const st
                     : NULL;
     for (FTSENT *e; tree && count++ < FILES_MAX && (e = fts_read(tree));) {
         const char *name = e->fts_path + strlen(root);
-        if (e->fts_errno && e->fts_errno != ENOENT) /* a live run removes files */
+        /* A live run removes files. A link without a target may lead to another machine's disk. */
+        if ((e->fts_errno && e->fts_errno != ENOENT) || e->fts_info == FTS_SLNONE)
             tally_add(&unread, name);
         if (e->fts_info != FTS_D && e->fts_info != FTS_F)
             continue;

@@ -20,12 +20,14 @@
 #define TAIL_BYTES ((off_t)1 << 20) /* that a writer reads */
 #define FACTS_BYTES 6000
 #define LOCK_WAIT_MS 10000
+#define LOOP_WAIT_MS 3000 /* well below the deadline of a heartbeat */
 #define ABANDONED_MS 5000
 #define ABANDONED_LOCAL_MS 500
 #define POLL_US 2000
 
 struct appender {
     char folder[PATH_MAX], path[PATH_BYTES], taken[PATH_BYTES];
+    bool in_loop; /* the caller has an event loop to serve */
     int fd;
     char *tail; /* the end of the log, terminated */
     size_t tail_bytes;
@@ -103,14 +105,28 @@ static uint64_t sign_of_progress(const struct appender *w)
     return xxh64_of(signs, sizeof signs, 0);
 }
 
+/* A suspended command may hold the lock for hours. A loop waits for it once, not once per entry. */
+static bool wait_for_flock(const struct appender *w, int fd)
+{
+    static _Thread_local uint64_t stuck_sign;
+    uint64_t until_ms = clock_now_ms() + (w->in_loop ? LOOP_WAIT_MS : LOCK_WAIT_MS);
+    for (; flock(fd, LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK; usleep(POLL_US)) {
+        uint64_t sign = sign_of_progress(w);
+        if (clock_now_ms() > until_ms || (w->in_loop && sign == stuck_sign)) {
+            stuck_sign = sign;
+            return false;
+        }
+    }
+    return true;
+}
+
 /* flock may be missing, or hold on one host only. So the lock is a folder, which counts as
  * abandoned after a time without progress. Where flock works, it protects a slow writer. */
 static int take_lock(const struct appender *w, int fd, const char *lock, struct err *err)
 {
     uint64_t since_ms = clock_now_ms(), seen = 0, patience_ms = 0;
-    for (; flock(fd, LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK; usleep(POLL_US))
-        if (clock_now_ms() - since_ms > LOCK_WAIT_MS)
-            return err_set(err, ERR_TEMPORARY, "another process holds %s; try again", lock);
+    if (!wait_for_flock(w, fd))
+        return err_set(err, ERR_TEMPORARY, "another process holds %s; try again", lock);
     for (; mkdir(w->taken, 0700) < 0; usleep(POLL_US)) {
         if (errno != EEXIST)
             return err_errno(err, errno, "cannot create %s", w->taken);
@@ -246,10 +262,10 @@ static int append(struct appender *w, const char *facts, bool once, struct err *
     return rc;
 }
 
-static int add(const char *run_dir, const struct audit_entry *e, struct err *err)
+static int add(const char *run_dir, const struct audit_entry *e, bool in_loop, struct err *err)
 {
     char lock[PATH_BYTES], facts[FACTS_BYTES];
-    struct appender w = {0};
+    struct appender w = {.in_loop = in_loop};
     audit_folder(run_dir, w.folder);
     facts_of(run_dir, e, facts);
     snprintf(w.path, sizeof w.path, "%s/" AUDIT_FILE, w.folder);
@@ -273,21 +289,40 @@ static int add(const char *run_dir, const struct audit_entry *e, struct err *err
 int audit_add(const char *run_dir, const struct audit_entry *e, struct err *err)
 {
     struct err why = ERR_INIT;
-    if (add(run_dir, e, &why) == 0)
+    if (add(run_dir, e, false, &why) == 0)
         return 0;
     return err_set(err, why.code, AUDIT_FAILURE " `%s`: %s", audit_action_name(e->action),
                    why.text);
 }
 
+/* `viaduct audit` must learn of the loss, also from a command. */
+static void leave_loss(const char *run_dir, const char *action, const char *cause)
+{
+    char folder[PATH_MAX], path[PATH_BYTES];
+    struct log log;
+    audit_folder(run_dir, folder);
+    snprintf(path, sizeof path, "%s/log/run.jsonl", folder);
+    log_open(&log, NULL, "audit", NULL);
+    int fd = open(path, O_WRONLY | O_APPEND | O_NOFOLLOW | O_CLOEXEC);
+    if (fd >= 0 && !(log.file = fdopen(fd, "a")))
+        close(fd);
+    log_info(&log, AUDIT_FAILURE " `%s`: %s", action, cause);
+    log_close(&log);
+}
+
 void audit_note(const char *run_dir, struct log *log, const struct audit_entry *e)
 {
     struct err why = ERR_INIT;
-    if (audit_add(run_dir, e, &why) == 0)
+    const char *action = audit_action_name(e->action);
+    /* The coordinator revokes without a log, and closes the connections only afterwards. */
+    if (add(run_dir, e, log || e->action == AUDIT_REVOKED, &why) == 0)
         return;
-    if (log)
-        log_warn(log, "%s", why.text);
-    else
-        fprintf(stderr, "viaduct: warning: %s\n", why.text);
+    if (log) {
+        log_warn(log, AUDIT_FAILURE " `%s`: %s", action, why.text);
+    } else {
+        fprintf(stderr, "viaduct: warning: " AUDIT_FAILURE " `%s`: %s\n", action, why.text);
+        leave_loss(run_dir, action, why.text);
+    }
 }
 
 void audit_note_above(const char *folder, const struct audit_entry *e)

@@ -20,10 +20,11 @@
 #define AUDIT_TEXT_BYTES 2000 /* a longer text is cut */
 #define AUDIT_LINE_BYTES 8192
 
-/* Words that `viaduct audit` reads again: in RUN/log/run.jsonl, and in `started` and `ended`. */
+/* Words that `viaduct audit` reads again: in RUN/log/run.jsonl, and in entries. */
 #define AUDIT_WITNESS "the audit log has the head "
 #define AUDIT_NEW_RUN "a new run"
 #define AUDIT_RECOVERY "the recovery run"
+#define AUDIT_READMITTED "admitted again"
 #define AUDIT_UNDONE "the resume was refused, and its changes were undone"
 
 enum audit_action {

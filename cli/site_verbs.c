@@ -63,7 +63,7 @@ static int admit_again(const struct rundir *run, const char *site, struct err *e
     TRY(access_store(run->path, access_entry_of(site, "", ACCESS_SITE, by), err));
     audit_note(
         run->path, NULL,
-        &(struct audit_entry){.action = AUDIT_GRANTED, .site = site, .text = "admitted again"});
+        &(struct audit_entry){.action = AUDIT_GRANTED, .site = site, .text = AUDIT_READMITTED});
     cli_announce_access(run);
     fprintf(stderr, "site %s was revoked, and may now join with a new token\n", site);
     return 0;

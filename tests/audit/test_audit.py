@@ -107,6 +107,22 @@ def test_a_log_that_cannot_be_written_stops_a_start(run):
     assert harness.report(run)["steps"] == TRAIN["steps"]
 
 
+def test_a_command_goes_on_without_the_log_and_the_audit_tells(run):
+    (run / "state/audit-lock").unlink()
+    (run / "state/audit-lock").mkdir()
+    assert "cannot add" in call("ckpt", "convert", run, run.parent / "a.safetensors").stderr
+    assert "could not be written: 1." in Audit(run).said("log", "attention")
+
+
+def test_checkpoints_on_a_disk_that_is_not_mounted(run):
+    shutil.rmtree(run / "ckpt")
+    (run / "ckpt").symlink_to(run.parent / "scratch")
+    audit = Audit(run)
+    assert "such as ckpt" in audit.said("storage", "unchecked")
+    assert "there are none" not in audit.said("storage", "note")
+    assert not audit.said("files", "passed")
+
+
 def test_each_way_of_weights_out_of_the_run(run):
     out = run.parent.resolve()
     call("export", run, "export.to=[safetensors]")

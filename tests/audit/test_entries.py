@@ -48,6 +48,7 @@ def test_the_life_of_a_run(workspace):
     assert "oncall has had the role operator" in audit.said("access", "note")
     assert "belongs to a joined site" in Audit(workspace / "edge").said("log", "attention")
     (run / "state/access").write_bytes(backup)
+    call("token", run, "--site", "edge")        # it knows of no revocation, so it lifts none
     assert "revocation of site edge is missing" in Audit(run).said("access", "attention")
 
 

@@ -18,9 +18,11 @@
 
 static enum { WORKS, IS_MISSING, GRANTS_ALL, KINDS } locks;
 static char top[32];
+static unsigned lock_calls;
 
 int flock(int fd, int operation)
 {
+    lock_calls++;
     errno = ENOSYS;
     return locks == WORKS ? (int)syscall(SYS_flock, fd, operation) : -(locks == IS_MISSING);
 }
@@ -157,6 +159,24 @@ static void once_counts_per_start_whatever_the_text(void **state)
     assert_int_equal(count(AUDIT_READ), 2);
 }
 
+static void a_loop_waits_only_once_for_a_suspended_writer(void **state)
+{
+    (void)state;
+    const struct audit_entry entry = {.action = AUDIT_READ};
+    struct log log;
+    log_open(&log, NULL, "coordinator", NULL);
+    FILE *held = fopen("state/audit-lock", "we");
+    assert_int_equal(flock(fileno(held), LOCK_EX), 0);
+    audit_note(".", &log, &entry);
+    lock_calls = 0;
+    audit_note(".", &log, &entry);
+    assert_int_equal(lock_calls, 2); /* one attempt, and the release */
+    fclose(held);
+    audit_note(".", &log, &entry);
+    assert_int_equal(count(AUDIT_READ), 1);
+    log_close(&log);
+}
+
 int main(void)
 {
 #define IN_FOLDER(test) cmocka_unit_test_setup_teardown(test, enter, leave)
@@ -164,6 +184,7 @@ int main(void)
         IN_FOLDER(writers_make_one_chain),
         IN_FOLDER(a_killed_writer_breaks_nothing),
         IN_FOLDER(a_full_disk_is_an_error_and_leaves_a_gap),
+        IN_FOLDER(a_loop_waits_only_once_for_a_suspended_writer),
         IN_FOLDER(a_new_entry_hides_no_cut),
         IN_FOLDER(once_counts_per_start_whatever_the_text),
     };
