@@ -123,7 +123,7 @@ void report_refresh(const char *run_dir);
 
 /* ---- stores.c: what the stores of checkpoint.to have ---- */
 #define REPORT_STORES_MAX 4
-#define STORES_JSON_BYTES (REPORT_STORES_MAX * 1400)
+#define STORES_JSON_BYTES (REPORT_STORES_MAX * (size_t)1400)
 struct store_status {
     char address[768], error[768]; /* error: of the last attempt, or "" */
     bool has_copy;
