@@ -4,9 +4,9 @@
 
 #include "cli/cli.h"
 
-#define JSON_OPTION(text)      \
-    {                          \
-        "--json", .help = text \
+#define JSON_OPTION(text)        \
+    {                            \
+        "--json", .help = (text) \
     }
 
 extern const struct verb verbs_of_models[]; /* ends with name NULL */

@@ -117,7 +117,7 @@ static void cut_urls(char *line)
         memmove(query, end, strlen(end) + 1);
         const char *user_end = memrchr(url, '@', (size_t)(query - url));
         if (user_end)
-            memmove(url, user_end + 1, strlen(user_end));
+            memmove(url, user_end + 1, strlen(user_end + 1) + 1);
     }
 }
 
