@@ -2,6 +2,7 @@
  * timers. */
 #include "agent/agent.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <stdio.h>
@@ -103,6 +104,15 @@ static int probe_folders(const struct agent *a, struct err *err)
     return known && stat(path, &ckpt) == 0 && ckpt.st_dev == state.st_dev ? 0 : fs_probe(path, err);
 }
 
+/* For cli/logs.c: the output outlives a spec that names this site. */
+static int mark_restricted(const struct agent *a, struct err *err)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/log/%s.restricted", a->run.path, a->site);
+    FILE *f = fopen(path, "ae");
+    return f && fclose(f) == 0 ? 0 : err_errno(err, errno, "cannot create %s", path);
+}
+
 /* The ranks of an MPI job place themselves. */
 static int find_gpus(struct agent *a, struct err *err)
 {
@@ -191,6 +201,8 @@ static int take_over(struct agent *a, struct err *err)
     snprintf(c->record_path, sizeof c->record_path, "%s/state/agent-%s.children", a->run.path,
              a->name);
     TRY(probe_folders(a, err));
+    if (c->withholds_output)
+        TRY(mark_restricted(a, err));
     snprintf(c->socket_path, sizeof c->socket_path, a->node ? "%s/a-%u.%u" : "%s/a-%u",
              a->run.sockets, a->site_index, a->node);
     TRY(door_open(c->socket_path, &a->door, err));

@@ -77,6 +77,18 @@ static bool is_of(const char *service, const char *who)
 }
 
 /* ---- reading ---- */
+/* A resume may have taken the site out of the spec's residency. Its agent has left a mark. */
+static bool was_restricted(const struct reading *r, const char *service)
+{
+    char path[900];
+    const char *place = strchr(service, ' ');
+    if (!place)
+        return false;
+    snprintf(path, sizeof path, "%s/%.*s.restricted", r->dir, (int)strcspn(place + 1, "/"),
+             place + 1);
+    return access(path, F_OK) == 0;
+}
+
 static bool is_shown(const struct reading *r, const json_t *e)
 {
     int level = level_index(text_at(e, "log.level"));
@@ -85,6 +97,8 @@ static bool is_shown(const struct reading *r, const json_t *e)
         if (is_of(text_at(e, "service.name"), spec->sites[i].name) &&
             job_site_has_restricted(spec, spec->sites[i].name))
             return false;
+    if (spec->site_count && was_restricted(r, text_at(e, "service.name")))
+        return false;
     return (level < 0 || level <= (int)r->level) &&
            (!r->who || is_of(text_at(e, "service.name"), r->who));
 }

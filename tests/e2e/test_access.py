@@ -276,3 +276,7 @@ def test_the_output_of_a_site_with_restricted_data_stays_there(workspace):
     assert "sample of cloud" in shown.stdout
     assert "sample of clinic" not in shown.stdout + shown.stderr
     assert "site clinic reads restricted data" in shown.stderr
+    spec = run / "spec.yaml"        # as after a resume with other sites
+    spec.write_text(spec.read_text().replace("clinic", "hospital"))
+    shown = harness.viaduct("logs", workspace / "admin")
+    assert "sample of cloud" in shown.stdout and "sample of clinic" not in shown.stdout
