@@ -256,3 +256,17 @@ def test_int8_export_is_registered(stored):
     assert ("VNNI" in result.stderr) == (old == release(FIRST))
     assert (folder / "new/store/small/1/model.onnx").read_bytes() == (
         folder / "run/export/quantized/model.onnx").read_bytes()
+
+
+@pytest.mark.parametrize("name", RELEASES)
+def test_a_run_with_residency_goes_on_without_stored_samples(name, workspace):
+    """A release checked that key, but did not store it."""
+    old, key = release(name), "data.residency=[onprem, cloud]"
+    folder = write_job(workspace / "job", export={"to": ["onnx"], "registry": "models"})
+    was = old.train(folder, key)
+    old.call("models", "promote", "small", 1, cwd=folder)
+    assert TODAY.train(folder, "--resume", key)["weights_sha256"] == was["weights_sha256"]
+    assert TODAY.train(folder, "--resume", key, "train.steps=24")["samples"] > was["samples"]
+    TODAY.call("models", "promote", "small", 2, cwd=folder)
+    TODAY.call("models", "verify", cwd=folder)
+    assert not [*folder.glob("run/**/images.idx"), *folder.glob("models/**/images.idx")]

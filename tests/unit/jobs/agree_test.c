@@ -224,6 +224,7 @@ static void test_a_joining_site_agrees_but_for_its_own(void **state)
                  {"sites=[{name: a, via: local, ranks: 1, ps_shards: 1}, {name: b, via: local, "
                   "ranks: 3, ps_shards: 1}]",
                   NULL},
+                 {"data.residency=[a, b]", NULL},
                  {"sites=[{name: a, via: local, ranks: 1}]",
                   "sites[0].ps_shards is 1 in the run and 0 here"}};
     static const char *const sites = "sites=[{name: a, via: local, ranks: 1, ps_shards: 1}, {name: "
