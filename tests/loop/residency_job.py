@@ -11,6 +11,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 
 import viaduct
 
@@ -50,8 +51,11 @@ def main(folder, steps, words):
 
     dist.init_process_group("gloo")
     gates, model, kept = folder / "gates", Model(), {"last": None}
+    wrapped = torch.nn.parallel.DistributedDataParallel(model) if "ddp" in words else model
+    mesh = init_device_mesh("cpu", (1, dist.get_world_size()), mesh_dim_names=("dp", "tp"))[
+        "dp"] if "mesh" in words else None
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    run = viaduct.join(model, state={"optimizer": optimizer, "kept": kept})
+    run = viaduct.join(wrapped, state={"optimizer": optimizer, "kept": kept}, data_mesh=mesh)
     openers = {"patients": lambda: read("patients"), "web": lambda: read("web")}
     if "stream" in words:
         openers["patients"] = lambda: viaduct.Shards(["patients"], read)
@@ -76,13 +80,17 @@ def main(folder, steps, words):
             run.log(**{batch["text"][0]: 1})
         if once("gather"):
             run.gather(batch["text"])
-        losses = model(batch["codes"], batch["numbers"])
-        loss = losses.sum() if "count" in words else losses.mean()
-        loss.backward()
+        loss, parts = 0, [batch, next(batches)] if "accumulates" in words else [batch]
+        for part in parts:
+            losses = wrapped(part["codes"], part["numbers"])
+            of_part = (losses.sum() if "count" in words else losses.mean()) / len(parts)
+            of_part.backward()
+            loss += of_part.item()
         run.average(loss=loss, count=BATCH if "count" in words else None)
         optimizer.step()
         optimizer.zero_grad()
-    torch.save(model.state_dict(), gates / f"end-{run.rank}")
+    if dist.get_rank() == 0:
+        torch.save(model.state_dict(), gates / f"end-{run.rank}")
     run.leave()
 
 

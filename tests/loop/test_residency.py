@@ -8,15 +8,17 @@ import pytest
 import torch
 from residency_job import Model, sample
 from residency_runs import Sites, family
+from takeover_runs import kill_all
 from torch.utils.data import default_collate
 
 FULL = pytest.mark.full
 LOCAL = {"mode": "local", "every": 4, "growth": 0, "outer": {"lr": 1, "momentum": 0}}
 
 
-def plain_pytorch(rows, shares, counts, steps):
+def plain_pytorch(rows, shares, counts, steps, weights=None):
     """One process, whose loss is the sum over the sources of share * mean loss."""
     model = Model()
+    model.load_state_dict(weights or model.state_dict())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     for step in range(steps):
         for source, share, count in zip(rows.values(), shares, counts):
@@ -35,6 +37,8 @@ def all_end(sites, *processes):
 @pytest.mark.parametrize(("ranks", "share", "counts", "words", "between"), [
     ({"cloud": 1, "clinic": 2}, 0.25, (3, 9), ["worker"], {}),
     ({"cloud": 2, "clinic": 1}, 0.7, (4, 8), ["count"], {}),
+    pytest.param({"cloud": 2, "clinic": 1}, 0.7, (8, 16), ["ddp", "accumulates"], {}, marks=FULL),
+    pytest.param({"cloud": 1, "clinic": 2}, 0.7, (4, 4), ["ddp", "mesh"], {}, marks=FULL),
     ({"hub": 0, "cloud": 1, "clinic": 1}, 0.7, (4, 4), ["stream"], {}),
     ({"cloud": 1, "clinic": 1}, 0.7, (4, 4), [], {**LOCAL, "every": 2, "growth": 100})])
 def test_the_gradient_has_the_shares(workspace, forked, ranks, share, counts, words, between):
@@ -46,6 +50,11 @@ def test_the_gradient_has_the_shares(workspace, forked, ranks, share, counts, wo
     torch.testing.assert_close(sites.weights(), plain_pytorch(
         sites.rows, (share, 1 - share), counts, 6), rtol=0, atol=1e-6)
     assert sites.check_counted_once()[0]["sites"] == {"clinic": 6 * counts[0]}
+    firsts = [default_collate([sample(*row) for row in rows[:count]])
+              for rows, count in zip(sites.rows.values(), counts)]
+    patients, web = (Model()(each["codes"], each["numbers"]).mean().item() for each in firsts)
+    assert harness.json_lines(sites.dir / "metrics.jsonl")[0]["loss"] == pytest.approx(
+        share * patients + (1 - share) * web, rel=1e-4)
     assert bool(sites.notices("sites_weighted")) == (share == 0.7)
     assert not sites.notices("data_differ")
     assert sorted((entry["site"], entry["text"]) for entry in harness.json_lines(
@@ -97,6 +106,45 @@ def test_only_the_lost_round_lacks_an_awaited_source(workspace, forked):
     patients, _ = sites.check_counted_once()
     assert (patients["batches_without"], patients["samples"]) == (4, 2 * 12)
     assert "lacks source 'patients'" in sites.notices("source_away")[0]
+
+
+@FULL
+@pytest.mark.parametrize("away", ["wait", "skip"])
+def test_a_takeover_after_the_loss_of_the_clinic(workspace, forked, monkeypatch, away):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    sites = Sites(workspace, {"clinic": 1, "cloud": 1}, 8, holds=[4],
+                  sync={"between": {"wait": "forever"}})
+    clinic, cloud = sites.begin("clinic"), sites.begin("cloud")
+    sites.at(4, "clinic")
+    sites.at(4, "cloud")
+    kill_all(sites.dir)
+    clinic.wait()
+    sites.dir, sites.first = workspace / "cloud/hub", "hub"
+    door = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    hub = sites.start("takeover", workspace / "cloud", "--door", door, "sync.between.wait=1s",
+                      f"data.sources.0.away={away}")
+    sites.release(4)
+    if away == "wait":
+        sites.wait_for(lambda: sites.notices("source_awaited"))
+        sites.ends(sites.begin("clinic"))
+    all_end(sites, hub, cloud)
+    assert sites.check_counted_once()[0]["batches_without"] == (4 if away == "skip" else 0)
+    assert not sites.marked_at("cloud")
+
+
+@FULL
+def test_a_run_goes_back_and_another_begins_with_its_weights(workspace, forked):
+    sites = Sites(workspace, {"clinic": 1}, 6, "stream", checkpoint={"every": "3 steps"})
+    wanted = plain_pytorch(sites.rows, (0.25, 0.75), (1, 3), 6)
+    for words in ([], ["--resume", "--from", 3]):
+        sites.ends(sites.run(*words))
+        torch.testing.assert_close(sites.weights(), wanted, rtol=0, atol=1e-6)
+        assert sites.check_counted_once()[0]["samples"] == 6
+        (sites.gates / "end-0").unlink()
+    origin, sites.dir = sites.dir, workspace / "second"
+    sites.ends(sites.run("--from", origin, "data.sources.0.share=3"))
+    torch.testing.assert_close(sites.weights(), plain_pytorch(
+        sites.rows, (0.5, 0.5), (2, 2), 6, wanted), rtol=0, atol=1e-6)
 
 
 def come_back(sites, site, step):

@@ -130,6 +130,26 @@ def test_the_book_refuses_other_data():
         books["b/0"].load(books["a/0"].state())
 
 
+class Rows(torch.utils.data.IterableDataset):
+    def __init__(self, count):
+        self.count = count
+
+    def __iter__(self):
+        return iter(range(self.count))
+
+
+def test_streams_that_begin_alike_must_end_alike():
+    lengths = {"a/0": 30, "b/0": 32}
+    feeds = [MixedFeed(recipe_of((), 3, None, 0, 0, {}),
+                       Mixer([DataSource("s")], reader, list(lengths), 3, None),
+                       {"s": recipe_of(Rows(count), 1, None, 0, 0, {})})
+             for reader, count in lengths.items()]
+    for feed in feeds * 6:
+        feed.take()
+    with pytest.raises(SourceError, match="another number of rows"):
+        feeds[0].book.commit({feed.book.reader: feed.book.note() for feed in feeds})
+
+
 def test_a_script_alone_mixes_equal_shares_in_epochs():
     model, seen = torch.nn.Linear(1, 1), []
     run = viaduct.join(model)

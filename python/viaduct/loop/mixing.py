@@ -144,8 +144,12 @@ class Mixer:
                       if i >= spans or held[0] not in sites]
         for name, queue in self.queues.items():
             lowest = min([queue.next, *(first for first, _ in self._open(name))])
-            told = (note["starts"].get(name) for note in notes.values())
-            queue.start = max([queue.start, *(at for at in told if at and at[1] <= lowest)])
+            told = [queue.start, *filter(None, (n["starts"].get(name) for n in notes.values()))]
+            if len(set(map(tuple, told))) > len({epoch for epoch, _ in told}):
+                raise SourceError(f"the stream of source '{name}' ends after another number of "
+                                  "rows at some readers. Give all permitted sites the same data, "
+                                  "or make the data of each site a source of its own.")
+            queue.start = max(at for at in told if at[1] <= lowest)
 
     def _open(self, name: str) -> list[list[int]]:
         """Places that were dealt, and are not counted."""
