@@ -125,12 +125,14 @@ int drill_compare(const struct drill *d, struct trial *t, struct err *err)
 }
 
 /* ---- the result ---- */
-enum verdict { LOADED, TRAINED, CLOSE, SAME, DIFFERS };
+enum verdict { LOADED, TRAINED, ROUGH, CLOSE, SAME, DIFFERS };
 static const struct {
     const char *word, *meaning;
 } verdicts[] = {
     [LOADED] = {"loaded", "the copy restores and loads, but no step was trained or compared"},
     [TRAINED] = {"trained", "the copy restores and trains, but no step was compared"},
+    [ROUGH] = {"rough", "the copy restores, and its losses are roughly the run's. Lost state can "
+                        "hide in such a difference; `viaduct rehearse` checks that exactly"},
     [CLOSE] = {"close", "the copy restores, and its losses are within the tolerance"},
     [SAME] = {"same", "the copy restores, and all compared values equal the run's"},
     [DIFFERS] = {"differs", "the copy restores, but does not train as the run did. Check whether "
@@ -148,7 +150,9 @@ static enum verdict verdict_of(const struct trial *t)
         return t->last_step > t->step ? TRAINED : LOADED;
     if (t->equal_losses == t->losses && t->weights != WEIGHTS_DIFFER)
         return SAME;
-    return t->losses && t->deviation < t->tolerance ? CLOSE : DIFFERS;
+    if (t->losses && t->deviation < t->tolerance)
+        return t->deviation < TOLERANCE ? CLOSE : ROUGH;
+    return DIFFERS;
 }
 
 static void print_trial(const struct drill *d, const struct trial *t)
@@ -206,6 +210,9 @@ bool drill_print(const struct drill *d, bool json)
         json_dumpf(all, stdout, JSON_COMPACT | JSON_SORT_KEYS);
     else
         printf("%s: %s", verdicts[verdict].word, verdicts[verdict].meaning);
+    if (!json && d->done > 1 && trial_is_compared(&d->trial[1]))
+        printf(". That comparison is of step %llu, not of the newest checkpoint",
+               (unsigned long long)d->trial[1].step);
     printf("\n");
     json_decref(all);
     return verdict != DIFFERS;

@@ -96,5 +96,13 @@ int cli_ckpt_drill(const struct args *a)
         int code = err_print("ckpt drill", &err);
         return interrupted ? 128 + interrupted : code;
     }
-    return drill_print(&d, args_value(a, "--json") != NULL) ? 0 : err_exit_code(ERR_JOB);
+    if (!drill_print(&d, args_value(a, "--json") != NULL))
+        return err_exit_code(ERR_JOB);
+    if (!args_value(a, "--run") || (d.done && trial_is_compared(&d.trial[d.done - 1])))
+        return 0;
+    err_set(&err, ERR_NOT_FOUND,
+            "--run asks for a comparison, but %s has no records of these steps; name an earlier "
+            "checkpoint, or leave out --run",
+            d.run);
+    return err_print("ckpt drill", &err);
 }

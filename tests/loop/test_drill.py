@@ -1,6 +1,7 @@
 """`viaduct ckpt drill`, for runs with lanes and for own loops."""
 import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import harness
@@ -60,6 +61,7 @@ def test_a_copy_elsewhere_is_compared_only_with_its_own_run(run, workspace):
     assert verdict(copy) == ("trained", [(40, 48, 0, None)])
     assert verdict(copy, "--run", run)[0] == "same"
     assert verdict(copy, "--run", run, "train.steps=6000", code=3)[0] == "differs"
+    assert verdict(run / "ckpt/cloud/step-00000060", "--run", run, code=4)[0] == "trained"
     assert "is no backup of" in drill(copy, "--run", train(workspace), code=6).stderr
 
 
@@ -151,7 +153,26 @@ def test_state_that_no_checkpoint_has_fails_the_drill(workspace, forked):
 def test_one_of_two_sites_lacks_the_random_numbers_of_the_other(workspace, forked, between):
     run = train_script(workspace, sync={"between": between})
     said = drill(min((run / "ckpt/b").glob("step-*")), "--steps", 7).stdout
-    assert "\nclose: " in said and "of one site only" in said
+    assert said.splitlines()[-1].startswith(("close: ", "rough: "))
+    assert "of one site only" in said
+
+
+def test_an_own_loop_in_an_encrypted_store(workspace, s3, forked):
+    key, address, script = workspace / "key", s3.address(), workspace / "resets.py"
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    run = train_script(workspace, ranks=(1,), encryption={"key": str(key)},
+                       checkpoint={"every": "10 steps", "to": [address]})
+    assert harness.viaduct("ckpt", "upload", run, timeout=600).returncode == 0
+    before = files(run), sorted(s3.names(address))
+    said = drill(address, "--run", run).stdout
+    assert "\nsame: " in said and "of step 20, not of the newest" in said
+    assert (files(run), sorted(s3.names(address))) == before
+    script.write_text((own_runs.HERE / "drilled_script.py").read_text().replace(
+        "optimizer.step()", "optimizer.state.clear(); optimizer.step()"))
+    assert verdict(run / "ckpt/a/step-00000010", f"worker.program={script}",
+                   "--tolerance", 0.1)[0] == "rough"
+    key.unlink()
+    drill(address, code=5)
 
 
 def test_the_sites_of_a_hub_run_on_this_machine(workspace, forked):

@@ -59,6 +59,17 @@ def test_versions_of_two_keys_are_compared_and_never_stored_in_plain(program, wo
     assert "model.onnx.age is damaged" in cloud("verify", code=3).stdout
 
 
+def test_a_version_keeps_its_key_until_it_enters_a_new_registry(program, workspace):
+    home, fresh = Models(workspace / "home"), Models(workspace / "fresh")
+    old, new = new_key(workspace / "old.key"), new_key(workspace / "new.key")
+    run = train(workspace / "a", f"export.registry={home.root}", f"encryption.key={old}")
+    assert harness.viaduct("rekey", run, new).returncode == 0
+    home("open", "small", 1, input="", env=harness.environment(VIADUCT_KEY=str(old)))
+    old.unlink()
+    home("open", "small", 1, input="", code=5)
+    fresh("open", "small", fresh.register(run), input="")
+
+
 def test_a_server_has_the_plain_files_only_in_memory(program, workspace, tools, monkeypatch):
     tools("llama", "traefik")
     models, key = Models(workspace / "models", f"m{os.getpid()}"), new_key(workspace / "key")
