@@ -102,6 +102,8 @@ void shell_own_event(struct shell *s, const struct core_action *a)
         if (who.role == ROLE_AGENT)
             snprintf(m.text, sizeof m.text, "site %.64s: %.520s", s->job.spec.sites[who.site].name,
                      a->u.event.text);
+        else if (s->job.spec.checkpoint_to_count && strcmp(m.kind, "few_copies") == 0)
+            snprintf(m.text, sizeof m.text, "%.520s, not counting the stores", a->u.event.text);
         else
             snprintf(m.text, sizeof m.text, "%s", a->u.event.text);
         shell_notice(s, who, &m);

@@ -53,7 +53,7 @@ def test_a_run_whose_disk_is_lost_goes_on_from_the_store(s3, workspace, monkeypa
     ckpt("upload", run)
     ckpt("verify", address)
 
-    damage(s3, copies[0])
+    damage(s3, listed(address)[0])      # the new copy may be the other site's
     shutil.rmtree(run)
     assert "skipped" in trained(job, again, "--resume", "--from", address).stderr
     assert harness.json_lines(again / "metrics.jsonl")[0]["step"] == 41
