@@ -11,14 +11,16 @@
 #include "base/audit.h"
 #include "base/base.h"
 
+/* Without a list, each key that the authority has signed would work. So a copy lies beside it. */
+#define COPY "tls/access"
 #define LOCK_MS 5000
 #define PATH_BYTES (PATH_MAX + 32)
 
-static void path_of(const char *run_dir, const char *suffix, char out[PATH_BYTES])
+static void path_of(const char *run_dir, const char *name, char out[PATH_BYTES])
 {
     char home[PATH_MAX];
     audit_folder(run_dir, home);
-    snprintf(out, PATH_BYTES, "%s/state/access%s", home, suffix);
+    snprintf(out, PATH_BYTES, "%s/state/%s", home, name);
 }
 
 int access_read(const char *run_dir, struct access *out, struct err *err)
@@ -27,7 +29,9 @@ int access_read(const char *run_dir, struct access *out, struct err *err)
     struct err why = ERR_INIT;
     void *text = NULL;
     size_t size = 0;
-    path_of(run_dir, "", path);
+    path_of(run_dir, "access", path);
+    if (access(path, F_OK) < 0 && errno == ENOENT)
+        path_of(run_dir, COPY, path);
     *out = (struct access){0};
     if (fs_read_file(&fs_real, path, ACCESS_TEXT_MAX, &text, &size, &why) < 0)
         return why.code == ERR_NOT_FOUND ? 0 : err_set(err, why.code, "%s", why.text);
@@ -35,8 +39,8 @@ int access_read(const char *run_dir, struct access *out, struct err *err)
     free(text);
     if (rc < 0)
         return err_set(err, rc,
-                       "%s: %s. Restore it, or remove it together with the folders tls, tokens and "
-                       "next beside it; then everybody needs a new token",
+                       "%s: %s. Restore it, or remove it together with state/tls, state/tokens and "
+                       "state/next; then everybody needs a new token",
                        path, why.text);
     return 0;
 }
@@ -45,9 +49,14 @@ int access_write(const char *run_dir, const struct access *a, struct err *err)
 {
     char path[PATH_BYTES], *text = NULL;
     size_t size = 0;
-    path_of(run_dir, "", path);
+    path_of(run_dir, "tls/ca.key", path);
+    bool has_authority = access(path, F_OK) == 0;
     TRY(access_encode(a, false, &text, &size, err));
-    int rc = fs_publish_secret(&fs_real, path, text, size, err);
+    path_of(run_dir, COPY, path);
+    int rc = has_authority ? fs_publish_secret(&fs_real, path, text, size, err) : 0;
+    path_of(run_dir, "access", path);
+    if (rc == 0)
+        rc = fs_publish_secret(&fs_real, path, text, size, err);
     free(text);
     return rc;
 }
@@ -68,7 +77,7 @@ int access_store(const char *run_dir, struct access_entry e, struct err *err)
 {
     char path[PATH_BYTES];
     struct access a = {0};
-    path_of(run_dir, ".lock", path);
+    path_of(run_dir, "access.lock", path);
     int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (fd < 0)
         return err_errno(err, errno, "cannot write %s", path);

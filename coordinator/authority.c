@@ -199,6 +199,12 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
     fprintf(out, "revoked %s\n", what);
     if (e.role == ACCESS_SITE && e.key[0] && job_starts_recovery(spec))
         fprintf(out, "another machine of this site needs a new token for the recovery run\n");
+    if (e.role == ACCESS_SITE && job_has_hub(spec))
+        fprintf(out,
+                "if only this site has the newest checkpoint, the run waits for it\n"
+                "  to go on without those steps: viaduct drain RUN --site %s --give-up\n"
+                "  to admit the site again:      viaduct token RUN --site %s\n",
+                e.name, e.name);
     if (e.role != ACCESS_SCRAPER)
         return 0;
     TRY(issue_for_scraper(run, err));

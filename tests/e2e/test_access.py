@@ -136,6 +136,7 @@ def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
         assert "site edge was revoked" in server_answer(run, "edge")
 
     is_out()
+    (run.dir / "state/tls/access").unlink()
     (run.dir / "state/access").unlink()     # the coordinator writes it again
     run.wait_for(lambda: run.keys("other") and run.call("access").count("revoked") == 2)
     os.kill(harness.processes(run.dir, "coordinator")[0][0], signal.SIGKILL)
@@ -145,6 +146,7 @@ def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
     run.call("stop")
     assert other.wait(harness.TIMEOUT_S) == 0
     run.call("revoke", "--site", "other")   # of a run that is not active
+    (run.dir / "state/access").unlink()     # its copy counts
     run.resume()
     is_out()
     ends_as_revoked(run.start_join("other"))

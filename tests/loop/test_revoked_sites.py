@@ -43,19 +43,22 @@ def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkey
 
 @pytest.mark.full
 @pytest.mark.usefixtures("forked")
-def test_a_hub_keeps_the_checkpoint_that_only_a_revoked_site_has(workspace):
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_a_hub_keeps_the_checkpoint_that_only_a_revoked_site_has(workspace, gives_up):
     job = Lost(workspace, holds=(7,), checkpoint={"every": "2 steps"},
                sync={"between": {"wait": "1m"}})
     run, cluster = job.run(), job.join("cluster")
     job.at(7, "cluster")
     job.wait_for(lambda: harness.events(job.dir, "checkpoint"))
-    assert harness.viaduct("revoke", job.dir, "--site", "cluster").returncode == 0
+    revoked = harness.viaduct("revoke", job.dir, "--site", "cluster")
+    assert (revoked.returncode, "--site cluster --give-up" in revoked.stderr) == (0, True)
     job.ends(cluster, code=5)
     job.release(7)
     cloud = job.join("cloud")
     job.wait_for(lambda: harness.events(job.dir, "site needed"))
-    assert harness.viaduct("token", job.dir, "--site", "cluster").returncode == 0
-    for process in (job.join("cluster"), cloud, run):
+    way_out = ("drain", job.dir, "--give-up") if gives_up else ("token", job.dir)
+    assert harness.viaduct(*way_out, "--site", "cluster").returncode == 0
+    for process in (cloud, run) if gives_up else (job.join("cluster"), cloud, run):
         job.ends(process)
     job.check_result()
 

@@ -2,6 +2,7 @@
  * refused, version 3 stays as it was written down. */
 #include "tests/unit/unit.h"
 
+#include "base/access.h"
 #include "net/msg.h"
 
 #define GOLDEN "tests/fixtures/frames/v7.hex"
@@ -301,6 +302,27 @@ static void test_golden_version_7(void **state)
     free(want);
 }
 
+static void assert_golden(enum msg_type type, const void *m, const char *want)
+{
+    uint8_t bytes[64];
+    char got[(2 * sizeof bytes) + 1];
+    struct writer w = writer_over(bytes, sizeof bytes);
+    assert_true(msg_encode(type, m, &w));
+    hex_of(bytes, w.pos, got);
+    assert_string_equal(got, want);
+}
+
+static void test_golden_access(void **state)
+{
+    (void)state;
+    const struct msg_command command = {ACTION_REVOKE, true, false, "warn", "edge", "1f"};
+    assert_golden(MSG_RENEW, &(struct msg_renew){0x0102030405}, "0504030201000000");
+    assert_golden(MSG_RENEWED, &(struct msg_renewed){0x010203}, "03020100");
+    assert_golden(MSG_ACCESS, &(struct msg_access){0}, "00");
+    assert_golden(MSG_OUTPUT, &(struct msg_output){true}, "01");
+    assert_golden(MSG_COMMAND, &command, "07010004007761726e04006564676502003166");
+}
+
 /* What a trainer with an optimizer of its own adds, and only then. */
 static void test_own_optimizer(void **state)
 {
@@ -402,8 +424,8 @@ static void test_equality_sees_each_field(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(test_round_trip), cmocka_unit_test(test_limits),
-        cmocka_unit_test(test_own_optimizer), cmocka_unit_test(test_equality_sees_each_field),
-        cmocka_unit_test(test_golden_version_7)};
+        cmocka_unit_test(test_round_trip),       cmocka_unit_test(test_limits),
+        cmocka_unit_test(test_own_optimizer),    cmocka_unit_test(test_equality_sees_each_field),
+        cmocka_unit_test(test_golden_version_7), cmocka_unit_test(test_golden_access)};
     return cmocka_run_group_tests_name("net messages", tests, NULL, NULL);
 }
