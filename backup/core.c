@@ -77,10 +77,35 @@ bool holdings_lack(const struct holdings *h, const struct backup_copy *l)
     return l->state == BACKUP_VERIFIED && !is_void(h->local, l) && !holdings_copy_of(h, l);
 }
 
+/* It first completes the store's newest state, or a slow store would get only the first site. */
+uint32_t holdings_next(const struct holdings *h)
+{
+    uint32_t newest = 0, next = h->local_count;
+    while (newest < h->stored_count && h->stored[newest].state != BACKUP_VERIFIED)
+        newest++;
+    for (uint32_t i = 0; i < h->local_count; i++) {
+        if (!holdings_lack(h, &h->local[i]))
+            continue;
+        if (newest < h->stored_count && copy_same_state(&h->local[i], &h->stored[newest]))
+            return i;
+        next = MIN(next, i);
+    }
+    return next;
+}
+
 static bool is_mine(const struct holdings *h, const struct backup_copy *s)
 {
     return h->local_count && leader(s) <= leader(h->local) &&
            (!h->site || strcmp(h->site, s->site) == 0);
+}
+
+/* The sites of an own loop have different checkpoints of one state, and a resume needs all. */
+static bool is_whole(const struct holdings *h, const struct backup_copy *s)
+{
+    for (uint32_t i = 0; i < h->local_count; i++)
+        if (copy_same_state(&h->local[i], s) && holdings_lack(h, &h->local[i]))
+            return false;
+    return true;
 }
 
 bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s)
@@ -96,7 +121,8 @@ bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s)
     uint32_t later = 0;
     uint64_t counted_steps = UINT64_MAX;
     for (const struct backup_copy *n = h->stored; n < s && !copy_same_state(n, s); n++)
-        if (n->state == BACKUP_VERIFIED && is_mine(h, n) && n->steps < counted_steps) {
+        if (n->state == BACKUP_VERIFIED && is_mine(h, n) && n->steps < counted_steps &&
+            is_whole(h, n)) {
             counted_steps = n->steps;
             later += n->steps >= s->steps;
         }

@@ -29,6 +29,8 @@ struct holdings { /* of one branch */
 /* The verified copy of a local checkpoint, or NULL. */
 const struct backup_copy *holdings_copy_of(const struct holdings *h, const struct backup_copy *l);
 bool holdings_lack(const struct holdings *h, const struct backup_copy *l);
+/* The local checkpoint to upload now; local_count: none. */
+uint32_t holdings_next(const struct holdings *h);
 bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
 
 /* ---- contents.c ---- */

@@ -183,9 +183,9 @@ static int one_pass(struct pass *p, struct err *err)
     find_newest(p);
     TRY(check_sent(p, err));
     int pruned = prune(p, &undeleted); /* a store that forbids it still gets new copies */
-    for (uint32_t i = 0; i < p->shelf.count; i++)
-        if (holdings_lack(&p->holdings, &p->shelf.copy[i]))
-            return upload(p, i, err);
+    uint32_t next = holdings_next(&p->holdings);
+    if (next < p->shelf.count)
+        return upload(p, next, err);
     if (p->shelf.damage.code || (p->shelf.count && !holdings_copy_of(&p->holdings, p->shelf.copy)))
         return err_set(err, ERR_CORRUPT, "the newest checkpoint is damaged on the run's disk: %s",
                        p->shelf.damage.code ? p->shelf.damage.text : p->shelf.dir[0]);

@@ -10,6 +10,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
+#include "base/crypt.h"
 #include "report/report.h"
 
 enum { LOOK_MS = 250, RETRY_MS = 1000, RETRY_MAX_MS = 30000 };
@@ -97,6 +98,37 @@ static int attempt(struct uploader *u, struct err *err)
     return rc;
 }
 
+static bool is_encrypted(const struct backup_copy *copy)
+{
+    for (uint32_t i = 0; i < copy->files.count; i++) {
+        const char *suffix = strrchr(copy->files.file[i].name, '.');
+        if (suffix && strcmp(suffix, CRYPT_SUFFIX) == 0)
+            return true;
+    }
+    return false;
+}
+
+/* Kept copies and those of earlier branches outlast the start of encryption. */
+static void warn_of_plain_copies(const struct sync *s)
+{
+    char address[PATH_MAX];
+    struct backup_catalog c;
+    struct err why = ERR_INIT;
+    bool encrypted = false;
+    (void)snprintf(address, sizeof address, "%s/" CRYPT_RECORD, s->run_dir);
+    if (access(address, F_OK) < 0)
+        return;
+    if (backup_list(s->root, &c, &why) < 0)
+        (void)fprintf(stderr, "viaduct ckpt: warning: plain copies may remain: %s\n", why.text);
+    for (uint32_t i = 0; i < c.count; i++)
+        encrypted |= !strcmp(c.copy[i].job, s->run.job) && is_encrypted(&c.copy[i]);
+    for (uint32_t i = 0; encrypted && i < c.count; i++)
+        if (!strcmp(c.copy[i].job, s->run.job) && !is_encrypted(&c.copy[i]))
+            (void)fprintf(stderr, "viaduct ckpt: warning: %s is not encrypted\n",
+                          backup_address(c.root, &c.copy[i], "", address));
+    backup_catalog_fini(&c);
+}
+
 int backup_upload(const char *run_dir, const struct job_spec *spec, const char *address,
                   uint64_t *steps, struct err *err)
 {
@@ -104,6 +136,7 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
     TRY(prepare(&u, run_dir, spec, address, err));
     u.sync.reread = REREAD_ALL;
     TRY(attempt(&u, err));
+    warn_of_plain_copies(&u.sync);
     *steps = u.status.step;
     return u.status.has_copy ? 0 : err_set(err, ERR_NOT_FOUND, "%s has no checkpoint", run_dir);
 }

@@ -116,13 +116,22 @@ static uint32_t newest_finished(const struct backup_catalog *c)
     return i;
 }
 
+static int not_kept(const char *path, struct err *err)
+{
+    return err_set(err, ERR_NOT_FOUND, "%s is not kept; name a path that `viaduct ckpt ls` shows",
+                   path);
+}
+
 static int keep_stored(const struct args *a, bool kept, struct err *err)
 {
     char address[PATH_MAX];
     struct backup_catalog c;
     TRY(backup_list_run(a->positional[1], &c, err));
     uint32_t base = newest_finished(&c);
-    int rc = 0;
+    bool has_work = kept;
+    for (uint32_t i = base; i < c.count; i++)
+        has_work |= c.copy[i].kept && (i == base || backup_goes_with(&c, base, i));
+    int rc = has_work ? 0 : not_kept(backup_address(c.root, &c.copy[base], "", address), err);
     for (uint32_t i = base; rc == 0 && i < c.count; i++) {
         if (i != base && !backup_goes_with(&c, base, i))
             continue;
@@ -145,6 +154,8 @@ static int keep(const struct args *a, struct err *err)
     TRY(cli_open_verified(a->positional[1], dir, &m, err));
     uint64_t steps = m.meta.trained_steps;
     ckpt_manifest_fini(&m);
+    if (!kept && !ckpt_is_kept(dir))
+        return not_kept(dir, err);
     TRY(ckpt_set_kept(dir, kept, err));
     if (kept && !ckpt_written_ns(dir))
         return err_set(err, ERR_NOT_FOUND, "the run has just deleted %s", dir);

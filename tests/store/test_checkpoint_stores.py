@@ -172,6 +172,25 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
     ckpt("verify", address, code=3)
 
 
+def test_a_plain_copy_is_named_until_it_is_released(s3, workspace):
+    address, run, key = s3.address(), workspace / "run", workspace / "key"
+    job = spec(workspace, address, keep=1)
+    trained(job, run, "train.steps=1")
+    ckpt("keep", address)
+    trained(job, run, "train.steps=2", "--resume")
+    for place in (address, run):        # each stands for step 2
+        done = harness.viaduct("ckpt", "keep", place, "--undo")
+        assert done.returncode
+        assert "is not kept" in done.stderr
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    assert harness.viaduct("rekey", run, key).returncode == 0
+    plain = listed(address)[1]["path"]
+    assert f"{plain} is not encrypted" in ckpt("upload", run).stderr
+    ckpt("keep", plain, "--undo")
+    assert "not encrypted" not in ckpt("upload", run).stderr
+    assert steps(address) == [2]
+
+
 def test_one_fault_of_each_kind(s3, workspace, seed):
     rig = Rig(s3, workspace)
     codes = {kind: rig.check(36 * seed + i) for i, kind in enumerate(KINDS)}

@@ -50,6 +50,27 @@ static void test_a_void_copy_stays_until_its_step_is_made_again(void **state)
     assert_int_equal(deleted(stored[0], stored, 2), 2);
 }
 
+static void test_a_state_replaces_another_only_with_all_its_sites(void **state)
+{
+    struct backup_copy all[] = {at(1, 20), at(1, 20), at(1, 10)};
+    const struct holdings h = {all, all, 2, 3, 1, NULL}, half = {all, all + 1, 2, 2, 1, NULL};
+    (void)state;
+    all[1].site_index = all[1].id.manifest[0] = 1;
+    assert_false(holdings_may_delete(&half, &all[2]));
+    assert_true(holdings_may_delete(&h, &all[2]));
+}
+
+static void test_a_begun_state_is_completed_first(void **state)
+{
+    struct backup_copy local[] = {at(1, 30), at(1, 20), at(1, 20)};
+    struct holdings h = {local, local + 1, 3, 1, 2, NULL};
+    (void)state;
+    local[2].site_index = local[2].id.manifest[0] = 1;
+    assert_int_equal(holdings_next(&h), 2);
+    h.stored_count = 2;
+    assert_int_equal(holdings_next(&h), 0);
+}
+
 static void test_a_pruned_copy_needs_the_last_trained_one(void **state)
 {
     struct backup_copy stored[] = {at(1, 40), at(1, 30), at(1, 20), at(1, 10)};
@@ -65,6 +86,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_only_own_verified_copies_replace_others),
         cmocka_unit_test(test_a_void_copy_stays_until_its_step_is_made_again),
+        cmocka_unit_test(test_a_state_replaces_another_only_with_all_its_sites),
+        cmocka_unit_test(test_a_begun_state_is_completed_first),
         cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
     cmocka_set_message_output(CM_OUTPUT_TAP);
     return cmocka_run_group_tests(tests, NULL, NULL);
