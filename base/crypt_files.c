@@ -13,6 +13,7 @@
 
 #define PIECE_BYTES ((size_t)256 << 10)
 #define DEPTH_MAX 16
+#define ATTEMPTS 3
 #define PLAIN_DIGITS 8
 #define STORED_DIGITS 16
 
@@ -128,7 +129,7 @@ static int encrypt_into(const struct crypt_keys *k, const char *from, int fd, st
     return rc;
 }
 
-int crypt_file_copy(const struct crypt_keys *k, const char *from, const char *to, struct err *err)
+static int copy_once(const struct crypt_keys *k, const char *from, const char *to, struct err *err)
 {
     char draft[PATH_MAX + 16];
     uint32_t id;
@@ -149,6 +150,14 @@ int crypt_file_copy(const struct crypt_keys *k, const char *from, const char *to
     if (rc < 0)
         unlink(draft);
     return rc < 0 ? rc : fs_fsync_parent(&fs_real, to, err);
+}
+
+int crypt_file_copy(const struct crypt_keys *k, const char *from, const char *to, struct err *err)
+{
+    int rc = ERR_TEMPORARY; /* a scheduler's signal to all processes ends age */
+    for (unsigned i = 0; i < ATTEMPTS && rc == ERR_TEMPORARY; i++)
+        rc = copy_once(k, from, to, err);
+    return rc;
 }
 
 /* ---- folders ---- */

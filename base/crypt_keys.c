@@ -13,6 +13,7 @@
 #define HEAD "viaduct-encryption-1 "
 #define RECORD_BYTES_MAX (((size_t)CRYPT_KEYS_MAX + 1) * CRYPT_PATH_BYTES)
 #define KEY_BYTES_MAX 65536
+#define SPEC_BYTES_MAX ((size_t)16 << 20)
 
 static char expected[PATH_MAX]; /* the run of this process, if it encrypts */
 
@@ -147,11 +148,28 @@ int crypt_keys_find(const char *path, struct crypt_keys *out, struct err *err)
     return crypt_keys_add_environment(out, err);
 }
 
+/* For a process that starts after the record has vanished. jobs/resolve.c writes that line. */
+static bool spec_has_keys(const char *run_dir)
+{
+    char path[PATH_MAX + 32];
+    void *text;
+    size_t size;
+    snprintf(path, sizeof path, "%s/spec.yaml", run_dir);
+    if (fs_read_file(&fs_real, path, SPEC_BYTES_MAX, &text, &size, &(struct err)ERR_INIT) < 0)
+        return false;
+    bool found = strstr(text, "\nencryption: {") != NULL;
+    free(text);
+    return found;
+}
+
 void crypt_keys_expect(const char *run_dir)
 {
     struct crypt_keys k = {0};
     struct err ignored = ERR_INIT;
-    if (!*expected && read_record(run_dir, &k, &ignored) == 1 && k.encrypts)
+    if (*expected)
+        return;
+    bool recorded = read_record(run_dir, &k, &ignored) == 1 && k.count;
+    if (recorded ? k.encrypts : spec_has_keys(run_dir))
         make_absolute(run_dir, expected, sizeof expected);
 }
 

@@ -123,6 +123,8 @@ static int ended(const struct crypt_reader *r, struct cursor *c, struct err *err
         return c->at == r->size_bytes
                    ? 0
                    : err_set(err, ERR_TEMPORARY, "age ended before it had decrypted %s", r->path);
+    if (strstr(words, "read /dev/stdin"))
+        return err_set(err, ERR_IO, "cannot read %s: %s", r->path, words);
     if (c->at > 0 || strstr(words, "payload chunk") || strstr(words, "bad header MAC"))
         return err_set(err, ERR_CORRUPT, "%s is damaged: %s", r->path, words);
     if (!strstr(words, "no identity matched"))

@@ -130,6 +130,8 @@ int crypt_keys_check(const struct crypt_keys *k, struct err *err)
             return rc;
         rc = crypt_writer_finish(w, err);
         crypt_writer_close(w);
+        if (rc == ERR_TEMPORARY) /* no fault of the key */
+            return rc;
         if (rc < 0)
             return err_wrap(err, "%s must be a key without a passphrase, from `age-keygen -o FILE`",
                             k->path[i]);

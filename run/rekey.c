@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/audit.h"
@@ -95,12 +96,41 @@ static int visit_checkpoint(void *arg, const char *path, struct err *err)
     return secret ? count_file(r, path, ckpt_file_encrypt(r->keys, path, err), err) : 0;
 }
 
+static bool is_key(const struct crypt_keys *keys, const char *path)
+{
+    struct stat file, key;
+    for (unsigned i = 0; i < keys->count; i++)
+        if (stat(path, &file) == 0 && stat(keys->path[i], &key) == 0 && file.st_dev == key.st_dev &&
+            file.st_ino == key.st_ino)
+            return true;
+    return false;
+}
+
+/* Whether a folder between the top and the file is a link. The export stage makes none. */
+static bool is_behind_link(const char *path, size_t top_bytes)
+{
+    char dir[PATH_MAX];
+    struct stat st;
+    snprintf(dir, sizeof dir, "%s", path);
+    for (char *slash; (slash = strrchr(dir + top_bytes, '/'));) {
+        *slash = '\0';
+        if (lstat(dir, &st) == 0 && S_ISLNK(st.st_mode))
+            return true;
+    }
+    return false;
+}
+
 static int visit_export(void *arg, const char *path, struct err *err)
 {
     struct rekeying *r = arg;
     char to[PATH_MAX + 8];
     const char *below = path + r->top_bytes;
     bool plain = !crypt_is_name(path);
+    if (plain && (is_key(r->keys, path) || is_behind_link(path, r->top_bytes))) {
+        fprintf(stderr, "viaduct: warning: %s stays plain: it is a key, or in a linked folder\n",
+                path);
+        return 0;
+    }
     if (starts_with(below, "attempt-") || strstr(below, "~trash/") ||
         strstr(below, CRYPT_SUFFIX ".tmp-"))
         return remove_file(path, err);

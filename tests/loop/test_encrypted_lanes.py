@@ -176,6 +176,42 @@ def test_a_key_is_changed_and_then_retired(made, run, workspace):
     longer(run, steps=80)
 
 
+def test_rekey_spares_its_key_and_linked_folders(run, workspace):
+    new, other = new_key(run / "export/new.key"), workspace / "other"
+    other.mkdir()
+    (other / "notes").write_text("mine")
+    (run / "export/linked").symlink_to(other)
+    assert command("rekey", run, new).count("stays plain") == 2
+    assert contents(other) == {other / "notes": b"mine"}
+    assert opened(run / "export/float/model.onnx.age", new)
+
+
+def test_a_killed_age_or_a_read_error_is_no_bad_key_and_no_damage(made, run, workspace):
+    always = path_with_age(workspace / "always", "kill $$")
+    said = command("rekey", run, made.key, code=75, PATH=always)
+    assert "age ended" in said and "passphrase" not in said
+    once = path_with_age(workspace / "once", f'[ "$1" = -e ] && ls "{run}"/export/float/*.tmp-* >&2'
+                                             ' && mkdir "$0.killed" && kill $$')
+    command("rekey", run, made.key, PATH=once)
+    assert (workspace / "once/age.killed").exists()
+    failing = path_with_age(workspace / "failing", "echo; echo >&2 age: error: read /dev/stdin: "
+                                                   "stale file handle; exit 1")
+    done = harness.viaduct("ckpt", "verify", run / LAST, env=harness.environment(PATH=failing))
+    assert done.returncode and "cannot read" in done.stderr and "damaged" not in done.stderr
+
+
+def test_a_worker_that_starts_without_the_record_writes_no_plain_part(made, workspace):
+    run = workspace / "run"
+    # The agent has read the record when it tries the key, and starts the worker afterwards.
+    path = path_with_age(workspace / "bin", f"""if grep -qzx agent /proc/$PPID/cmdline; then
+        until [ -e "{run}/state/coordinator.addr" ]; do kill -0 $PPID || exit; sleep .1; done
+        rm -f "{run}/state/encryption"; fi""")
+    done = harness.viaduct("run", made.spec, "--dir", run, f"encryption.key={made.key}",
+                           "sites=[{name: onprem, ranks: 1}]", env=harness.environment(PATH=path))
+    assert done.returncode and files_with(run / "log", b"is gone"), done.stderr
+    assert list(run.glob("log/worker-*")) and not list(run.glob("ckpt/*/*/part-*"))
+
+
 def test_a_resume_turns_it_on_and_off(made, workspace):
     run = shutil.copytree(made.plain, workspace / "run")
     assert "plain files" in longer(run, f"encryption.key={made.key}")
