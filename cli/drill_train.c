@@ -22,19 +22,22 @@ struct training {
     struct ckpt_manifest *m;
     struct job job;
     uint64_t goal_step;
+    unsigned absent; /* a bit for each site that took no part at the checkpoint */
     char run[PATH_MAX + 32], terminal[DRILL_PATH_BYTES];
 };
 
 /* ---- the spec ---- */
-static int load(struct training *g, const char *file, struct err *err)
+static int load_with(struct training *g, const char *file, const char *key, struct err *err)
 {
     const struct args *a = g->d->a;
     const char *text = g->m->meta.spec_yaml ? g->m->meta.spec_yaml : "";
-    const char *keys[CLI_OVERRIDES_MAX + 1];
+    const char *keys[CLI_OVERRIDES_MAX + 2];
     unsigned count = 0;
     for (; count < a->override_count; count++)
         keys[count] = a->override[count];
     keys[count++] = "checkpoint.replicas=null";
+    if (key)
+        keys[count++] = key;
     int rc = file ? job_load(&g->job, file, keys, count, false, err)
                   : job_load_text(&g->job, CKPT_MANIFEST_NAME, text, strlen(text), keys, count,
                                   false, err);
@@ -52,6 +55,54 @@ static bool names_sites(const struct args *a)
         if (strncmp(a->override[i], "sites=", 6) == 0)
             return true;
     return false;
+}
+
+/* Other sites may lack the gateway that `coordinator` names. A drill needs none. */
+static int load(struct training *g, const char *file, struct err *err)
+{
+    int rc = load_with(g, file, NULL, err);
+    if (rc == 0 || !names_sites(g->d->a))
+        return rc;
+    job_fini(&g->job);
+    memset(&g->job, 0, sizeof g->job);
+    return load_with(g, file, "coordinator=null", err);
+}
+
+static bool trains(const struct training *g, unsigned site)
+{
+    return g->job.spec.sites[site].ranks && !(g->absent >> site & 1);
+}
+
+/* The batch of an own loop depends on the sites that take part. That of lanes does not. */
+static int find_absent(struct training *g, struct err *err)
+{
+    const struct job_spec *s = &g->job.spec;
+    if (!g->m->meta.script_json || names_sites(g->d->a))
+        return 0;
+    json_t *script = json_loads(g->m->meta.script_json, JSON_DECODE_INT_AS_REAL, NULL);
+    const json_t *members = json_object_get(json_object_get(script, "label"), "members");
+    unsigned present = 0;
+    size_t unknown = json_array_size(members); /* --spec may have other sites */
+    for (size_t k = 0; k < json_array_size(members); k++) {
+        const char *name = json_string_value(json_array_get(json_array_get(members, k), 0));
+        for (unsigned i = 0; name && i < s->site_count; i++)
+            if (s->sites[i].ranks && strcmp(name, s->sites[i].name) == 0)
+                present |= 1U << i, unknown--;
+    }
+    json_decref(script);
+    for (unsigned i = 0; present && !unknown && i < s->site_count; i++)
+        if (s->sites[i].ranks && !(present >> i & 1)) {
+            g->absent |= 1U << i;
+            fprintf(stderr, "leaving out site %s, which was absent at this checkpoint\n",
+                    s->sites[i].name);
+        }
+    for (unsigned i = 0; i < s->source_count; i++)
+        if (!(job_source_sites(s, &s->sources[i]) & ~g->absent))
+            return err_set(err, ERR_USAGE,
+                           "the files of %s are valid, but all sites of source '%s' were absent "
+                           "then; name another checkpoint",
+                           g->t->source, s->sources[i].name);
+    return 0;
 }
 
 /* All sites run on this machine, so it would read the data of each. */
@@ -112,6 +163,7 @@ static int load_spec(struct training *g, struct err *err)
                        g->m->meta.merged_json ? "an average, which has no state to train on"
                                               : "of a recovery run, which needs its teacher too");
     TRY(check_residency(g, err));
+    TRY(find_absent(g, err));
     return job_worker_is_whole(&g->job.spec.worker, err);
 }
 
@@ -120,7 +172,7 @@ static const char *why_inexact(const struct training *g)
     const struct job_spec *s = &g->job.spec;
     if (s->own_loop && names_sites(g->d->a))
         return "other ranks have other random numbers";
-    if (s->own_loop && job_training_sites(s) > 1)
+    if (s->own_loop && job_training_sites(s) > 1 + (unsigned)__builtin_popcount(g->absent))
         return "a copy has the random numbers and buffers of one site only";
     return NULL;
 }
@@ -135,10 +187,31 @@ static char *assignment(const char *name, json_t *value)
     return text;
 }
 
-static json_t *local_sites(const struct job_spec *s)
+/* A residency may name only sites that the drill has. NULL: there are no sources. */
+static char *local_sources(const struct training *g)
 {
+    const struct job_spec *s = &g->job.spec;
+    if (!s->source_count)
+        return NULL;
+    json_t *sources = json_array();
+    for (const struct job_source *from = s->sources; from < s->sources + s->source_count; from++) {
+        json_t *sites = from->residency.count ? json_array() : NULL;
+        for (unsigned i = 0; sites && i < s->site_count; i++)
+            if (trains(g, i) && job_permits(&from->residency, s->sites[i].name))
+                json_array_append_new(sites, json_string(s->sites[i].name));
+        json_array_append_new(sources, json_pack("{sssfso*}", "name", from->name, "share",
+                                                 from->share, "residency", sites));
+    }
+    return assignment("data.sources", sources);
+}
+
+static json_t *local_sites(const struct training *g)
+{
+    const struct job_spec *s = &g->job.spec;
     json_t *sites = json_array();
-    for (unsigned i = job_has_hub(s); i < s->site_count; i++) {
+    for (unsigned i = 0; i < s->site_count; i++) {
+        if (!trains(g, i))
+            continue;
         const struct job_site *from = &s->sites[i];
         json_t *site = json_pack("{sssisi}", "name", from->name, "ranks", from->ranks, "threads",
                                  from->threads);
@@ -161,20 +234,21 @@ static json_t *export_of(const struct training *g)
 
 /* ---- the run directory ---- */
 /* A resume compares its spec with the manifest's, and may not drop a hub. */
-static int publish_without_hub(struct training *g, const char *dir, struct err *err)
+static int publish_with_local_sites(struct training *g, const char *dir, struct err *err)
 {
     struct ckpt_manifest m = *g->m;
     struct job *was = calloc(1, sizeof *was);
     CHECK(was != NULL);
-    char *sites = assignment("sites", local_sites(&g->job.spec));
-    const char *keys[] = {sites, "coordinator=null", "checkpoint=null"};
+    char *sites = assignment("sites", local_sites(g)), *sources = local_sources(g);
+    const char *keys[] = {sites, "coordinator=null", "checkpoint=null", sources};
     int rc = job_load_text(was, CKPT_MANIFEST_NAME, m.meta.spec_yaml, strlen(m.meta.spec_yaml),
-                           keys, ARRAY_LEN(keys), false, err);
+                           keys, ARRAY_LEN(keys) - !sources, false, err);
     m.meta.spec_yaml = was->resolved_yaml;
     if (rc == 0)
         rc = ckpt_publish(&fs_real, dir, &m, err);
     job_fini(was);
     free(was);
+    free(sources);
     free(sites);
     return rc;
 }
@@ -187,8 +261,9 @@ static int place_as_new_job(struct training *g, struct err *err)
     struct ckpt_meta *meta = &g->m->meta;
     char restored[DRILL_PATH_BYTES], dir[DRILL_PATH_BYTES];
     uint8_t id[8];
-    unsigned first = job_has_hub(s),
-             site = meta->site_index < s->site_count ? MAX(meta->site_index, first) : first;
+    unsigned site = meta->site_index < s->site_count ? meta->site_index : 0;
+    while (!trains(g, site))
+        site = (site + 1) % s->site_count;
     snprintf(restored, sizeof restored, "%s/restored", g->t->folder);
     snprintf(dir, sizeof dir, "%s/ckpt/%.64s/step-%08llu", g->run, s->sites[site].name,
              (unsigned long long)meta->step);
@@ -198,8 +273,9 @@ static int place_as_new_job(struct training *g, struct err *err)
         return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
     random_bytes(id, sizeof id);
     hex_of(id, sizeof id, meta->job_id);
-    return job_has_hub(s) ? publish_without_hub(g, dir, err)
-                          : ckpt_publish(&fs_real, dir, g->m, err);
+    return job_has_hub(s) || g->absent || (s->own_loop && names_sites(g->d->a))
+               ? publish_with_local_sites(g, dir, err)
+               : ckpt_publish(&fs_real, dir, g->m, err);
 }
 
 /* ---- the run ---- */
@@ -210,19 +286,20 @@ static int start(const struct training *g, pid_t *pid, struct err *err)
     snprintf(spec, sizeof spec, "%s/spec.yaml", g->t->folder);
     snprintf(output, sizeof output, "%s/output", g->t->folder);
     snprintf(checkpoint, sizeof checkpoint, "checkpoint={every: %llu steps, keep: 1000}", goal);
-    char *sites = assignment("sites", local_sites(&g->job.spec)),
+    char *sites = assignment("sites", local_sites(g)), *sources = local_sources(g),
          *export = assignment("export", export_of(g)),
          *orders =
              assignment("VIADUCT_REHEARSAL",
                         json_pack("{sssssisisIsb}", "folder", g->t->folder, "output", output,
                                   "life", 0, "kill", 0, "halt", (json_int_t)goal, "drill", 1));
-    const char *argv[12] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
+    const char *argv[13] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
                             export, checkpoint, "coordinator=null"};
     if (g->job.spec.own_loop) {
         argv[9] = "sync.between.wait=forever";
         /* a line of the metrics has the mean loss of so many steps */
         snprintf(more, sizeof more, "checkpoint.ram_every=%u", g->job.spec.ram_every);
         argv[10] = g->job.spec.ram_every ? more : NULL;
+        argv[argv[10] ? 11 : 10] = sources;
     } else if (g->t->extended) {
         argv[9] = "train.epochs=null";
         snprintf(more, sizeof more, "train.steps=%llu", goal);
@@ -237,6 +314,7 @@ static int start(const struct training *g, pid_t *pid, struct err *err)
                                            .kind = PROGRAM_MPIRUN},
                           pid, err);
     free(sites);
+    free(sources);
     free(export);
     free(orders);
     return rc;
@@ -250,7 +328,7 @@ static bool has_arrived(const struct training *g)
     if (!s->own_loop)
         return metrics_newest(g->run, &newest) && newest.step >= g->goal_step;
     for (unsigned i = 0; i < s->site_count; i++)
-        for (unsigned rank = 0; rank < s->sites[i].ranks; rank++) {
+        for (unsigned rank = 0; trains(g, i) && rank < s->sites[i].ranks; rank++) {
             snprintf(path, sizeof path, "%s/%.64s-%u.0.halted", g->t->folder, s->sites[i].name,
                      rank);
             if (access(path, F_OK) < 0)
@@ -309,8 +387,11 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     if (s->worker.program)
         TRY(scratch_open(scratch, &g->job, err));
     TRY(job_store(&g->job, t->folder, "spec.yaml", err));
+    unsigned ranks = 0;
+    for (unsigned i = 0; i < s->site_count; i++)
+        ranks += trains(g, i) ? s->sites[i].ranks : 0;
     fprintf(stderr, "training up to step %llu with %u rank%s on this machine\n",
-            (unsigned long long)g->goal_step, job_ranks(s), job_ranks(s) == 1 ? "" : "s");
+            (unsigned long long)g->goal_step, ranks, ranks == 1 ? "" : "s");
     return resume(g, err);
 }
 

@@ -27,6 +27,8 @@ int models_restore(const struct models_command *c, struct err *err);
 int models_sync(const struct models_command *c, struct err *err);
 /* The COPY of the first three. */
 int models_check_copy(const struct args *a, struct registry_copy *copy, struct err *err);
+/* For `clone` and `restore`, before they create a registry. */
+int models_check_origin(const char *root, const struct registry_copy *copy, struct err *err);
 void models_warn_of_copies(struct registry *r);
 
 /* models_roles.c, models_open.c */

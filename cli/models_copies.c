@@ -70,6 +70,13 @@ int models_check_copy(const struct args *a, struct registry_copy *copy, struct e
                                           copy->address);
 }
 
+int models_check_origin(const char *root, const struct registry_copy *copy, struct err *err)
+{
+    char db[PATH_MAX];
+    snprintf(db, sizeof db, "%s/registry.db", root);
+    return access(db, F_OK) == 0 ? 0 : registry_copy_probe(copy, err);
+}
+
 /* The copy of a private registry is private. */
 static int make_folder(const char *root, const char *copy, struct err *err)
 {

@@ -3,7 +3,6 @@
 #include <dirent.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
 #include "base/base.h"
 #include "cli/models.h"
@@ -132,6 +131,10 @@ static int check(const struct models_command *c, struct promotion *p, bool *is_n
     if (champion) {
         TRY(registry_get(c->r, m->model, champion, &p->champion, err));
         registry_compare(c->root, &p->candidate, &p->champion, p->max_drop, &verdict);
+        if (verdict.outcome == REGISTRY_UNKNOWN && !p->force &&
+            registry_plain(c->root, &p->champion, NULL, &why) == ERR_DENIED)
+            return err_set(err, ERR_DENIED, "the comparison needs the champion's key too: %s",
+                           why.text);
         TRY(settle(c, p, "compare", "it may be worse than the champion", &verdict, err));
     }
     if (!strstr(p->candidate.serve, "\"limits\": {\""))
@@ -200,27 +203,10 @@ static int await_servers(const struct models_command *c, const struct registry_m
                    (long long)returned);
 }
 
-static void warn_of_stale_triton(const struct models_command *c, const struct registry_move *m,
-                                 int64_t to)
-{
-    char dir[PATH_MAX];
-    struct registry_version v;
-    struct err ignored = ERR_INIT;
-    snprintf(dir, sizeof dir, "%s/triton/%s%s%s", c->root, m->model, is_champion(m) ? "" : ".",
-             is_champion(m) ? "" : m->alias);
-    if (access(dir, F_OK) == 0 && registry_get(c->r, m->model, to, &v, &ignored) == 0 &&
-        registry_is_encrypted(c->root, &v))
-        fprintf(stderr,
-                "viaduct models: warning: version %lld is encrypted, so %s keeps an earlier one; "
-                "use `viaduct models serve`\n",
-                (long long)to, dir);
-}
-
 static int move(const struct models_command *c, const struct registry_move *m, struct err *err)
 {
     int64_t from, to;
     TRY(registry_move(c->r, m, &from, &to, err));
-    warn_of_stale_triton(c, m, to);
     if (is_champion(m) && has_servers(c))
         TRY(await_servers(c, m, from, to, err));
     print_move(c->a, m, from, to);

@@ -395,6 +395,16 @@ static int carry_out(const struct models_command *c, unsigned n, const char *mod
     return registry_aliases(c->r, a->positional[1], check_alias, &w, err);
 }
 
+static int warn_of_stale(void *arg, const struct registry_alias *a, struct err *err)
+{
+    const struct models_command *c = arg;
+    struct registry_version v;
+    TRY(registry_get(c->r, a->model, a->version, &v, err));
+    if (registry_check_stale(c->root, a, &v, err) < 0)
+        fprintf(stderr, "viaduct models: warning: %s\n", err->text);
+    return 0;
+}
+
 static int act(const struct args *a, struct job *job, struct err *err)
 {
     const char *root = args_value(a, "--registry"),
@@ -424,8 +434,11 @@ static int act(const struct args *a, struct job *job, struct err *err)
     if (n == REGISTER)
         TRY(registry_check_run(run, model, err));
     bool takes_copy = nouns[n].traits & NAMES_COPY && !args_value(a, "--remove");
+    struct registry_copy copy = {0};
     if (takes_copy)
-        TRY(models_check_copy(a, &(struct registry_copy){0}, err));
+        TRY(models_check_copy(a, &copy, err));
+    if (takes_copy && nouns[n].run != models_replicate)
+        TRY(models_check_origin(root, &copy, err));
     TRY(registry_open(root, n == REGISTER || takes_copy, &r, err));
     struct err behind = ERR_INIT; /* told, and what was asked for is done all the same */
     bool looks = n == LS || n == SHOW || n == VERIFY;
@@ -433,7 +446,11 @@ static int act(const struct args *a, struct job *job, struct err *err)
         registry_complete(r, &behind);
         models_warn_of_copies(r);
     }
-    int rc = carry_out(&(struct models_command){a, root, r}, n, model, err);
+    struct models_command c = {a, root, r};
+    struct err ignored = ERR_INIT; /* `verify` reports a damaged database */
+    int rc = carry_out(&c, n, model, err);
+    if (n != VERIFY)
+        (void)registry_aliases(r, NULL, warn_of_stale, &c, &ignored);
     if (rc == 0 && !looks && registry_complete(r, &behind) < 0)
         fprintf(stderr,
                 "viaduct models: the command succeeded, but an earlier change is still incomplete: "

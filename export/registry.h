@@ -172,6 +172,9 @@ bool registry_hides_samples(const char *root, const struct registry_version *v);
 
 /* ---- encrypted versions ---- */
 bool registry_is_encrypted(const char *root, const struct registry_version *v);
+/* ERR_CONFLICT if the alias points to an encrypted version, and triton/ has an earlier one. */
+int registry_check_stale(const char *root, const struct registry_alias *a,
+                         const struct registry_version *v, struct err *err);
 /* Zero it first, and close its scratch in every case. */
 struct registry_plain {
     char dir[PATH_MAX];
@@ -207,6 +210,8 @@ struct registry_copies {
 };
 int registry_copies(struct registry *r, struct registry_copies *out, struct err *err);
 int registry_copy_name(const char *given, struct registry_copy *out, struct err *err);
+/* Whether a registry can be made from it. */
+int registry_copy_probe(const struct registry_copy *c, struct err *err);
 /* The last two add the copy, and say what the registry is from now on. */
 enum registry_link { LINK_ADD, LINK_REMOVE, LINK_CLONE, LINK_HOME };
 int registry_link(struct registry *r, const struct registry_copy *c, enum registry_link how,

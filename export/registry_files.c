@@ -313,3 +313,18 @@ int registry_render_verify(const char *root, const struct registry_alias *a,
                              v->model, (long long)v->version, a->name)
                   : 0;
 }
+
+/* The folder stays, because a server that polls it would stop answering. */
+int registry_check_stale(const char *root, const struct registry_alias *a,
+                         const struct registry_version *v, struct err *err)
+{
+    char folder[2 * REGISTRY_NAME_MAX + 1], dir[PATH_MAX];
+    folder_of(a, folder);
+    TRY(path_of(dir, err, "%s/triton/%s", root, folder));
+    if (!is_folder(dir) || !registry_is_encrypted(root, v))
+        return 0;
+    return err_set(err, ERR_CONFLICT,
+                   "version %lld is encrypted, so %s keeps an earlier one; use `viaduct models "
+                   "serve`, and remove that folder",
+                   (long long)v->version, dir);
+}

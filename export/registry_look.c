@@ -94,8 +94,9 @@ static int verify_alias(void *arg, const struct standing *s, struct err *err)
     do {
         before = now;
         rc = registry_db_version(to->r->db, before.alias.model, before.alias.version, v, err);
-        looked = rc < 0 || !registry_is_onnx(v) || registry_is_encrypted(to->r->root, v)
-                     ? 0
+        looked = rc < 0 || !registry_is_onnx(v) ? 0
+                 : registry_is_encrypted(to->r->root, v)
+                     ? registry_check_stale(to->r->root, &before.alias, v, &why)
                      : registry_render_verify(to->r->root, &before.alias, v, &why);
         if (looked < 0)
             registry_complete(to->r, &late); /* and waits for who is just rendering */
@@ -115,12 +116,16 @@ int registry_verify(struct registry *r, void (*wrong)(void *arg, const char *tex
     struct verify to = {r, wrong, arg, files, 0};
     struct err why = ERR_INIT;
     char head[SHA256_HEX];
+    struct registry_copies copies;
     *files = 0;
     TRY(registry_versions(r, NULL, verify_version, &to, err));
     TRY(registry_db_standings(r->db, NULL, verify_alias, &to, err));
     if (registry_audit(r, NULL, NULL, NULL, head, &why) < 0) {
         to.bad++;
         wrong(arg, why.text);
+    } else if (!*head && registry_copies(r, &copies, &why) == 0 && copies.is_clone) {
+        to.bad++;
+        wrong(arg, "the registry is empty, because `clone` or `restore` did not finish; repeat it");
     }
     return to.bad ? err_set(err, ERR_CORRUPT,
                             "%u files or entries of the registry %s are damaged (see above)",

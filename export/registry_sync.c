@@ -130,6 +130,19 @@ static int exchange(struct exchange *x, struct err *err)
     return x->ours.event_count ? 0 : err_set(err, ERR_USAGE, "it holds no copy of a registry");
 }
 
+int registry_copy_probe(const struct registry_copy *c, struct err *err)
+{
+    struct store_files listed = {0};
+    bool found = false;
+    int rc = copy_list(c->address, &listed, err);
+    for (uint32_t i = 0; rc == 0 && i < listed.count; i++)
+        found = found || is_history(listed.file[i].name);
+    store_files_fini(&listed);
+    if (rc < 0)
+        return err_wrap(err, "the copy %s", c->address);
+    return found ? 0 : err_set(err, ERR_USAGE, "%s holds no copy of a registry", c->address);
+}
+
 int registry_sync(struct registry *r, struct registry_copy *c, bool thorough, struct err *err)
 {
     struct err unrecorded = ERR_INIT; /* then the copy only seems to be behind */

@@ -182,6 +182,48 @@ def test_the_sites_of_a_hub_run_on_this_machine(workspace, forked):
     assert verdict(job.dir / "ckpt/hub") == ("loaded", [(12, 12, 0, None)])
     said = verdict(workspace / "cloud/ckpt/cloud/step-00000008", "--run", job.dir, "--steps", 3)
     assert said == ("same", [(8, 11, 3, None)])
+    assert verdict(job.dir / "ckpt/hub", "sites=[{name: cloud, ranks: 1}]")[0] == "loaded"
+
+
+SOURCES = """import torch, viaduct
+torch.manual_seed(1)
+data, model = torch.randn(64, 4), torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+run = viaduct.join(model, state={"optimizer": optimizer})
+batches = iter(run.sources({"own": lambda: data, "web": lambda: data + 1}, batch_size=8))
+for _ in run.steps(100000):
+    loss = (model(next(batches)) - torch.randn(1)).square().mean()
+    loss.backward()
+    run.average(loss=loss)
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 5, "growth": 0}])
+def test_a_site_that_had_left_does_not_train(workspace, forked, between):
+    (workspace / "train.py").write_text(SOURCES)
+    job = Hub(workspace, names=["cloud"], hub={"ranks": 1}, export=None,
+              worker={"program": str(workspace / "train.py")}, sync={"between": between},
+              checkpoint={"every": "20 steps", "keep": 1000, "replicas": 1},
+              data={"sources": [{"name": "own", "share": 0.3, "residency": ["hub", "cloud"]},
+                                {"name": "web", "share": 0.7}]})
+    home, cloud = job.run(), job.join("cloud")
+    job.wait_for(lambda: harness.step_of(job.dir) > 2)
+    cloud.terminate()
+    cloud.wait(300)
+
+    def alone():
+        return sorted(path.parent for path in job.dir.glob("ckpt/hub/step-*/manifest.json")
+                      if r'members\": [[\"hub\", 1]]' in path.read_text())
+
+    job.wait_for(lambda: len(alone()) > 2)
+    home.terminate()
+    home.wait(300)
+    assert verdict(alone()[1], "--site", "hub")[0] == "same"
+    assert verdict(alone()[1], "sites=[{name: hub, ranks: 1}]",
+                   "data.sources=[{name: own, share: 0.3, residency: [hub]},"
+                   " {name: web, share: 0.7}]")[0] == "same"
 
 
 EARLIER = """import sys, torch, viaduct

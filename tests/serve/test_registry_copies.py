@@ -192,6 +192,14 @@ def test_no_number_gets_two_models(home, copy, workspace):
     other("sync", code=4)
 
 
+@pytest.mark.parametrize("verb", ["clone", "restore"])
+def test_a_failed_clone_leaves_no_valid_registry(home, copy, workspace, s3, verb):
+    for place, code in (s3.address(), 2), (workspace / "typo", 75):
+        assert not clone(home, "new", place, verb=verb, code=code).root.exists()
+    next((copy / "history").iterdir()).write_text("damaged")
+    assert "is empty" in clone(home, "new", copy, verb=verb, code=3)("verify", code=3).stdout
+
+
 def test_wrong_places_are_refused(home, copy, program, workspace):
     before = sorted(os.listdir(workspace))
     for place in "s3:/bucket/m", "remote:m", "ftp://host/m", "s3://", home.root, home.root / "in":

@@ -40,6 +40,8 @@ def test_versions_of_two_keys_are_compared_and_never_stored_in_plain(program, wo
     for words in ("promote", "small", 2), ("serve", "small"), ("open", "small", 1):
         cloud(*words, code=5, input="")
     cloud("promote", "small", 2, code=5, env=harness.environment(VIADUCT_KEY=str(keys[0])))
+    said = cloud("promote", "small", 2, code=5, env=harness.environment(VIADUCT_KEY=str(keys[1])))
+    assert "VIADUCT_KEY" in said.stderr and "--force" not in said.stderr
     both = harness.environment(VIADUCT_KEY=f"{keys[1]}:{keys[0]}")
     assert "samples of version 1" in cloud("promote", "small", 2, env=both).stderr
     assert "is encrypted" in cloud("deploy", "small", "--out", workspace / "k8s", code=2).stderr
@@ -57,6 +59,23 @@ def test_versions_of_two_keys_are_compared_and_never_stored_in_plain(program, wo
         assert opened.wait(60) == 0 and not folder.parent.exists()
     stored.write_bytes(stored.read_bytes()[::-1])
     assert "model.onnx.age is damaged" in cloud("verify", code=3).stdout
+
+
+def test_an_earlier_plain_version_in_triton_is_reported(program, workspace):
+    home, cloud = Models(workspace / "home"), Models(workspace / "cloud")
+    home("replicate", workspace / "copy")
+    home("promote", "small", home.register(train(workspace / "a")))
+    cloud("clone", workspace / "copy")
+    home.register(train(workspace / "b", f"encryption.key={new_key(workspace / 'key')}"))
+    stale = "triton/small keeps an earlier one"
+    for models, *words in (home, "promote", "small", 2), (cloud, "sync"), (cloud, "ls"):
+        assert stale in models(*words).stderr
+        assert stale in models("verify", code=3).stdout
+    shutil.rmtree(cloud.root / "triton/small")
+    cloud("verify")
+    assert stale not in cloud("rollback", "small").stderr + home("sync").stderr
+    for models in home, cloud:
+        models("verify")
 
 
 def test_a_version_keeps_its_key_until_it_enters_a_new_registry(program, workspace):
