@@ -78,7 +78,7 @@ static int expand_home(const struct option *o, unsigned k, const char **value, s
 {
     static char *whole[CLI_OPTIONS_MAX];
     const char *home, *below = path_below_home(*value, &home);
-    if (strcmp(o->name, "--registry") == 0 && path_is_url(*value))
+    if (strcmp(o->name, "--registry") == 0 && (path_is_url(*value) || store_is_address(*value)))
         return err_set(err, ERR_USAGE,
                        "--registry is a URL, but must be a folder. `viaduct models replicate URL` "
                        "keeps a copy in a store, and `viaduct models clone URL` makes a registry "
