@@ -1,8 +1,32 @@
 /* The report for a terminal, and for programs. */
 #include <inttypes.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "audit/findings.h"
+
+enum { LINE_COLUMNS = 80, TEXT_COLUMN = 19 };
+
+/* The cursor is at `indent`. A long path stays whole, and moves left to fit. */
+static void put_wrapped(FILE *out, int indent, const char *text)
+{
+    for (int column = 0; *text; text += strspn(text, " ")) {
+        int n = (int)strcspn(text, " ");
+        if (!column) {
+            column = indent;
+        } else if (column + 1 + n > LINE_COLUMNS) {
+            column = n < LINE_COLUMNS ? MIN(indent, LINE_COLUMNS - n) : 0;
+            fprintf(out, "\n%*s", column, "");
+        } else {
+            fputc(' ', out);
+            column++;
+        }
+        fprintf(out, "%.*s", n, text);
+        column += n;
+        text += n;
+    }
+    fputc('\n', out);
+}
 
 void audit_print_text(const struct audit *a, FILE *out)
 {
@@ -10,10 +34,11 @@ void audit_print_text(const struct audit *a, FILE *out)
         const struct finding *f = &a->finding[i];
         if (i == 0 || f->topic != f[-1].topic)
             fprintf(out, "%s\n", topic_words[f->topic].title);
-        fprintf(out, "  %-16s %s\n", result_words[f->result].title, f->text);
+        fprintf(out, "  %-*s", TEXT_COLUMN - 2, result_words[f->result].title);
+        put_wrapped(out, TEXT_COLUMN, f->text);
     }
-    fprintf(out, "\n%s Not checked: %u.\n%s\n", audit_verdict(a), audit_count(a, FINDING_UNCHECKED),
-            audit_limits[0]);
+    fprintf(out, "\n%s Not checked: %u.\n", audit_verdict(a), audit_count(a, FINDING_UNCHECKED));
+    put_wrapped(out, 0, audit_limits[0]);
     if (*a->head)
         fprintf(out, "head: %s\n", a->head);
 }

@@ -2,14 +2,18 @@
 #include <errno.h>
 #include <fnmatch.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "audit/walk.h"
 
 #define AGE_HEADER "age-encryption.org/v1\n"
 
+static const char *const checkpoints[] = {"*/ckpt/*", "/from/*", NULL};
+
 struct stock {
     const char *what;
     const char *const *folders; /* patterns */
+    bool takes_strays;          /* also model files in any other place but the checkpoints */
     struct tally encrypted, plain, unread;
 };
 
@@ -18,6 +22,23 @@ static bool matches(const char *const *patterns, const char *name)
     while (*patterns && fnmatch(*patterns, name, 0) != 0)
         patterns++;
     return *patterns != NULL;
+}
+
+/* `decrypt` writes to any name, so the first bytes count too. */
+static bool is_model(const struct visit *v, const char head[sizeof AGE_HEADER])
+{
+    static const char *const names[] = {
+        "*.safetensors", "*.onnx",   "*.onnx.data",          "*.gguf", "*.pt", "*.pth",
+        "*.ckpt",        "*.distcp", "*/pytorch_model*.bin", NULL};
+    char manifest[PATH_BYTES];
+    const char *last = strrchr(v->path, '/');
+    snprintf(manifest, sizeof manifest, "%.*s/manifest.json", (int)(last - v->path), v->path);
+    if (strcmp(last, "/model.h5") == 0 && access(manifest, F_OK) == 0)
+        return false; /* it only links to the parts of a checkpoint */
+    bool is_safetensors = memcmp(head + 4, "\0\0\0\0{\"", 6) == 0;
+    bool is_onnx = head[0] == 0x08 && head[2] == 0x12; /* ir_version, then producer_name */
+    return is_safetensors || is_onnx || memcmp(head, "GGUF", 4) == 0 ||
+           memcmp(head, "\x89HDF", 4) == 0 || matches(names, v->name);
 }
 
 static void look(void *arg, const struct visit *v)
@@ -35,19 +56,22 @@ static void look(void *arg, const struct visit *v)
                                                NULL};
     char head[sizeof AGE_HEADER] = "";
     struct stock *s = arg;
-    if (!S_ISREG(v->st->st_mode) || !v->st->st_size || !matches(s->folders, v->name) ||
-        matches(descriptions, v->name))
+    bool is_data = matches(s->folders, v->name) && !matches(descriptions, v->name);
+    bool may_be_stray = s->takes_strays && !matches(checkpoints, v->name);
+    if (!S_ISREG(v->st->st_mode) || !v->st->st_size || !(is_data || may_be_stray))
         return;
     FILE *f = fopen(v->path, "re");
     if (!f && errno == ENOENT)
         return;
     bool known = f && fread(head, 1, sizeof head - 1, f) > 0;
+    if (f)
+        fclose(f);
+    if (known && !is_data && !is_model(v, head))
+        return;
     tally_add(!known                          ? &s->unread
               : strcmp(head, AGE_HEADER) == 0 ? &s->encrypted
                                               : &s->plain,
               v->name);
-    if (f)
-        fclose(f);
 }
 
 static void check_stock(struct audit *a, const char *top, struct stock s)
@@ -71,21 +95,30 @@ static void check_registry(struct audit *a)
     static const char *const all[] = {"*", NULL};
     char folder[PATH_BYTES];
     snprintf(folder, sizeof folder, "%s/store/%s", a->spec->registry, a->spec->registry_model);
-    check_stock(a, folder,
-                (struct stock){.what = "This model's versions in the registry", .folders = all});
+    bool registered = false;
+    for (unsigned i = 0; i < a->entry_count; i++)
+        registered |= logged_is(&a->entry[i], AUDIT_REGISTERED);
+    if (!registered && access(folder, F_OK) < 0 && errno == ENOENT)
+        finding_add(a, FINDING_NOTE,
+                    "The log shows no registered model yet, and %s does not exist.", folder);
+    else
+        check_stock(
+            a, folder,
+            (struct stock){.what = "This model's versions in the registry", .folders = all});
     finding_add(a, FINDING_UNCHECKED,
                 "The registry's copies, roles and file modes were not examined.");
 }
 
 void audit_check_storage(struct audit *a)
 {
-    static const char *const checkpoints[] = {"*/ckpt/*", "/from/*", NULL}, *const exports[] = {
-                                                                                "*/export/*", NULL};
+    static const char *const exports[] = {"*/export/*", NULL};
     const struct job_spec *spec = a->spec;
     check_stock(a, a->run.path,
                 (struct stock){.what = "Checkpoints in this folder", .folders = checkpoints});
-    check_stock(a, a->run.path,
-                (struct stock){.what = "Exported models in this folder", .folders = exports});
+    check_stock(
+        a, a->run.path,
+        (struct stock){
+            .what = "Exported models in this folder", .folders = exports, .takes_strays = true});
     if (!spec->encryption.key)
         finding_add(a, FINDING_ATTENTION,
                     "The settings have no key (encryption.key), so new checkpoints and models are "

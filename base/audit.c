@@ -339,10 +339,11 @@ void audit_note_above(const char *folder, const struct audit_entry *e)
     }
 }
 
-void audit_note_export(const char *from, const char *to)
+void audit_note_export(const char *from, const char *to, bool plain)
 {
     char text[AUDIT_TEXT_BYTES], source[PATH_MAX], target[PATH_MAX];
-    snprintf(text, sizeof text, "%.900s, to %.900s", realpath(from, source) ? source : from,
-             realpath(to, target) ? target : to);
+    snprintf(text, sizeof text, "%s%.900s, to %.900s",
+             plain ? "a plain (not encrypted) copy of " : "",
+             realpath(from, source) ? source : from, realpath(to, target) ? target : to);
     audit_note_above(from, &(struct audit_entry){.action = AUDIT_EXPORTED, .text = text});
 }

@@ -62,8 +62,8 @@ int audit_add(const char *run_dir, const struct audit_entry *e, struct err *err)
 void audit_note(const char *run_dir, struct log *log, const struct audit_entry *e);
 /* The same for the run that contains this folder, if there is one. */
 void audit_note_above(const char *folder, const struct audit_entry *e);
-/* A command has written weights from that path to another. */
-void audit_note_export(const char *from, const char *to);
+/* A command has written weights from that path to another. plain: it never encrypts them. */
+void audit_note_export(const char *from, const char *to, bool plain);
 /* "NAME (uid N) on HOST" */
 void audit_user(uid_t uid, char out[AUDIT_WHO_BYTES]);
 /* The folder that has the log: a recovery run writes into the log of its first run. */

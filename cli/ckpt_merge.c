@@ -114,7 +114,7 @@ static int merge(const struct args *a, struct sources *s, struct err *err)
     }
     TRY(fs_fsync_parent(&fs_real, out, err));
     for (unsigned i = 0; i < s->count; i++)
-        audit_note_export(s->at[i].dir, out);
+        audit_note_export(s->at[i].dir, out, false);
     tell(s, &done, out, checkpoint, args_value(a, "--json") != NULL);
     return 0;
 }

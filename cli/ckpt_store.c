@@ -7,6 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/audit.h"
 #include "base/base.h"
 #include "cli/ckpt_merge.h"
 #include "report/report.h"
@@ -176,6 +177,7 @@ static int upload_all(const struct args *a, const struct job_spec *spec, struct 
         struct err why = ERR_INIT;
         uint64_t steps = 0;
         if (backup_upload(run, spec, to[i], &steps, &why) == 0) {
+            audit_note_export(run, to[i], false);
             print_done(a, to[i], steps, "stored and verified");
             continue;
         }

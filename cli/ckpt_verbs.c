@@ -287,7 +287,7 @@ static int convert(const struct args *a, bool json, struct err *err)
     if (rc < 0)
         return rc;
     snprintf(file, sizeof file, "%s%s", how.out, done.files > 1 ? ".index.json" : "");
-    audit_note_export(dir, file);
+    audit_note_export(dir, file, true);
     json_quote(quoted, sizeof quoted, file);
     json_quote(from, sizeof from, cli_store_origin(dir));
     if (json)

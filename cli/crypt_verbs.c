@@ -70,7 +70,7 @@ int verb_decrypt(int argc, char **argv)
         rc = a.positional_count == 2 ? decrypt(a.positional[0], a.positional[1], &err)
                                      : args_usage(&a, &err);
     if (rc == 0)
-        audit_note_export(a.positional[0], a.positional[1]);
+        audit_note_export(a.positional[0], a.positional[1], true);
     return rc < 0 ? err_print("decrypt", &err) : 0;
 }
 

@@ -349,7 +349,7 @@ static int export_files(const char *path, const char *dir, bool json, struct err
     int rc = exported_model_write(&m, dir, formats, err);
     exported_model_close(&m);
     if (rc == 0)
-        audit_note_export(from, dir);
+        audit_note_export(from, dir, true);
     if (rc == 0 && why)
         fprintf(stderr, "viaduct export: %s\n", why);
     return rc < 0 ? rc : print_files(from, dir, json, err);

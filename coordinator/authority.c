@@ -197,6 +197,10 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
                                      .site = e.role == ACCESS_SITE ? e.name : NULL,
                                      .text = access_describe(&e, what)});
     fprintf(out, "revoked %s\n", what);
+    if (e.role == ACCESS_SITE && spec->encryption.key)
+        fprintf(out,
+                "the site may still have the encryption key, which also opens new checkpoints;\n"
+                "to change the key, stop the run and use `viaduct rekey RUN NEW_KEY`\n");
     if (e.role == ACCESS_SITE && e.key[0] && job_starts_recovery(spec))
         fprintf(out, "another machine of this site needs a new token for the recovery run\n");
     if (e.role == ACCESS_SITE && job_has_hub(spec))

@@ -263,9 +263,12 @@ int run_rekey(const char *dir, const char *key, unsigned *count, struct err *err
     TRY(add_keys_of(dir, &keys, err));
     TRY(has(dir, "spec.yaml") ? rekey_run(&r, dir, err) : rekey_checkpoint(&r, dir, err));
     if (has(dir, "state/tls/ca.key"))
-        audit_note(dir, NULL,
-                   &(struct audit_entry){.action = AUDIT_CHANGED,
-                                         .text = "encryption.key, with all stored files"});
+        audit_note(
+            dir, NULL,
+            &(struct audit_entry){.action = AUDIT_CHANGED,
+                                  .text = "encryption.key, with the checkpoints and exports of the "
+                                          "run directory; copies at joined sites, in stores and in "
+                                          "registries keep the old key, or stay plain"});
     *count = r.done;
     return 0;
 }

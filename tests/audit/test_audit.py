@@ -157,6 +157,12 @@ def test_a_site_of_several_machines_has_links_in_plain(run):
     assert not audit.said("links", "passed")
 
 
+def test_the_text_fits_80_columns_with_whole_words(run):
+    text = call("audit", run, code=1).stdout.partition("HTML report")[0]
+    assert not [line for line in text.splitlines() if len(line) > 80 and " " in line]
+    assert all(each["text"] in " ".join(text.split()) for each in Audit(run).report["findings"])
+
+
 def test_wrong_command_lines(run):
     call("audit", run / "none", code=4)
     for words in (["--head", "7:abc"], ["--head", "0:"], ["--out", run / "audit.jsonl"], [run]):

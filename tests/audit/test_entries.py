@@ -1,6 +1,7 @@
 """Each kind of entry gets into the one log of a run, and the checks agree with what happened."""
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -28,7 +29,7 @@ def test_the_life_of_a_run(workspace):
     call("drain", run, "--site", "edge")
     edge.wait(harness.TIMEOUT_S)
     backup = (run / "state/access").read_bytes()
-    call("revoke", run, "--site", "edge")
+    assert "rekey" not in call("revoke", run, "--site", "edge").stderr
     call("stop", workspace / "remote")
     home.communicate(timeout=harness.TIMEOUT_S)
     call("run", spec, "--dir", run, "--resume", f"train.steps={harness.report(run)['steps'] + 2}")
@@ -103,3 +104,45 @@ def test_an_encrypted_run_passes_until_one_file_is_plain(workspace, monkeypatch)
     assert "s3://abc/d" in audit.said("storage", "unchecked")
     assert "s3://abc/d is reached without TLS" in audit.said("links", "attention")
     assert "encryption key" in audit.said("files", "attention")
+
+
+def test_plain_copies_and_a_new_key(workspace):
+    run, out = workspace / "run", workspace / "run/plain"
+    for name in ("old", "new"):
+        subprocess.run(["age-keygen", "-o", workspace / name], check=True, capture_output=True)
+    address = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    call("run", small_spec(workspace, encryption={"key": str(workspace / "old")},
+                           sites=[{"name": "home"}, {"name": "edge", "via": "join"}],
+                           coordinator={"listen": address, "address": address},
+                           export={"to": ["onnx", "safetensors"]}), "--dir", run)
+    files = [next(run.rglob(f"{name}*.age")) for name in ("model.onnx", "model.safet", "part-")]
+    for words in (["decrypt", run / "export/float", out / "a"], ["export", run, "--out", out / "a"],
+                  ["ckpt", "convert", run, out / "a.safetensors"],
+                  *(["decrypt", file, out / "model.h5"] for file in files)):
+        out.mkdir()
+        call(*words)
+        audit = Audit(run)
+        assert "not encrypted, such as plain/" in audit.said("storage", "attention"), words
+        assert "Exported" not in audit.said("storage", "passed")
+        assert audit.entries("exported")[-1].startswith("a plain (not encrypted) copy")
+        shutil.rmtree(out)
+    assert "viaduct rekey" in call("revoke", run, "--site", "edge").stderr
+    call("rekey", run, workspace / "new")
+    assert "in registries keep the old key" in Audit(run).entries("changed")[-1]
+    assert not Audit(run).said("storage", "attention")
+
+
+def test_a_registry_before_the_first_export_and_after_its_loss(workspace):
+    run, registry = workspace / "run", workspace / "models"
+    spec = small_spec(workspace, train={**TRAIN, "steps": 100_000},
+                      export={"to": ["onnx"], "registry": str(registry)})
+    process = harness.start(spec, run, failpoint=harness.paced(lane_ms=30))
+    assert harness.wait_for(lambda: harness.step_of(run))
+    audit = Audit(run)
+    call("stop", run)
+    process.communicate(timeout=harness.TIMEOUT_S)
+    assert "no registered model yet" in audit.said("storage", "note")
+    assert "could not be read" not in audit.said("storage", "unchecked")
+    call("run", spec, "--dir", run, "--resume", f"train.steps={harness.report(run)['steps'] + 2}")
+    shutil.rmtree(registry)
+    assert "could not be read" in Audit(run).said("storage", "unchecked")

@@ -55,6 +55,7 @@ def test_no_file_ever_has_plain_state_and_a_resume_has_the_same_weights(
     inside = b"".join(opened(path, key) for path in run.glob("ckpt/a/step-*12/*.age"))
     assert all(mark in inside for mark in MARKS)
     assert MARKS[0] in opened(run / "export/float/model.safetensors.age", key)
+    assert "files are not encrypted" not in command("audit", run, "--json")
 
     (workspace / "hold-1").unlink()
     command("run", spec, "--dir", workspace / "next", "--from", run, "sites.0.ranks=1")

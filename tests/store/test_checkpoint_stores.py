@@ -51,6 +51,7 @@ def test_a_run_whose_disk_is_lost_goes_on_from_the_store(s3, workspace, monkeypa
     damage(s3, copies[0])
     assert "1 of 2 copies" in ckpt("verify", address, code=3).stderr
     ckpt("upload", run)
+    assert harness.json_lines(run / "audit.jsonl")[-1]["text"].endswith(f"/run, to {address}")
     ckpt("verify", address)
 
     damage(s3, listed(address)[0])      # the new copy may be the other site's
