@@ -63,10 +63,10 @@ static int ls(const char *run, bool json, struct err *err)
         char quoted[2200];
         json_quote(quoted, sizeof quoted, f->dir);
         if (json)
-            printf("%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s,\"kept\":%"
-                   "s,\"path\":%s}",
+            printf("%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s%s,\"path\":"
+                   "%s}",
                    i ? "," : "", f->site, (unsigned long long)steps_of(f), f->generation,
-                   f->published ? "true" : "false", ckpt_is_kept(f->dir) ? "true" : "false",
+                   f->published ? "true" : "false", ckpt_is_kept(f->dir) ? ",\"kept\":true" : "",
                    quoted);
         else
             printf("%-16s %10llu %10u  %-10s %s\n", f->site, (unsigned long long)steps_of(f),

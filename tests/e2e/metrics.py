@@ -192,7 +192,7 @@ def scraped(p):
     rising = wait_for(lambda: set(p.query('rate(viaduct_wan_sent_bytes_total{job="plain"}[1m]) > 0')) == {"onprem", "cloud"} and
                       p.value('rate(viaduct_samples_total{job="plain"}[1m])') > 0)
     test("samples per second, and each site's bytes", bool(rising), (p.query("viaduct_wan_sent_bytes_total"), p.value("viaduct_samples_total")))
-    healthy = wait_for(lambda: [r["health"] for g in p.api("rules").get("groups", []) for r in g["rules"]] == ["ok"] * 13)
+    healthy = wait_for(lambda: [r["health"] for g in p.api("rules").get("groups", []) for r in g["rules"]] == ["ok"] * 14)
     test("the alert rules are evaluated", bool(healthy), p.api("rules"))
     _, exprs = expressions()
     failed = [e for e in exprs if "error" in p.api("query", query=e)]
