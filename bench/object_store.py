@@ -125,6 +125,9 @@ def main() -> None:
     with harness.workspace() as folder, server(Path(folder), nice=19) as s3:
         os.environ.update(s3.variables())
         s3.start()
+        # Linux can share the cores by session first, and `nice` then has no effect on the run.
+        with contextlib.suppress(FileNotFoundError):
+            Path(f"/proc/{s3.process.pid}/autogroup").write_text("19")
         train(options, Path(folder), s3)
         if not options.only_memory:
             transfer(options, Path(folder), s3)

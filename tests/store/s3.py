@@ -50,7 +50,7 @@ class Server:
             return subprocess.Popen(
                 ["nice", f"-n{self.nice}", "setpriv", "--pdeathsig=KILL", "weed", "-logtostderr",
                  *args, "-ip=127.0.0.1", "-ip.bind=127.0.0.1"],
-                cwd=self.folder, stdout=log, stderr=log,
+                cwd=self.folder, stdout=log, stderr=log, start_new_session=bool(self.nice),
                 env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"})
 
     def start(self):
