@@ -98,8 +98,8 @@ def forking_path():
 
 @pytest.fixture
 def forked(forking_path, monkeypatch):
-    """The ranks of this test's runs start on that PATH."""
-    monkeypatch.setenv("PATH", forking_path)
+    """The ranks of this test's runs start on that PATH, with the tools that were added since."""
+    monkeypatch.setenv("PATH", f"{forking_path}{os.pathsep}{os.environ['PATH']}")
 
 
 @pytest.fixture
