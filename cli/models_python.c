@@ -142,10 +142,5 @@ int models_deploy(const struct models_command *c, struct err *err)
     if (!args_value(c->a, "--out"))
         return err_set(err, ERR_USAGE, "name the folder for the manifests with --out DIR");
     TRY(version_or_champion(c, &v, err));
-    if (registry_is_encrypted(c->root, &v))
-        return err_set(err, ERR_USAGE,
-                       "version %lld is encrypted, and the pods of `deploy` cannot decrypt it; run "
-                       "`viaduct models serve` with the key instead",
-                       (long long)v.version);
     return become(c, "deploy", v.version, v.serve, err);
 }

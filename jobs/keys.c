@@ -551,6 +551,9 @@ const struct key keys[] = {
     {"serve.image", KEY_WORD, .doc = "container image of the server; default: its maker's"},
     {"serve.claim", KEY_NAME, .fallback = "models",
      .doc = "PersistentVolumeClaim whose root is the registry"},
+    {"serve.key_secret", KEY_NAME, .doc = "encrypted versions: Secret whose entries are key files"},
+    {"serve.age_image", KEY_WORD,
+     .doc = "encrypted versions: container image with a shell and `age`"},
     {"serve.scaling", KEY_ENUM, CHOICES("auto", "fixed", "demand"), .fallback = "auto",
      .doc = "auto: by CPU load; fixed: always `replicas`; demand: by requests, down to zero "
             "(needs KServe)"},

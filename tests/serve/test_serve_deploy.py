@@ -3,6 +3,7 @@
 No pod runs: the API server validates and stores the objects.
 """
 import json
+import os
 import secrets
 import shlex
 import subprocess
@@ -160,6 +161,49 @@ def test_the_manual_takes_a_new_version_to_the_pods_and_back(top, kubectl, works
     models("rollback", "chat")
     kubectl("-n", "cloud", *patch[:-1], patch[-1].replace("10", "null"))
     assert deployed() == ("store/chat/1", None)
+
+
+def test_an_encrypted_version_is_plain_only_in_the_memory_of_its_pod(kubectl, workspace,
+                                                                     monkeypatch):
+    models, out, keys = Models(workspace / "models", "sealed"), workspace / "out", workspace / "k"
+    keys.mkdir()
+    for name in "other", "right":
+        subprocess.run(["age-keygen", "-o", keys / name], check=True, capture_output=True)
+    monkeypatch.setenv("VIADUCT_KEY", str(keys / "right"))
+    files = {"config.json": b"{}", "model.safetensors": secrets.token_bytes(200_000), "empty": b""}
+    run = exported(workspace / "run", "huggingface", files, serve=SERVE)
+    for path in [*run.glob("export/huggingface/*"), *run.glob("export/evaluation/*")]:
+        subprocess.run(["age", "-e", "-i", keys / "right", "-o", f"{path}.age", path], check=True)
+        path.unlink()
+    words = "deploy", "sealed", models.register(run), "--out", out, "serve.key_secret=keys"
+    monkeypatch.delenv("VIADUCT_KEY")
+    assert "serve.age_image" in models(*words, code=2).stderr and not out.exists()
+    models(*words, "serve.age_image=example.org/age:1")
+    onprem, cloud, edge = (apply(kubectl, c["name"], out / "overlays" / c["name"])
+                           for c in CLUSTERS)
+    predictor = cloud["InferenceService"]["spec"]["predictor"]
+    assert not manifests.check_typed(manifests.kserve_types(), "V1beta1PredictorSpec", predictor)
+
+    def decrypt(init, plain):
+        """The container's command as a local process, with folders for its volumes."""
+        folders = {"registry": models.root, "keys": keys, "plain": plain}
+        mounts = {m["mountPath"]: folders[m["name"]] / m.get("subPath", "")
+                  for m in init["volumeMounts"]}
+        env = {"PATH": os.environ["PATH"], **{e["name"]: mounts[e["value"]] for e in init["env"]}}
+        return subprocess.run([*init["command"], *init["args"]], env=env).returncode
+
+    pods = predictor, *(each["Deployment"]["spec"]["template"]["spec"] for each in (onprem, edge))
+    for i, pod in enumerate(pods):
+        (init,), (server,) = pod["initContainers"], pod["containers"]
+        volumes = {volume["name"]: volume for volume in pod["volumes"]}
+        mounted = {mount["mountPath"]: mount["name"] for mount in server["volumeMounts"]}
+        assert mounted[server["args"][1]] == "plain" and "keys" not in mounted.values()
+        assert volumes["plain"]["emptyDir"] == {"medium": "Memory"}
+        assert volumes["keys"]["secret"]["secretName"] == "keys"
+        assert decrypt(init, workspace / str(i)) == 0
+        assert {path.name: path.read_bytes() for path in (workspace / str(i)).iterdir()} == files
+    (keys / "right").unlink()
+    assert decrypt(init, workspace / "wrong") != 0
 
 
 def test_the_registry_has_a_base_too_and_a_mistake_is_refused(top, kubectl):

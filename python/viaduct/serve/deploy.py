@@ -6,9 +6,9 @@ from pathlib import Path
 
 from . import kubernetes, monitoring
 from .backend import labels_of
-from .errors import CONFLICT, ServeError
+from .errors import CONFLICT, USAGE, ServeError
 from .settings import Settings
-from .versions import Version, verify, without_hidden_samples
+from .versions import Version, model_files, verify, without_hidden_samples
 
 HEADER = "# Written by `viaduct models deploy`. Keep your changes in an overlay of your own.\n"
 
@@ -18,9 +18,14 @@ def _is_ours(path: Path) -> bool:
 
 
 def write(version: Version, settings: Settings, out: Path) -> None:
-    texts = {**kubernetes.files(version, settings, labels_of(version, settings)),
-             **monitoring.files(version, settings)}
+    if version.opener and not (settings.key_secret and settings.age_image):
+        raise ServeError(f"version {version.number} is encrypted; add serve.key_secret=NAME, the "
+                         "Secret with its key, and serve.age_image=IMAGE, an image with a shell "
+                         "and `age`", USAGE)
     verify(without_hidden_samples(version))
+    encrypted = model_files(version) if version.opener else []
+    texts = {**kubernetes.files(version, settings, labels_of(version, settings), encrypted),
+             **monitoring.files(version, settings)}
     files = {out / name: text if name.endswith(".json") else HEADER + text
              for name, text in texts.items()}
     for path in files:

@@ -3,11 +3,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from . import servers
-from .settings import Settings
+from .settings import MIB, Settings
 from .versions import Version
 from .yaml_text import dump
 
@@ -19,6 +20,10 @@ HTTP, GRPC, METRICS = 8000, 8001, 8002
 USER = 1000
 KNATIVE_NAMESPACES = ("knative-serving", "kourier-system", "istio-system")
 KUSTOMIZATION = {"apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization"}
+# The arguments are the stored files. The keys go through a pipe, each with a line end.
+DECRYPT = ('for name; do out="$PLAIN/${name%.age}"; mkdir -p "${out%/*}"; '
+           'for key in "$KEYS"/*; do cat "$key"; echo; done | '
+           'age -d -i - "$STORED/$name" > "$out"; done')
 
 
 def _hash(text: str) -> str:
@@ -33,11 +38,12 @@ def object_name(model: str, most: int = NAME_MAX) -> str:
 
 @dataclass(frozen=True)
 class Workload:
-    """labels: the text of the class names, or None."""
+    """labels: the text of the class names, or None. encrypted: the files to decrypt."""
 
     version: Version
     settings: Settings
     labels: str | None
+    encrypted: Sequence[str] = ()
 
     @property
     def name(self) -> str:
@@ -85,11 +91,33 @@ class Workload:
         return volumes, mounts
 
     def _resources(self) -> Object:
-        memory = f"{self.settings.memory_for(self.version.bytes)}Mi"
+        plain_mib = self.version.bytes // MIB + 1 if self.encrypted else 0
+        memory = f"{self.settings.memory_for(self.version.bytes) + plain_mib}Mi"
         limits: Object = {"memory": memory}
         if self.settings.gpus:
             limits["nvidia.com/gpu"] = str(self.settings.gpus)
         return {"requests": {"cpu": str(self.settings.cpus), "memory": memory}, "limits": limits}
+
+    def _add_decryption(self, pod: Object) -> None:
+        """The server gets the plain files in memory, and neither the key nor the registry."""
+        server, = pod["containers"]
+        stored = server["volumeMounts"][0]
+        server["volumeMounts"][0] = {"name": "plain", "mountPath": stored["mountPath"],
+                                     "readOnly": True}
+        pod["volumes"] += [{"name": "plain", "emptyDir": {"medium": "Memory"}},
+                           {"name": "keys", "secret": {"secretName": self.settings.key_secret}}]
+        requests = self._resources()["requests"]
+        pod["initContainers"] = [{
+            "name": "decrypt", "image": self.settings.age_image,
+            "command": ["sh", "-ec", DECRYPT, "decrypt"],
+            "args": [name.replace("$", "$$") for name in self.encrypted],   # Kubernetes expands $
+            "env": [{"name": name.upper(), "value": f"/{name}"}
+                    for name in ("stored", "keys", "plain")],
+            "resources": {"requests": requests, "limits": {"memory": requests["memory"]}},
+            "securityContext": server["securityContext"],
+            "volumeMounts": [{**stored, "mountPath": "/stored"},
+                             {"name": "keys", "mountPath": "/keys", "readOnly": True},
+                             {"name": "plain", "mountPath": "/plain"}]}]
 
     def pod(self) -> Object:
         version, settings, server = self.version, self.settings, servers.server_of(self.version)
@@ -118,9 +146,11 @@ class Workload:
                                 "capabilities": {"drop": ["ALL"]},
                                 "seccompProfile": {"type": "RuntimeDefault"}},
             "volumeMounts": mounts}
-        return {"automountServiceAccountToken": False, "enableServiceLinks": False,
-                "terminationGracePeriodSeconds": 120, "containers": [container],
-                "volumes": volumes}
+        pod = {"automountServiceAccountToken": False, "enableServiceLinks": False,
+               "terminationGracePeriodSeconds": 120, "containers": [container], "volumes": volumes}
+        if self.encrypted:
+            self._add_decryption(pod)
+        return pod
 
     def pod_metadata(self) -> Object:
         return {"labels": {**self.selector, "app.kubernetes.io/version": str(self.version.number)},
@@ -214,14 +244,15 @@ def _overlay(base: Workload, own: Workload) -> tuple[list[Object], list[Object]]
     return [*resources, own.disruption_budget()], patches
 
 
-def files(version: Version, settings: Settings, labels: str | None) -> dict[str, str]:
-    base = Workload(version, settings, labels)
+def files(version: Version, settings: Settings, labels: str | None,
+          encrypted: Sequence[str] = ()) -> dict[str, str]:
+    base = Workload(version, settings, labels, encrypted)
     resources = {f"{resource['kind'].lower()}.yaml": dump(resource) for resource in (
         *base.config_maps(), base.deployment(), base.service(), base.network_policy())}
     texts = {f"base/{name}": text for name, text in resources.items()}
     texts["base/kustomization.yaml"] = dump({**KUSTOMIZATION, "resources": list(resources)})
     for cluster, own in settings.by_cluster().items():
-        added, patches = _overlay(base, Workload(version, own, labels))
+        added, patches = _overlay(base, Workload(version, own, labels, encrypted))
         texts[f"overlays/{cluster}/resources.yaml"] = dump(*added)
         texts[f"overlays/{cluster}/kustomization.yaml"] = dump({
             **KUSTOMIZATION, "resources": ["../../base", "resources.yaml"], "patches": patches})

@@ -23,6 +23,8 @@ class Settings:
     limits: Mapping[str, float] = field(default_factory=dict)
     image: str | None = None
     claim: str = "models"
+    key_secret: str | None = None
+    age_image: str | None = None
     scaling: str = "auto"
     replicas: int = 2
     max_replicas: int | None = None

@@ -128,6 +128,13 @@ def verify(version: Version) -> None:
             _check(version.folder / name, sha256)
 
 
+def model_files(version: Version) -> list[str]:
+    """As stored, without the registry's own files."""
+    lines = (version.folder / OWN / "SHA256SUMS").read_bytes().splitlines()
+    names = (os.fsdecode(line).split("  ", 1)[1] for line in lines)
+    return [name for name in names if not name.startswith(f"{OWN}/")]
+
+
 def without_hidden_samples(version: Version) -> Version:
     """The user of a server often may not read the samples. The model is open to all."""
     try:
