@@ -4,6 +4,8 @@
 
 #include <limits.h>
 
+#include "base/crypt.h"
+#include "base/janitor.h"
 #include "ckpt/ckpt.h"
 #include "jobs/jobs.h"
 #include "store/store.h"
@@ -28,6 +30,7 @@ struct backup_catalog {
     char root[STORE_ADDRESS_BYTES]; /* ADDRESS */
     struct backup_copy *copy;       /* newest first */
     uint32_t count;
+    bool is_part;               /* of a folder below ADDRESS */
     struct store_files listing; /* owns the files of all copies */
 };
 /* address: as in checkpoint.to, or a folder below it, down to one copy. */
@@ -53,11 +56,24 @@ int backup_fetch_newest(const struct backup_catalog *c, const char *dir, struct 
 bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i);
 int backup_keep(const char *root, const struct backup_copy *copy, bool keep, struct err *err);
 
+/* ---- warnings.c: on stderr ---- */
+void backup_warn_of_rollback(const struct backup_catalog *c, uint32_t chosen);
+/* dir: the download of the chosen copy. */
+void backup_warn_of_missing_sites(const struct backup_catalog *c, uint32_t chosen, const char *dir);
+
+/* ---- rekey.c ---- */
+bool backup_is_encrypted(const struct backup_copy *copy);
+/* 1: the keys open all its files; 0: they do not; or an error. It reads only their starts. */
+int backup_opens(const char *root, const struct backup_copy *copy, const struct crypt_keys *keys,
+                 struct err *err);
+/* Deletes copy i after it has verified one with the first key. The caller holds the run's lock. */
+int backup_rekey(const struct backup_catalog *c, uint32_t i, const struct crypt_keys *keys,
+                 const char *run_dir, struct err *err);
+
 /* ---- temporary.c: a private folder, which also goes when this process is killed ---- */
 struct backup_temporary {
     char path[PATH_MAX - 64];
-    pid_t janitor; /* 0: not open */
-    int pipe_fd;
+    struct janitor janitor;
 };
 int backup_temporary_open(struct backup_temporary *t, const char *parent, struct err *err);
 void backup_temporary_close(struct backup_temporary *t);

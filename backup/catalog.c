@@ -111,6 +111,7 @@ int catalog_decode(struct backup_catalog *c, const char *address, struct err *er
         if (copy->state == BACKUP_VERIFIED && memcmp(hash, copy->id.files, sizeof hash) != 0)
             copy->state = BACKUP_DAMAGED;
     }
+    c->is_part = c->count && strcmp(c->root, address) != 0;
     qsort(c->copy, c->count, sizeof *c->copy, copy_order);
     return 0;
 }

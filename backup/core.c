@@ -54,6 +54,22 @@ static bool is_void(const struct backup_copy *all, const struct backup_copy *c)
     return false;
 }
 
+const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
+                                              const struct backup_copy *c)
+{
+    const struct backup_copy *first = NULL;
+    for (const struct backup_copy *n = all->copy; n < all->copy + all->count; n++) {
+        if (strcmp(n->job, c->job) != 0 || state_order(n, c) >= 0 ||
+            (n->branch == c->branch && n->generation == c->generation))
+            continue;
+        if (memcmp(n->id.manifest, c->id.manifest, BACKUP_HASH_BYTES) == 0)
+            return first && first->steps < c->steps ? first : NULL;
+        if (!first || n->steps < first->steps)
+            first = n;
+    }
+    return first;
+}
+
 static bool is_local(const struct holdings *h, const struct backup_copy *s)
 {
     for (uint32_t i = 0; i < h->local_count; i++)

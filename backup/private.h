@@ -21,6 +21,10 @@ bool copy_same_state(const struct backup_copy *a, const struct backup_copy *b);
 /* The same checkpoint, maybe with different encryption. */
 bool copy_is_twin(const struct backup_copy *a, const struct backup_copy *b);
 bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b);
+/* The copy with the fewest steps that the run saved after it had left the line of `c`. NULL: it has
+ * not left that line, or has continued from `c`. */
+const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
+                                              const struct backup_copy *c);
 struct holdings { /* of one branch */
     const struct backup_copy *local, *stored;
     uint32_t local_count, stored_count, keep;
@@ -51,6 +55,8 @@ uint64_t shelf_fingerprint(const char *run_dir);
 int shelf_read(const char *run_dir, const struct backup_copy *run, struct shelf *out,
                struct err *err);
 void shelf_fini(struct shelf *s);
+/* One checkpoint. c: has the job, the branch and the site; it then owns its files. */
+int shelf_describe(const char *dir, struct backup_copy *c, struct err *err);
 
 /* ---- send.c ---- */
 /* Uploads, verifies and marks a local checkpoint. */
@@ -78,9 +84,5 @@ struct sync {
 };
 /* Until the store has all local checkpoints, or the first error. */
 int sync_store(struct sync *s, struct err *err);
-
-/* ---- temporary.c ---- */
-void temporary_remove(const char *path);
-void temporary_close_inherited(int first_fd);
 
 #endif

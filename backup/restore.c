@@ -1,5 +1,4 @@
 /* Reading copies: verification in the store, and downloads. */
-#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -99,22 +98,9 @@ int backup_fetch(const char *root, const struct backup_copy *copy, const char *d
         if (rc == 0 && check_download(copy, dir, err) < 0)
             rc = err_wrap(err, "%s", address);
         if (rc < 0)
-            temporary_remove(dir);
+            janitor_remove(dir);
     }
     return rc;
-}
-
-static void warn_of_more_steps(const struct backup_catalog *c, uint32_t chosen)
-{
-    char address[PATH_MAX];
-    for (uint32_t i = chosen; i < c->count; i++)
-        if (c->copy[i].state == BACKUP_VERIFIED && c->copy[i].steps > c->copy[chosen].steps) {
-            (void)fprintf(stderr,
-                          "viaduct: warning: the newest copy has step %" PRIu64
-                          ", because the run went back. For more steps, name %s\n",
-                          c->copy[chosen].steps, backup_address(c->root, &c->copy[i], "", address));
-            return;
-        }
 }
 
 int backup_fetch_newest(const struct backup_catalog *c, const char *dir, struct err *err)
@@ -124,7 +110,9 @@ int backup_fetch_newest(const struct backup_catalog *c, const char *dir, struct 
             continue;
         int rc = backup_fetch(c->root, &c->copy[i], dir, err);
         if (rc == 0)
-            warn_of_more_steps(c, i);
+            backup_warn_of_rollback(c, i);
+        if (rc == 0 && !c->is_part)
+            backup_warn_of_missing_sites(c, i, dir);
         if (rc != ERR_CORRUPT || c->count == 1)
             return rc < 0 ? rc : (int)i;
         (void)fprintf(stderr, "viaduct: warning: skipped: %s\n", err->text);

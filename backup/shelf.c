@@ -94,16 +94,15 @@ static int describe_open(const char *dir, const struct ckpt_manifest *m, struct 
     return 0;
 }
 
-static int describe(const struct ckpt_found *f, struct backup_copy *c, struct err *err)
+int shelf_describe(const char *dir, struct backup_copy *c, struct err *err)
 {
     struct ckpt_manifest m;
-    memcpy(c->site, f->site, sizeof c->site);
-    TRY(ckpt_open(&fs_real, f->dir, &m, err));
-    int rc = describe_open(f->dir, &m, c, err);
+    TRY(ckpt_open(&fs_real, dir, &m, err));
+    int rc = describe_open(dir, &m, c, err);
     ckpt_manifest_fini(&m);
     if (rc < 0)
         store_files_fini(&c->files);
-    return rc < 0 ? err_wrap(err, "%s", f->dir) : 0;
+    return rc < 0 ? err_wrap(err, "%s", dir) : 0;
 }
 
 static void add(struct shelf *s, const struct ckpt_found *f, const struct backup_copy *run,
@@ -111,10 +110,11 @@ static void add(struct shelf *s, const struct ckpt_found *f, const struct backup
 {
     struct backup_copy c = *run;
     struct err why = ERR_INIT;
+    memcpy(c.site, f->site, sizeof c.site);
     /* Twice, because the site may just be publishing, replacing or deleting it. */
-    int rc = describe(f, &c, &why);
+    int rc = shelf_describe(f->dir, &c, &why);
     if (rc < 0)
-        rc = describe(f, &c, &why);
+        rc = shelf_describe(f->dir, &c, &why);
     if (rc < 0 && ckpt_written_ns(f->dir))
         *damage = why;
     if (rc < 0)

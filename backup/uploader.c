@@ -98,16 +98,6 @@ static int attempt(struct uploader *u, struct err *err)
     return rc;
 }
 
-static bool is_encrypted(const struct backup_copy *copy)
-{
-    for (uint32_t i = 0; i < copy->files.count; i++) {
-        const char *suffix = strrchr(copy->files.file[i].name, '.');
-        if (suffix && strcmp(suffix, CRYPT_SUFFIX) == 0)
-            return true;
-    }
-    return false;
-}
-
 /* Kept copies and those of earlier branches outlast the start of encryption. */
 static void warn_of_plain_copies(const struct sync *s)
 {
@@ -121,9 +111,9 @@ static void warn_of_plain_copies(const struct sync *s)
     if (backup_list(s->root, &c, &why) < 0)
         (void)fprintf(stderr, "viaduct ckpt: warning: plain copies may remain: %s\n", why.text);
     for (uint32_t i = 0; i < c.count; i++)
-        encrypted |= !strcmp(c.copy[i].job, s->run.job) && is_encrypted(&c.copy[i]);
+        encrypted |= !strcmp(c.copy[i].job, s->run.job) && backup_is_encrypted(&c.copy[i]);
     for (uint32_t i = 0; encrypted && i < c.count; i++)
-        if (!strcmp(c.copy[i].job, s->run.job) && !is_encrypted(&c.copy[i]))
+        if (!strcmp(c.copy[i].job, s->run.job) && !backup_is_encrypted(&c.copy[i]))
             (void)fprintf(stderr, "viaduct ckpt: warning: %s is not encrypted\n",
                           backup_address(c.root, &c.copy[i], "", address));
     backup_catalog_fini(&c);
@@ -179,7 +169,7 @@ int backup_uploader_main(int argc, char **argv)
     struct err err = ERR_INIT;
     struct job job = {0};
     /* Without the run's lock, so that it outlives the processes that train. */
-    temporary_close_inherited(STDERR_FILENO + 1);
+    janitor_close_inherited(STDERR_FILENO + 1);
     (void)signal(SIGUSR1, SIG_IGN); /* Slurm's */
     int rc = argc == 5 ? serve(&job, argv[2], argv[4], &err)
                        : err_set(&err, ERR_USAGE, "use: viaduct ckpt upload RUN");

@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include "base/checksum.h"
 #include "base/err.h"
+#include "base/janitor.h"
 
 #define CRYPT_SUFFIX ".age"
 #define CRYPT_VARIABLE "VIADUCT_KEY" /* FILE[:FILE...] */
@@ -107,10 +108,13 @@ bool crypt_has_tag(const char *name, const uint8_t *plain, const uint8_t *stored
 struct crypt_scratch {
     char path[PATH_MAX]; /* "": none */
     int lock;            /* a folder whose lock nobody holds is removed by the next sweep */
+    struct janitor janitor;
 };
 bool crypt_is_in_memory(const char *path);
 int crypt_check_memory(struct err *err); /* ERR_USAGE: shm_dir() is on a disk */
 int crypt_scratch_open(struct crypt_scratch *s, struct err *err);
+/* The same, and the folder also goes at once if a signal ends this process. It forks. */
+int crypt_scratch_open_guarded(struct crypt_scratch *s, struct err *err);
 void crypt_scratch_close(struct crypt_scratch *s); /* removes it */
 void crypt_scratch_sweep(void);
 

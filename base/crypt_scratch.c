@@ -60,13 +60,14 @@ void crypt_scratch_close(struct crypt_scratch *s)
     if (!*s->path)
         return;
     nftw(s->path, remove_entry, 16, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
+    janitor_finish(&s->janitor);
     close(s->lock);
     s->path[0] = '\0';
 }
 
 void crypt_scratch_sweep(void)
 {
-    struct crypt_scratch left;
+    struct crypt_scratch left = {0};
     DIR *d = opendir(shm_dir());
     for (struct dirent *e; d && (e = readdir(d));) {
         snprintf(left.path, sizeof left.path, "%s/%s", shm_dir(), e->d_name);
@@ -81,6 +82,7 @@ void crypt_scratch_sweep(void)
 int crypt_scratch_open(struct crypt_scratch *s, struct err *err)
 {
     s->path[0] = '\0';
+    s->janitor.pid = 0;
     TRY(crypt_check_memory(err));
     crypt_scratch_sweep();
     for (unsigned i = 0; i < TRIES; i++) {
@@ -93,4 +95,13 @@ int crypt_scratch_open(struct crypt_scratch *s, struct err *err)
     }
     s->path[0] = '\0';
     return err_errno(err, errno, "cannot create a folder in %s", shm_dir());
+}
+
+int crypt_scratch_open_guarded(struct crypt_scratch *s, struct err *err)
+{
+    TRY(crypt_scratch_open(s, err));
+    int rc = janitor_start(&s->janitor, s->path, err);
+    if (rc < 0)
+        crypt_scratch_close(s);
+    return rc;
 }

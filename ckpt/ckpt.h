@@ -128,6 +128,12 @@ int ckpt_withdraw(const struct fs *fs, const char *dir);
 /* The manifest's bytes (JSON, sorted, no time stamps): equal at every site. *out: malloc. */
 int ckpt_manifest_encode(const struct ckpt_manifest *m, char **out, size_t *size, struct err *err);
 int ckpt_manifest_decode(const char *text, size_t size, struct ckpt_manifest *out, struct err *err);
+struct ckpt_sites {
+    unsigned count;
+    char name[8][64];
+};
+/* Those that trained when an own loop saved the checkpoint. A run with lanes has none. */
+void ckpt_sites_of(const struct ckpt_meta *meta, struct ckpt_sites *out);
 void ckpt_manifest_fini(struct ckpt_manifest *m);
 
 /* ---- checkpoints of own-loop runs ---- */

@@ -527,3 +527,16 @@ void ckpt_manifest_fini(struct ckpt_manifest *m)
         arena_fini(&m->arena);
     *m = (struct ckpt_manifest){0};
 }
+
+void ckpt_sites_of(const struct ckpt_meta *meta, struct ckpt_sites *out)
+{
+    json_t *script =
+        meta->script_json ? json_loads(meta->script_json, JSON_DECODE_INT_AS_REAL, NULL) : NULL;
+    const json_t *members = json_object_get(json_object_get(script, "label"), "members");
+    out->count = (unsigned)MIN(json_array_size(members), ARRAY_LEN(out->name));
+    for (unsigned i = 0; i < out->count; i++) {
+        const char *name = json_string_value(json_array_get(json_array_get(members, i), 0));
+        (void)snprintf(out->name[i], sizeof out->name[i], "%s", name ? name : "");
+    }
+    json_decref(script);
+}

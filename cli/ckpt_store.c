@@ -39,6 +39,10 @@ static int ls(const struct args *a, struct err *err)
     struct backup_catalog c;
     bool json = wants_json(a);
     TRY(backup_list(a->positional[1], &c, err));
+    if (!c.listing.count && store_check_exists(a->positional[1], err) < 0) {
+        backup_catalog_fini(&c);
+        return err->code;
+    }
     if (json)
         printf("[");
     else if (c.count)

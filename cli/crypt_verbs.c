@@ -10,6 +10,7 @@
 #include "base/base.h"
 #include "base/crypt.h"
 #include "cli/cli.h"
+#include "cli/rekey_copies.h"
 #include "cli/scratch.h"
 #include "run/run.h"
 
@@ -26,12 +27,16 @@ static int decrypt_folder(const struct crypt_keys *keys, const char *from, const
         return err_errno(err, errno, "cannot create %s", to);
     if (strncmp(inner, outer, strlen(outer)) == 0 && inner[strlen(outer)] == '/')
         rc = err_set(err, ERR_USAGE, "%s is inside %s; choose another place", to, from);
+    struct janitor janitor = {0};
+    if (rc == 0)
+        rc = janitor_start(&janitor, draft, err);
     if (rc == 0)
         rc = crypt_folder_decrypt(keys, from, draft, err);
     if (rc == 0 && rename(draft, to) < 0)
         rc = err_errno(err, errno, "cannot create %s", to);
     if (rc < 0)
         scratch_remove(draft);
+    janitor_finish(&janitor);
     return rc;
 }
 
@@ -74,18 +79,33 @@ int verb_decrypt(int argc, char **argv)
     return rc < 0 ? err_print("decrypt", &err) : 0;
 }
 
+static int rekey(const struct args *a, struct err *err)
+{
+    const char *dir = a->positional[0], *key = a->positional[1];
+    struct rekey_copies copies = {.changes_stores = args_value(a, "--stores") != NULL,
+                                  .registry = args_value(a, "--registry")};
+    unsigned count = 0;
+    TRY(run_rekey(dir, key, &copies.all_keys, &count, err));
+    printf("%s: %u files are now encrypted with %s\n", dir, count, key);
+    fflush(stdout);
+    TRY(crypt_keys_add(&copies.new_key, key, err));
+    rekey_copies(&copies, dir);
+    fprintf(stderr, "not checked: other runs with the old key, your own copies, and registries "
+                    "that neither export.registry nor --registry names\n");
+    if (!copies.old && !copies.unchecked)
+        return 0;
+    return err_set(err, ERR_CONFLICT,
+                   "keep the old key (see above). Copies that need it: %u; places that could not "
+                   "be read: %u",
+                   copies.old, copies.unchecked);
+}
+
 int verb_rekey(int argc, char **argv)
 {
     struct args a;
     struct err err = ERR_INIT;
-    unsigned count = 0;
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0)
-        rc = a.positional_count == 2 ? run_rekey(a.positional[0], a.positional[1], &count, &err)
-                                     : args_usage(&a, &err);
-    if (rc < 0)
-        return err_print("rekey", &err);
-    printf("%s: %u files are now encrypted with %s\n", a.positional[0], count, a.positional[1]);
-    fprintf(stderr, "copies at joined sites, in stores and in registries have not changed\n");
-    return 0;
+        rc = a.positional_count == 2 ? rekey(&a, &err) : args_usage(&a, &err);
+    return rc < 0 ? err_print("rekey", &err) : 0;
 }

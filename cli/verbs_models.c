@@ -90,15 +90,13 @@ const struct verb verbs_of_models[] = {
                  {"--site", "NAME", "drill: the site of this machine, if the spec restricts data",
                   TAKES_TEXT},
                  {"--tolerance", "X",
-                  "drill: allowed relative difference of the losses, default 0.001, or 0.1 for an "
-                  "own loop at several sites",
-                  TAKES_NUMBER},
+                  "drill: allowed relative difference of the losses, default 0.001", TAKES_NUMBER},
                  JSON_OPTION("ls: one list; show: the manifest; verify: one object per line; "
                              "convert: {bytes, checkpoint, file, files, step, tensors}; merge: "
                              "{averaged, checkpoint, copied, run, sources}; drill: "
                              "{checkpoints, run, verdict}")},
-     .exits =
-         "3 a part is damaged, which the command names, or a drill failed|4 no such checkpoint",
+     .exits = "3 a part is damaged, which the command names, or a drill failed|4 no such "
+              "checkpoint, or a drill proved nothing|5 a key or a store's credentials are wrong",
      .examples = {"viaduct ckpt ls runs/fashion-mnist",
                   "viaduct ckpt verify runs/fashion-mnist/ckpt/onprem/step-00000200",
                   "viaduct ckpt convert runs/fashion-mnist model.safetensors",
@@ -115,8 +113,13 @@ const struct verb verbs_of_models[] = {
 
     {"rekey", "RUN|CKPT KEY", "encrypts all checkpoints and models of a run with another key",
      .takes = TAKES_FILE,
-     .more = "Afterwards no earlier key opens them. After an interruption, repeat the command.",
-     .exits = "3 a file is damaged|4 no such run|5 a key is wrong or missing|6 the run is active",
+     .more =
+         "Afterwards no earlier key opens them. The command names each copy in the run's stores "
+         "and registry that still needs an old key. After an interruption, repeat the command.",
+     .options = {{"--stores", .help = "also replaces the run's encrypted copies in object stores"},
+                 {"--registry", "DIR", "a further registry to check", TAKES_DIR}},
+     .exits = "3 a file is damaged|4 no such run|5 a key is wrong or missing|6 the run is active, "
+              "or a copy may still need an old key",
      .examples = {"viaduct rekey runs/secret new.key",
                   "viaduct rekey backup/step-00000200 new.key"},
      .main = verb_rekey},

@@ -172,6 +172,9 @@ bool registry_hides_samples(const char *root, const struct registry_version *v);
 
 /* ---- encrypted versions ---- */
 bool registry_is_encrypted(const char *root, const struct registry_version *v);
+/* ERR_DENIED if a file of the version needs another key than these. */
+int registry_opens(const char *root, const struct registry_version *v, struct crypt_keys *keys,
+                   struct err *err);
 /* ERR_CONFLICT if the alias points to an encrypted version, and triton/ has an earlier one. */
 int registry_check_stale(const char *root, const struct registry_alias *a,
                          const struct registry_version *v, struct err *err);

@@ -27,6 +27,21 @@ bool registry_is_encrypted(const char *root, const struct registry_version *v)
     return *v->files_sha256 && version_dir(root, v, dir, &ignored) == 0 && model_is_encrypted(dir);
 }
 
+static int file_opens(void *keys, const char *path, struct err *err)
+{
+    return crypt_is_name(path) ? crypt_file_opens(keys, path, err) : 0;
+}
+
+int registry_opens(const char *root, const struct registry_version *v, struct crypt_keys *keys,
+                   struct err *err)
+{
+    char dir[PATH_MAX];
+    TRY(version_dir(root, v, dir, err));
+    if (access(dir, R_OK | X_OK) < 0)
+        return err_set(err, ERR_IO, "cannot read %s", dir);
+    return model_is_encrypted(dir) ? crypt_folder_walk(dir, file_opens, keys, err) : 0;
+}
+
 /* Those of the version's run, if this user has it here, and those of the environment. */
 static int keys_of(const struct registry_version *v, struct crypt_keys *keys, struct err *err)
 {
@@ -75,7 +90,7 @@ int registry_plain(const char *root, const struct registry_version *v, struct re
     TRY(version_dir(root, v, dir, err));
     bool encrypted = registry_is_encrypted(root, v);
     if (out && encrypted)
-        TRY(crypt_scratch_open(&out->scratch, err));
+        TRY(crypt_scratch_open_guarded(&out->scratch, err));
     if (out)
         snprintf(out->dir, sizeof out->dir, "%.4000s%s", encrypted ? out->scratch.path : dir,
                  encrypted ? "/model" : "");

@@ -45,6 +45,8 @@ static int fetch(struct origin *o, const struct backup_catalog *c, const char *r
     int base = backup_fetch_newest(c, folder_of(o, 0, dir), err);
     TRY(base);
     backup_address(c->root, &c->copy[base], "", o->address);
+    if (resume && c->is_part) /* only a resume needs more than the site that was named */
+        backup_warn_of_missing_sites(c, (uint32_t)base, dir);
     if (resume)
         TRY(fetch_others(o, c, (uint32_t)base, err));
     return origin_take(o, dir, err);

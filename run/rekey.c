@@ -253,7 +253,8 @@ static int rekey_checkpoint(struct rekeying *r, const char *dir, struct err *err
     return verdict(r, err);
 }
 
-int run_rekey(const char *dir, const char *key, unsigned *count, struct err *err)
+int run_rekey(const char *dir, const char *key, struct crypt_keys *used, unsigned *count,
+              struct err *err)
 {
     struct crypt_keys keys = {.encrypts = true};
     struct rekeying r = {.keys = &keys, .all = true};
@@ -268,7 +269,9 @@ int run_rekey(const char *dir, const char *key, unsigned *count, struct err *err
             &(struct audit_entry){.action = AUDIT_CHANGED,
                                   .text = "encryption.key, with the checkpoints and exports of the "
                                           "run directory; copies at joined sites, in stores and in "
-                                          "registries keep the old key, or stay plain"});
+                                          "registries keep the old key, or stay plain; only "
+                                          "--stores changes those in stores"});
+    *used = keys;
     *count = r.done;
     return 0;
 }

@@ -228,7 +228,9 @@ int remote_command(const char *dir, const struct msg_command *m, remote_output o
 /* ---- encryption.c, rekey.c ---- */
 /* ERR_DENIED unless the spec's keys work here, and for a resume open all checkpoints of dir. */
 int encryption_check(const char *dir, const struct job_spec *spec, bool resume, struct err *err);
-/* Encrypts a run that is not running, or a checkpoint, with that key alone. *count: files. */
-int run_rekey(const char *dir, const char *key, unsigned *count, struct err *err);
+/* Encrypts a run that is not running, or a checkpoint, with that key alone. *count: files.
+ * *used: the new key, then the earlier ones. */
+int run_rekey(const char *dir, const char *key, struct crypt_keys *used, unsigned *count,
+              struct err *err);
 
 #endif

@@ -25,12 +25,19 @@ int store_list(const char *address, struct store_files *out, struct err *err)
     return rc == ERR_NOT_FOUND ? 0 : rc;
 }
 
-int store_read(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
-               struct err *err)
+int store_check_exists(const char *address, struct err *err)
 {
     char remote[REMOTE_BYTES];
     TRY(store_remote(address, remote, err));
-    struct rclone_call call = {address, "read", .argv = {"cat", remote},
+    return rclone_run(&(struct rclone_call){address, "list", .argv = {"lsf", remote}}, err);
+}
+
+static int cat(const char *address, const char *option, size_t max_bytes, void **out,
+               size_t *size_bytes, struct err *err)
+{
+    char remote[REMOTE_BYTES];
+    TRY(store_remote(address, remote, err));
+    struct rclone_call call = {address, "read", .argv = {"cat", remote, option},
                                .output_max_bytes = max_bytes};
     TRY(rclone_run(&call, err));
     if (!call.output_bytes) { /* to rclone, a missing object is an empty folder */
@@ -40,6 +47,20 @@ int store_read(const char *address, size_t max_bytes, void **out, size_t *size_b
     *out = call.output;
     *size_bytes = call.output_bytes;
     return 0;
+}
+
+int store_read(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
+               struct err *err)
+{
+    return cat(address, NULL, max_bytes, out, size_bytes, err);
+}
+
+int store_read_head(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
+                    struct err *err)
+{
+    char option[40];
+    (void)snprintf(option, sizeof option, "--head=%zu", max_bytes);
+    return cat(address, option, max_bytes, out, size_bytes, err);
 }
 
 int store_write(const char *address, const void *data, size_t size_bytes, struct err *err)

@@ -164,6 +164,27 @@ static int follow(struct rclone_call *call, struct child *c, struct err *err)
     return 0;
 }
 
+/* By the names of S3, Azure and Google. The status 403 alone may also mean a quota. */
+static bool refuses_credentials(const char *cause)
+{
+    static const char *const names[] = {"InvalidAccessKeyId",
+                                        "SignatureDoesNotMatch",
+                                        "AccessDenied",
+                                        "ExpiredToken",
+                                        "InvalidToken",
+                                        "Forbidden: Forbidden",
+                                        "AuthenticationFailed",
+                                        "AuthorizationFailure",
+                                        "AuthorizationPermissionMismatch",
+                                        "invalid_grant",
+                                        "Error 401",
+                                        ", forbidden"};
+    for (unsigned i = 0; i < ARRAY_LEN(names); i++)
+        if (strstr(cause, names[i]))
+            return true;
+    return false;
+}
+
 static int verdict(struct child *c, struct process_end end, struct err *err)
 {
     char cause[320];
@@ -173,8 +194,12 @@ static int verdict(struct child *c, struct process_end end, struct err *err)
         return err_set(err, ERR_NOT_FOUND, "it does not exist");
     if (end.signo || !c->log_bytes)
         return err_set(err, ERR_TEMPORARY, "rclone ended with code %d", process_exit_code(end));
-    text_shorten(cause, sizeof cause, rclone_cause(c->log_text));
-    return err_set(err, ERR_TEMPORARY, "%s", cause);
+    const char *whole = rclone_cause(c->log_text);
+    text_shorten(cause, sizeof cause, whole);
+    if (refuses_credentials(whole))
+        return err_set(err, ERR_DENIED, "the store refuses the credentials: %s", cause);
+    bool unknown_remote = strstr(whole, "didn't find section in config file") != NULL;
+    return err_set(err, unknown_remote ? ERR_USAGE : ERR_TEMPORARY, "%s", cause);
 }
 
 int rclone_run(struct rclone_call *call, struct err *err)

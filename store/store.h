@@ -2,10 +2,11 @@
  * s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or rclone://REMOTE/PATH.
  *
  * Each call blocks, for a bounded time. Its errors:
- *   ERR_USAGE      a bad address, or no rclone
+ *   ERR_USAGE      a bad address, an unknown remote, or no rclone
+ *   ERR_DENIED     the store refuses the credentials
  *   ERR_NOT_FOUND  the store answered, and has no such file or folder
  *   ERR_CORRUPT    the store has other bytes than it should
- *   ERR_TEMPORARY  all else: it is absent, slow or full, or it refuses the credentials */
+ *   ERR_TEMPORARY  all else: it is absent, slow or full */
 #ifndef VIADUCT_STORE_STORE_H
 #define VIADUCT_STORE_STORE_H
 
@@ -57,9 +58,14 @@ void store_yield_until(const char *path);
 /* ---- objects.c ---- */
 /* All files below a folder, without hashes. A folder that does not exist has none. */
 int store_list(const char *address, struct store_files *out, struct err *err);
+/* ERR_NOT_FOUND without the bucket, or without the folder in a store that has real folders. */
+int store_check_exists(const char *address, struct err *err);
 /* One small file. *out: malloc, with a NUL past the end. An empty file counts as missing. */
 int store_read(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
                struct err *err);
+/* The same for the first bytes of a file of any size. */
+int store_read_head(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
+                    struct err *err);
 /* Replaces one small file, and reads it back. */
 int store_write(const char *address, const void *data, size_t size_bytes, struct err *err);
 /* Creates an empty file. */

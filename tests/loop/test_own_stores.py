@@ -41,6 +41,14 @@ def test_each_site_gets_its_own_state_back(address, workspace):
     assert contents(run / "ckpt/b/step-00000005") == state
     assert weights(address, workspace) == wanted
 
+    assert "warning" not in ckpt("download", address, workspace / "whole").stderr
+    for folder in (run, *workspace.glob("store/*/b/step-00000008-*")):
+        shutil.rmtree(folder)
+    lacks = "step 8 at this address lacks site b"
+    assert lacks in ckpt("download", address, workspace / "half").stderr
+    done = harness.run(spec, run, "--resume", "--from", listed(address)[0]["path"])
+    assert lacks in done.stderr
+
 
 def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):
     job = Lost(workspace, holds=(7,), names=["cloud"],

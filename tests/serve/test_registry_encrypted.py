@@ -1,7 +1,9 @@
 """Versions of encrypted runs: in the registry, in its copies, and in a real server."""
 import os
 import shutil
+import signal
 import subprocess
+import tempfile
 from pathlib import Path
 
 import harness
@@ -82,11 +84,43 @@ def test_a_version_keeps_its_key_until_it_enters_a_new_registry(program, workspa
     home, fresh = Models(workspace / "home"), Models(workspace / "fresh")
     old, new = new_key(workspace / "old.key"), new_key(workspace / "new.key")
     run = train(workspace / "a", f"export.registry={home.root}", f"encryption.key={old}")
-    assert harness.viaduct("rekey", run, new).returncode == 0
+    done = harness.viaduct("rekey", run, new)
+    assert done.returncode == 6
+    assert f"needs an old key: version 1 of 'small' in {home.root}" in done.stderr
     home("open", "small", 1, input="", env=harness.environment(VIADUCT_KEY=str(old)))
     old.unlink()
     home("open", "small", 1, input="", code=5)
     fresh("open", "small", fresh.register(run), input="")
+    for key, named in (new, False), (new_key(workspace / "third.key"), True):
+        said = harness.viaduct("rekey", run, key, "--registry", fresh.root).stderr
+        assert (str(fresh.root) in said) == named
+
+
+def test_a_signal_leaves_no_plain_files(program, workspace):
+    home, key = Models(workspace / "home"), new_key(workspace / "key")
+    for name, steps in ("a", 40), ("b", 60):
+        run = train(workspace / name, f"export.registry={home.root}", f"encryption.key={key}",
+                    f"train.steps={steps}")
+    home("promote", "small", 1)
+    age, held = workspace / "age", workspace / "age.held"       # it waits once a file is plain
+    age.write_text('#!/bin/sh\nif find "$VIADUCT_SHM_DIR" -type f -size +9 | grep -q .\n'
+                   f'then touch "{held}"\nwhile [ -e "{held}" ]; do sleep 0.1; done; exit 1; fi\n'
+                   f'exec {shutil.which("age")} "$@"\n')
+    age.chmod(0o755)
+    promote = home.words("promote", "small", 2)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        env = harness.environment(PATH=f"{workspace}:{os.environ['PATH']}", VIADUCT_SHM_DIR=memory)
+        for words, signo in ((promote, signal.SIGINT), (promote, signal.SIGTERM),
+                             (promote, signal.SIGKILL),
+                             ([promote[0], "decrypt", run / "export", f"{memory}/out"],
+                              signal.SIGTERM), ([promote[0], "export", run], signal.SIGKILL)):
+            with subprocess.Popen(["env", "--default-signal=INT", *words], env=env,
+                                  stderr=subprocess.PIPE, start_new_session=True) as process:
+                harness.wait_for(lambda: held.exists() or process.poll() is not None)
+                assert held.exists(), process.communicate()[1]
+                os.killpg(process.pid, signo)
+            held.unlink()
+            assert harness.wait_for(lambda: not os.listdir(memory)), words
 
 
 def test_a_server_has_the_plain_files_only_in_memory(program, workspace, tools, monkeypatch):

@@ -147,6 +147,11 @@ def test_kept_copies_stay_and_a_run_that_goes_back_loses_none(s3, workspace):
     assert steps(address) == [3, 9, 2]
     assert "the run went back" in ckpt("download", address, workspace / "got").stderr
     assert contents(workspace / "got") == contents(run / "ckpt/onprem/step-00000003")
+    newest, void, _ = listed(address)
+    assert "warning" not in ckpt("download", newest["path"], workspace / "newest").stderr
+    assert "has abandoned step 9" in ckpt("download", void["path"], workspace / "named").stderr
+    damage(s3, newest)
+    assert "has abandoned step 9" in ckpt("download", address, workspace / "fallback").stderr
 
     part, empty = next(run.glob("ckpt/onprem/step-*/part-*")), s3.address()
     part.write_bytes(flip(part.read_bytes(), 5000))
@@ -160,7 +165,7 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
         subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
     job = spec(workspace, address, sites=harness.two_sites(1, 1))
     trained(job, run, "train.steps=1", f"encryption.key={old}")
-    assert harness.viaduct("rekey", run, new).returncode == 0
+    assert harness.viaduct("rekey", run, new).returncode == 6
     ckpt("upload", run)
     copy, = listed(address)
     assert [name for name in s3.names(copy["path"]) if not name.endswith(".age")] == [
@@ -171,6 +176,56 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
     ckpt("verify", address)
     damage(s3, copy)
     ckpt("verify", address, code=3)
+
+
+def test_rekey_names_or_replaces_each_stored_copy_with_the_old_key(s3, workspace):
+    address, archive, (run, old, new) = s3.address(), s3.address(), (workspace / n for n in "abc")
+    for key in (old, new):
+        subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    job = spec(workspace, address, keep=1)
+    trained(job, run, "train.steps=1", f"encryption.key={old}")
+    ckpt("keep", address)
+    ckpt("upload", run, archive)
+    ckpt("convert", run, workspace / "before.safetensors")
+    trained(job, run, "train.steps=2", f"encryption.key={old}", "--resume")
+    ckpt("keep", address)
+    before = listed(address) + listed(archive)
+
+    def rekey(*words, code=6, **variables):
+        done = harness.viaduct("rekey", run, new, *words, env=harness.environment(**variables))
+        assert done.returncode == code, done.stderr
+        return [line.split(": ")[1] for line in done.stderr.splitlines() if "an old key: " in line]
+
+    assert rekey(AWS_SECRET_ACCESS_KEY="mistyped") == [address, archive]
+    assert rekey() == rekey("--stores") == [copy["path"] for copy in before]
+    assert listed(address) + listed(archive) == before
+    ckpt("upload", run)         # step 2 now has both keys, as after an interruption
+    assert not rekey("--stores", code=0, VIADUCT_KEY=str(old))
+    old.unlink()
+    assert not rekey(code=0)
+    after = listed(address) + listed(archive)
+    assert [(copy["step"], copy["kept"]) for copy in after] == [(2, True), (1, True), (1, False)]
+    done = harness.viaduct("ckpt", "convert", after[1]["path"], workspace / "after.safetensors",
+                           env=harness.environment(VIADUCT_KEY=str(new)))
+    assert done.returncode == 0, done.stderr
+    assert len({path.read_bytes() for path in workspace.glob("*.safetensors")}) == 1
+
+
+def test_a_missing_bucket_or_remote_is_not_an_empty_store(s3):
+    assert listed(s3.address()) == []
+    assert not ckpt("ls", "s3://mistyped/run", "--json", code=4).stdout
+    ckpt("ls", "rclone://mistyped/run", code=2)
+
+
+@pytest.mark.parametrize("variable", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])
+def test_wrong_credentials_are_a_lasting_error(s3, workspace, monkeypatch, variable):
+    address, run = s3.address(), workspace / "run"
+    job = spec(workspace, address)
+    monkeypatch.setenv(variable, "mistyped")
+    assert "refuses the credentials" in trained(job, run, "train.steps=1").stderr
+    for words in ["ls", address], ["upload", run]:
+        assert "mistyped" not in ckpt(*words, code=5).stderr
+    assert harness.run(job, workspace / "new", "--from", address).returncode == 5
 
 
 def test_a_plain_copy_is_named_until_it_is_released(s3, workspace):
