@@ -20,9 +20,10 @@ struct trial {
     char folder[PATH_MAX + 16]; /* has spec.yaml, restored/ and run/ */
     uint64_t step, bytes;
     unsigned files;
-    uint64_t last_step;  /* that the drill trained; `step` if none was left */
-    bool extended;       /* beyond the run's end, so with another schedule */
-    const char *inexact; /* why equal numbers cannot be expected, or NULL */
+    uint64_t last_step;              /* that the drill trained; `step` if none was left */
+    bool extended;                   /* beyond the run's end, so with another schedule */
+    const char *inexact;             /* why equal numbers cannot be expected, or NULL */
+    struct ckpt_sites with, without; /* an own loop's other sites: restored, and missing */
     unsigned losses, equal_losses;
     double deviation, tolerance; /* of the losses, relative to the run's */
     enum drill_weights weights;
@@ -46,6 +47,10 @@ int cli_ckpt_drill(const struct args *a); /* the exit code */
 int drill_find(struct drill *d, struct err *err);
 /* Into FOLDER/restored, verified. After success the caller frees the manifest. */
 int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err);
+/* The same for another site's checkpoint of the state `of`: from the same store, or else from
+ * beside the copy or from the run. ERR_NOT_FOUND: there is none. */
+int drill_restore_site(const struct drill *d, const struct trial *t, const struct ckpt_meta *of,
+                       const char *site, struct ckpt_manifest *m, struct err *err);
 
 /* ---- drill_train.c ---- */
 /* Trains, and calls drill_compare. */
@@ -54,7 +59,7 @@ int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m,
 /* ---- drill_compare.c ---- */
 int drill_compare(const struct drill *d, struct trial *t, struct err *err);
 bool trial_is_compared(const struct trial *t);
-/* Prints the result. False: the drill has failed. */
-bool drill_print(const struct drill *d, bool json);
+/* Prints the result. ERR_JOB: the drill has failed. ERR_NOT_FOUND: it has proved nothing. */
+int drill_print(const struct drill *d, bool json);
 
 #endif

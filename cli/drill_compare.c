@@ -8,8 +8,9 @@
 #include "cli/json_fields.h"
 #include "report/report.h"
 
-#define TOLERANCE 1e-3 /* another processor rounds in another way */
-#define TOLERANCE_INEXACT 0.1
+#define TOLERANCE 1e-3         /* another processor rounds in another way */
+#define TOLERANCE_INEXACT 1e-6 /* other random numbers may come within TOLERANCE by chance */
+#define INEXACT_MAX 0.1        /* other random numbers hardly explain more */
 #define CHECKPOINTS_MAX 4096
 
 /* ---- losses ---- */
@@ -125,16 +126,21 @@ int drill_compare(const struct drill *d, struct trial *t, struct err *err)
 }
 
 /* ---- the result ---- */
-enum verdict { LOADED, TRAINED, ROUGH, CLOSE, SAME, DIFFERS };
+enum verdict { LOADED, TRAINED, ROUGH, CLOSE, SAME, UNPROVEN, DIFFERS };
 static const struct {
     const char *word, *meaning;
 } verdicts[] = {
     [LOADED] = {"loaded", "the copy restores and loads, but no step was trained or compared"},
     [TRAINED] = {"trained", "the copy restores and trains, but no step was compared"},
-    [ROUGH] = {"rough", "the copy restores, and its losses are roughly the run's. Lost state can "
+    [ROUGH] = {"rough", "the copy restores, and its losses are within your --tolerance. That is no "
+                        "proof: lost state can "
                         "hide in such a difference; `viaduct rehearse` checks that exactly"},
     [CLOSE] = {"close", "the copy restores, and its losses are within the tolerance"},
     [SAME] = {"same", "the copy restores, and all compared values equal the run's"},
+    [UNPROVEN] = {"unproven",
+                  "the copy restores, but does not train exactly as the run did. Missing sites or "
+                  "ranks can cause that, and so can lost state. Drill a store or a folder that has "
+                  "this step of all sites, with the run's ranks"},
     [DIFFERS] = {"differs", "the copy restores, but does not train as the run did. Check whether "
                             "data, script, spec or sites have changed; `viaduct rehearse` finds "
                             "state that a script does not name"}};
@@ -152,7 +158,7 @@ static enum verdict verdict_of(const struct trial *t)
         return SAME;
     if (t->losses && t->deviation < t->tolerance)
         return t->deviation < TOLERANCE ? CLOSE : ROUGH;
-    return DIFFERS;
+    return t->inexact && t->deviation < INEXACT_MAX ? UNPROVEN : DIFFERS;
 }
 
 static void print_trial(const struct drill *d, const struct trial *t)
@@ -160,6 +166,11 @@ static void print_trial(const struct drill *d, const struct trial *t)
     unsigned long long step = t->step, last = t->last_step;
     printf("%s\n  files    step %llu: %u files of %llu bytes match the SHA-256 in the manifest\n",
            t->source, step, t->files, (unsigned long long)t->bytes);
+    for (unsigned i = 0; i < t->with.count; i++)
+        printf("  sites    also restored the checkpoint of site %s, which an exact resume needs\n",
+               t->with.name[i]);
+    for (unsigned i = 0; i < t->without.count; i++)
+        printf("  sites    found no checkpoint of site %s for this step\n", t->without.name[i]);
     if (last == step) {
         printf("  trained  nothing: the state loads, and the run has no step left\n");
         return;
@@ -183,18 +194,27 @@ static void print_trial(const struct drill *d, const struct trial *t)
            last);
 }
 
+static json_t *names_of(const struct ckpt_sites *sites)
+{
+    json_t *names = json_array();
+    for (unsigned i = 0; i < sites->count; i++)
+        json_array_append_new(names, json_string(sites->name[i]));
+    return names;
+}
+
 static json_t *json_of(const struct trial *t)
 {
-    return json_pack("{ss?sIsisIsIsisiso?sfso?ss}", "checkpoint", t->source, "step",
+    return json_pack("{ss?sIsisIsIsisiso?sfso?sssoso}", "checkpoint", t->source, "step",
                      (json_int_t)t->step, "files", t->files, "bytes", (json_int_t)t->bytes,
                      "last_step", (json_int_t)t->last_step, "losses", t->losses, "equal_losses",
                      t->equal_losses, "deviation", t->losses ? json_real(t->deviation) : NULL,
                      "tolerance", t->tolerance, "equal_weights",
                      t->weights ? json_boolean(t->weights == WEIGHTS_SAME) : NULL, "verdict",
-                     verdicts[verdict_of(t)].word);
+                     verdicts[verdict_of(t)].word, "other_sites", names_of(&t->with),
+                     "missing_sites", names_of(&t->without));
 }
 
-bool drill_print(const struct drill *d, bool json)
+int drill_print(const struct drill *d, bool json)
 {
     enum verdict verdict = LOADED;
     json_t *trials = json_array();
@@ -215,5 +235,5 @@ bool drill_print(const struct drill *d, bool json)
                (unsigned long long)d->trial[1].step);
     printf("\n");
     json_decref(all);
-    return verdict != DIFFERS;
+    return verdict == DIFFERS ? ERR_JOB : verdict == UNPROVEN ? ERR_NOT_FOUND : 0;
 }

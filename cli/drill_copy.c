@@ -1,6 +1,7 @@
 /* The copy of a drill. Unlike a resume, a drill passes over no damaged checkpoint. */
 #include <dirent.h>
 #include <errno.h>
+#include <libgen.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -8,6 +9,7 @@
 #include "backup/backup.h"
 #include "base/base.h"
 #include "cli/drill.h"
+#include "cli/scratch.h"
 
 static bool has(const char *dir, const char *name)
 {
@@ -70,6 +72,8 @@ static int find_in_store(struct drill *d, struct err *err)
         for (; i < c.count && same_state(chosen, &c.copy[i]); i++)
             if (chosen->state == BACKUP_UNFINISHED)
                 chosen = &c.copy[i];
+        if (!d->found)
+            backup_warn_of_rollback(&c, (uint32_t)(chosen - c.copy));
         backup_address(c.root, chosen, "", d->trial[d->found++].source);
     }
     backup_catalog_fini(&c);
@@ -142,4 +146,64 @@ int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err)
     for (uint32_t i = 0; i < m->file_count; i++)
         t->bytes += m->file[i].size_bytes;
     return 0;
+}
+
+/* ---- the other sites of an own loop ---- */
+static int restore_if_same_state(struct trial *other, const struct ckpt_meta *of,
+                                 struct ckpt_manifest *m, struct err *err)
+{
+    char restored[DRILL_PATH_BYTES];
+    fprintf(stderr, "restoring %s\n", other->source);
+    int rc = drill_restore(other, m, err);
+    if (rc == 0 && (strcmp(m->meta.job_id, of->job_id) != 0 || m->meta.step != of->step ||
+                    m->meta.generation != of->generation || m->meta.sequence != of->sequence ||
+                    m->meta.site_index == of->site_index)) {
+        ckpt_manifest_fini(m);
+        rc = err_set(err, ERR_NOT_FOUND, "it is not that site's part of the same state");
+    }
+    if (rc == 0)
+        return 0;
+    snprintf(restored, sizeof restored, "%s/restored", other->folder);
+    scratch_remove(restored);
+    return err_wrap(err, "%s cannot be restored", other->source);
+}
+
+/* address: BRANCH/SITE/STEP of one copy, and then that of the other site's. */
+static int find_site_in_store(char address[PATH_MAX], const struct ckpt_meta *of, const char *site,
+                              struct err *err)
+{
+    struct backup_catalog c;
+    const struct backup_copy *best = NULL;
+    TRY(backup_list(dirname(dirname(address)), &c, err));
+    for (const struct backup_copy *k = c.copy; k < c.copy + c.count; k++)
+        if (strcmp(k->site, site) == 0 && k->state != BACKUP_UNFINISHED &&
+            k->generation == of->generation && k->sequence == of->sequence &&
+            k->steps == of->trained_steps && (!best || best->state != BACKUP_VERIFIED))
+            best = k;
+    int rc = best ? 0 : err_set(err, ERR_NOT_FOUND, "the store lacks site %s", site);
+    if (best)
+        backup_address(c.root, best, "", address);
+    backup_catalog_fini(&c);
+    return rc;
+}
+
+int drill_restore_site(const struct drill *d, const struct trial *t, const struct ckpt_meta *of,
+                       const char *site, struct ckpt_manifest *m, struct err *err)
+{
+    char path[DRILL_PATH_BYTES];
+    struct trial other = *t;
+    if (store_is_address(t->source)) {
+        TRY(find_site_in_store(other.source, of, site, err));
+        return restore_if_same_state(&other, of, m, err);
+    }
+    for (unsigned in_run = 0; in_run < (*d->run ? 2U : 1U); in_run++) {
+        snprintf(path, sizeof path, "%s/%s/%.64s/step-%08llu", in_run ? d->run : t->source,
+                 in_run ? "ckpt" : "../..", site, (unsigned long long)of->step);
+        if (!realpath(path, other.source))
+            continue;
+        if (restore_if_same_state(&other, of, m, err) == 0)
+            return 0;
+        fprintf(stderr, "warning: %s\n", err->text); /* no fault of the copy that was named */
+    }
+    return err_set(err, ERR_NOT_FOUND, "site %s has no such checkpoint here", site);
 }

@@ -13,6 +13,7 @@
 #include "launch/launch.h"
 #include "report/report.h"
 
+#define JOB_ID_BYTES 8
 #define POLL_NS 20000000
 #define EXPORT_FAILED "the export failed"
 
@@ -79,17 +80,13 @@ static int find_absent(struct training *g, struct err *err)
     const struct job_spec *s = &g->job.spec;
     if (!g->m->meta.script_json || names_sites(g->d->a))
         return 0;
-    json_t *script = json_loads(g->m->meta.script_json, JSON_DECODE_INT_AS_REAL, NULL);
-    const json_t *members = json_object_get(json_object_get(script, "label"), "members");
-    unsigned present = 0;
-    size_t unknown = json_array_size(members); /* --spec may have other sites */
-    for (size_t k = 0; k < json_array_size(members); k++) {
-        const char *name = json_string_value(json_array_get(json_array_get(members, k), 0));
-        for (unsigned i = 0; name && i < s->site_count; i++)
-            if (s->sites[i].ranks && strcmp(name, s->sites[i].name) == 0)
+    struct ckpt_sites members;
+    ckpt_sites_of(&g->m->meta, &members);
+    unsigned present = 0, unknown = members.count; /* --spec may have other sites */
+    for (unsigned k = 0; k < members.count; k++)
+        for (unsigned i = 0; i < s->site_count; i++)
+            if (s->sites[i].ranks && strcmp(members.name[k], s->sites[i].name) == 0)
                 present |= 1U << i, unknown--;
-    }
-    json_decref(script);
     for (unsigned i = 0; present && !unknown && i < s->site_count; i++)
         if (s->sites[i].ranks && !(present >> i & 1)) {
             g->absent |= 1U << i;
@@ -172,9 +169,7 @@ static const char *why_inexact(const struct training *g)
     const struct job_spec *s = &g->job.spec;
     if (s->own_loop && names_sites(g->d->a))
         return "other ranks have other random numbers";
-    if (s->own_loop && job_training_sites(s) > 1 + (unsigned)__builtin_popcount(g->absent))
-        return "a copy has the random numbers and buffers of one site only";
-    return NULL;
+    return g->t->without.count ? "the random numbers and buffers of a site are missing" : NULL;
 }
 
 /* "NAME=JSON"; takes the value. The caller frees the text. */
@@ -234,9 +229,10 @@ static json_t *export_of(const struct training *g)
 
 /* ---- the run directory ---- */
 /* A resume compares its spec with the manifest's, and may not drop a hub. */
-static int publish_with_local_sites(struct training *g, const char *dir, struct err *err)
+static int publish_with_local_sites(const struct training *g, const struct ckpt_manifest *from,
+                                    const char *dir, struct err *err)
 {
-    struct ckpt_manifest m = *g->m;
+    struct ckpt_manifest m = *from;
     struct job *was = calloc(1, sizeof *was);
     CHECK(was != NULL);
     char *sites = assignment("sites", local_sites(g)), *sources = local_sources(g);
@@ -253,17 +249,12 @@ static int publish_with_local_sites(struct training *g, const char *dir, struct 
     return rc;
 }
 
-/* Shared memory has the job's ID in its names. Under the same ID, the drill would remove that of
- * the run, which may be training on this machine. */
-static int place_as_new_job(struct training *g, struct err *err)
+static int place(const struct training *g, struct ckpt_manifest *m, unsigned site,
+                 const uint8_t id[JOB_ID_BYTES], struct err *err)
 {
     const struct job_spec *s = &g->job.spec;
-    struct ckpt_meta *meta = &g->m->meta;
+    struct ckpt_meta *meta = &m->meta;
     char restored[DRILL_PATH_BYTES], dir[DRILL_PATH_BYTES];
-    uint8_t id[8];
-    unsigned site = meta->site_index < s->site_count ? meta->site_index : 0;
-    while (!trains(g, site))
-        site = (site + 1) % s->site_count;
     snprintf(restored, sizeof restored, "%s/restored", g->t->folder);
     snprintf(dir, sizeof dir, "%s/ckpt/%.64s/step-%08llu", g->run, s->sites[site].name,
              (unsigned long long)meta->step);
@@ -271,11 +262,39 @@ static int place_as_new_job(struct training *g, struct err *err)
     int rc = rename(restored, dir) < 0 ? -errno : ckpt_withdraw(&fs_real, dir);
     if (rc < 0)
         return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
-    random_bytes(id, sizeof id);
-    hex_of(id, sizeof id, meta->job_id);
+    hex_of(id, JOB_ID_BYTES, meta->job_id);
     return job_has_hub(s) || g->absent || (s->own_loop && names_sites(g->d->a))
-               ? publish_with_local_sites(g, dir, err)
-               : ckpt_publish(&fs_real, dir, g->m, err);
+               ? publish_with_local_sites(g, m, dir, err)
+               : ckpt_publish(&fs_real, dir, m, err);
+}
+
+/* Shared memory has the job's ID in its names. Under the same ID, the drill would remove that of
+ * the run, which may be training on this machine. */
+static int place_as_new_job(struct training *g, struct err *err)
+{
+    const struct job_spec *s = &g->job.spec;
+    const struct ckpt_meta state = g->m->meta;
+    uint8_t id[JOB_ID_BYTES];
+    unsigned site = state.site_index < s->site_count ? state.site_index : 0;
+    while (!trains(g, site))
+        site = (site + 1) % s->site_count;
+    random_bytes(id, sizeof id);
+    TRY(place(g, g->m, site, id, err));
+    for (unsigned i = 0; s->own_loop && !names_sites(g->d->a) && i < s->site_count; i++) {
+        struct ckpt_manifest m;
+        if (i == site || !trains(g, i))
+            continue;
+        int rc = drill_restore_site(g->d, g->t, &state, s->sites[i].name, &m, err);
+        struct ckpt_sites *list = rc == 0 ? &g->t->with : &g->t->without;
+        snprintf(list->name[list->count++], sizeof *list->name, "%s", s->sites[i].name);
+        if (rc == ERR_NOT_FOUND)
+            continue;
+        TRY(rc);
+        rc = place(g, &m, i, id, err);
+        ckpt_manifest_fini(&m);
+        TRY(rc);
+    }
+    return 0;
 }
 
 /* ---- the run ---- */
@@ -381,9 +400,9 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     const struct job_spec *s = &g->job.spec;
     struct trial *t = g->t;
     TRY(load_spec(g, err));
-    t->inexact = why_inexact(g);
     t->extended = !s->worker.program && has_all_steps(g);
     TRY(place_as_new_job(g, err));
+    t->inexact = why_inexact(g);
     if (s->worker.program)
         TRY(scratch_open(scratch, &g->job, err));
     TRY(job_store(&g->job, t->folder, "spec.yaml", err));

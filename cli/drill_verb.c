@@ -96,8 +96,9 @@ int cli_ckpt_drill(const struct args *a)
         int code = err_print("ckpt drill", &err);
         return interrupted ? 128 + interrupted : code;
     }
-    if (!drill_print(&d, args_value(a, "--json") != NULL))
-        return err_exit_code(ERR_JOB);
+    int rc = drill_print(&d, args_value(a, "--json") != NULL);
+    if (rc < 0)
+        return err_exit_code(rc);
     if (!args_value(a, "--run") || (d.done && trial_is_compared(&d.trial[d.done - 1])))
         return 0;
     err_set(&err, ERR_NOT_FOUND,

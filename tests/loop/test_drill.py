@@ -8,6 +8,7 @@ import harness
 import pytest
 from hub_runs import Hub
 from loop import own_runs
+from store.faults import listed
 
 
 def files(folder):
@@ -150,11 +151,27 @@ def test_state_that_no_checkpoint_has_fails_the_drill(workspace, forked):
 
 
 @pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 5, "growth": 0}])
-def test_one_of_two_sites_lacks_the_random_numbers_of_the_other(workspace, forked, between):
+def test_two_sites_are_repeated_exactly_or_nothing_is_proved(workspace, forked, between):
     run = train_script(workspace, sync={"between": between})
-    said = drill(min((run / "ckpt/b").glob("step-*")), "--steps", 7).stdout
-    assert said.splitlines()[-1].startswith(("close: ", "rough: "))
-    assert "of one site only" in said
+    copy = min((run / "ckpt/b").glob("step-*"))
+    said = drill(copy, "--steps", 10).stdout
+    assert "\nsame: " in said and "also restored the checkpoint of site a" in said
+    assert between or "bitwise identical" in said
+    next((run / "ckpt/a" / copy.name).glob("part-*")).unlink()
+    said = drill(copy, "--steps", 7, code=4).stdout
+    assert "\nunproven: " in said and "no checkpoint of site a" in said
+
+
+def test_a_store_of_two_sites_shows_a_small_difference(workspace, s3, forked):
+    address, script = s3.address(), workspace / "resets.py"
+    run = train_script(workspace, checkpoint={"every": "10 steps", "to": [address]})
+    a, b = (copy["path"] for copy in listed(address) if copy["step"] == 10)
+    assert verdict(a, "--run", run, "--steps", 10) == ("same", [(10, 20, 10, True)])
+    script.write_text((own_runs.HERE / "drilled_script.py").read_text().replace(
+        "optimizer.step()", "optimizer.state.clear(); optimizer.step()"))
+    assert verdict(a, "--run", run, f"worker.program={script}", code=3)[0] == "differs"
+    s3.write(f"{b}/model.h5", b"damaged")
+    assert f"{b} cannot be restored" in drill(a, "--run", run, code=3).stderr
 
 
 def test_an_own_loop_in_an_encrypted_store(workspace, s3, forked):
