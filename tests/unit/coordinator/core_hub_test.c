@@ -141,9 +141,45 @@ static void test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor(
     assert_true(!has_lane(1) && !strstr(events, "[steps lost]"));
 }
 
+/* Site b got the last round but not the state, and the only site with the state could not save. */
+static void waits_for_newcomer(uint64_t wait_ms, uint64_t bound_ms)
+{
+    const struct totals last = {.with_state = 1, .own = {.step = 7, .flags = OWN_LAST | OWN_MEETS}};
+    config.placement.hub = true; /* site a keeps its rank, and stands for a second one that joins */
+    config.wait_ms = wait_ms;
+    trains(7);
+    assert_true(shards_hold(3, true, last, 0));
+    saves(0, 7, true, false);
+    pass(bound_ms - (5 * LEASE_MS));
+    assert_true(core_phase(core) < CORE_DONE);
+    pass(10 * LEASE_MS);
+    assert_ended(STOP_FAILED, "saved the last step, 7");
+}
+
+static void test_a_late_site_without_state_gets_the_time_of_a_start(void **state)
+{
+    (void)state;
+    waits_for_newcomer(WAIT_MS, GANG_MS);
+}
+
+static void test_a_late_site_without_state_gets_a_longer_wait(void **state)
+{
+    (void)state;
+    waits_for_newcomer(2 * GANG_MS, 2 * GANG_MS);
+}
+
+static void test_a_late_site_without_state_is_not_awaited_for_ever(void **state)
+{
+    (void)state;
+    waits_for_newcomer(WAIT_FOREVER_MS, 180 * LEASE_MS);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_late_site_without_state_gets_the_time_of_a_start),
+        OWN_TEST(test_a_late_site_without_state_gets_a_longer_wait),
+        OWN_TEST(test_a_late_site_without_state_is_not_awaited_for_ever),
         OWN_TEST(test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor),
         OWN_TEST(test_the_last_site_saves_before_it_leaves_and_the_run_stays),
         OWN_TEST(test_a_stop_while_the_last_site_saves_ends_the_run),
