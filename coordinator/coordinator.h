@@ -62,6 +62,9 @@ int enrol_check_secret(const char *run_dir, const char *site, const char *secret
 #define ENROL_NEXT_DIR "state/next"
 #define ENROL_NEXT_TOKEN_FILE "state/next.token" /* on that machine */
 #define ENROL_COMPLETED_FILE "state/completed"   /* there, once its own loop is complete */
+/* With a run directory and a site. Its pods have joined and were not told to end, so a takeover
+ * may need them. */
+#define PODS_JOINED_FILE "%s/state/kubernetes/%.64s.joined"
 /* ERR_DENIED when it is not the newest one of the site or was used; else it is used now. */
 int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err);
 /* The site's copy of the spec is out of date, until it spends a token. */

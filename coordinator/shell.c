@@ -373,8 +373,10 @@ static void send_stop(struct shell *s, const struct core_action *a)
 {
     for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
-        if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site))
+        if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site)) {
+            shell_note_pods(s, m, false);
             send_to(s, m, MSG_STOP, &a->u.stop, NULL);
+        }
     }
 }
 

@@ -437,6 +437,8 @@ int shell_recall_base(struct shell *s, struct err *err);
 /* shell_mirror.c: for a takeover */
 void shell_mirror(struct shell *s);
 const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m);
+/* Keeps PODS_JOINED_FILE. joined: else that member was told to end. */
+void shell_note_pods(struct shell *s, const struct member *m, bool joined);
 void shell_keep_takeover(struct shell *s); /* after core_takeover has changed */
 
 /* shell_hub.c: a hub fetches the last checkpoint, and begins where its log says */

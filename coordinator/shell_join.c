@@ -255,6 +255,7 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
     admit(s, me, m);
     shell_access_tell(s, me); /* before any view */
     shell_audit_join(s, me);
+    shell_note_pods(s, me, true);
     tell_cadence(s, me);
     if (m->who.role == ROLE_AGENT) {
         core_on_brings(s->core, loop_now_ms(s->loop), m->who.site, me->brings, s->out);

@@ -1,4 +1,6 @@
 /* Joined sites of an own loop are told where the log stands. Nothing waits for them. */
+#include <unistd.h>
+
 #include "coordinator/shell.h"
 
 #define QUEUED_BYTES_MAX 4096 /* a link that is behind gets a later one */
@@ -29,6 +31,21 @@ const char *shell_hear_mirror(struct shell *s, const struct member *me, const st
     if (core_on_mirror(s->core, m))
         shell_keep_takeover(s);
     return NULL;
+}
+
+void shell_note_pods(struct shell *s, const struct member *m, bool joined)
+{
+    char path[700];
+    struct err err = ERR_INIT;
+    const struct job_spec *spec = &s->job.spec;
+    if (m->who.role != ROLE_AGENT || !spec->own_loop || spec->recovery.teacher ||
+        !spec->sites[m->who.site].kubernetes.on)
+        return;
+    snprintf(path, sizeof path, PODS_JOINED_FILE, s->run.path, spec->sites[m->who.site].name);
+    if (!joined)
+        unlink(path);
+    else if (access(path, F_OK) < 0 && fs_publish_file(&fs_real, path, "", 0, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
 }
 
 /* Without the file, the next coordinator only waits for that site again. */

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "coordinator/coordinator.h"
 #include "launch/launch.h"
 
 #define ANSWER_MS 60000 /* kubectl may have to renew a login first */
@@ -26,9 +27,11 @@ struct kubernetes {
      * current context while the run trains. */
     char context[300], space[100];
     char folder[PATH_BYTES - 100]; /* of this module's files */
-    bool made;                     /* the cluster may have objects of this start */
-    char *output;                  /* of the last kubectl; OUTPUT_BYTES */
-    pid_t looking;                 /* a kubectl in the background, or 0 */
+    char joined_file[PATH_BYTES];
+    bool is_kept;  /* the Job is that of an earlier start */
+    bool made;     /* the cluster may have objects of this start */
+    char *output;  /* of the last kubectl; OUTPUT_BYTES */
+    pid_t looking; /* a kubectl in the background, or 0 */
     unsigned looks, told_count;
     uint64_t due_ms, pause_ms; /* due: the next look, or the end of this one */
     uint8_t told[TOLD_MAX][SHA256_BYTES];
@@ -95,17 +98,41 @@ static int kubectl(struct kubernetes *k, const char *const *words, struct err *e
     return rc;
 }
 
-/* It does not wait for the pods, whose scripts may use worker.grace. */
-static int delete_objects(struct kubernetes *k, struct err *err)
+static const char of_job[] =
+    "--output=go-template={{range .items}}<job>{{range $key, $_ := .metadata.labels}}"
+    "<label {{$key}}>{{end}}{{range .status.conditions}}<{{.type}}={{.status}}>{{end}}{{end}}";
+
+/* *stays: the pods may have changed over to another hub. They cannot tell that to this
+ * coordinator, and they have no rights in the cluster. ERR_CONFLICT: the label says so. */
+static int look_at_job(struct kubernetes *k, bool *stays, struct err *err)
 {
-    char taken[200];
-    snprintf(taken, sizeof taken, "--selector=" KUBERNETES_LABEL "=%s," KUBERNETES_TAKEN, k->name);
-    TRY(kubectl(k, (const char *[]){"get", "jobs", taken, "--output=name", NULL}, err));
-    if (strstr(k->output, k->name))
+    char selector[200];
+    snprintf(selector, sizeof selector, "--field-selector=metadata.name=%s", k->name);
+    TRY(kubectl(k, (const char *[]){"get", "jobs", selector, of_job, NULL}, err));
+    if (strstr(k->output, "<label " KUBERNETES_TAKEN ">"))
         return err_set(err, ERR_CONFLICT,
                        "%s has the label " KUBERNETES_TAKEN ", so its pods serve another hub and "
                        "stay. Use the folder of that hub",
                        k->job);
+    bool is_over = strstr(k->output, "<Complete=True>") || strstr(k->output, "<Failed=True>") ||
+                   strstr(k->output, "<FailureTarget=True>");
+    *stays = strstr(k->output, "<job>") && !is_over && access(k->joined_file, F_OK) == 0;
+    return 0;
+}
+
+static int refuse_deletion(const struct kubernetes *k, const char *cause, struct err *err)
+{
+    return err_set(err, ERR_CONFLICT,
+                   "the pods of site %s %s. They stay, because they may serve another hub. If "
+                   "nobody has taken the run over, remove them with: kubectl %s %s delete %s %s "
+                   "--ignore-not-found",
+                   k->site->name, cause, k->context, k->space, k->job, k->secret);
+}
+
+/* It does not wait for the pods, whose scripts may use worker.grace. */
+static int delete_objects(struct kubernetes *k, struct err *err)
+{
+    unlink(k->joined_file);
     return kubectl(
         k,
         (const char *[]){"delete", k->job, k->secret, "--ignore-not-found", "--wait=false", NULL},
@@ -195,15 +222,59 @@ static void give_secret_to_job(struct kubernetes *k, const char *uid)
                 k->secret, why.text);
 }
 
-static int submit(struct kubernetes *k, const struct job_spec *spec, const char *token_file,
-                  struct err *err)
+/* Hashes of what pods get only when they are new: the Job, the spec and the script. */
+struct given {
+    uint8_t sha256[3][SHA256_BYTES];
+};
+
+static int hash_given(const char *job_file, const char *run_dir, const char *program,
+                      struct given *out, struct err *err)
 {
-    char path[PATH_BYTES];
+    char spec_file[PATH_BYTES];
+    const char *const files[] = {job_file, spec_file};
+    snprintf(spec_file, sizeof spec_file, "%s/spec.yaml", run_dir);
+    for (unsigned i = 0; i < ARRAY_LEN(out->sha256); i++) {
+        void *bytes = NULL;
+        size_t size = 0;
+        TRY(i < ARRAY_LEN(files)
+                ? fs_read_file(&fs_real, files[i], OUTPUT_BYTES, &bytes, &size, err)
+                : worker_pack(program, &bytes, &size, err));
+        sha256_of(bytes, size, out->sha256[i]);
+        free(bytes);
+    }
+    return 0;
+}
+
+static int keep_job(struct kubernetes *k, const char *given_file, const struct given *now,
+                    struct err *err)
+{
+    void *before = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    k->made = fs_read_file(&fs_real, given_file, OUTPUT_BYTES, &before, &size, &none) == 0 &&
+              size == sizeof *now && memcmp(before, now, size) == 0;
+    free(before);
+    return k->made ? 0 : refuse_deletion(k, "have an earlier spec or script", err);
+}
+
+static int submit(struct kubernetes *k, const struct job_spec *spec, const char *run_dir,
+                  const char *token_file, struct err *err)
+{
+    char path[PATH_BYTES], given_file[PATH_BYTES];
+    struct given given = {0};
+    path_of(k, "given", given_file);
     path_of(k, "job.json", path);
     TRY(fs_mkdirs(&fs_real, k->folder, err));
     fix_context(k);
     TRY(write_job(k, spec, path, err));
+    if (spec->own_loop)
+        TRY(hash_given(path, run_dir, spec->worker.program, &given, err));
+    TRY(look_at_job(k, &k->is_kept, err));
+    if (k->is_kept)
+        return keep_job(k, given_file, &given, err);
     TRY(delete_objects(k, err));
+    if (spec->own_loop)
+        TRY(fs_publish_secret(&fs_real, given_file, &given, sizeof given, err));
     k->made = true;
     TRY(create_secret(k, token_file, err));
     TRY(kubectl(
@@ -227,13 +298,15 @@ int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsi
     snprintf(k->job, sizeof k->job, "job/%s", k->name);
     snprintf(k->secret, sizeof k->secret, "secret/%s", k->name);
     snprintf(k->folder, sizeof k->folder, "%s/state/kubernetes", run->path);
-    if (submit(k, spec, token_file, err) < 0)
+    snprintf(k->joined_file, sizeof k->joined_file, PODS_JOINED_FILE, run->path, k->site->name);
+    if (submit(k, spec, run->path, token_file, err) < 0)
         return err_wrap(err, "site '%s' was not submitted to Kubernetes", k->site->name);
     fprintf(stderr,
-            "site %s: submitted %u pod%s with %u GPUs each; watch with: kubectl %s%s%s get pods -l "
+            "site %s: %s %u pod%s with %u GPUs each; watch with: kubectl %s%s%s get pods -l "
             "job-name=%s\n",
-            k->site->name, k->site->nodes, k->site->nodes == 1 ? "" : "s",
-            job_required_gpus(k->site), k->context, k->context[0] ? " " : "", k->space, k->name);
+            k->site->name, k->is_kept ? "kept its" : "submitted", k->site->nodes,
+            k->site->nodes == 1 ? "" : "s", job_required_gpus(k->site), k->context,
+            k->context[0] ? " " : "", k->space, k->name);
     return 0;
 }
 
@@ -361,6 +434,13 @@ bool kubernetes_is_child(const struct kubernetes *k, pid_t pid)
 }
 
 /* ---- the end ---- */
+static int end_job(struct kubernetes *k, struct err *err)
+{
+    bool stays = false;
+    TRY(look_at_job(k, &stays, err));
+    return stays ? refuse_deletion(k, "have not heard of this end", err) : delete_objects(k, err);
+}
+
 void kubernetes_close(struct kubernetes *k, bool deletes)
 {
     struct err why = ERR_INIT;
@@ -371,7 +451,7 @@ void kubernetes_close(struct kubernetes *k, bool deletes)
         kill(-k->looking, SIGKILL);
         process_wait(k->looking, &end);
     }
-    int rc = deletes && k->made ? delete_objects(k, &why) : 0;
+    int rc = deletes && k->made ? end_job(k, &why) : 0;
     if (rc == ERR_CONFLICT)
         fprintf(stderr, "viaduct run: warning: %s\n", why.text);
     else if (rc < 0)

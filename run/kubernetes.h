@@ -9,14 +9,15 @@
 int kubernetes_check(const struct job_spec *spec, struct err *err);
 
 struct kubernetes;
-/* Replaces the Job and the Secret of an earlier start. Close *out also after an error. */
+/* Replaces the Job and the Secret of an earlier start, or keeps them if a takeover may need
+ * their pods. Close *out also after an error. */
 int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsigned site,
                       const struct rundir *run, const char *token_file, struct err *err);
 /* The functions below accept NULL. */
 /* Call it once a second; it never blocks. Warns of pods that do not start or fail. */
 void kubernetes_watch(struct kubernetes *k, struct live *live, struct log *log);
 bool kubernetes_is_child(const struct kubernetes *k, pid_t pid);
-/* deletes: the Job and the Secret too, unless the Job has the label KUBERNETES_TAKEN. */
+/* deletes: the Job and the Secret too, unless a takeover may need the pods. */
 void kubernetes_close(struct kubernetes *k, bool deletes);
 
 /* ---- kubernetes_objects.c: JSON, without I/O ---- */

@@ -1,12 +1,18 @@
 """`via: kubernetes` against a real kube-apiserver. A built-in model has reference weights."""
 import json
+import re
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import harness
 import pytest
 from cloud import pod_rig
 from cloud.pod_rig import PATIENCE_S
+
+sys.path.append(str(harness.ROOT / "tests/loop"))
+from takeover_runs import Lost, kill_all
 
 
 @pytest.fixture(scope="module")
@@ -177,6 +183,93 @@ def test_an_old_coordinator_leaves_the_job_of_a_takeover(workspace, kubectl):
     result = run.to_end("--resume")
     assert result.returncode and "serve another hub" in result.stderr, result.stderr
     assert kubectl.objects("taken") == before
+
+
+class HubWithPod(Lost):
+    """An own loop whose hub is killed while its pod holds before step 4."""
+
+    def __init__(self, folder, kubectl, space, monkeypatch):
+        for name, value in {**kubectl.env, "VIADUCT_SPARE": "off"}.items():
+            monkeypatch.setenv(name, value)
+        kubectl.create(pod_rig.namespace(space))
+        self.script = Path(shutil.copy(harness.ROOT / "tests/loop/hub_job.py", folder))
+        super().__init__(folder, holds=(4, 8), names=["cloud"])
+        spec = json.loads(self.spec.read_text())
+        spec["worker"].update(program=str(self.script), env={"HF_TOKEN": "abcdefghijklmnop"})
+        spec["sites"][1].update(via="kubernetes", kubernetes={
+            "image": "train:1", "volume": "data", "namespace": space, "mount": str(folder / "v")})
+        self.spec.write_text(json.dumps(spec))
+        (folder / "v").mkdir()
+        run = self.run()
+        self.objects = kubectl.objects(space)
+        self.pod = pod_rig.start_pod(self.objects, 0, folder)
+        self.at(4, "cloud")
+        kill_all(self.dir)
+        run.wait()
+
+    def printed_kubectl(self, verb):
+        return re.findall(f"kubectl (.* {verb} .*)", self.output.read_text())[-1].split()
+
+
+@pytest.mark.usefixtures("forked")
+def test_an_old_hub_leaves_pods_that_have_changed_over(workspace, kubectl, monkeypatch):
+    job = HubWithPod(workspace, kubectl, "changed", monkeypatch)
+    old_dir, (site,) = job.dir, workspace.glob("v/viaduct/*")
+    hub = job.take_over(site)
+    job.wait_for(lambda: job.follows(site))
+    job.release(4)
+    job.at(8, "cloud")
+
+    new_dir, job.dir = job.dir, old_dir
+    old = job.resume()
+    assert harness.viaduct("stop", old_dir).returncode == 0
+    job.ends(old)
+    assert kubectl.objects("changed") == job.objects
+    job.script.write_text(job.script.read_text() + "\n")
+    edited = harness.run(job.spec, old_dir, "--resume")
+    assert edited.returncode == 6 and "earlier spec or script" in edited.stderr, edited.stderr
+    assert kubectl.objects("changed") == job.objects
+    kubectl(*job.printed_kubectl("label"))
+    assert "has the label" in harness.run(job.spec, old_dir, "--resume").stderr
+
+    job.dir = new_dir
+    job.release(8)
+    job.ends(hub)
+    job.ends(job.pod)
+    job.check_result()
+    kubectl(*job.printed_kubectl("delete"))
+    assert not kubectl.objects("changed")
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("forked")
+def test_a_hub_that_was_killed_goes_on_with_its_pods(workspace, kubectl, monkeypatch):
+    job = HubWithPod(workspace, kubectl, "same", monkeypatch)
+    run = job.resume()
+    assert kubectl.objects("same") == job.objects
+    job.release(4)
+    job.release(8)
+    job.ends(run)
+    job.ends(job.pod)
+    job.check_result()
+    assert not kubectl.objects("same")
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("forked")
+def test_a_hub_that_was_killed_replaces_a_failed_job(workspace, kubectl, monkeypatch):
+    job = HubWithPod(workspace, kubectl, "failed", monkeypatch)
+    kill_all(next(workspace.glob("v/viaduct/*")))
+    job.pod.wait()
+    before = job.objects["Job"]["metadata"]
+    kubectl("patch", "job", before["name"], "-n", "failed", "--subresource=status", "--type=merge",
+            "-p", json.dumps({"status": {"startTime": before["creationTimestamp"], "conditions": [
+                {"type": kind, "status": "True"} for kind in ("FailureTarget", "Failed")]}}))
+    run = job.resume()
+    assert kubectl.objects("failed")["Job"]["metadata"]["uid"] != before["uid"]
+    harness.viaduct("stop", job.dir)
+    job.ends(run)
+    assert not kubectl.objects("failed")
 
 
 def test_a_run_does_not_start_without_its_job(workspace, kubectl):

@@ -42,6 +42,15 @@ class Lost(Hub):
         else:
             shutil.rmtree(self.dir)
 
+    def resume(self):
+        """Returns when its agent has joined, which would else miss a stop and wait a minute."""
+        def launches():
+            return sum(f.read_text().count("launched ps") for f in self.dir.glob("log/agent-*l"))
+        before = launches()
+        process = self.run("--resume")
+        self.wait_for(lambda: launches() > before)
+        return process
+
     def mirror(self, site):
         path = self.folder / site / "state/mirror"
         return int(path.read_text().split()[1]) if path.exists() else None
