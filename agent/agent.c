@@ -61,7 +61,7 @@ void agent_end_if_done(struct agent *a)
         leader_keep_seals(a);
     } else if (a->told_to_stop && a->job.spec.own_loop && a->end_rank > a->first_rank) {
         segments_end_seals(a->run.job, &a->job.spec, a->site_index);
-        leader_protect(a, 0);
+        leader_end_protection(a);
     }
     struct msg_leave m = {.who = a->hello.who};
     agent_tell(a, MSG_LEAVE, &m);
@@ -269,12 +269,22 @@ static void forward_servers(struct agent *a, const struct msg_view *m)
             log_error(&a->log, "other sites cannot reach parameter server %u: %s", s, err.text);
 }
 
+/* A completed run was resumed with more steps. */
+static void forget_completed(const struct agent *a)
+{
+    char path[700];
+    snprintf(path, sizeof path, "%s/" ENROL_COMPLETED_FILE, a->run.path);
+    unlink(path);
+}
+
 static void on_view(struct agent *a, const struct msg_view *m)
 {
     if (a->have_view && m->view.number < a->view.number)
         return;
     if (!a->have_view && agent_is_visiting())
         note_state(a, "accepted"); /* no other site gets a view */
+    if (!a->have_view && agent_is_visiting() && a->node == 0 && !a->told_to_stop)
+        forget_completed(a);
     a->have_view = a->leader.has_view = true;
     a->view = m->view;
     forward_servers(a, m);

@@ -146,6 +146,8 @@ void leader_joined(struct agent *a, const struct msg_hello *coordinator);
 void leader_heard(struct agent *a, const struct msg_mirror *m);
 void leader_store(struct agent *a);                           /* the mirror, if that is due */
 void leader_protect(const struct agent *a, uint32_t seconds); /* as shm_keep */
+/* Unless another joined site has seals on this host. */
+void leader_end_protection(const struct agent *a);
 bool leader_needs_seals(const struct agent *a);
 void leader_keep_seals(const struct agent *a);
 void leader_end(struct agent *a); /* before the loop is freed */

@@ -148,6 +148,15 @@ void leader_protect(const struct agent *a, uint32_t seconds)
         shm_keep(&a->shm, seconds);
 }
 
+void leader_end_protection(const struct agent *a)
+{
+    const struct job_spec *spec = &a->job.spec;
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (spec->sites[i].via == VIA_JOIN && segments_has_seals(a->run.job, spec, i))
+            return;
+    leader_protect(a, 0);
+}
+
 void leader_keep_seals(const struct agent *a)
 {
     uint32_t wait_s = a->job.spec.between.wait_s;

@@ -4,6 +4,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <glob.h>
 #include <limits.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -299,16 +300,29 @@ static bool empty_own_folder(int fd)
     return true;
 }
 
+static void remove_socket_dir(const char *dir)
+{
+    int fd = lock_file(dir, O_RDONLY | O_DIRECTORY, LOCK_EX | LOCK_NB);
+    if (fd < 0)
+        return;
+    if (empty_own_folder(fd))
+        rmdir(dir);
+    close(fd);
+}
+
 static void remove_sockets(const char *job)
 {
-    char dir[SOCKET_DIR_BYTES];
+    char dir[SOCKET_DIR_BYTES], of_hubs[SOCKET_DIR_BYTES + 8];
     for (unsigned i = 0; socket_dir_known(i, job, dir); i++) {
-        int fd = *dir ? lock_file(dir, O_RDONLY | O_DIRECTORY, LOCK_EX | LOCK_NB) : -1;
-        if (fd < 0)
+        glob_t found = {0};
+        if (!*dir)
             continue;
-        if (empty_own_folder(fd))
-            rmdir(dir);
-        close(fd);
+        remove_socket_dir(dir);
+        snprintf(of_hubs, sizeof of_hubs, "%s-[1-9]*", dir);
+        if (glob(of_hubs, GLOB_NOSORT, NULL, &found) == 0)
+            for (size_t k = 0; k < found.gl_pathc; k++)
+                remove_socket_dir(found.gl_pathv[k]);
+        globfree(&found);
     }
 }
 

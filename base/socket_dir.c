@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/leader.h"
 
 #define BASES 6
 #define CANDIDATES (2 * BASES + 1)
@@ -71,10 +72,21 @@ static int make_folder(const char *dir, struct err *err)
 }
 
 /* ---- candidates ---- */
+/* A hub that has taken over may share its host with an earlier coordinator of the same job. */
+static void name_of(const char *run_dir, const char *job, char out[32])
+{
+    struct takeover took = {0};
+    struct err damaged = ERR_INIT; /* the coordinator reports it */
+    if (*run_dir)
+        (void)takeover_read(run_dir, &took, &damaged);
+    snprintf(out, 32, took.leader ? "%.12s-%u" : "%.12s", job, took.leader);
+}
+
 /* false: there is none of that number, or it would be too long. */
 static bool candidate(unsigned i, const char *run_dir, const char *job, char out[SOCKET_DIR_BYTES])
 {
-    char user[32];
+    char user[32], name[32];
+    name_of(run_dir, job, name);
     snprintf(user, sizeof user, "/run/user/%u", (unsigned)geteuid());
     const char *bases[BASES] = {"/tmp", getenv("TMPDIR"), getenv("XDG_RUNTIME_DIR"),
                                 user,   "/dev/shm",       "/var/tmp"};
@@ -86,8 +98,8 @@ static bool candidate(unsigned i, const char *run_dir, const char *job, char out
         n = snprintf(out, SOCKET_DIR_BYTES, "%s/state/sockets", base);
     /* the second form is for a base where another user holds the first name */
     else
-        n = snprintf(out, SOCKET_DIR_BYTES, i % 2 ? "%s/viaduct-%u-%.12s" : "%s/viaduct-%u/%.12s",
-                     base, (unsigned)geteuid(), job);
+        n = snprintf(out, SOCKET_DIR_BYTES, i % 2 ? "%s/viaduct-%u-%s" : "%s/viaduct-%u/%s", base,
+                     (unsigned)geteuid(), name);
     return n < SOCKET_DIR_BYTES;
 }
 

@@ -13,7 +13,7 @@
 
 /* Makes the folder (0700) and tries a socket in it. The first candidate is /tmp/viaduct-UID/JOB;
  * any other one is written into RUN/state/sockets-HOST, where later processes and commands on this
- * host find it. */
+ * host find it. A hub that has taken over adds -LEADER to the name. */
 int socket_dir_open(const char *run_dir, const char *job, char out[SOCKET_DIR_BYTES],
                     struct err *err);
 /* The same folder for a command that only looks: nothing is made or checked. */

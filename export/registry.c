@@ -355,6 +355,8 @@ static int store(struct registry *r, struct registration *g, struct err *err)
                              "version %lld, and versions never change; use a new registry",
                              (long long)g->v.version)
                    : 0;
+    if (!g->known)
+        TRY(registry_claim(r, g->v.run, g->v.model, err));
     if (g->known && !*g->v.files_sha256)
         *g->from.evaluation = *g->from.labels = '\0';
     TRY(registry_db_begin(r->db, err));

@@ -98,6 +98,11 @@ int registry_check_run(const char *run, const char *model, struct err *err);
 int registry_register(struct registry *r, const char *run, const char *model,
                       struct registry_version *out, struct err *err);
 
+/* Notes that the hub in `dir` has taken its run over, if it has. ERR_CONFLICT: a later hub has. */
+int registry_claim(struct registry *r, const char *dir, const char *model, struct err *err);
+/* The highest leader of that run that was noted, or 0. */
+uint32_t registry_leader(struct registry *r, const char *model, const char *job);
+
 /* Moves an alias to a version, or, version 0, back to where it stood before; renders what servers
  * read. expect: the version that it must stand at, 0 nowhere, -1 wherever it stands now;
  * ERR_CONFLICT, and nothing changed, when another came between. ERR_CORRUPT when the file does not

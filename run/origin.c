@@ -128,7 +128,8 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, struc
         return err_set(err, ERR_USAGE,
                        "--from is not possible with a hub, which cannot give a checkpoint to the "
                        "sites that join. A script can load the file that `viaduct ckpt convert` "
-                       "makes of the checkpoint");
+                       "makes of the checkpoint. To continue a lost run, use `viaduct takeover`, "
+                       "or resume with a spec without the hub");
     return 0;
 }
 

@@ -220,6 +220,8 @@ static bool shares_host(const struct rundir *run)
 static int fill(struct opened_run *o, const char *dir, const struct job *job, struct origin *from,
                 struct err *err)
 {
+    /* Without its log, the run counts its generations again, and no seal fits them. */
+    const bool continues = o->resumed && !rundirs_lost_records(dir);
     if (o->resumed)
         TRY(check_resume(dir, job, from, err));
     TRY(encryption_begin(dir, &job->spec, err));
@@ -235,7 +237,8 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     TRY(make_sites(dir, &job->spec, err));
     rundirs_forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));
-    if (!shares_host(&o->run))
+    o->guests = guests_of(&job->spec);
+    if (!shares_host(&o->run) && !(continues && guests_clear_others(&o->guests, o->run.job)))
         shm_remove_run(o->run.job); /* a resume starts from a checkpoint */
     o->shm = shm_hold(o->run.job, o->run.sockets);
     shm_sweep(); /* what killed runs left, whoever would resume them */
@@ -390,7 +393,7 @@ void rundirs_close(struct opened_run *o)
         rundirs_give_back(o);
         return;
     }
-    if (shares_host(&o->run)) {
+    if (shares_host(&o->run) || guests_clear_others(&o->guests, o->run.job)) {
         lease_give_back(o->run.path);
         rundirs_give_back(o);
         shm_sweep();

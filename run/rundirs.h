@@ -3,6 +3,7 @@
 #define VIADUCT_RUN_RUNDIRS_H
 
 #include "base/shm.h"
+#include "run/guests.h"
 #include "run/lease.h"
 
 struct opened_run {
@@ -11,6 +12,7 @@ struct opened_run {
     int supervisor_fd; /* locked by the one `viaduct run`; no child inherits it */
     struct holder me;
     struct shm_hold shm;
+    struct guests guests;
     uint64_t beaten_ms; /* of rundirs_beat */
     unsigned missed;    /* beats in a row for which the folder was not there */
     /* the file system's locks keep nobody out: state/owner and /proc decide */

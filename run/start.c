@@ -19,6 +19,7 @@
 #include "run/origin.h"
 #include "run/orphans.h"
 #include "run/supervisor.h"
+#include "run/takeover.h"
 
 /* The gang of a site that is `via: mpirun` is launched by its agent with mpirun, unless mpirun
  * started this run as that gang. */
@@ -250,6 +251,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(check_gpus(&s->job.spec, err));
     TRY(kubernetes_check(&s->job.spec, err));
     TRY(recovery_check_idle(dir, err));
+    if (resume)
+        TRY(takeover_fence(dir, &s->job.spec, err));
     s->job.goes_back = resume && from;
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
     TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));

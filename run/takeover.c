@@ -12,6 +12,7 @@
 #include "base/audit.h"
 #include "base/fsprobe.h"
 #include "launch/launch.h"
+#include "report/report.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
 #include "run/kubernetes.h"
@@ -121,6 +122,20 @@ static int open_site(struct taking *t, struct err *err)
                    dir);
 }
 
+static int check_not_complete(const struct taking *t, struct err *err)
+{
+    const char *dir = t->q->site_dir;
+    if (!has_file(dir, ENROL_COMPLETED_FILE) ||
+        (job_starts_recovery(&t->before.spec) &&
+         !has_file(dir, REPORT_RECOVERY_DIR "/" ENROL_COMPLETED_FILE)))
+        return 0;
+    return err_set(err, ERR_CONFLICT,
+                   "this run is complete, so there is nothing to take over. If its result is lost, "
+                   "make it again from the last checkpoint in %s/ckpt: see \"A disk\" in "
+                   "docs/manual/losses.md",
+                   dir);
+}
+
 /* ---- the hub's run directory ---- */
 /* Also with what a start has left that was refused or killed. */
 static bool is_empty(const char *dir)
@@ -168,6 +183,8 @@ static int choose_terms(struct taking *t, struct err *err)
         survivors |= (uint8_t)((was->sites[i].via == VIA_JOIN) << (i + shift));
     uint32_t seen = MAX(made, t->followed.leader);
     seen = MAX(seen, mirror.generation / LEADER_SPAN);
+    const uint32_t registered = takeover_registered_leader(&t->hub.spec, t->site_dir.job);
+    seen = MAX(seen, registered);
     t->terms = (struct takeover){
         .leader = leader_next(seen, t->site + shift), .needed = survivors, .step = mirror.step};
     if (t->terms.leader > LEADER_MAX)
@@ -305,7 +322,7 @@ static void tell_jobs(const struct taking *t)
             continue;
         kubernetes_name(was, i, t->site_dir.job, name);
         fprintf(stderr,
-                "keep the old coordinator from deleting the pods of site %s: kubectl%s%s%s%s label "
+                "to keep the old coordinator away from the Job of site %s: kubectl%s%s%s%s label "
                 "job/%s " KUBERNETES_TAKEN "=true\n",
                 was->sites[i].name, k->context ? " --context=" : "", k->context ? k->context : "",
                 k->space ? " --namespace=" : "", k->space ? k->space : "", name);
@@ -465,6 +482,8 @@ static int take_over(struct taking *t, struct err *err)
     snprintf(t->run, sizeof t->run, "%s%s", t->q->dir ? t->q->dir : t->q->site_dir,
              t->q->dir ? "" : "/hub");
     TRY(look_at_run(t, &again, err));
+    if (!again)
+        TRY(check_not_complete(t, err));
     bool lives = again && rundirs_lives(t->run);
     if (lives && t->q->alone && !t->terms.optional)
         fprintf(stderr, "viaduct takeover: warning: --alone has no effect on a hub that runs; use "

@@ -9,4 +9,10 @@
 /* Whether the coordinator that the site in `dir` follows answers at any of its addresses. */
 bool takeover_coordinator_answers(const struct rundir *dir, const char *site, unsigned index);
 
+struct job_spec;
+/* Before a resume. ERR_CONFLICT: a later hub has the run. A new hub tells export.registry. */
+int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err);
+/* The highest that export.registry knows, or 0. */
+uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job);
+
 #endif

@@ -7,7 +7,7 @@ import harness
 import own_runs
 import pytest
 from store.faults import ckpt, contents, listed
-from takeover_runs import Lost
+from takeover_runs import Lost, kill_all
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -77,3 +77,64 @@ def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):
     assert not harness.complete(workspace / "new", done)
     assert harness.json_lines(workspace / "new/metrics.jsonl")[0]["step"] == 11
     assert weights(workspace / "new", workspace) == wanted
+    assert (workspace / "new/state/branch").read_text().strip() in listed(address)[0]["path"]
+
+
+@pytest.mark.full
+def test_an_old_hub_that_completes_changes_neither_store_nor_registry(address, workspace):
+    registry = ("--registry", workspace / "models")
+    script = own_runs.HERE / "served_job.py"
+    job = Lost(workspace, holds=(3, 7),
+               worker={"program": str(script), "args": [str(workspace / "gates"), 12]},
+               export={"to": ["safetensors", "onnx"], "registry": str(registry[1])},
+               checkpoint={"every": "5 steps", "keep": 1, "to": [address]})
+    run, cluster, cloud = job.run(), job.join("cluster"), job.join("cloud")
+    job.at(3, "cluster")
+    job.at(3, "cloud")
+    old_dir = job.dir
+    kill_all(old_dir)
+    run.wait()
+    job.wait_for(lambda: job.mirror("cloud") is not None)
+    hub = job.take_over("cloud", "--alone")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.release(3)
+    job.at(7, "cloud")
+    harness.viaduct("stop", job.dir)
+    job.ends(hub)
+    job.ends(cloud)
+    newest, folder = listed(address)[0], max(workspace.glob("store/*/cloud/step-*"))
+    files = contents(folder)
+
+    new_dir, job.dir = job.dir, old_dir
+    refused = harness.run(job.spec, old_dir, "--resume", timeout=60)
+    assert refused.returncode == 6 and "took this run over" in refused.stderr, refused.stderr
+    job.release(7)
+    registry[1].rename(workspace / "away")      # so it starts
+    (job.gates / "hold-9").touch()
+    run = job.run("--resume", "sync.between.wait=1s")
+    (workspace / "away").rename(registry[1])
+    job.release(9)
+    assert run.wait(240) != 0 and "took this run over" in job.output.read_text(), job.story()
+    cluster.wait(240)
+    ckpt("upload", old_dir)
+    assert listed(address)[0] == newest and 12 in [copy["step"] for copy in listed(address)]
+    assert contents(folder) == files
+    assert harness.viaduct("models", "register", old_dir, *registry).returncode == 6
+
+    job.dir = new_dir
+    job.ends(job.start("takeover", workspace / "cloud"))
+    assert [path.name for path in workspace.glob("models/store/own/[0-9]*")] == ["1"]
+    for words in (("verify",), ("replicate", workspace / "copy")):
+        assert harness.viaduct("models", *words, *registry).returncode == 0
+    restored = ("--registry", workspace / "restored")
+    assert harness.viaduct("models", "restore", workspace / "copy", *restored).returncode == 0
+    assert harness.viaduct("models", "register", old_dir, *restored).returncode == 6
+
+    # The manual's way to a lost result: from a site's last checkpoint, without a hub.
+    shutil.rmtree(new_dir)
+    again = (job.spec, workspace / "new", "--resume", "--from",
+             workspace / "cloud/ckpt/cloud/step-00000012")
+    assert "not possible with a hub" in harness.run(*again).stderr
+    done = harness.run(*again, "sites=[{name: cloud}]", "coordinator={}")
+    assert not harness.complete(workspace / "new", done)
+    assert (workspace / "new/export/float/model.safetensors").exists()

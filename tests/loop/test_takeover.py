@@ -1,9 +1,12 @@
 """`viaduct takeover`. tests/long/test_takeover_faults.py has more of what can go wrong."""
 import json
+import os
+import time
+from pathlib import Path
 
 import harness
 import pytest
-from takeover_runs import Lost
+from takeover_runs import Lost, kill_all
 
 
 @pytest.fixture(autouse=True)
@@ -41,6 +44,56 @@ def test_a_lost_hub_costs_no_step(workspace):
     audit = json.loads(harness.viaduct("audit", job.dir, "--json").stdout)
     assert [audit["entries"][0][key] for key in ("action", "site")] == ["taken-over", "cloud"]
     assert audit["head"] and "before the takeover" in str(audit["findings"])
+    late = harness.viaduct("takeover", workspace / "cluster", "--door", job.door)
+    assert (late.returncode, "this run is complete" in late.stderr) == (6, True), late.stderr
+    assert not (workspace / "cluster/hub").exists()
+
+
+@pytest.mark.usefixtures("forked")
+@pytest.mark.parametrize("ranks", [0, pytest.param(1, marks=pytest.mark.full)])
+def test_an_old_coordinator_on_the_same_host_leaves_seals_and_sockets(workspace, ranks):
+    name = "home" if ranks else "hub"
+    job = Lost(workspace, holds=(5, 8), names=["cloud"], hub={"name": name, "ranks": ranks},
+               coordinator={"door": name})
+    run, cloud = job.run(), job.join("cloud")
+    job.at(5, "cloud")
+    old_dir = job.dir
+    lock = Path(f"/dev/shm/viaduct-{(old_dir / 'state/job').read_text().strip()}-lock")
+    job.wait_for(lambda: lock.stat().st_mtime > time.time() + 2)    # the agent protects the seals
+    for folder, process in ((old_dir, run), (workspace / "cloud", cloud)):
+        kill_all(folder)
+        process.wait()
+
+    def comes_and_goes():
+        old = job.resume()
+        harness.viaduct("stop", old_dir)
+        job.ends(old)
+
+    seals = job.seals("cloud")
+    comes_and_goes()
+    assert seals and job.seals() == seals
+    job.release(5)
+    hub = job.take_over("cloud")
+    job.at(8, "cloud")
+
+    def sockets():
+        run_id = (old_dir / "state/job").read_text()[:12]
+        return {(path, path.stat().st_ctime_ns)
+                for path in Path(f"/tmp/viaduct-{os.geteuid()}").glob(f"{run_id}-*/*")}
+
+    new_dir, job.dir, before = job.dir, old_dir, sockets()
+    harness.viaduct("stop", old_dir)        # it must not reach the new hub
+    if ranks:
+        assert "has taken this run over" in harness.run(job.spec, old_dir, "--resume").stderr
+    else:
+        comes_and_goes()
+    assert before and sockets() == before
+    job.dir = new_dir
+    job.release(8)
+    job.ends(hub)
+    job.check_result()
+    assert harness.json_lines(job.dir / "metrics.jsonl")[0]["step"] >= 4
+    assert not job.seals() and not sockets()
 
 
 def test_what_cannot_be_taken_over_is_refused_with_the_way_out(workspace):

@@ -4,6 +4,7 @@
 #include <sys/stat.h>
 
 #include "export/serving.h"
+#include "base/leader.h"
 #include "tests/unit/export/registry_place.h"
 
 static void test_names(void **state)
@@ -319,6 +320,56 @@ static void test_reason_is_one_line(void **state)
     place_close(&p);
 }
 
+#define JOB "0123456789abcdef"
+
+static void put_state(const char *run, const char *name, const char *text)
+{
+    char path[200];
+    struct err e = ERR_INIT;
+    snprintf(path, sizeof path, "%s/state", run);
+    assert_ok(fs_mkdirs(&fs_real, path, &e));
+    snprintf(path, sizeof path, "%s/state/%s", run, name);
+    assert_ok(fs_publish_file(&fs_real, path, text, strlen(text), &e));
+}
+
+static void test_only_the_newest_leader_registers(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    struct place p;
+    char recovery[100], later_ms[32];
+    int64_t version = 0;
+    place_open(&p);
+    const char *old = p.run[0], *hub = p.run[1];
+    snprintf(recovery, sizeof recovery, "%s/recovery", old);
+    make_run(recovery, 3);
+    put_state(recovery, "job", "fedcba9876543210");
+    put_state(old, "job", JOB);
+    put_state(hub, "job", JOB);
+    assert_ok(takeover_write(hub, &(struct takeover){.leader = 17}, &e));
+    assert_ok(registry_open(p.root, true, &p.r, &e));
+    assert_ok(registry_claim(p.r, hub, "small", &e));
+    assert_ok(registry_claim(p.r, hub, "small", &e));
+    assert_int_equal(lines(p.r), 1);
+    assert_int_equal(registry_leader(p.r, "small", JOB), 17);
+    assert_int_equal(registry_leader(p.r, "small", "01234567"), 0);
+
+    assert_int_equal(enter(p.r, old, &version, &e), ERR_CONFLICT);
+    assert_int_equal(enter(p.r, recovery, &version, &e), ERR_CONFLICT);
+    assert_ok(takeover_write(old, &(struct takeover){.leader = 9}, &e));
+    put_state(old, "branch", "1000");
+    assert_int_equal(enter(p.r, old, &version, &e), ERR_CONFLICT);
+    assert_ok(registry_claim(p.r, old, "other", &e));
+    assert_ok(enter(p.r, hub, &version, &e));
+    assert_int_equal(version, 1);
+
+    snprintf(later_ms, sizeof later_ms, "%lld000", (long long)time(NULL) + 2);
+    put_state(old, "branch", later_ms); /* as after --resume --from */
+    assert_ok(enter(p.r, old, &version, &e));
+    assert_int_equal(wrong(p.r), 0);
+    place_close(&p);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -332,6 +383,7 @@ int main(void)
         cmocka_unit_test(test_aliases_are_a_stack),
         cmocka_unit_test(test_aliases_side_by_side),
         cmocka_unit_test(test_reason_is_one_line),
+        cmocka_unit_test(test_only_the_newest_leader_registers),
     };
     return cmocka_run_group_tests_name("registry", tests, NULL, NULL);
 }

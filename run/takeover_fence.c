@@ -1,0 +1,58 @@
+/* What an old coordinator can learn of a takeover before it starts: from its host, and from the
+ * registry. A registry that is out of reach must not prevent a start. */
+#include "base/base.h"
+#include "base/leader.h"
+#include "base/shm.h"
+#include "export/export.h"
+#include "run/takeover.h"
+
+uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job)
+{
+    struct registry *r = NULL;
+    struct err none = ERR_INIT;
+    if (!spec->registry || registry_open(spec->registry, false, &r, &none) < 0)
+        return 0;
+    uint32_t leader = registry_leader(r, spec->registry_model, job);
+    registry_close(r);
+    return leader;
+}
+
+static int claim_registry(const char *dir, const struct job_spec *spec, struct err *err)
+{
+    struct takeover took;
+    struct registry *r = NULL;
+    struct err why = ERR_INIT;
+    TRY(takeover_read(dir, &took, err));
+    int rc = registry_open(spec->registry, took.leader > 0, &r, &why);
+    bool is_behind = false;
+    if (rc == 0) {
+        rc = registry_claim(r, dir, spec->registry_model, &why);
+        is_behind = rc == ERR_CONFLICT;
+        registry_close(r);
+    }
+    if (is_behind)
+        return err_set(err, rc, "export.registry: %s", why.text);
+    if (rc < 0 && took.leader)
+        fprintf(stderr,
+                "viaduct run: warning: export.registry has not learned of the takeover, so it "
+                "accepts the result of an old coordinator: %s\n",
+                why.text);
+    return 0;
+}
+
+int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err)
+{
+    struct rundir run;
+    struct err none = ERR_INIT;
+    if (!spec->own_loop || rundir_look(&run, dir, &none) < 0)
+        return 0;
+    shm_sweep(); /* a mark that nobody needs any more */
+    /* Its own sites may have joined the new hub, and their seals have the same names. */
+    if (!job_has_hub(spec) && shm_is_taken_over(run.job))
+        return err_set(err, ERR_CONFLICT,
+                       "a site on this host follows a hub that has taken this run over; use the "
+                       "folder of that hub. To abandon that hub, end its sites, and run: rm "
+                       "/dev/shm/viaduct-%s-*",
+                       run.job);
+    return spec->registry ? claim_registry(dir, spec, err) : 0;
+}
