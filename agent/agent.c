@@ -311,6 +311,10 @@ static void stop_asked(struct agent *a, enum stop_why why)
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
     if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
         note_completed(a);
+    if (agent_is_visiting() && !a->stopping && why != STOP_DRAINED)
+        note_state(a, why == STOP_FINISHED ? "finished"
+                      : why == STOP_FAILED ? "failed"
+                                           : "stopped");
     if (agent_is_visiting() && !a->stopping)
         note_state(a, why == STOP_DRAINED ? "drained" : "ending");
     a->told_to_stop = true;
@@ -411,6 +415,11 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     }
 }
 
+void agent_link_closed(void *arg, struct link *link, const struct err *why)
+{
+    on_closed(arg, link, why);
+}
+
 static const struct link_ops ops = {on_opened, on_message, on_closed};
 
 static void dial(struct agent *a)
@@ -434,7 +443,7 @@ void agent_tick(void *arg)
         return;
     if (!a->link && superseded(a))
         return;
-    if (!a->link)
+    if (renewal_tend_node(a) && !a->link)
         dial(a);
     uint64_t lost = a->lost_since_ms ? loop_now_ms(a->loop) - a->lost_since_ms : 0;
     if (lost <= (a->orphan || a->drain ? ORPHAN_MS : patience_at_least_ms(LOST_MS)))

@@ -81,6 +81,8 @@ struct agent {
     struct cadence cadence;
     bool scripts_worked; /* since the last heartbeat */
     uint64_t renew_ms;   /* when to ask for new certificates */
+    bool has_node_key;   /* in `identity` */
+    uint64_t warned_ms;  /* of a failure to renew that key's certificates */
     uint64_t lost_since_ms;
     char lost_why[400];
     struct children children;
@@ -119,6 +121,9 @@ void agent_place_rank(struct agent *a, unsigned rank);
 int agent_own_host(const struct agent *a);
 
 /* ---- renewal.c ---- */
+int renewal_open_node(struct agent *a, struct err *err);
+bool renewal_tend_node(struct agent *a); /* whether this agent has a certificate to dial with */
+void agent_link_closed(void *arg, struct link *link, const struct err *why); /* in agent.c */
 bool renewal_is_ours(const struct agent *a);
 void renewal_ask(struct agent *a); /* over an open link */
 void renewal_heard(struct agent *a, const struct msg_renewed *m, struct bytes pems);

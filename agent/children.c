@@ -478,6 +478,7 @@ int children_launch(struct children *c, struct process_id who, const char *const
     tell.site = c->site;
     tell.rank = LAUNCH_NUMBER(who.index);
     tell.incarnation = LAUNCH_NUMBER(who.instance);
+    tell.node_key = node_key_place(c->node_key);
     tell.host_index = LAUNCH_NUMBER(c->hosts > 1 ? (int64_t)c->host : -1);
     tell.host_address = c->host_address[0] ? c->host_address : NULL;
     tell.device = *place.device ? place.device : NULL;

@@ -30,6 +30,7 @@ struct child {
 };
 
 struct children {
+    struct node_key *node_key; /* NULL: this machine has the folder to itself */
     struct loop *loop;
     struct log *log;
     const char *run_dir, *site;

@@ -263,6 +263,7 @@ static int set_up(struct agent *a, struct err *err)
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
     TRY(take_over(a, err));
+    TRY(renewal_open_node(a, err));
     TRY(watch_signals(a, err));
     TRY(watch_parent(a, err));
     TRY(open_spare(a, err)); /* it must not inherit the pipe to the parent */
@@ -358,6 +359,7 @@ int agent_main(int argc, char **argv)
     shm_let_go(&a->shm);
     shm_sweep(); /* the last of the run on this host leaves nothing */
     identity_free(a->identity);
+    node_key_close(a->children.node_key);
     secrets_free(&a->children.masks);
     job_fini(&a->job);
     log_close(&a->log);

@@ -1,6 +1,7 @@
 /* The first agent of a joined site keeps the site's certificates and its copy of the access list.
- * All other processes of the site find the certificates in the folder. */
+ * If several nodes share the folder, each agent also keeps the key of its node. */
 #include "agent/agent_private.h"
+#include "base/routes.h"
 
 #define RETRY_MS 60000
 
@@ -53,4 +54,67 @@ void renewal_keep_list(struct agent *a, struct bytes text)
                                access_write(a->run.path, &list, &err) < 0))
         log_warn(&a->log, "cannot store the access list: %s", err.text);
     access_free(&list);
+}
+
+/* ---- the key of this node ---- */
+static void warn_of_node(struct agent *a, const struct err *why)
+{
+    uint64_t now_ms = loop_now_ms(a->loop);
+    if (a->warned_ms && now_ms - a->warned_ms < RETRY_MS)
+        return;
+    a->warned_ms = now_ms;
+    log_warn(&a->log, "cannot get the certificates of this node: %s", why->text);
+}
+
+/* Until the first answer, that link stands for the agent's own. */
+static void on_node_failed(void *arg, struct link *link, const struct err *why)
+{
+    struct agent *a = arg;
+    if (!a->has_node_key)
+        agent_link_closed(a, link, why);
+    else if (a->joined)
+        warn_of_node(a, why);
+}
+
+int renewal_open_node(struct agent *a, struct err *err)
+{
+    if (agent_is_visiting() && launch_variables_read().mpi_world_spread.set)
+        return node_key_open(
+            &(struct node_key_setup){a->loop, a->run.path, a->site, a->node, on_node_failed, a},
+            &a->children.node_key, err);
+    return 0;
+}
+
+static int tend_node(struct agent *a, struct node_key *k, struct err *err)
+{
+    char address[ADDRESS_LIMIT] = "";
+    struct identity *own = NULL;
+    if (node_key_is_due(k)) {
+        if (!a->link)
+            TRY(routes_next(a, address, err));
+        else if (a->routes.list[0])
+            routes_pick(a->routes.list, a->routes.at, address);
+        TRY(node_key_ask(k, *address ? address : NULL, err));
+    }
+    if (a->has_node_key || !node_key_is_ready(k))
+        return 0;
+    TRY(node_key_load(node_key_place(k), a->run.path, a->site, ROLE_AGENT, &own, err));
+    identity_free(a->identity);
+    a->identity = own;
+    a->has_node_key = true;
+    a->routes.since_ms = loop_now_ms(a->loop); /* this address works */
+    return 0;
+}
+
+bool renewal_tend_node(struct agent *a)
+{
+    struct err err = ERR_INIT;
+    if (!a->children.node_key)
+        return true;
+    if (tend_node(a, a->children.node_key, &err) < 0) {
+        warn_of_node(a, &err);
+        if (!a->link && !a->lost_since_ms)
+            a->lost_since_ms = loop_now_ms(a->loop);
+    }
+    return a->has_node_key;
 }

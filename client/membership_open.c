@@ -61,7 +61,7 @@ static int identify(struct membership *m, struct membership_place place, struct 
     m->hello = hello_from(is->who, is->run.job);
     TRY(rundir_begin(&is->run, name, who, &m->log, err));
     TRY(find_host(is, told.host_index, err));
-    return identity_load_run(is->run.path, site, ROLE_WORKER, &is->identity, err);
+    return node_key_load(told.node_key, is->run.path, site, ROLE_WORKER, &is->identity, err);
 }
 
 int membership_open(struct membership_place place, struct membership **out, struct err *err)

@@ -161,16 +161,29 @@ static int find_target(const struct access *list, const struct job_spec *spec, c
             continue;
         if (spec->sites[s].via == VIA_JOIN)
             return 0;
-        return err_set(err, ERR_USAGE,
-                       "site '%s' is not `via: join`: it shares the run directory, and so the "
-                       "authority's key. Take away its access to that directory instead",
-                       out->name);
+        return err_set(
+            err, ERR_USAGE,
+            "site '%s' is not `via: join`: it shares the run directory, and so the "
+            "authority's key. To shut it out: stop the run, take away its access to that "
+            "directory, remove state/tls, state/tokens and state/next there, and resume "
+            "without the site. All who joined or logged in then need a new token and a "
+            "new --dir",
+            out->name);
     }
     if (!*name || (holder && access_person(name)))
         return 0;
     char what[ACCESS_WHAT_BYTES];
     return err_set(err, ERR_NOT_FOUND, "the run has no %s; see `viaduct access`",
                    access_describe(out, what));
+}
+
+static bool is_last_key_of_site(const struct access *list, const struct access_entry *e)
+{
+    unsigned valid = 0;
+    for (unsigned i = 0; i < list->count; i++)
+        valid += list->entry[i].key[0] && !list->entry[i].revoked &&
+                 strcmp(list->entry[i].name, e->name) == 0;
+    return e->role == ACCESS_SITE && e->key[0] && !e->revoked && valid == 1;
 }
 
 int authority_revoke(const struct rundir *run, const struct job_spec *spec,
@@ -181,6 +194,11 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
     struct access_entry was;
     TRY(access_read(run->path, &list, err));
     int rc = find_target(&list, spec, m->name, m->key, &was, err);
+    /* Else a resume or a takeover would wait for that machine, and make a token for it. */
+    if (rc == 0 && is_last_key_of_site(&list, &was)) {
+        fprintf(out, "%s is the site's only valid key\n", access_describe(&was, what));
+        was.key[0] = '\0';
+    }
     access_free(&list);
     TRY(rc);
     if (was.revoked) {

@@ -184,16 +184,31 @@ static int renew(struct shell *s, struct link *link, const struct msg_renew *m,
     return 0;
 }
 
+/* Only the folder's key vouches, so a node that has lost the folder loses its certificates too. */
+static int sign_node(struct shell *s, struct link *link, struct bytes request, struct pem *out,
+                     struct err *err)
+{
+    char tls[PATH_MAX];
+    struct key_facts key;
+    if (*link_peer_node_key(link) || access_person(link_peer_site(link)))
+        return err_set(err, ERR_DENIED, "only the key of a site's folder can admit a node");
+    snprintf(tls, sizeof tls, "%s/state/tls", s->run.path);
+    return identity_sign_node(tls, s->run.job, link_peer_site(link), link_peer_key(link), request,
+                              out, &key, err);
+}
+
 bool shell_renew(struct shell *s, struct link *link, const struct msg_renew *m,
                  struct bytes request)
 {
     struct err err = ERR_INIT;
-    struct pem pems;
+    struct pem pems = {0};
     const struct msg_renewed reply = {(uint32_t)renew_every_ms()};
-    if (renew(s, link, m, request, &pems, &err) == 0 &&
-        link_send(link, MSG_RENEWED, 0, &reply, &(struct bytes){pems.text, pems.size}, 1, &err) ==
-            0)
-        return true;
+    bool for_node = link_peer(link)->features & FEATURE_NODE_KEY;
+    int rc = for_node ? sign_node(s, link, request, &pems, &err)
+                      : renew(s, link, m, request, &pems, &err);
+    if (rc == 0 && link_send(link, MSG_RENEWED, 0, &reply, &(struct bytes){pems.text, pems.size}, 1,
+                             &err) == 0)
+        return !for_node;
     shell_deny(s, link, &err);
     return false;
 }

@@ -10,6 +10,11 @@ void shell_audit_join(struct shell *s, const struct member *me)
     const struct job_spec *spec = &s->job.spec;
     const struct job_site *site = &spec->sites[me->who.site];
     struct audit_entry e = {.who = who, .site = site->name, .text = text, .once = true};
+    if (*link_peer_node_key(me->link)) {
+        shell_who(s, me->who, text);
+        log_info(&s->log, "%s has the node key %s, admitted by key %s", text,
+                 link_peer_node_key(me->link), link_peer_key(me->link));
+    }
     if (me->who.index != 0) /* one entry per site: each waits for the disk */
         return;
     snprintf(who, sizeof who, "site %s", site->name);

@@ -49,6 +49,7 @@ struct launch_variables {
     const char *device;              /* where a rank computes: "cpu", "cuda:N" */
     const char *nic;                 /* the RDMA device that is nearest to its GPU: "mlx5_1" */
     const char *shm_dir;             /* in place of /dev/shm */
+    const char *node_key;            /* for node_key_load */
     const char *agent_socket;        /* its end means that the agent is gone */
     struct launch_number parent_fd;  /* its end means that `viaduct run` is gone */
     struct launch_number visiting;   /* 1: the run lives elsewhere */

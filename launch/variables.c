@@ -28,6 +28,7 @@ const struct launch_variable launch_variable_table[] = {
     TEXT(device, "VIADUCT_DEVICE"),
     TEXT(nic, "VIADUCT_NIC"),
     TEXT(shm_dir, "VIADUCT_SHM_DIR"),
+    TEXT(node_key, "VIADUCT_NODE_FILES"),
     TEXT(agent_socket, "VIADUCT_AGENT_SOCKET"),
     NUMBER(parent_fd, "VIADUCT_PARENT_FD"),
     NUMBER(visiting, "VIADUCT_VISITING"),

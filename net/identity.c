@@ -23,7 +23,7 @@
 #define DAY 86400L
 #define CA_DAYS 7300
 #define CERT_DAYS 7
-/* Of tokens and of Prometheus, which cannot renew theirs. */
+/* Of a site's token, which may wait in a queue, and of Prometheus. Neither can renew. */
 #define COPIED_DAYS 730
 #define NAME_MAX_BYTES 128
 #define LOCK_MS 10000
@@ -47,7 +47,8 @@ static int ssl_err(struct err *err, const char *what, const char *path)
 static int path_of(char out[PATH_MAX], const char *dir, const char *name, const char *suffix,
                    struct err *err)
 {
-    return snprintf(out, PATH_MAX, "%s/%s%s", dir, name, suffix) < PATH_MAX
+    const char *slash = *dir && dir[strlen(dir) - 1] == IDENTITY_PREFIX_END ? "" : "/";
+    return snprintf(out, PATH_MAX, "%s%s%s%s", dir, slash, name, suffix) < PATH_MAX
                ? 0
                : err_set(err, ERR_USAGE, "the path %s is too long", dir);
 }
@@ -58,7 +59,7 @@ static int path_of(char out[PATH_MAX], const char *dir, const char *name, const 
 static int lock_dir(const char *dir, int how)
 {
     char path[PATH_MAX];
-    if (snprintf(path, sizeof path, "%s/lock", dir) >= (int)sizeof path)
+    if (path_of(path, dir, "lock", "", &(struct err)ERR_INIT) < 0)
         return -1;
     int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     for (uint64_t until = clock_now_ms() + LOCK_MS; fd >= 0 && flock(fd, how | LOCK_NB) != 0 &&
@@ -160,7 +161,7 @@ static int pair_write(const struct pair *p, const char *cert_path, const char *k
 /* ---- certificates ---- */
 /* ca NULL: signs itself; key NULL: a new one */
 struct request {
-    const char *common_name, *names;
+    const char *common_name, *names, *folder_key;
     const char *const (*extensions)[2];
     long life_s;
     const struct pair *ca;
@@ -198,6 +199,9 @@ static bool name_cert(X509 *cert, const struct request *r)
     X509 *issuer = r->ca ? r->ca->cert : cert;
     if (!X509_NAME_add_entry_by_txt(subject, "CN", MBSTRING_UTF8,
                                     (const unsigned char *)r->common_name, -1, -1, 0))
+        return false;
+    if (r->folder_key && !X509_NAME_add_entry_by_txt(subject, "OU", MBSTRING_UTF8,
+                                                     (const uint8_t *)r->folder_key, -1, -1, 0))
         return false;
     if (!X509_set_issuer_name(cert, X509_get_subject_name(issuer)))
         return false;
@@ -404,7 +408,8 @@ static int issue_role(const char *dir, const char *job, const char *site, enum r
     r.common_name = common_name;
     r.names = uri;
     r.extensions = leaf_extensions;
-    r.life_s = role == ROLE_JOIN || role == ROLE_VIEWER ? COPIED_DAYS * DAY : identity_life_s();
+    bool lasts = role == ROLE_VIEWER || (role == ROLE_JOIN && !access_person(site));
+    r.life_s = lasts ? COPIED_DAYS * DAY : identity_life_s();
     return issue(dir, &f, &r, err);
 }
 
@@ -487,6 +492,13 @@ static EVP_PKEY *requested_key(const void *request, size_t size)
 int identity_sign(const char *dir, const char *job, const char *name, struct bytes request,
                   struct pem *out, struct key_facts *facts, struct err *err)
 {
+    return identity_sign_node(dir, job, name, NULL, request, out, facts, err);
+}
+
+int identity_sign_node(const char *dir, const char *job, const char *name, const char *folder_key,
+                       struct bytes request, struct pem *out, struct key_facts *facts,
+                       struct err *err)
+{
     EVP_PKEY *key = requested_key(request.data, request.size);
     if (!key)
         return err_set(err, ERR_DENIED,
@@ -495,7 +507,8 @@ int identity_sign(const char *dir, const char *job, const char *name, struct byt
     int rc = 0;
     for (const enum role *role = roles_of(name); *role && rc == 0; role++) {
         struct pair p = {0};
-        rc = issue_role(dir, job, name, *role, (struct request){.key = key, .made = &p}, err);
+        const struct request r = {.key = key, .made = &p, .folder_key = folder_key};
+        rc = issue_role(dir, job, name, *role, r, err);
         if (rc == 0 && !(b && PEM_write_bio_X509(b, p.cert)))
             rc = ssl_err(err, "cannot encode the certificate of", name);
         *facts = tls_key_of(p.cert);

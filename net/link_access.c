@@ -21,7 +21,7 @@ bool link_peer_has_expired(const struct link *link)
 int link_check_expiry(const struct link *link, struct err *err)
 {
     unsigned role = link->peer.who.role;
-    bool renews = link->hello.who.role == ROLE_COORDINATOR &&
+    bool renews = link->hello.who.role == ROLE_COORDINATOR && !link->peer_key.of_node[0] &&
                   link->peer.features & FEATURE_ACCESS && (role == ROLE_AGENT || role == ROLE_CLI);
     if (!link->accepted || renews || !link_peer_has_expired(link))
         return 0;
@@ -37,6 +37,11 @@ int link_check_expiry(const struct link *link, struct err *err)
 const char *link_peer_key(const struct link *link)
 {
     return link->peer_key.id;
+}
+
+const char *link_peer_node_key(const struct link *link)
+{
+    return link->peer_key.of_node;
 }
 
 /* What is queued for a revoked peer is dropped. The peer learns the cause when it dials again. */

@@ -554,6 +554,8 @@ enum feature {
     FEATURE_PULSE = 512,
     /* Of a coordinator: it signs requests. Of others: the first message is MSG_RENEW. */
     FEATURE_ACCESS = 65536,
+    /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
+    FEATURE_NODE_KEY = 1048576,
     FEATURE_MIRROR = 1024
 };
 /* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */

@@ -77,7 +77,8 @@ int identity_issue_web(const char *dir, const char *host, struct err *err);
 long identity_life_s(void); /* of a new certificate */
 bool identity_is_due(int64_t until_s, long life_s);
 struct key_facts {
-    char id[ACCESS_KEY_BYTES];
+    /* id: what the access list judges. For the key of a node, that is the key of its folder. */
+    char id[ACCESS_KEY_BYTES], of_node[ACCESS_KEY_BYTES];
     int64_t until_s; /* Unix time at which its certificate expires */
 };
 /* zeros: there is no such certificate */
@@ -85,6 +86,7 @@ struct key_facts identity_facts(const char *dir, const char *name, enum role rol
 /* A joined machine or a person has one key, DIR/own.key, for all its certificates. It sends a
  * signing request, the authority signs, and it installs the answer. */
 #define IDENTITY_OWN_KEY "own.key"
+#define IDENTITY_PREFIX_END '+' /* a `dir` that ends so is the beginning of file names */
 #define IDENTITY_REQUEST_MAX 1024
 struct pem {
     char text[8192];
@@ -93,6 +95,10 @@ struct pem {
 int identity_request(const char *dir, struct pem *out, struct err *err); /* makes a missing key */
 int identity_sign(const char *dir, const char *job, const char *name, struct bytes request,
                   struct pem *out, struct key_facts *facts, struct err *err);
+/* For the key of a node, which folder_key vouches for. */
+int identity_sign_node(const char *dir, const char *job, const char *name, const char *folder_key,
+                       struct bytes request, struct pem *out, struct key_facts *facts,
+                       struct err *err);
 int identity_install(const char *dir, const char *name, struct bytes pems, struct err *err);
 /* Loaded certificate, key and CA. Each new connection uses the newest certificate in the file. */
 struct identity;
@@ -184,12 +190,36 @@ void link_own_host(const struct link *link, char *out, size_t size);
 /* The name of the site in the certificate of the other end, accepted already; "" on a link without
  * TLS. HELLO's site index is the peer's word only. */
 const char *link_peer_site(const struct link *link);
-const char *link_peer_key(const struct link *link); /* its ID; "" without TLS */
+const char *link_peer_key(const struct link *link);      /* its ID; "" without TLS */
+const char *link_peer_node_key(const struct link *link); /* "": it has no key of a node */
 /* Only a coordinator opens such a link, and only for a renewal (FEATURE_ACCESS). */
 bool link_peer_has_expired(const struct link *link);
 /* Takes the list. Links and HTTP servers of the loop refuse what it revokes, and open links end. */
 void loop_set_access(struct loop *l, struct access *list);
 struct access *loop_access(struct loop *l);
+
+/* ---- the own key of a node that shares the folder of a joined site ----
+ * NULL stands for a machine that needs none, except in node_key_ask. */
+struct node_key;
+struct node_key_setup {
+    struct loop *loop;
+    const char *dir, *site;
+    unsigned node;
+    void (*failed)(void *arg, struct link *link, const struct err *why); /* it stays due */
+    void *arg;
+};
+int node_key_open(const struct node_key_setup *setup, struct node_key **out, struct err *err);
+void node_key_close(struct node_key *k);        /* after loop_free */
+void node_key_remove(const struct node_key *k); /* its files */
+bool node_key_is_due(struct node_key *k);       /* call it often, and then node_key_ask */
+/* address NULL: the coordinator that the folder names */
+int node_key_ask(struct node_key *k, const char *address, struct err *err);
+bool node_key_is_ready(const struct node_key *k); /* processes may start */
+void node_key_outdate(struct node_key *k);        /* not ready until the next answer */
+/* For node_key_load. "": the folder's key serves, as with a coordinator of an earlier release. */
+const char *node_key_place(const struct node_key *k);
+int node_key_load(const char *place, const char *run_dir, const char *site, enum role role,
+                  struct identity **out, struct err *err);
 
 /* ---- RDMA inside a site ----
  * Later TLS links of this loop move to InfiniBand or RoCE if the peer has called this too, its

@@ -109,6 +109,12 @@ struct key_facts tls_key_of(const X509 *cert)
         ASN1_TIME_to_tm(X509_get0_notAfter(cert), &until)) {
         hex_of(digest, sizeof facts.id / 2, facts.id);
         facts.until_s = timegm(&until);
+        char folder_key[sizeof facts.id] = "";
+        if (X509_NAME_get_text_by_NID(X509_get_subject_name(cert), NID_organizationalUnitName,
+                                      folder_key, sizeof folder_key) > 0) {
+            memcpy(facts.of_node, facts.id, sizeof facts.id);
+            memcpy(facts.id, folder_key, sizeof facts.id);
+        }
     }
     return facts;
 }

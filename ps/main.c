@@ -475,7 +475,8 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
     p->hello =
         hello_from((struct process_id){ROLE_PS, site_index, p->slot, p->instance}, p->run.job);
     p->hello.features = FEATURE_WARM;
-    TRY(identity_load_run(p->run.path, p->site, ROLE_PS, &p->identity, err));
+    TRY(node_key_load(launch_variables_read().node_key, p->run.path, p->site, ROLE_PS, &p->identity,
+                      err));
     snprintf(path, sizeof path, "unix:%s/ps-%u-%u", p->run.sockets, p->slot, p->instance);
     TRY(net_listen(p->loop, path, p->identity, &p->hello, &guest_ops, p, &p->listen_unix, err));
     TRY(listen_outside(p, site_index, err));

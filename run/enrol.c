@@ -463,14 +463,21 @@ static int keep_promise(const struct joining *j, struct err *err)
     return p.leader ? promise_write(j->dir, &p, err) : 0;
 }
 
-/* The machine has the same key in the recovery run, whose folder lies in the first. */
-static int take_first_key(const struct joining *j, struct err *err)
+/* The machine has the same key in a recovery run and at a new hub, so revocations carry over.
+ * first: its folder of certificates, from j->dir. */
+static int take_first_key(const struct joining *j, const char *first, struct err *err)
 {
     char path[PATH_MAX + 64];
     void *key = NULL;
     size_t size = 0;
-    snprintf(path, sizeof path, "%s/../state/tls/" IDENTITY_OWN_KEY, j->dir);
-    if (access(path, F_OK) < 0)
+    struct identity *own = NULL;
+    snprintf(path, sizeof path, "%s/state/tls", j->dir);
+    TRY(fs_mkdirs(&fs_real, path, err));
+    snprintf(path, sizeof path, "%s/%s", j->dir, first);
+    bool works = identity_load(path, j->site, ROLE_AGENT, &own, &(struct err)ERR_INIT) == 0;
+    identity_free(own);
+    snprintf(path, sizeof path, "%s/%s/" IDENTITY_OWN_KEY, j->dir, first);
+    if (!works || access(path, F_OK) < 0)
         return 0;
     TRY(fs_read_file(&fs_real, path, sizeof(struct pem), &key, &size, err));
     snprintf(path, sizeof path, "%s/state/tls/" IDENTITY_OWN_KEY, j->dir);
@@ -491,8 +498,8 @@ static int fill_folder(struct joining *j, struct err *err)
         bool renews = j->q->managed || (has_token && (rundirs_has_hub(j->dir) || needs_token(j)));
         return renews && !j->q->has_old_token ? renew(j, err) : 0;
     }
-    if (j->second)
-        TRY(take_first_key(j, err));
+    if (j->second || j->keeps_spec)
+        TRY(take_first_key(j, j->second ? "../state/tls" : "../tls", err));
     if (enrol(j, j->q->token, err) < 0) {
         unmake_folders(j);
         return err->code;

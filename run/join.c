@@ -33,7 +33,8 @@
 #define QUICK_MAX 5
 
 /* The agent writes such a file when it is accepted, drained, or told to end for another cause. */
-static const char *const notes[] = {"accepted", "drained", "ending"};
+static const char *const notes[] = {"accepted", "drained", "ending",
+                                    "finished", "stopped", "failed"};
 
 static void note_path(const struct joining *j, const char *note, char out[PATH_MAX + 160])
 {
@@ -481,6 +482,25 @@ static int settle_in(struct joining *j, struct err *err)
     return joining_open_slurm(j, err);
 }
 
+static const char *cause_of_end(const struct joining *j)
+{
+    if (agent_is(j, "finished"))
+        return "has finished: the training is complete";
+    if (agent_is(j, "stopped"))
+        return "has ended, because the run was stopped";
+    if (agent_is(j, "failed"))
+        return "has ended, because the run or this site has failed";
+    if (agent_is(j, "drained") && is_leaving(j))
+        return "has left the run gracefully, as this machine asked";
+    if (agent_is(j, "drained"))
+        return j->nodes ? "has left the run, because it was drained or another of its nodes left"
+                        : "has left the run, because it was drained";
+    if (j->code == err_exit_code(ERR_DENIED))
+        return "has ended, because the coordinator refused it";
+    return agent_is(j, "accepted") ? "was interrupted before the coordinator confirmed its leave"
+                                   : "was interrupted while it waited to join";
+}
+
 /* What a person is told at the end, and the exit code. */
 static int tell_end(const struct joining *j)
 {
@@ -490,8 +510,11 @@ static int tell_end(const struct joining *j)
     bool script_failed = script_ends_tell(j->dir, true, stderr);
     rundirs_resume_command(j->node_dir, command, sizeof command);
     bool again = j->wishes.first_ms && !j->slurm;
-    fprintf(stderr, "site %s has left the run%s%s\n", j->site, again ? "; rejoin with: " : "",
-            again ? command : "");
+    bool may_rejoin = !j->slurm && !agent_is(j, "finished") && (again || !j->q->managed);
+    const char *how =
+        agent_is(j, "stopped") ? "; after a resume, rejoin with: " : "; rejoin with: ";
+    fprintf(stderr, "site %s %s%s%s\n", j->site, cause_of_end(j), may_rejoin ? how : "",
+            may_rejoin ? command : "");
     if (again && j->q->managed && !agent_is(j, "ending"))
         return 128 + newest_signal;
     return script_failed ? err_exit_code(ERR_JOB) : 0;

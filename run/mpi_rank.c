@@ -11,6 +11,7 @@
 
 #include "agent/agent.h"
 #include "base/base.h"
+#include "net/net.h"
 #include "run/mpi_hosts.h"
 #include "run/rundirs.h"
 #include "launch/launch.h"
@@ -144,6 +145,7 @@ static int launch_worker(struct life *l, struct err *err)
     /* Out of mpirun's process group: what it signals is for us to judge. */
     struct launch what = {
         .tell = {.transport = "mpi",
+                 .node_key = node_key_place(r->key),
                  .visiting = LAUNCH_NUMBER(r->visiting ? 1 : -1),
                  .host_index = LAUNCH_NUMBER(r->spread ? (int64_t)r->place.host_index : -1),
                  .host_address = r->spread ? r->place.address : NULL},
@@ -224,6 +226,7 @@ static void look_for_next_start(struct life *l)
         return;
     bool cleans = l->worker && script_cleans_up(script_of(r, r->rank));
     l->next = wanted;
+    node_key_outdate(r->key); /* a takeover may be the cause */
     l->until_ms = 0;
     l->dismiss_ms = clock_now_ms() + (cleans ? script_clean_up_ms(l->worker, r->grace_s) : 0);
 }
@@ -232,6 +235,7 @@ static void look_for_next_start(struct life *l)
 static int follow_agent(struct life *l, struct err *err)
 {
     struct mpi_rank *r = l->r;
+    TRY(mpi_key_tend(r, err));
     if (!r->restarts || l->leaving || l->supervisor_code >= 0)
         return 0;
     if (clock_now_ms() >= l->look_ms)
@@ -250,7 +254,7 @@ static int follow_agent(struct life *l, struct err *err)
         r->incarnation = l->next - 1;
         say_ended(r);
     }
-    if (scripts_run(r, false))
+    if (scripts_run(r, false) || !node_key_is_ready(r->key))
         return 0;
     end_offspring(r, LEFTOVER_MS);
     r->incarnation = l->next;

@@ -8,6 +8,7 @@
 #include <stdint.h>
 #include <sys/types.h>
 
+#include "base/err.h"
 #include "run/mpi_addresses.h"
 
 struct mpi_rank {
@@ -24,6 +25,11 @@ struct mpi_rank {
     bool spread; /* over several hosts */
     struct mpi_place place;
     bool saves; /* the last step outlives the ranks */
+    /* of a job on several hosts that joins: the key of this host (mpi_key.c) */
+    struct loop *loop;
+    struct node_key *key;
+    uint64_t keyless_since_ms;
+    struct err key_failure;
 };
 
 /* From here on this process takes signals when it likes, and is told to end when mpirun is gone,
@@ -40,5 +46,9 @@ void mpi_rank_say_over(const struct mpi_rank *r, int code);
 int mpi_rank_run(struct mpi_rank *r);
 /* Whether the agent wants workers of this MPI job, and which start. */
 bool mpi_rank_is_invited(const struct mpi_rank *r, unsigned *incarnation);
+
+/* Call it often, once r->place is known. A worker may start if node_key_is_ready(r->key). */
+int mpi_key_tend(struct mpi_rank *r, struct err *err);
+void mpi_key_close(struct mpi_rank *r);
 
 #endif

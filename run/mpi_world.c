@@ -15,6 +15,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "net/net.h"
 #include "run/join.h"
 #include "run/mpi_hosts.h"
 #include "run/mpi_rank.h"
@@ -234,8 +235,13 @@ static int wait_for_gang(const struct world *w, struct mpi_rank *r, int *code, s
         if (mpi_rank_is_over(r, code))
             return 0;
         TRY(mpi_hosts_answer(&roll, r->rank, &answered, err));
-        if (mpi_rank_is_invited(r, &r->incarnation))
-            return r->spread ? mpi_hosts_place(&roll, r->rank, &r->place, err) : 0;
+        if (mpi_rank_is_invited(r, &r->incarnation)) {
+            if (r->spread && !r->key)
+                TRY(mpi_hosts_place(&roll, r->rank, &r->place, err));
+            TRY(mpi_key_tend(r, err));
+            if (node_key_is_ready(r->key))
+                return 0;
+        }
         if (w->supervisor > 0 && process_look(w->supervisor, &end) != PROCESS_RUNS) {
             *code = process_exit_code(end); /* it said why */
             mpi_rank_say_over(r, *code);
@@ -293,10 +299,12 @@ static int take_part(struct world *w, bool completed, int *code, struct err *err
         mpi_rank_clear(&r);
         TRY(start_supervisor(w, err));
     }
-    TRY(wait_for_gang(w, &r, code, err));
+    int rc = wait_for_gang(w, &r, code, err);
     r.supervisor = w->supervisor;
-    if (*code < 0)
+    if (rc == 0 && *code < 0)
         *code = mpi_rank_run(&r);
+    mpi_key_close(&r);
+    TRY(rc);
     clean_host(w, *code);
     return 0;
 }

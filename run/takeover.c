@@ -193,12 +193,35 @@ static int choose_terms(struct taking *t, struct err *err)
     return 0;
 }
 
-/* Keys end with their authority, but a revoked site gets no token, and nobody waits for it. */
+/* The valid keys too: the hub would not wait for a site that has only revoked ones. */
+static int inherit_keys(const struct taking *t, const struct access_entry *holder, struct err *err)
+{
+    char what[ACCESS_WHAT_BYTES];
+    struct access list;
+    TRY(access_read(t->site_dir.path, &list, err));
+    bool is_readmitted = !holder->revoked && access_is_out(&list, holder->name);
+    int rc = 0;
+    for (unsigned i = 0; i < list.count && rc == 0 && !is_readmitted; i++) {
+        const struct access_entry *e = &list.entry[i];
+        if (!e->key[0] || strcmp(e->name, holder->name) != 0)
+            continue;
+        rc = access_store(t->run, *e, err);
+        if (rc == 0 && e->revoked && !holder->revoked)
+            fprintf(stderr, "%s stays revoked; do not give that machine the site's new token\n",
+                    access_describe(e, what));
+    }
+    access_free(&list);
+    return rc;
+}
+
+/* A revoked site gets no token, and nobody waits for it. */
 static int inherit_revocations(struct taking *t, struct err *err)
 {
     for (unsigned i = 0; i < t->hub.spec.site_count; i++) {
         struct access_entry holder;
         TRY(access_holder(t->site_dir.path, t->hub.spec.sites[i].name, &holder, err));
+        if (t->terms.needed >> i & 1)
+            TRY(inherit_keys(t, &holder, err));
         if (!holder.revoked || !(t->terms.needed >> i & 1))
             continue;
         TRY(access_store(t->run, holder, err));

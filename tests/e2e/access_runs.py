@@ -3,6 +3,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import shutil
 import signal
 import ssl
@@ -50,8 +51,14 @@ def sign_again(certificate, authority, days):
     certificate.write_text(new.stdout)
 
 
+def node_keys(run):
+    """The newest key that the coordinator has seen in the handshake of each process."""
+    return dict(re.findall(r'"([^"]+) has the node key (\w+)',
+                           (run / "log/coordinator.jsonl").read_text()))
+
+
 class Run:
-    def __init__(self, folder, gateway=False, steps=100000, **variables):
+    def __init__(self, folder, gateway=False, steps=100000, edge=None, **variables):
         self.folder, self.dir = folder, folder / "run"
         port, self.metrics_port = harness.free_ports(2)
         address = f"127.0.0.1:{port}"
@@ -61,7 +68,7 @@ class Run:
             train={"steps": steps, "batch": 16, "lanes": 4, "seed": 7, "deterministic": True,
                    "optimizer": {"name": "sgd", "lr": 0.02}},
             sites=[{"name": "home", "ps_shards": 1, **({"door": address} if gateway else {})},
-                   {"name": "edge", "via": "join", "ps_shards": 1},
+                   {"name": "edge", "via": "join", "ps_shards": 1, **(edge or {})},
                    {"name": "other", "via": "join"}],
             coordinator={**way, "metrics": f"0.0.0.0:{self.metrics_port}"})
         # No deadline may do the work of a revocation.

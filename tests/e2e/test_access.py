@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 
+import access_runs
 import harness
 import pytest
 from access_runs import (
@@ -169,6 +170,7 @@ def test_one_key_is_revoked_alone(workspace):
     left = harness.viaduct("stop", workspace / "first")
     assert (left.returncode, first.wait(harness.TIMEOUT_S)) == (0, 0)
     assert "only that site leaves" in left.stderr
+    assert "left the run gracefully, as this machine asked" in first.stderr.read()
     second = run.join("edge", "second")
     run.call("revoke", "--key", run.keys("edge")[0][:8])
     ends_as_revoked(run.start_join("edge", "first"))
@@ -184,6 +186,7 @@ def test_one_key_is_revoked_alone(workspace):
     ends_as_revoked(readers[0])
     assert harness.viaduct("drain", desk, "--site", "edge").returncode == 0
     assert second.wait(harness.TIMEOUT_S) == 0
+    assert "because it was drained; rejoin with" in second.stderr.read()
     run.call("grant", "--user", "oncall", "--role", "viewer")
     assert harness.viaduct("stop", desk).returncode == 5
 
@@ -219,6 +222,44 @@ def test_certificates_renew_during_a_run_and_after_a_pause(workspace):
     run.wait_for(lambda: len(run.links_to("edge", "coordinator")) >= 3)
     run.join("other", new_token=False)
     assert (members(), run.keys("edge") + run.keys("other")) == (before, keys)
+
+
+def test_no_earlier_token_works_after_a_site_is_admitted_again(workspace):
+    run = Run(workspace)
+    edge = run.join("edge")
+    used = shutil.copy(workspace / "edge.token", workspace / "used")
+    unused = shutil.copy(run.token("edge"), workspace / "unused")
+    run.call("revoke", "--key", *run.keys("edge"))
+    ends_as_revoked(edge)
+    run.call("stop")
+    run.resume()
+    assert not list(run.dir.glob("state/tokens/edge.*"))
+    run.token("edge")
+    for token in (used, unused):
+        result = harness.viaduct("join", "--token", token, "--dir", workspace / "again")
+        assert (result.returncode, "not the newest" in result.stderr) == (5, True), result.stderr
+    assert not run.keys("edge")
+
+    run.call("grant", "--user", "guest", "--role", "viewer")
+    for name, days, expires in (("user.guest", 6, 0), ("user.guest", 8, 1), ("edge", 365, 0)):
+        assert access_runs.openssl("x509", "-in", run.dir / f"state/tls/join-{name}.pem",
+                                   "-checkend", days * 86400).returncode == expires
+
+
+def test_a_new_authority_shuts_a_permanent_site_out(workspace):
+    run = Run(workspace)
+    guest = run.login("guest", "viewer")
+    refused = harness.viaduct("revoke", run.dir, "--site", "home").stderr
+    assert "remove state/tls, state/tokens and state/next" in refused
+    run.call("stop")
+    run.process.wait(harness.TIMEOUT_S)
+    old = (run.dir / "state/tls").rename(workspace / "old")
+    shutil.rmtree(run.dir / "state/tokens")
+    run.start("--resume", "sites.0.name=trusted")
+    assert harness.viaduct("status", guest).returncode == 5
+    assert not reads_metrics(run.scraper(old / "viewer-scraper.pem", old / "viewer-scraper.key"))
+    assert harness.viaduct("status", run.login("guest", "viewer", "anew")).returncode == 0
+    run.join("edge")
 
 
 def test_mistakes_are_refused_and_change_nothing(workspace):

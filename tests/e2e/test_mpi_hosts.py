@@ -6,6 +6,7 @@ from pathlib import Path
 
 import harness
 import pytest
+from access_runs import node_keys
 from loop.test_own_launchers import Job, places
 from mpi_hosts import hosts_in
 
@@ -95,6 +96,8 @@ def test_a_job_of_two_hosts_joins_with_its_own_server(hosts, workspace):
                          run / "state/tokens/edge.token", "--dir", workspace / "edge")
     log = workspace / "edge/log/worker-edge-1.jsonl"
     hosts.wait_for(lambda: log.exists() and "2 ranks sum over mpi, lanes" in log.read_text())
+    keys = node_keys(run)
+    assert keys["agent edge/0"] == keys["worker edge/0"] != keys["worker edge/1"]
     harness.hurry(run, SLOW)
     hosts.ends(home)
     hosts.ends(world)

@@ -4,7 +4,7 @@ import shutil
 
 import harness
 import pytest
-from access_runs import has_expired
+from access_runs import has_expired, node_keys
 from cloud.node_rig import kill_node, start_node
 from second_runs import Pruned
 from takeover_runs import Lost
@@ -12,7 +12,8 @@ from test_own_launchers import Job
 
 
 @pytest.mark.usefixtures("forked")
-def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkeypatch):
+@pytest.mark.parametrize("by_key", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkeypatch, by_key):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     job = Lost(workspace, holds=(4, 8))
     run = job.run()
@@ -23,7 +24,10 @@ def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkey
     login = harness.viaduct("grant", job.dir, "--user", "admin", "--role", "owner").stdout.strip()
     admin = workspace / "admin"
     assert harness.viaduct("login", "--token", login, "--dir", admin).returncode == 0
-    assert harness.viaduct("revoke", admin, "--site", "cluster").returncode == 0
+    entries = json.loads(harness.viaduct("access", admin, "--json").stdout)["access"]
+    key, = (entry["key"] for entry in entries if entry["name"] == "cluster")
+    target = ("--key", key) if by_key else ("--site", "cluster")
+    assert harness.viaduct("revoke", admin, *target).returncode == 0
     assert cluster.wait(harness.TIMEOUT_S) == 5
     job.release(4)
     job.at(8, "cloud")
@@ -38,6 +42,7 @@ def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkey
     job.release(8)
     for process in (hub, cloud):
         job.ends(process)
+    assert "site cloud has finished: the training is complete\n" in job.output.read_text()
     job.check_result()
 
 
@@ -99,3 +104,44 @@ def test_a_machine_has_one_key_for_both_runs_of_a_recovery(workspace):
     job.ends(run)
     assert harness.report(job.second)["status"] == "completed"
     assert f"{entry['key']} site revoked" in (job.dir / "state/access").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("forked")
+def test_a_takeover_inherits_a_revoked_key_and_admits_the_nodes_again(workspace):
+    job = Lost(workspace, holds=(4, 8))
+    spec = json.loads(job.spec.read_text())
+    spec["sites"][2] |= {"nodes": 2, "ranks": 2}
+    job.spec.write_text(json.dumps(spec))
+
+    def listed():
+        entries = json.loads(harness.viaduct("access", job.dir, "--json").stdout)["access"]
+        return {each["key"]: each["state"] for each in entries
+                if each["name"] == "cluster" and each["key"]}
+
+    run = job.run()
+    job.ends(job.join("cluster", "worker.program=missing.py", folder="gone"), code=2)
+    gone, = listed()
+    assert harness.viaduct("token", job.dir, "--site", "cluster").returncode == 0
+    sites = [job.join("cluster"), *(job.join("cloud", "--node", node) for node in (0, 1))]
+    job.at(4, "cluster")
+    job.at(4, "cloud")
+    assert harness.viaduct("revoke", job.dir, "--key", gone).returncode == 0
+    job.wait_for((workspace / "cloud/state/access").exists)
+    before = listed()
+    assert sorted(before.values()) == ["revoked", "valid"]
+
+    job.lose_hub(run)
+    hub = job.take_over("cloud")
+    job.wait_for(lambda: job.is_accepted("cloud"))
+    assert f"key {gone} of site cluster stays revoked" in job.output.read_text()
+    job.ends(job.join("cluster"))
+    job.release(4)
+    job.at(8, "cluster")
+    job.at(8, "cloud")
+    assert listed() == before
+    assert len({node_keys(job.dir)[f"worker cloud/{rank}"] for rank in (0, 1)}) == 2
+    job.release(8)
+    for process in (hub, *sites):
+        job.ends(process)
+    job.check_result()
