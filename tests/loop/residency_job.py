@@ -40,6 +40,16 @@ def hold(gates, step, site):
         time.sleep(0.02)
 
 
+def hold_export(gates):
+    """Before its process ends, when it has done all its work."""
+    def end(code, really=os._exit):
+        hold(gates, "written", "export")
+        really(code)
+
+    if os.environ.get("VIADUCT_PHASE") == "export":
+        os._exit = end
+
+
 def main(folder, steps, words):
     def read(name, _seed=None):
         rows = json.loads((folder / f"{run.site}-data/{name}.json").read_text())
@@ -49,6 +59,11 @@ def main(folder, steps, words):
         path = gates / f"{word}-{step}-{run.site}"
         return path.exists() and not path.unlink()
 
+    def metric(losses, _batch):
+        hold(gates, "judging", "export")
+        return -losses
+
+    hold_export(folder / "gates")
     dist.init_process_group("gloo")
     gates, model, kept = folder / "gates", Model(), {"last": None}
     wrapped = torch.nn.parallel.DistributedDataParallel(model) if "ddp" in words else model
@@ -65,7 +80,7 @@ def main(folder, steps, words):
         batches = iter(run.sources(openers, BATCH, num_workers=int("worker" in words)))
     if "eval" in words:
         run.export(eval=read("patients") if run.may_read("patients") else [
-            sample(i, f"{i:32}") for i in range(16)], metric=lambda losses, _: -losses)
+            sample(i, f"{i:32}") for i in range(16)], metric=metric)
     for step in run.steps(steps):
         batch = sample(0, 32 * " ") if "unused" in words else next(batches)
         hold(gates, step, run.site)

@@ -13,12 +13,14 @@ from test_own_launchers import Job
 
 SCRIPT = Path(__file__).with_name("residency_job.py")
 PIECE_BYTES = 16 << 20
+IN_EXPORT = ("judging", "written")      # where its script can hold
 
 
 class Sites(Job):
     """The first site runs the coordinator, and the others join it. Each patient has the mark."""
 
-    def __init__(self, folder, ranks, steps, *words, holds=(), patients=(), web=(), **top):
+    def __init__(self, folder, ranks, steps, *words, holds=(), patients=(), web=(), script=SCRIPT,
+                 **top):
         self.first = next(iter(ranks))
         self.mark = "patient" + secrets.token_hex(10)
         self.rows = {"patients": [[i, f"{self.mark}{i:5}"] for i in range(ROWS)],
@@ -34,7 +36,7 @@ class Sites(Job):
         sites = [{"name": name, "ranks": count, **(door if name == self.first else {"via": "join"})}
                  for name, count in ranks.items()]
         super().__init__(folder, sites, holds, **{
-            "worker": {"program": str(SCRIPT), "args": [str(folder), steps, *words]},
+            "worker": {"program": str(script), "args": [str(folder), steps, *words]},
             "data": {"sources": sources}, "coordinator": {"door": self.first}, **top})
 
     def home_of(self, site):
@@ -95,9 +97,20 @@ class Sites(Job):
     def marked_at(self, site):
         return self.marked_files(self.home_of(site), self.folder / f"{site}.terminal")
 
+    def offer_patients(self):
+        """From here on, only the residency keeps a new process of the cloud from them."""
+        (self.folder / "cloud-data/patients.json").write_text(json.dumps(self.rows["patients"]))
+
     def shared_memory(self):
         job = (self.dir / "state/job").read_text().strip()
         return list(Path("/dev/shm").glob(f"viaduct-{job}-*"))
+
+    def marked_processes(self, pid, but):
+        """Of a family in which some may be ending. The search then begins again."""
+        def search():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                return [[each for each in family(pid) if each != but and self.is_in_memory(each)]]
+        return self.wait_for(search)[0]
 
     def is_in_memory(self, pid):
         """Of a process that this test has started: all that it can write, and has touched."""
@@ -113,7 +126,8 @@ class Sites(Job):
                         read_bytes += len(data)
                         if data != bytes(len(data)) and self._has_mark(data):
                             return True
-        assert read_bytes
+        if not read_bytes:
+            raise ProcessLookupError(f"process {pid} has no memory to search")
         return False
 
 

@@ -7,7 +7,7 @@ import harness
 import pytest
 import torch
 from residency_job import Model, sample
-from residency_runs import Sites, family
+from residency_runs import IN_EXPORT, Sites, family
 from takeover_runs import kill_all
 from torch.utils.data import default_collate
 
@@ -184,7 +184,7 @@ def test_the_run_goes_on_without_a_source(workspace, forked, between):
                                    pytest.param(("clinic", "cloud"), marks=FULL)])
 def test_a_marked_sample_stays_at_its_site(workspace, order):
     """Through kills, errors that quote it, a site that leaves and returns, and the export."""
-    sites = Sites(workspace, dict.fromkeys(order, 1), 20, "eval", holds=[2, 9, 12, 18],
+    sites = Sites(workspace, dict.fromkeys(order, 1), 20, "eval", holds=[2, 9, 12, 18, *IN_EXPORT],
                   patients={"away": "skip"}, sync={"between": {"wait": "forever"}},
                   checkpoint={"every": "4 steps"},
                   export={"to": ["onnx", "safetensors"], "registry": str(workspace / "models")})
@@ -210,7 +210,15 @@ def test_a_marked_sample_stays_at_its_site(workspace, order):
     sites.at(12, order[0])
     started[order[1]] = come_back(sites, order[1], 12)
     search(18)
+    sites.offer_patients()
     sites.release(18)
+    for moment in IN_EXPORT:
+        export = sites.at(moment, "export")
+        # What the export writes is published, so at the clinic it must be free of samples too.
+        assert not sites.is_in_memory(export)
+        assert not sites.marked_processes(started["cloud"].pid, but=export)
+        assert not sites.marked_at("cloud") + sites.marked_files(*sites.shared_memory())
+        sites.release(moment)
     all_end(sites, *started.values())
     sites.check_counted_once()
     causes = json.dumps(harness.report(sites.dir)["restarts"])
@@ -221,7 +229,8 @@ def test_a_marked_sample_stays_at_its_site(workspace, order):
 
 
 def test_the_search_finds_a_sample_that_is_not_restricted(workspace, forked):
-    sites = Sites(workspace, {"cloud": 1, "clinic": 1}, 4, holds=[3],
+    sites = Sites(workspace, {"cloud": 1, "clinic": 1}, 4, "eval", holds=[3, *IN_EXPORT],
+                  export={"to": ["safetensors"], "script": "start"},
                   data={"sources": [{"name": name, "share": 1} for name in ("patients", "web")]},
                   sync={"between": {"wait": "forever"}})
     (workspace / "cloud-data/patients.json").write_text(json.dumps(sites.rows["web"]))
@@ -229,8 +238,13 @@ def test_the_search_finds_a_sample_that_is_not_restricted(workspace, forked):
     cloud, clinic = sites.begin("cloud"), sites.begin("clinic")
     sites.at(3, "clinic")
     assert any(map(sites.is_in_memory, family(cloud.pid)))
+    sites.offer_patients()
     sites.release(3)
+    for moment in IN_EXPORT:
+        assert sites.is_in_memory(sites.at(moment, "export"))
+        sites.release(moment)
     all_end(sites, cloud, clinic)
+    assert sites.marked_files(sites.dir / "export")
     assert sites.dir / "events.jsonl" in sites.marked_at("cloud")
     assert "another sample" in sites.notices("data_differ")[0]
 
