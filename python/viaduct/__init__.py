@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .loop.adapt import adapt
+from .loop.settings import may_read
 from .spare_guard import release as _release_guard
 
 if TYPE_CHECKING:
@@ -30,10 +31,11 @@ if TYPE_CHECKING:
     from .loop.lightning import strategy as LightningStrategy
     from .loop.run import Run
     from .loop.shards import Shards
+    from .loop.source_set import Sources
 
 __version__ = "0.2.0"
-__all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "TrainerCallback", "ViaductError",
-           "__version__", "adapt", "join", "mesh", "torchtitan"]
+__all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "TrainerCallback",
+           "ViaductError", "__version__", "adapt", "join", "may_read", "mesh", "torchtitan"]
 
 if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
     _listen_for_end()
@@ -155,6 +157,9 @@ def __getattr__(name: str) -> Any:
     if name == "Shards":
         from .loop.shards import Shards
         return Shards
+    if name == "Sources":
+        from .loop.source_set import Sources
+        return Sources
     if name == "TrainerCallback":       # needs transformers
         from .huggingface import TrainerCallback
         return TrainerCallback

@@ -182,10 +182,25 @@ def test_state_that_could_hold_samples_is_refused():
     egress.check_state({"replay": [1, 2]})
 
 
+@pytest.mark.parametrize("workers", [0, 2])
+def test_outside_a_run_sources_are_a_stream(workers):
+    data = viaduct.Sources({"a": lambda: range(2), "b": lambda: range(10, 20)}, shuffle=False,
+                           epoch_samples=5)
+    loader = torch.utils.data.DataLoader(data, None, num_workers=workers)
+    assert list(loader) == [0, 10, 1, 11, 0]
+    data.set_epoch(1)
+    assert list(loader) == [12, 1, 13, 0, 14]
+    with pytest.raises(SourceError, match="a function for each source"):
+        viaduct.Sources({"a": range(2)})
+    with pytest.raises(SourceError, match="positive integer"):
+        viaduct.Sources({"a": list}, epoch_samples=0)
+
+
 def test_a_framework_is_refused(monkeypatch):
     monkeypatch.setenv("VIADUCT_LOOP", '{"sources": [{}]}')
     with pytest.raises(SourceError, match="needs a loop of your own"):
-        viaduct.adapt(type("Trainer", (), {"__module__": "transformers"}))
+        viaduct.adapt(type("SFTTrainer", (type("Trainer", (), {"__module__": "transformers"}),),
+                           {"__module__": "trl.trainer"}))
     with pytest.raises(SourceError, match="needs a loop of your own"):
         viaduct.LightningStrategy()
 

@@ -16,7 +16,6 @@ ADAPTERS = {("transformers", "Trainer"): "hf_trainer"}
 def in_run() -> bool:
     """Whether a run, its export or its plan has started this process."""
     if os.environ.get("VIADUCT_LOOP"):
-        refuse_sources()
         return True
     if os.environ.get("VIADUCT_RUN") or os.environ.get("VIADUCT_PHASE"):
         raise ValueError("viaduct.adapt and viaduct.Accelerator need the line `parallel: script` "
@@ -39,6 +38,8 @@ def adapt(trainer: T, **export: Any) -> T:
                         "use viaduct.Accelerator. For a loop of your own, use viaduct.join.")
     if not in_run():
         return trainer
+    if any(package == "trl" for package, _ in bases):
+        refuse_sources()        # its constructor reads and prepares the training set
     change = importlib.import_module(f"{__package__}.{module}").adapt
     if isinstance(trainer, type):
         return cast(T, _subclass(kind, change, export))

@@ -9,7 +9,7 @@ import contextlib
 import numbers
 import random
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ TRAINING_STATE = (torch.nn.Module, torch.optim.Optimizer, torch.optim.lr_schedul
                   torch.nn.Parameter, torch.Generator, random.Random)
 STATE_MODULES = ("numpy.random", "torch.amp.", "torch.cuda.amp.", "timm.scheduler.",
                  "torch.distributed.fsdp.sharded_grad_scaler")
+Parts = Callable[[], Iterable[tuple[str, Any]]]
 
 
 class Egress:
@@ -37,6 +38,11 @@ class Egress:
             with contextlib.suppress(OSError):
                 self._words.update(WORD.findall(Path(path).read_text(errors="replace")))
         self.shareable: set[str] = set()
+        #: For an adapter's entries of the state: the named parts that the script can fill.
+        self.parts: dict[str, Parts] = {}
+
+    def allow_words(self, text: str) -> None:
+        self._words.update(WORD.findall(text))
 
     def _is_known(self, text: str) -> bool:
         return self._words.issuperset(WORD.findall(text))
@@ -61,6 +67,9 @@ class Egress:
     def check_state(self, named: Mapping[str, Any]) -> None:
         """Before each seal."""
         for key, value in named.items():
+            if key in self.parts:
+                self._check_parts(key)
+                continue
             self.check_texts("state=", key)
             if key not in self.shareable and not self._is_plain(value):
                 raise SourceError(
@@ -68,6 +77,15 @@ class Egress:
                     "stores. With a restricted source, name only modules, optimizers, schedules "
                     "and dicts of numbers. If it never holds a sample, say so: "
                     f'run.sources(..., shareable=["{key}"]).')
+
+    def _check_parts(self, key: str) -> None:
+        for name, value in self.parts[key]():
+            if name not in self.shareable and not self._is_plain(value):
+                raise SourceError(
+                    f"'{name}' of {key} could hold samples, and checkpoints go to all sites and "
+                    "stores. With a restricted source, keep only single numbers there, under names "
+                    "that the script spells out. If it never holds a sample, say so: "
+                    f'viaduct.Sources(..., shareable=["{name}"]).')
 
     def check_texts(self, call: str, value: Any) -> None:
         """value: what fits into JSON."""

@@ -21,6 +21,8 @@ except ImportError as why:
 from .adapt import in_run
 from .hf_collectives import Collectives, check_accelerator
 from .hf_prepared import Counter, Loader, Scheduler
+from .mixing import SourceError
+from .source_set import Sources
 from .world import world
 
 LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batch in loader`, so "
@@ -100,6 +102,9 @@ class InRun(Collectives, Alone):
                                "second. Write both as one, and choose by the epoch's number.")
         self._join()
         self._check_schedules()
+        if isinstance(lead.dataset, Sources) and not lead.dataset.epoch_samples:
+            raise SourceError("viaduct.Sources does not end, and neither would an epoch of "
+                              "accelerator.epochs(). Give it epoch_samples=N.")
         run, self.looped = world().run, True
         run.state.update(
             {f"optimizer{i}": each.optimizer for i, each in enumerate(self._optimizers)},
@@ -107,6 +112,9 @@ class InRun(Collectives, Alone):
             registered=self._custom_objects, accumulation=Counter(self))
         for each in self._optimizers:
             each.optimizer.register_step_pre_hook(self._on_step)
+        if egress := world().steps.egress:
+            egress.parts.update(dict.fromkeys(run.state, tuple), registered=lambda: [
+                (type(each).__name__, each) for each in self._custom_objects])
         lead.train().attach()
         run.export(**export)
         run._end_call = "accelerator.end_training()"

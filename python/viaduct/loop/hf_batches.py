@@ -13,9 +13,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from .hf_order import Order
 from .loader import Loader
+from .mixing import SourceError
 from .recipe import FETCHING
 from .shards import shards_of
+from .source_set import Sources
 from .world import World
+
+ENDLESS = 2**40     # batches: the run says when a pass is over
 
 
 class _Dealt(IterableDataset[Any]):
@@ -98,6 +102,16 @@ class Training(Prepared):
         run, given = self._world.run, self.base_dataloader
         options = {name: getattr(given, name) for name in ("collate_fn", "generator", *FETCHING)}
         data: Any = self.dataset
+        if isinstance(data, Sources):
+            del options["generator"]
+            self.loader = run.sources(
+                data.openers, self.rank_batch_size or 0, data.shuffle, data.seed,
+                epoch_batches=len(self) if data.epoch_samples else ENDLESS,
+                shareable=data.shareable, **options)
+            return
+        if self._world.has_sources:
+            raise SourceError("the spec has data.sources, so the training set must be "
+                              "viaduct.Sources(...). See docs/manual/residency.md.")
         if self.order is None:
             if self.rank_batch_size and shards_of(data, None) is None:
                 data = _Dealt(data, self.rank_batch_size, self._world.planned_size)

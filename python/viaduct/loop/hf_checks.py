@@ -10,7 +10,7 @@ from .hf_collectives import check_accelerator
 
 # The Trainer has no public way to go on inside an epoch, or to log the loss of other processes.
 OVERRIDDEN = ("_run_epoch", "_finalize_training", "_maybe_log_save_evaluate", "_evaluate",
-              "_save_checkpoint", "_load_best_model")
+              "_save_checkpoint", "_load_best_model", "_get_num_items_in_batch")
 OWN_LOOP = "Write the loop with viaduct.join."
 
 

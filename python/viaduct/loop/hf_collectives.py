@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate.utils import DistributedType, recursively_apply
 
+from .mixing import SourceError
 from .world import world
 
 if TYPE_CHECKING:
@@ -35,6 +36,15 @@ def check_accelerator(accelerator: Any) -> None:
                          "TrainingArguments(use_cpu=True).")
 
 
+def _check_may_leave(value: Any) -> None:
+    """Predictions, labels and inputs have a dimension for the batch. A loss or a count has none."""
+    if world().spans_sites and world().steps.egress and (
+            not isinstance(value, torch.Tensor) or value.dim()):
+        raise SourceError("a gather or reduce of the accelerator could carry samples of a "
+                          "restricted source to other sites. Give it only tensors without "
+                          "dimensions, such as (predictions == labels).sum().")
+
+
 class Collectives(Base):
     """Mixed into an Accelerator."""
 
@@ -56,6 +66,7 @@ class Collectives(Base):
 
     def gather(self, tensor: Any) -> Any:
         def one(mine: torch.Tensor) -> torch.Tensor:
+            _check_may_leave(mine)
             if world().size == 1 and world().planned_size == 1:
                 return mine
             return torch.cat(world().gather_tensors(torch.atleast_1d(mine.detach())))
@@ -69,6 +80,7 @@ class Collectives(Base):
             use_gather_object = True
         if not use_gather_object:
             return super().gather_for_metrics(input_data)
+        _check_may_leave(input_data)
         if isinstance(input_data, torch.Tensor):
             items = [row for each in world().gather_tensors(input_data) for row in each]
         else:
@@ -80,6 +92,7 @@ class Collectives(Base):
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """`scale` is for XLA only."""
         def one(mine: torch.Tensor) -> torch.Tensor:
+            _check_may_leave(mine)
             parts = torch.stack(world().gather_tensors(mine.detach()))
             if reduction == "max":
                 return parts.amax(0)

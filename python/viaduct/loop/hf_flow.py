@@ -14,6 +14,11 @@ from .inventory import is_stateful
 from .settings import check_agrees
 from .world import world
 
+# In the names that the Trainer logs, and in those of the most usual metrics.
+LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime total_flos "
+                "samples steps per_second num_input_tokens_seen model_preparation_time "
+                "accuracy precision recall f1")
+
 
 class Flow(transformers.TrainerCallback):
     """The adapter's own state. It is the first callback, so the others see what it corrects."""
@@ -66,6 +71,8 @@ class Flow(transformers.TrainerCallback):
             mark.touch()
         shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
         world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
+        if egress := world().steps.egress:
+            egress.allow_words(LOGGED_WORDS)
         self.batches.attach()
         world().run.export(**self.export)
         state.is_world_process_zero = world().is_first and not world().in_phase
@@ -103,6 +110,21 @@ class Flow(transformers.TrainerCallback):
         if not self.taken and self.batches.loader.position:     # a restart with other ranks
             control.should_training_stop = False
 
+    def _guard_state(self) -> None:
+        """A subclass or a callback may keep a batch in an attribute, or log a text."""
+        egress = world().steps.egress
+        if not egress:
+            return
+        for key, value in world().run.state.items():
+            if isinstance(value, (Progress, Attributes)):
+                egress.parts[key] = value.parts
+            elif key in self.callbacks:
+                egress.parts[key] = {type(value).__name__: value}.items
+            elif isinstance(value, dict):       # of held_by()
+                egress.parts[key] = value.items
+            elif key in ("optimizer", "schedule", "scaler", "best"):
+                egress.parts[key] = tuple
+
     def epochs(self) -> Iterator[int]:
         """Until the Trainer stops, which its steps decide."""
         assert self.progress
@@ -110,6 +132,7 @@ class Flow(transformers.TrainerCallback):
         for name, callback in self.callbacks.items():
             if not is_stateful(callback):
                 run.state[f"{name}/objects"] = held_by(callback, trainer)
+        self._guard_state()
         first = True
         for self.epoch in run._epochs(None):
             state, self.taken = trainer.state, 0

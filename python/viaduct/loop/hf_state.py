@@ -69,6 +69,10 @@ class Attributes:
                 changed[name] = value
         return changed
 
+    def parts(self) -> Iterator[tuple[str, Any]]:
+        """For Egress."""
+        yield from self.state_dict().items()
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, value in state.items():
             self._first.pop(name, None)
@@ -87,6 +91,7 @@ class Progress:
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
         self._first = 0     # where they begin in log_history
         self._lost = 0      # by restarts
+        self._checked: set[str] = set()     # of the history, by Egress
         self._ended: dict[str, Any] | None = None
         self.max_steps: int = trainer.state.max_steps       # when the state was saved
         self.ended = False
@@ -105,6 +110,14 @@ class Progress:
                 "history": list(self._history), "attributes": self._attributes.state_dict(),
                 "lost_logs": self._lost + self._first,
                 "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
+
+    def parts(self) -> Iterator[tuple[str, Any]]:
+        """For Egress."""
+        saved = self.state_dict()
+        yield from saved["attributes"].items()
+        for entry in set(saved["history"]) - self._checked:
+            yield "log_history", json.loads(entry)
+        self._checked = set(saved["history"])
 
     def _follow_logs(self, logs: list[Any]) -> None:
         """The last known entry is taken again, because a callback may have added to it."""

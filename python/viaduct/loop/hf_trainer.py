@@ -4,14 +4,16 @@ from __future__ import annotations
 import contextlib
 import copyreg
 import itertools
+import numbers
 import os
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import torch
+from transformers.trainer_utils import EvalLoopOutput, has_length
 
 from .adapt import mix_in
-from .hf_batches import Evaluation, Training
+from .hf_batches import ENDLESS, Evaluation, Training
 from .hf_checks import check_trainer
 from .hf_collectives import Collectives
 from .hf_flow import Flow
@@ -19,7 +21,6 @@ from .settings import rehearsal_folder
 from .world import SiteLost, world
 
 Base: Any = object      # mixins have the attributes of what they are mixed into
-ENDLESS = 2**40     # batches: the run says when a pass is over
 
 
 def adapt(trainer: Any, **export: Any) -> None:
@@ -144,6 +145,16 @@ class _Trainer(Base):
             self.control.should_epoch_stop = True
         return samples, count
 
+    def _get_num_items_in_batch(self, *args: Any, **options: Any) -> Any:
+        """With data.sources each token counts with its site's weight, in the divisor too."""
+        everyone = world()
+        if not (everyone.has_sources and everyone.spans_sites and not everyone.in_phase
+                and self.args.average_tokens_across_devices):
+            return super()._get_num_items_in_batch(*args, **options)
+        with everyone.inside_site():
+            count = super()._get_num_items_in_batch(*args, **options)
+        return None if count is None else everyone.mean(count / everyone.site_size) * everyone.size
+
     def training_step(self, *args: Any, **options: Any) -> torch.Tensor:
         """Averages where DDP has done so: before the Trainer unscales and clips."""
         flow, loss = self._viaduct, super().training_step(*args, **options)
@@ -158,7 +169,7 @@ class _Trainer(Base):
         if control.should_evaluate or control.should_save:
             world().steps.end_round()       # with local steps, the sites' weights become one
         if control.should_log and self.state.global_step > self._globalstep_last_logged:
-            tr_loss.copy_(torch.stack(world().gather_tensors(tr_loss)).mean())
+            tr_loss.copy_(world().mean(tr_loss))
         super()._maybe_log_save_evaluate(tr_loss, *args, **options)
 
     def store_flos(self) -> None:
@@ -198,12 +209,35 @@ class _Trainer(Base):
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """All ranks take the first one's metrics, since other processors may round otherwise."""
+        if world().has_sources:
+            return self._evaluation_in_site(*args, **options)
         output = super().evaluation_loop(*args, **options)
         if world().spans_sites:
             mine = {name: value for name, value in output.metrics.items()
                     if isinstance(value, float)}
             output.metrics.update(world().gather_values(mine)[0])
         return output
+
+    def _evaluation_in_site(self, dataloader: Any, *args: Any, **options: Any) -> Any:
+        """Predictions and labels stay here. The numbers of the first site with samples count."""
+        everyone = world()
+        output, mine = EvalLoopOutput((), None, {}, 0), None
+        with everyone.inside_site():
+            if not has_length(dataloader) or len(dataloader):
+                output = super().evaluation_loop(dataloader, *args, **options)
+                mine = {name: value for name, value in (output.metrics or {}).items()
+                        if isinstance(value, numbers.Real)}
+        if not everyone.spans_sites:
+            return output
+        if everyone.steps.egress:
+            everyone.steps.egress.check_texts("a metric's name", mine)
+        told = [each for each in everyone.gather_values([output.num_samples, mine]) if each[1]]
+        if len({count for count, _ in told}) > 1:
+            everyone.steps.notice("data_differ", (
+                "the sites evaluate on different numbers of samples, and the metrics of the first "
+                "count. Give eval_dataset one entry per data set, which is [] at other sites"))
+        count, metrics = told[0] if told else (output.num_samples, {})
+        return output._replace(num_samples=count, metrics={**(output.metrics or {}), **metrics})
 
     # ---- files ----
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:

@@ -103,6 +103,10 @@ class StreamRows:
         return kept
 
 
+def rows_of(name: str, recipe: Recipe) -> IndexedRows | StreamRows:
+    return StreamRows(name, recipe) if recipe.is_stream else IndexedRows(name, recipe)
+
+
 class Batches:
     """The sources as a worker sees them: an item is a whole batch."""
 
@@ -123,9 +127,7 @@ class MixedFeed:
     def __init__(self, recipe: Recipe, book: Mixer, opened: Mapping[str, Recipe]) -> None:
         """recipe: the options of the loader. opened: the sources that this site may read."""
         self._recipe, self.book = recipe, book
-        self.rows: dict[str, IndexedRows | StreamRows] = {
-            name: StreamRows(name, each) if each.is_stream else IndexedRows(name, each)
-            for name, each in opened.items()}
+        self.rows = {name: rows_of(name, each) for name, each in opened.items()}
         book.identities = {name: rows.identity for name, rows in self.rows.items()}
         # Several workers would each have to read a whole stream.
         has_stream = any(each.is_stream for each in opened.values())

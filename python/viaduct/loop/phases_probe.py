@@ -106,9 +106,9 @@ class ProbeRun(ShortRun):
         names = weights.parameters if only is None else weights.watch.names_of(only)
         self._exchanges.append([n for n in names if weights.parameters[n].grad is not None])
 
-    def gather(self, value: Any) -> list[Any]:
+    def _gather(self, value: Any) -> list[Any]:
         self._exchanges.append([])
-        return super().gather(value)
+        return super()._gather(value)
 
     # ---- steps ----
     def step_begins(self) -> None:

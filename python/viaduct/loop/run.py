@@ -316,12 +316,15 @@ class Run:
     # ---- values ----
     def gather(self, value: Any) -> list[Any]:
         """Each rank's value, in the order of `rank`. It must be small, and fit into JSON."""
+        if self._steps.egress and not self._steps.position.goal:
+            self._steps.egress.check_texts("run.gather", value)
+        return self._gather(value)
+
+    def _gather(self, value: Any) -> list[Any]:
         self._check_joined()
         position = self._steps.position
         if position.goal:
             return list(position.recall())
-        if self._steps.egress:
-            self._steps.egress.check_texts("run.gather", value)
         heard = self._steps.exchange("gather", {"value": value}, b"", {}, True)
         return list(position.note([said.get("value") for said in heard.readers.values()]))
 

@@ -91,13 +91,28 @@ def from_environment() -> Settings:
                                              each["waits"]) for each in said.get("sources", ())))
 
 
+def may_read(source: str) -> bool:
+    """As run.may_read, for a script whose framework joins the run later."""
+    if not os.environ.get("VIADUCT_LOOP"):
+        return True
+    settings, phase = from_environment(), os.environ.get("VIADUCT_PHASE")
+    for each in settings.sources:
+        if each.name == source:
+            return not each.residency if phase == "export" else each.permits(
+                settings.home if phase else settings.site)
+    if not os.environ.get("VIADUCT_REHEARSAL"):     # it has only the sources of its machine
+        raise ValueError(f"viaduct.may_read: data.sources of the spec has no '{source}'.")
+    return False
+
+
 def refuse_sources() -> None:
-    """For the adapter of a framework, which opens its data at every site."""
+    """For the adapter of a framework that opens its data at every site."""
     if "sources" in json.loads(os.environ.get("VIADUCT_LOOP") or "{}"):
         from .mixing import SourceError
-        raise SourceError("data.sources needs a loop of your own with run.sources(...). A "
-                          "framework opens its data at every site, and may keep samples in its "
-                          "state. See docs/manual/residency.md.")
+        raise SourceError("data.sources needs a loop of your own with run.sources(...), the "
+                          "Trainer of transformers, or Accelerate. This framework opens its data "
+                          "at every site, and may keep samples in its state. See "
+                          "docs/manual/residency.md.")
 
 
 def rehearsal_folder() -> str | None:

@@ -95,6 +95,12 @@ class Team:
         """Whether this is the first site, whose weights and buffers count."""
         return bool(self.members[0][0] == self.name)
 
+    def weight_of(self, site: str) -> float:
+        """Of each reader of a member, in the next sum."""
+        if not self._sources:
+            return 1.0
+        return float(shares.parts(self._sources, self.members)[site].weight)
+
     def exchange(self, mine: Note, values: Tensors, totals: Totals | None) -> Heard:
         """Collective. mine: "kind", "step", and what this reader says. totals None: in the site.
 
@@ -112,8 +118,7 @@ class Team:
         exchanges, readers = self.exchanges, note.said["readers"]
         while wire_proof.notices:
             exchanges.link.notice("gpu_fallback", 0, wire_proof.notices.pop())
-        weight = float(shares.parts(self._sources, self.members)[self.name].weight
-                       ) if self._sources else 1.0
+        weight = self.weight_of(self.name)
         if weight != 1 and note.kind in WEIGHTED:
             note.said["weight"] = weight
         losses = [said["loss"] for said in readers if said.get("loss")]

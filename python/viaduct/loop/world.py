@@ -15,6 +15,7 @@ import torch.distributed as dist
 from ..spare_guard import release as release_guard
 from .buffers import bytes_of
 from .joining import join
+from .mixing import site_of
 from .run import Run
 from .steps import Steps
 
@@ -36,6 +37,7 @@ class World:
         self.site_size = int(os.environ.get("WORLD_SIZE", "1"))
         self.planned_size: int = max(sum(said["ranks"]), 1)
         self.local_steps: bool = said["between"]["mode"] == "local"
+        self.has_sources = bool(said.get("sources"))
         self._planned_rank: int = sum(said["ranks"][:index]) + self.site_rank
         self.in_site = False        # collectives stay inside the site
         self.left = False
@@ -141,7 +143,7 @@ class World:
                 f"a gather of {len(data)} bytes comes before the first batch of an epoch. A "
                 f"restart repeats that part of the script, so the limit there is {KEPT_BYTES} "
                 "bytes. Gather sums instead of predictions, or evaluate after the epoch's batches.")
-        return [base64.b64decode(each) for each in self.run.gather(base64.b64encode(data).decode())]
+        return list(map(base64.b64decode, self.run._gather(base64.b64encode(data).decode())))
 
     def _gather_in_site(self, data: bytes) -> list[bytes]:
         if self.site_size == 1:
@@ -201,6 +203,15 @@ class World:
                     else torch.empty(0, dtype=tensor.dtype))
             found.append(flat.reshape(shape).to(tensor.device))
         return found
+
+    def mean(self, number: torch.Tensor) -> torch.Tensor:
+        """Over the ranks, with the weights that their gradients have."""
+        numbers = torch.stack(self.gather_tensors(number))
+        if not (self.has_sources and self.spans_sites):
+            return numbers.mean()
+        weights = numbers.new_tensor([self.steps.team.weight_of(site_of(reader))
+                                      for reader in self.readers])
+        return (numbers * weights).sum() / weights.sum()
 
 
 def to_json(value: Any) -> str:

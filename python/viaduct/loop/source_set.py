@@ -1,0 +1,50 @@
+"""viaduct.Sources: stands for data.sources where a framework wants one training set."""
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from torch.utils.data import IterableDataset, get_worker_info
+
+from .mixed import rows_of
+from .mixing import SourceError
+from .mixture import Openers, check_openers
+from .recipe import recipe_of
+
+
+class Sources(IterableDataset[Any]):
+    """In a run, the adapter hands it to run.sources. Outside, it is a stream with equal shares."""
+
+    def __init__(self, openers: Openers, *, shuffle: bool = True, seed: int | None = None,
+                 epoch_samples: int | None = None, shareable: Iterable[str] = ()) -> None:
+        """As run.sources. epoch_samples: its length, for all ranks; by default it does not end."""
+        check_openers(openers, (), allows_more=True)
+        if epoch_samples is not None and (type(epoch_samples) is not int or epoch_samples < 1):
+            raise SourceError("viaduct.Sources: epoch_samples must be a positive integer.")
+        self.openers, self.shuffle, self.seed = openers, shuffle, seed
+        self.epoch_samples, self.shareable = epoch_samples, tuple(shareable)
+        self._epoch = 0
+
+    def __len__(self) -> int:
+        if self.epoch_samples is None:
+            raise TypeError("viaduct.Sources does not end. For a length, give it epoch_samples=N.")
+        return self.epoch_samples
+
+    def set_epoch(self, number: int) -> None:
+        self._epoch = number
+
+    def __iter__(self) -> Iterator[Any]:
+        if os.environ.get("VIADUCT_RUN") or os.environ.get("VIADUCT_PHASE"):
+            raise SourceError("in a run, only the training loop of viaduct.adapt(trainer) or of "
+                              "viaduct.Accelerator can read viaduct.Sources. Evaluate on another "
+                              "data set. In a loop of your own, use run.sources(...).")
+        rows = [rows_of(name, recipe_of(opener(), 1, self.shuffle, self.seed, 0, {}))
+                for name, opener in self.openers.items()]
+        worker = get_worker_info()
+        first, stride = (worker.id, worker.num_workers) if worker else (0, 1)
+        places = itertools.count(self._epoch * (self.epoch_samples or 0))
+        for place in itertools.islice(places, first, self.epoch_samples, stride):
+            row, source = divmod(place, len(rows))
+            yield from rows[source].read(range(row, row + 1), [0, 0])
