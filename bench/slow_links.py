@@ -12,6 +12,7 @@ Each finished run is a line of --results, and is not repeated. So the same comma
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import math
 import signal
@@ -71,7 +72,11 @@ class Results:
         self._path, self._left, self._trial = args.results, args.runs, args.trial
         self._job = {"text": str(args.text.resolve()), **(TRIAL if args.trial else FULL)}
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        self._path.touch()
+        self._held = self._path.open("a")
+        try:
+            fcntl.flock(self._held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise RuntimeError("it runs already, and a second one would spoil its times") from None
 
     def of(self, system: str, setting: Json, seed: int, lr: float,
            wire: Wire | None = None) -> Json:
