@@ -37,12 +37,24 @@ def extra_mb(secret: str) -> float:
     return total_kb * 1024 / 1e6
 
 
+def rank_growth_mb(folder: Path) -> float:
+    """Since its first step, without its seals."""
+    try:
+        pid, first = json.loads((folder / "rank.json").read_text())
+        first_kb, now_kb = re.findall(r"RssAnon:\s*(\d+)",
+                                      first + Path(f"/proc/{pid}/status").read_text())
+    except (OSError, ValueError):       # it has not begun, or has ended
+        return 0
+    return max(0, int(now_kb) - int(first_kb)) * 1024 / 1e6
+
+
 def write_spec(options: argparse.Namespace, folder: Path, address: str) -> Path:
     steps = 2 if options.only_memory else options.every * (options.rounds + 1) - 1
     spec: dict[str, Any] = {
         "viaduct": "v1", "name": "store", "parallel": "script", "export": None,
         "worker": {"program": str(ROOT / "bench/object_store_script.py"), "grace": "30m",
-                   "args": [options.mb, steps, str(folder / "ends.json")]},
+                   "args": [options.mb, steps, str(folder / "ends.json"),
+                            "frozen" if options.only_memory else "state"]},
         "sites": [{"name": "a", "threads": 1}],
         "checkpoint": {"every": f"{options.every} steps", "keep": 1, "ram_every": 1000000,
                        "to": [address]}}
@@ -59,7 +71,7 @@ def train(options: argparse.Namespace, folder: Path, s3: Any) -> None:
     process = harness.start(write_spec(options, folder, s3.address()), run, VIADUCT_SPARE="off")
     while process.poll() is None:
         time.sleep(0.25)
-        peak_mb = max(peak_mb, extra_mb(s3.secret))
+        peak_mb = max(peak_mb, extra_mb(s3.secret) + rank_growth_mb(folder))
         for event in harness.events(run, "stored"):
             stored_s.setdefault(event["step"], time.monotonic())
     if process.returncode or harness.report(run)["checkpoint"]["copies"] != 2:
