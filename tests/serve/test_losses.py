@@ -1,4 +1,5 @@
 """The commands of docs/manual/losses.md, on an encrypted run with a real S3 server."""
+import importlib
 import re
 import shlex
 import shutil
@@ -48,7 +49,8 @@ def test_each_command_of_the_page(root, program, workspace, s3):
 
     weights = harness.report(runs / "first")["weights_sha256"]
     shutil.rmtree(runs / "first")
-    follow("A disk", "train.steps=60")
+    from_the_store, _ = page.pop("A disk")      # the next test runs the second command
+    viaduct(f"{from_the_store} train.steps=60")
     assert harness.report(runs / "again")["weights_sha256"] == weights
 
     shutil.rmtree(runs / "again/ckpt/cloud", ignore_errors=True)
@@ -72,3 +74,23 @@ def test_each_command_of_the_page(root, program, workspace, s3):
     part = f"{bucket}/" + next(name for name in s3.names(bucket) if re.search("0080-.*part-", name))
     s3.write(part, s3.read(part)[::-1])
     assert "cannot be restored" in viaduct("ckpt drill s3://bucket/first --run runs/again", code=3)
+
+
+def test_the_command_that_resumes_without_the_hub(root, program, workspace, forked, monkeypatch):
+    monkeypatch.syspath_prepend(root / "tests/loop")
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = importlib.import_module("hub_runs").Hub(workspace, names=["cloud"],
+                                                  checkpoint={"every": "5 steps"})
+    for process in job.run(), job.join("cloud"):
+        job.ends(process)
+    weights = harness.report(job.dir)["weights_sha256"]
+    (workspace / "cloud/ckpt/cloud/step-00000010").rename(workspace / "CHECKPOINT")
+    for folder in job.dir, workspace / "cloud":
+        shutil.rmtree(folder)
+
+    _, line = commands_by_heading(root)["A disk"]
+    job.dir = workspace / "runs/again"
+    job.ends(job.start(*shlex.split(line)))
+    assert [row["step"] for row in harness.json_lines(job.dir / "metrics.jsonl")] == [11, 12]
+    assert harness.report(job.dir)["weights_sha256"] == weights
+    assert (job.dir / "export/float/model.safetensors").exists()
