@@ -515,3 +515,21 @@ int registry_db_audit(struct registry_db *d,
         *err = stopped;
     return rc < 0 ? rc : seen;
 }
+
+int registry_db_notes(struct registry_db *d, const char *action, const char *model,
+                      void (*visit)(void *arg, const struct registry_audit *a), void *arg,
+                      struct err *err)
+{
+    sqlite3_stmt *s;
+    int step;
+    TRY(sql_select(d, audit_fields, AUDIT_FIELDS, "",
+                   "audit WHERE action = ?1 AND model = ?2 ORDER BY position", &s, err));
+    sqlite3_bind_text(s, 1, action, -1, SQLITE_STATIC);
+    sqlite3_bind_text(s, 2, model, -1, SQLITE_STATIC);
+    while ((step = sqlite3_step(s)) == SQLITE_ROW) {
+        struct registry_audit a = {0};
+        sql_read(s, audit_fields, AUDIT_FIELDS, &a);
+        visit(arg, &a);
+    }
+    return rows_end(d, s, step, 0, err);
+}

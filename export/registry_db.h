@@ -110,5 +110,9 @@ int registry_db_audit_add(struct registry_db *db, struct registry_audit *a, stru
 int registry_db_audit(struct registry_db *db,
                       int (*visit)(void *arg, const struct registry_audit *a, struct err *err),
                       void *arg, char head[SHA256_HEX], struct err *err);
+/* The lines with that action and model. It checks no chain, so a break hides none. */
+int registry_db_notes(struct registry_db *db, const char *action, const char *model,
+                      void (*visit)(void *arg, const struct registry_audit *a), void *arg,
+                      struct err *err);
 
 #endif

@@ -17,33 +17,24 @@ struct newest {
     struct registry_audit line;
 };
 
-static int see_line(void *arg, const struct registry_audit *a, struct err *err)
+static void see_line(void *arg, const struct registry_audit *a)
 {
     struct newest *n = arg;
     char start[80];
     size_t length = (size_t)snprintf(start, sizeof start, REASON, n->job);
-    (void)err;
-    if (strcmp(a->action, ACTION) != 0 || strcmp(a->model, n->model) != 0 ||
-        strncmp(a->reason, start, length) != 0)
-        return 0;
+    if (strncmp(a->reason, start, length) != 0)
+        return;
     unsigned long leader = strtoul(a->reason + length, NULL, 10);
     if (leader > n->leader && leader <= LEADER_MAX) {
         n->leader = (uint32_t)leader;
         n->line = *a;
     }
-    return 0;
 }
 
 /* A broken chain is for `models verify` to report, and must not prevent a repair. */
 static int find_newest(struct registry *r, struct newest *n, struct err *err)
 {
-    char head[SHA256_HEX];
-    struct err why = ERR_INIT;
-    int rc = registry_db_audit(r->db, see_line, n, head, &why);
-    if (rc == 0 || rc == ERR_CORRUPT)
-        return 0;
-    *err = why;
-    return rc;
+    return registry_db_notes(r->db, ACTION, n->model, see_line, n, err);
 }
 
 uint32_t registry_leader(struct registry *r, const char *model, const char *job)

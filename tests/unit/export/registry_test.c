@@ -5,6 +5,7 @@
 
 #include "export/serving.h"
 #include "base/leader.h"
+#include "export/registry_sql.h"
 #include "tests/unit/export/registry_place.h"
 
 static void test_names(void **state)
@@ -370,6 +371,29 @@ static void test_only_the_newest_leader_registers(void **state)
     place_close(&p);
 }
 
+static void test_a_broken_chain_hides_no_takeover(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    struct place p;
+    char head[SHA256_HEX];
+    int64_t version = 0;
+    place_open(&p);
+    const char *old = p.run[0], *hub = p.run[1];
+    put_state(old, "job", JOB);
+    put_state(hub, "job", JOB);
+    assert_ok(takeover_write(hub, &(struct takeover){.leader = 17}, &e));
+    assert_ok(registry_open(p.root, true, &p.r, &e));
+    assert_ok(registry_note(p.r, "gate", "other", 0, 0, "passed", &e));
+    assert_ok(
+        sql_run(p.r->db, "DROP TRIGGER audit_stays; UPDATE audit SET reason = 'x'", "write", &e));
+    assert_ok(registry_claim(p.r, hub, "small", &e));
+    assert_int_equal(registry_audit(p.r, NULL, NULL, NULL, head, &e), ERR_CORRUPT);
+    assert_int_equal(enter(p.r, old, &version, &e), ERR_CONFLICT);
+    assert_ok(enter(p.r, hub, &version, &e));
+    place_close(&p);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -384,6 +408,7 @@ int main(void)
         cmocka_unit_test(test_aliases_side_by_side),
         cmocka_unit_test(test_reason_is_one_line),
         cmocka_unit_test(test_only_the_newest_leader_registers),
+        cmocka_unit_test(test_a_broken_chain_hides_no_takeover),
     };
     return cmocka_run_group_tests_name("registry", tests, NULL, NULL);
 }
