@@ -28,6 +28,7 @@
 /* of a run that was told to stop: it has waited for its agents already */
 #define FAREWELL_STOPPED_MS 3000
 #define TELL_GRACE_MS 3000 /* scripts that end sooner are nothing to speak of */
+#define UNTOLD_MS 2000     /* by then, an agent has read the coordinator's last message */
 #define TICK_MS 250
 /* told to stop, and no coordinator has ever answered: there is nothing to save */
 #define NO_START_MS 5000
@@ -83,6 +84,16 @@ static void tell_grace(void *arg)
     live_note(s->live, note);
 }
 
+/* An agent that had not joined has missed the stop, and would dial for a minute. The signal ends
+ * only such an agent. srun would pass it on to the scripts too. */
+static void end_untold_agents(void *arg)
+{
+    const struct supervisor *s = arg;
+    for (unsigned i = 1; s->minder[0].over && i < s->minder_count; i++)
+        if (s->minder[i].pid && !s->minder[i].step)
+            kill(s->minder[i].pid, SIGUSR1);
+}
+
 /* The coordinator is over: the agents have been told, and get a moment. */
 static void begin_farewell(struct supervisor *s)
 {
@@ -102,6 +113,8 @@ static void begin_farewell(struct supervisor *s)
                 0, give_up, s);
     if (grace)
         timer_start(s->loop, TELL_GRACE_MS, 0, tell_grace, s);
+    if (grace && stopped)
+        timer_start(s->loop, UNTOLD_MS, 0, end_untold_agents, s);
 }
 
 static void end_when_all_over(struct supervisor *s)

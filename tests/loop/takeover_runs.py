@@ -43,7 +43,7 @@ class Lost(Hub):
             shutil.rmtree(self.dir)
 
     def resume(self):
-        """Returns when its agent has joined, which would else miss a stop and wait a minute."""
+        """Returns when its agent has joined."""
         def launches():
             return sum(f.read_text().count("launched ps") for f in self.dir.glob("log/agent-*l"))
         before = launches()

@@ -1,10 +1,13 @@
 """Runs with a hub. tests/long/test_hub_faults.py has kills, resumes and lost disks."""
+import contextlib
+import os
 import signal
 
 import harness
 import own_runs
 import pytest
 from hub_runs import Forwarder, Hub
+from takeover_runs import processes_of
 
 
 @pytest.fixture(autouse=True)
@@ -103,3 +106,19 @@ def test_a_resume_ignores_how_the_ranks_of_the_stopped_run_ended(workspace, monk
     job.ends(job.start("join", "--token", token, "--dir", workspace / "cloud"))
     job.ends(run)
     assert harness.report(job.dir)["steps"] == 12
+
+
+def test_a_stop_ends_an_agent_that_has_not_joined(workspace):
+    job = Hub(workspace)
+    run = job.start("run", job.spec, "--dir", job.dir,
+                    before=("env", "VIADUCT_FAILPOINT=agent-start:stop"))
+    job.wait_for(lambda: list(job.dir.glob("state/failpoint-*")) and
+                 (job.dir / "state/coordinator.addr").exists())
+    stop = job.start("stop", job.dir)
+    job.wait_for(lambda: harness.events(job.dir, "stopped"))
+    for pid in processes_of(job.dir):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    job.ends(run)
+    job.ends(stop)
+    assert "no connection to the coordinator" not in (job.dir / "log/agent-hub.jsonl").read_text()
