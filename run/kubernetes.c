@@ -123,10 +123,18 @@ static int look_at_job(struct kubernetes *k, bool *stays, struct err *err)
 static int refuse_deletion(const struct kubernetes *k, const char *cause, struct err *err)
 {
     return err_set(err, ERR_CONFLICT,
-                   "the pods of site %s %s. They stay, because they may serve another hub. If "
-                   "nobody has taken the run over, remove them with: kubectl %s %s delete %s %s "
+                   "the pods of site %s %s. They may have steps that no checkpoint has, or serve "
+                   "another hub. If you need neither, remove them with: kubectl %s %s delete %s %s "
                    "--ignore-not-found",
                    k->site->name, cause, k->context, k->space, k->job, k->secret);
+}
+
+static int refuse_change(const struct kubernetes *k, struct err *err)
+{
+    return refuse_deletion(k,
+                           "still run with an earlier spec or script. Resume without the change, "
+                           "`viaduct stop` the run when they train, and then resume with it",
+                           err);
 }
 
 /* It does not wait for the pods, whose scripts may use worker.grace. */
@@ -254,7 +262,7 @@ static int keep_job(struct kubernetes *k, const char *given_file, const struct g
     k->made = fs_read_file(&fs_real, given_file, OUTPUT_BYTES, &before, &size, &none) == 0 &&
               size == sizeof *now && memcmp(before, now, size) == 0;
     free(before);
-    return k->made ? 0 : refuse_deletion(k, "have an earlier spec or script", err);
+    return k->made ? 0 : refuse_change(k, err);
 }
 
 static int submit(struct kubernetes *k, const struct job_spec *spec, const char *run_dir,
@@ -285,10 +293,10 @@ static int submit(struct kubernetes *k, const struct job_spec *spec, const char 
     return 0;
 }
 
-int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsigned site,
-                      const struct rundir *run, const char *token_file, struct err *err)
+static struct kubernetes *open_site(const struct job_spec *spec, unsigned site,
+                                    const struct rundir *run)
 {
-    struct kubernetes *k = *out = calloc(1, sizeof *k);
+    struct kubernetes *k = calloc(1, sizeof *k);
     CHECK(k != NULL);
     k->output = malloc(OUTPUT_BYTES);
     CHECK(k->output != NULL);
@@ -299,6 +307,40 @@ int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsi
     snprintf(k->secret, sizeof k->secret, "secret/%s", k->name);
     snprintf(k->folder, sizeof k->folder, "%s/state/kubernetes", run->path);
     snprintf(k->joined_file, sizeof k->joined_file, PODS_JOINED_FILE, run->path, k->site->name);
+    return k;
+}
+
+static int check_replaceable(struct kubernetes *k, struct err *err)
+{
+    bool stays = false;
+    fix_context(k);
+    TRY(look_at_job(k, &stays, err));
+    return stays ? refuse_change(k, err) : 0;
+}
+
+int kubernetes_check_change(const char *dir, const struct job_spec *spec, const char *changes,
+                            struct err *err)
+{
+    struct rundir run;
+    struct err none = ERR_INIT;
+    int rc = 0;
+    if (!changes || rundir_look(&run, dir, &none) < 0)
+        return 0;
+    for (unsigned i = 0; rc == 0 && i < spec->site_count; i++) {
+        struct kubernetes *k = spec->sites[i].kubernetes.on ? open_site(spec, i, &run) : NULL;
+        if (k && access(k->joined_file, F_OK) == 0)
+            rc = check_replaceable(k, err);
+        kubernetes_close(k, false);
+    }
+    if (rc == ERR_CONFLICT)
+        fprintf(stderr, "viaduct run: the spec has changed:\n%s\n", changes);
+    return rc;
+}
+
+int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsigned site,
+                      const struct rundir *run, const char *token_file, struct err *err)
+{
+    struct kubernetes *k = *out = open_site(spec, site, run);
     if (submit(k, spec, run->path, token_file, err) < 0)
         return err_wrap(err, "site '%s' was not submitted to Kubernetes", k->site->name);
     fprintf(stderr,
@@ -438,7 +480,7 @@ static int end_job(struct kubernetes *k, struct err *err)
 {
     bool stays = false;
     TRY(look_at_job(k, &stays, err));
-    return stays ? refuse_deletion(k, "have not heard of this end", err) : delete_objects(k, err);
+    return stays ? refuse_deletion(k, "missed this end, and stay", err) : delete_objects(k, err);
 }
 
 void kubernetes_close(struct kubernetes *k, bool deletes)

@@ -7,6 +7,10 @@
 
 /* ERR_NOT_FOUND: a site needs kubectl or a patch file, which this host does not have. */
 int kubernetes_check(const struct job_spec *spec, struct err *err);
+/* Before a resume changes the run. ERR_CONFLICT: a Job must stay, and its pods cannot get these
+ * changes of the spec (NULL: none). */
+int kubernetes_check_change(const char *dir, const struct job_spec *spec, const char *changes,
+                            struct err *err);
 
 struct kubernetes;
 /* Replaces the Job and the Secret of an earlier start, or keeps them if a takeover may need

@@ -9,6 +9,7 @@
 #include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "run/audit_entries.h"
+#include "run/kubernetes.h"
 #include "run/origin.h"
 #include "run/rundirs.h"
 
@@ -286,6 +287,8 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
         rc = check_checkpoints(dir, err);
     if (rc == 0)
         rc = resume_check_data(dir, &old->spec, &job->spec, err);
+    if (rc == 0)
+        rc = kubernetes_check_change(dir, &job->spec, changes, err);
     if (rc == 0)
         rc = record_changes(dir, old, job, err);
     if (rc == 0) {

@@ -225,6 +225,10 @@ def test_an_old_hub_leaves_pods_that_have_changed_over(workspace, kubectl, monke
     assert harness.viaduct("stop", old_dir).returncode == 0
     job.ends(old)
     assert kubectl.objects("changed") == job.objects
+    stored = (old_dir / "spec.yaml").read_text()
+    changed = harness.run(job.spec, old_dir, "--resume", "worker.env.HF_TOKEN=ponmlkjihgfedcba")
+    assert changed.returncode == 6 and "worker.env" in changed.stderr, changed.stderr
+    assert (old_dir / "spec.yaml").read_text() == stored
     job.script.write_text(job.script.read_text() + "\n")
     edited = harness.run(job.spec, old_dir, "--resume")
     assert edited.returncode == 6 and "earlier spec or script" in edited.stderr, edited.stderr
@@ -245,12 +249,20 @@ def test_an_old_hub_leaves_pods_that_have_changed_over(workspace, kubectl, monke
 @pytest.mark.usefixtures("forked")
 def test_a_hub_that_was_killed_goes_on_with_its_pods(workspace, kubectl, monkeypatch):
     job = HubWithPod(workspace, kubectl, "same", monkeypatch)
-    run = job.resume()
+    change = "checkpoint.keep=7"
+    assert harness.run(job.spec, job.dir, "--resume", change).returncode == 6
+    run = job.resume()      # from here on, as the refusal advises
     assert kubectl.objects("same") == job.objects
     job.release(4)
-    job.release(8)
+    job.at(8, "cloud")
+    assert harness.viaduct("stop", job.dir).returncode == 0
     job.ends(run)
     job.ends(job.pod)
+    assert harness.report(job.dir)["steps"] >= 7
+    job.release(8)
+    run = job.run("--resume", change)
+    job.ends(pod_rig.start_pod(kubectl.objects("same"), 0, workspace))
+    job.ends(run)
     job.check_result()
     assert not kubectl.objects("same")
 
