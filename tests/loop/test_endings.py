@@ -139,3 +139,18 @@ def test_only_its_rank_ends_a_loader_process():
         assert helper.stdout.readline() == b"\n"
         helper.terminate()
         assert helper.wait() == 0
+
+
+@pytest.mark.full
+def test_iterators_that_outlive_an_error_add_nothing_to_it(workspace):
+    script = """if True:
+        import torch, viaduct
+        model = torch.nn.Linear(1, 1)
+        run = viaduct.join(model, state={"optimizer": torch.optim.SGD(model.parameters(), lr=1)})
+        steps, batches = iter(run.steps(2)), iter(run.loader(torch.arange(8), batch_size=2))
+        next(steps), next(batches)
+        raise ValueError("mine")"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True,
+                          cwd=workspace, check=False,
+                          env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")))
+    assert done.stderr.endswith("ValueError: mine\n"), done.stderr

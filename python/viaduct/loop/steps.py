@@ -158,6 +158,8 @@ class Steps:
         """Other data before the first step of a resume are a wrong request, not a failed run."""
         try:
             yield
+        except GeneratorExit:       # also at the exit of Python, when DataError is None already
+            raise
         except DataError as why:
             label, met, _ = self._start
             if self.team.exchanges and label and met and self.progress.step == label["step"]:
