@@ -257,6 +257,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
     TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));
     s->opened = true;
+    TRY(takeover_fence_host(s->dir.run.job, &s->job.spec, err));
     if (from && q->once)
         TRY(origin_mark_used(dir, q->once, err));
     if (s->recovery)

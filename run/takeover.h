@@ -12,6 +12,8 @@ bool takeover_coordinator_answers(const struct rundir *dir, const char *site, un
 struct job_spec;
 /* Before a resume. ERR_CONFLICT: a later hub has the run. A new hub tells export.registry. */
 int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err);
+/* Its check of the host, for a folder that gets its job's ID from a checkpoint only later. */
+int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err);
 /* The highest that export.registry knows, or 0. */
 uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job);
 

@@ -40,19 +40,27 @@ static int claim_registry(const char *dir, const struct job_spec *spec, struct e
     return 0;
 }
 
+/* Its own sites may have joined the new hub, and their seals have the same names. */
+int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err)
+{
+    if (job_has_hub(spec) || !shm_is_taken_over(job))
+        return 0;
+    return err_set(err, ERR_CONFLICT,
+                   "a site on this host follows a hub that has taken this run over; use the folder "
+                   "of that hub. To abandon that hub, end its sites, and run: rm "
+                   "/dev/shm/viaduct-%s-*",
+                   job);
+}
+
 int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err)
 {
     struct rundir run;
     struct err none = ERR_INIT;
-    if (!spec->own_loop || rundir_look(&run, dir, &none) < 0)
+    if (!spec->own_loop)
         return 0;
     shm_sweep(); /* a mark that nobody needs any more */
-    /* Its own sites may have joined the new hub, and their seals have the same names. */
-    if (!job_has_hub(spec) && shm_is_taken_over(run.job))
-        return err_set(err, ERR_CONFLICT,
-                       "a site on this host follows a hub that has taken this run over; use the "
-                       "folder of that hub. To abandon that hub, end its sites, and run: rm "
-                       "/dev/shm/viaduct-%s-*",
-                       run.job);
+    if (rundir_look(&run, dir, &none) < 0)
+        return 0;
+    TRY(takeover_fence_host(run.job, spec, err));
     return spec->registry ? claim_registry(dir, spec, err) : 0;
 }

@@ -54,7 +54,7 @@ def test_a_lost_hub_costs_no_step(workspace):
 def test_an_old_coordinator_on_the_same_host_leaves_seals_and_sockets(workspace, ranks):
     name = "home" if ranks else "hub"
     job = Lost(workspace, holds=(5, 8), names=["cloud"], hub={"name": name, "ranks": ranks},
-               coordinator={"door": name})
+               coordinator={"door": name}, checkpoint={"every": "6 steps"})
     run, cloud = job.run(), job.join("cloud")
     job.at(5, "cloud")
     old_dir = job.dir
@@ -87,6 +87,11 @@ def test_an_old_coordinator_on_the_same_host_leaves_seals_and_sockets(workspace,
         assert "has taken this run over" in harness.run(job.spec, old_dir, "--resume").stderr
     else:
         comes_and_goes()
+    saved, = job.wait_for(lambda: list(workspace.glob("cloud/ckpt/cloud/*6/manifest.json")))
+    beside = harness.run(job.spec, workspace / "new", "--resume", "--from", saved.parent,
+                         "sites=[{name: cloud}]", "coordinator={}",
+                         f"worker.args.0={workspace}")      # without the gates
+    assert "has taken this run over" in beside.stderr, (job.seals(), beside.stderr)
     assert before and sockets() == before
     job.dir = new_dir
     job.release(8)
