@@ -8,6 +8,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
+#include "base/leader.h"
 
 #define HEAD_BYTES (CRYPT_HEADER_BYTES_MAX + (96 << 10)) /* includes the first chunk of age */
 
@@ -49,7 +50,7 @@ int backup_opens(const char *root, const struct backup_copy *copy, const struct 
     return rc;
 }
 
-/* From an interrupted attempt, or from `ckpt upload`. */
+/* From an interrupted attempt, or from `ckpt upload`. Another site would prune its own twin. */
 static const struct backup_copy *finished_twin(const struct backup_catalog *c,
                                                const struct backup_copy *old,
                                                const struct crypt_keys *keys)
@@ -58,8 +59,8 @@ static const struct backup_copy *finished_twin(const struct backup_catalog *c,
     struct crypt_keys first = *keys;
     first.count = 1;
     for (const struct backup_copy *t = c->copy; t < c->copy + c->count; t++)
-        if (t != old && copy_is_twin(t, old) && backup_is_encrypted(t) &&
-            backup_opens(c->root, t, &first, &ignored) == 1 &&
+        if (t != old && copy_is_twin(t, old) && strcmp(t->site, old->site) == 0 &&
+            backup_is_encrypted(t) && backup_opens(c->root, t, &first, &ignored) == 1 &&
             backup_verify(c->root, t, &ignored) == 0)
             return t;
     return NULL;
@@ -84,13 +85,37 @@ static int send_twin(const char *root, const struct backup_copy *old, const stru
     return rc;
 }
 
+/* A joined site that still uploads may have pruned the twin before it had its mark. */
+static int check_listed(const char *root, const struct backup_copy *twin, struct err *err)
+{
+    char address[PATH_MAX];
+    struct backup_catalog c;
+    TRY(backup_list(backup_address(root, twin, "", address), &c, err));
+    bool listed = c.count == 1 && c.copy->state == BACKUP_VERIFIED;
+    backup_catalog_fini(&c);
+    return listed ? 0 : err_set(err, ERR_TEMPORARY, "the store does not list the new copy");
+}
+
+/* The run of a later restore or takeover must keep the key of its backups. */
+static int check_writer(const char *run_dir, const struct backup_copy *copy, struct err *err)
+{
+    struct takeover hub;
+    struct promise site;
+    TRY(takeover_read(run_dir, &hub, err));
+    TRY(promise_read(run_dir, &site, err));
+    uint64_t branch = shelf_branch(run_dir);
+    if (copy->branch > branch ||
+        (!branch && copy->generation / LEADER_SPAN > MAX(hub.leader, site.leader)))
+        return err_set(err, ERR_CONFLICT, "a later run directory wrote it; rekey that one");
+    return 0;
+}
+
 int backup_rekey(const struct backup_catalog *c, uint32_t i, const struct crypt_keys *keys,
                  const char *run_dir, struct err *err)
 {
     char path[PATH_MAX];
     const struct backup_copy *old = &c->copy[i];
-    if (old->branch > shelf_branch(run_dir))
-        return err_set(err, ERR_CONFLICT, "a later run directory wrote it; rekey that one");
+    TRY(check_writer(run_dir, old, err));
     const struct backup_copy *finished = finished_twin(c, old, keys);
     struct backup_copy twin = finished ? *finished : *old;
     if (!finished) {
@@ -103,6 +128,7 @@ int backup_rekey(const struct backup_catalog *c, uint32_t i, const struct crypt_
     }
     if (old->kept)
         TRY(send_mark(c->root, &twin, CKPT_KEPT_NAME, err));
+    TRY(check_listed(c->root, &twin, err));
     TRY(store_delete(backup_address(c->root, old, MARK_VERIFIED, path), err));
     return store_delete(backup_address(c->root, old, "", path), err);
 }

@@ -83,6 +83,7 @@ static int rekey(const struct args *a, struct err *err)
 {
     const char *dir = a->positional[0], *key = a->positional[1];
     struct rekey_copies copies = {.changes_stores = args_value(a, "--stores") != NULL,
+                                  .skips_sites = args_value(a, "--skip-sites") != NULL,
                                   .registry = args_value(a, "--registry")};
     unsigned count = 0;
     TRY(run_rekey(dir, key, &copies.all_keys, &count, err));
@@ -96,7 +97,7 @@ static int rekey(const struct args *a, struct err *err)
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "keep the old key (see above). Copies that need it: %u; places that could not "
-                   "be read: %u",
+                   "be checked: %u",
                    copies.old, copies.unchecked);
 }
 

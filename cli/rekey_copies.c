@@ -17,6 +17,7 @@ struct search {
     struct rundir run;
     struct job job;
     const char *registry;
+    bool is_home; /* else a joined site */
 };
 
 static void unchecked(struct rekey_copies *r, const char *place, const struct err *why)
@@ -26,6 +27,31 @@ static void unchecked(struct rekey_copies *r, const char *place, const struct er
 }
 
 /* ---- stores ---- */
+/* The hub and the other sites may be training with the old key. */
+static int replace(const struct search *s, const struct backup_catalog *c, uint32_t i,
+                   struct err *err)
+{
+    char path[PATH_MAX + 80];
+    snprintf(path, sizeof path, "%s/ckpt/%s", s->run.path, c->copy[i].site);
+    if (!s->is_home && access(path, F_OK) < 0)
+        return err_set(err, ERR_CONFLICT, "another site wrote it; use --stores at the hub");
+    if (!s->r->changes_stores)
+        return err_set(err, ERR_CONFLICT, "repeat with --stores and " CRYPT_VARIABLE "=OLD_KEY");
+    return backup_rekey(c, i, &s->r->all_keys, s->run.path, err);
+}
+
+/* An interrupted replacement leaves one. No restore needs it, but a leaked key opens its files. */
+static void visit_unfinished(const struct search *s, const struct backup_catalog *c, uint32_t i)
+{
+    struct err why = ERR_INIT;
+    char address[PATH_MAX];
+    backup_address(c->root, &c->copy[i], "", address);
+    if (replace(s, c, i, &why) == 0)
+        printf("%s: deleted, because a finished copy has the new key\n", address);
+    else if (backup_opens(c->root, &c->copy[i], &s->r->new_key, &why) != 1)
+        fprintf(stderr, "an old key may open this unfinished copy; delete it: %s\n", address);
+}
+
 static void visit_copy(const struct search *s, const struct backup_catalog *c, uint32_t i)
 {
     struct rekey_copies *r = s->r;
@@ -39,25 +65,32 @@ static void visit_copy(const struct search *s, const struct backup_catalog *c, u
         unchecked(r, address, &why);
     if (opens)
         return;
-    if (r->changes_stores && backup_rekey(c, i, &r->all_keys, s->run.path, &why) == 0) {
+    if (replace(s, c, i, &why) == 0) {
         printf("%s: replaced by a copy with the new key\n", address);
         return;
     }
-    fprintf(stderr, "needs an old key: %s: %s\n", address,
-            r->changes_stores ? why.text : "repeat with --stores and " CRYPT_VARIABLE "=OLD_KEY");
+    fprintf(stderr, "needs an old key: %s: %s\n", address, why.text);
     r->old++;
 }
 
-static void visit_store(const struct search *s, const char *root)
+/* Visits the finished copies, or the unfinished ones. Returns whether it has passed over any. */
+static bool visit_store(const struct search *s, const char *root, bool finished)
 {
+    bool has_others = false;
     struct backup_catalog c;
     struct err why = ERR_INIT;
     if (backup_list(root, &c, &why) < 0 || (!c.count && store_check_exists(root, &why) < 0))
         unchecked(s->r, root, &why);
-    for (uint32_t i = 0; i < c.count; i++)
-        if (c.copy[i].state != BACKUP_UNFINISHED && strcmp(c.copy[i].job, s->run.job) == 0)
-            visit_copy(s, &c, i);
+    for (uint32_t i = 0; i < c.count; i++) {
+        if (strcmp(c.copy[i].job, s->run.job) != 0)
+            continue;
+        if (finished == (c.copy[i].state != BACKUP_UNFINISHED))
+            (finished ? visit_copy : visit_unfinished)(s, &c, i);
+        else
+            has_others = true;
+    }
     backup_catalog_fini(&c);
+    return has_others;
 }
 
 /* The events also have the stores of earlier specs, and those of `ckpt upload`. */
@@ -91,7 +124,8 @@ static void visit_stores(const struct search *s)
             json_object_set_new(roots, root, json_true());
     add_used_stores(s->run.path, roots);
     for (void *at = json_object_iter(roots); at; at = json_object_iter_next(roots, at))
-        visit_store(s, json_object_iter_key(at));
+        if (visit_store(s, json_object_iter_key(at), true))
+            visit_store(s, json_object_iter_key(at), false);
     json_decref(roots);
 }
 
@@ -129,6 +163,35 @@ static void visit_registry(struct search *s, const char *root, bool must_exist)
 }
 
 /* ---- runs ---- */
+static int file_opens(void *keys, const char *path, struct err *err)
+{
+    return crypt_is_name(path) ? crypt_file_opens(keys, path, err) : 0;
+}
+
+/* A takeover puts the new hub's run directory into the site's folder. */
+static void visit_inner_hub(struct rekey_copies *r, const char *site_dir)
+{
+    char hub[PATH_MAX + 8];
+    struct err why = ERR_INIT;
+    snprintf(hub, sizeof hub, "%s/hub", site_dir);
+    if (access(hub, F_OK) < 0 || crypt_folder_walk(hub, file_opens, &r->new_key, &why) == 0)
+        return;
+    fprintf(stderr, "needs an old key: %s: run `viaduct rekey` on that folder too\n", hub);
+    r->old++;
+}
+
+static void name_joined_sites(struct rekey_copies *r, const struct job_spec *spec)
+{
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        if (spec->sites[i].via != VIA_JOIN)
+            continue;
+        fprintf(stderr, "%s: the folder of site %s: run `viaduct rekey` there too%s\n",
+                r->skips_sites ? "not checked" : "may need an old key", spec->sites[i].name,
+                r->skips_sites ? "" : ", and add --skip-sites here");
+        r->unchecked += !r->skips_sites;
+    }
+}
+
 static int visit_run(struct search *s, const char *dir, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
@@ -140,19 +203,21 @@ static int visit_run(struct search *s, const char *dir, struct err *err)
     TRY(rundir_look(&s->run, dir, err));
     TRY(rundirs_hold(dir, &lock, err)); /* a run's copies have one writer */
     snprintf(path, sizeof path, "%s/state/tls/ca.key", dir);
-    bool is_home = access(path, F_OK) == 0;
-    if (is_home || job_has_hub(spec)) /* other joined sites upload nothing */
+    s->is_home = access(path, F_OK) == 0;
+    if (s->is_home || job_has_hub(spec)) /* other joined sites upload nothing */
         visit_stores(s);
     rundirs_let_go(lock);
     snprintf(path, sizeof path, "%s/export/result.json", dir);
-    if (is_home && spec->registry && !(named && strcmp(named, spec->registry) == 0))
+    if (s->is_home && spec->registry && !(named && strcmp(named, spec->registry) == 0))
         visit_registry(s, spec->registry, access(path, F_OK) == 0);
     if (named)
         visit_registry(s, named, true);
-    for (unsigned i = 0; is_home && i < spec->site_count; i++)
-        if (spec->sites[i].via == VIA_JOIN)
-            fprintf(stderr, "not checked: the folder of site %s; run `viaduct rekey` there too\n",
-                    spec->sites[i].name);
+    if (s->is_home) {
+        name_joined_sites(s->r, spec);
+    } else {
+        visit_inner_hub(s->r, dir);
+        fprintf(stderr, "not checked: the coordinator's run directory, and other sites\n");
+    }
     return 0;
 }
 

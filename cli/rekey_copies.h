@@ -7,6 +7,7 @@
 struct rekey_copies {
     struct crypt_keys new_key, all_keys; /* both begin with the new one */
     bool changes_stores;
+    bool skips_sites;     /* joined sites do not count as unchecked */
     const char *registry; /* besides that of the spec, or NULL */
     unsigned old, unchecked;
 };

@@ -115,11 +115,13 @@ const struct verb verbs_of_models[] = {
      .takes = TAKES_FILE,
      .more =
          "Afterwards no earlier key opens them. The command names each copy in the run's stores "
-         "and registry that still needs an old key. After an interruption, repeat the command.",
+         "and registry that still needs an old key. After an interruption, repeat the command with "
+         "the old key in VIADUCT_KEY.",
      .options = {{"--stores", .help = "also replaces the run's encrypted copies in object stores"},
+                 {"--skip-sites", .help = "joined sites give no exit code 6; rekey each yourself"},
                  {"--registry", "DIR", "a further registry to check", TAKES_DIR}},
      .exits = "3 a file is damaged|4 no such run|5 a key is wrong or missing|6 the run is active, "
-              "or a copy may still need an old key",
+              "or a copy or a joined site may still need an old key",
      .examples = {"viaduct rekey runs/secret new.key",
                   "viaduct rekey backup/step-00000200 new.key"},
      .main = verb_rekey},

@@ -127,7 +127,7 @@ def test_plain_copies_and_a_new_key(workspace):
         assert audit.entries("exported")[-1].startswith("a plain (not encrypted) copy")
         shutil.rmtree(out)
     assert "viaduct rekey" in call("revoke", run, "--site", "edge").stderr
-    call("rekey", run, workspace / "new")
+    call("rekey", run, workspace / "new", "--skip-sites")
     assert "in registries keep the old key" in Audit(run).entries("changed")[-1]
     assert not Audit(run).said("storage", "attention")
 

@@ -117,7 +117,7 @@ def test_the_recovery_run_reads_its_teacher_and_encrypts(workspace, tmp_path):
     for pattern in ("part-*.h5", "*.safetensors", "*.onnx"):
         assert not list(workspace.rglob(pattern))
     new = new_key(tmp_path / "new")
-    command("rekey", job.dir, new)
+    assert "old key: the folder of site edge" in command("rekey", job.dir, new, code=6)
     key.unlink()
     assert opened(job.second / "export/float/model.onnx.age", new)
     command("ckpt", "convert", job.second, tmp_path / "student.safetensors")
