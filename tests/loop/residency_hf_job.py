@@ -26,6 +26,11 @@ def llama():
         num_attention_heads=2, use_cache=False))
 
 
+def with_lora(model):
+    import peft
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+
+
 def tokens(rows):
     """Blanks have no label, so the sources differ in their tokens per sample."""
     return [{"input_ids": list(text.encode()), "text": text,
@@ -57,16 +62,21 @@ def by_trainer(folder, steps, words, model, data, held_out):
 
     def metrics(found):
         gathered.append(found)      # so that the search of the memory would find it
+        hold(gates, f"eval{trainer.state.global_step}", SITE)
+        if "quotes" in words:
+            return {"worst": bytes(found.inputs[0].tolist()).decode()}
         name = bytes(found.inputs[0].tolist()).decode() if "name" in words else "rows"
         return {name: len(found.label_ids)}
 
     steering, gathered = Steering(), []
     args = transformers.TrainingArguments(
-        str(folder / f"{SITE}-out"), use_cpu=True, report_to=[], disable_tqdm=True, optim="sgd",
+        str(folder / f"{SITE}-out"), use_cpu=True, disable_tqdm=True, optim="sgd",
+        report_to=["tensorboard"] * ("reports" in words),
         per_device_train_batch_size=BATCH, gradient_accumulation_steps=GROUP, learning_rate=RATE,
-        lr_scheduler_type="constant", max_grad_norm=0, logging_steps=1, save_steps=2,
+        lr_scheduler_type="reduce_lr_on_plateau" if "plateau" in words else "constant",
+        max_grad_norm=0, logging_steps=1, save_steps=2,
         eval_strategy="steps", eval_steps=2, eval_on_start=True, include_for_metrics=["inputs"],
-        metric_for_best_model="eval_web_loss" if "away" in words else "eval_patients_loss",
+        metric_for_best_model="patients_los" if "typo" in words else "eval_patients_loss",
         load_best_model_at_end="best" in words, include_num_input_tokens_seen="all",
         dataloader_num_workers=int("worker" in words), num_train_epochs=2,
         max_steps=-1 if "epochs" in words else steps)
@@ -74,15 +84,22 @@ def by_trainer(folder, steps, words, model, data, held_out):
                       compute_metrics=metrics,
                       callbacks=[steering, transformers.EarlyStoppingCallback(100)])
     trainer.class_weights = torch.ones(3)
-    viaduct.adapt(trainer).train()
+    viaduct.adapt(trainer)
+    if "baseline" in words:
+        trainer.evaluate()
+    trainer.train()
     return [*trainer.state.log_history, trainer.evaluate(metric_key_prefix="test")]
 
 
 def by_accelerate(folder, _steps, words, model, data, held_out):
-    accelerator = viaduct.Accelerator(cpu=True, gradient_accumulation_steps=GROUP)
+    accelerator = viaduct.Accelerator(cpu=True, gradient_accumulation_steps=GROUP,
+                                      log_with=["tensorboard"] if "reports" in words else None,
+                                      project_dir=folder / f"{SITE}-out")
+    accelerator.init_trackers("runs")
     wrapped, optimizer, loader = accelerator.prepare(
         model, torch.optim.SGD(model.parameters(), RATE),
         DataLoader(data, BATCH, collate_fn=collate))
+    accelerator.prepare(DataLoader(held_out["patients" if "divides" in words else "web"]))
 
     class Kept:
         def state_dict(self):
@@ -103,6 +120,8 @@ def by_accelerate(folder, _steps, words, model, data, held_out):
                 accelerator.reduce(batch["labels"])
             if "keep" in words:
                 kept.last = batch
+            accelerator.log({"worst": bytes(batch["input_ids"][0].tolist()).decode()
+                             if "log" in words else i})
             with accelerator.accumulate(wrapped):
                 accelerator.backward(wrapped(batch["input_ids"], labels=batch["input_ids"]).loss)
                 optimizer.step()
@@ -117,18 +136,26 @@ def main(folder, steps, words):
     def read(name):
         return tokens(json.loads((folder / f"{SITE}-data/{name}.json").read_text()))
 
+    def patients():
+        hold(folder / "gates", "opening", SITE)
+        table = datasets.Dataset.from_list(read("patients"))
+        return table.to_iterable_dataset(4) if "stream" in words else table
+
     hold_export(folder / "gates")
     ranks = json.loads((folder / "job.yaml").read_text())["sites"]
     samples = sum(site["ranks"] for site in ranks) * BATCH * GROUP * steps
     data = read("web") if "ignores" in words else viaduct.Sources(
-        {"patients": lambda: datasets.Dataset.from_list(read("patients")),
-         "web": lambda: read("web")}, shuffle=False, shareable=["class_weights"],
-        epoch_samples=samples // 2 if "epochs" in words else None)
+        {"patients": patients, "web": lambda: read("web")}, shuffle="shuffle" in words,
+        shareable=["class_weights"], epoch_samples=samples // 2 if "epochs" in words else None)
     held_out = {name: read(name)[-HELD_OUT:] if viaduct.may_read(name) else []
                 for name in ("patients", "web")}
     if "evaluates" in words:
         held_out["web"] = data
     model, train = llama(), by_accelerate if "accelerate" in words else by_trainer
+    if "lora" in words:
+        model = with_lora(model)
+    if "unreadable" in words and held_out["patients"]:
+        raise ValueError(held_out["patients"][0]["text"])
     logs = train(folder, steps, words, model, data, held_out)
     if os.environ.get("RANK", "0") == "0":
         torch.save([model.state_dict(), logs], folder / f"gates/end-{SITE}")

@@ -8,7 +8,7 @@ import harness
 import pytest
 import torch
 from loop import forks
-from residency_hf_job import HELD_OUT, RATE, collate, llama, tokens
+from residency_hf_job import HELD_OUT, RATE, collate, llama, tokens, with_lora
 from residency_runs import SCRIPT, Sites, family
 
 FULL = pytest.mark.full
@@ -19,14 +19,16 @@ pytestmark = pytest.mark.usefixtures("forked")
 
 
 @pytest.fixture(scope="module")
-def forking_path(frameworks):
+def forking_path(frameworks, root):
+    if harness.FULL:        # for TensorBoard
+        subprocess.run(["bash", "tests/oracle/venv.sh", "tools"], cwd=root, check=True)
     with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama") as path:
         yield path
 
 
-def plain_pytorch(rows, shares, counts, steps, labels="labels"):
+def plain_pytorch(rows, shares, counts, steps, labels="labels", lora=False):
     """One process. Each token weighs its source's share over that source's samples in a step."""
-    model, losses = llama(), []
+    model, losses = with_lora(llama()) if lora else llama(), []
     optimizer = torch.optim.SGD(model.parameters(), RATE)
     for step in range(steps):
         total = divisor = 0
@@ -110,6 +112,56 @@ def test_accelerate_has_the_shares_and_keeps_the_samples(workspace):
 
 
 @FULL
+@pytest.mark.parametrize("words", ["shuffle lora reports baseline", "stream worker",
+                                   "accelerate epochs shuffle reports",
+                                   "accelerate epochs stream lora"])
+def test_shuffled_sources_streams_and_lora(workspace, words):
+    sites = Sites(workspace, PAIR, 6, *words.split(), script=JOB, holds=[1, 5], sync=WAITS,
+                  train={"seed": 7}, export={"to": ["safetensors"], "script": "start"})
+    for process in kill_and_search(sites):
+        sites.ends(process)
+    assert not sites.marked_at("cloud") + sites.marked_files(workspace / "cloud-out")
+    for rows in sites.rows.values() if "shuffle" in words else ():
+        order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(7))
+        rows[:] = [rows[i] for i in order]
+    model, _ = plain_pytorch(sites.rows, (0.25, 0.75), (2, 6), 6,
+                             "input_ids" if "accelerate" in words else "labels", "lora" in words)
+    for site in PAIR:
+        logs_if_equal(sites, site, model)
+
+
+@FULL
+@pytest.mark.parametrize("moment", [3, "eval2"])
+def test_the_trainer_waits_for_a_source(workspace, moment):
+    """The clinic returns without its seals, so it cannot end its step or its evaluation."""
+    sites = Sites(workspace, PAIR, 6, script=JOB, holds=[moment], sync=WAITS)
+    cloud, clinic = map(sites.begin, PAIR)
+    sites.at(moment, "clinic")
+    assert harness.viaduct("drain", sites.dir, "--site", "clinic").returncode == 0
+    sites.ends(clinic)
+    sites.release(moment)
+    for process in sites.begin("clinic"), cloud:
+        sites.ends(process)
+    model, _ = plain_pytorch(sites.rows, (0.25, 0.75), (2, 6), 6)
+    for site in PAIR:
+        logs_if_equal(sites, site, model)
+
+
+@FULL
+def test_accelerate_restarts_before_its_first_seal(workspace):
+    """The sites have compared their prepared loaders by then."""
+    sites = Sites(workspace, PAIR, 2, "accelerate", "epochs", script=JOB, holds=["opening"],
+                  sync=WAITS)
+    processes = list(map(sites.begin, PAIR))
+    harness.kill_together([sites.at("opening", "clinic")])
+    sites.release("opening")
+    for process in processes:
+        sites.ends(process)
+    model, _ = plain_pytorch(sites.rows, (0.25, 0.75), (2, 6), 2, labels="input_ids")
+    logs_if_equal(sites, "clinic", model)
+
+
+@FULL
 def test_the_search_finds_a_gathered_sample_that_is_not_restricted(workspace):
     sites = Sites(workspace, PAIR, 2, "gather", script=JOB, holds=[1], sync=WAITS,
                   data={"sources": [{"name": name, "share": 1} for name in ("patients", "web")]})
@@ -122,9 +174,10 @@ def test_the_search_finds_a_gathered_sample_that_is_not_restricted(workspace):
 
 
 @FULL
-@pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 2, "growth": 0}])
-def test_the_trainer_goes_on_without_a_source(workspace, between):
-    sites = Sites(workspace, PAIR, 6, "away", script=JOB, holds=[2], patients={"away": "skip"},
+@pytest.mark.parametrize(("words", "between"), [
+    ([], {}), (["plateau"], {"mode": "local", "every": 2, "growth": 0})])
+def test_the_trainer_goes_on_without_a_source(workspace, words, between):
+    sites = Sites(workspace, PAIR, 6, *words, script=JOB, holds=[2], patients={"away": "skip"},
                   sync={"between": {"wait": "forever", **between}})
     cloud, clinic = map(sites.begin, PAIR)
     sites.at(2, "clinic")
@@ -135,6 +188,7 @@ def test_the_trainer_goes_on_without_a_source(workspace, between):
     _, logs = torch.load(sites.gates / "end-cloud")
     assert [len(logged(logs, f"eval_{name}_loss")) for name in sites.rows] == [2, 4]
     assert harness.report(sites.dir)["sources"][0]["samples"] == 4
+    assert any("metric_for_best_model" in text for text in sites.notices("gather_incomplete"))
     assert not sites.marked_at("cloud")
 
 
@@ -164,7 +218,7 @@ def test_without_a_run_the_shares_are_equal(workspace, words):
 @FULL
 @pytest.mark.parametrize("verb", ["plan", "rehearse"])
 def test_trials_open_only_the_sources_of_this_machine(workspace, verb):
-    sites = Sites(workspace, PAIR, 30, "away", script=JOB)
+    sites = Sites(workspace, PAIR, 30, script=JOB)
     (workspace / "clinic-data/patients.json").unlink()
     result = harness.viaduct(verb, sites.spec)
     assert result.returncode == 0 and "patients" not in result.stderr, result.stderr + result.stdout
@@ -176,6 +230,8 @@ def test_trials_open_only_the_sources_of_this_machine(workspace, verb):
     *(pytest.param(*each, marks=FULL) for each in [
         ("callback", "'worst' of callback/Steering could hold"),
         ("name", "a metric's name"), ("evaluates", "Evaluate on another data set"),
+        ("typo", "KeyError"), ("reports quotes", "a tracker"),
+        ("accelerate epochs reports log", "a tracker"),
         ("accelerate", "Give it epoch_samples=N"),
         ("accelerate epochs gather", "could carry samples"),
         ("accelerate epochs reduce", "could carry samples"),
@@ -187,3 +243,32 @@ def test_mistakes_end_the_run(workspace, words, told):
     # The Trainer prints its logs, which stay at the site.
     assert {path.name for path in sites.marked_at("clinic")} <= (
         {"worker-clinic-0.out", "clinic.terminal"} if words == "log" else set())
+    assert not sites.marked_files(workspace / "clinic-out/runs")
+
+
+@FULL
+def test_a_tracker_gets_no_sample_before_the_training(workspace):
+    sites = Sites(workspace, {"clinic": 1}, 4, "reports", "quotes", "baseline", script=JOB)
+    sites.ends(sites.begin("clinic"), 3)
+    assert "a tracker" in sites.story() and not sites.marked_files(workspace / "clinic-out")
+
+
+@FULL
+def test_an_error_before_the_training_stays_at_its_site(workspace):
+    sites = Sites(workspace, PAIR, 4, "unreadable", script=JOB, sync=WAITS)
+    cloud, clinic = map(sites.begin, PAIR)
+    sites.ends(clinic, 3)
+    cloud.terminate()
+    cloud.wait()
+    assert sites.marked_at("clinic") and not sites.marked_at("cloud")
+
+
+@pytest.mark.parametrize(("words", "told"), [
+    pytest.param("best", "load_best_model_at_end would", marks=FULL),
+    ("accelerate epochs divides", "a DataLoader that is not prepared")])
+def test_evaluations_that_would_mislead_are_refused(workspace, words, told):
+    sites = Sites(workspace, PAIR, 4, *words.split(), script=JOB, patients={"away": "skip"},
+                  sync=WAITS)
+    for process in list(map(sites.begin, PAIR)):
+        sites.ends(process, 3)
+    assert told in harness.report(sites.dir)["error"]

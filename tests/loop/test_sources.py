@@ -186,7 +186,8 @@ def test_state_that_could_hold_samples_is_refused():
 def test_outside_a_run_sources_are_a_stream(workers):
     data = viaduct.Sources({"a": lambda: range(2), "b": lambda: range(10, 20)}, shuffle=False,
                            epoch_samples=5)
-    loader = torch.utils.data.DataLoader(data, None, num_workers=workers)
+    loader = torch.utils.data.DataLoader(data, None, num_workers=workers,
+                                         persistent_workers=workers > 0)
     assert list(loader) == [0, 10, 1, 11, 0]
     data.set_epoch(1)
     assert list(loader) == [12, 1, 13, 0, 14]

@@ -47,7 +47,7 @@ class Egress:
     def _is_known(self, text: str) -> bool:
         return self._words.issuperset(WORD.findall(text))
 
-    def _is_plain(self, value: Any, depth: int = 0) -> bool:
+    def is_plain(self, value: Any, depth: int = 0) -> bool:
         """An empty list fails too, so that the refusal comes before the first step."""
         if value is None or isinstance(value, (numbers.Number, *TRAINING_STATE)) or type(
                 value).__module__.startswith(STATE_MODULES):
@@ -62,7 +62,7 @@ class Egress:
         inner = value if isinstance(value, dict) else (
             accessors[0]() if accessors else fields_of(value))
         return isinstance(inner, Mapping) and len(inner) <= ITEMS_MAX and depth < MAX_DEPTH and all(
-            self._is_plain(each, depth + 1) for pair in inner.items() for each in pair)
+            self.is_plain(each, depth + 1) for pair in inner.items() for each in pair)
 
     def check_state(self, named: Mapping[str, Any]) -> None:
         """Before each seal."""
@@ -71,7 +71,7 @@ class Egress:
                 self._check_parts(key)
                 continue
             self.check_texts("state=", key)
-            if key not in self.shareable and not self._is_plain(value):
+            if key not in self.shareable and not self.is_plain(value):
                 raise SourceError(
                     f"'{key}' in state= could hold samples, and checkpoints go to all sites and "
                     "stores. With a restricted source, name only modules, optimizers, schedules "
@@ -80,7 +80,7 @@ class Egress:
 
     def _check_parts(self, key: str) -> None:
         for name, value in self.parts[key]():
-            if name not in self.shareable and not self._is_plain(value):
+            if name not in self.shareable and not self.is_plain(value):
                 raise SourceError(
                     f"'{name}' of {key} could hold samples, and checkpoints go to all sites and "
                     "stores. With a restricted source, keep only single numbers there, under names "

@@ -21,6 +21,7 @@ except ImportError as why:
 from .adapt import in_run
 from .hf_collectives import Collectives, check_accelerator
 from .hf_prepared import Counter, Loader, Scheduler
+from .hf_sources import check_prepared, check_tracked
 from .mixing import SourceError
 from .source_set import Sources
 from .world import world
@@ -115,6 +116,7 @@ class InRun(Collectives, Alone):
         if egress := world().steps.egress:
             egress.parts.update(dict.fromkeys(run.state, tuple), registered=lambda: [
                 (type(each).__name__, each) for each in self._custom_objects])
+            check_prepared(each.dataset for each in self._loaders if each is not lead)
         lead.train().attach()
         run.export(**export)
         run._end_call = "accelerator.end_training()"
@@ -226,6 +228,8 @@ class InRun(Collectives, Alone):
             super().init_trackers(*args, **options)
 
     def log(self, values: dict[str, Any], *args: Any, **options: Any) -> None:
+        if world().has_sources and self.trackers:
+            check_tracked(values, (each.dataset for each in self._loaders))
         super().log(values, *args, **options)
         if world().spans_sites:
             world().run.log(**{name: value for name, value in values.items()

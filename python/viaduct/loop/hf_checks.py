@@ -7,10 +7,12 @@ import transformers
 
 from ..versions import TRANSFORMERS, older, upgrade
 from .hf_collectives import check_accelerator
+from .world import world
 
 # The Trainer has no public way to go on inside an epoch, or to log the loss of other processes.
 OVERRIDDEN = ("_run_epoch", "_finalize_training", "_maybe_log_save_evaluate", "_evaluate",
-              "_save_checkpoint", "_load_best_model", "_get_num_items_in_batch")
+              "_save_checkpoint", "_load_best_model")
+FOR_SOURCES = ("_get_num_items_in_batch", "_determine_best_metric")
 OWN_LOOP = "Write the loop with viaduct.join."
 
 
@@ -19,7 +21,7 @@ def check_trainer(trainer: Any) -> None:
     if older(version, TRANSFORMERS):
         raise RuntimeError(f"viaduct.adapt needs transformers {TRANSFORMERS} or newer; this is "
                            f"{version}. {upgrade('transformers', TRANSFORMERS)}.")
-    if not all(hasattr(trainer, name) for name in OVERRIDDEN):
+    if not all(hasattr(trainer, name) for name in OVERRIDDEN + FOR_SOURCES * world().has_sources):
         raise RuntimeError(f"viaduct.adapt does not know the Trainer of transformers {version}. "
                            f"Install an earlier one. Or: {OWN_LOOP}")
     has_loop = any("_inner_training_loop" in vars(base) for base in kind.__mro__

@@ -9,15 +9,11 @@ from typing import Any
 import transformers
 
 from .hf_batches import Training
+from .hf_sources import LOGGED_WORDS, check_best_model
 from .hf_state import Attributes, Best, Progress, held_by, named_callbacks
 from .inventory import is_stateful
 from .settings import check_agrees
 from .world import world
-
-# In the names that the Trainer logs, and in those of the most usual metrics.
-LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime total_flos "
-                "samples steps per_second num_input_tokens_seen model_preparation_time "
-                "accuracy precision recall f1")
 
 
 class Flow(transformers.TrainerCallback):
@@ -73,6 +69,7 @@ class Flow(transformers.TrainerCallback):
         world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
         if egress := world().steps.egress:
             egress.allow_words(LOGGED_WORDS)
+            check_best_model(trainer)
         self.batches.attach()
         world().run.export(**self.export)
         state.is_world_process_zero = world().is_first and not world().in_phase

@@ -17,6 +17,7 @@ from .hf_batches import ENDLESS, Evaluation, Training
 from .hf_checks import check_trainer
 from .hf_collectives import Collectives
 from .hf_flow import Flow
+from .hf_sources import check_tracked, unless_metric_is_away
 from .settings import rehearsal_folder
 from .world import SiteLost, world
 
@@ -178,6 +179,10 @@ class _Trainer(Base):
             self.current_flos = 0
 
     def log(self, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+        if world().has_sources and (self.args.push_to_hub or any(
+                base.__module__.startswith("transformers.integrations")
+                for each in self.callback_handler.callbacks for base in type(each).__mro__)):
+            check_tracked(logs, [self.train_dataset])
         super().log(logs, *args, **options)
         if self._viaduct.trains and self.state.log_history and world().is_first:
             world().run.log(**{
@@ -189,7 +194,14 @@ class _Trainer(Base):
     def _evaluate(self, *args: Any, **options: Any) -> Any:
         if world().run.resumed and world().steps.position.kind is None:
             return {}       # eval_on_start: the saved state has its result
-        return super()._evaluate(*args, **options)
+        with unless_metric_is_away(self):
+            return super()._evaluate(*args, **options)
+        return {}
+
+    def _determine_best_metric(self, *args: Any, **options: Any) -> Any:
+        with unless_metric_is_away(self):
+            return super()._determine_best_metric(*args, **options)
+        return False
 
     def evaluate(self, *args: Any, **options: Any) -> Any:
         return self._whole(lambda: super(_Trainer, self).evaluate(*args, **options))

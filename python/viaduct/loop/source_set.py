@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from .mixed import rows_of
@@ -25,7 +26,8 @@ class Sources(IterableDataset[Any]):
             raise SourceError("viaduct.Sources: epoch_samples must be a positive integer.")
         self.openers, self.shuffle, self.seed = openers, shuffle, seed
         self.epoch_samples, self.shareable = epoch_samples, tuple(shareable)
-        self._epoch = 0
+        # Shared, so that set_epoch reaches persistent workers.
+        self._epoch = torch.tensor(0, device="cpu").share_memory_()
 
     def __len__(self) -> int:
         if self.epoch_samples is None:
@@ -33,7 +35,7 @@ class Sources(IterableDataset[Any]):
         return self.epoch_samples
 
     def set_epoch(self, number: int) -> None:
-        self._epoch = number
+        self._epoch.fill_(number)
 
     def __iter__(self) -> Iterator[Any]:
         if os.environ.get("VIADUCT_RUN") or os.environ.get("VIADUCT_PHASE"):
@@ -44,7 +46,7 @@ class Sources(IterableDataset[Any]):
                 for name, opener in self.openers.items()]
         worker = get_worker_info()
         first, stride = (worker.id, worker.num_workers) if worker else (0, 1)
-        places = itertools.count(self._epoch * (self.epoch_samples or 0))
+        places = itertools.count(int(self._epoch) * (self.epoch_samples or 0))
         for place in itertools.islice(places, first, self.epoch_samples, stride):
             row, source = divmod(place, len(rows))
             yield from rows[source].read(range(row, row + 1), [0, 0])
