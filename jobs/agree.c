@@ -296,6 +296,10 @@ struct joining {
 static void on_joining(void *arg, const char *path, const char *run, const char *here)
 {
     struct joining *j = arg;
+    /* The first release stored this default. */
+    if (strcmp(path, "checkpoint.ram_every") == 0 && strcmp(run, "1") == 0 &&
+        strcmp(here, "not said") == 0)
+        return;
     if (!is_of_one(path, j->own) && !j->err->code)
         err_set(j->err, ERR_USAGE,
                 "%s is %.200s in the run and %.200s here; give this site the run's spec", path, run,
