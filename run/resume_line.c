@@ -118,7 +118,8 @@ int rundirs_keep_command(const char *dir, const char *before, int argc, char **a
     char own[PATH_MAX], *text = malloc(RESUME_COMMAND_BYTES);
     CHECK(text != NULL);
     own_name(own);
-    size_t n = (size_t)snprintf(text, RESUME_COMMAND_BYTES, "\n\n%s%s", before, *before ? " " : "");
+    size_t n = (size_t)snprintf(text, RESUME_COMMAND_BYTES, "%s\n\n%s%s", before, before,
+                                *before ? " " : "");
     n += quote(text + n, RESUME_COMMAND_BYTES - n, own);
     for (int i = 0; i < argc && n < RESUME_COMMAND_BYTES; i++) {
         if (strncmp(argv[i], "--external-gang=", 16) == 0 || strncmp(argv[i], "--ranks=", 8) == 0)
