@@ -165,9 +165,9 @@ static int find_target(const struct access *list, const struct job_spec *spec, c
             err, ERR_USAGE,
             "site '%s' is not `via: join`: it shares the run directory, and so the "
             "authority's key. To shut it out: stop the run, take away its access to that "
-            "directory, remove state/tls, state/tokens and state/next there, and resume "
-            "without the site. All who joined or logged in then need a new token and a "
-            "new --dir",
+            "directory, remove state/tls, state/tokens and state/next there and in its folder "
+            "recovery, and resume without the site. All who joined or logged in then need a "
+            "new token and a new --dir",
             out->name);
     }
     if (!*name || (holder && access_person(name)))

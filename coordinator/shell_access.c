@@ -109,7 +109,10 @@ static bool is_out(struct shell *s, uint8_t site, bool lost_key)
     const char *name = s->job.spec.sites[site].name;
     const struct member *agent =
         lost_key ? shell_member(s, (struct process_id){.role = ROLE_AGENT, .site = site}) : NULL;
-    return access_is_out(loop_access(s->loop), name) ||
+    /* A site that was admitted again may have trained with a key that this hub has not heard of. */
+    bool is_awaited = core_takeover(s->core)->needed >> site & 1 &&
+                      access_check(loop_access(s->loop), name, NULL, &(struct err)ERR_INIT) == 0;
+    return (access_is_out(loop_access(s->loop), name) && !is_awaited) ||
            (agent && access_check(loop_access(s->loop), name, link_peer_key(agent->link),
                                   &(struct err)ERR_INIT) < 0);
 }

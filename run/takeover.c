@@ -193,20 +193,19 @@ static int choose_terms(struct taking *t, struct err *err)
     return 0;
 }
 
-/* The valid keys too: the hub would not wait for a site that has only revoked ones. */
+/* The valid keys too: after a revocation, a site counts as out if none is listed. */
 static int inherit_keys(const struct taking *t, const struct access_entry *holder, struct err *err)
 {
     char what[ACCESS_WHAT_BYTES];
     struct access list;
     TRY(access_read(t->site_dir.path, &list, err));
-    bool is_readmitted = !holder->revoked && access_is_out(&list, holder->name);
     int rc = 0;
-    for (unsigned i = 0; i < list.count && rc == 0 && !is_readmitted; i++) {
+    for (unsigned i = 0; i < list.count && rc == 0; i++) {
         const struct access_entry *e = &list.entry[i];
         if (!e->key[0] || strcmp(e->name, holder->name) != 0)
             continue;
         rc = access_store(t->run, *e, err);
-        if (rc == 0 && e->revoked && !holder->revoked)
+        if (rc == 0 && e->revoked && !access_is_out(&list, e->name))
             fprintf(stderr, "%s stays revoked; do not give that machine the site's new token\n",
                     access_describe(e, what));
     }

@@ -91,6 +91,60 @@ def test_two_nodes_come_back_expired_and_are_revoked_together(workspace, monkeyp
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("forked")
+def test_a_new_hub_waits_for_a_site_that_was_admitted_again_but_not_for_its_key(workspace):
+    job = Lost(workspace, holds=(4, 8))
+    run = job.run()
+    cluster, cloud = job.join("cluster"), job.join("cloud")
+    job.at(4, "cluster")
+    job.at(4, "cloud")
+    key = workspace / "cluster/state/tls/own.key"
+    revoked = key.read_bytes()
+    assert harness.viaduct("revoke", job.dir, "--site", "cluster").returncode == 0
+    job.ends(cluster, code=5)
+    assert harness.viaduct("token", job.dir, "--site", "cluster").returncode == 0
+    job.wait_for(lambda: "cluster - site valid" in (workspace / "cloud/state/access").read_text())
+
+    job.lose_hub(run)
+    hub = job.take_over("cloud")
+    job.release(4)
+    job.wait_for(lambda: any("cluster" in event["who"] for kind in ("site needed", "waiting")
+                             for event in harness.events(job.dir, kind)))
+    cluster = job.join("cluster")
+    job.at(8, "cluster")
+    assert key.read_bytes() != revoked
+    job.release(8)
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+
+
+@pytest.mark.full
+def test_a_recovery_run_resumes_with_a_new_authority(workspace):
+    job = Pruned.with_edge(workspace, {}, {}, ())
+    run = job.run()
+    job.wait_for(job.takes_joins)
+    joined = job.start("join", *job.way_in())
+    job.held(2, run)
+    assert "in its folder recovery" in harness.viaduct("revoke", job.dir, "--site", "home").stderr
+    assert harness.viaduct("stop", job.dir).returncode == 0
+    job.ends(run)
+    job.ends(joined)
+    authority = job.second / "state/tls/ca.key"
+    old = authority.read_bytes()
+    for folder in (job.dir, job.second):
+        for name in ("tls", "tokens", "next"):
+            shutil.rmtree(folder / "state" / name, ignore_errors=True)
+    job.let_go()
+    run, token = job.run("--resume"), job.second / "state/tokens/edge.token"
+    job.wait_for(lambda: token.exists() or run.poll() is not None)
+    job.ends(job.start("join", "--token", token, "--dir", workspace / "edge/anew"))
+    job.ends(run)
+    assert harness.report(job.second)["status"] == "completed"
+    assert authority.read_bytes() != old
+
+
+@pytest.mark.full
 def test_a_machine_has_one_key_for_both_runs_of_a_recovery(workspace):
     job = Pruned.with_edge(workspace, {}, {}, ())
     run = job.run()
