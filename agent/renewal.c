@@ -70,10 +70,14 @@ static void warn_of_node(struct agent *a, const struct err *why)
 static void on_node_failed(void *arg, struct link *link, const struct err *why)
 {
     struct agent *a = arg;
-    if (!a->has_node_key)
+    if (!a->has_node_key && node_key_cannot_store(a->children.node_key)) {
+        log_error(&a->log, "%s", why->text);
+        agent_give_up(a, err_exit_code(ERR_FAILED));
+    } else if (!a->has_node_key) {
         agent_link_closed(a, link, why);
-    else if (a->joined)
+    } else if (a->joined) {
         warn_of_node(a, why);
+    }
 }
 
 int renewal_open_node(struct agent *a, struct err *err)

@@ -1,6 +1,7 @@
 /* The key of one node of a joined site. Its files lie beside the node's sockets. A link of its own,
  * with the key of the site's folder, gets and renews its certificates. */
 #include <glob.h>
+#include <libgen.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <time.h>
@@ -18,7 +19,7 @@ struct node_key {
     char place[SOCKET_DIR_BYTES + 100];
     struct identity *folder; /* while `link` lives */
     struct link *link;
-    bool ready, answered, unsupported;
+    bool ready, answered, unsupported, cannot_store;
     uint64_t opened_ms, retry_ms;
     int64_t answered_s, again_s;
     struct err why;
@@ -52,11 +53,17 @@ void node_key_remove(const struct node_key *k)
         for (size_t i = 0; i < found.gl_pathc; i++)
             unlink(found.gl_pathv[i]);
     globfree(&found);
+    rmdir(dirname(pattern)); /* node_key_ask may have made it again */
 }
 
 bool node_key_is_ready(const struct node_key *k)
 {
     return !k || k->ready;
+}
+
+bool node_key_cannot_store(const struct node_key *k)
+{
+    return k && k->cannot_store;
 }
 
 void node_key_outdate(struct node_key *k)
@@ -129,8 +136,11 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     struct node_key *k = arg;
     k->link = NULL;
     k->retry_ms = k->answered ? 0 : loop_now_ms(k->is.loop) + RETRY_MS;
-    if (k->why.code) /* not a refusal, also if a file was denied */
+    if (k->why.code == ERR_IO)
+        err_wrap(&k->why, "this node cannot store its key");
+    else if (k->why.code) /* not a refusal, also if a file was denied */
         k->why.code = ERR_FAILED;
+    k->cannot_store = k->why.code == ERR_IO;
     if (!k->answered)
         k->is.failed(k->is.arg, link, k->why.code ? &k->why : why);
 }
@@ -153,6 +163,16 @@ bool node_key_is_due(struct node_key *k)
     return !k->ready || llabs(time(NULL) - k->answered_s) >= k->again_s || access(path, F_OK) < 0;
 }
 
+/* Named after the folder's key, so that the successor of a revoked one admits new keys. */
+static void choose_place(struct node_key *k, const struct rundir *run)
+{
+    char tls[PATH_MAX];
+    snprintf(tls, sizeof tls, "%s/state/tls", run->path);
+    const struct key_facts folder = identity_facts(tls, k->is.site, ROLE_AGENT);
+    snprintf(k->place, sizeof k->place, "%s/key-%s.%u%c", run->sockets, folder.id, k->is.node,
+             IDENTITY_PREFIX_END);
+}
+
 /* Reads the folder each time: a takeover changes the authority and the site's number. */
 int node_key_ask(struct node_key *k, const char *address, struct err *err)
 {
@@ -168,10 +188,9 @@ int node_key_ask(struct node_key *k, const char *address, struct err *err)
     TRY(rundir_open(&run, k->is.dir, err));
     if (!address)
         TRY(rundir_coordinator(&run, "tls", stored, err));
-    if (!k->place[0])
-        snprintf(k->place, sizeof k->place, "%s/key-%.64s.%u%c", run.sockets, k->is.site,
-                 k->is.node, IDENTITY_PREFIX_END);
     TRY(identity_load_run(run.path, k->is.site, ROLE_AGENT, &k->folder, err));
+    if (!k->place[0])
+        choose_place(k, &run);
     const struct process_id who = {ROLE_AGENT, (uint8_t)rundir_site(&run, k->is.site),
                                    (uint16_t)k->is.node, 0};
     struct msg_hello hello = hello_from(who, run.job);

@@ -3,7 +3,7 @@
 #include "net/net.h"
 #include "run/mpi_rank.h"
 
-/* Longer than an agent waits for its coordinator, so that the agent reports that loss. */
+/* Beyond coordinator.silence_seconds, so that the agent reports a lost coordinator first. */
 #define PATIENCE_MS 120000
 
 static void on_failed(void *arg, struct link *link, const struct err *why)
@@ -32,9 +32,11 @@ int mpi_key_tend(struct mpi_rank *r, struct err *err)
         r->key_failure = why;
     timer_start(r->loop, 2, 0, end_turn, r->loop);
     loop_run(r->loop);
+    if (!node_key_is_ready(r->key) && node_key_cannot_store(r->key))
+        return err_set(err, ERR_TEMPORARY, "rank %u: %s", r->rank, r->key_failure.text);
     if (node_key_is_ready(r->key) || !r->keyless_since_ms)
         r->keyless_since_ms = clock_now_ms();
-    if (clock_now_ms() - r->keyless_since_ms < PATIENCE_MS)
+    if (clock_now_ms() - r->keyless_since_ms < PATIENCE_MS + (r->silence_s * 1000ULL))
         return 0;
     return err_set(err, ERR_TEMPORARY, "rank %u got no certificate for its host: %s", r->rank,
                    r->key_failure.text);
@@ -44,7 +46,8 @@ void mpi_key_close(struct mpi_rank *r)
 {
     if (r->loop)
         loop_free(r->loop);
-    if (r->place.host_index > 0)
+    int code;
+    if (r->key && (r->place.host_index > 0 || mpi_rank_is_over(r, &code))) /* else of the agent */
         node_key_remove(r->key);
     node_key_close(r->key);
 }

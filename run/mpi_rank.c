@@ -235,7 +235,8 @@ static void look_for_next_start(struct life *l)
 static int follow_agent(struct life *l, struct err *err)
 {
     struct mpi_rank *r = l->r;
-    TRY(mpi_key_tend(r, err));
+    if (l->worker || l->next) /* else it would replace a key that the end of the job removes */
+        TRY(mpi_key_tend(r, err));
     if (!r->restarts || l->leaving || l->supervisor_code >= 0)
         return 0;
     if (clock_now_ms() >= l->look_ms)

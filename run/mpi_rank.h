@@ -29,6 +29,7 @@ struct mpi_rank {
     struct loop *loop;
     struct node_key *key;
     uint64_t keyless_since_ms;
+    uint32_t silence_s; /* of the spec */
     struct err key_failure;
 };
 

@@ -288,6 +288,7 @@ static int take_part(struct world *w, bool completed, int *code, struct err *err
                          .grace_s = own ? script.grace_s : 0,
                          .visiting = w->run->coordinator != NULL,
                          .spread = is_spread(w),
+                         .silence_s = w->job.spec.silence_s,
                          .saves = !is_spread(w) || has_servers(w)};
     *code = 0;
     if (completed && w->mpi.rank != 0)

@@ -169,7 +169,7 @@ check-all: all fuzz
 	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
 	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
 	    tests/long/test_second_run_sites.py tests/long/test_cloud_sites.py tests/long/test_hub_faults.py \
-	    tests/long/test_slurm_and_kubernetes.py tests/long/test_takeover_faults.py \
+	    tests/long/test_slurm_and_kubernetes.py tests/long/test_takeover_faults.py tests/long/test_host_keys.py \
 	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
 	    tests/long/test_more_endings.py tests/long/test_long_waits.py tests/long/test_store_faults.py \
 	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \

@@ -61,8 +61,11 @@ def test_nodes_renew_are_replaced_and_are_revoked_together(workspace, target):
     assert {entry["state"] for entry in json.loads(run.call("access", "--json"))["access"]
             if entry["name"] == "edge"} == {"revoked"}
 
+    revoked = set(node_keys(run.dir).values())
     run.token("edge")
     nodes = works(0, 1)
+    assert not revoked & set(node_keys(run.dir).values())
+    places += [place_of(folder, rank) for rank in (0, 1)]
     run.call("stop")
     for node in nodes:
         assert "because the run was stopped" in node.communicate(timeout=harness.TIMEOUT_S)[1]

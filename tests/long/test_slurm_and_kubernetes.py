@@ -175,6 +175,8 @@ def test_the_page_from_the_spec_to_the_weights(workspace, program, tools):
     counts = reader.sample_counts()
     assert min(counts) >= 2 and max(counts) - min(counts) <= 1, collections.Counter(counts)
     for site in "cluster", "cloud":     # the other trained on
+        assert len(reader.events("site works", site)) == 2, (
+            (reader.dir / "events.jsonl").read_text())
         left, (_, back) = reader.events("site left", site)[0], reader.events("site works", site)
         assert left["text"] == "drained on request" and back["step"] > left["step"] + 1
     rounds = [line for line in harness.json_lines(reader.dir / "metrics.jsonl") if "loss" in line]
