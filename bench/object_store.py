@@ -79,16 +79,21 @@ def train(options: argparse.Namespace, folder: Path, s3: Any) -> None:
     print(f"extra memory at {options.mb} MB: {peak_mb:.0f} MB", flush=True)
     if options.only_memory:
         return
-    ends_s = json.loads((folder / "ends.json").read_text())
+    ends_s, cpu_ends_s = zip(*json.loads((folder / "ends.json").read_text()))
     times_s: dict[str, list[float]] = {"quiet": [], "busy": [], "seal": []}
+    cpu_s = dict.fromkeys(times_s, 0.0)
     for done in range(options.every // 2, len(ends_s)):
         saved = done - done % options.every
         is_busy = saved and ends_s[done - 1] < stored_s.get(saved, ends_s[-1])
         kind = "seal" if done == saved else "busy" if is_busy else "quiet"
         times_s[kind].append(ends_s[done] - ends_s[done - 1])
+        cpu_s[kind] += cpu_ends_s[done] - cpu_ends_s[done - 1]
     quiet, busy, seal = (statistics.mean(each) * 1000 for each in times_s.values())
     print(f"mean step: {busy:.1f} ms from a seal to its verified copy ({len(times_s['busy'])} "
           f"steps), else {quiet:.1f} ms ({len(times_s['quiet'])}): {busy / quiet:.3f} times")
+    # A change of the CPU's speed cancels out here, but so does the cost of shared caches.
+    per_cpu = {kind: sum(times_s[kind]) / cpu_s[kind] for kind in times_s}
+    print(f"the same per CPU second of the script: {per_cpu['busy'] / per_cpu['quiet']:.3f} times")
     print(f"the step that seals, as in a run without a store: {seal:.0f} ms", flush=True)
 
 

@@ -30,7 +30,7 @@ def main(megabytes: int, steps: int, out: Path, kind: str) -> None:
             work.matmul(work)
         run.average()
         model.zero_grad()
-        ends_s.append(time.monotonic())
+        ends_s.append((time.monotonic(), time.thread_time()))
         if len(ends_s) == 1:
             status = Path("/proc/self/status").read_text()
             out.with_name("rank.json").write_text(json.dumps([os.getpid(), status]))
