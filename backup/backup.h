@@ -40,6 +40,11 @@ void backup_catalog_fini(struct backup_catalog *c);
 const char *backup_address(const char *root, const struct backup_copy *copy, const char *name,
                            char out[PATH_MAX]);
 
+/* ---- core.c ---- */
+bool backup_is_encrypted(const struct backup_copy *copy);
+/* The first verified copy of that point of the training, at any site; c->count: none. */
+uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like);
+
 /* ---- restore.c ---- */
 int backup_manifest(const char *root, const struct backup_copy *copy, struct ckpt_manifest *out,
                     struct err *err);
@@ -58,11 +63,11 @@ int backup_keep(const char *root, const struct backup_copy *copy, bool keep, str
 
 /* ---- warnings.c: on stderr ---- */
 void backup_warn_of_rollback(const struct backup_catalog *c, uint32_t chosen);
+void backup_warn_of_partial_step(const struct backup_catalog *c);
 /* dir: the download of the chosen copy. */
 void backup_warn_of_missing_sites(const struct backup_catalog *c, uint32_t chosen, const char *dir);
 
 /* ---- rekey.c ---- */
-bool backup_is_encrypted(const struct backup_copy *copy);
 /* 1: the keys open all its files; 0: they do not; or an error. It reads only their starts. */
 int backup_opens(const char *root, const struct backup_copy *copy, const struct crypt_keys *keys,
                  struct err *err);

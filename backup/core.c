@@ -44,6 +44,26 @@ bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b)
     return copy_same_state(a, b) && memcmp(&a->id, &b->id, sizeof a->id) == 0;
 }
 
+bool backup_is_encrypted(const struct backup_copy *copy)
+{
+    for (uint32_t i = 0; i < copy->files.count; i++)
+        if (crypt_is_name(copy->files.file[i].name))
+            return true;
+    return false;
+}
+
+int copy_count_sites(const struct backup_catalog *all, const struct backup_copy *c)
+{
+    const struct backup_copy *counted = NULL;
+    int count = 0;
+    for (const struct backup_copy *n = all->copy; n < all->copy + all->count; n++)
+        if (n->state == BACKUP_VERIFIED && copy_same_state(n, c)) {
+            count += !counted || counted->site_index != n->site_index;
+            counted = n;
+        }
+    return count;
+}
+
 /* A newer state has made its step again, or will. */
 static bool is_void(const struct backup_copy *all, const struct backup_copy *c)
 {
@@ -70,10 +90,12 @@ const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
     return first;
 }
 
+/* An encrypted twin counts, because its key may be newer than that of this folder. */
 static bool is_local(const struct holdings *h, const struct backup_copy *s)
 {
+    bool any_key = s->state == BACKUP_VERIFIED && backup_is_encrypted(s);
     for (uint32_t i = 0; i < h->local_count; i++)
-        if (copy_is_equal(&h->local[i], s))
+        if ((any_key ? copy_is_twin : copy_is_equal)(&h->local[i], s))
             return true;
     return false;
 }
@@ -115,8 +137,7 @@ static bool is_mine(const struct holdings *h, const struct backup_copy *s)
            (!h->site || strcmp(h->site, s->site) == 0);
 }
 
-/* The sites of an own loop have different checkpoints of one state, and a resume needs all. */
-static bool is_whole(const struct holdings *h, const struct backup_copy *s)
+bool holdings_are_whole(const struct holdings *h, const struct backup_copy *s)
 {
     for (uint32_t i = 0; i < h->local_count; i++)
         if (copy_same_state(&h->local[i], s) && holdings_lack(h, &h->local[i]))
@@ -132,18 +153,29 @@ bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s)
         return true;
     if (is_local(h, s))
         return false;
-    if (holdings_copy_of(h, s)) /* it has a former key */
+    if (holdings_copy_of(h, s)) /* it is plain or damaged */
         return true;
+    if (h->whole && copy_same_state(h->whole, s))
+        return false;
     uint32_t later = 0;
     uint64_t counted_steps = UINT64_MAX;
     for (const struct backup_copy *n = h->stored; n < s && !copy_same_state(n, s); n++)
         if (n->state == BACKUP_VERIFIED && is_mine(h, n) && n->steps < counted_steps &&
-            is_whole(h, n)) {
+            holdings_are_whole(h, n)) {
             counted_steps = n->steps;
             later += n->steps >= s->steps;
         }
     /* A void copy stays until the run has come as far again. */
     return later >= h->keep || (later && counted_steps <= s->steps);
+}
+
+uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like)
+{
+    uint32_t i = 0;
+    while (i < c->count &&
+           (c->copy[i].state != BACKUP_VERIFIED || !copy_same_state(&c->copy[i], like)))
+        i++;
+    return i;
 }
 
 bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i)

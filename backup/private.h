@@ -25,16 +25,21 @@ bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b);
  * not left that line, or has continued from `c`. */
 const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
                                               const struct backup_copy *c);
+/* How many different sites have a verified copy of the state of `c`. */
+int copy_count_sites(const struct backup_catalog *all, const struct backup_copy *c);
 struct holdings { /* of one branch */
     const struct backup_copy *local, *stored;
     uint32_t local_count, stored_count, keep;
     const char *site; /* with a hub: the only site whose copies this writer deletes; else NULL */
+    const struct backup_copy *whole; /* with a hub: as in struct survey */
 };
 /* The verified copy of a local checkpoint, or NULL. */
 const struct backup_copy *holdings_copy_of(const struct holdings *h, const struct backup_copy *l);
 bool holdings_lack(const struct holdings *h, const struct backup_copy *l);
 /* The local checkpoint to upload now; local_count: none. */
 uint32_t holdings_next(const struct holdings *h);
+/* The sites of an own loop have different checkpoints of one state, and a resume needs all. */
+bool holdings_are_whole(const struct holdings *h, const struct backup_copy *s);
 bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
 
 /* ---- contents.c ---- */
@@ -63,6 +68,22 @@ int shelf_describe(const char *dir, struct backup_copy *c, struct err *err);
 int send_copy(const char *dir, const char *root, const struct backup_copy *copy, struct err *err);
 int send_mark(const char *root, const struct backup_copy *copy, const char *mark, struct err *err);
 
+/* ---- sites.c ---- */
+struct site_counts { /* saves reads of manifests; zero is empty */
+    struct site_count {
+        uint64_t key;
+        unsigned sites;
+    } of[64];
+    unsigned count;
+};
+struct survey {
+    const struct backup_copy *whole; /* of the newest state that has all its sites, or NULL */
+    unsigned partial_count;          /* newer states */
+    bool unsure;                     /* one of those may be whole: its manifest was not read */
+    struct err why;                  /* what the newest of them lacks */
+};
+void sites_survey(struct site_counts *known, const struct backup_catalog *c, struct survey *out);
+
 /* ---- sync.c ---- */
 #define SYNC_DAMAGED_MAX 64
 struct sync {
@@ -81,6 +102,10 @@ struct sync {
     uint64_t damaged[SYNC_DAMAGED_MAX]; /* local checkpoints that are not tried again */
     unsigned damaged_count;
     bool behind;
+    bool is_hub;            /* it answers for the copies of all sites */
+    bool is_last;           /* no later attempt follows */
+    unsigned partial_count; /* as in struct survey */
+    struct site_counts site_counts;
 };
 /* Until the store has all local checkpoints, or the first error. */
 int sync_store(struct sync *s, struct err *err);

@@ -12,14 +12,6 @@
 
 #define HEAD_BYTES (CRYPT_HEADER_BYTES_MAX + (96 << 10)) /* includes the first chunk of age */
 
-bool backup_is_encrypted(const struct backup_copy *copy)
-{
-    for (uint32_t i = 0; i < copy->files.count; i++)
-        if (crypt_is_name(copy->files.file[i].name))
-            return true;
-    return false;
-}
-
 static int file_opens(const char *address, const struct crypt_keys *keys, struct err *err)
 {
     char path[40];
@@ -50,7 +42,7 @@ int backup_opens(const char *root, const struct backup_copy *copy, const struct 
     return rc;
 }
 
-/* From an interrupted attempt, or from `ckpt upload`. Another site would prune its own twin. */
+/* From an interrupted attempt. Another site would prune its own twin. */
 static const struct backup_copy *finished_twin(const struct backup_catalog *c,
                                                const struct backup_copy *old,
                                                const struct crypt_keys *keys)

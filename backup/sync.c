@@ -12,6 +12,7 @@ struct pass {
     struct shelf shelf;
     struct backup_catalog catalog;
     struct holdings holdings;
+    struct survey survey;
     struct backup_copy sent; /* by the pass before; state: whether there is one */
 };
 
@@ -32,8 +33,8 @@ static int look(struct pass *p, struct err *err)
         for (unsigned k = 0; k < MIN(s->damaged_count, SYNC_DAMAGED_MAX); k++)
             if (s->damaged[k] == key_of(&p->shelf, i))
                 p->shelf.copy[i].state = BACKUP_DAMAGED;
-    p->holdings = (struct holdings){p->shelf.copy,    p->catalog.copy, p->shelf.count,
-                                    p->catalog.count, s->keep,         s->site};
+    p->holdings = (struct holdings){
+        p->shelf.copy, p->catalog.copy, p->shelf.count, p->catalog.count, s->keep, s->site, NULL};
     return 0;
 }
 
@@ -73,13 +74,23 @@ static int reread(struct pass *p, struct err *err)
     return 0;
 }
 
+static void survey(struct pass *p)
+{
+    if (p->s->site)
+        sites_survey(&p->s->site_counts, &p->catalog, &p->survey);
+    p->holdings.whole = p->survey.whole;
+    p->s->partial_count = p->survey.partial_count;
+}
+
 static void find_newest(const struct pass *p)
 {
     struct sync *s = p->s;
     s->newest.have = false;
     for (uint32_t i = 0; i < p->catalog.count && !s->newest.have; i++) {
         const struct backup_copy *copy = &p->catalog.copy[i];
-        s->newest.have = copy->state == BACKUP_VERIFIED;
+        s->newest.have =
+            s->is_hub ? copy == p->survey.whole
+                      : copy->state == BACKUP_VERIFIED && holdings_are_whole(&p->holdings, copy);
         s->newest.steps = copy->steps;
         s->newest.written_ns = 0;
         for (uint32_t k = 0; k < p->shelf.count; k++) {
@@ -101,7 +112,7 @@ static int discard(const struct sync *s, struct backup_copy *copy, struct err *e
 
 static int prune(struct pass *p, struct err *err)
 {
-    for (uint32_t i = p->catalog.count; i-- > 0;)
+    for (uint32_t i = p->catalog.count; !p->survey.unsure && i-- > 0;)
         if (holdings_may_delete(&p->holdings, &p->catalog.copy[i]))
             TRY(discard(p->s, &p->catalog.copy[i], err));
     return 0;
@@ -175,11 +186,33 @@ static int check_sent(struct pass *p, struct err *err)
     return listed ? 0 : err_set(err, ERR_TEMPORARY, "%s does not list the new copy", p->s->root);
 }
 
+/* The newest checkpoint may have a copy from before or after a `rekey`. */
+static int check_key(const struct pass *p, struct err *err)
+{
+    char address[PATH_MAX];
+    struct crypt_keys keys;
+    const struct backup_copy *copy =
+        p->shelf.count ? holdings_copy_of(&p->holdings, p->shelf.copy) : NULL;
+    for (uint32_t i = 0; copy && i < p->shelf.count; i++)
+        if (copy_is_equal(&p->shelf.copy[i], copy))
+            return 0;
+    if (!copy)
+        return 0;
+    TRY(crypt_keys_find(p->shelf.dir[0], &keys, err));
+    int opens = backup_opens(p->s->root, copy, &keys, err);
+    return opens ? MIN(opens, 0)
+                 : err_set(err, ERR_DENIED,
+                           "no key of this folder opens the stored copy; give both the new key "
+                           "with `viaduct rekey --stores`. If its key is lost, delete %s",
+                           backup_address(p->s->root, copy, "", address));
+}
+
 static int one_pass(struct pass *p, struct err *err)
 {
     struct err undeleted = ERR_INIT;
     TRY(look(p, err));
     TRY(reread(p, err));
+    survey(p);
     find_newest(p);
     TRY(check_sent(p, err));
     int pruned = prune(p, &undeleted); /* a store that forbids it still gets new copies */
@@ -189,6 +222,12 @@ static int one_pass(struct pass *p, struct err *err)
     if (p->shelf.damage.code || (p->shelf.count && !holdings_copy_of(&p->holdings, p->shelf.copy)))
         return err_set(err, ERR_CORRUPT, "the newest checkpoint is damaged on the run's disk: %s",
                        p->shelf.damage.code ? p->shelf.damage.text : p->shelf.dir[0]);
+    TRY(check_key(p, err));
+    /* While the run trains, the sites may still be uploading one step. */
+    if (p->s->is_hub && p->survey.partial_count > (p->s->is_last ? 0U : 1U)) {
+        *err = p->survey.why;
+        return err->code;
+    }
     *err = undeleted;
     return pruned;
 }

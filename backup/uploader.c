@@ -15,13 +15,13 @@
 
 enum { LOOK_MS = 250, RETRY_MS = 1000, RETRY_MAX_MS = 30000 };
 /* A hub learns only from a listing what its sites have uploaded. */
-enum { LIST_MS = 60000, HUB_LIST_MS = 10000 };
+enum { LIST_MS = 60000, HUB_LIST_MS = 10000, HUB_LAST_WAIT_MS = 8000 };
 
 struct uploader {
     struct sync sync;
     struct store_status status;
     int index; /* in checkpoint.to; -1: another address */
-    bool prints, is_hub;
+    bool prints;
     char site[64];
 };
 
@@ -50,14 +50,14 @@ static void find_site(struct uploader *u, const char *run_dir, const struct job_
 {
     char path[PATH_MAX + 80];
     (void)snprintf(path, sizeof path, "%s/state/tls/ca.key", run_dir);
-    u->is_hub = access(path, F_OK) == 0;
-    for (uint32_t i = !u->is_hub; i < spec->site_count && !*u->site; i++) {
+    bool coordinates = access(path, F_OK) == 0;
+    for (uint32_t i = !coordinates; i < spec->site_count && !*u->site; i++) {
         (void)snprintf(path, sizeof path, "%s/ckpt/%s", run_dir, spec->sites[i].name);
         if (access(path, F_OK) == 0)
             (void)snprintf(u->site, sizeof u->site, "%s", spec->sites[i].name);
     }
-    u->sync.site = u->is_hub && !job_has_hub(spec) ? NULL : u->site;
-    u->is_hub = u->is_hub && job_has_hub(spec);
+    u->sync.site = coordinates && !job_has_hub(spec) ? NULL : u->site;
+    u->sync.is_hub = coordinates && job_has_hub(spec);
 }
 
 int backup_root(const struct job_spec *spec, const char *address, char out[STORE_ADDRESS_BYTES],
@@ -125,10 +125,24 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
     struct uploader u = {.prints = true};
     TRY(prepare(&u, run_dir, spec, address, err));
     u.sync.reread = REREAD_ALL;
+    u.sync.is_last = true;
     TRY(attempt(&u, err));
     warn_of_plain_copies(&u.sync);
     *steps = u.status.step;
     return u.status.has_copy ? 0 : err_set(err, ERR_NOT_FOUND, "%s has no checkpoint", run_dir);
+}
+
+/* The sites of a hub are uploading their last checkpoints too. */
+static int last_attempt(struct uploader *u, struct err *err)
+{
+    struct sync *s = &u->sync;
+    for (uint64_t end_ms = clock_now_ms() + HUB_LAST_WAIT_MS;; sleep(1)) {
+        s->is_last = clock_now_ms() >= end_ms;
+        s->partial_count = 0;
+        int rc = attempt(u, err);
+        if (!s->is_hub || !s->partial_count || s->is_last)
+            return rc;
+    }
 }
 
 static int follow(struct uploader *u, struct err *err)
@@ -138,18 +152,17 @@ static int follow(struct uploader *u, struct err *err)
     store_yield_until(end_file);
     uint64_t seen = 0, due_ms = 0, retry_ms = 0;
     for (int rc = 0;;) {
-        bool last = access(end_file, F_OK) == 0;
+        if (access(end_file, F_OK) == 0)
+            return last_attempt(u, err);
         uint64_t now = shelf_fingerprint(u->sync.run_dir);
-        if (!last && clock_now_ms() < due_ms && (now == seen || rc < 0)) {
+        if (clock_now_ms() < due_ms && (now == seen || rc < 0)) {
             nanosleep(&(struct timespec){0, LOOK_MS * 1000000L}, NULL);
             continue;
         }
         seen = now;
         rc = attempt(u, err);
-        if (last)
-            return rc;
         retry_ms = rc < 0 ? MIN(MAX(2 * retry_ms, RETRY_MS), RETRY_MAX_MS) : 0;
-        due_ms = clock_now_ms() + (rc < 0 ? retry_ms : u->is_hub ? HUB_LIST_MS : LIST_MS);
+        due_ms = clock_now_ms() + (rc < 0 ? retry_ms : u->sync.is_hub ? HUB_LIST_MS : LIST_MS);
     }
 }
 

@@ -43,6 +43,15 @@ void backup_warn_of_rollback(const struct backup_catalog *c, uint32_t chosen)
     backup_catalog_fini(&all);
 }
 
+void backup_warn_of_partial_step(const struct backup_catalog *c)
+{
+    struct survey found = {0};
+    if (!c->is_part)
+        sites_survey(&(struct site_counts){0}, c, &found);
+    if (found.partial_count)
+        (void)fprintf(stderr, "viaduct: warning: %s\n", found.why.text);
+}
+
 void backup_warn_of_missing_sites(const struct backup_catalog *c, uint32_t chosen, const char *dir)
 {
     struct ckpt_manifest m;

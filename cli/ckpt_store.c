@@ -90,6 +90,8 @@ static int verify(const struct args *a, struct err *err)
         damaged += rc == ERR_CORRUPT;
         rc = rc == ERR_CORRUPT ? 0 : rc;
     }
+    if (rc == 0 && !damaged)
+        backup_warn_of_partial_step(&c);
     backup_catalog_fini(&c);
     TRY(rc);
     if (damaged)

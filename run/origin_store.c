@@ -20,11 +20,13 @@ static const char *folder_of(const struct origin *o, uint32_t i, char out[PATH_M
 
 /* A store that fails now is an error, because the resume would silently differ. */
 static int fetch_others(struct origin *o, const struct backup_catalog *c, uint32_t base,
-                        struct err *err)
+                        uint64_t fetched_site, struct err *err)
 {
     char dir[PATH_MAX];
     for (uint32_t i = 0; i < c->count; i++) {
-        if (!backup_goes_with(c, base, i))
+        bool is_fetched =
+            c->copy[i].site_index == fetched_site && c->copy[i].pruned == c->copy[base].pruned;
+        if (is_fetched || (i != base && !backup_goes_with(c, base, i)))
             continue;
         int rc = backup_fetch(c->root, &c->copy[i], folder_of(o, o->other_count + 1, dir), err);
         o->other_count += rc == 0;
@@ -36,6 +38,21 @@ static int fetch_others(struct origin *o, const struct backup_catalog *c, uint32
     return 0;
 }
 
+/* The address names one site or copy, but a resume needs all sites of that step. */
+static int fetch_beside(struct origin *o, const char *root, const struct backup_copy *fetched,
+                        const char *dir, struct err *err)
+{
+    struct backup_catalog all;
+    TRY(backup_list(root, &all, err));
+    uint32_t base = backup_find_state(&all, fetched);
+    if (base < all.count)
+        backup_warn_of_missing_sites(&all, base, dir);
+    int rc = base < all.count ? fetch_others(o, &all, base, fetched->site_index, err)
+                              : err_set(err, ERR_TEMPORARY, "%s no longer lists that step", root);
+    backup_catalog_fini(&all);
+    return rc;
+}
+
 static int fetch(struct origin *o, const struct backup_catalog *c, const char *run_dir, bool resume,
                  struct err *err)
 {
@@ -45,10 +62,10 @@ static int fetch(struct origin *o, const struct backup_catalog *c, const char *r
     int base = backup_fetch_newest(c, folder_of(o, 0, dir), err);
     TRY(base);
     backup_address(c->root, &c->copy[base], "", o->address);
-    if (resume && c->is_part) /* only a resume needs more than the site that was named */
-        backup_warn_of_missing_sites(c, (uint32_t)base, dir);
-    if (resume)
-        TRY(fetch_others(o, c, (uint32_t)base, err));
+    if (resume && c->is_part)
+        TRY(fetch_beside(o, c->root, &c->copy[base], dir, err));
+    else if (resume)
+        TRY(fetch_others(o, c, (uint32_t)base, c->copy[base].site_index, err));
     return origin_take(o, dir, err);
 }
 

@@ -33,12 +33,13 @@ def test_each_site_gets_its_own_state_back(address, workspace):
     assert own_runs.completed(spec)["checkpoint"]["copies"] == 3
     assert [(copy["step"], copy["site"]) for copy in listed(address)] == [
         (8, "a"), (8, "b"), (5, "a"), (5, "b")]
-    wanted, state = weights(run, workspace), contents(run / "ckpt/b/step-00000005")
+    wanted = weights(run, workspace)
+    states = {site: contents(run / f"ckpt/{site}/step-00000005") for site in "ab"}
     for folder in (run, *workspace.glob("store/*/*/step-00000008-*")):
         shutil.rmtree(folder)
     own_runs.completed(spec, "--resume", "--from", address)
     assert harness.json_lines(run / "metrics.jsonl")[0]["step"] == 6
-    assert contents(run / "ckpt/b/step-00000005") == state
+    assert contents(run / "ckpt/b/step-00000005") == states["b"]
     assert weights(address, workspace) == wanted
 
     assert "warning" not in ckpt("download", address, workspace / "whole").stderr
@@ -48,6 +49,51 @@ def test_each_site_gets_its_own_state_back(address, workspace):
     assert lacks in ckpt("download", address, workspace / "half").stderr
     done = harness.run(spec, run, "--resume", "--from", listed(address)[0]["path"])
     assert lacks in done.stderr
+
+    shutil.rmtree(run)      # the address of one site's copy brings those of the others
+    older = listed(address)[-1]
+    assert (older["step"], older["site"]) == (5, "b")
+    own_runs.completed(spec, "--resume", "--from", older["path"], "checkpoint.to=null")
+    assert {site: contents(run / f"ckpt/{site}/step-00000005") for site in "ab"} == states
+
+
+def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch):
+    job = Lost(workspace, holds=(3, 7), checkpoint={"every": "2 steps", "keep": 1, "to": [address]})
+    processes = [job.run(), job.join("cluster")]
+    refusal, rclone = workspace / "refusal", workspace / "bin/rclone"
+    rclone.parent.mkdir()
+    rclone.write_text(f'#!/bin/sh\n[ -e {refusal} ] && exit 1\n'
+                      f'exec {shutil.which("rclone")} "$@"\n')
+    rclone.chmod(0o755)
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", str(rclone.parent), prepend=os.pathsep)
+        processes.append(job.join("cloud"))
+
+    def stored():
+        return [mark.parent.name[:13] for mark in workspace.glob("store/*/*/*/verified")]
+
+    job.wait_for(lambda: stored().count("step-00000002") == 2)
+    refusal.touch()
+    job.release(3)
+    job.wait_for(lambda: "step-00000006" in stored())
+    job.release(7)
+    for process in processes:
+        job.ends(process)
+    assert stored().count("step-00000002") == 2 and "step-00000006" not in stored()
+    for folder in (*workspace.glob("store/*/hub"), job.dir / "ckpt/hub/step-00000012"):
+        shutil.rmtree(folder)       # the hub may have got the last step from either site
+    ckpt("upload", workspace / "cluster")
+
+    def store():
+        return harness.report(job.dir)["checkpoint"]["stores"][0]
+
+    lacks = "step 12 has only 1 of its 2 sites"
+    assert lacks in ckpt("upload", job.dir, code=75).stderr
+    assert lacks in ckpt("verify", address).stderr
+    assert (store()["step"], store()["verified"]) == (2, False) and lacks in store()["error"]
+    for folder in ("cloud", "cluster", job.dir):
+        ckpt("upload", workspace / folder)
+    assert (store()["step"], store()["error"]) == (12, None) and "step-00000002" not in stored()
 
 
 def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):

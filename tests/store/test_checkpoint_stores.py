@@ -165,9 +165,15 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
         subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
     job = spec(workspace, address, sites=harness.two_sites(1, 1))
     trained(job, run, "train.steps=1", f"encryption.key={old}")
+    forgotten = shutil.copytree(run, workspace / "forgotten")
     assert harness.viaduct("rekey", run, new).returncode == 6
-    ckpt("upload", run)
+    assert "rekey --stores" in ckpt("upload", run, code=5).stderr
+    assert harness.viaduct("rekey", run, new, "--stores",
+                           env=harness.environment(VIADUCT_KEY=str(old))).returncode == 0
     copy, = listed(address)
+    ckpt("upload", run)
+    ckpt("upload", forgotten, code=5)       # it must not bring the old key back
+    assert listed(address) == [copy]
     assert [name for name in s3.names(copy["path"]) if not name.endswith(".age")] == [
         "manifest.json", "model.h5", "verified"]
     resume = ("--resume", "--from", address, "train.steps=2", "checkpoint={}")
@@ -199,7 +205,9 @@ def test_rekey_names_or_replaces_each_stored_copy_with_the_old_key(s3, workspace
     assert rekey(AWS_SECRET_ACCESS_KEY="mistyped") == [address, archive]
     assert rekey() == rekey("--stores") == [copy["path"] for copy in before]
     assert listed(address) + listed(archive) == before
-    ckpt("upload", run)         # step 2 now has both keys, as after an interruption
+    other = s3.address()        # step 2 gets both keys, as after an interruption
+    ckpt("upload", run, other)
+    s3.rclone("copy", s3.remote(other), s3.remote(address))
     assert not rekey("--stores", code=0, VIADUCT_KEY=str(old))
     old.unlink()
     assert not rekey(code=0)

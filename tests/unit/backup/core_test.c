@@ -19,7 +19,7 @@ static struct backup_copy at(uint64_t generation, uint64_t steps)
 /* A bit for each of three copies. */
 static unsigned deleted(struct backup_copy local, const struct backup_copy *stored, uint32_t keep)
 {
-    const struct holdings h = {&local, stored, 1, 3, keep, "a"};
+    const struct holdings h = {&local, stored, 1, 3, keep, "a", NULL};
     unsigned bits = 0;
     for (unsigned i = 0; i < h.stored_count; i++)
         bits |= (unsigned)holdings_may_delete(&h, &stored[i]) << i;
@@ -53,7 +53,8 @@ static void test_a_void_copy_stays_until_its_step_is_made_again(void **state)
 static void test_a_state_replaces_another_only_with_all_its_sites(void **state)
 {
     struct backup_copy all[] = {at(1, 20), at(1, 20), at(1, 10)};
-    const struct holdings h = {all, all, 2, 3, 1, NULL}, half = {all, all + 1, 2, 2, 1, NULL};
+    const struct holdings h = {all, all, 2, 3, 1, NULL, NULL},
+                          half = {all, all + 1, 2, 2, 1, NULL, NULL};
     (void)state;
     all[1].site_index = all[1].id.manifest[0] = 1;
     assert_false(holdings_may_delete(&half, &all[2]));
@@ -63,7 +64,7 @@ static void test_a_state_replaces_another_only_with_all_its_sites(void **state)
 static void test_a_begun_state_is_completed_first(void **state)
 {
     struct backup_copy local[] = {at(1, 30), at(1, 20), at(1, 20)};
-    struct holdings h = {local, local + 1, 3, 1, 2, NULL};
+    struct holdings h = {local, local + 1, 3, 1, 2, NULL, NULL};
     (void)state;
     local[2].site_index = local[2].id.manifest[0] = 1;
     assert_int_equal(holdings_next(&h), 2);
