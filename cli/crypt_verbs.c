@@ -79,6 +79,16 @@ int verb_decrypt(int argc, char **argv)
     return rc < 0 ? err_print("decrypt", &err) : 0;
 }
 
+static void audit_stores(const char *dir, const struct rekey_copies *copies)
+{
+    char text[160];
+    snprintf(text, sizeof text,
+             "encryption.key of %u copies in stores; %u copies still need an old key, and %u "
+             "places could not be checked",
+             copies->replaced, copies->old, copies->unchecked);
+    audit_note(dir, NULL, &(struct audit_entry){.action = AUDIT_CHANGED, .text = text});
+}
+
 static int rekey(const struct args *a, struct err *err)
 {
     const char *dir = a->positional[0], *key = a->positional[1];
@@ -91,6 +101,8 @@ static int rekey(const struct args *a, struct err *err)
     fflush(stdout);
     TRY(crypt_keys_add(&copies.new_key, key, err));
     rekey_copies(&copies, dir);
+    if (copies.replaced && !rundirs_has_joined(dir))
+        audit_stores(dir, &copies);
     fprintf(stderr, "not checked: other runs with the old key, your own copies, and registries "
                     "that neither export.registry nor --registry names\n");
     if (!copies.old && !copies.unchecked)

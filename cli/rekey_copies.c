@@ -67,6 +67,7 @@ static void visit_copy(const struct search *s, const struct backup_catalog *c, u
         return;
     if (replace(s, c, i, &why) == 0) {
         printf("%s: replaced by a copy with the new key\n", address);
+        r->replaced++;
         return;
     }
     fprintf(stderr, "needs an old key: %s: %s\n", address, why.text);

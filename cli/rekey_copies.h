@@ -9,7 +9,7 @@ struct rekey_copies {
     bool changes_stores;
     bool skips_sites;     /* joined sites do not count as unchecked */
     const char *registry; /* besides that of the spec, or NULL */
-    unsigned old, unchecked;
+    unsigned replaced, old, unchecked;
 };
 /* Names and counts each copy that the new key does not open, and each place that it cannot read. */
 void rekey_copies(struct rekey_copies *r, const char *run_dir);

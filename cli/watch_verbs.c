@@ -106,6 +106,11 @@ static int status_from_files(const char *dir, bool json, struct err *err)
     if (json)
         return live_summary_json(dir, "running", NULL, stdout, err);
     live_from_files(dir, stdout);
+    if (rundirs_has_joined(dir)) {
+        printf("   (a joined site: the coordinator's run directory has the run's status)\n");
+        stores_print(dir, stdout);
+        return 0;
+    }
     printf("   (read from files, because the coordinator does not answer; see %s/log)\n", dir);
     return 0;
 }

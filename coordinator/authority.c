@@ -145,7 +145,9 @@ static int find_key(const struct access *list, const char *key, struct access_en
                        "several keys begin with %s; give more digits, or use --site or --user",
                        key);
     return found ? 0
-                 : err_set(err, ERR_NOT_FOUND, "the run has no key %s; `viaduct access` lists them",
+                 : err_set(err, ERR_NOT_FOUND,
+                           "the run has no key %s; `viaduct access` lists them. A node's "
+                           "key is revoked with its site: use --site",
                            key);
 }
 
@@ -215,6 +217,9 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
                                      .site = e.role == ACCESS_SITE ? e.name : NULL,
                                      .text = access_describe(&e, what)});
     fprintf(out, "revoked %s\n", what);
+    for (uint32_t i = 0; e.role == ACCESS_SITE && i < spec->site_count; i++)
+        if (strcmp(spec->sites[i].name, e.name) == 0 && spec->sites[i].nodes > 1)
+            fprintf(out, "a new token admits every node that can read the site's folder\n");
     if (e.role == ACCESS_SITE && spec->encryption.key)
         fprintf(out,
                 "the site may still have the encryption key, which also opens new checkpoints;\n"

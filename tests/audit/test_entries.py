@@ -22,6 +22,7 @@ def test_the_life_of_a_run(workspace):
     edge = subprocess.Popen([harness.PROGRAM, "join", "--token", run / "state/tokens/edge.token",
                              "--dir", workspace / "edge"])
     assert harness.wait_for(lambda: "edge" in Audit(run).entries("read", "site"), every=0.3)
+    assert "a joined site" in call("status", workspace / "edge").stdout
     assert f"listens on {address}" in Audit(run).said("ports", "note")
     token = call("grant", run, "--user", "oncall", "--role", "operator").stdout.strip()
     call("login", "--token", token, "--dir", workspace / "remote")
