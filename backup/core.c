@@ -181,7 +181,7 @@ uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_c
 bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i)
 {
     const struct backup_copy *b = &c->copy[base], *other = &c->copy[i];
-    if (i <= base || other->state != BACKUP_VERIFIED)
+    if (i <= base || other->state != BACKUP_VERIFIED || strcmp(other->job, b->job) != 0)
         return false;
     /* The export compares a pruned model with the last one of the phase train. */
     bool wanted = b->pruned ? !other->pruned : copy_same_state(b, other);

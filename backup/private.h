@@ -102,9 +102,10 @@ struct sync {
     uint64_t damaged[SYNC_DAMAGED_MAX]; /* local checkpoints that are not tried again */
     unsigned damaged_count;
     bool behind;
-    bool is_hub;            /* it answers for the copies of all sites */
-    bool is_last;           /* no later attempt follows */
-    unsigned partial_count; /* as in struct survey */
+    bool is_hub; /* it answers for the copies of all sites */
+    enum { SYNC_TRAINING, SYNC_ENDING, SYNC_LAST } stage;
+    uint64_t due_steps; /* of the run's last checkpoint, which a stopped hub does not have */
+    bool awaits_sites;
     struct site_counts site_counts;
 };
 /* Until the store has all local checkpoints, or the first error. */

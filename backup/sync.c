@@ -1,4 +1,5 @@
 /* Brings a store up to date. Each pass lists both sides anew, so nothing must survive a kill. */
+#include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -79,7 +80,6 @@ static void survey(struct pass *p)
     if (p->s->site)
         sites_survey(&p->s->site_counts, &p->catalog, &p->survey);
     p->holdings.whole = p->survey.whole;
-    p->s->partial_count = p->survey.partial_count;
 }
 
 static void find_newest(const struct pass *p)
@@ -207,6 +207,25 @@ static int check_key(const struct pass *p, struct err *err)
                            backup_address(p->s->root, copy, "", address));
 }
 
+static int check_sites(const struct pass *p, struct err *err)
+{
+    struct sync *s = p->s;
+    const struct survey *found = &p->survey;
+    s->awaits_sites =
+        found->partial_count || (found->whole ? found->whole->steps : 0) < s->due_steps;
+    /* While the run trains, the sites may still be uploading one step. */
+    if (!s->awaits_sites || s->stage == SYNC_ENDING ||
+        (s->stage == SYNC_TRAINING && found->partial_count <= 1))
+        return 0;
+    if (!found->partial_count)
+        return err_set(err, ERR_TEMPORARY,
+                       "no site has stored step %" PRIu64
+                       " yet; unless they are still uploading, run `viaduct ckpt upload DIR` there",
+                       s->due_steps);
+    *err = found->why;
+    return err->code;
+}
+
 static int one_pass(struct pass *p, struct err *err)
 {
     struct err undeleted = ERR_INIT;
@@ -223,11 +242,8 @@ static int one_pass(struct pass *p, struct err *err)
         return err_set(err, ERR_CORRUPT, "the newest checkpoint is damaged on the run's disk: %s",
                        p->shelf.damage.code ? p->shelf.damage.text : p->shelf.dir[0]);
     TRY(check_key(p, err));
-    /* While the run trains, the sites may still be uploading one step. */
-    if (p->s->is_hub && p->survey.partial_count > (p->s->is_last ? 0U : 1U)) {
-        *err = p->survey.why;
-        return err->code;
-    }
+    if (p->s->is_hub)
+        TRY(check_sites(p, err));
     *err = undeleted;
     return pruned;
 }

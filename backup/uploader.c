@@ -15,7 +15,7 @@
 
 enum { LOOK_MS = 250, RETRY_MS = 1000, RETRY_MAX_MS = 30000 };
 /* A hub learns only from a listing what its sites have uploaded. */
-enum { LIST_MS = 60000, HUB_LIST_MS = 10000, HUB_LAST_WAIT_MS = 8000 };
+enum { LIST_MS = 60000, HUB_LIST_MS = 10000, HUB_LAST_WAIT_MS = 20000 };
 
 struct uploader {
     struct sync sync;
@@ -91,6 +91,8 @@ static int attempt(struct uploader *u, struct err *err)
 {
     bool failed_before = *u->status.error;
     int rc = sync_store(&u->sync, err);
+    if (rc == 0 && u->sync.stage == SYNC_ENDING && u->sync.awaits_sites)
+        return 0; /* neither failed nor caught up yet */
     (void)snprintf(u->status.error, sizeof u->status.error, "%s", rc < 0 ? err->text : "");
     const char *kind = rc < 0 ? "store failed" : "caught up";
     tell(&u->sync, failed_before == (rc < 0) ? NULL : kind, u->status.step,
@@ -125,7 +127,8 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
     struct uploader u = {.prints = true};
     TRY(prepare(&u, run_dir, spec, address, err));
     u.sync.reread = REREAD_ALL;
-    u.sync.is_last = true;
+    u.sync.stage = SYNC_LAST;
+    u.sync.due_steps = report_checkpoint_step(run_dir);
     TRY(attempt(&u, err));
     warn_of_plain_copies(&u.sync);
     *steps = u.status.step;
@@ -136,13 +139,16 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
 static int last_attempt(struct uploader *u, struct err *err)
 {
     struct sync *s = &u->sync;
-    for (uint64_t end_ms = clock_now_ms() + HUB_LAST_WAIT_MS;; sleep(1)) {
-        s->is_last = clock_now_ms() >= end_ms;
-        s->partial_count = 0;
-        int rc = attempt(u, err);
-        if (!s->is_hub || !s->partial_count || s->is_last)
-            return rc;
+    s->due_steps = report_checkpoint_step(s->run_dir);
+    s->stage = SYNC_ENDING;
+    int rc = attempt(u, err);
+    uint64_t end_ms = clock_now_ms() + HUB_LAST_WAIT_MS;
+    for (unsigned pause_s = 1; rc == 0 && s->awaits_sites; pause_s++) {
+        sleep(pause_s);
+        s->stage = clock_now_ms() < end_ms ? SYNC_ENDING : SYNC_LAST;
+        rc = attempt(u, err);
     }
+    return rc;
 }
 
 static int follow(struct uploader *u, struct err *err)

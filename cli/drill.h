@@ -50,7 +50,8 @@ int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err);
 /* The same for another site's checkpoint of the state `of`: from the same store, or else from
  * beside the copy or from the run. ERR_NOT_FOUND: there is none. */
 int drill_restore_site(const struct drill *d, const struct trial *t, const struct ckpt_meta *of,
-                       const char *site, struct ckpt_manifest *m, struct err *err);
+                       const char *site, unsigned site_index, struct ckpt_manifest *m,
+                       struct err *err);
 
 /* ---- drill_train.c ---- */
 /* Trains, and calls drill_compare. */

@@ -214,6 +214,21 @@ static json_t *json_of(const struct trial *t)
                      "missing_sites", names_of(&t->without));
 }
 
+static void print_verdict(const struct drill *d, enum verdict verdict)
+{
+    const struct ckpt_sites *missing = verdict >= UNPROVEN ? &d->trial[d->done - 1].without : NULL;
+    printf("%s: ", verdicts[verdict].word);
+    if (!missing || !missing->count) {
+        printf("%s", verdicts[verdict].meaning);
+        return;
+    }
+    printf("the copy restores, but does not train as the run did. This step lacks");
+    for (unsigned i = 0; i < missing->count; i++)
+        printf("%s site %s", i ? " and" : "", missing->name[i]);
+    printf(", whose random numbers, buffers and local steps can cause that. So can lost state, or "
+           "changed data, script or spec. Drill a step that has all sites");
+}
+
 int drill_print(const struct drill *d, bool json)
 {
     enum verdict verdict = LOADED;
@@ -229,7 +244,7 @@ int drill_print(const struct drill *d, bool json)
     if (json)
         json_dumpf(all, stdout, JSON_COMPACT | JSON_SORT_KEYS);
     else
-        printf("%s: %s", verdicts[verdict].word, verdicts[verdict].meaning);
+        print_verdict(d, verdict);
     if (!json && d->done > 1 && trial_is_compared(&d->trial[1]))
         printf(". That comparison is of step %llu, not of the newest checkpoint",
                (unsigned long long)d->trial[1].step);

@@ -168,17 +168,19 @@ static int restore_if_same_state(struct trial *other, const struct ckpt_meta *of
     return err_wrap(err, "%s cannot be restored", other->source);
 }
 
-/* address: BRANCH/SITE/STEP of one copy, and then that of the other site's. */
+/* address: BRANCH/SITE/STEP of one copy, and then that of the other site's, which a hub may
+ * have stored under its own name. */
 static int find_site_in_store(char address[PATH_MAX], const struct ckpt_meta *of, const char *site,
-                              struct err *err)
+                              unsigned site_index, struct err *err)
 {
     struct backup_catalog c;
     const struct backup_copy *best = NULL;
     TRY(backup_list(dirname(dirname(address)), &c, err));
     for (const struct backup_copy *k = c.copy; k < c.copy + c.count; k++)
-        if (strcmp(k->site, site) == 0 && k->state != BACKUP_UNFINISHED &&
-            k->generation == of->generation && k->sequence == of->sequence &&
-            k->steps == of->trained_steps && (!best || best->state != BACKUP_VERIFIED))
+        if ((strcmp(k->site, site) == 0 || k->site_index == site_index) &&
+            k->state != BACKUP_UNFINISHED && k->generation == of->generation &&
+            k->sequence == of->sequence && k->steps == of->trained_steps &&
+            (!best || best->state != BACKUP_VERIFIED))
             best = k;
     int rc = best ? 0 : err_set(err, ERR_NOT_FOUND, "the store lacks site %s", site);
     if (best)
@@ -188,12 +190,13 @@ static int find_site_in_store(char address[PATH_MAX], const struct ckpt_meta *of
 }
 
 int drill_restore_site(const struct drill *d, const struct trial *t, const struct ckpt_meta *of,
-                       const char *site, struct ckpt_manifest *m, struct err *err)
+                       const char *site, unsigned site_index, struct ckpt_manifest *m,
+                       struct err *err)
 {
     char path[DRILL_PATH_BYTES];
     struct trial other = *t;
     if (store_is_address(t->source)) {
-        TRY(find_site_in_store(other.source, of, site, err));
+        TRY(find_site_in_store(other.source, of, site, site_index, err));
         return restore_if_same_state(&other, of, m, err);
     }
     for (unsigned in_run = 0; in_run < (*d->run ? 2U : 1U); in_run++) {

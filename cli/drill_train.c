@@ -284,7 +284,7 @@ static int place_as_new_job(struct training *g, struct err *err)
         struct ckpt_manifest m;
         if (i == site || !trains(g, i))
             continue;
-        int rc = drill_restore_site(g->d, g->t, &state, s->sites[i].name, &m, err);
+        int rc = drill_restore_site(g->d, g->t, &state, s->sites[i].name, i, &m, err);
         struct ckpt_sites *list = rc == 0 ? &g->t->with : &g->t->without;
         snprintf(list->name[list->count++], sizeof *list->name, "%s", s->sites[i].name);
         if (rc == ERR_NOT_FOUND)

@@ -118,6 +118,7 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
 /* Merges a renewed RUN/export/result.json into the report of a run that is over. */
 int report_renew(const char *run_dir, struct err *err);
 
+uint64_t report_checkpoint_step(const char *run_dir); /* 0: the report names none */
 /* Writes the report of a run that is over again, with what its stores have now. */
 void report_refresh(const char *run_dir);
 

@@ -98,6 +98,17 @@ void report_add_stores(const char *run_dir, json_t *all)
     json_object_update_new(c, json_loads(text, 0, NULL));
 }
 
+uint64_t report_checkpoint_step(const char *run_dir)
+{
+    char path[PATH_MAX + 32];
+    (void)snprintf(path, sizeof path, "%s/report.json", run_dir);
+    json_t *all = json_load_file(path, 0, NULL);
+    const json_t *checkpoint = json_object_get(all, "checkpoint");
+    json_int_t step = json_integer_value(json_object_get(checkpoint, "step"));
+    json_decref(all);
+    return (uint64_t)step;
+}
+
 void report_refresh(const char *run_dir)
 {
     char path[PATH_MAX + 32];

@@ -244,9 +244,30 @@ static int give_records(const struct origin *o, const char *run_dir, struct err 
     return rc;
 }
 
+/* By name, because a spec without the hub numbers the sites in another way. */
+unsigned origin_writer(const struct origin *o, const struct job_spec *spec)
+{
+    struct err ignored = ERR_INIT;
+    const char *text = o->manifest.meta.spec_yaml;
+    unsigned site = o->manifest.meta.site_index;
+    if (!text || !spec->own_loop)
+        return site;
+    struct job *was = calloc(1, sizeof *was);
+    CHECK(was != NULL);
+    if (job_load_text(was, "manifest.json", text, strlen(text), NULL, 0, false, &ignored) == 0 &&
+        site < was->spec.site_count) {
+        const char *name = was->spec.sites[site].name;
+        for (site = 0; site < spec->site_count && strcmp(spec->sites[site].name, name) != 0;)
+            site++;
+    }
+    job_fini(was);
+    free(was);
+    return site;
+}
+
 unsigned origin_site(const struct origin *o, const struct job_spec *spec)
 {
-    unsigned site = o->manifest.meta.site_index;
+    unsigned site = origin_writer(o, spec);
     if (site >= spec->site_count || spec->sites[site].via == VIA_JOIN)
         for (site = 0; site + 1 < spec->site_count && spec->sites[site].via == VIA_JOIN;)
             site++;

@@ -38,6 +38,8 @@ int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, 
 int origin_take(struct origin *o, const char *dir, struct err *err);
 bool origin_is_step(const struct origin *o, uint64_t *steps);
 
+/* The site that wrote the checkpoint; at least site_count if the spec lacks it. */
+unsigned origin_writer(const struct origin *o, const struct job_spec *spec);
 /* The site whose folder gets the checkpoint. */
 unsigned origin_site(const struct origin *o, const struct job_spec *spec);
 

@@ -88,7 +88,7 @@ int origin_give_others(const struct origin *o, const struct job_spec *spec, cons
         const struct ckpt_meta *m = &other.manifest.meta;
         unsigned site = origin_site(&other, spec);
         bool has_place = m->step != o->manifest.meta.step ||
-                         (site == m->site_index && site != origin_site(o, spec));
+                         (site == origin_writer(&other, spec) && site != origin_site(o, spec));
         int rc = has_place ? origin_give_checkpoint(&other, spec, run_dir, err) : 0;
         origin_close(&other);
         TRY(rc);

@@ -160,6 +160,7 @@ def test_two_sites_are_repeated_exactly_or_nothing_is_proved(workspace, forked, 
     next((run / "ckpt/a" / copy.name).glob("part-*")).unlink()
     said = drill(copy, "--steps", 7, code=4).stdout
     assert "\nunproven: " in said and "no checkpoint of site a" in said
+    assert "lacks site a" in said.splitlines()[-1]
 
 
 def test_a_store_of_two_sites_shows_a_small_difference(workspace, s3, forked):

@@ -1,4 +1,5 @@
 """checkpoint.to with own loops. The store is a named remote of rclone, on a local folder."""
+import glob
 import json
 import os
 import shutil
@@ -59,7 +60,6 @@ def test_each_site_gets_its_own_state_back(address, workspace):
 
 def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch):
     job = Lost(workspace, holds=(3, 7), checkpoint={"every": "2 steps", "keep": 1, "to": [address]})
-    processes = [job.run(), job.join("cluster")]
     refusal, rclone = workspace / "refusal", workspace / "bin/rclone"
     rclone.parent.mkdir()
     rclone.write_text(f'#!/bin/sh\n[ -e {refusal} ] && exit 1\n'
@@ -67,10 +67,11 @@ def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch
     rclone.chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(rclone.parent), prepend=os.pathsep)
-        processes.append(job.join("cloud"))
+        processes = [job.run(), job.join("cloud")]      # the hub could upload for either site
+    processes.append(job.join("cluster"))
 
-    def stored():
-        return [mark.parent.name[:13] for mark in workspace.glob("store/*/*/*/verified")]
+    def stored():       # Path.glob fails if a folder vanishes
+        return [mark.split("/")[-2][:13] for mark in glob.glob(f"{workspace}/store/*/*/*/verified")]
 
     job.wait_for(lambda: stored().count("step-00000002") == 2)
     refusal.touch()
@@ -80,9 +81,7 @@ def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch
     for process in processes:
         job.ends(process)
     assert stored().count("step-00000002") == 2 and "step-00000006" not in stored()
-    for folder in (*workspace.glob("store/*/hub"), job.dir / "ckpt/hub/step-00000012"):
-        shutil.rmtree(folder)       # the hub may have got the last step from either site
-    ckpt("upload", workspace / "cluster")
+    shutil.rmtree(job.dir / "ckpt/hub/step-00000012")
 
     def store():
         return harness.report(job.dir)["checkpoint"]["stores"][0]
@@ -94,6 +93,37 @@ def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch
     for folder in ("cloud", "cluster", job.dir):
         ckpt("upload", workspace / folder)
     assert (store()["step"], store()["error"]) == (12, None) and "step-00000002" not in stored()
+
+
+@pytest.mark.full
+def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address, workspace):
+    job = Lost(workspace, holds=(3,), checkpoint={"every": "1000000 steps", "to": [address]},
+               worker={"program": str(own_runs.HERE / "hub_job.py"),
+                       "args": [str(workspace / "gates"), 100]})
+    sites = ("cluster", "cloud")
+    processes = [job.run(), *map(job.join, sites)]
+    for site in sites:
+        job.at(3, site)
+    processes.append(job.start("stop", job.dir))
+    job.wait_for(lambda: "stopping" in harness.viaduct("status", job.dir).stdout)
+    job.release(3)
+    for process in processes:
+        job.ends(process)
+    last = harness.report(job.dir)["checkpoint"]
+    assert last["stores"][0]["verified"] and "warning" not in job.output.read_text(), job.story()
+
+    harness.run(job.spec, workspace / "new", "--resume", "--from", address, "checkpoint.to=null",
+                "sites=[{name: cluster}, {name: cloud}]", "coordinator={}").check_returncode()
+    for site in sites:
+        folder = f"ckpt/{site}/step-{last['step']:08}"
+        assert contents(workspace / "new" / folder) == contents(workspace / site / folder)
+
+    stored, = workspace.glob("store/*/cloud")
+    stored.rename(stored.with_name("hub"))      # as if the hub had uploaded it first
+    drilled = ckpt("drill", address, "--steps", 1).stdout
+    assert "also restored the checkpoint of site cloud" in drilled
+    shutil.rmtree(stored.parent)
+    assert "no site has stored" in ckpt("upload", job.dir, code=75).stderr
 
 
 def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):
