@@ -50,7 +50,7 @@ class Link(NamedTuple):
 # Tuned for this job with another seed.
 TUNED: Json = {"density": 1 / 128, "outer": {"lr": 5, "momentum": 0}, RATE_SHARE: 0.5}
 LINKS = {"slow": Link(100, 0.0, local(16, 12, 0, "top-k", **TUNED)),
-         "thin": Link(1000, 0.01, local(24, 18, 0, "top-k", **TUNED))}
+         "thin": Link(1000, 0.01, local(20, 15, 0, "top-k", **TUNED))}
 PROPOSALS = [local(50, 25, 16, "int4"), local(50, 25, 16, "top-k"), local(200, 100, 16, "int4")]
 # A quarter of the model crosses in 25 steps and a few round trips. torchft's example has 0.9.
 RIVALS = {"torchft": [diloco(160, 4, 35, 0.6), {**diloco(160, 4, 35, 0.9), RATE_SHARE: 0.5},
