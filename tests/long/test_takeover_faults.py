@@ -134,6 +134,7 @@ def test_lost_steps_are_named_that_only_another_site_has_heard_of(workspace):
     job.release(3)
     job.at(10, "cluster")
     job.wait_for(lambda: (workspace / "cluster/ckpt/cluster/step-00000006").exists())
+    job.wait_for(lambda: (job.mirror("cluster") or 0) > 6)      # the mirror may be behind
     seals = job.seals()
     job.lose_hub(run)
     interrupt(cluster)

@@ -118,6 +118,10 @@ def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address,
         folder = f"ckpt/{site}/step-{last['step']:08}"
         assert contents(workspace / "new" / folder) == contents(workspace / site / folder)
 
+    renamed = harness.run(job.spec, workspace / "renamed", "--resume", "--from", address,
+                          "checkpoint.to=null", "sites=[{name: other}]", "coordinator={}")
+    assert "stored state is left out" in renamed.stderr
+
     stored, = workspace.glob("store/*/cloud")
     stored.rename(stored.with_name("hub"))      # as if the hub had uploaded it first
     drilled = ckpt("drill", address, "--steps", 1).stdout
