@@ -19,7 +19,9 @@ lint-new:
 .PHONY: lint-new
 
 # tidy/FILE runs clang-tidy on one file. Warnings of the compiler are left to the build.
-TIDY = clang-tidy-14 --quiet $* -- -w -fno-caret-diagnostics $(CUDA_CFLAGS)
+# Its analyzer is faster with huge pages.
+TIDY = GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=67108864 \
+    clang-tidy-14 --quiet $* -- -w -fno-caret-diagnostics $(CUDA_CFLAGS)
 TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
 TIDY_KERNEL = -x c++ -std=c++17 -I.
 tidy/%: $B/build_id.h $B/device_id.h $B/commit.h $B/audit/page.css.inc always
