@@ -10,6 +10,10 @@ L2 := data engine ckpt launch
 L3 := collectives slurm export plan backup
 FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run audit cli
 
+# Parts of their folder's library.
+SUBFOLDER_base := security
+SUBFOLDER_cli := rehearsal
+
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))
 CLOSURE_device += optim
@@ -100,7 +104,7 @@ help:
 	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
 define FOLDER_RULES
-SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c) $$(OTHER_ARCH_SRC),$$(wildcard $1/*.c))
+SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c) $$(OTHER_ARCH_SRC),$$(wildcard $1/*.c $$(SUBFOLDER_$1:%=$1/%/*.c)))
 OBJ_$1 := $$(SRC_$1:%.c=$$B/%.o)
 $$B/lib/$1.a: $$(OBJ_$1)
 	@mkdir -p $$(@D) && rm -f $$@ && ar rcsD $$@ $$^

@@ -11,7 +11,7 @@
 #include <unistd.h>
 
 #include "agent/scripts.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 #include "launch/launch.h"
 
 #define WORLD_MS 5000 /* mpirun ends its ranks within 2 s */

@@ -8,7 +8,7 @@
 
 #include "agent/agent.h"
 #include "base/base.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "launch/launch.h"
 
 enum { FINISH_MS = 2000, LOOK_US = 2000 };

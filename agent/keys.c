@@ -1,7 +1,7 @@
 /* Sites read each other's checkpoints, so all must have one key. A joined site may not know that
  * the run has changed it, or has begun to encrypt. */
 #include "agent/agent_private.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 
 int keys_check_node(struct agent *a, struct err *err)
 {

@@ -5,7 +5,7 @@
 
 #include "agent/agent.h"
 #include "base/base.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "net/msg.h"
 
 /* What the process that wrote bytes [from, to) of a file said last: of a Python traceback the line

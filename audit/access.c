@@ -1,5 +1,5 @@
 /* People, keys, certificates and revocations. */
-#include "base/access.h"
+#include "base/security/access.h"
 
 #include <dirent.h>
 #include <string.h>

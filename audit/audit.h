@@ -4,7 +4,7 @@
 #define VIADUCT_AUDIT_AUDIT_H
 
 #include <stdio.h>
-#include "base/audit.h"
+#include "base/security/audit.h"
 
 enum finding_result { /* the worst first */
                       FINDING_DAMAGED,

@@ -2,7 +2,7 @@
 #include <string.h>
 
 #include "audit/findings.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 
 static void check_masks(struct audit *a)
 {

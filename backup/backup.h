@@ -4,7 +4,7 @@
 
 #include <limits.h>
 
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "base/janitor.h"
 #include "ckpt/ckpt.h"
 #include "jobs/jobs.h"

@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "backup/private.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 
 #define TAG_HASH_BYTES 8
 

@@ -10,7 +10,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "report/report.h"
 
 enum { LOOK_MS = 250, RETRY_MS = 1000, RETRY_MAX_MS = 30000 };

@@ -8,7 +8,7 @@
 #include <time.h>
 
 #include "base/base.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 
 #define MESSAGE_BYTES 1024
 #define FEW_MS 10000

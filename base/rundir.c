@@ -11,8 +11,8 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "base/patterns.h"
-#include "base/crypt.h"
+#include "base/security/patterns.h"
+#include "base/security/crypt.h"
 
 int rundir_denied(const char *path, struct err *err)
 {

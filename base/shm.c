@@ -17,7 +17,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "base/fsprobe.h"
 
 #define SHM "/dev/shm"

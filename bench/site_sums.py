@@ -15,9 +15,9 @@ from unittest import mock
 
 import torch
 
-from viaduct.loop import wires
-from viaduct.loop.site import Site
-from viaduct.loop.sums import Sums
+from viaduct.loop.mesh import transports
+from viaduct.loop.mesh.site import Site
+from viaduct.loop.mesh.sums import Sums
 
 WIDTH, LAYERS, REPEATS = 384, 6, 30
 
@@ -47,7 +47,7 @@ def main() -> None:
     model = Gpt()
     site, parameters = Site(model), dict(model.named_parameters())
     near, far = Sums(site, parameters), Sums(site, parameters)
-    with mock.patch.object(wires, "_host", lambda: str(site.rank)):
+    with mock.patch.object(transports, "_host", lambda: str(site.rank)):
         far.equalize()
     box = {i: torch.zeros(near.chunks[i][1]) for i in near.own}
 

@@ -8,7 +8,7 @@
 #include <stdint.h>
 #include "base/arena.h"
 #include "base/checksum.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "base/err.h"
 #include "base/fs.h"
 #include "base/layout.h"

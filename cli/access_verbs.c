@@ -3,7 +3,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 #include "cli/cli.h"
 #include "coordinator/coordinator.h"

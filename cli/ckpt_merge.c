@@ -6,9 +6,9 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
-#include "cli/scratch.h"
+#include "cli/rehearsal/scratch.h"
 
 #define WEIGHT_MAX 1e15
 #define OUT_BYTES_MAX 400 /* a run directory, with room for the temporary name */

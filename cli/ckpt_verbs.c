@@ -5,13 +5,13 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
 #include "cli/ckpt_store.h"
 #include "cli/cli.h"
-#include "cli/drill.h"
+#include "cli/rehearsal/drill.h"
 #include "export/export.h"
 
 #define LIST_MAX 4096

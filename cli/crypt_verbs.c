@@ -6,12 +6,12 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "cli/cli.h"
 #include "cli/rekey_copies.h"
-#include "cli/scratch.h"
+#include "cli/rehearsal/scratch.h"
 #include "run/run.h"
 
 /* The folder gets its name when it is whole. */

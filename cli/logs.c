@@ -10,7 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
 #include "net/net.h"

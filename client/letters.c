@@ -6,7 +6,7 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "client/membership_private.h"
 #include "launch/launch.h"
 

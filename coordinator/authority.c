@@ -6,7 +6,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 #include "coordinator/coordinator.h"
 

@@ -10,7 +10,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "coordinator/coordinator.h"
 #include "net/net.h"
 

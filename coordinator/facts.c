@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define TOLERANCE 1e-4 /* of the scale, as in python/viaduct/loop/checksums.py */
+#define TOLERANCE 1e-4 /* of the scale, as in python/viaduct/loop/data/checksums.py */
 
 /* Skips what is no `key=value`, or too long. False at the end. */
 static bool next_word(const char **text, char key[FACT_BYTES], char value[FACT_BYTES])

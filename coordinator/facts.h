@@ -1,6 +1,6 @@
 /* Facts: what all ranks and all starts of a run should have alike, as words `key=value` with spaces
  * between them. A value EXACT~SUM~SCALE is a checksum of floats, which may differ by rounding.
- * python/viaduct/facts.py writes them. Pure. */
+ * python/viaduct/consistency/facts.py writes them. Pure. */
 #ifndef VIADUCT_COORDINATOR_FACTS_H
 #define VIADUCT_COORDINATOR_FACTS_H
 

@@ -10,7 +10,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "base/patience.h"
 #include "coordinator/shell.h"
 #include "launch/launch.h"

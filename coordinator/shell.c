@@ -1,6 +1,6 @@
 /* The core's actions, done in their order: what is logged before it is shown stands in the list. */
 #include "coordinator/shell.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 
 #include <inttypes.h>
 #include <stdlib.h>

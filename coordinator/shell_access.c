@@ -3,7 +3,7 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "coordinator/shell.h"
 
 /* A command on another host, such as a login node, can only change the file. */

@@ -1,7 +1,7 @@
 /* What the audit log says of joins and stops. */
 #include <string.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "coordinator/shell.h"
 
 void shell_audit_join(struct shell *s, const struct member *me)

@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/patterns.h"
-#include "base/audit.h"
+#include "base/security/patterns.h"
+#include "base/security/audit.h"
 #include "coordinator/shell.h"
 
 /* ---- data.sources ---- */

@@ -1,5 +1,5 @@
 /* What people are told: events, the answer to `status`, report.json. */
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 #include "coordinator/shell.h"
 
 #include <inttypes.h>

@@ -6,7 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 #include "export/stage.h"
 
 static int parse(struct stage *s, int argc, char **argv, struct err *err)

@@ -20,7 +20,7 @@
 #include <string.h>
 
 #include "base/checksum.h"
-#include "base/crypt.h"
+#include "base/security/crypt.h"
 #include "base/err.h"
 
 #define REGISTRY_NAME_MAX 64

@@ -2,7 +2,7 @@
 #include <errno.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 #include "export/registry_db.h"
 

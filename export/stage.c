@@ -7,7 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 
 /* ---- set-up ---- */

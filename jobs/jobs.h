@@ -14,7 +14,7 @@
 #include "base/ledger.h"
 #include "base/optimizer.h"
 #include "base/phases.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4

@@ -1,5 +1,5 @@
 /* log.mask: its patterns join the job's secrets. */
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 
 #include <string.h>
 

@@ -7,7 +7,7 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 

@@ -4,7 +4,7 @@
 #include <math.h>
 #include <string.h>
 
-#include "base/access.h"
+#include "base/security/access.h"
 #include "net/codec.h"
 #include "net/msg.h"
 

@@ -8,7 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>
-#include "base/access.h"
+#include "base/security/access.h"
 #include "base/err.h"
 #include "base/log.h"
 #include "net/msg.h"

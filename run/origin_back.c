@@ -16,7 +16,7 @@
 #define LISTED_MAX 8192
 #define STEPS_NAMED 12
 #define EXPORT_DEPTH 16
-#define RECORD "state/went-back" /* python/viaduct/loop/origin.py reads it */
+#define RECORD "state/went-back" /* python/viaduct/loop/checkpoint/origin.py reads it */
 
 struct listing { /* newest first */
     struct ckpt_found *found;

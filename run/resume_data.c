@@ -8,9 +8,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
-#include "base/secrets.h"
+#include "base/security/secrets.h"
 #include "data/data.h"
 #include "report/report.h"
 #include "run/rundirs.h"

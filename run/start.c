@@ -7,8 +7,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/patterns.h"
-#include "base/crypt.h"
+#include "base/security/patterns.h"
+#include "base/security/crypt.h"
 #include "coordinator/coordinator.h"
 #include "device/device.h"
 #include "export/export.h"

@@ -9,7 +9,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/fsprobe.h"
 #include "launch/launch.h"
 #include "report/report.h"

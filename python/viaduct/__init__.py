@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
-from .loop.adapt import adapt
+from .integrations.adapt import adapt
 from .loop.settings import may_read
-from .spare_guard import release as _release_guard
+from .spare.guard import release as _release_guard
 
 if TYPE_CHECKING:
     import torch
 
     from .huggingface import TrainerCallback
-    from .loop.hf_accelerator import Accelerator
-    from .loop.lightning import strategy as LightningStrategy
+    from .integrations.huggingface.accelerator import Accelerator
+    from .integrations.lightning.strategy import strategy as LightningStrategy
     from .loop.run import Run
-    from .loop.shards import Shards
+    from .loop.data.shard_formats import Shards
     from .loop.source_set import Sources
 
 __version__ = "0.2.0"
@@ -140,7 +140,7 @@ def mesh() -> Any:
 
 def torchtitan(config: Any) -> Any:
     """Makes a recipe of torchtitan train in the run: `return viaduct.torchtitan(config)`."""
-    from .loop.titan import adapt
+    from .integrations.torchtitan.trainer import adapt
     return adapt(config)
 
 
@@ -149,13 +149,13 @@ def __getattr__(name: str) -> Any:
         from .loop.run import Run
         return Run
     if name == "Accelerator":           # needs accelerate
-        from .loop.hf_accelerator import Accelerator
+        from .integrations.huggingface.accelerator import Accelerator
         return Accelerator
     if name == "LightningStrategy":
-        from .loop.lightning import strategy
+        from .integrations.lightning.strategy import strategy
         return strategy
     if name == "Shards":
-        from .loop.shards import Shards
+        from .loop.data.shard_formats import Shards
         return Shards
     if name == "Sources":
         from .loop.source_set import Sources

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Callable, Optional, Type
 
 from . import ending
-from .ending import exit_now as exit_now
+from .ending import exit_now
 
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3

@@ -12,16 +12,17 @@ from typing import Any, Dict, Iterator, Optional, Tuple
 
 import torch
 
-from . import facts, frozen, gpu, library, parallel
-from .check_random import check_order
-from .check_same import SameData
-from .checks import Checks
+from .consistency import facts
+from . import frozen, gpu, library, parallel
+from .checks.randomness import check_order
+from .checks.same import SameData
+from .checks.runner import Checks
 from .errors import (EXIT_AGAIN, JOB_FAILED, OWN_LOOP, Reporter, ends_only_process, exit_now)
 from .follow import find_scalers
 from .listen import Listener
 from .loader import ALL_PASSES, Fetcher, arguments_of, check_dataset
 from .local import LocalSteps, Outer, after_step, check_size, moments_of, unused_outer
-from .metric_names import MetricNames
+from .consistency.metric_names import MetricNames
 from .optimizer import check_kind, rules_of, take_over, unwrap as unwrap_optimizer
 from .parts import steps_of_pass
 from .steps import WHOLE_LOOP, Steps

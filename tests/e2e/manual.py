@@ -84,7 +84,8 @@ def manual_is_right():
     left_out = [p.name for p in PAGES if f"manual/{p.name}" not in (ROOT / "docs/README.md").read_text()]
     test("the index has every page", not left_out, left_out)
     test("docs/manual/spec.md is what the table of keys says (viaduct schema --markdown)", viaduct("schema", "--markdown").stdout == (ROOT / "docs/manual/spec.md").read_text())
-    sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("python/viaduct/loop/*.py")])
+    sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("base/*/*.c"), *ROOT.glob("cli/*/*.c"),
+                                              *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py")])
     sources = re.sub(r'"\s*\n\s*"', "", sources) + os.strerror(28)      # long texts are written in several pieces
     messages = re.findall(r"^\| (`+ ?)(.+?) ?`+ \|", (ROOT / "docs/manual/troubleshooting.md").read_text().split("## By message")[1], re.M)
     wrong = [m for _, m in messages if m not in sources]

@@ -12,7 +12,7 @@ from torch.nn import functional as fn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler
 
-checks = importlib.import_module("viaduct.checks")
+checks = importlib.import_module("viaduct.checks.runner")
 library = importlib.import_module("viaduct.library")
 SCHEDULES = torch.optim.lr_scheduler
 WEIGHTS = torch.tensor([1.0, 9.0, 1.0, 3.0])

@@ -64,8 +64,8 @@ class Faults:
                 time.sleep(0.02)
 
     def inside_exchanges(self):
-        from viaduct.loop.link import Link
-        from viaduct.loop.rounds import Rounds
+        from viaduct.loop.native.link import Link
+        from viaduct.loop.sync.overlap import Rounds
         Link.give = self.after(Link.give, "sent")
         Rounds._apply = self.after(Rounds._apply, "merged")
 

@@ -1,7 +1,7 @@
 """The readers of a run in one process, in place of the run and its exchanges."""
 import json
 
-from viaduct.loop.loader import Loader
+from viaduct.loop.data.loader import Loader
 
 END = object()
 

@@ -6,7 +6,7 @@ import sys
 import torch
 
 import viaduct
-import viaduct.facts
+from viaduct.consistency import facts
 
 rate, samples, words = float(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
 at_b = os.environ["VIADUCT_SITE"] == "b"
@@ -18,7 +18,7 @@ if at_b and "older" in words:
     torch.__version__ = type(torch.__version__)("2.4.99")
 if "idle" in words:
     torch.manual_seed(12345)
-    viaduct.facts.script_files = lambda: {"helper.py": str(at_b)}
+    facts.script_files = lambda: {"helper.py": str(at_b)}
 
 
 class Sampler(torch.utils.data.DistributedSampler):

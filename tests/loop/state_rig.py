@@ -8,10 +8,10 @@ from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 from viaduct.errors import ViaductError  # noqa: E402, F401
-from viaduct.loop.checkpoints import Checkpoints  # noqa: E402
-from viaduct.loop.seals import Seals  # noqa: E402
-from viaduct.loop.site import Site  # noqa: E402
-from viaduct.loop.state import State  # noqa: E402
+from viaduct.loop.checkpoint.seals import Seals  # noqa: E402
+from viaduct.loop.checkpoint.storage import Checkpoints  # noqa: E402
+from viaduct.loop.mesh.site import Site  # noqa: E402
+from viaduct.loop.state.capture import State  # noqa: E402
 
 WAIT_S = 120
 

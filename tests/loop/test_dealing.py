@@ -7,9 +7,9 @@ import pytest
 from readers import Readers, names
 from torch.utils.data import IterableDataset
 
-from viaduct.loop.dealing import Dealer, uncut
-from viaduct.loop.loader import Loader
-from viaduct.loop.shards import Shards
+from viaduct.loop.data.loader import Loader
+from viaduct.loop.data.sampler import Dealer, uncut
+from viaduct.loop.data.shard_formats import Shards
 
 
 class Counting(IterableDataset):

@@ -11,7 +11,7 @@ from second_runs import STEPS, Pruned
 from takeover_runs import Lost, kill_all
 
 from viaduct.errors import ViaductError
-from viaduct.loop import encrypted
+from viaduct.loop.native import encrypted
 
 SCRIPT = Path(__file__).with_name("marked_job.py")
 MARKS = b"<WEIGHT>", b"<FROZEN>", b"<BUFFER>", b"<MOMENT>", b"<STRING>"

@@ -12,7 +12,7 @@ import pytest
 import safetensors
 
 from viaduct.errors import ViaductError
-from viaduct.loop import hdf5
+from viaduct.loop.native import hdf5
 
 SCRIPT = {"label": {"step": 7, "note": "\u00e9\n\""}, "summary": {"steps": 7}}
 

@@ -2,7 +2,7 @@
 import json
 from types import SimpleNamespace
 
-from viaduct.loop import hf_state
+from viaduct.integrations.huggingface import state as hf_state
 
 
 def test_a_seal_has_the_newest_logs(monkeypatch):

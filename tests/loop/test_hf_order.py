@@ -8,7 +8,7 @@ from accelerate import DataLoaderConfiguration, PartialState
 from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
-from viaduct.loop.hf_order import Order
+from viaduct.integrations.huggingface.order import Order
 
 LOADERS = {
     "in order": lambda n: {"batch_size": 6},

@@ -6,7 +6,7 @@ from unittest import mock
 import harness
 
 sys.path.insert(0, str(harness.ROOT / "python"))
-from viaduct.loop import keeper  # noqa: E402
+from viaduct.loop.checkpoint import manager  # noqa: E402
 
 
 def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_path):
@@ -16,9 +16,9 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     written = Future()
     written.set_result(None)
     monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
-    monkeypatch.setattr(keeper, "Seals", mock.Mock())
-    monkeypatch.setattr(keeper, "Checkpoints", lambda *_: mock.Mock(save=lambda *_: written))
-    kept = keeper.Keeper(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
+    monkeypatch.setattr(manager, "Seals", mock.Mock())
+    monkeypatch.setattr(manager, "Checkpoints", lambda *_: mock.Mock(save=lambda *_: written))
+    kept = manager.Keeper(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
     kept.save(label)        # for a meeting
     kept.save(label, final=True)
     assert link.saved.call_args_list == [mock.call(6, False, ""), mock.call(6, True, "")]

@@ -8,10 +8,10 @@ from readers import Host, Readers, names, rows_of, through_json
 from torch.utils import data as tud
 from torch.utils.data import DataLoader, DistributedSampler
 
-from viaduct.loop.dealing import DataError
-from viaduct.loop.fetching import seed_host
-from viaduct.loop.loader import Loader
-from viaduct.loop.shards import Shards
+from viaduct.loop.data.fetching import seed_host
+from viaduct.loop.data.loader import Loader
+from viaduct.loop.data.shard_formats import Shards
+from viaduct.loop.errors import DataError
 
 DATA = list(range(50))
 

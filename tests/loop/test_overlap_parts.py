@@ -9,9 +9,9 @@ import torch
 from loop import overlap_runs
 
 import viaduct
-from viaduct.loop import topk
-from viaduct.loop.late_outer import LateOuter
+from viaduct.loop.native import topk
 from viaduct.loop.settings import LocalSteps, Settings
+from viaduct.loop.sync.late_outer import LateOuter
 
 
 def encoded(values, density):

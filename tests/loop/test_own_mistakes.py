@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 
 import viaduct
 from viaduct.loop import seeds
-from viaduct.loop.outer import Outer
 from viaduct.loop.settings import LocalSteps
+from viaduct.loop.sync.outer import Outer
 
 DATA = TensorDataset(torch.arange(24.0).view(12, 2) / 24)
 SCRIPT = """\

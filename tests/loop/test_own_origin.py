@@ -6,7 +6,7 @@ import harness
 import own_runs
 import pytest
 
-from viaduct.loop import origin, recovery
+from viaduct.loop.checkpoint import origin, restart_policy
 
 
 def spec_of(folder, steps=12, seed=1, rate=0.1, pause_s=0, every=100):
@@ -72,9 +72,9 @@ def test_later_states_of_a_joined_site_do_not_count():
         return {"running": None, "back": back, "holds": [[key, ["a", "b"], True] for key in keys]}
 
     joined = note([1, 8, 8], [1, 12, 12])
-    assert recovery.choose({"a": note([1, 4, 4]), "b": joined}) == (1, 12, 12)
-    assert recovery.choose({"a": note([1, 4, 4], back=[1, 1, 4, 4]), "b": joined}) == (1, 4, 4)
-    assert recovery.choose({"a": note([2, 2, 6], back=[1, 1, 4, 4]), "b": joined}) == (2, 2, 6)
+    assert restart_policy.choose({"a": note([1, 4, 4]), "b": joined}) == (1, 12, 12)
+    assert restart_policy.choose({"a": note([1, 4, 4], back=[1, 1, 4, 4]), "b": joined}) == (1, 4, 4)
+    assert restart_policy.choose({"a": note([2, 2, 6], back=[1, 1, 4, 4]), "b": joined}) == (2, 2, 6)
 
 
 def test_a_joined_site_remembers_that_the_run_went_back(workspace, monkeypatch):

@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 
 from viaduct.export import ExportError
-from viaduct.loop.phases_call import Call
-from viaduct.loop.phases_export import check_whole
+from viaduct.loop.phases.export import check_whole
+from viaduct.loop.phases.model_call import Call
 
 SCRIPT = own_runs.HERE / "phases_script.py"
 TRAINED = 256 * 256 + 4 * 256 + 256 * 4 + 4 + 5

@@ -9,7 +9,8 @@ import pytest
 sys.path.insert(0, str(harness.ROOT / "python"))
 drift, journal, notes, position, recovery = (
     importlib.import_module(f"viaduct.loop.{name}")
-    for name in ("drift", "journal", "notes", "position", "recovery"))
+    for name in ("sync.drift", "sync.journal", "sync.notes", "position",
+                 "checkpoint.restart_policy"))
 
 
 def label(step, round_, generation=1, final=False):

@@ -15,12 +15,12 @@ from readers import Host
 from torch.utils.data import DataLoader, DistributedSampler
 
 import viaduct
-from viaduct import aside, data_survey, first_values
-from viaduct.check_same import SameData
+from viaduct.checks.same import SameData
+from viaduct.consistency import data_survey, first_values, forked_call
+from viaduct.consistency.metric_names import MetricNames
 from viaduct.errors import ViaductError
-from viaduct.loop import own_data
-from viaduct.loop.loader import Loader
-from viaduct.metric_names import MetricNames
+from viaduct.loop.checks import own_data
+from viaduct.loop.data.loader import Loader
 
 SCRIPT = Path(__file__).with_name("same_script.py")
 SHARED = numpy.random.default_rng(0)
@@ -106,7 +106,7 @@ def test_the_survey_leaves_no_trace(tmp_path):
 
 def test_a_data_set_that_fails_crashes_or_hangs_costs_only_the_comparison():
     assert facts_of(lambda *_: 1 / 0) == facts_of(lambda *_: os._exit(1)) == {"length": "64"}
-    assert aside.results_of(lambda: iter([time.sleep(600)]), 0.1) == []
+    assert forked_call.results_of(lambda: iter([time.sleep(600)]), 0.1) == []
 
 
 def test_a_later_shard_with_other_rows_shows():

@@ -20,8 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
-from viaduct.loop import boxes, models, wire_proof  # noqa: E402
-from viaduct.loop.site import ROOM_BYTES, Site, lost_peer  # noqa: E402
+from viaduct.loop.mesh import models, transport_check  # noqa: E402
+from viaduct.loop.mesh.site import ROOM_BYTES, Site, lost_peer  # noqa: E402
+from viaduct.loop.tensors import local_shards  # noqa: E402
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +143,7 @@ def check_names():
     inner = nn.ModuleDict({"module": checkpoint_wrapper(nn.Linear(1, 1, bias=False)),
                            "fast": torch.compile(nn.Linear(1, 1, bias=False), backend="eager")})
     model = torch.compile(DistributedDataParallel(inner), backend="eager")
-    assert boxes.unwrap(model) is inner and Site(model).data_size == 4
+    assert local_shards.unwrap(model) is inner and Site(model).data_size == 4
     assert [name for name, _ in models.named(model)] == ["module.weight", "fast.weight"]
 
 
@@ -157,8 +158,8 @@ def test_a_mistake_of_the_script_is_no_lost_peer():
 
 ENDINGS = """
 import os, sys, torch, torch.distributed as dist
-from viaduct.loop.site import Site, lost_peer
-from viaduct.loop.sums import Sums
+from viaduct.loop.mesh.site import Site, lost_peer
+from viaduct.loop.mesh.sums import Sums
 
 def rank_of(ending):
     if ending == "script starts":
@@ -207,20 +208,20 @@ def test_ranks_start_from_the_environment_and_end_cleanly():
 
 
 def check_wire_proof():
-    site, gpu, told = Site(nn.Module()), torch.device("cpu", 1), wire_proof.notices
+    site, gpu, told = Site(nn.Module()), torch.device("cpu", 1), transport_check.notices
 
     def one_bit_lost(taken, sent):
         dist.all_to_all_single(taken, sent)
         taken[-1] ^= site.rank == 2
 
     def choose(all_to_all):
-        return wire_proof.choose(site, gpu, all_to_all)
+        return transport_check.choose(site, gpu, all_to_all)
 
     assert choose(dist.all_to_all_single) == gpu and not told
-    assert choose(one_bit_lost) == wire_proof.CPU and "from rank 3 to rank 2" in told.pop()
-    assert choose(torch.Tensor.copy_) == wire_proof.CPU and "from rank 1 to rank 0" in told.pop()
+    assert choose(one_bit_lost) == transport_check.CPU and "from rank 3 to rank 2" in told.pop()
+    assert choose(torch.Tensor.copy_) == transport_check.CPU and "from rank 1 to rank 0" in told.pop()
     with mock.patch.dict(os.environ, VIADUCT_NCCL="off" if site.rank == 1 else "auto"):
-        assert choose(None) == wire_proof.CPU and not told
+        assert choose(None) == transport_check.CPU and not told
     site.close()
 
 

@@ -11,11 +11,12 @@ import pytest
 import torch
 
 import viaduct
-from viaduct.loop import shares
-from viaduct.loop.egress import Egress
-from viaduct.loop.mixed import MixedFeed
-from viaduct.loop.mixing import Mixer, SourceError, site_of
-from viaduct.loop.recipe import recipe_of
+from viaduct.loop.checks.egress import Egress
+from viaduct.loop.data import source_quotas
+from viaduct.loop.data.options import recipe_of
+from viaduct.loop.data.source_batches import MixedFeed
+from viaduct.loop.data.source_sampler import Mixer, site_of
+from viaduct.loop.errors import SourceError
 from viaduct.loop.settings import DataSource
 
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -35,7 +36,7 @@ def test_the_parts_add_up_to_the_shares():
     draw = random.Random(SEED)
     for _ in range(200):
         ranks, sources = random_spec(draw, 8)
-        parts = shares.parts(sources, list(ranks.items()))
+        parts = source_quotas.parts(sources, list(ranks.items()))
         assert all(part.weight > 0 and sum(part.mix.values()) == 1 for part in parts.values())
         for source in sources:
             reading = [site for site in ranks if source.name in parts[site].mix]
@@ -50,7 +51,7 @@ def test_the_parts_add_up_to_the_shares():
 
 def test_fractions_of_a_sample_even_out():
     mix = {"a": Fraction(1, 100), "b": Fraction(1, 3), "c": Fraction(197, 300)}
-    batches = [shares.counts(mix, 8, number) for number in range(3000)]
+    batches = [source_quotas.counts(mix, 8, number) for number in range(3000)]
     assert {sum(batch.values()) for batch in batches} == {8}
     for name, part in mix.items():
         assert all(abs(batch[name] - 8 * part) < 1 for batch in batches)

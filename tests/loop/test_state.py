@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.optim import lr_scheduler, swa_utils
 
-from viaduct.loop import frozen
+from viaduct.loop.state import frozen
 
 pytestmark = pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
 both = pytest.mark.parametrize("stored", [False, True], ids=["seal", "checkpoint"])

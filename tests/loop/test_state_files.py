@@ -16,7 +16,9 @@ from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, ViaductError, exact, label, net, train, weights
 from test_state import values
 
-from viaduct.loop import checkpoints, hdf5, seals, tensor_file
+from viaduct.loop.checkpoint import seals, storage
+from viaduct.loop.native import hdf5
+from viaduct.loop.state import tensor_file
 
 
 def trained(folder, name="a", steps=(0,), seed=0, **options):
@@ -96,8 +98,8 @@ def test_a_full_folder_is_an_error_and_the_other_seal_stays(tmp_path, monkeypatc
 
 
 def test_a_seal_waits_for_the_checkpoint_that_reads_it(tmp_path, monkeypatch):
-    rig, go, real = trained(tmp_path), threading.Event(), checkpoints.Attempt.write_sealed
-    monkeypatch.setattr(checkpoints.Attempt, "write_sealed",
+    rig, go, real = trained(tmp_path), threading.Event(), storage.Attempt.write_sealed
+    monkeypatch.setattr(storage.Attempt, "write_sealed",
                         lambda *arguments: go.wait(WAIT_S) and real(*arguments))
     rig.seal(1)
     expected = weights(rig.model)

@@ -16,8 +16,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from viaduct.loop import frozen
-from viaduct.loop.replicas import Duty, deal
+from viaduct.loop.state import frozen
+from viaduct.loop.state.replicas import Duty, deal
 
 
 @pytest.fixture(scope="module")

@@ -8,9 +8,9 @@ import torch
 from readers import Host, Readers, names, rows_of
 from torch.utils.data import DataLoader, IterableDataset
 
-from viaduct.loop.dealing import DataError
-from viaduct.loop.loader import Loader
-from viaduct.loop.shards import Shards
+from viaduct.loop.data.loader import Loader
+from viaduct.loop.data.shard_formats import Shards
+from viaduct.loop.errors import DataError
 
 SIZES = [40, 7, 33, 25, 1, 38]
 FILES = [range(end - size, end) for size, end in zip(SIZES, itertools.accumulate(SIZES))]

@@ -19,9 +19,10 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distrib
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
-from viaduct.loop import boxes, layout, models, wires  # noqa: E402
-from viaduct.loop.site import Site  # noqa: E402
-from viaduct.loop.sums import Sums  # noqa: E402
+from viaduct.loop.mesh import layout, models, transports  # noqa: E402
+from viaduct.loop.mesh.site import Site  # noqa: E402
+from viaduct.loop.mesh.sums import Sums  # noqa: E402
+from viaduct.loop.tensors import local_shards  # noqa: E402
 
 
 @pytest.fixture(scope="module")
@@ -54,8 +55,8 @@ def everyones(value):
 
 def small_buckets(shared):
     """Many rounds even for tiny models. Not shared: as if rank 2 were on another host."""
-    host = wires._host if shared or dist.get_rank() != 2 else str
-    return mock.patch.multiple(wires, BUCKET_BYTES=0, LEAST_MESSAGE_BYTES=1600, _host=host)
+    host = transports._host if shared or dist.get_rank() != 2 else str
+    return mock.patch.multiple(transports, BUCKET_BYTES=0, LEAST_MESSAGE_BYTES=1600, _host=host)
 
 
 class Joined:
@@ -123,15 +124,15 @@ def check_mesh(kind, shared):
         for p in run.parameters.values():
             if isinstance(p, DTensor) and p.to_local().numel():
                 chunk, = p.__create_chunk_list__()
-                assert boxes.box_of(p) == (tuple(chunk.offsets), tuple(chunk.sizes))
+                assert local_shards.box_of(p) == (tuple(chunk.offsets), tuple(chunk.sizes))
         filled = run.sums.collect(run.parameters, 1, run.box.__getitem__, weights, first_only=True)
         assert filled == list(run.sums.own)
-        assert isinstance(*run.sums._wires.values(), wires.Shared) == shared
+        assert isinstance(*run.sums._wires.values(), transports.Shared) == shared
         chunks = everyones({i: bits(run.box[i]) for i in filled})
         assert sum((chunks[i] for i in range(len(run.sums.chunks))), []) == sum(
             (bits(run.parameters[name]) for name in sorted(weights)), [])
         for name, got in run.sums.deliver(run.box.__getitem__, weights, 1, {}).items():
-            assert boxes.box_of(got) == boxes.box_of(run.parameters[name])
+            assert local_shards.box_of(got) == local_shards.box_of(run.parameters[name])
             assert bits(got) == bits(weights[name])
         results = []
         model(samples.chunk(run.site.data_size)[run.site.data_rank]).square().mean().backward()
@@ -246,7 +247,7 @@ def check_stages_and_experts(way):
     want = {stage: rank % 2 + 1, f"expert{rank}": rank, "experts": rank % 2 + 1, "norm": 3,
             "rows": 3}
     means = run.mean(way, given)
-    assert {name: boxes.local(mean).unique().item() for name, mean in means.items()} == want
+    assert {name: local_shards.local(mean).unique().item() for name, mean in means.items()} == want
     for name in "experts", "norm", "rows":
         assert means[name].placements == model[name].placements
         model[name].grad = means[name]
@@ -267,7 +268,7 @@ def check_overlap(way):
     model = nn.ParameterDict({} if rank == 1 else {"tied": half if rank else torch.zeros(6)})
     run = Joined(model, dist.group.WORLD)
     means = run.mean(way, {name: torch.full_like(p, rank) for name, p in run.parameters.items()})
-    return [boxes.local(mean).tolist() for mean in means.values()]
+    return [local_shards.local(mean).tolist() for mean in means.values()]
 
 
 @pytest.mark.parametrize("way", ["average", "link"])
@@ -405,12 +406,12 @@ def test_long_names_are_shortened_and_stay_unique():
 
 
 def test_elements_that_nobody_holds_are_noticed():
-    assert layout.cells_of((4,), [(0, boxes.Box((0,), (2,)))]) is None
+    assert layout.cells_of((4,), [(0, local_shards.Box((0,), (2,)))]) is None
 
 
 def test_messages_are_bounded_and_both_ends_agree(seed):
     draw = random.Random(seed)
-    pieces = [layout.Piece(str(i), boxes.whole((draw.randint(1, 9), draw.randint(1, 70))),
+    pieces = [layout.Piece(str(i), local_shards.whole((draw.randint(1, 9), draw.randint(1, 70))),
                            tuple(sorted(draw.sample(range(5), draw.randint(1, 5)))),
                            draw.randrange(5)) for i in range(100)]
     routes = [layout.route_of(pieces, rank, 5, 50) for rank in range(5)]

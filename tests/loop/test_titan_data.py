@@ -12,7 +12,7 @@ MARKS = "b'{}[](),:9-"
 @pytest.fixture
 def data(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "python")
-    return importlib.import_module("viaduct.loop.titan_data")
+    return importlib.import_module("viaduct.integrations.torchtitan.data")
 
 
 class Counter:

@@ -6,9 +6,9 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 
-from viaduct.spare_preload import Preloaded, check_rank
-from viaduct.spare_rank import Order, parse_order
-from viaduct.spare_script import Imports, Unfit, is_installed_and_known, leading_imports
+from viaduct.spare.preload import Preloaded, check_rank
+from viaduct.spare.rank import Order, parse_order
+from viaduct.spare.script import Imports, Unfit, is_installed_and_known, leading_imports
 
 COMPILER = "import torch._dynamo"
 

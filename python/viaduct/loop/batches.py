@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from .loader import Loader
+from .data.loader import Loader
 from .position import EPOCHS, MANUAL
 from .steps import Steps
-from .watch import flat
+from .sync.grad_hooks import flat
 
 
 class Feeds:

@@ -34,8 +34,8 @@ def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
         from ..shrink import runs
         return runs.join(model, state, options)
     if phase:
-        from . import phases
-        return (phases.export if phase == "export" else phases.probe)(model, state, options)
+        from .phases import base
+        return (base.export if phase == "export" else base.probe)(model, state, options)
     if _joined:
         raise RuntimeError("viaduct.join was called before in this script. Call it once, and name "
                            'further models there, as in state={"critic": critic}.')

@@ -7,14 +7,15 @@ from typing import Any, Callable
 
 from torch.utils.data import DataLoader
 
-from .. import data_survey, facts
+from ..consistency import data_survey, facts
 from .batches import Feeds, RunLoader
-from .dealing import Json
-from .loader import Host
-from .mixed import MixedFeed, StreamRows, hashed
-from .mixing import Mixer, SourceError, site_of
+from .data.loader import Host
+from .data.options import FETCHING, Recipe, recipe_of
+from .data.sampler import Json
+from .data.source_batches import MixedFeed, StreamRows, hashed
+from .data.source_sampler import Mixer, site_of
+from .errors import SourceError
 from .position import EPOCHS
-from .recipe import FETCHING, Recipe, recipe_of
 from .settings import DataSource
 
 Openers = Mapping[str, Callable[[], Any]]

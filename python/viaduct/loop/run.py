@@ -15,19 +15,19 @@ import torch
 
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
-from .agreement import Agreement
 from .batches import Feeds, RunLoader
-from .buffers import shares_by_default
-from .egress import Egress
-from .link import Link
-from .loader import Loader
-from .mixing import SourceError
+from .checks.agreement import Agreement
+from .checks.egress import Egress
+from .data.loader import Loader
+from .data.options import UNSET
+from .errors import SourceError
+from .mesh.site import Site, lost_peer
 from .mixture import Mixture, Openers, check_openers
+from .native.link import Link
 from .position import EPOCHS, MANUAL, STEPS
-from .recipe import UNSET
 from .settings import DataSource, Settings, check_agrees
-from .site import Site, lost_peer
 from .steps import Steps
+from .sync.buffers import shares_by_default
 
 Number = Union[float, torch.Tensor]
 Parameters = Union[torch.nn.Module, torch.optim.Optimizer, Iterable[torch.Tensor]]
@@ -74,8 +74,8 @@ class Run:
             seeds.seed_apart(self.rank)
             self._agreement = Agreement(self._steps, self._link)
             if orders := os.environ.get("VIADUCT_REHEARSAL"):
-                from .drill import Drill
-                from .rehearsal import Rehearsal
+                from .checks.drill import Drill
+                from .checks.rehearsal import Rehearsal
                 kind = Drill if '"drill": true' in orders else Rehearsal
                 self._steps.rehearsal = kind(self._steps, orders)
 

@@ -6,6 +6,8 @@ import os
 from collections.abc import Collection
 from typing import NamedTuple
 
+from .errors import SourceError
+
 
 class LocalSteps(NamedTuple):
     """sync.between of a spec with `mode: local`."""
@@ -108,7 +110,6 @@ def may_read(source: str) -> bool:
 def refuse_sources() -> None:
     """For the adapter of a framework that opens its data at every site."""
     if "sources" in json.loads(os.environ.get("VIADUCT_LOOP") or "{}"):
-        from .mixing import SourceError
         raise SourceError("data.sources needs a loop of your own with run.sources(...), the "
                           "Trainer of transformers, or Accelerate. This framework opens its data "
                           "at every site, and may keep samples in its state. See "

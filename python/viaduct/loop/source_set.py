@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from .mixed import rows_of
-from .mixing import SourceError
+from .data.options import recipe_of
+from .data.source_batches import rows_of
+from .errors import SourceError
 from .mixture import Openers, check_openers
-from .recipe import recipe_of
 
 
 class Sources(IterableDataset[Any]):

@@ -11,31 +11,31 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..errors import EXIT_AGAIN, WITHHELD, exit_now, may_leave_site
-from . import drift, origin
-from .codes import CODED
-from .dealing import DataError
-from .exchanges import Exchanges, waiting
-from .keeper import Keeper
-from .late_outer import LateOuter
-from .link import Totals
-from .loader import Loader
-from .meeting import Meeting, Members, Outcome
-from .mixing import SourceError
-from .notes import LEAVE, Note
+from .checkpoint import origin
+from .checkpoint.manager import Keeper
+from .checkpoint.restart_policy import Label
+from .checkpoint.state_sync import Meeting, Members, Outcome
+from .data.loader import Loader
+from .errors import DataError, SourceError
+from .mesh.site import Site
+from .native.link import Totals
 from .position import EPOCHS, Position
-from .recovery import Label
-from .rounds import Rounds
 from .settings import Settings
-from .site import Site
-from .state import State
-from .tally import Tally
-from .team import Given, Heard, Team, Tensors
-from .watch import draws, flat
-from .weights import Weights
+from .state.capture import State
+from .sync import drift
+from .sync.exchanges import Exchanges, waiting
+from .sync.grad_hooks import draws, flat
+from .sync.group import Given, Heard, Team, Tensors
+from .sync.late_outer import LateOuter
+from .sync.metrics import Tally
+from .sync.notes import LEAVE, Note
+from .sync.overlap import Rounds
+from .sync.topk_exchange import CODED
+from .sync.weights import Weights
 
 if TYPE_CHECKING:
-    from .egress import Egress
-    from .rehearsal import Rehearsal
+    from .checks.egress import Egress
+    from .checks.rehearsal import Rehearsal
 
 COMMITS_SAMPLES = ("average", "merge", CODED)
 WRONG_REQUEST = -2      # of viaduct.h; the run exits with code 2

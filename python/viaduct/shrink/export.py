@@ -13,7 +13,7 @@ from ..compress.needs import ExportError
 from ..compress.pipeline import Pipeline
 from ..compress.scores import Scores
 from ..compress.search import References
-from ..loop.phases_export import ExportRun, OwnWork, restore, set_stance
+from ..loop.phases.export import ExportRun, OwnWork, restore, set_stance
 from . import wishes
 from .channels import size_of
 from .recover import Lesson

@@ -10,12 +10,13 @@ import torch
 
 from ..compress.needs import ExportError
 from ..errors import exit_now
-from ..loop import generators, joining
+from ..loop import joining
 from ..loop.batches import Feeds
-from ..loop.boxes import is_distributed
-from ..loop.phases import ShortRun
-from ..loop.phases_export import set_stance
+from ..loop.phases.base import ShortRun
+from ..loop.phases.export import set_stance
 from ..loop.run import Run
+from ..loop.tensors import generators
+from ..loop.tensors.local_shards import is_distributed
 from . import wishes
 from .channels import size_of
 from .export import StudentExport

@@ -13,13 +13,15 @@ from .. import parallel
 from ..compress.batches import default_inputs, to_cpu, values_of
 from ..compress.needs import ExportError
 from ..compress.questions import tokens_at
-from ..loop import hashes, hdf5, models
-from ..loop.boxes import is_distributed, unwrap
-from ..loop.loader import Loader
-from ..loop.phases_call import Call
-from ..loop.phases_export import OneReader, restore_modules
-from ..loop.recipe import UNSET
+from ..loop.data.loader import Loader
+from ..loop.data.options import UNSET
+from ..loop.mesh import models
+from ..loop.native import hdf5
+from ..loop.phases.export import OneReader, restore_modules
+from ..loop.phases.model_call import Call
 from ..loop.run import Run
+from ..loop.tensors import hashes
+from ..loop.tensors.local_shards import is_distributed, unwrap
 from .task import Task, plain
 from .wishes import Wishes
 

@@ -13,7 +13,7 @@
 
 #include <cmocka.h>
 
-#include "base/audit.h"
+#include "base/security/audit.h"
 #include "base/base.h"
 
 static enum { WORKS, IS_MISSING, GRANTS_ALL, KINDS } locks;

@@ -9,7 +9,7 @@
 #include <cmocka.h>
 
 #include "base/base.h"
-#include "base/patterns.h"
+#include "base/security/patterns.h"
 
 static const char stored[] =
     "pattern.mail=[\\w.]+@[\\w.]+\0pattern.id=\\bP-\\d{6}\\b\0"

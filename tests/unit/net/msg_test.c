@@ -2,7 +2,7 @@
  * refused, version 3 stays as it was written down. */
 #include "tests/unit/unit.h"
 
-#include "base/access.h"
+#include "base/security/access.h"
 #include "net/msg.h"
 
 #define GOLDEN "tests/fixtures/frames/v7.hex"

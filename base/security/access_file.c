@@ -1,0 +1,106 @@
+/* RUN/state/access. Commands and the coordinator change it under a lock, and replace it whole. */
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/file.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/security/access.h"
+#include "base/security/audit.h"
+#include "base/base.h"
+
+/* Without a list, each key that the authority has signed would work. So a copy lies beside it. */
+#define COPY "tls/access"
+#define LOCK_MS 5000
+#define PATH_BYTES (PATH_MAX + 32)
+
+static void path_of(const char *run_dir, const char *name, char out[PATH_BYTES])
+{
+    char home[PATH_MAX];
+    audit_folder(run_dir, home);
+    snprintf(out, PATH_BYTES, "%s/state/%s", home, name);
+}
+
+int access_read(const char *run_dir, struct access *out, struct err *err)
+{
+    char path[PATH_BYTES];
+    struct err why = ERR_INIT;
+    void *text = NULL;
+    size_t size = 0;
+    path_of(run_dir, "access", path);
+    if (access(path, F_OK) < 0 && errno == ENOENT)
+        path_of(run_dir, COPY, path);
+    *out = (struct access){0};
+    if (fs_read_file(&fs_real, path, ACCESS_TEXT_MAX, &text, &size, &why) < 0)
+        return why.code == ERR_NOT_FOUND ? 0 : err_set(err, why.code, "%s", why.text);
+    int rc = access_decode(text, size, out, &why);
+    free(text);
+    if (rc < 0)
+        return err_set(err, rc,
+                       "%s: %s. Restore it, or remove it together with state/tls, state/tokens and "
+                       "state/next; then everybody needs a new token",
+                       path, why.text);
+    return 0;
+}
+
+int access_write(const char *run_dir, const struct access *a, struct err *err)
+{
+    char path[PATH_BYTES], *text = NULL;
+    size_t size = 0;
+    path_of(run_dir, "tls/ca.key", path);
+    bool has_authority = access(path, F_OK) == 0;
+    TRY(access_encode(a, false, &text, &size, err));
+    path_of(run_dir, COPY, path);
+    int rc = has_authority ? fs_publish_secret(&fs_real, path, text, size, err) : 0;
+    path_of(run_dir, "access", path);
+    if (rc == 0)
+        rc = fs_publish_secret(&fs_real, path, text, size, err);
+    free(text);
+    return rc;
+}
+
+/* On a file system without locks, the change goes ahead. */
+static int take_lock(int fd, const char *path, struct err *err)
+{
+    uint64_t until_ms = clock_now_ms() + LOCK_MS;
+    while (flock(fd, LOCK_EX | LOCK_NB) < 0 && (errno == EWOULDBLOCK || errno == EINTR)) {
+        if (clock_now_ms() > until_ms)
+            return err_set(err, ERR_TEMPORARY, "another process holds %s; try again", path);
+        nanosleep(&(struct timespec){0, 5000000}, NULL);
+    }
+    return 0;
+}
+
+int access_store(const char *run_dir, struct access_entry e, struct err *err)
+{
+    char path[PATH_BYTES];
+    struct access a = {0};
+    path_of(run_dir, "access.lock", path);
+    int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    if (fd < 0)
+        return err_errno(err, errno, "cannot write %s", path);
+    e.changed_s = (uint64_t)time(NULL);
+    int rc = take_lock(fd, path, err);
+    if (rc == 0)
+        rc = access_read(run_dir, &a, err);
+    bool is_known = e.key[0] && !e.revoked && access_find(&a, e.name, e.key);
+    if (rc == 0)
+        rc = access_put(&a, &e, err);
+    if (rc == 0 && !is_known)
+        rc = access_write(run_dir, &a, err);
+    access_free(&a);
+    close(fd);
+    return rc;
+}
+
+int access_holder(const char *run_dir, const char *name, struct access_entry *out, struct err *err)
+{
+    struct access a;
+    TRY(access_read(run_dir, &a, err));
+    const struct access_entry *e = access_find(&a, name, "");
+    *out = e ? *e : (struct access_entry){0};
+    access_free(&a);
+    return 0;
+}

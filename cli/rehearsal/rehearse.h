@@ -1,0 +1,51 @@
+/* `viaduct rehearse`: the traces that ranks write (python/viaduct/loop/checks/rehearsal.py), how they
+ * differ, and what that means. */
+#ifndef VIADUCT_CLI_REHEARSE_H
+#define VIADUCT_CLI_REHEARSE_H
+
+#include <stdbool.h>
+#include <stdio.h>
+
+#include "cli/json_fields.h"
+
+#define REHEARSE_SITES_MAX 2
+
+/* A process of a rank. Each has its own trace, the file SITE-RANK.LIFE. */
+enum life { LIFE_FIRST, LIFE_AFTER_KILL, LIFE_AFTER_RESUME, LIVES };
+
+struct rehearsal_sites {
+    unsigned count;
+    const char *name[REHEARSE_SITES_MAX];
+    unsigned ranks[REHEARSE_SITES_MAX];
+};
+
+/* ---- rehearse_trace.c. A trace is {"SITE/RANK": [lines of each life]}. ---- */
+json_t *trace_read(const char *folder, const struct rehearsal_sites *sites);
+/* Whether any rank wrote a line in that life. */
+bool trace_has(const json_t *trace, enum life life);
+
+/* Steps count what is done: the kill comes in the step that follows `kill` steps. */
+struct rehearsal_course {
+    unsigned steps, kill, stop;
+    bool has_epochs, crosses_epoch; /* the stop follows the end of an epoch */
+};
+struct rehearsal_course trace_course(const json_t *calm);
+
+/* Adds to `noise` the variables, named values and generators that differ between two undisturbed
+ * runs, as a clock does. They matter only through what they change. */
+void trace_noise(const json_t *calm, const json_t *other, json_t *noise);
+/* The first difference in these lives that is no noise, or NULL:
+ * {step, boundary, kind, name, rank, undisturbed, found, life}. */
+json_t *trace_difference(const json_t *calm, const json_t *other, enum life first, enum life last,
+                         const json_t *noise);
+/* [{name, undisturbed, found}]: variables that a restart did not restore. lasting: only those that
+ * are still wrong at the end of that life. */
+json_t *trace_hints(const json_t *calm, const json_t *other, enum life life, bool lasting,
+                    const json_t *noise);
+
+/* ---- rehearse_verdict.c ---- */
+/* Adds "way_out" to a result that is not "same". */
+void verdict_advise(json_t *result);
+void verdict_print(const json_t *result, FILE *out);
+
+#endif

@@ -1,0 +1,473 @@
+/* `viaduct rehearse`: runs a few steps of a spec with `viaduct run`, undisturbed and disturbed.
+ * The ranks kill themselves and halt as VIADUCT_REHEARSAL says; a halted run gets SIGTERM. */
+#include <errno.h>
+#include <limits.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "cli/cli.h"
+#include "cli/rehearsal/rehearse.h"
+#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
+#include "report/report.h"
+#include "run/run.h"
+
+#define STEPS_DEFAULT 16
+#define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */
+#define STEPS_MAX 100000
+#define FEW_RANKS 2
+#define MESH_RANKS_MAX 8 /* of a site, without an override of `sites` */
+#define PATH_BYTES (PATH_MAX + 200)
+
+struct rehearsal {
+    const struct job_spec *spec;
+    const struct secrets *secrets;
+    unsigned steps;
+    struct rehearsal_sites sites;
+    const struct job_site *site[REHEARSE_SITES_MAX];
+    char folder[PATH_MAX];
+    json_t *calm, *noise, *result;
+    bool ran_again;
+};
+
+/* One `viaduct run`, in FOLDER/NAME/run, with its traces in FOLDER/NAME. */
+struct leg {
+    const char *name;
+    enum life life;
+    unsigned kill, halt;
+};
+
+static volatile sig_atomic_t interrupted;
+static void on_signal(int signo)
+{
+    interrupted = signo;
+}
+
+/* ---- the sites of a rehearsal ---- */
+/* With one GPU, a second rank would ask for a GPU that is not there. */
+static unsigned few_ranks(const struct job_spec *spec, unsigned site)
+{
+    struct node_gpus gpus;
+    struct err ignored = ERR_INIT;
+    struct job_spec *here = malloc(sizeof *here);
+    CHECK(here != NULL);
+    *here = *spec;
+    here->sites[site].gpus = spec->sites[site].gpus ? GPUS_AUTO : 0;
+    bool one = node_gpus_find(here, site, &gpus, &ignored) == 0 && gpus.list.count == 1;
+    free(here);
+    return one ? 1 : FEW_RANKS;
+}
+
+/* The first sites of the spec. most: ranks of each, 0 for few. Returns whether they have all. */
+static bool choose_sites(struct rehearsal *r, unsigned most)
+{
+    bool whole = true;
+    unsigned first = job_has_hub(r->spec);
+    r->sites.count = MIN(r->spec->site_count - first, (uint32_t)REHEARSE_SITES_MAX);
+    for (unsigned i = 0; i < r->sites.count; i++) {
+        const struct job_site *site = r->site[i] = &r->spec->sites[first + i];
+        r->sites.name[i] = site->name;
+        r->sites.ranks[i] = MIN(site->ranks, most ? most : few_ranks(r->spec, first + i));
+        whole = whole && r->sites.ranks[i] == site->ranks;
+    }
+    return whole;
+}
+
+static unsigned all_ranks(const struct rehearsal *r)
+{
+    unsigned ranks = 0;
+    for (unsigned i = 0; i < r->sites.count; i++)
+        ranks += r->sites.ranks[i];
+    return ranks;
+}
+
+/* As the value of `sites`. */
+static json_t *sites_of(const struct rehearsal *r)
+{
+    json_t *sites = json_array();
+    unsigned cores = MAX(mpi_cores_here() / MAX(all_ranks(r), 1u), 1u);
+    for (unsigned i = 0; i < r->sites.count; i++) {
+        json_t *site = json_pack("{sssisi}", "name", r->sites.name[i], "ranks", r->sites.ranks[i],
+                                 "threads", MIN(r->site[i]->threads, cores));
+        if (!r->site[i]->gpus)
+            json_object_set_new(site, "gpus", json_integer(0));
+        json_array_append_new(sites, site);
+    }
+    return sites;
+}
+
+/* "NAME=JSON"; takes the value. The caller frees the text. */
+static char *assignment(const char *name, json_t *value)
+{
+    char *json = json_dumps(value, 0), *text = NULL;
+    CHECK(json != NULL && asprintf(&text, "%s=%s", name, json) >= 0);
+    free(json);
+    json_decref(value);
+    return text;
+}
+
+/* ---- one run ---- */
+static void path_of(const struct rehearsal *r, const struct leg *leg, const char *file, char *out)
+{
+    snprintf(out, PATH_BYTES, "%s/%s/%s", r->folder, leg->name, file);
+}
+
+static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, struct err *err)
+{
+    char spec[PATH_BYTES], traces[PATH_BYTES], run[PATH_BYTES], said[PATH_BYTES];
+    snprintf(spec, sizeof spec, "%s/spec.yaml", r->folder);
+    path_of(r, leg, "", traces);
+    path_of(r, leg, "run", run);
+    path_of(r, leg, "terminal.txt", said);
+    if (mkdir(traces, 0700) < 0 && errno != EEXIST)
+        return err_errno(err, errno, "cannot create %s", traces);
+    /* A framework's state has the paths of its files, so all runs use one folder for those. */
+    char output[PATH_BYTES];
+    snprintf(output, sizeof output, "%s/output", r->folder);
+    if (leg->life == LIFE_FIRST)
+        scratch_remove(output);
+    char *sources = job_sources_override(r->spec, r->sites.name, r->sites.count);
+    if (!sources)
+        return err_set(err, ERR_USAGE,
+                       "this machine counts as site %s, which may read none of data.sources",
+                       job_home_site(r->spec));
+    char *sites = assignment("sites", sites_of(r)),
+         *orders = assignment("VIADUCT_REHEARSAL",
+                              json_pack("{sssssisisi}", "folder", traces, "output", output, "life",
+                                        leg->life, "kill", leg->kill, "halt", leg->halt));
+    /* With rare snapshots, a restart would go back to the first step and show nothing. */
+    const char *argv[] = {"run",
+                          spec,
+                          "--dir",
+                          run,
+                          sites,
+                          sources,
+                          "export=null",
+                          "coordinator=null",
+                          "train.batch=null",
+                          "checkpoint={ram_every: 1}",
+                          "sync.between.wait=forever",
+                          leg->life == LIFE_AFTER_RESUME ? "--resume" : NULL,
+                          NULL};
+    int rc = launch_local(&(struct launch){.argv = argv,
+                                           .env = (const char *const[]){orders, NULL},
+                                           .output_path = said,
+                                           .keep_fd = -1,
+                                           .own_session = true,
+                                           .dies_with_us = true,
+                                           .kind = PROGRAM_MPIRUN},
+                          pid, err);
+    free(sites);
+    free(sources);
+    free(orders);
+    return rc;
+}
+
+static bool has_halted(const struct rehearsal *r, const struct leg *leg)
+{
+    char file[100], path[PATH_BYTES];
+    for (unsigned s = 0; s < r->sites.count; s++)
+        for (unsigned rank = 0; rank < r->sites.ranks[s]; rank++) {
+            snprintf(file, sizeof file, "%s-%u.%u.halted", r->sites.name[s], rank,
+                     leg->kill ? LIFE_AFTER_KILL : leg->life);
+            path_of(r, leg, file, path);
+            if (access(path, F_OK) < 0)
+                return false;
+        }
+    return true;
+}
+
+/* ERR_JOB: the run ended before its ranks halted. */
+static int run_leg(const struct rehearsal *r, const struct leg *leg, struct err *err)
+{
+    char path[PATH_BYTES], why[600];
+    struct process_end end;
+    pid_t pid;
+    bool halted = false;
+    TRY(start(r, leg, &pid, err));
+    while (process_look(pid, &end) == PROCESS_RUNS) {
+        halted = has_halted(r, leg);
+        if (halted || interrupted) {
+            kill(pid, SIGTERM);
+            process_wait(pid, &end);
+            break;
+        }
+        nanosleep(&(struct timespec){0, 20000000}, NULL);
+    }
+    if (interrupted)
+        return err_set(err, ERR_ABORTED, "interrupted");
+    if (halted)
+        return 0;
+    path_of(r, leg, "run", path);
+    report_text(path, "error", why, sizeof why);
+    path_of(r, leg, "terminal.txt", path);
+    if (!*why)
+        last_line_of(path, why, sizeof why);
+    return err_set(err, ERR_JOB, "%s", why);
+}
+
+static json_t *read_leg(const struct rehearsal *r, const struct leg *leg)
+{
+    char path[PATH_BYTES];
+    path_of(r, leg, "", path);
+    return trace_read(path, &r->sites);
+}
+
+/* ---- the undisturbed run ---- */
+static void add_notices(const struct rehearsal *r, const struct leg *leg)
+{
+    char path[PATH_BYTES];
+    path_of(r, leg, "run/report.json", path);
+    json_t *report = json_load_file(path, 0, NULL), *notice;
+    size_t i;
+    json_array_foreach(json_object_get(report, "notices"), i, notice)
+        json_array_append(json_object_get(r->result, "notes"), json_object_get(notice, "text"));
+    json_decref(report);
+}
+
+static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
+{
+    char run[PATH_BYTES];
+    struct leg leg = {"undisturbed", .halt = r->steps};
+    bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
+    fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
+            all_ranks(r) == 1 ? "" : "s");
+    int rc = run_leg(r, &leg, err);
+    if (rc == ERR_JOB && !whole && (whole = choose_sites(r, MESH_RANKS_MAX))) {
+        fprintf(stderr, "that failed; the script may need its mesh, so now with %u ranks\n",
+                all_ranks(r));
+        leg.name = "undisturbed-all-ranks";
+        rc = run_leg(r, &leg, err);
+    }
+    if (rc == ERR_JOB) {
+        path_of(r, &leg, "run", run);
+        script_ends_tell(run, false, stderr);
+        return err_wrap(
+            err, "the script fails even undisturbed%s",
+            whole ? "" : " (if it needs more ranks, add 'sites=[{name: a, ranks: N}]')");
+    }
+    TRY(rc);
+    r->calm = read_leg(r, &leg);
+    add_notices(r, &leg);
+    return 0;
+}
+
+/* ---- the disturbed run, and the verdict ---- */
+static void set_text(json_t *o, const char *key, const char *text)
+{
+    json_object_set_new(o, key, json_string(text));
+}
+
+/* What differs between two undisturbed runs is no fault of a restart. *difference: of those. */
+static int run_again(struct rehearsal *r, json_t **difference, struct err *err)
+{
+    const struct leg leg = {"again", .halt = r->steps};
+    char output[PATH_BYTES], aside[PATH_BYTES];
+    snprintf(output, sizeof output, "%s/output", r->folder);
+    snprintf(aside, sizeof aside, "%s/disturbed/output", r->folder);
+    fprintf(stderr, "some values differ; training undisturbed once more\n");
+    bool moved = rename(output, aside) == 0; /* the resume may need these files */
+    TRY(run_leg(r, &leg, err));
+    scratch_remove(output);
+    if (moved && rename(aside, output) < 0)
+        return err_errno(err, errno, "cannot move %s", aside);
+    json_t *again = read_leg(r, &leg);
+    trace_noise(r->calm, again, r->noise);
+    *difference = trace_difference(r->calm, again, LIFE_FIRST, LIFE_FIRST, r->noise);
+    json_decref(again);
+    return 0;
+}
+
+/* Of the disturbed run up to this life. failure: why it ended early, or NULL. */
+static int judge(struct rehearsal *r, const json_t *trace, enum life life, const char *failure,
+                 struct err *err)
+{
+    trace_noise(r->calm, trace, r->noise);
+    json_t *d = trace_difference(r->calm, trace, LIFE_FIRST, LIFE_FIRST, r->noise),
+           *later = trace_difference(r->calm, trace, life, life, r->noise);
+    bool doubt = !d && later && !r->ran_again;
+    json_decref(later);
+    if (doubt) {
+        r->ran_again = true;
+        TRY(run_again(r, &d, err));
+    }
+    if (d) {
+        set_text(r->result, "verdict", "unrepeatable");
+    } else if ((d = trace_difference(r->calm, trace, life, life, r->noise)) || failure) {
+        set_text(r->result, "verdict", "differs");
+        set_text(r->result, "after", life == LIFE_AFTER_KILL ? "kill" : "resume");
+        if (failure)
+            set_text(r->result, "error", failure);
+    }
+    bool same = !d && !failure;
+    if ((!d || json_object_get(r->result, "after")) &&
+        (!same || !json_array_size(json_object_get(r->result, "hints"))))
+        json_object_set_new(r->result, "hints", trace_hints(r->calm, trace, life, same, r->noise));
+    json_object_del(d, "life");
+    if (d)
+        json_object_set_new(r->result, "difference", d);
+    return 0;
+}
+
+static bool is_same(const struct rehearsal *r)
+{
+    return strcmp(json_string_value(json_object_get(r->result, "verdict")), "same") == 0;
+}
+
+static int run_disturbed(struct rehearsal *r, const struct leg *leg, struct err *err)
+{
+    struct err why = ERR_INIT;
+    enum life life = leg->kill ? LIFE_AFTER_KILL : leg->life;
+    int rc = run_leg(r, leg, &why);
+    if (rc < 0 && rc != ERR_JOB)
+        return err_set(err, rc, "%s", why.text);
+    json_t *trace = read_leg(r, leg);
+    if (rc == 0 && !trace_has(trace, life))
+        rc = err_set(&why, ERR_JOB, "it makes no step");
+    rc = judge(r, trace, life, rc < 0 ? why.text : NULL, err);
+    json_decref(trace);
+    return rc;
+}
+
+/* A resume without a checkpoint would begin anew, and be the same. */
+static int check_saved(const struct rehearsal *r, const struct leg *leg, struct err *err)
+{
+    char run[PATH_BYTES], checkpoint[PATH_MAX];
+    path_of(r, leg, "run", run);
+    report_text(run, "checkpoint.path", checkpoint, sizeof checkpoint);
+    return *checkpoint ? 0 : err_set(err, ERR_JOB, "the stop saved no checkpoint");
+}
+
+static int rehearse(struct rehearsal *r, bool sites_given, struct err *err)
+{
+    TRY(run_calm(r, sites_given, err));
+    struct rehearsal_course c = trace_course(r->calm);
+    if (c.steps < STEPS_MIN)
+        return err_set(err, ERR_USAGE,
+                       "the script's first loop has only %u step%s, and a rehearsal needs %u; give "
+                       "it more epochs or steps",
+                       c.steps, c.steps == 1 ? "" : "s", STEPS_MIN);
+    json_object_update_new(
+        r->result, json_pack("{sisisiso}", "steps", c.steps, "kill_step", c.kill + 1, "stop_step",
+                             c.stop, "sites", sites_of(r)));
+    fprintf(stderr, "training with a kill in step %u, and a stop after step %u\n", c.kill + 1,
+            c.stop);
+    const struct leg killed = {"disturbed", .kill = c.kill, .halt = c.stop};
+    TRY(run_disturbed(r, &killed, err));
+    if (!is_same(r))
+        return 0;
+    TRY(check_saved(r, &killed, err));
+    fprintf(stderr, "resuming from the checkpoint\n");
+    TRY(run_disturbed(r, &(struct leg){killed.name, LIFE_AFTER_RESUME, .halt = r->steps}, err));
+    if (is_same(r) && c.has_epochs && !c.crosses_epoch)
+        json_array_append_new(json_object_get(r->result, "notes"),
+                              json_string("no restart followed the end of an epoch. To test what "
+                                          "changes once per epoch, use more --steps or less data"));
+    return 0;
+}
+
+/* ---- the folder ---- */
+static int make_folder(struct rehearsal *r, const struct job *job, struct err *err)
+{
+    char path[PATH_BYTES];
+    const char *above = getenv("TMPDIR");
+    above = above && *above ? above : "/tmp";
+    snprintf(path, sizeof path, "%s/viaduct-rehearse-XXXXXX", above);
+    if (!mkdtemp(path) || !realpath(path, r->folder))
+        return err_errno(err, errno, "cannot create a folder in %s; set TMPDIR", above);
+    return job_store(job, r->folder, "spec.yaml", err);
+}
+
+static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
+{
+    bool keeps = rc == 0 ? !is_same(r) : rc != ERR_USAGE && !interrupted;
+    if (!keeps && *r->folder)
+        scratch_remove(r->folder);
+    if (rc < 0) {
+        int code = err_print("rehearse", err);
+        if (keeps && *r->folder)
+            fprintf(stderr, "The runs and their logs are in %s\n", r->folder);
+        return interrupted ? 128 + interrupted : code;
+    }
+    if (keeps)
+        set_text(r->result, "folder", r->folder);
+    verdict_advise(r->result);
+    char *text = NULL;
+    size_t size = 0;
+    FILE *out = open_memstream(&text, &size);
+    CHECK(out != NULL);
+    if (json) {
+        json_dumpf(r->result, out, JSON_COMPACT | JSON_SORT_KEYS);
+        fputc('\n', out);
+    } else {
+        verdict_print(r->result, out);
+    }
+    CHECK(fclose(out) == 0);
+    fputs(secrets_mask_text(r->secrets, text), stdout); /* it shows the script's variables */
+    free(text);
+    return !is_same(r);
+}
+
+static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
+{
+    struct err err = ERR_INIT;
+    if (!job->spec.own_loop) {
+        err_set(&err, ERR_USAGE, "%s",
+                job->spec.worker.program
+                    ? "this command is for a script with its own loop, and the spec lacks "
+                      "`parallel: script`. Add that line, and call viaduct.join(model, state=...) "
+                      "in the script; see docs/manual/pytorch.md"
+                    : "this command is for your own script, with `parallel: script`. A built-in "
+                      "model has no state to name; try it with `viaduct run SPEC train.steps=20`");
+        return err_print("rehearse", &err);
+    }
+    bool sites_given = false;
+    for (unsigned i = 0; i < a->override_count; i++)
+        sites_given = sites_given || strncmp(a->override[i], "sites", 5) == 0;
+    struct rehearsal r = {.spec = &job->spec,
+                          .secrets = &job->secrets,
+                          .steps = steps,
+                          .noise = json_object(),
+                          .result = json_pack("{sss[]s[]}", "verdict", "same", "hints", "notes")};
+    const int signals[] = {SIGINT, SIGTERM, SIGHUP};
+    for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
+        sigaction(signals[i], &(struct sigaction){.sa_handler = on_signal, .sa_flags = SA_RESTART},
+                  NULL);
+    struct scratch scratch = {0};
+    int rc = args_value(a, "--in-place") ? 0 : scratch_open(&scratch, job, &err);
+    if (rc == 0)
+        rc = make_folder(&r, job, &err);
+    if (rc == 0)
+        rc = rehearse(&r, sites_given, &err);
+    scratch_close(&scratch);
+    int code = conclude(&r, rc, args_value(a, "--json") != NULL, &err);
+    json_decref(r.calm);
+    json_decref(r.noise);
+    json_decref(r.result);
+    return code;
+}
+
+int verb_rehearse(int argc, char **argv)
+{
+    struct args a;
+    struct err err = ERR_INIT;
+    uint64_t steps = STEPS_DEFAULT;
+    if (args_parse(&a, argc, argv, &err) < 0 ||
+        args_one_spec(&a, "rehearse SPEC [--steps N] [--in-place] [--json] [key.path=value ...]",
+                      &err) < 0 ||
+        args_number(&a, "--steps", STEPS_MAX, &steps, &err) < 0 ||
+        (steps < STEPS_MIN && err_set(&err, ERR_USAGE, "--steps must be at least %u", STEPS_MIN)))
+        return err_print("rehearse", &err);
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    int rc = cli_load_spec("rehearse", job, a.positional[0], &a, true);
+    int code = rc < 0 ? err_exit_code(rc) : rehearse_job(job, &a, (unsigned)steps);
+    job_fini(job);
+    free(job);
+    return code;
+}

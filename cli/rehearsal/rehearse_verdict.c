@@ -1,0 +1,129 @@
+/* The result of `viaduct rehearse` in words. Pure. */
+#include <string.h>
+
+#include "base/base.h"
+#include "cli/rehearsal/rehearse.h"
+
+#define NAME_IT                                                                             \
+    "Keep such a value in a dict, and name that: my = {\"count\": 0}; viaduct.join(model, " \
+    "state={..., \"my\": my})."
+#define SAMPLES                                                                                    \
+    "Take batches from run.loader(...), or name the script's own loader, sampler or generator in " \
+    "state=. Take each batch when its step needs it: one that was read ahead is in no snapshot."
+#define COMPUTED                                                                                  \
+    "The step uses a value that a restart does not restore, such as a counter, a carried hidden " \
+    "state or a generator of the script's own. " NAME_IT
+#define UPDATED                                                                                \
+    "The gradients agree, so the code that follows run.average() uses a value that a restart " \
+    "does not restore, such as a counter. " NAME_IT
+#define UNREPEATABLE                                                                              \
+    "Give each generator a fixed seed, and let no clock decide anything. On a GPU, call "         \
+    "torch.use_deterministic_algorithms(True) and set CUBLAS_WORKSPACE_CONFIG=:4096:8, at least " \
+    "to rehearse."
+#define FAILS                                                                                  \
+    "A restarted script runs from its first line, and then goes on inside its loop. Set each " \
+    "variable before the loop, and name in state= what the loop carries from step to step."
+
+static const struct kind {
+    const char *kind, *words, *way_out;
+} kinds[] = {
+    {"batch", "", SAMPLES},
+    {"input", "the model's input ", SAMPLES " If the batches are right: " COMPUTED},
+    {"rate", "",
+     "It follows a schedule or a counter that a restart does not restore. Name the schedule in "
+     "state=, or compute the value from run.step."},
+    {"generator", "the random number generator of ",
+     "After a restart the script draws other random numbers, often because it opens a loader of "
+     "its own again, or seeds by a counter. Use run.loader(...) and run.step."},
+    {"named", "the named value ",
+     "Either its state_dict() lacks something, or it follows a value that a restart does not "
+     "restore. " NAME_IT},
+    {"unnamed", "the state of ",
+     "A restart begins it anew. Name it: viaduct.join(model, state={..., \"NAME\": it})."},
+    {"loss", "the ", COMPUTED},
+    {"gradient", "the gradient of ", COMPUTED},
+    {"optimizer", "the state of ", UPDATED},
+    {"last", "the final weight ", UPDATED},
+    {"weight", "the weight ", UPDATED},
+};
+
+static bool is(const json_t *result, const char *verdict)
+{
+    return strcmp(text_or(result, "verdict", ""), verdict) == 0;
+}
+
+static const struct kind *kind_of(const json_t *difference)
+{
+    unsigned i = 0;
+    while (i + 1 < ARRAY_LEN(kinds) && strcmp(kinds[i].kind, text_or(difference, "kind", "")) != 0)
+        i++;
+    return &kinds[i];
+}
+
+void verdict_advise(json_t *result)
+{
+    const json_t *difference = json_object_get(result, "difference");
+    if (!is(result, "same"))
+        json_object_set_new(result, "way_out",
+                            json_string(is(result, "unrepeatable") ? UNREPEATABLE
+                                        : difference               ? kind_of(difference)->way_out
+                                                                   : FAILS));
+}
+
+static void print_difference(const json_t *result, const json_t *d, FILE *out)
+{
+    const char *after = text_or(result, "after", NULL);
+    fprintf(out, "%s: ", after ? "differs" : "two undisturbed runs differ");
+    if (!number_at(d, "step"))
+        fprintf(out, "before the first step");
+    else
+        fprintf(out, "%s step %lld", json_is_true(json_object_get(d, "boundary")) ? "after" : "in",
+                number_at(d, "step"));
+    fprintf(out, ", %s%s, at rank %s\n", kind_of(d)->words, text_or(d, "name", ""),
+            text_or(d, "rank", ""));
+    fprintf(out, "  undisturbed: %s\n", text_or(d, "undisturbed", "none"));
+    if (!after)
+        fprintf(out, "  once more:   ");
+    else if (strcmp(after, "kill") == 0)
+        fprintf(out, "  after a kill in step %lld: ", number_at(result, "kill_step"));
+    else
+        fprintf(out, "  after a stop and a resume at step %lld: ", number_at(result, "stop_step"));
+    fprintf(out, "%s\n", text_or(d, "found", "none"));
+}
+
+static void print_hints(const json_t *result, FILE *out)
+{
+    const json_t *hint;
+    size_t i;
+    json_array_foreach(json_object_get(result, "hints"), i, hint)
+    {
+        if (i == 0)
+            fprintf(out, "hint: a restart does not restore these variables of the script%s:\n",
+                    is(result, "same") ? ". Name those in state= that act in later steps" : "");
+        fprintf(out, "  %s is %s instead of %s\n", text_or(hint, "name", ""),
+                text_or(hint, "found", ""), text_or(hint, "undisturbed", ""));
+    }
+}
+
+void verdict_print(const json_t *result, FILE *out)
+{
+    const json_t *difference = json_object_get(result, "difference"), *note;
+    size_t i;
+    if (is(result, "same"))
+        fprintf(out,
+                "same: %lld steps have the same bits with a kill in step %lld, and a stop and a "
+                "resume after step %lld\n",
+                number_at(result, "steps"), number_at(result, "kill_step"),
+                number_at(result, "stop_step"));
+    else if (difference)
+        print_difference(result, difference, out);
+    else
+        fprintf(out, "differs: the script fails after the %s: %s\n", text_or(result, "after", ""),
+                text_or(result, "error", ""));
+    print_hints(result, out);
+    json_array_foreach(json_object_get(result, "notes"), i, note)
+        fprintf(out, "note: %s\n", json_string_value(note));
+    if (!is(result, "same"))
+        fprintf(out, "%s\nThe runs and their logs are in %s\n", text_or(result, "way_out", ""),
+                text_or(result, "folder", ""));
+}

@@ -1,0 +1,172 @@
+#include "cli/rehearsal/scratch.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <ftw.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/base.h"
+
+bool path_is_within(const char *path, const char *folder)
+{
+    size_t n = strlen(folder);
+    return strcmp(folder, "/") == 0 ||
+           (strncmp(path, folder, n) == 0 && (path[n] == '\0' || path[n] == '/'));
+}
+
+/* ---- which folders ---- */
+static bool is_kept(const struct scratch_folders *f, const char *path)
+{
+    for (unsigned i = 0; i < f->count; i++)
+        if (path_is_within(path, f->path[i]))
+            return true;
+    return false;
+}
+
+static void keep_first(struct scratch_folders *f, unsigned count)
+{
+    while (f->count > count)
+        free(f->path[--f->count]);
+}
+
+/* The folder of that path, or the one that has a file of that name. may_widen: it may take the
+ * place of a folder below it. */
+static void add_folder(struct scratch_folders *f, const char *path, bool may_widen)
+{
+    char real[PATH_MAX];
+    struct stat st;
+    if (!realpath(path, real) || stat(real, &st) < 0)
+        return;
+    if (!S_ISDIR(st.st_mode))
+        *strrchr(real, '/') = '\0';
+    if (!*real || is_kept(f, real) || f->count == SCRATCH_FOLDERS_MAX)
+        return;
+    for (unsigned i = 0; i < f->count; i++)
+        if (path_is_within(f->path[i], real)) {
+            if (!may_widen)
+                return;
+            keep_first(f, i);
+        }
+    f->path[f->count] = strdup(real);
+    CHECK(f->path[f->count++] != NULL);
+}
+
+/* "--out=PATH" and "PATH" */
+static const char *path_in_argument(const char *argument)
+{
+    const char *equals = *argument == '/' ? NULL : strchr(argument, '=');
+    return equals ? equals + 1 : argument;
+}
+
+static void add_named(struct scratch_folders *f, const char *folder, const char *name)
+{
+    char path[2 * PATH_MAX];
+    snprintf(path, sizeof path, "%s/%s", *name == '/' ? "" : folder, name);
+    add_folder(f, path, false);
+}
+
+/* On a cluster, the results often lie on another file system, behind a link or an argument. */
+static void add_outlying(struct scratch_folders *f, const struct job_worker *w)
+{
+    for (uint32_t i = 0; i < w->arg_count; i++)
+        add_named(f, w->folder, path_in_argument(w->args[i]));
+    DIR *d = opendir(w->folder);
+    for (struct dirent *e; d && (e = readdir(d));)
+        if (e->d_type == DT_LNK || e->d_type == DT_UNKNOWN)
+            add_named(f, w->folder, e->d_name);
+    if (d)
+        closedir(d);
+}
+
+/* ---- paths of a copy ---- */
+static const char *in_copy(const struct scratch *s, struct job *job, const char *text,
+                           const char *path)
+{
+    char real[PATH_MAX];
+    const char *whole = *path == '/' && realpath(path, real) ? real : path;
+    if (*whole != '/' || !is_kept(&s->kept, whole))
+        return text;
+    size_t size = strlen(text) + strlen(s->place) + strlen(whole) + 1;
+    char *moved = arena_alloc(&job->arena, size, 1);
+    CHECK(moved != NULL);
+    snprintf(moved, size, "%.*s%s%s", (int)(path - text), text, s->place, whole);
+    return moved;
+}
+
+static void use_copy(const struct scratch *s, struct job *job)
+{
+    struct job_worker *w = &job->spec.worker;
+    const char **args = arena_alloc(&job->arena, (w->arg_count + 1) * sizeof *args, sizeof *args);
+    CHECK(args != NULL);
+    for (uint32_t i = 0; i < w->arg_count; i++)
+        args[i] = in_copy(s, job, w->args[i], path_in_argument(w->args[i]));
+    w->args = args;
+    w->folder = in_copy(s, job, w->folder, w->folder);
+    w->program = in_copy(s, job, w->program, w->program);
+    job_resolve_again(job);
+}
+
+/* ---- whole ---- */
+static void tell(const struct scratch *s)
+{
+    fprintf(stderr, s->overlaid ? "the script's changes to " : "the script runs in a copy of ");
+    for (unsigned i = 0; i < s->kept.count; i++)
+        fprintf(stderr, "%s%s", i ? ", " : "", s->kept.path[i]);
+    fprintf(stderr, s->overlaid ? " are discarded; it can still write elsewhere\n"
+                                : "; it can still write elsewhere, and through links and absolute "
+                                  "paths of its own\n");
+}
+
+int scratch_open(struct scratch *s, struct job *job, struct err *err)
+{
+    const struct job_worker *w = &job->spec.worker;
+    const char *above = getenv("TMPDIR"), *end = strrchr(w->program, '.');
+    char made[PATH_MAX];
+    *s = (struct scratch){0};
+    above = above && *above ? above : "/tmp";
+    snprintf(made, sizeof made, "%s/viaduct-scratch-XXXXXX", above);
+    if (!mkdtemp(made) || !realpath(made, s->place))
+        return err_errno(err, errno, "cannot create a folder in %s; set TMPDIR", above);
+    add_folder(&s->kept, w->folder, true);
+    if (!s->kept.count)
+        return err_errno(err, errno, "cannot start %s in the folder %s", w->program, w->folder);
+    if (end && strcmp(end, ".py") == 0) /* Path(__file__).parent / "best.pt" */
+        add_folder(&s->kept, w->program, true);
+    unsigned needed = s->kept.count;
+    add_outlying(&s->kept, w);
+    s->overlaid = scratch_overlay(s->place, &s->kept, needed);
+    if (!s->overlaid) {
+        keep_first(&s->kept, needed);
+        TRY(scratch_copy(s->place, &s->kept, err));
+        use_copy(s, job);
+    }
+    tell(s);
+    return 0;
+}
+
+static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)
+{
+    (void)status;
+    (void)type;
+    (void)where;
+    remove(path);
+    return 0;
+}
+
+void scratch_remove(const char *folder)
+{
+    nftw(folder, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+}
+
+void scratch_close(struct scratch *s)
+{
+    if (s->overlaid)
+        scratch_unmount(&s->kept);
+    if (*s->place)
+        scratch_remove(s->place);
+    keep_first(&s->kept, 0);
+    *s = (struct scratch){0};
+}

@@ -1,0 +1,1 @@
+"""Finds scripts that the earlier interface would train wrongly."""

@@ -1,0 +1,1 @@
+"""What all ranks and all starts of a run must have alike."""

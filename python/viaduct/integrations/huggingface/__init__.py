@@ -1,0 +1,1 @@
+"""The Trainer, TRL and Accelerate."""

@@ -1,0 +1,265 @@
+"""viaduct.Accelerator: Accelerate over all sites.
+
+    from viaduct import Accelerator
+    ...
+    for epoch in accelerator.epochs(3):
+"""
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+
+try:
+    import accelerate
+except ImportError as why:
+    raise ImportError("viaduct.Accelerator needs Accelerate: pip install accelerate") from why
+
+from ...loop.errors import SourceError
+from ...loop.source_set import Sources
+from ..adapt import in_run
+from ..world import world
+from .collectives import Collectives, check_accelerator
+from .prepared import Counter, Loader, Scheduler
+from .sources import check_prepared, check_tracked
+
+LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batch in loader`, so "
+        "that a restart finds its place. The loader is the first that was prepared, or the one "
+        "in accelerator.epochs(N, loader).")
+
+
+class Alone(accelerate.Accelerator):
+    """Outside a run."""
+
+    def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
+        """range(count), but a restart goes on in its epoch. The run ends with this loop.
+
+        loader  the prepared training loader, if it was not the first to be prepared
+        export  what run.export takes
+        """
+        return iter(range(count))
+
+    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+        """As enumerate(loader), but the numbers go on after a restart."""
+        return enumerate(loader)
+
+
+class InRun(Collectives, Alone):
+    """It joins the run when the script first needs the other sites."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        check_accelerator(self)
+        self._loaders: list[Loader] = []
+        self._lead: Loader | None = None       # until this epoch has asked for its batches
+        self._reading: list[str] = []           # the passes under way
+        self._named: list[torch.nn.Module] = []
+        self._unsynced, self._loss = 0, 0.0
+        self.looped = self._numbered = self._evaluated_alone = False
+        self._awaits_step = False       # an optimizer has not used the last gradients
+
+    # ---- preparing ----
+    def prepare_model(self, model: Any, *args: Any, **options: Any) -> Any:
+        prepared = super().prepare_model(model, *args, **options)
+        self._named.append(prepared)
+        return prepared
+
+    def prepare_data_loader(self, data_loader: Any, device_placement: Any = None,
+                            slice_fn_for_dispatch: Any = None) -> Any:
+        if getattr(data_loader, "_is_accelerate_prepared", False):
+            return data_loader
+        places = self.device_placement if device_placement is None else device_placement
+        self._loaders.append(Loader(self, world(), data_loader, self.dataloader_config,
+                                     self.device if places else None))
+        return self._loaders[-1]
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        prepared = super().prepare_scheduler(scheduler)
+        prepared.__class__ = Scheduler
+        return prepared
+
+    def _join(self) -> None:
+        if world().joined:
+            return
+        models = self._named or self._models
+        if not models:
+            raise RuntimeError("the sites meet when the model is known. Call "
+                               "accelerator.prepare(model, ...) before this line.")
+        handler = self.ddp_handler
+        shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)
+        world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
+                     broadcast_buffers=shares)
+
+    # ---- the loop ----
+    def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
+        lead = loader if loader is not None else next(iter(self._loaders), None)
+        if not isinstance(lead, Loader):
+            raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned.")
+        if self.looped:
+            raise RuntimeError("a run is one loop over accelerator.epochs(), and this is the "
+                               "second. Write both as one, and choose by the epoch's number.")
+        self._join()
+        self._check_schedules()
+        if isinstance(lead.dataset, Sources) and not lead.dataset.epoch_samples:
+            raise SourceError("viaduct.Sources does not end, and neither would an epoch of "
+                              "accelerator.epochs(). Give it epoch_samples=N.")
+        run, self.looped = world().run, True
+        run.state.update(
+            {f"optimizer{i}": each.optimizer for i, each in enumerate(self._optimizers)},
+            schedules=[each.scheduler for each in self._schedulers], scaler=self.scaler,
+            registered=self._custom_objects, accumulation=Counter(self))
+        for each in self._optimizers:
+            each.optimizer.register_step_pre_hook(self._on_step)
+        if egress := world().steps.egress:
+            egress.parts.update(dict.fromkeys(run.state, tuple), registered=lambda: [
+                (type(each).__name__, each) for each in self._custom_objects])
+            check_prepared(each.dataset for each in self._loaders if each is not lead)
+        lead.train().attach()
+        run.export(**export)
+        run._end_call = "accelerator.end_training()"
+        for epoch in run.epochs(count):
+            self._lead = lead
+            yield epoch
+        self._leave()
+
+    def _check_schedules(self) -> None:
+        scheduled = any("initial_lr" in each.param_groups[0] for each in self._optimizers)
+        if scheduled and not self._schedulers and not any(
+                hasattr(each, "optimizer") for each in self._custom_objects):
+            raise RuntimeError("the optimizer has a schedule that a restart would begin again. "
+                               "Give it to accelerator.register_for_checkpointing().")
+
+    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+        training = getattr(loader, "training", None)
+        if loader is not self._lead or training is None:
+            return enumerate(loader)
+        self._numbered = True
+        return ((training.loader.position - 1, batch) for batch in loader)
+
+    def batches_of(self, loader: Loader) -> Iterator[Any]:
+        trains = loader is self._lead
+        if trains:
+            self._lead = None
+        elif world().spans_sites and world().steps.averaged:
+            world().steps.end_round()       # with local steps, the sites' weights become one
+        self._evaluated_alone = world().left
+        kind = "training" if trains else "evaluation"
+        self._reading.append(kind)
+        source: Any = loader.training if trains else loader.evaluation
+        try:
+            for batch in source:
+                if trains:
+                    self._check_accumulation()
+                yield batch
+        finally:
+            self._reading.remove(kind)
+
+    def _on_step(self, *_: Any) -> None:
+        self._awaits_step = False
+
+    def _check_accumulation(self) -> None:
+        """A count by enumerate(loader) would begin at 0 again after a restart."""
+        idle, self._awaits_step = self._awaits_step, False
+        skipped = any(each.step_was_skipped for each in self._optimizers)
+        if idle and not skipped and not self._numbered:
+            raise RuntimeError(
+                "the script accumulates gradients by a count of its own, which a restart would "
+                "shift. Use Accelerator(gradient_accumulation_steps=N) with accumulate(), or loop "
+                "with `for i, batch in accelerator.enumerate(loader)`.")
+
+    @contextlib.contextmanager
+    def no_sync(self, model: Any) -> Iterator[None]:
+        self._unsynced += 1
+        try:
+            with super().no_sync(model):
+                yield
+        finally:
+            self._unsynced -= 1
+
+    def backward(self, loss: torch.Tensor, **options: Any) -> None:
+        """Averages where DDP has done so: before the script unscales and clips."""
+        if self._reading != ["training"]:
+            raise RuntimeError(f"accelerator.backward() is outside the run's loop, or inside the "
+                               f"loop over another loader. {LOOP}")
+        super().backward(loss, **options)
+        self._awaits_step = self.sync_gradients
+        self._loss += loss.detach() / self.gradient_accumulation_steps
+        if self.sync_gradients and not self._unsynced:
+            total, self._loss = self._loss, 0.0
+            world().run.average(loss=total)
+
+    def _leave(self) -> None:
+        if world().joined and not world().left:
+            world().leave()
+
+    def end_training(self) -> None:
+        """Also ends a run whose loop the script has left by `break`."""
+        self._leave()
+        super().end_training()
+
+    # ---- values and files ----
+    def _before_collective(self) -> None:
+        self._join()
+        if world().left and not self._evaluated_alone:
+            warnings.warn("the run has ended with the loop over accelerator.epochs(), so this "
+                          "gather or reduce spans one site. Move it into the loop.", stacklevel=3)
+
+    def gather(self, tensor: Any) -> Any:
+        self._before_collective()
+        return super().gather(tensor)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        self._before_collective()
+        return super().gather_for_metrics(input_data, use_gather_object)
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        self._before_collective()
+        return super().reduce(tensor, reduction, scale)
+
+    def pad_across_processes(self, *args: Any, **options: Any) -> Any:
+        self._before_collective()
+        return super().pad_across_processes(*args, **options)
+
+    def init_trackers(self, *args: Any, **options: Any) -> None:
+        if world().writes:
+            super().init_trackers(*args, **options)
+
+    def log(self, values: dict[str, Any], *args: Any, **options: Any) -> None:
+        if world().has_sources and self.trackers:
+            check_tracked(values, (each.dataset for each in self._loaders))
+        super().log(values, *args, **options)
+        if world().spans_sites:
+            world().run.log(**{name: value for name, value in values.items()
+                               if isinstance(value, (int, float)) and name != "loss"})
+
+    def save(self, *args: Any, **options: Any) -> None:
+        if world().writes:
+            super().save(*args, **options)
+
+    def save_model(self, *args: Any, **options: Any) -> None:
+        if world().writes:
+            super().save_model(*args, **options)
+
+    def save_state(self, output_dir: Any = None, *args: Any, **options: Any) -> Any:
+        return super().save_state(output_dir, *args, **options) if world().writes else output_dir
+
+    def load_state(self, *args: Any, **options: Any) -> None:
+        raise RuntimeError("a run restores its own state, and only its first site has the files "
+                           "of save_state(). Use `viaduct run SPEC --dir RUN --resume`.")
+
+    def skip_first_batches(self, *args: Any, **options: Any) -> None:
+        raise RuntimeError("a run goes on at its next batch by itself. Remove "
+                           "skip_first_batches().")
+
+    def split_between_processes(self, *args: Any, **options: Any) -> Any:
+        if not world().left:
+            raise RuntimeError("split_between_processes() would give each site all inputs. Take "
+                               "inputs[accelerator.process_index::accelerator.num_processes].")
+        self._evaluated_alone = True
+        return super().split_between_processes(*args, **options)
+
+
+Accelerator = InRun if in_run() else Alone

@@ -1,0 +1,114 @@
+"""An Accelerator's process count and collectives over all sites, and the settings it refuses."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate.utils import DistributedType, recursively_apply
+
+from ...loop.errors import SourceError
+from ..world import world
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator as Base
+else:
+    Base = object
+
+UNFIT = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
+
+
+def check_accelerator(accelerator: Any) -> None:
+    """Refuses what would not train as under torchrun."""
+    state, config = accelerator.state, accelerator.parallelism_config
+    if accelerator.distributed_type in UNFIT or getattr(state, "deepspeed_plugin", None):
+        raise ValueError("DeepSpeed, Megatron-LM and XLA keep gradients and optimizer state where "
+                         "Viaduct cannot average and save them. Use DDP, or FSDP with version 2.")
+    if getattr(getattr(state, "fsdp_plugin", None), "fsdp_version", 2) != 2:
+        raise ValueError("FSDP 1 flattens the parameters, so Viaduct cannot average and save "
+                         "them. Set the FSDP version to 2.")
+    if config and config.non_data_parallel_size > 1:
+        raise ValueError("the adapters give each rank its own samples, so they take no tensor, "
+                         "context or sequence parallelism. Write the loop with "
+                         "viaduct.join(model, data_mesh=...).")
+    if state.num_processes != world().site_size:
+        raise ValueError(f"this site has {world().site_size} ranks, but Accelerate sees "
+                         f"{state.num_processes}. Without GPUs, set Accelerator(cpu=True) or "
+                         "TrainingArguments(use_cpu=True).")
+
+
+def _check_may_leave(value: Any) -> None:
+    """Predictions, labels and inputs have a dimension for the batch. A loss or a count has none."""
+    if world().spans_sites and world().steps.egress and (
+            not isinstance(value, torch.Tensor) or value.dim()):
+        raise SourceError("a gather or reduce of the accelerator could carry samples of a "
+                          "restricted source to other sites. Give it only tensors without "
+                          "dimensions, such as (predictions == labels).sum().")
+
+
+class Collectives(Base):
+    """Mixed into an Accelerator."""
+
+    @property
+    def num_processes(self) -> int:
+        return world().size
+
+    @property
+    def process_index(self) -> int:
+        return world().rank
+
+    @property
+    def is_main_process(self) -> bool:
+        return world().is_first
+
+    @property
+    def is_last_process(self) -> bool:
+        return world().rank == world().size - 1
+
+    def gather(self, tensor: Any) -> Any:
+        def one(mine: torch.Tensor) -> torch.Tensor:
+            _check_may_leave(mine)
+            if world().size == 1 and world().planned_size == 1:
+                return mine
+            return torch.cat(world().gather_tensors(torch.atleast_1d(mine.detach())))
+
+        return recursively_apply(one, tensor, error_on_other_type=True)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        try:
+            recursively_apply(lambda tensor: tensor, input_data, error_on_other_type=True)
+        except TypeError:
+            use_gather_object = True
+        if not use_gather_object:
+            return super().gather_for_metrics(input_data)
+        _check_may_leave(input_data)
+        if isinstance(input_data, torch.Tensor):
+            items = [row for each in world().gather_tensors(input_data) for row in each]
+        else:
+            items = [item for each in world().gather_values(input_data) for item in each]
+        remainder = self.gradient_state.remainder
+        return items[:remainder] if self.gradient_state.end_of_dataloader and (
+            remainder > 0) else items
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        """`scale` is for XLA only."""
+        def one(mine: torch.Tensor) -> torch.Tensor:
+            _check_may_leave(mine)
+            parts = torch.stack(world().gather_tensors(mine.detach()))
+            if reduction == "max":
+                return parts.amax(0)
+            total = parts.sum(0, dtype=mine.dtype)
+            return total / len(parts) if reduction == "mean" else total
+
+        return recursively_apply(one, tensor, error_on_other_type=True)
+
+    def pad_across_processes(self, tensor: Any, dim: int = 0, pad_index: int = 0,
+                             pad_first: bool = False) -> Any:
+        def one(mine: torch.Tensor) -> torch.Tensor:
+            if not -mine.dim() <= dim < mine.dim():
+                return mine
+            shape = list(mine.shape)
+            shape[dim] = max(world().gather_values(shape[dim])) - shape[dim]
+            filler = mine.new_full(shape, pad_index)
+            return torch.cat([filler, mine] if pad_first else [mine, filler], dim)
+
+        return recursively_apply(one, tensor, error_on_other_type=True)

@@ -1,0 +1,163 @@
+"""Joins a Trainer to the run, counts its epochs, and chooses the site that writes its files."""
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import transformers
+
+from ...loop.settings import check_agrees
+from ...loop.tensors.inventory import is_stateful
+from ..world import world
+from .batches import Training
+from .sources import LOGGED_WORDS, check_best_model
+from .state import Attributes, Best, Progress, held_by, named_callbacks
+
+
+class Flow(transformers.TrainerCallback):
+    """The adapter's own state. It is the first callback, so the others see what it corrects."""
+
+    def __init__(self, trainer: Any, export: dict[str, Any]) -> None:
+        self.trainer, self.export = trainer, export
+        self.makes_batches = False
+        self.batches: Training
+        self.progress: Progress | None = None
+        self.best: Best
+        self.checkpoint: Any = None     # resume_from_checkpoint
+        self.epoch, self.taken, self.loss = 0, 0, 0.0
+        self.callbacks: dict[str, Any] = {}
+
+    @property
+    def trains(self) -> bool:
+        """From the join to the end of the loop."""
+        return self.progress is not None and not self.progress.ended
+
+    @property
+    def writes(self) -> bool:
+        """Whether this site writes the Trainer's files. Of sites that share a folder, one does."""
+        if self.progress is None:
+            return world().writes
+        return self.progress.writes
+
+    def _mark(self, site: str) -> Path:
+        return Path(self.trainer.args.output_dir, f".viaduct-site-{site}")
+
+    def choose_writer(self) -> None:
+        """Collective in the site. An exchange since the marks were made has shown them all."""
+        assert self.progress
+        steps = world().steps
+        sites = [reader.rpartition("/")[0] for reader in world().readers]
+        earlier = set(sites[:sites.index(steps.team.name)])
+        alone = not any(self._mark(site).exists() for site in earlier)
+        self.progress.writes = steps.site.broadcast(bytes([alone])) == b"\1"
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        trainer = self.trainer
+        self.progress, self.best = Progress(trainer), Best(trainer.model)
+        self.callbacks = named_callbacks(trainer)
+        named = {"optimizer": trainer.optimizer.optimizer, "schedule": trainer.lr_scheduler,
+                 "scaler": trainer.accelerator.scaler, "trainer": self.progress, "best": self.best,
+                 **{name: each if is_stateful(each) else Attributes(each)
+                    for name, each in self.callbacks.items()}}
+        mark = self._mark(os.environ.get("VIADUCT_SITE", ""))
+        if world().site_rank == 0 and not world().in_phase:
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            mark.touch()
+        shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
+        world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
+        if egress := world().steps.egress:
+            egress.allow_words(LOGGED_WORDS)
+            check_best_model(trainer)
+        self.batches.attach()
+        world().run.export(**self.export)
+        state.is_world_process_zero = world().is_first and not world().in_phase
+        self._check_run(args, state)
+
+    def _check_run(self, args: Any, state: Any) -> None:
+        steps, in_phase = world().steps, world().in_phase
+        settings, epochs = steps.settings, args.num_train_epochs if args.max_steps < 0 else None
+        check_agrees("steps", settings.steps, state.max_steps, f"trains {state.max_steps} steps")
+        check_agrees("epochs", settings.epochs, epochs,
+                     f"trains {epochs} epochs" if epochs else "counts steps")
+        if self.checkpoint and not world().run.resumed and not in_phase:
+            raise ValueError(
+                "resume_from_checkpoint is set, but this run is new. To go on with a run, use "
+                "`viaduct run SPEC --dir RUN --resume`. To start from the weights of a checkpoint, "
+                "load them with from_pretrained. To start anew, empty output_dir.")
+        if world().run.world_size != world().planned_size and not in_phase:
+            steps.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
+                         f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
+                         "fewer epochs in these steps.")
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.best.add_thawed()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        world().in_site = False
+        loader = self.batches.loader
+        try:
+            length = len(self.batches) if self.batches.is_stream else len(loader)
+        except TypeError:
+            length = state.max_steps * args.gradient_accumulation_steps
+        state.epoch = self.epoch + loader.position / max(length, loader.position)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if not self.taken and self.batches.loader.position:     # a restart with other ranks
+            control.should_training_stop = False
+
+    def _guard_state(self) -> None:
+        """A subclass or a callback may keep a batch in an attribute, or log a text."""
+        egress = world().steps.egress
+        if not egress:
+            return
+        for key, value in world().run.state.items():
+            if isinstance(value, (Progress, Attributes)):
+                egress.parts[key] = value.parts
+            elif key in self.callbacks:
+                egress.parts[key] = {type(value).__name__: value}.items
+            elif isinstance(value, dict):       # of held_by()
+                egress.parts[key] = value.items
+            elif key in ("optimizer", "schedule", "scaler", "best"):
+                egress.parts[key] = tuple
+
+    def epochs(self) -> Iterator[int]:
+        """Until the Trainer stops, which its steps decide."""
+        assert self.progress
+        trainer, run, progress = self.trainer, world().run, self.progress
+        for name, callback in self.callbacks.items():
+            if not is_stateful(callback):
+                run.state[f"{name}/objects"] = held_by(callback, trainer)
+        self._guard_state()
+        first = True
+        for self.epoch in run._epochs(None):
+            state, self.taken = trainer.state, 0
+            if first and progress.max_steps != state.max_steps:
+                progress.ended = False
+                world().steps.notice("schedule_changed", (
+                    f"The Trainer's schedule had {progress.max_steps} steps and now has "
+                    f"{state.max_steps}. Set max_steps if other ranks shall not change it."))
+            if progress.ended or state.global_step >= state.max_steps:
+                if world().steps.position.goal:
+                    world().steps.restore(arrived=True)
+                break
+            if first:
+                world().steps.expect(state.max_steps)
+            if run.resumed or not first:
+                trainer.control.should_training_stop = False
+                trainer.control = trainer.callback_handler.on_epoch_begin(
+                    trainer.args, state, trainer.control)
+            first = False
+            yield self.epoch
+            if trainer.control.should_training_stop:
+                break
+        if not progress.ended:
+            trainer.store_flos()        # a restart from the last seal makes no exchange
+            self.choose_writer()
+        progress.end()
+
+    def leave(self) -> None:
+        world().leave()
+        if world().site_rank == 0:
+            self._mark(world().run.site).unlink(missing_ok=True)

@@ -1,0 +1,65 @@
+"""What viaduct.Accelerator.prepare() returns in a run, and its own state."""
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from accelerate.scheduler import AcceleratedScheduler
+
+from ..world import world
+from .batches import Evaluation, Prepared, Training
+from .order import give_generator
+
+
+class Scheduler(AcceleratedScheduler):
+    """Accelerate makes one step of a schedule for each process, here for those of all sites."""
+
+    def step(self, *args: Any, **options: Any) -> None:
+        if not (self.step_with_optimizer and self.gradient_state.sync_gradients) or (
+                self.split_batches or any(each.step_was_skipped for each in self.optimizers)):
+            super().step(*args, **options)
+            return
+        schedule = self.scheduler
+        for _ in range(world().size):
+            if not hasattr(schedule, "total_steps") or schedule._step_count <= schedule.total_steps:
+                schedule.step(*args, **options)
+
+
+class Loader(Prepared):
+    """Only the loop tells which loader trains. Its other passes are evaluations."""
+
+    def __init__(self, owner: Any, *args: Any) -> None:
+        super().__init__(*args)
+        self._owner, self._args = owner, args
+        self.evaluation = Evaluation(*args)
+        self.training: Training | None = None
+        sampler = getattr(self.base_dataloader.batch_sampler, "sampler", None)
+        if not self._config.use_seedable_sampler and world().planned_size > 1:
+            give_generator(sampler)
+
+    def train(self) -> Training:
+        self.training = Training(*self._args)
+        return self.training
+
+    def __len__(self) -> int:
+        if not self._owner.looped:      # a schedule made from it must be the same after a restart
+            return self.evaluation.length(world().planned_size, 0)
+        if self.training is None or world().left or self.is_stream:
+            return len(self.evaluation)
+        return len(self.training.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._owner.batches_of(self)
+
+
+class Counter:
+    """accelerator.step, by which accumulate() counts batches."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def state_dict(self) -> dict[str, int]:
+        return {"step": self._owner.step}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._owner.step = state["step"]

@@ -1,0 +1,108 @@
+"""What data.sources asks of the logs and evaluations of the Trainer and of Accelerate."""
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from ...loop.checks.egress import Egress
+from ...loop.data.source_sampler import site_of
+from ...loop.errors import SourceError
+from ...loop.settings import from_environment, rehearsal_folder
+from ...loop.source_set import Sources
+from ..world import world
+
+# In the names that the Trainer logs, and in those of the most usual metrics.
+LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime total_flos "
+                "samples steps per_second num_input_tokens_seen model_preparation_time "
+                "before_init_mem cpu gpu alloc peaked delta accuracy precision recall f1")
+
+
+@functools.cache
+def _tracker_guard() -> Egress | None:
+    """The run has one too, but a script can log before it joins."""
+    settings = from_environment()
+    if not settings.restricts:
+        return None
+    return Egress([*settings.sites, *(each.name for each in settings.sources), LOGGED_WORDS])
+
+
+def check_tracked(logs: Mapping[str, Any], data_sets: Iterable[Any]) -> None:
+    """Before a tracker gets them, which may upload them at once."""
+    guard = _tracker_guard()
+    if not guard or any(isinstance(each, Sources) and "log_history" in each.shareable
+                        for each in data_sets):
+        return
+    if not all(guard.is_plain(each) for pair in logs.items() for each in pair):
+        raise SourceError("a logged value could carry samples of a restricted source to a tracker "
+                          "or the Hub. Log only single numbers, under names that the script spells "
+                          "out. If the logs never hold a sample, say so: "
+                          'viaduct.Sources(..., shareable=["log_history"]).')
+
+
+def _length(data: Any) -> int | None:
+    try:
+        return len(data)
+    except TypeError:
+        return None
+
+
+def check_prepared(data_sets: Iterable[Any]) -> None:
+    """Collective. Of a set that only one site has, the other sites' parts would be left out."""
+    if world().run.resumed or world().in_phase:
+        return
+    if len(set(world().exchange(json.dumps(list(map(_length, data_sets))).encode()))) > 1:
+        raise SourceError("the sites have prepared different data sets. A prepared loader divides "
+                          "its samples among all sites, so each would evaluate only a part of its "
+                          "own. For restricted data, use a DataLoader that is not prepared.")
+
+
+def _best_metric(args: Any) -> str:
+    return "eval_" + (args.metric_for_best_model or "").removeprefix("eval_")
+
+
+def _best_entry(trainer: Any) -> tuple[Any, int | None]:
+    """The key in eval_dataset that metric_for_best_model is of, and its samples at this site."""
+    data, metric = trainer.eval_dataset, _best_metric(trainer.args)
+    if not isinstance(data, dict):
+        return None, _length(data)
+    entry = max((key for key in data if metric.startswith(f"eval_{key}_")), key=str, default=None)
+    return entry, _length(data.get(entry))
+
+
+def check_best_model(trainer: Any) -> None:
+    """An entry of eval_dataset belongs to the source of its name, or else to any."""
+    if not trainer.args.load_best_model_at_end or world().in_phase:
+        return
+    settings, (entry, length) = world().steps.settings, _best_entry(trainer)
+    for source in [each for each in settings.sources if each.name == entry] or settings.sources:
+        if length == 0 and not source.waits and not source.permits(settings.site):
+            raise SourceError(
+                f"source '{source.name}' has `away: skip`, and this site has no samples for "
+                "metric_for_best_model. load_best_model_at_end would discard the steps after that "
+                "source has left. Set `away: wait`, or take the metric from another entry of "
+                "eval_dataset, which has the name of its source.")
+
+
+def _lacks_source() -> bool:
+    if world().in_phase or rehearsal_folder():      # they have the sources of one machine
+        return world().has_sources
+    sites = set(map(site_of, world().readers))
+    return not all(any(map(each.permits, sites)) for each in world().steps.settings.sources)
+
+
+@contextlib.contextmanager
+def unless_metric_is_away(trainer: Any) -> Iterator[None]:
+    """Around the Trainer's use of metric_for_best_model, which needs the site with its samples."""
+    try:
+        yield
+    except KeyError as why:
+        if getattr(why.__cause__, "args", None) != (_best_metric(trainer.args),) or (
+                _best_entry(trainer)[1] != 0 or not _lacks_source()):
+            raise
+        if world().steps.keeper:
+            world().steps.notice("gather_incomplete", (
+                "A source is away, and an evaluation lacks metric_for_best_model. It does not "
+                "count for the best model, early stopping or the schedule."))

@@ -1,0 +1,203 @@
+"""What a Trainer and its callbacks must remember through a restart."""
+from __future__ import annotations
+
+import collections
+import copy
+import json
+import numbers
+from collections.abc import Iterator
+from typing import Any
+
+import numpy
+import torch
+
+from ...loop.tensors.inventory import is_stateful
+from ...loop.tensors.local_shards import is_distributed
+from ..world import to_json, world
+
+COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
+            "best_global_step", "best_model_checkpoint")
+LOGS_KEPT = 2000    # of log_history: each seal copies them, so steps would get slower and slower
+NOT_STATE = ("train_dataset", "eval_dataset", "is_in_train", "_signature_columns",
+             "model_preparation_time", "_viaduct")
+# These show or upload values, and hold nothing that the training depends on.
+DISPLAYS = ("transformers.integrations", "transformers.utils.notebook", "ProgressCallback",
+            "viaduct.")
+SEQUENCES = (list, tuple, set, collections.deque)
+MAPPINGS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
+ARRAYS = (torch.Tensor, numpy.ndarray)
+DEPTH = 8
+
+
+def _leaves(value: Any, depth: int = 0) -> Iterator[Any]:
+    if depth < DEPTH and type(value) in SEQUENCES + MAPPINGS:
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _leaves(item, depth + 1)
+    else:
+        yield value
+
+
+def _kind(value: Any) -> str:
+    """"values", "arrays", or "other" for what cannot be saved."""
+    kind = "values"
+    for leaf in _leaves(value):
+        if type(leaf) in ARRAYS:
+            kind = "arrays"
+        elif not (leaf is None or type(leaf) is str or isinstance(leaf, numbers.Number)):
+            return "other"
+    return kind
+
+
+class Attributes:
+    """Those of an object that are plain values and have changed since the training began.
+
+    Its settings thus stay the script's, and may differ after a resume.
+    """
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+        self._first = {name: copy.deepcopy(value) for name, value in vars(owner).items()
+                       if name not in NOT_STATE and _kind(value) == "values"}
+
+    def state_dict(self) -> dict[str, Any]:
+        changed = {}
+        for name, value in vars(self._owner).items():
+            kind = "other" if name in NOT_STATE else _kind(value)
+            if kind == "arrays" or (kind == "values" and (
+                    name not in self._first or self._first[name] != value)):
+                self._first.pop(name, None)
+                changed[name] = value
+        return changed
+
+    def parts(self) -> Iterator[tuple[str, Any]]:
+        """For Egress."""
+        yield from self.state_dict().items()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, value in state.items():
+            self._first.pop(name, None)
+            present = getattr(self._owner, name, None)
+            if type(present) is list and type(value) is list:     # the script may hold it too
+                present[:] = value
+            else:
+                setattr(self._owner, name, value)
+
+
+class Progress:
+    """The Trainer's counters and logs. After end() they stay as the loop left them."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._attributes = trainer, Attributes(trainer)
+        self._history: list[str] = []       # as JSON: a seal copies strings much faster
+        self._first = 0     # where they begin in log_history
+        self._lost = 0      # by restarts
+        self._checked: set[str] = set()     # of the history, by Egress
+        self._ended: dict[str, Any] | None = None
+        self.max_steps: int = trainer.state.max_steps       # when the state was saved
+        self.ended = False
+        self.writes = False     # this site writes into output_dir
+
+    def end(self) -> None:
+        self.ended, self._ended = True, None
+        self._ended = copy.deepcopy(self.state_dict())
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._ended:
+            return self._ended
+        state = self._trainer.state
+        self._follow_logs(state.log_history)
+        return {"counters": json.loads(to_json({name: getattr(state, name) for name in COUNTERS})),
+                "history": list(self._history), "attributes": self._attributes.state_dict(),
+                "lost_logs": self._lost + self._first,
+                "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
+
+    def parts(self) -> Iterator[tuple[str, Any]]:
+        """For Egress."""
+        saved = self.state_dict()
+        yield from saved["attributes"].items()
+        for entry in set(saved["history"]) - self._checked:
+            yield "log_history", json.loads(entry)
+        self._checked = set(saved["history"])
+
+    def _follow_logs(self, logs: list[Any]) -> None:
+        """The last known entry is taken again, because a callback may have added to it."""
+        first = max(len(logs) - LOGS_KEPT, 0)
+        known = max(min(self._first + len(self._history), len(logs)) - 1, first)
+        moved = first - self._first
+        kept = self._history[moved:known - self._first] if moved >= 0 else []
+        self._history, self._first = [*kept, *map(to_json, logs[first + len(kept):])], first
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        state = self._trainer.state
+        for name in COUNTERS:
+            setattr(state, name, saved["counters"][name])
+        self._history, self._first = list(saved["history"]), 0
+        self._lost = saved.get("lost_logs", 0)
+        if self._lost:
+            world().steps.notice("log_history_cut", (
+                f"after a restart, trainer.state.log_history has its newest {LOGS_KEPT} entries "
+                "only. metrics.jsonl of the run has all steps"))
+        state.log_history[:] = map(json.loads, self._history)
+        self._attributes.load_state_dict(saved["attributes"])
+        self.max_steps, self.ended = saved["max_steps"], saved["ended"]
+        self.writes = saved["writes"]
+
+
+def named_callbacks(trainer: Any) -> dict[str, Any]:
+    """By names that do not depend on the displays, which may differ between sites."""
+    found: dict[str, Any] = {}
+    for callback in trainer.callback_handler.callbacks:
+        kind = type(callback)
+        if not any(word in f"{kind.__module__}.{kind.__name__}" for word in DISPLAYS) and (
+                kind.__module__ != "transformers.trainer_callback" or vars(callback)):
+            name = f"callback/{kind.__name__}"
+            while name in found:
+                name += "'"
+            found[name] = callback
+    return found
+
+
+def held_by(callback: Any, trainer: Any) -> dict[str, Any]:
+    """The modules and other objects with state_dict() that a callback has of its own."""
+    others = trainer.model, trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
+    return {name: value for name, value in vars(callback).items()
+            if is_stateful(value) and not any(value is other for other in others)}
+
+
+def _copy(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to(tensor.device if is_distributed(tensor) else "cpu", copy=True)
+
+
+class Best:
+    """The trained tensors of the best checkpoint. A site may lack its files, or have come later."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._model = model
+        self._tensors: dict[str, torch.Tensor] = {}
+
+    def _live(self) -> dict[str, torch.Tensor]:
+        return {**dict(self._model.named_parameters()), **dict(self._model.named_buffers())}
+
+    def keep(self) -> None:
+        saved = self._model.state_dict().keys()
+        self._tensors = {name: _copy(tensor) for name, tensor in self._live().items()
+                         if tensor.requires_grad or (
+                             name in saved and not isinstance(tensor, torch.nn.Parameter))}
+
+    def add_thawed(self) -> None:
+        """Before a step: a layer that was frozen still has the values of the best checkpoint."""
+        for name, parameter in self._model.named_parameters() if self._tensors else ():
+            if parameter.requires_grad and name not in self._tensors:
+                self._tensors[name] = _copy(parameter)
+
+    @torch.no_grad()
+    def load(self) -> None:
+        live = self._live()
+        for name, tensor in self._tensors.items():
+            live[name].copy_(tensor)
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        return self._tensors
+
+    def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
+        self._tensors = dict(state)

@@ -1,0 +1,285 @@
+"""The Trainer of Hugging Face, and those of TRL, over all sites. The Trainer's own loop runs."""
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import itertools
+import numbers
+import os
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+import torch
+from transformers.trainer_utils import EvalLoopOutput, has_length
+
+from ...loop.settings import rehearsal_folder
+from ..adapt import mix_in
+from ..world import SiteLost, world
+from .batches import ENDLESS, Evaluation, Training
+from .checks import check_trainer
+from .collectives import Collectives
+from .flow import Flow
+from .sources import check_tracked, unless_metric_is_away
+
+Base: Any = object      # mixins have the attributes of what they are mixed into
+
+
+def adapt(trainer: Any, **export: Any) -> None:
+    if isinstance(trainer, _Trainer):
+        return
+    check_trainer(trainer)
+    world().repeats = False
+    trainer._viaduct = flow = Flow(trainer, export)
+    mix_in(_Trainer, trainer)
+    mix_in(_Arguments, trainer.args)
+    mix_in(_Accelerator, trainer.accelerator)
+    trainer.args.__class__.writes = lambda _: flow.writes
+    trainer.accelerator.flow = flow
+    trainer.callback_handler.callbacks.insert(0, flow)
+
+
+class _Arguments(Base):
+    """Mixed into TrainingArguments."""
+
+    @property
+    def world_size(self) -> int:
+        return world().size
+
+    @property
+    def process_index(self) -> int:
+        return world().rank
+
+    @property
+    def should_save(self) -> bool:
+        index = self.local_process_index if self.save_on_each_node else world().site_rank
+        return index == 0 and bool(self.writes())
+
+    @contextlib.contextmanager
+    def main_process_first(self, *args: Any, **options: Any) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if world().site_size > 1:
+                stack.enter_context(super().main_process_first(*args, **options))
+            yield
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        """training_args.bin must load without Viaduct."""
+        rebuild = copyreg._reconstructor  # type: ignore[attr-defined]
+        return rebuild, (type(self).__bases__[1], object, None), vars(self)
+
+
+class _Accelerator(Collectives):
+    """Mixed into the Trainer's Accelerator."""
+
+    flow: Flow
+
+    def prepare_data_loader(self, data_loader: Any, device_placement: Any = None,
+                            slice_fn_for_dispatch: Any = None) -> Any:
+        if getattr(data_loader, "_is_accelerate_prepared", False):
+            return data_loader
+        kind = Training if self.flow.makes_batches else Evaluation
+        return kind(world(), data_loader, self.dataloader_config, self.device)
+
+
+class _Trainer(Base):
+    """Mixed into a Trainer."""
+
+    _viaduct: Flow
+    current_flos: float
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+        if world().joined:
+            raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
+                               "Start another run for it.")
+        check_trainer(self)
+        if folder := rehearsal_folder():
+            self.args.output_dir, self.args.push_to_hub = folder, False
+        # After a restart the script may find checkpoints in output_dir. The run's state is newer.
+        self._viaduct.checkpoint = resume_from_checkpoint
+        result = super().train(None, *args, **options)
+        self._viaduct.leave()
+        return result
+
+    def hyperparameter_search(self, *_args: Any, **_options: Any) -> NoReturn:
+        raise RuntimeError("a run trains one model. Start one run for each trial.")
+
+    def is_world_process_zero(self) -> bool:
+        return world().is_first
+
+    def get_train_dataloader(self) -> Any:
+        flow = self._viaduct
+        # Where a callback or the script asks, the batches are no part of the training.
+        flow.makes_batches = self.is_in_train and not world().joined
+        try:
+            batches = super().get_train_dataloader()
+            if flow.makes_batches:
+                if not isinstance(batches, Training):
+                    raise TypeError("get_train_dataloader() must return "
+                                    "self.accelerator.prepare(DataLoader(...)), so that the ranks "
+                                    "of all sites get different samples.")
+                flow.batches = batches
+        finally:
+            flow.makes_batches = False
+        return batches
+
+    def _run_epoch(self, **given: Any) -> None:
+        """All epochs: their number and length change when sites go or come."""
+        for epoch in self._viaduct.epochs():
+            super()._run_epoch(**{**given, "epoch": epoch, "steps_in_epoch": ENDLESS,
+                                  "num_update_steps_per_epoch": ENDLESS})
+        self.control.should_training_stop = True
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int,
+                          device: torch.device) -> Any:
+        flow, group = self._viaduct, self.args.gradient_accumulation_steps
+
+        def until_last() -> Iterator[Any]:
+            """To ask for a batch behind the last would end the pass before its last step."""
+            for batch in itertools.islice(epoch_iterator, group - flow.taken % group):
+                flow.taken += 1
+                world().in_site = world().local_steps       # until the step's end
+                yield batch
+                if flow.batches.end_of_dataloader:
+                    return
+
+        samples, count = super().get_batch_samples(until_last(), group, device)
+        if not samples:
+            self.control.should_epoch_stop = True
+        return samples, count
+
+    def _get_num_items_in_batch(self, *args: Any, **options: Any) -> Any:
+        """With data.sources each token counts with its site's weight, in the divisor too."""
+        everyone = world()
+        if not (everyone.has_sources and everyone.spans_sites and not everyone.in_phase
+                and self.args.average_tokens_across_devices):
+            return super()._get_num_items_in_batch(*args, **options)
+        with everyone.inside_site():
+            count = super()._get_num_items_in_batch(*args, **options)
+        return None if count is None else everyone.mean(count / everyone.site_size) * everyone.size
+
+    def training_step(self, *args: Any, **options: Any) -> torch.Tensor:
+        """Averages where DDP has done so: before the Trainer unscales and clips."""
+        flow, loss = self._viaduct, super().training_step(*args, **options)
+        flow.loss += loss.detach()
+        if self.accelerator.sync_gradients:
+            total, flow.loss = flow.loss, 0.0
+            world().run.average(loss=total)
+        return loss  # type: ignore[no-any-return]
+
+    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **options: Any) -> None:
+        control = self.control
+        if control.should_evaluate or control.should_save:
+            world().steps.end_round()       # with local steps, the sites' weights become one
+        if control.should_log and self.state.global_step > self._globalstep_last_logged:
+            tr_loss.copy_(world().mean(tr_loss))
+        super()._maybe_log_save_evaluate(tr_loss, *args, **options)
+
+    def store_flos(self) -> None:
+        if self._viaduct.trains:
+            self.state.total_flos += sum(world().gather_values(self.current_flos))
+            self.current_flos = 0
+
+    def log(self, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+        if world().has_sources and (self.args.push_to_hub or any(
+                base.__module__.startswith("transformers.integrations")
+                for each in self.callback_handler.callbacks for base in type(each).__mro__)):
+            check_tracked(logs, [self.train_dataset])
+        super().log(logs, *args, **options)
+        if self._viaduct.trains and self.state.log_history and world().is_first:
+            world().run.log(**{
+                name: value for name, value in self.state.log_history[-1].items()
+                if isinstance(value, float) and name not in ("loss", "epoch", "learning_rate")
+                and not name.endswith(("_runtime", "_per_second", "_time"))})
+
+    # ---- evaluation ----
+    def _evaluate(self, *args: Any, **options: Any) -> Any:
+        if world().run.resumed and world().steps.position.kind is None:
+            return {}       # eval_on_start: the saved state has its result
+        with unless_metric_is_away(self):
+            return super()._evaluate(*args, **options)
+        return {}
+
+    def _determine_best_metric(self, *args: Any, **options: Any) -> Any:
+        with unless_metric_is_away(self):
+            return super()._determine_best_metric(*args, **options)
+        return False
+
+    def evaluate(self, *args: Any, **options: Any) -> Any:
+        return self._whole(lambda: super(_Trainer, self).evaluate(*args, **options))
+
+    def predict(self, *args: Any, **options: Any) -> Any:
+        return self._whole(lambda: super(_Trainer, self).predict(*args, **options))
+
+    def _whole(self, work: Callable[[], Any]) -> Any:
+        """Outside the loop each site does all of it. Inside, it begins again if a site goes."""
+        everyone = world()
+        if not self._viaduct.trains or everyone.steps.position.goal:
+            with everyone.inside_site():
+                return work()
+        while True:
+            with contextlib.suppress(SiteLost), everyone.watched(), everyone.inside_site(False):
+                return work()
+
+    def evaluation_loop(self, *args: Any, **options: Any) -> Any:
+        """All ranks take the first one's metrics, since other processors may round otherwise."""
+        if world().has_sources:
+            return self._evaluation_in_site(*args, **options)
+        output = super().evaluation_loop(*args, **options)
+        if world().spans_sites:
+            mine = {name: value for name, value in output.metrics.items()
+                    if isinstance(value, float)}
+            output.metrics.update(world().gather_values(mine)[0])
+        return output
+
+    def _evaluation_in_site(self, dataloader: Any, *args: Any, **options: Any) -> Any:
+        """Predictions and labels stay here. The numbers of the first site with samples count."""
+        everyone = world()
+        output, mine = EvalLoopOutput((), None, {}, 0), None
+        with everyone.inside_site():
+            if not has_length(dataloader) or len(dataloader):
+                output = super().evaluation_loop(dataloader, *args, **options)
+                mine = {name: value for name, value in (output.metrics or {}).items()
+                        if isinstance(value, numbers.Real)}
+        if not everyone.spans_sites:
+            return output
+        if everyone.steps.egress:
+            everyone.steps.egress.check_texts("a metric's name", mine)
+        told = [each for each in everyone.gather_values([output.num_samples, mine]) if each[1]]
+        if len({count for count, _ in told}) > 1:
+            everyone.steps.notice("data_differ", (
+                "the sites evaluate on different numbers of samples, and the metrics of the first "
+                "count. Give eval_dataset one entry per data set, which is [] at other sites"))
+        count, metrics = told[0] if told else (output.num_samples, {})
+        return output._replace(num_samples=count, metrics={**(output.metrics or {}), **metrics})
+
+    # ---- files ----
+    def _save_checkpoint(self, *args: Any, **options: Any) -> None:
+        flow, state = self._viaduct, self.state
+        if world().in_phase:        # output_dir has the files of the real run
+            return
+        flow.choose_writer()
+        before = state.best_model_checkpoint
+        super()._save_checkpoint(*args, **options)
+        # The Trainer asks whether the folder exists, which differs between sites.
+        state.best_model_checkpoint = before
+        if state.best_global_step == state.global_step:
+            state.best_model_checkpoint = self._folder(state.global_step)
+            if self.args.load_best_model_at_end:
+                flow.best.keep()
+
+    def _folder(self, step: int) -> str:
+        return os.path.join(self.args.output_dir, f"checkpoint-{step}")
+
+    def _finalize_training(self, *args: Any, **options: Any) -> Any:
+        best = self.state.best_model_checkpoint
+        if best and self.args.should_save and not self.args.load_best_model_at_end and (
+                not os.path.isdir(best)):
+            self.state.best_model_checkpoint = None     # from before this site came
+        with world().inside_site():
+            return super()._finalize_training(*args, **options)
+
+    def _load_best_model(self) -> None:
+        self._viaduct.best.load()
+        folder = self.state.best_model_checkpoint
+        lacks = self.args.should_save and not os.path.isdir(folder)
+        if world().steps.site.broadcast(bytes([lacks])) == b"\1":
+            self.save_model(folder, _internal_call=True)

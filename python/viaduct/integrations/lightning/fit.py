@@ -1,0 +1,178 @@
+"""One Trainer.fit as a loop of run.epochs(). Lightning asks for each batch, which begins a step."""
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from ...loop.data.options import nested
+from ...loop.data.sampler import batch_count
+from ...loop.position import EPOCHS
+from ...loop.run import Run
+from ...loop.settings import check_agrees
+
+
+class Fit:
+    """Lightning sees it as the training DataLoader, and calls its hooks before all callbacks."""
+
+    def __init__(self, trainer: Any, run: Run, data: Any, planned_ranks: int) -> None:
+        if not isinstance(data, DataLoader):
+            raise TypeError(f"the training data is a {type(data).__name__}, whose position a "
+                            "restart cannot find. Give Lightning a torch.utils.data.DataLoader.")
+        if not isinstance(data.dataset, IterableDataset) and not any(
+                isinstance(each, DistributedSampler)
+                for each in nested(data.batch_sampler or data.sampler)):
+            raise ValueError("with use_distributed_sampler=False, Viaduct cannot know whether the "
+                             "ranks have the same data set. Remove that option, and give each rank "
+                             "the whole data set: the run divides it.")
+        self._data, self._trainer, self._run = data, trainer, run
+        self._loader, self._planned_ranks = run.loader(data), planned_ranks
+        self._epochs: Iterator[int] | None = None
+        self._entered = False       # the epoch that Lightning is about to begin
+        self._batches: Any = None
+        self._has_drawn = False
+        self._validates_as: tuple[int, int] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        """Scripts read trainer.train_dataloader.dataset and the like."""
+        if name.startswith("_") or name in ("state_dict", "load_state_dict"):
+            raise AttributeError(name)
+        return getattr(self._data, name)
+
+    # ---- as a DataLoader ----
+    def __len__(self) -> int:
+        """Before the loop it follows the spec, so that each restart plans the same schedule."""
+        loader, length = self._loader, len(self._loader)
+        if self._epochs is not None or self._run.world_size == self._planned_ranks:
+            return length
+        recipe = loader._recipe
+        units = len(recipe.dataset if recipe.chooser is None else recipe.chooser)
+        return batch_count(units - units % self._planned_ranks * recipe.even, self._planned_ranks,
+                           recipe.units, recipe.drop_last)
+
+    def __iter__(self) -> Iterator[Any]:
+        # Lightning would read a stream one batch ahead, and so begin the next step too early.
+        self._trainer.fit_loop._data_fetcher.prefetch_batches = 0
+        if self._epochs is None and not self._run.resumed and self._data.generator is None:
+            torch.empty((), dtype=torch.int64).random_()    # as DataLoader does at this place
+            self._has_drawn = True
+        return self
+
+    def __next__(self) -> Any:
+        if self._batches is None:
+            with torch.random.fork_rng(devices=[], enabled=self._has_drawn):
+                self._batches = iter(self._loader)
+            self._has_drawn = False
+        batch = next(self._batches)
+        self._follow_length()
+        return batch
+
+    def _follow_length(self) -> None:
+        """An epoch's length changes when sites go or come, and a stream shows it at its end."""
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        fetcher, taken = loop._data_fetcher, loop.epoch_loop.batch_progress.current.ready
+        fetcher.fetched = taken
+        if loop.max_batches != float("inf"):
+            length, limit = len(self._loader), trainer.limit_train_batches
+            allowed = min(length, limit) if isinstance(limit, int) else int(length * limit)
+            fetcher.length = loop.max_batches = max(allowed, taken + 1)
+            if isinstance(trainer.val_check_interval, float):
+                trainer.val_check_batch = max(1, int(loop.max_batches * trainer.val_check_interval))
+        elif isinstance(trainer.limit_train_batches, int):
+            fetcher.length = trainer.limit_train_batches
+        if not self._loader._ready():
+            fetcher.length = taken + 1
+
+    # ---- hooks ----
+    def start(self) -> None:
+        """After on_train_start. A restart gets the counters of its epoch's beginning here."""
+        trainer, run = self._trainer, self._run
+        epochs = trainer.max_epochs if trainer.max_epochs >= 0 else None
+        steps = trainer.max_steps if trainer.max_steps >= 0 else None
+        check_agrees("epochs", run._settings.epochs, epochs, f"has max_epochs={trainer.max_epochs}")
+        check_agrees("steps", run._settings.steps, steps, f"has max_steps={trainer.max_steps}")
+        self._epochs = run._loop(EPOCHS, None if steps else epochs)
+        self._entered = next(self._epochs, None) is not None
+        if steps:
+            run._steps.expect(steps)
+        if run._steps.position.goal:
+            progress = trainer.fit_loop.epoch_progress
+            for counts in (progress.total, progress.current):
+                counts.ready = counts.started = counts.processed
+
+    def epoch_starts(self) -> None:
+        """Before on_train_epoch_start."""
+        assert self._epochs
+        if not self._entered:
+            next(self._epochs)
+        self._entered = False
+        self._run._feeds.new_epoch()
+
+    def batch_ends(self) -> None:
+        """Before on_train_batch_end, and so before any validation."""
+        if self._trainer.is_last_batch:
+            self.pass_ends()
+        place = self._run.rank, self._run.world_size
+        if self._trainer.enable_validation and place != self._validates_as:
+            self._validates_as = place
+            self._divide_validation()
+
+    def _divide_validation(self) -> None:
+        """Lightning would do it once, with an exchange that a restarted site makes alone."""
+        trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop.val_loop
+        trainer.validating = True
+        loop._combined_loader = None
+        with trainer.strategy.without_exchanges():
+            loop.setup_data()
+        trainer.training = True
+
+    def validation_starts(self) -> None:
+        """With local steps, it must see the common weights."""
+        if self._epochs is not None:
+            self._run._steps.end_round()
+
+    def validation_ends(self) -> None:
+        """The run's own pages get what the loggers get."""
+        if self._epochs is not None:
+            self._run.log(**{name: value for name, value in self._trainer.logged_metrics.items()
+                             if name != "loss" and torch.as_tensor(value).numel() == 1})
+
+    def pass_ends(self) -> None:
+        """Lightning counts the batches, and so does not read the loader to its end."""
+        batches, self._batches = self._batches, None
+        if batches is not None:
+            batches.close()
+            self._run._feeds.ended(self._loader)
+
+    def end(self) -> None:
+        """After on_train_end. Unless all epochs are over, the loop counts as left early."""
+        assert self._epochs
+        if self._trainer.current_epoch == self._run._steps.position.count:
+            with contextlib.suppress(StopIteration):
+                next(self._epochs)
+
+
+def hooks_of(pl: Any, strategy: Any) -> Any:
+    """A callback that calls the strategy's Fit."""
+    class Hooks(pl.Callback):
+        def on_train_epoch_start(self, *_: Any) -> None:
+            strategy.fit.epoch_starts()
+
+        def on_train_batch_end(self, *_: Any) -> None:
+            strategy.fit.batch_ends()
+
+        def on_validation_start(self, *_: Any) -> None:
+            if strategy.fit is not None:
+                strategy.fit.validation_starts()
+
+        def on_validation_end(self, *_: Any) -> None:
+            if strategy.fit is not None:
+                strategy.fit.validation_ends()
+
+        def on_train_epoch_end(self, *_: Any) -> None:
+            strategy.fit.pass_ends()
+
+    return Hooks()

@@ -1,0 +1,211 @@
+"""What a restart in the middle of Trainer.fit needs besides the model and its optimizers.
+
+Lightning's own checkpoints are not enough. They lack the sums of `self.log(on_epoch=True)`, and a
+fit that resumes from one skips the first step of a plateau schedule. So a restarted fit begins as
+a new one, and gets the counters of the seal. Some of them have no public name.
+"""
+from __future__ import annotations
+
+import importlib
+import operator
+from collections.abc import Mapping
+from typing import Any, Callable
+
+import torch
+
+from ...loop.tensors.inventory import MAX_DEPTH, SCALARS, accessors_of, is_stateful
+
+OF_TRAINER = ("should_stop", "accumulate_grad_batches", "fit_loop.epoch_loop._batches_that_stepped",
+              *(f"_logger_connector._{name}" for name in (
+                  "callback_metrics", "logged_metrics", "progress_bar_metrics", "current_fx",
+                  "first_loop_iter")))
+OF_CHECKPOINT = ("_last_global_step_saved", "_defer_save_until_validation", "current_score")
+OF_METRIC = ("_update_count", "_computed")
+OF_RESULT = (*OF_METRIC, "has_reset", "cumulated_batch_size")
+OF_META = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph",
+           "add_dataloader_idx", "dataloader_idx", "metric_attribute")
+
+
+def _get(owner: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: getattr(owner, name) for name in names if hasattr(owner, name)}
+
+
+def _set(owner: Any, values: Mapping[str, Any]) -> None:
+    for path, value in values.items():
+        before, _, name = path.rpartition(".")
+        setattr(operator.attrgetter(before)(owner) if before else owner, name, value)
+
+
+def _is_plain(value: Any, depth: int = 0) -> bool:
+    if type(value) in SCALARS or isinstance(value, torch.Tensor):
+        return True
+    if type(value).__module__ == "numpy":
+        return hasattr(value, "dtype") and not value.dtype.hasobject
+    if isinstance(value, dict):
+        value = list(value.items())
+    return (isinstance(value, (list, tuple, set)) or type(value).__name__ == "deque") and (
+        depth < MAX_DEPTH and all(_is_plain(item, depth + 1) for item in value))
+
+
+def _mark(value: Any, depth: int = 0) -> Any:
+    """Differs when the value has changed. A table of more than 64 entries shows only its length."""
+    if type(value) in SCALARS:
+        return repr(value)
+    if isinstance(value, torch.Tensor):
+        return id(value), None if value.is_inference() else value._version
+    if isinstance(value, (dict, list, tuple, set)) or type(value).__name__ == "deque":
+        items = value.values() if isinstance(value, dict) else value
+        small = len(value) <= 64 and depth < 3
+        return len(value), [_mark(item, depth + 1) for item in items] if small else id(value)
+    if type(value).__module__ == "numpy" and getattr(value, "size", 1 << 16) < 1 << 16:
+        return value.tobytes()
+    if not depth and not accessors_of(value) and "lightning" not in type(value).__module__:
+        return id(value), _mark(getattr(value, "__dict__", None), 2)        # a meter, say
+    return id(value)
+
+
+class Attributes:
+    """The attributes of a module or a callback that training has changed, and its helpers."""
+
+    def __init__(self, owner: Any, ignored: set[str], tell: Callable[[str], None]) -> None:
+        self._owner, self._ignored, self._tell = owner, ignored, tell
+        self._first = {name: (value, _mark(value)) for name, value in self._all().items()}
+        self._changed: set[str] = set()
+        self._told: set[str] = set()
+        #: Modules, generators and whatever has a state_dict().
+        self.helpers = {name: value for name, value in self._all().items() if accessors_of(value)}
+
+    def _all(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self._owner).items()
+                if name not in self._ignored and not isinstance(value, torch.utils.data.DataLoader)
+                and (is_stateful(value) or not callable(value))}
+
+    def state_dict(self) -> dict[str, Any]:
+        found = {}
+        for name, value in self._all().items():
+            if name in self.helpers or (name not in self._changed and name in self._first
+                                        and self._first[name][1] == _mark(value)):
+                continue
+            self._changed.add(name)
+            if _is_plain(value):
+                found[name] = value
+            elif name not in self._told:
+                self._told.add(name)
+                self._tell(f"{type(self._owner).__name__}.{name} changes during the fit, and a "
+                           f"restart cannot restore a {type(value).__name__}. If training depends "
+                           "on it, make it in __init__, with state_dict() and load_state_dict().")
+        return found
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._changed.update(state)
+        vars(self._owner).update(state)
+
+
+class Loops:
+    """The trainer's counters, and the values of self.log and of torchmetrics."""
+
+    def __init__(self, trainer: Any, package: str, metrics: Mapping[str, Any]) -> None:
+        self._trainer, self._metrics = trainer, metrics
+        self._result: Any = importlib.import_module(
+            f"{package}.trainer.connectors.logger_connector.result")
+
+    def _collections(self) -> list[Any]:
+        loop = self._trainer.fit_loop.epoch_loop
+        return [loop._results, loop.val_loop._results]
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {"progress": {path: value for path, value in trainer.fit_loop.state_dict().items()
+                             if not path.endswith("state_dict")},
+                "trainer": {path: operator.attrgetter(path)(trainer) for path in OF_TRAINER},
+                "metrics": {name: {**metric.metric_state, **_get(metric, OF_METRIC)}
+                            for name, metric in self._metrics.items()},
+                # With their order, in which the ranks reduce them.
+                "logged": [{key: self._describe(result) for key, result in results.items()}
+                           for results in self._collections()]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for path, value in state["progress"].items():
+            operator.attrgetter(path)(self._trainer.fit_loop).load_state_dict(value)
+        _set(self._trainer, state["trainer"])
+        for name, metric in self._metrics.items():
+            _set(metric, state["metrics"][name])
+        for results, saved in zip(self._collections(), state["logged"]):
+            results.clear()
+            results.update({key: self._rebuild(**each) for key, each in saved.items()})
+
+    @staticmethod
+    def _describe(result: Any) -> dict[str, Any]:
+        meta = result.meta
+        return {"meta": {**_get(meta, OF_META), "reduce_fx": meta.reduce_fx.__name__},
+                "sync": {"_should": meta.sync.should, "rank_zero_only": meta.sync.rank_zero_only},
+                "values": _get(result, (*OF_RESULT, "value") if result.is_tensor else OF_RESULT)}
+
+    def _rebuild(self, meta: dict[str, Any], sync: dict[str, Any], values: dict[str, Any]) -> Any:
+        described = self._result._Metadata(**meta)
+        described.sync = self._result._Sync(fn=self._trainer.strategy.reduce, **sync)
+        result = self._result._ResultMetric(described, "value" in values)
+        if "value" not in values:
+            result.value = self._metrics[meta["metric_attribute"]]
+        _set(result, values)
+        return result
+
+
+class Saver:
+    """A ModelCheckpoint. Its folder outlasts a restart, but each site has its own."""
+
+    def __init__(self, callback: Any, site: str) -> None:
+        self._callback, self._site = callback, site
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"site": self._site, "own": self._callback.state_dict(),
+                "more": _get(self._callback, OF_CHECKPOINT)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        callback, own = self._callback, dict(state["own"])
+        if state["site"] == self._site:
+            callback.dirpath = own["dirpath"]
+
+        def moved(path: Any) -> Any:
+            if not isinstance(path, str) or not path.startswith(state["own"]["dirpath"]):
+                return path
+            return callback.dirpath + path[len(state["own"]["dirpath"]):]
+
+        own["best_k_models"] = {moved(path): score for path, score in own["best_k_models"].items()}
+        callback.load_state_dict({key: moved(value) for key, value in own.items()})
+        _set(callback, state["more"])
+
+
+def state_of(trainer: Any, pl: Any, site: str, metrics: Mapping[str, Any],
+             tell: Callable[[str], None]) -> dict[str, Any]:
+    """The entries of run.state. `pl` is Lightning's package."""
+    module = trainer.lightning_module
+    state = {"optimizers": list(trainer.optimizers), "precision": trainer.precision_plugin,
+             "schedules": [config.scheduler for config in trainer.lr_scheduler_configs],
+             "loops": Loops(trainer, pl.__name__, metrics), "datamodule": trainer.datamodule}
+    inherited = {*vars(pl.LightningModule()), "_hparams", "_hparams_name", "_hparams_initial"}
+    attributes = {"module": Attributes(module, inherited, tell)}
+    for i, callback in enumerate(trainer.callbacks):
+        kind = type(callback)
+        name = f"{kind.__name__}-{[type(each) for each in trainer.callbacks[:i]].count(kind)}"
+        if isinstance(callback, pl.callbacks.ModelCheckpoint):
+            state[name] = Saver(callback, site)
+        elif kind.state_dict is not pl.Callback.state_dict:
+            state[name] = callback
+        elif not (kind.__module__.startswith(pl.__name__)
+                  or isinstance(callback, pl.callbacks.ProgressBar)):
+            attributes[name] = Attributes(callback, set(), tell)
+    for name, each in attributes.items():
+        state.update({name: each, f"{name}-helpers": each.helpers})
+    return state
+
+
+def modules_of(trainer: Any) -> dict[str, torch.nn.Module]:
+    """Those that callbacks keep, such as an average of the weights."""
+    found: dict[str, torch.nn.Module] = {}
+    for callback in trainer.callbacks:
+        for name, value in vars(callback).items():
+            if isinstance(value, torch.nn.Module) and value is not trainer.lightning_module:
+                key = f"{type(callback).__name__}.{name}"
+                found[key + "'" * sum(other.startswith(key) for other in found)] = value
+    return found

@@ -1,0 +1,230 @@
+"""The ranks of all sites as a framework sees them: their number, and collectives over them."""
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import json
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ..loop.data.source_sampler import site_of
+from ..loop.joining import join
+from ..loop.run import Run
+from ..loop.steps import Steps
+from ..loop.sync.buffers import bytes_of
+from ..spare.guard import release as release_guard
+
+PIECE_BYTES = 8 << 20       # of one site in one exchange
+KEPT_BYTES = 64 << 10       # of one rank in a gather whose result each seal keeps
+
+
+class SiteLost(RuntimeError):
+    """In World.watched(): a gather lacks the ranks of a site."""
+
+
+class World:
+    """Before the join it has the ranks of the spec. After the run it is this site."""
+
+    def __init__(self) -> None:
+        said = json.loads(os.environ["VIADUCT_LOOP"])
+        index = said["sites"].index(os.environ.get("VIADUCT_SITE") or said["sites"][0])
+        self.site_rank = int(os.environ.get("RANK", "0"))
+        self.site_size = int(os.environ.get("WORLD_SIZE", "1"))
+        self.planned_size: int = max(sum(said["ranks"]), 1)
+        self.local_steps: bool = said["between"]["mode"] == "local"
+        self.has_sources = bool(said.get("sources"))
+        self._planned_rank: int = sum(said["ranks"][:index]) + self.site_rank
+        self.in_site = False        # collectives stay inside the site
+        self.left = False
+        self.in_phase = bool(os.environ.get("VIADUCT_PHASE"))       # for an export or a plan
+        self.repeats = True         # a restart makes the gathers before its step again
+        self._run: Run | None = None
+        self._watched = False
+        self._heard: tuple[Any, list[str]] = None, []
+
+    def join(self, model: torch.nn.Module, state: Mapping[str, Any], **options: Any) -> None:
+        release_guard()
+        self._run = join(model, state=state, **options)
+
+    def leave(self) -> None:
+        self.run.leave()
+        self.left = True
+
+    @property
+    def joined(self) -> bool:
+        return self._run is not None
+
+    @property
+    def run(self) -> Run:
+        assert self._run
+        return self._run
+
+    @property
+    def steps(self) -> Steps:
+        return self.run._steps
+
+    @property
+    def spans_sites(self) -> bool:
+        return self.joined and not self.in_site and not self.left
+
+    @property
+    def readers(self) -> list[str]:
+        """A gather notices a lost site before the next average regroups the run."""
+        readers = self.steps.team.readers
+        return self._heard[1] if self._heard[0] is readers else readers
+
+    def new_batch(self) -> None:
+        """A boundary may have taken a lost site back, and a restart there knows of no loss."""
+        self._heard = None, []
+
+    @property
+    def size(self) -> int:
+        if self.in_site or self.left:
+            return self.site_size
+        return len(self.readers) if self.joined else self.planned_size
+
+    @property
+    def rank(self) -> int:
+        if self.in_site or self.left:
+            return self.site_rank
+        return self.readers.index(self.steps.team.reader) if self.joined else self._planned_rank
+
+    @property
+    def in_first_site(self) -> bool:
+        """Also after the run."""
+        if not self.joined:
+            return self._planned_rank == self.site_rank
+        return self.readers[0].rpartition("/")[0] == self.steps.team.name
+
+    @property
+    def writes(self) -> bool:
+        """The first site does, as the first machine does under torchrun."""
+        return self.in_first_site and not self.in_phase
+
+    @property
+    def is_first(self) -> bool:
+        """True for one rank of all sites."""
+        return self.in_first_site and self.site_rank == 0
+
+    @contextlib.contextmanager
+    def inside_site(self, inside: bool = True) -> Iterator[None]:
+        before, self.in_site = self.in_site, inside
+        try:
+            yield
+        finally:
+            self.in_site = before
+
+    @contextlib.contextmanager
+    def watched(self) -> Iterator[None]:
+        """For work that was divided among the ranks, and must be done again if some go."""
+        before, self._watched = self._watched, True
+        try:
+            yield
+        finally:
+            self._watched = before
+
+    # ---- collectives ----
+    def gather(self, data: bytes) -> list[bytes]:
+        """Each rank's bytes, in the order of `rank`."""
+        if not self.spans_sites:
+            return self._gather_in_site(data)
+        position = self.steps.position
+        if position.goal and not self.repeats:      # the restore will replace what follows from it
+            return [data] * self.size
+        if not (self.repeats and position.is_repeated()):
+            return self.exchange(data)
+        if len(data) > KEPT_BYTES:
+            raise ValueError(
+                f"a gather of {len(data)} bytes comes before the first batch of an epoch. A "
+                f"restart repeats that part of the script, so the limit there is {KEPT_BYTES} "
+                "bytes. Gather sums instead of predictions, or evaluate after the epoch's batches.")
+        return list(map(base64.b64decode, self.run._gather(base64.b64encode(data).decode())))
+
+    def _gather_in_site(self, data: bytes) -> list[bytes]:
+        if self.site_size == 1:
+            return [data]
+        if self.joined and not self.left:
+            return self.steps.site.gather(data)
+        device = "cuda" if dist.get_backend() == "nccl" else "cpu"
+
+        def all_gather(mine: torch.Tensor) -> list[torch.Tensor]:
+            parts = [torch.empty_like(mine, device=device) for _ in range(self.site_size)]
+            dist.all_gather(parts, mine.to(device))
+            return parts
+
+        sizes = [int(size) for size in all_gather(torch.tensor([len(data)]))]
+        padded = torch.frombuffer(bytearray(data.ljust(max(sizes) + 1)), dtype=torch.uint8)
+        return [bytes_of(part[:size]) for part, size in zip(all_gather(padded), sizes)]
+
+    def exchange(self, data: bytes) -> list[bytes]:
+        """gather(), where a restart does not come through on the way to its step."""
+        piece, expected = PIECE_BYTES // self.site_size, self.readers
+        parts: dict[str, list[bytes]] = {}
+        at, more = 0, True
+        while more:
+            mine, at = data[at:at + piece], at + piece
+            heard = self.steps.exchange("gather", {"bytes": len(mine), "more": at < len(data)},
+                                        mine, {}, True)
+            for site, note in heard.sites.items():
+                first = 0
+                for i, said in enumerate(note.said["readers"]):
+                    end = first + said["bytes"]
+                    parts.setdefault(f"{site}/{i}", []).append(note.data[first:end])
+                    first = end
+            more = any(said["more"] for said in heard.readers.values())
+        self._heard = self.steps.team.readers, list(heard.readers)
+        if self.readers != expected:
+            if self._watched:
+                raise SiteLost
+            self.steps.notice("gather_incomplete", "A site has gone, so a gather or reduce lacks "
+                              "its part. An evaluation that was under way misses some samples.")
+        return [b"".join(parts[reader]) for reader in self.readers]
+
+    def gather_values(self, value: Any) -> list[Any]:
+        """Of numbers, strings, lists and dicts. Arrays and tensors become lists."""
+        return [json.loads(each) for each in self.gather(to_json(value).encode())]
+
+    def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Their shapes may differ."""
+        head = json.dumps([str(tensor.dtype), tensor.shape]).encode()
+        found = []
+        for each in self.gather(head + b"\n" + bytes_of(tensor)):
+            text, _, data = each.partition(b"\n")
+            dtype, shape = json.loads(text)
+            if dtype != str(tensor.dtype):
+                raise ValueError(f"one rank gathers a tensor of {dtype} and another one of "
+                                 f"{tensor.dtype}. Use the same type on all ranks.")
+            flat = (torch.frombuffer(bytearray(data), dtype=tensor.dtype) if data
+                    else torch.empty(0, dtype=tensor.dtype))
+            found.append(flat.reshape(shape).to(tensor.device))
+        return found
+
+    def mean(self, number: torch.Tensor) -> torch.Tensor:
+        """Over the ranks, with the weights that their gradients have."""
+        numbers = torch.stack(self.gather_tensors(number))
+        if not (self.has_sources and self.spans_sites):
+            return numbers.mean()
+        weights = numbers.new_tensor([self.steps.team.weight_of(site_of(reader))
+                                      for reader in self.readers])
+        return (numbers * weights).sum() / weights.sum()
+
+
+def to_json(value: Any) -> str:
+    def plain(item: Any) -> Any:
+        if not hasattr(item, "tolist"):
+            raise TypeError(f"a {type(item).__name__} cannot go to other sites or into a seal, "
+                            "because Viaduct uses no pickle. Use numbers, strings, lists, dicts.")
+        return item.tolist()
+
+    return json.dumps(value, default=plain)
+
+
+@functools.cache
+def world() -> World:
+    """Of this process, which must be in a run."""
+    return World()

@@ -1,0 +1,1 @@
+"""Seals and checkpoints, and the state from which a site goes on."""

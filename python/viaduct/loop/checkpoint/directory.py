@@ -1,0 +1,104 @@
+"""The checkpoint folders of a run: which one has a label, and how a new one takes its place.
+
+A checkpoint is made in a hidden folder and renamed when it is whole. One that it replaces stays
+until then.
+"""
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from ...errors import ViaductError
+from ..native import hdf5
+
+NEW, OLD = ".new-", ".old-"
+KEPT = "kept"       # the mark of `viaduct ckpt keep`
+
+
+def folder_name(label: Any) -> str:
+    if type(label["step"]) is not int or not 0 <= label["step"] < 1 << 62:
+        raise ViaductError(f"a checkpoint cannot have the step {label['step']!r}")
+    return f"step-{label['step']:08}"
+
+
+def label_of(folder: Path) -> Any:
+    """None unless it is a checkpoint of a script's own loop, with all its files."""
+    try:
+        label = hdf5.script_of(folder)["label"] if hdf5.present(folder) else None
+        whole = label and all(type(label[key]) is int for key in ("generation", "round"))
+        return label if whole and folder.name == folder_name(label) else None
+    except (ViaductError, LookupError, TypeError):
+        return None
+
+
+def same(a: Any, b: Any) -> bool:
+    """As JSON, which has no tuples, and in which nan equals itself."""
+    return json.dumps(a, sort_keys=True) == json.dumps(b, sort_keys=True)
+
+
+def sync(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+class Shelf:
+    def __init__(self, folder: Path, keep: int) -> None:
+        self.folder, self._keep = folder, keep
+
+    def _sites(self) -> list[Path]:
+        others = sorted(path for path in self.folder.parent.glob("*") if path != self.folder)
+        return [self.folder, *others]
+
+    def labels(self) -> list[Any]:
+        """Newest first. Of the same state at several sites, this site's."""
+        found: dict[Any, Any] = {}
+        for site in self._sites():
+            for label in filter(None, map(label_of, site.glob("step-*"))):
+                found.setdefault((label["generation"], label["step"], label["round"]), label)
+        return [found[key] for key in sorted(found, reverse=True)]
+
+    def is_own(self, label: Any) -> bool:
+        """Whether this site has a copy, and does not only see another site's."""
+        return same(label_of(self.folder / folder_name(label)), label)
+
+    def find(self, label: Any) -> Path:
+        for site in self._sites():
+            if same(label_of(site / folder_name(label)), label):
+                return site / folder_name(label)
+        own = self.folder / folder_name(label)
+        if (own / hdf5.MANIFEST).exists():
+            hdf5.verify(own)        # names the file that is missing
+        raise ViaductError(f"{own} is not the checkpoint that the run asks for, or is gone")
+
+    def publish(self, made: Path, label: Any) -> None:
+        final = self.folder / folder_name(label)
+        old = self.folder / (OLD + final.name)
+        shutil.rmtree(old, ignore_errors=True)
+        if (final / KEPT).exists():
+            (made / KEPT).touch()
+        if final.exists():
+            final.rename(old)
+        made.rename(final)
+        sync(self.folder)
+        sync(self.folder.parent)
+        shutil.rmtree(old, ignore_errors=True)
+        hdf5.prune(self.folder, self._keep)
+
+    def tidy(self, token: str) -> None:
+        """After a kill: puts back what was about to be replaced, and removes what other starts
+        have left unfinished."""
+        for old in self.folder.glob(OLD + "step-*"):
+            final = self.folder / old.name[len(OLD):]
+            if final.exists():
+                shutil.rmtree(old, ignore_errors=True)
+            else:
+                old.rename(final)
+        for made in self.folder.glob(NEW + "*"):
+            if not made.name.startswith(NEW + token):
+                shutil.rmtree(made, ignore_errors=True)

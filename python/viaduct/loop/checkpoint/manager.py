@@ -1,0 +1,153 @@
+"""Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint."""
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from concurrent.futures import Future, wait
+from pathlib import Path
+from typing import Any
+
+from ..mesh.site import Site
+from ..native.link import Link
+from ..settings import Settings
+from ..state.frozen import Frozen
+from . import restart_policy
+from .restart_policy import Key, Label, key_of
+from .seals import Seals
+from .storage import Checkpoints
+from .timer import Timer
+
+PROGRESS_S, PROGRESS_BYTES = 10, 1 << 20
+
+
+def _read_bytes() -> int:
+    """By this process so far."""
+    try:
+        return int(Path("/proc/self/io").read_text().split()[1])
+    except OSError:
+        return 0
+
+
+def memory_prefix(link: Link, settings: Settings) -> str:
+    """Of the site's files in shared memory. The run removes them when it ends."""
+    folder = os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm"
+    return f"{folder}/viaduct-{link.job}-{settings.site}-seal"
+
+
+class Keeper:
+    """The script's thread seals. Another thread saves when the run stops, whatever the script does.
+    """
+
+    def __init__(self, settings: Settings, site: Site, link: Link, frozen: Frozen) -> None:
+        """Collective."""
+        self._site, self._link = site, link
+        self._seals = Seals(memory_prefix(link, settings), site, settings.site, frozen)
+        self._folder = Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site)
+        self.checkpoints = Checkpoints(self._folder, site, settings.site, settings.checkpoint_keep,
+                                       {})
+        self.timer: Timer | None = None
+        if settings.checkpoint_every_s and site.rank == 0:
+            self.timer = Timer(f"{memory_prefix(link, settings)}-time", settings.checkpoint_every_s)
+        self._lock = threading.Lock()
+        # A seal counts if all ranks have it from the same start.
+        found = site.share(self._seals.labels)
+        self.slots: list[Label | None] = [
+            label["label"] if label and all(other[slot] == label for other in found) else None
+            for slot, label in enumerate(found[0])]
+        self._after: list[Key | None] = [label and label.get("after") for label in found[0]]
+        self.last_step: int | None = None       # set when the script leaves
+        self._last_saving: Future[Future[None]] = Future()
+        self._newest: int | None = None
+        self._kept: int | None = None    # the slot that must not be overwritten
+        threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
+
+    @property
+    def newest(self) -> Label | None:
+        """The seal that the next contribution names."""
+        return None if self._newest is None else self.slots[self._newest]
+
+    @property
+    def after(self) -> list[Key]:
+        """For each seal, the one that was committed when it was written."""
+        return [key for label, key in zip(self.slots, self._after) if label and key]
+
+    def slot_of(self, key: Key | None) -> int | None:
+        """None: no seal has this key."""
+        return next((i for i, label in enumerate(self.slots) if label and key_of(label) == key),
+                    None)
+
+    def go_on_from(self, slot: int | None, version: int) -> None:
+        """After a start. slot None: from a checkpoint, or from the script's first state."""
+        self._newest = self._kept = slot
+        label = self.newest
+        if label and (label["generation"], label["round"]) == (self._link.generation, version):
+            self._kept = restart_policy.committed_slot(self.slots, self._link.generation, version)
+
+    def seal(self, label: Label, snapshot: Any) -> None:
+        """Overwrites the slot that no other site counts on."""
+        slot = 1 if self._kept == 0 else 0
+        kept = None if self._kept is None else self.slots[self._kept]
+        with self._lock:
+            self.slots[slot], self._after[slot] = None, key_of(kept) if kept else None
+            self._seals.write(slot, {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
+                                     "after": self._after[slot]}, snapshot)
+            self.slots[slot], self._newest = label, slot
+
+    def committed(self) -> None:
+        """A round that named the newest seal is committed."""
+        self._kept = self._newest
+
+    def open(self, label: Label) -> Any:
+        """A seal, or else a checkpoint, to restore from."""
+        slot = self.slot_of(key_of(label))
+        return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
+
+    def save(self, label: Label, final: bool = False) -> Future[None]:
+        """Writes a seal as a checkpoint in the background, and tells the coordinator.
+
+        final: the script leaves. A last seal that a meeting hands on, or a stop saves, ends no run.
+        """
+        slot = self.slot_of(key_of(label))
+        assert slot is not None
+        if self.timer:
+            self.timer.reset()
+        saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
+        if final:
+            self._last_saving.set_result(saving)
+        if self._site.rank == 0:
+            saving.add_done_callback(lambda done: self._link.saved(
+                label["step"], final, str(done.exception() or "")))
+        return saving
+
+    def _obey(self) -> None:
+        order = self._link.order()
+        if order is None:
+            return
+        version, step = order
+        with self._lock:
+            slot = restart_policy.slot_to_save(self.slots, self._link.generation, version, step,
+                                         leaves=self.last_step is not None)
+            label = None if slot is None else self.slots[slot]
+            saving = self.save(label) if label else None
+        if not saving and step == self.last_step:       # the script's thread is saving that
+            saving = self._last_saving.result()
+        if saving and self._site.rank:      # rank 0 sees the files of all
+            wait([saving])
+        elif saving:
+            self._show_progress(saving)
+        elif self._site.rank == 0:
+            saved = any(found["step"] == step for found in self.checkpoints.labels(True))
+            self._link.saved(step, False, "" if saved else
+                             "this site had not finished that step, so it saved nothing")
+
+    def _show_progress(self, saving: Future[None]) -> None:
+        """The coordinator waits for a checkpoint as long as its files change, or are hashed."""
+        seen, read_bytes = -1, _read_bytes()
+        while wait([saving], PROGRESS_S).not_done:
+            with contextlib.suppress(OSError):      # a file was renamed meanwhile
+                size_bytes = sum(path.stat().st_size for path in self._folder.rglob("*"))
+                before, read_bytes = read_bytes, _read_bytes()
+                if size_bytes != seen or read_bytes - before > PROGRESS_BYTES:
+                    self._link.progress()
+                seen = size_bytes

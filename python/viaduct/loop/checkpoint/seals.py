@@ -1,0 +1,174 @@
+"""A rank's two seals: files in shared memory that outlive the process.
+
+A file has a mark, the tensors, and the header. The mark is cleared first and set last, and has the
+header's checksum, so a seal that a kill has torn does not count.
+"""
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import os
+import struct
+import threading
+import zlib
+from typing import Any
+
+import torch
+
+from ...errors import ViaductError
+from ..native.link import copy_uncached
+from ..state.frozen import Frozen
+from ..state.reader import Source
+from ..state.tensor_file import FORMAT, MAX_HEADER_BYTES, Snapshot, TensorFile, too_long
+
+MAGIC = b"VDSEAL01"
+MARK = struct.Struct("<8sQQI")      # magic, bytes of tensors, bytes of the header, its CRC-32
+ALIGN_BYTES = 64
+SPARE_BYTES = 64 << 10              # so that a list that grows does not move the file each step
+
+
+class SealFile(TensorFile):
+    def locate(self) -> tuple[str | bytes, int, int]:
+        status = os.fstat(self.fd)
+        magic, data_bytes, length, crc = MARK.unpack(
+            os.pread(self.fd, MARK.size, 0).ljust(MARK.size, b"\0"))
+        if status.st_uid != os.geteuid():
+            raise ValueError("it belongs to another user")
+        if (magic != MAGIC or length > MAX_HEADER_BYTES
+                or ALIGN_BYTES + data_bytes + length > self.size_bytes):
+            raise ValueError("it is not whole")
+        text = os.pread(self.fd, length, ALIGN_BYTES + data_bytes)
+        if zlib.crc32(text) != crc:
+            raise ValueError("its header has another checksum")
+        return text, ALIGN_BYTES, data_bytes
+
+
+class Slot:
+    """The writer's mapping. It stays, because new pages cost more than the copy."""
+
+    def __init__(self, path: str) -> None:
+        self.path, self.readers = path, 0
+        self.memory: Any = None
+        self.address = 0
+
+    def reserve(self, size_bytes: int) -> None:
+        # The first seals are larger: they have gradients, and all of what the ranks share.
+        if self.memory is not None and 0 <= len(self.memory) - size_bytes <= (
+                2 * SPARE_BYTES + size_bytes // 16):
+            return
+        self.close()
+        size_bytes += SPARE_BYTES
+        try:
+            fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            try:
+                if os.fstat(fd).st_uid != os.geteuid():
+                    raise ViaductError(f"{self.path} belongs to another user. Set VIADUCT_SHM_DIR "
+                                       "to a folder of your own.")
+                os.ftruncate(fd, size_bytes)
+                os.posix_fallocate(fd, 0, size_bytes)       # else a full disk is a SIGBUS
+                self.memory = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE
+                                        if hasattr(mmap, "MAP_POPULATE") else mmap.MAP_SHARED)
+            finally:
+                os.close(fd)
+        except OSError as why:
+            raise ViaductError(f"cannot keep {size_bytes / 1e6:.0f} MB of state in {self.path}: "
+                               f"{why.strerror}. Each rank needs two such files. Enlarge the "
+                               "folder (docker: --shm-size), or set VIADUCT_SHM_DIR to one with "
+                               "more room.") from None
+        self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
+
+    def put(self, tensor: torch.Tensor, offset: int) -> None:
+        if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
+            copy_uncached(self.address + offset, tensor.data_ptr(), tensor.nbytes)
+        else:
+            room = (ctypes.c_char * tensor.nbytes).from_address(self.address + offset)
+            torch.frombuffer(room, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+
+    def close(self) -> None:
+        if self.memory is not None:
+            self.memory.close()
+        self.memory = None
+
+
+class Seals:
+    """`frozen` is State.frozen. Checkpoints take from it what the seals leave out."""
+
+    def __init__(self, prefix: str, site: Any, site_name: str,
+                 frozen: Frozen | None = None) -> None:
+        self._prefix, self._site, self._site_name = str(prefix).rstrip("-"), site, site_name
+        self.frozen = frozen or Frozen()
+        self._slots = [Slot(self._path(site.rank, slot)) for slot in (0, 1)]
+        self._free = threading.Condition()
+
+    def _path(self, rank: int, slot: int) -> str:
+        return f"{self._prefix}-state-{rank}-{slot}"
+
+    def _file(self, rank: int, slot: int) -> SealFile:
+        file = SealFile(self._path(rank, slot))
+        if (file.site, file.rank, file.size) != (self._site_name, rank, self._site.size):
+            raise ViaductError(f"{file.path} is of a site with other ranks")
+        return file
+
+    def labels(self) -> list[Any]:
+        found = []
+        for slot in (0, 1):
+            try:
+                found.append(self._file(self._site.rank, slot).label)
+            except ViaductError:
+                found.append(None)
+        return found
+
+    def write(self, slot: int, label: Any, snapshot: Snapshot | None) -> None:
+        items = snapshot.items if snapshot else []
+        pieces, at = [], 0
+        for item in items:
+            pieces.append(item.piece(at))
+            at += -(-item.tensor.nbytes // ALIGN_BYTES) * ALIGN_BYTES
+        text = json.dumps({"format": FORMAT, "site": self._site_name, "rank": self._site.rank,
+                           "size": self._site.size, "label": label, "tensors": pieces,
+                           "tree": snapshot.tree if snapshot else None},
+                          separators=(",", ":"), check_circular=False).encode()
+        if len(text) > MAX_HEADER_BYTES // 2:       # a checkpoint quotes it
+            raise too_long(len(text))
+        target = self._slots[slot]
+        with self._free:
+            self._free.wait_for(lambda: target.readers == 0)
+            target.reserve(ALIGN_BYTES + at + len(text))
+            target.memory[:MARK.size] = bytes(MARK.size)
+            for item, piece in zip(items, pieces):
+                target.put(item.tensor, ALIGN_BYTES + piece.offset)
+            target.memory[ALIGN_BYTES + at:ALIGN_BYTES + at + len(text)] = text
+            target.memory[:MARK.size] = MARK.pack(MAGIC, at, len(text), zlib.crc32(text))
+
+    def open(self, slot: int) -> Source:
+        """With the seals of the node's other ranks, which have their share of replicated state."""
+        site = self._site
+        files = [self._file(site.rank, slot)]
+        first = site.rank - site.local_rank
+        for rank in range(first, min(first + site.local_size, site.size)):
+            if rank != site.rank:
+                files.append(self._file(rank, slot))
+                if files[-1].label != files[0].label:
+                    raise ViaductError(f"{files[-1].path} is of another step than {files[0].path}")
+        return Source(f"the seal {files[0].path}", files, site, self._site_name)
+
+    def hold(self, slot: int) -> SealFile:
+        """This rank's seal. write() leaves it alone until release()."""
+        with self._free:
+            file = self._file(self._site.rank, slot)
+            if file.tree is None:
+                raise ViaductError(f"{file.path} holds no state")
+            self._slots[slot].readers += 1
+            return file
+
+    def release(self, slot: int) -> None:
+        with self._free:
+            self._slots[slot].readers -= 1
+            self._free.notify_all()
+
+    def close(self) -> None:
+        """The files stay."""
+        with self._free:
+            for slot in self._slots:
+                slot.close()

@@ -1,0 +1,1 @@
+"""Finds mistakes of a script with its own loop."""

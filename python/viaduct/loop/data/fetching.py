@@ -1,0 +1,99 @@
+"""Makes batches, here or in worker processes, with random numbers that follow from the position."""
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import random
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Callable
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from ...loader import WorkerStart
+
+WORKER_OPTIONS = ("timeout", "multiprocessing_context", "prefetch_factor", "persistent_workers")
+
+
+def mixed(*parts: Any) -> int:
+    """A seed of 63 bits for each tuple of numbers and strings."""
+    return int.from_bytes(hashlib.blake2b(repr(parts).encode(), digest_size=8).digest(), "big") >> 1
+
+
+def _numpy_random() -> Any:
+    return sys.modules["numpy"].random if sys.modules.get("numpy") else None
+
+
+def seed_host(seed: int) -> None:
+    """Seeds the generators of Python, NumPy and PyTorch's CPU."""
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    if _numpy_random():
+        _numpy_random().seed(seed % 2**32)
+
+
+def _states() -> tuple[Any, Any, Any]:
+    numpy = _numpy_random()
+    return random.getstate(), torch.get_rng_state(), numpy.get_state() if numpy else None
+
+
+def _restore(states: tuple[Any, Any, Any]) -> None:
+    random.setstate(states[0])
+    torch.set_rng_state(states[1])
+    if states[2] is not None:
+        _numpy_random().set_state(states[2])
+
+
+class Draws:
+    """A private sequence of the global generators. The script's own sequence stays as it is."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._states: tuple[Any, Any, Any] | None = None
+
+    @contextlib.contextmanager
+    def active(self) -> Iterator[None]:
+        outside = _states()
+        if self._states is None:
+            seed_host(self._seed)
+        else:
+            _restore(self._states)
+        try:
+            yield
+        finally:
+            self._states = _states()
+            _restore(outside)
+
+
+def unchanged(item: Any) -> Any:
+    return item
+
+
+class Produced(IterableDataset[Any]):
+    """A generator function as a data set, so that a worker process can run it."""
+
+    def __init__(self, produce: Callable[..., Iterator[Any]], *arguments: Any) -> None:
+        self._produce, self._arguments = produce, arguments
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._produce(*self._arguments)
+
+
+def pipeline(items: Any, workers: int, options: Mapping[str, Any],
+             tasks: Iterable[Any] | None = None) -> DataLoader[Any]:
+    """PyTorch's processes, prefetching and pinning for items that are whole batches."""
+    chosen = {name: options[name] for name in WORKER_OPTIONS if workers and name in options}
+    if workers:
+        chosen["worker_init_fn"] = WorkerStart(options.get("worker_init_fn"))
+    # With a generator of its own, a new iterator draws nothing from the script's.
+    return DataLoader(items, batch_size=None, sampler=tasks, num_workers=workers,
+                      collate_fn=unchanged, pin_memory=options.get("pin_memory", False),
+                      generator=torch.Generator(), **chosen)
+
+
+def pinned(batch: Any, options: Mapping[str, Any]) -> Any:
+    """A batch that was made in this process, in pinned memory if the script asked for that."""
+    if options.get("pin_memory") and torch.cuda.is_available():
+        return next(iter(pipeline([batch], 0, options)))
+    return batch

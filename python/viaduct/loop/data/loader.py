@@ -1,0 +1,305 @@
+"""The loader of a run: passes, iterators and saved positions.
+
+A feed reads one kind of data (indexed.py, streams.py, shard_batches.py). Its book is the pure core that
+decides who reads what (sampler.py, shard_assignment.py).
+"""
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Protocol, Union
+
+import torch
+
+from ..errors import DataError
+from .indexed import IndexedFeed
+from .options import UNSET, Recipe, recipe_of
+from .sampler import Json
+from .shard_batches import ShardedFeed
+from .source_batches import MixedFeed
+from .streams import StreamFeed
+
+Feed = Union[IndexedFeed, StreamFeed, ShardedFeed, MixedFeed]
+SHARDS = "checksum of the shards' names, order and seed"
+
+
+class Host(Protocol):
+    """The run, as a loader sees it."""
+
+    @property
+    def readers(self) -> list[str]:
+        """The data ranks of all sites, in order."""
+
+    @property
+    def reader(self) -> str:
+        """This one. The ranks of one model replica are the same reader."""
+
+    @property
+    def seed(self) -> int: ...
+
+    def settle(self) -> None:
+        """Called first for each batch. May call load_state_dict() and regroup()."""
+
+    def boundary(self) -> None:
+        """Called when a batch exists, before it is taken. May call state_dict() and regroup()."""
+
+    def agree(self, value: Json) -> dict[str, Json]:
+        """The values of all readers, who must call it at the same place. It is an exchange."""
+
+    def notice(self, kind: str, text: str) -> None: ...
+
+
+def _setup_of(recipe: Recipe) -> dict[str, Json]:
+    """What all readers must have in common."""
+    setup = {"kind of data": "a stream" if recipe.is_stream else "map-style",
+             "shuffle": recipe.shuffle,
+             "seed": recipe.seed if recipe.shuffle or recipe.is_stream else None,
+             "batch_size": recipe.batch_size, "drop_last": recipe.drop_last}
+    if recipe.shards:
+        setup.update({"kind of data": "shards", SHARDS: recipe.shards.mark,
+                      "num_workers": recipe.workers, "lookahead": recipe.lookahead})
+    return setup
+
+
+def _compare(host: Host, setup: Mapping[str, Json], notes: Mapping[str, Json]) -> None:
+    for name, note in notes.items():
+        for (key, own), other in zip(setup.items(), note["setup"]):
+            if own != other:
+                raise DataError(f"the loader's {key} is {other} at reader {name}, but {own} at "
+                                f"reader {host.reader}. Use the same on all ranks.")
+
+
+def _agree(host: Host, setup: Mapping[str, Json], value: Json) -> dict[str, Json]:
+    notes = host.agree({"setup": list(setup.values()), **value})
+    _compare(host, setup, notes)
+    return notes
+
+
+class Pass(Iterator[Any]):
+    """An iterator over a loader. The position is the loader's, so a restore moves it."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader: Loader | None = loader
+
+    def __next__(self) -> Any:
+        if self._loader is None or not self._loader._advance(self):
+            self._loader = None
+            raise StopIteration
+        return self._loader._take()
+
+
+class Loader:
+    """This reader's batches. Each iter() is the next pass; after a restore it is the saved one."""
+
+    def __init__(self, host: Host, data: Any, batch_size: int | None = UNSET,
+                 shuffle: bool | None = None, seed: int | None = None,
+                 **options: Any) -> None:
+        self._host = host
+        self._recipe = recipe = recipe_of(data, batch_size, shuffle, seed, host.seed, options)
+        self._setup = _setup_of(recipe)
+        self._feed = self._feed_of(recipe, host)
+        self._book = self._feed.book
+        # Workers that the garbage collector ends take seconds to stop.
+        weakref.finalize(self, self._feed.drop)
+        self.dataset, self.batch_size = recipe.dataset, recipe.batch_size
+        self.sampler, self.drop_last = recipe.sampler, recipe.drop_last
+        self.collate_fn, self.num_workers = recipe.collate, recipe.workers
+        self.samples = 0        # that this process has taken
+        self.position = 0       # batches that the present pass has given
+        self._iterator: weakref.ref[Pass] | None = None
+        self._restored = False  # and no iterator has gone on from there
+        self._changes = 0
+        self._told: set[str] = set()
+
+    def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
+        if recipe.shards:
+            return ShardedFeed(recipe, recipe.shards, host.reader, host.readers, host.seed,
+                               functools.partial(_agree, host, self._setup))
+        kind = StreamFeed if recipe.is_stream else IndexedFeed
+        return kind(recipe, host.reader, host.readers, host.seed)
+
+    def __len__(self) -> int:
+        """The batches of a pass. It changes when sites go or come."""
+        self._notice_break()
+        remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
+        if remaining is None or self._recipe.is_stream:
+            return self._feed.length()
+        return self.position + remaining
+
+    def __iter__(self) -> Iterator[Any]:
+        self._follow_readers()
+        # An iterator that waits at the very end of the saved pass is replaced to get the next one.
+        replaces = self._open_iterator() is not None and self._book.remaining() == 0
+        if not (self._restored and self._book.is_open) or replaces:
+            self._begin()
+        self._restored = False
+        iterator = Pass(self)
+        self._iterator = weakref.ref(iterator)
+        return iterator
+
+    @property
+    def recipe(self) -> Recipe:
+        """What the script asked for."""
+        return self._recipe
+
+    @property
+    def epoch(self) -> int:
+        """The present pass, from 0."""
+        return max(self._book.number, 0)
+
+    def enumerate(self) -> Iterator[tuple[int, Any]]:
+        """As enumerate(loader), but the numbers go on after a restart."""
+        return ((self.position - 1, batch) for batch in self)
+
+    def has_next(self) -> bool:
+        """Whether the present pass has another batch. All readers must ask at the same place."""
+        return self._ready()
+
+    def _begin(self) -> None:
+        recipe, first = self._recipe, self._book.number < 0
+        self._feed.drop()
+        self._book.begin()
+        self.position = 0
+        if not recipe.has_generator and (first or not recipe.fetching.get("persistent_workers")):
+            # DataLoader draws its workers' seed here. Dropout then gets the numbers of torchrun.
+            torch.empty((), dtype=torch.int64).random_()
+
+    def _open_iterator(self) -> Pass | None:
+        return self._iterator() if self._iterator else None
+
+    def _notice_break(self) -> None:
+        if self._book.is_open and not self._restored and self._open_iterator() is None:
+            self._close()
+
+    def _close(self) -> None:
+        self._book.close()
+        self._feed.drop()
+
+    def _in_group(self) -> bool:
+        return self._book.readers == list(self._host.readers)
+
+    def _follow_readers(self) -> None:
+        if not self._in_group():
+            self.regroup()
+
+    def _advance(self, iterator: Pass) -> bool:
+        """Whether the pass has another batch."""
+        if iterator is not self._open_iterator():
+            raise DataError("a newer iterator over this loader has ended the pass. For two loops "
+                            "over the same data at once, call run.loader twice.")
+        self._host.settle()
+        self._restored = False
+        self._follow_readers()
+        exists = self._ready()
+        if exists:
+            changes = self._changes
+            self._host.boundary()
+            self._restored = False
+            if changes != self._changes:
+                exists = self._ready()
+        if not exists:
+            self._iterator = None
+            self._close()
+        return exists
+
+    def _ready(self) -> bool:
+        if not self._book.is_open:
+            return False
+        if self._feed.ready():
+            return True
+        if not (self._recipe.shards and self._recipe.shards.repeats):
+            return False
+        self._book.begin()
+        self._feed.drop()
+        return self._feed.ready()
+
+    def _take(self) -> Any:
+        self.position += 1
+        batch, samples = self._feed.take()
+        self.samples += samples
+        return batch
+
+    def note(self) -> Json:
+        self._notice_break()
+        self._follow_readers()
+        return {"setup": list(self._setup.values()), **self._book.note()}
+
+    def commit(self, notes: Mapping[str, Json]) -> None:
+        """Counts what the readers of an exchange have taken."""
+        _compare(self._host, self._setup, notes)
+        self._feed.compare(notes)
+        self._book.commit(notes)
+        self._changes += 1
+        self._report()
+
+    def depart(self) -> Json:
+        """Before a note whose commit comes after further batches. Returns a mark for confirm()."""
+        if not isinstance(self._feed, ShardedFeed):
+            return None
+        self._notice_break()
+        self._follow_readers()
+        self._changes += 1
+        mark = self._feed.depart()
+        self._follow_readers()
+        return mark
+
+    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+        """As commit(), but the batches of a reader without a note wait for the next commit()."""
+        _compare(self._host, self._setup, notes)
+        self._feed.compare(notes)
+        self._book.confirm(notes, mark)
+        self._changes += 1
+        self._report()
+
+    def regroup(self, lost: Collection[str] = ()) -> None:
+        """Deals what remains to the present readers. lost: those that are here, but whose batches
+        since the last commit are in no weights."""
+        self._notice_break()
+        self._book.regroup(self._host.readers, lost)
+        self._changes += 1
+        self._report()
+
+    def _report(self) -> None:
+        recipe = self._recipe
+        if (recipe.is_stream and not recipe.shards and len(self._book.readers) > 1
+                and getattr(recipe.dataset, "num_shards", 1) > 1):
+            self._tell("whole_stream", (
+                "Each rank reads the whole stream and keeps its share. To let each read only its "
+                "shards, remove take, skip, repeat, interleave_datasets and with_indices."))
+        if self._book.missing:
+            self._tell("samples_missing", (
+                "A pass left out some samples. Its last ones were too few to give each rank a "
+                "batch, or a lost site held them when the pass ended. The report counts them."))
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._host.notice(kind, text)
+
+    def ledger(self) -> Json | None:
+        return self._book.ledger()
+
+    def summary(self) -> dict[str, Json]:
+        """What it adds to the report."""
+        return {}
+
+    def _data(self) -> dict[str, Json]:
+        """What a resume must not change."""
+        return {key: value for key, value in self._setup.items()
+                if key in ("kind of data", "shuffle", "seed", SHARDS)}
+
+    def state_dict(self) -> dict[str, Any]:
+        self._notice_break()
+        return {"data": self._data(), "position": self.position, "book": self._book.state()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for key, own in self._data().items():
+            if state["data"].get(key) != own:
+                raise DataError(f"the loader's {key} is {own}, but it was {state['data'].get(key)} "
+                                "when its position was saved. Continue with the same data and "
+                                "seed, and create the loaders in the same order.")
+        self._book.load(state["book"])
+        self.position, self._restored = state["position"], True
+        self._changes += 1
+        self._feed.drop()

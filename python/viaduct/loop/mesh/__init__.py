@@ -1,0 +1,1 @@
+"""The ranks of one site, and the sums over them."""

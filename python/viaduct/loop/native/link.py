@@ -1,0 +1,259 @@
+"""One rank's link to the run: client/link.h by ctypes. No torch.
+
+A round is one exchange, and version N + 1 is the sum of round N over all sites. Each rank gives and
+takes its own tensors, and never talks to the other ranks of its site. Calls release the GIL.
+"""
+from __future__ import annotations
+
+import ctypes as c
+import functools
+import os
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from ... import library
+from ...errors import JOB_FAILED, ViaductError
+
+WRONG_USE = -2
+STOP_REASONS = ("finished", "requested", "failed", "drained")   # enum stop_why
+
+
+class Totals(NamedTuple):
+    """The steps that a contribution newly commits. All ranks of a site give the same."""
+
+    step: int = 0
+    epoch: int = 0
+    meets: bool = False
+    last: bool = False
+    samples: int = 0
+    loss_sum: float = 0.0
+    weight: float = 0.0
+    lr: float = 0.0
+    offered: int = 0    # with a hub, before the site trains: the newest step that it can read
+
+
+class Stopped(Exception):
+    """The run ends, or this site's part in it. `why` is one of STOP_REASONS."""
+
+    def __init__(self, why: str = "requested") -> None:
+        super().__init__(why)
+        self.why = why
+
+
+class _Tensor(c.Structure):
+    _fields_ = [("name", c.c_char_p), ("elems", c.c_uint64), ("exact", c.c_bool)]
+
+
+class _Place(c.Structure):
+    _fields_ = [("job", c.c_char * 40), ("site", c.c_uint32), ("generation", c.c_uint32)]
+
+
+class _Totals(c.Structure):
+    _fields_ = [("step", c.c_uint64), ("samples", c.c_uint64), ("loss_sum", c.c_double),
+                ("weight", c.c_double), ("lr", c.c_float), ("epoch", c.c_uint32),
+                ("meets", c.c_bool), ("last", c.c_bool), ("offered", c.c_uint64)]
+
+
+_LINK, _ERROR, _OUT = c.c_void_p, c.POINTER(library.Error), c.POINTER(c.c_uint64)
+_FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
+    "open": (c.c_int, [c.POINTER(_Tensor), c.c_uint32, c.c_uint32, c.c_uint32,
+                       c.POINTER(_LINK), c.POINTER(_Place), _ERROR]),
+    "outbox": (c.c_void_p, [_LINK, c.c_uint32]),
+    "inbox": (c.c_void_p, [_LINK, c.c_uint32]),
+    "received": (c.c_uint64, [_LINK, c.c_uint32]),
+    "wait": (c.c_int, [_LINK, c.c_uint64, _OUT, _ERROR]),
+    "give": (c.c_int, [_LINK, c.c_uint64, _OUT, c.c_uint32, c.POINTER(_Totals), c.c_bool, _ERROR]),
+    "order": (c.c_bool, [_LINK, _OUT, _OUT]),
+    "saved": (c.c_int, [_LINK, c.c_uint64, c.c_bool, c.c_char_p, _ERROR]),
+    "finish": (c.c_int, [_LINK, _ERROR]),
+    "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
+    "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
+    "progress": (None, [_LINK]),
+    "fail": (None, [_LINK, c.c_int, c.c_char_p]),
+    "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
+    "code_words": (c.c_uint64, [c.c_uint64, c.c_double]),
+    "encode": (None, [c.c_void_p, c.c_uint64, c.c_double, c.c_void_p]),
+    "decode": (c.c_char_p, [c.c_void_p, c.c_uint64, c.c_double, c.c_void_p, c.c_uint64, c.c_float]),
+    "leave": (None, [_LINK]),
+    "free": (None, [_LINK]),
+}
+
+
+@functools.cache
+def _load() -> Any:
+    loaded = library.load()
+    if not all(hasattr(loaded, "viaduct_link_" + name) for name in _FUNCTIONS):
+        raise ImportError(f"viaduct: {library.places()[0]} is older than this Python package. "
+                          "Install both from one version.")
+    for name, (result, arguments) in _FUNCTIONS.items():
+        function = getattr(loaded, "viaduct_link_" + name)
+        function.restype, function.argtypes = result, arguments
+    return loaded
+
+
+def copy_uncached(to: int, source: int, size_bytes: int) -> None:
+    """Between addresses, for data that nobody reads soon."""
+    _load().viaduct_link_copy(to, source, size_bytes)
+
+
+def _checked(function: Any, *arguments: Any) -> None:
+    error = library.Error()
+    code = function(*arguments, error)
+    if code < 0:
+        raise ViaductError(error.text.decode(errors="replace"), code)
+    if code > 0:
+        raise Stopped(STOP_REASONS[code - 1])
+
+
+def _text(text: str) -> bytes:
+    return text.replace("\0", " ").encode(errors="replace")
+
+
+class Link:
+    """A rank that has joined an own-loop run. wait() and give() belong to one thread."""
+
+    def __init__(self, tensors: Sequence[tuple[str, int, bool]], own: range) -> None:
+        """Blocks until the run has accepted this rank.
+
+        tensors: name, fp32 elements, and whether no codec may round them; the same on all ranks.
+        own: those that this rank gives and takes. Each belongs to one rank of a site.
+        """
+        if len(own) > 1 and own.step != 1:
+            raise ValueError(f"a rank's own tensors must follow each other, unlike {own}")
+        self._lib, self._own, self._pid = _load(), own, os.getpid()
+        self._handle = c.c_void_p()
+        self._idle = threading.Condition()
+        self._calls, self._left = 0, False
+        self.stopped = False        # a call has raised Stopped
+        declared = (_Tensor * len(tensors))(*(_Tensor(name.encode(), elements, exact)
+                                              for name, elements, exact in tensors))
+        place = _Place()
+        _checked(self._lib.viaduct_link_open, declared, len(tensors), own.start, len(own),
+                 c.byref(self._handle), place)
+        self.job: str = place.job.decode()
+        self.site: int = place.site
+        self.generation: int = place.generation
+
+    @contextmanager
+    def _held(self) -> Iterator[bool]:
+        """Whether the link is open. If so, leave() does not free it meanwhile."""
+        if os.getpid() != self._pid:        # a forked child has none of its threads
+            yield False
+            return
+        with self._idle:
+            self._calls += 1
+            is_open = not self._left
+        try:
+            yield is_open
+        finally:
+            with self._idle:
+                self._calls -= 1
+                self._idle.notify_all()
+
+    def _call(self, function: Any, *arguments: Any) -> None:
+        with self._held() as is_open:
+            if not is_open:
+                raise ViaductError("this process has left the run", WRONG_USE)
+            try:
+                _checked(function, self._handle, *arguments)
+            except Stopped:
+                self.stopped = True
+                raise
+
+    def _tell(self, function: Any, *arguments: Any) -> None:
+        """Nobody listens after leave()."""
+        with self._held() as is_open:
+            if is_open:
+                _checked(function, self._handle, *arguments)
+
+    def _of_tensor(self, function: Any, tensor: int) -> int:
+        if self._left:
+            raise ViaductError("this process has left the run", WRONG_USE)
+        if tensor not in self._own:
+            raise IndexError(f"this rank does not own tensor {tensor}")
+        return int(function(self._handle, tensor))
+
+    def outbox(self, tensor: int) -> int:
+        """Address of what the rank gives of an own tensor, until leave()."""
+        return self._of_tensor(self._lib.viaduct_link_outbox, tensor)
+
+    def inbox(self, tensor: int) -> int:
+        """Address of its sum, until leave(). Elements beyond received() are stale."""
+        return self._of_tensor(self._lib.viaduct_link_inbox, tensor)
+
+    def received(self, tensor: int) -> int:
+        """How many leading elements of an own tensor the version in the inbox has."""
+        return self._of_tensor(self._lib.viaduct_link_received, tensor)
+
+    def wait(self, at_least: int) -> int:
+        """Fetches the newest version, once it is `at_least` and the site takes part; returns it.
+
+        After give() it also waits for that round. The inbox stays as it is until the next wait().
+        """
+        version = c.c_uint64()
+        self._call(self._lib.viaduct_link_wait, at_least, version)
+        return version.value
+
+    def give(self, round: int, used: Mapping[int, int], totals: Totals, raw: bool = False) -> None:
+        """Contributes the leading `used` elements of own tensors, and returns at once.
+
+        The outbox must stay as it is until the next wait() returns. A round that is committed
+        ignores this. raw: without the run's codec.
+        """
+        pairs = (c.c_uint64 * (2 * len(used)))(*(n for pair in used.items() for n in pair))
+        self._call(self._lib.viaduct_link_give, round, pairs, len(used),
+                   _Totals(**totals._asdict()), raw)
+
+    def order(self) -> tuple[int, int] | None:
+        """Blocks until commits have ended and a seal must be saved: (version, step), each once.
+
+        For a thread of its own. None: the link has ended.
+        """
+        version, step = c.c_uint64(), c.c_uint64()
+        with self._held() as is_open:
+            if is_open and self._lib.viaduct_link_order(self._handle, version, step):
+                return version.value, step.value
+        return None
+
+    def saved(self, step: int, final: bool, error: str = "") -> None:
+        """Rank 0: the site's checkpoint of that step is published, or `error` says why not."""
+        self._tell(self._lib.viaduct_link_saved, step, final, _text(error))
+
+    def finish(self) -> None:
+        """Waits until the coordinator knows the site's last checkpoint; the loop is then over."""
+        self._call(self._lib.viaduct_link_finish)
+
+    def value(self, name: str, value: float, step: int) -> None:
+        """For the metrics of a step, counted from 0."""
+        self._tell(self._lib.viaduct_link_value, _text(name), value, step)
+
+    def notice(self, kind: str, step: int, text: str) -> None:
+        """For the user's terminal and the report. kind: 1 to 31 letters, digits and _./-"""
+        self._tell(self._lib.viaduct_link_notice, _text(kind), step, _text(text))
+
+    def progress(self) -> None:
+        """The script gets on, although no round ends."""
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_progress(self._handle)
+
+    def fail(self, text: str, code: int = JOB_FAILED) -> None:
+        """Ends the job with this text. Returns when the run stops; order() works until then."""
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_fail(self._handle, code, _text(text))
+
+    def leave(self) -> None:
+        """Ends the link and frees both boxes. Calls that wait in other threads return."""
+        if os.getpid() != self._pid:
+            return
+        with self._idle:
+            if self._left:
+                return
+            self._left = True
+        self._lib.viaduct_link_leave(self._handle)
+        with self._idle:
+            self._idle.wait_for(lambda: self._calls == 0)
+        self._lib.viaduct_link_free(self._handle)

@@ -1,0 +1,1 @@
+"""A script under `viaduct export` or `viaduct plan`."""

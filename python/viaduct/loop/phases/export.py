@@ -1,0 +1,345 @@
+"""The export of a script with its own loop. ../export.py makes the files.
+
+The stage has written model.safetensors from the checkpoint. The script adds what needs its code:
+ONNX, an evaluation, a folder for transformers, and the other modules of its state.
+"""
+from __future__ import annotations
+
+import json
+import re
+import sys
+import traceback
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ... import export as files
+from ...compress.batches import is_indexed
+from ...compress.pipeline import JUDGED
+from ...errors import describe, exit_now
+from ...export import ExportError
+from ..checkpoint import origin
+from ..checkpoint.storage import Checkpoints
+from ..data.loader import Loader
+from ..mesh.site import Site
+from ..mixture import Mixture, Openers
+from ..native import hdf5
+from ..settings import DataSource
+from ..state.capture import State
+from ..state.tensor_file import SAFETENSORS, memory_of, row_major
+from ..tensors.inventory import Inventory
+from ..tensors.local_shards import canonical_name, local, unwrap
+from .base import ShortRun
+from .model_call import Call
+
+
+class OneReader:
+    """The host of a loader outside the loop."""
+
+    reader, readers = "export", ["export"]
+
+    def __init__(self, seed: int = 0) -> None:
+        self.seed = seed
+
+    def settle(self) -> None: ...
+
+    def boundary(self) -> None: ...
+
+    def notice(self, kind: str, text: str) -> None: ...
+
+    def agree(self, value: Any) -> dict[str, Any]:
+        return {self.reader: value}
+
+
+class _StandIn:
+    """For restricted sources: the samples of run.export(eval=...), which may be called later."""
+
+    def __init__(self, run: ExportRun) -> None:
+        self._run = run
+
+    def __len__(self) -> int:
+        return JUDGED
+
+    def __getitem__(self, index: int) -> Any:
+        return self._run.data[index % len(self._run.data)]
+
+
+def set_stance(stance: str) -> None:
+    """One step is not worth compiling, and a compiled model would trace the hook."""
+    if "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance"):
+        torch.compiler.set_stance(stance)
+
+
+class ExportRun(ShortRun):
+    """Ends at the first boundary, or at the first average() if it must see the model's inputs."""
+
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
+                 options: Mapping[str, Any]) -> None:
+        self.request = files.read_request()
+        sys.excepthook = self._died
+        super().__init__(model, state, options)
+        self.model, self.ignored = model, frozenset[str]()
+        self.options: dict[str, Any] = {}
+        self.call: Call | None = None
+        self.source: Any = None         # of training batches
+        self.data: Any = None           # its data set, if samples can be drawn from that
+        self.batch_size = 1
+        self.collate: Any = None
+        self._batch: Any = None
+        self._hook: Any = None
+
+    def export(self, **options: Any) -> None:
+        super().export(**options)
+        self.options = options
+
+    def loader(self, data: Any, *args: Any, **options: Any) -> Loader:
+        loader = super().loader(data, *args, **options)
+        if self.source is None:
+            self.source = Loader(OneReader(), data, *args, **options)
+            self.batch_size = loader.batch_size or 1
+            self.collate = loader.collate_fn if loader.batch_size else None
+            if loader.batch_size and is_indexed(loader.dataset):
+                self.data = loader.dataset
+        return loader
+
+    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        if self.source is None:
+            self.source = loader
+            self.batch_size = getattr(loader, "batch_size", None) or 1
+            self.collate = getattr(loader, "collate_fn", None)
+        return super().batches(loader)
+
+    def _permits(self, source: DataSource) -> bool:
+        """What the export writes goes to registries, stores and servers."""
+        return not source.residency
+
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+        sources = self._readable()
+        mixture = Mixture(self._feeds, sources or [DataSource("eval")],
+                          openers if sources else {"eval": lambda: _StandIn(self)}, epoch_batches,
+                          **options)
+        self.batch_size, self.collate = options["batch_size"], mixture.collate_fn
+        if sources:
+            self._draw_from(mixture.data_of(max(sources, key=lambda each: each.share).name))
+        return mixture
+
+    def _draw_from(self, data: Any) -> None:
+        self.source = Loader(OneReader(), data, self.batch_size, collate_fn=self.collate)
+        self.data = None if self.source.recipe.is_stream else data
+
+    def _check_sources(self) -> None:
+        super()._check_sources()
+        if self._mixture is None or self.source is not None:
+            return
+        if not self.runs_model:
+            self.finish()
+        if not is_indexed(self.options.get("eval")):
+            raise ExportError("all of data.sources are restricted, so the export has no samples. "
+                              "Give it a data set that may leave the site: run.export(eval=data). "
+                              "Or export only the weights: export.to=[safetensors]")
+        self._draw_from(self.options["eval"])
+
+    def delivered(self, batch: Any) -> None:
+        self._batch = batch
+
+    @property
+    def runs_model(self) -> bool:
+        return bool(self.request["formats"]) or self.options.get("eval") is not None
+
+    def step_begins(self) -> None:
+        if not self.runs_model or (self.options.get("inputs") and self.source is not None):
+            self.finish()
+        set_stance("force_eager")
+        self._hook = unwrap(self.model).register_forward_pre_hook(self._called, prepend=True,
+                                                                  with_kwargs=True)
+
+    def _called(self, model: torch.nn.Module, args: Any, kwargs: Any) -> None:
+        if self.call is None and torch.is_grad_enabled():       # else it is an evaluation
+            self.call = Call(model, args, kwargs, self._batch)
+
+    def average(self, *_: Any, **__: Any) -> None:
+        self.finish()
+
+    def finish(self) -> None:
+        if self._hook:
+            self._hook.remove()
+            set_stance("default")
+        try:
+            with torch.autocast("cpu", enabled=False):
+                answer = self._write()
+        except ExportError as why:
+            answer = {"error": str(why)}
+        except Exception as why:        # a bug of ours or in the script's functions
+            traceback.print_exc()
+            answer = {"error": f"{type(why).__name__}: {why}"}
+        for key in answer.keys() & {"error", "failure"}:
+            answer[key] = answer[key].replace("run.leave(", "run.export(")
+        files.write_answer(self.request, answer)
+        exit_now(1 if "error" in answer else 0)
+
+    def _died(self, kind: type[BaseException], value: BaseException, trace: Any) -> None:
+        traceback.print_exception(kind, value, trace)
+        files.write_answer(self.request, {"error": (
+            f"{describe(kind, value, trace)}. For the export, the script runs once more up to its "
+            "first step, as the only rank of its site")})
+
+    def _write(self) -> dict[str, Any]:
+        others, folder = other_modules(self.model, self.state), Path(self.request["folder"])
+        is_average = not hdf5.files_of(folder)
+        if is_average or others or self.runs_model or hasattr(unwrap(self.model),
+                                                              "save_pretrained"):
+            others = restore_modules(self._steps.site, self.model, self.state,
+                                     self.options.get("module"), folder)
+        work = OwnWork(self, list(others.values()))
+        for name, module in others.items() if self.request["safetensors"] else ():
+            _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
+        return work.run_all() if self.runs_model else work.run_without_samples()
+
+
+def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, Any],
+                    module: torch.nn.Module | None, folder: Path) -> dict[str, torch.nn.Module]:
+    """The modules only: the state of optimizers would take twice their memory.
+
+    module: that of run.export. Returns the modules of the state that the checkpoint has.
+    """
+    check_whole(model, folder)
+    others = other_modules(model, state)
+    if hdf5.files_of(folder):
+        restore(site, model, {key: value for key, value in state.items()
+                              if other_modules(model, {key: value})}, folder)
+        return others
+    # A checkpoint of `viaduct ckpt merge` has only the model.
+    lacking = {id(p) for other in others.values() for p in other.parameters()}
+    lacking -= {id(p) for p in model.parameters()}
+    if module is not None and any(id(p) in lacking for p in module.parameters()):
+        raise ExportError("a merged checkpoint has only the joined model, and run.export("
+                          "module=...) needs a module of state=. Export the joined model")
+    origin.fill(model, folder)
+    return {}
+
+
+def restore(site: Site, model: torch.nn.Module, named: dict[str, Any], folder: Path) -> None:
+    source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
+    State(site, model, named).restore(source, 0, early=True)
+
+
+def check_whole(model: torch.nn.Module, folder: Path) -> None:
+    """A script for a pipeline may build only its first stage."""
+    reader = hdf5.Reader(folder)
+    reader.close()
+    names = {canonical_name(name)
+             for name, _ in unwrap(model).named_parameters(remove_duplicate=False)}
+    for entry in reader.entries:
+        if not entry.is_buffer and entry.name not in names:
+            raise ExportError(f"the trained model has '{entry.name}', which the script's lacks. "
+                              "For the export it runs with WORLD_SIZE=1, and must build the whole "
+                              "model. Or export without: export.to=[safetensors]")
+
+
+def other_modules(model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
+    """By names that can be part of a file's, and differ."""
+    found = {}
+    for prefix, module in Inventory(model, state).modules.items():
+        if prefix.endswith("/"):
+            name = re.sub(r"[^A-Za-z0-9_.-]", "-", prefix[len("state/"):-1])[:100]
+            while name in found:
+                name += "_"
+            found[name] = module
+    return found
+
+
+def _save(module: torch.nn.Module, path: Path) -> None:
+    """As safetensors. Tied weights stand under each of their names."""
+    tensors = {canonical_name(name): local(value) for name, value in module.state_dict().items()
+               if isinstance(value, torch.Tensor)}
+    tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))   # aligns
+    types = {**SAFETENSORS, "complex64": "C64"}
+    table: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    at = 0
+    for name, tensor in tensors.items():
+        dtype = str(tensor.dtype)[len("torch."):]
+        if dtype not in types:
+            raise ExportError(f"'{name}' of {path.name} is {dtype}, which safetensors lacks. "
+                              "Export without: export.to=[onnx]")
+        table[name] = {"dtype": types[dtype], "shape": list(tensor.shape),
+                       "data_offsets": [at, at + tensor.nbytes]}
+        at += tensor.nbytes
+    header = json.dumps(table).encode()
+    header += b" " * (-len(header) % 8)
+    with open(path, "wb") as out:
+        out.write(len(header).to_bytes(8, "little") + header)
+        for tensor in tensors.values():
+            for part in row_major(tensor) if tensor.numel() else ():
+                out.write(memory_of(part))
+
+
+class OwnWork(files.Work):
+    """others: the modules of the state, which are restored like the model."""
+
+    def __init__(self, run: ExportRun, others: list[torch.nn.Module]) -> None:
+        options = run.options
+        module = options.get("module")
+        for other in others:
+            files.parallel.make_plain(other)
+        super().__init__(run, options.get("eval"), options.get("metric"), options.get("inputs"),
+                         None if module is None else unwrap(module), options.get("tokenizer"))
+        restored = {id(tensor) for each in (self.trained, *others)
+                    for tensor in each.state_dict(keep_vars=True).values()}
+        self._strangers = {name for name, tensor in self.model.state_dict(keep_vars=True).items()
+                           if isinstance(tensor, torch.Tensor) and id(tensor) not in restored}
+        self._batches: list[Any] = []
+        self._call: Call | None = None
+        is_like_model = type(self.model) is type(self.trained)
+        if run.call and not options.get("inputs") and is_like_model:
+            self._call, self.inputs, self.constants = run.call, run.call.inputs, run.call.constants
+
+    def load(self, path: str) -> None:
+        """Only a copy of the model that the state does not name still lacks its weights."""
+        if self._strangers and set(self.model.state_dict()) == set(files.load_file(path)):
+            files.load_checkpoint(self.model, path)
+        elif any(parameter.requires_grad and name in self._strangers
+                 for name, parameter in self.model.named_parameters()):
+            raise ExportError("the module of run.export(module=...) has parameters that the run "
+                              "did not train, and other names than the model. Build it around the "
+                              "model's own modules, or name it in state=.")
+
+    def example(self) -> files.Inputs:
+        if self._call:
+            given = self._call.example()
+        elif self.model is self.trained and not self.run.options.get("inputs"):
+            raise ExportError("the first step does not call the model as a whole, so its inputs "
+                              "are not known. Say what to export, before the loop: "
+                              "run.export(module=..., inputs=...). Or export without: "
+                              "export.to=[safetensors]")
+        else:
+            given = super().example()
+        # The exporter takes a dimension of 1 for a constant.
+        if all(tensor.shape[:1] == (1,) for tensor in files.values_of(given)):
+            doubled = [torch.cat([tensor, tensor]) for tensor in files.values_of(given)]
+            return dict(zip(given, doubled)) if isinstance(given, dict) else tuple(doubled)
+        return given
+
+    def training_data(self, seed: int) -> files.Data:
+        """Of a stream its first batches, which are kept because the gate reads them again."""
+        if self.run.data is not None:
+            return super().training_data(seed)
+        if self.run.source is None:
+            raise ExportError("the export needs samples of the training data, but the script reads "
+                              "them by neither run.loader(...) nor run.batches(...)")
+        if not self._batches:
+            wants = self.request["quantize"]
+            judged = wants or "gguf" in self.request["formats"]
+            left = max(JUDGED, wants["images"] if wants else 0) if judged else 1
+            for batch in self.run.source:
+                self._batches.append(files.to_cpu(batch))
+                left -= len(files.values_of(self.inputs(self._batches[-1]))[0])
+                if left <= 0:
+                    break
+        return files.Data(iter(self._batches))
+
+    def run_without_samples(self) -> dict[str, Any]:
+        if self.model is not self.trained:
+            self.load(self.request["checkpoint"])
+        return {"pretrained": self.save_pretrained()}

@@ -1,0 +1,235 @@
+"""A few steps of a script with its own loop, measured for `viaduct plan`. All ranks of a site run.
+
+Seals and boxes are counted, not made, so that the plan can say that they would not fit.
+cli/script_probe.c reads the answer.
+"""
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import re
+import statistics
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Callable, NamedTuple
+
+import torch
+
+from ...errors import exit_now
+from ..position import EPOCHS, STEPS
+from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
+from ..sync.late_outer import LateOuter
+from ..sync.outer import Outer
+from .base import ShortRun
+
+MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0
+COPY_BYTES = 64 << 20       # more than caches hold
+
+
+class Time(NamedTuple):
+    wall_s: float
+    cpu_s: float
+
+    @staticmethod
+    def now() -> Time:
+        if torch.cuda.is_initialized():     # a GPU computes on when the calls are back
+            torch.cuda.synchronize()
+        return Time(time.perf_counter(), time.process_time())
+
+    def elapsed(self) -> Time:
+        return Time(*(end - begin for begin, end in zip(self, Time.now())))
+
+
+def _timed(work: Callable[[], Any]) -> Time:
+    """The second time, because the first touches new memory."""
+    work()
+    began = Time.now()
+    work()
+    return began.elapsed()
+
+
+def _median(times: list[Time]) -> Time:
+    """Without the first, which warms up."""
+    return Time(*map(statistics.median, zip(*(times[1:] or times))))
+
+
+def _peak_bytes() -> int:
+    """Without mapped files, such as PyTorch's libraries: processes share these."""
+    kb = dict(re.findall(r"(VmHWM|RssFile):\s*(\d+)", Path("/proc/self/status").read_text()))
+    return 1024 * (int(kb.get("VmHWM", 0)) - int(kb.get("RssFile", 0)))
+
+
+def _copy_time(size_bytes: float, device: torch.device) -> Time:
+    count = int(min(max(size_bytes, 1), COPY_BYTES))
+    source = torch.ones(count, dtype=torch.uint8, device=device)
+    target = torch.empty(count, dtype=torch.uint8, device="cpu")
+    return Time(*(s * size_bytes / count for s in _timed(lambda: target.copy_(source))))
+
+
+class ProbeRun(ShortRun):
+    """Writes $VIADUCT_PROBE."""
+
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
+                 options: Mapping[str, Any]) -> None:
+        super().__init__(model, state, options)
+        weights = self._steps.weights
+        if self._settings.overlap or self._settings.density:
+            weights.outer = LateOuter(self._settings, weights.parameters)
+        elif self._settings.local:
+            weights.outer = Outer(self._settings.local, weights.parameters)
+        self._began: Time | None = None
+        self._step_times: list[Time] = []
+        self._capture_times: list[Time] = []
+        self._seal_bytes: list[int] = []
+        self._start_bytes = 0
+        self._exchanges: list[list[str]] = []       # of a step: the gradients that each averages
+        self._last_exchanges: list[list[str]] = []
+        self._samples = 0                           # of the first step
+        self._loop_kind: str | None = None
+        self._loop_count: int | None = None
+
+    def _loop(self, kind: str, count: int | None) -> Iterator[int]:
+        self._loop_kind, self._loop_count = kind, count
+        return super()._loop(kind, count)
+
+    def average(self, only: Any = None, **values: Any) -> None:
+        if isinstance(only, torch.nn.Module):
+            only = only.parameters()
+        elif isinstance(only, torch.optim.Optimizer):
+            only = [p for group in only.param_groups for p in group["params"]]
+        only = None if only is None else list(only)
+        super().average(only, **values)
+        weights = self._steps.weights
+        names = weights.parameters if only is None else weights.watch.names_of(only)
+        self._exchanges.append([n for n in names if weights.parameters[n].grad is not None])
+
+    def _gather(self, value: Any) -> list[Any]:
+        self._exchanges.append([])
+        return super()._gather(value)
+
+    # ---- steps ----
+    def step_begins(self) -> None:
+        if not self._seal_bytes:
+            # A script may build the whole model before it shards it. No seal exists then.
+            self._start_bytes = _peak_bytes()
+            with contextlib.suppress(OSError):
+                Path("/proc/self/clear_refs").write_text("5")
+        self._end_step()
+        made, spent_s = len(self._step_times), sum(t.wall_s for t in self._step_times)
+        enough = made >= MAX_STEPS or (made >= MIN_STEPS and spent_s > SECONDS)
+        if self._steps.site.broadcast(b"1" if enough else b""):
+            self.finish()
+        self._began = Time.now()
+
+    def _end_step(self) -> None:
+        if self._began and any(self._exchanges):
+            self._step_times.append(self._began.elapsed())
+            taken = sum(loader.samples for loader in self._steps.loaders[:1])
+            if len(self._step_times) == 1:      # the last step of an epoch may be short
+                self._samples = taken
+            self._last_exchanges = self._exchanges
+        self._began, self._exchanges = None, []
+        began = Time.now()
+        snapshot = self._steps._capture()
+        header_bytes = len(json.dumps([snapshot.tree, [item.piece(0) for item in snapshot.items]]))
+        self._capture_times.append(began.elapsed())
+        self._seal_bytes.append(header_bytes + sum(item.tensor.nbytes for item in snapshot.items))
+
+    # ---- the answer ----
+    def finish(self) -> None:
+        if self._began:
+            self._end_step()
+        if not self._step_times:
+            raise RuntimeError("the script made no step with gradients and run.average()")
+        site, outer = self._steps.site, self._steps.weights.outer
+        if isinstance(outer, LateOuter):
+            outer.depart(trains_on=self._settings.overlap > 0, coded=False)
+        elif outer:
+            outer.changes()         # the end of a round needs their memory
+        mine = {"start_bytes": self._start_bytes, "plain_bytes": _peak_bytes(),
+                "gpu_bytes": torch.cuda.max_memory_reserved(),      # 0 if it used no GPU
+                # A slot keeps the size of its largest seal.
+                "seal_bytes": sum(max(self._seal_bytes[slot::2] + self._seal_bytes[-1:])
+                                  for slot in (0, 1))}
+        found = site.share(lambda: [sorted(outer.common)] if outer else self._last_exchanges)
+        exchanges = [sorted(set().union(*names)) for names in zip(*found)]
+        chunks, exchange_time = self._exchange(exchanges)
+        mine.update(self._boxes(chunks), chunks=chunks, **self._times(exchange_time))
+        _, data = self._steps.weights.buffers.pack()
+        ranks = site.share(lambda: {**mine, "buffer_bytes": len(data)})
+        if site.rank == 0:
+            path = Path(os.environ["VIADUCT_PROBE"])
+            path.with_suffix(".part").write_text(json.dumps(self._told(ranks, len(exchanges))))
+            path.with_suffix(".part").replace(path)
+        site.gather(b"")
+        exit_now(0)
+
+    def _exchange(self, exchanges: list[list[str]]) -> tuple[list[list[int]], Time]:
+        """This rank's chunks in each exchange, and what moving them adds. Spoils the weights."""
+        sums, parameters = self._steps.team.sums, self._steps.weights.parameters
+        chunks: list[list[int]] = [[] for _ in exchanges]
+        total = Time(0, 0)
+        boxes: dict[int, torch.Tensor] = {}
+
+        def box(chunk: int) -> torch.Tensor:
+            if chunk not in boxes:
+                boxes[chunk] = torch.empty(sums.chunks[chunk][1], dtype=torch.float32, device="cpu")
+            return boxes[chunk]
+
+        for i, used in enumerate(exchanges if self._settings.across else ()):
+            values = {name: parameters[name].detach() for name in used if name in parameters}
+
+            def across(i: int = i, used: Any = used, values: Any = values) -> None:
+                chunks[i] = sums.collect(values, 1.0, box, used)
+                sums.deliver(box, used, 1.0, values)
+
+            added = _timed(across)
+            # A synchronous step has been measured with its mean inside the site.
+            counted = (Time(0, 0) if self._settings.local
+                       else _timed(functools.partial(sums.average, values, 1.0, used)))
+            total = Time(*(t + max(a - c, 0) for t, a, c in zip(total, added, counted)))
+        return chunks, total
+
+    def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
+        """The journal keeps the sums since a seal. The comparison before a checkpoint is a further
+        exchange, so the step's last sum is among them. A large one takes the outbox's place."""
+        sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
+        each = [sum(sizes[i] for i in exchange) for exchange in chunks]
+        steps = 1 if self._settings.local else self._settings.seal_every
+        freed = sum(last for last in each[-1:] if last >= LARGE_BYTES)
+        return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)) - freed,
+                "journal_bytes": steps * sum(each)}
+
+    def _times(self, exchange: Time) -> dict[str, float]:
+        device = next(iter(self._steps.weights.parameters.values())).device
+        copy, capture = _copy_time(self._seal_bytes[-1], device), self._capture_times[-1]
+        capture = min(capture, _median(self._capture_times))    # the first ones compare hashes
+        seal = Time(*((a + b) / self._settings.seal_every for a, b in zip(copy, capture)))
+        times = {"step": _median(self._step_times), "seal": seal, "exchange": exchange}
+        return {f"{name}_{unit}": 1e3 * value for name, each in times.items()
+                for unit, value in zip(("ms", "cpu_ms"), each)}
+
+    def _told(self, ranks: list[dict[str, Any]], exchanges: int) -> dict[str, Any]:
+        steps, sums = self._steps, self._steps.team.sums
+        given = [i for rank in ranks for exchange in rank.pop("chunks") for i in exchange]
+        used, buffer_bytes = set(given), sum(rank["buffer_bytes"] for rank in ranks)
+        # As exchanges.py declares them, because that decides which shard has which.
+        note = (NOTE_BYTES + steps.weights.buffers.size_bytes) // 4
+        tensors = [(f"note.{i}", note, False) for i in range(len(self._settings.sites))]
+        tensors += [(name, count, i in used) for i, (name, count) in enumerate(sums.chunks)]
+        samples = 0
+        with contextlib.suppress(TypeError, IndexError):        # a stream, or no loader
+            samples = len(steps.loaders[0].dataset)
+        return {"ranks": ranks, "data_ranks": steps.site.data_size, "exchanges": exchanges,
+                "measured_steps": len(self._step_times), "reader_samples": self._samples,
+                "samples": samples, "buffer_bytes": buffer_bytes,
+                "exchanged_elements": sum(sums.chunks[i][1] for i in given),
+                "epochs": self._loop_count if self._loop_kind == EPOCHS else None,
+                "steps": self._loop_count if self._loop_kind == STEPS else (
+                    None if self._loop_count else steps.expected_steps),
+                "tensors": [{"name": name, "dims": [count], "frozen": not moves}
+                            for name, count, moves in tensors],
+                "parameters": sum(count for _, count in sums.chunks)}

@@ -1,0 +1,1 @@
+"""Captures and restores a rank's training state."""

@@ -1,0 +1,184 @@
+"""All that a rank needs to go on after a restart: the model, what the script names, generators."""
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Collection, Mapping, MutableMapping
+from typing import Any
+
+import torch
+
+from ...errors import ViaductError
+from ..mesh import models
+from ..native import hdf5
+from ..tensors import generators, hashes
+from ..tensors.inventory import Inventory
+from ..tensors.local_shards import box_of, local
+from . import joined_model, optimizer_state
+from .frozen import Frozen
+from .reader import Source
+from .replicas import Replicas
+from .restore import Restore, extras_of
+from .tensor_file import DTYPE_NAMES, MALFORMED, STATE, WEIGHTS, Item, Snapshot, damaged
+from .tree import Origins, Writer
+
+THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in every step
+
+
+class State:
+    def __init__(self, site: Any, model: torch.nn.Module, named: MutableMapping[str, Any]) -> None:
+        self._site, self._model, self._named = site, model, named
+        self._origins, self._replicas, self.frozen = Origins(), Replicas(site), Frozen()
+        self._covered: dict[int, Any] = {}
+        self._names: set[str] | None = None     # fixed by the first step
+        self._listing: tuple[Any, Any] = None, None
+        self._captures = 0
+
+    def _inventory(self) -> Inventory:
+        return Inventory(self._model, self._named)
+
+    def parameters(self) -> dict[str, Any]:
+        return self._inventory().parameters
+
+    def buffers(self) -> dict[str, torch.Tensor]:
+        return self._inventory().buffer_tensors()
+
+    def optimizers(self) -> list[Any]:
+        return [one for found in self._inventory().optimizers.values() for one in found]
+
+    def covers(self, tensor: torch.Tensor) -> bool:
+        return id(tensor) in self._covered
+
+    def check(self) -> None:
+        """Refuses what cannot be saved. Also notes which tensors and values the script began with,
+        so call it at join and before the loop."""
+        inventory = self._inventory()
+        for key in self._named:
+            if type(key) is not str:
+                raise ViaductError(f"the names in `state` must be strings, not {key!r}")
+        try:
+            for name, parameter in inventory.parameters.items():
+                models.check_parameter(name, parameter)
+            hdf5.check(joined_model.entries(joined_model.listing(self._model, inventory))[0])
+        except ValueError as why:
+            raise ViaductError(f"cannot save the model: {why}") from None
+        self._write_script(Writer(inventory, self._origins), inventory)
+        self.frozen.watch(inventory.parameters)
+
+    def capture(self, own: Any, gradients: Collection[str], thorough: bool = False) -> Snapshot:
+        """Collective. `thorough`: a checkpoint will be made of it, so hash all that is frozen."""
+        if self._names is None:
+            self.check()
+        inventory = self._inventory()
+        self._check_names(inventory)
+        self._captures += 1
+        thorough = thorough or self._captures in THOROUGH_CAPTURES
+        writer = Writer(inventory, self._origins)
+        rows: dict[str, Any] = {}
+        known: dict[str, int] = {}
+        trained: list[Item] = []
+        resting: list[Item] = []
+        for name, p in inventory.parameters.items():
+            item = writer.add(f"parameters/{name}", p)
+            item.role = WEIGHTS if name in inventory.model_names else STATE
+            start = self.frozen.unchanged(name, p, thorough)
+            if start is not None:
+                item.sealed, known[item.key] = False, start
+            (trained if p.requires_grad else resting).append(item)
+            grad: Any = p.grad
+            if grad is not None and name in gradients:
+                grad = writer.write(grad, f"gradients/{name}", True, name)
+            elif grad is not None:
+                grad = "sparse" if grad.is_sparse else "dense"
+            rows[name] = [DTYPE_NAMES[p.dtype], item.shape, p.requires_grad, grad,
+                          None if start is None else [start, item.role]]
+        tree = self._write_script(writer, inventory, trained)
+        self._replicas.assign(trained, resting, known, _renormed(inventory), thorough)
+        for item in resting:
+            if item.key in known:
+                rows[item.key.partition("/")[2]][4][1] = item.role
+        tree.update(parameters=rows, gradients=sorted(gradients), model=self._listed(inventory),
+                    generators=writer.write(generators.get(), "generators", True),
+                    own=writer.write(own, "run", True))
+        self._origins.open, self._covered = False, writer.tensors
+        return Snapshot(tree, [item for item in writer.items.values() if item.sealed])
+
+    def _listed(self, inventory: Inventory) -> Any:
+        """joined_model.listing, made again only if a tensor's shape or type has changed."""
+        tensors = {**inventory.parameters, **inventory.buffer_tensors()}
+        mark = [(name, t.shape, t.dtype) for name, t in tensors.items()]
+        if mark != self._listing[0]:
+            self._listing = mark, joined_model.listing(self._model, inventory)
+        return self._listing[1]
+
+    def _check_names(self, inventory: Inventory) -> None:
+        names = {*inventory.parameters, *(f"state/{key}" for key in self._named)}
+        if self._names is not None and names != self._names:
+            name = min(names ^ self._names)
+            raise ViaductError(f"'{name}' was {'added' if name in names else 'removed'} after the "
+                               "first step, so a restarted script would differ. Make parameters "
+                               "and name state before the loop; a value may begin as None.")
+        self._names = names
+
+    def _write_script(self, writer: Writer, inventory: Inventory,
+                      trained: list[Item] | None = None) -> dict[str, Any]:
+        """All but the parameters. Appends the optimizers' tensors to `trained`."""
+        before = len(writer.items)
+        optimizers = {key: [optimizer_state.write(one, f"state/{key}", i, writer, inventory)
+                            for i, one in enumerate(found)]
+                      for key, found in inventory.optimizers.items()}
+        if trained is not None:
+            trained += list(writer.items.values())[before:]
+        modules = inventory.modules.items()
+        return {"optimizers": optimizers,
+                "buffers": {name: [writer.write_buffer(module._buffers[key], f"buffers/{name}"),
+                                   key not in module._non_persistent_buffers_set]
+                            for name, (module, key) in inventory.buffers.items()},
+                "training": {prefix: module.training for prefix, module in modules},
+                "extra": {prefix + get: writer.write(getattr(module, get)(), prefix + get, True)
+                          for prefix, module in modules for get, _ in extras_of(module.__class__)},
+                "named": {key: writer.write(value, f"state/{key}")
+                          for key, value in self._named.items()}}
+
+    def restore(self, source: Source, reseed: int, early: bool = False) -> tuple[Any, set[str]]:
+        """Collective. `early`: the script will run the top of its loop again before the second
+        restore, so names and groups of parameters that it lacks are not missed or added yet."""
+        if self._names is None:
+            self.check()
+        inventory = self._inventory()
+        mine = [*inventory.parameters, *(f"state/{key}" for key in self._named)]
+        names = {name for data in self._site.gather(json.dumps(mine).encode())
+                 for name in json.loads(data)}
+        try:
+            restore = Restore(source, inventory, self._origins, self.frozen, early)
+            restore.check_names(mine, names)
+            with torch.no_grad():
+                found = restore.all(self._named, reseed)
+        except MALFORMED as why:
+            raise damaged(source.name, repr(why)) from why
+        self._site.gather(b"")      # no rank overwrites a seal that another still reads
+        return found
+
+    def digest(self, frozen: bool,
+               tensors: Mapping[str, Any] | None = None) -> dict[str, list[Any]]:
+        """Collective. `frozen`: also of those that require no gradient. None: of the parameters."""
+        rows = []
+        for name, p in (self.parameters() if tensors is None else tensors).items():
+            if frozen or p.requires_grad:
+                part, box = local(p), box_of(p)
+                rows.append([name, box, hashes.box_hash(part, box.first),
+                             hashes.sum_of_squares(part)])
+        boxes: dict[str, dict[str, Any]] = {}
+        for data in self._site.gather(json.dumps(rows).encode()):
+            for name, box, value, squares in json.loads(data):
+                boxes.setdefault(name, {}).setdefault(str(box), (value, squares))
+        return {name: [f"{sum(value for value, _ in parts.values()) & hashes.MASK:016x}",
+                       math.sqrt(sum(squares for _, squares in parts.values()))]
+                for name, parts in sorted(boxes.items())}
+
+
+def _renormed(inventory: Inventory) -> set[str]:
+    """An embedding with max_norm changes the rows that this rank's samples use."""
+    return {f"parameters/{inventory.names.get(id(module.weight))}"
+            for module in inventory.modules.values() if vars(module).get("max_norm") is not None
+            and isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag))}

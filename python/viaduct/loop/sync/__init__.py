@@ -1,0 +1,1 @@
+"""Synchronizes gradients, weights and small values between sites."""

@@ -1,0 +1,68 @@
+"""Refuses sites that train on the same samples, as DistributedSampler or seed + RANK give them."""
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from ..tensors.local_shards import local
+from .buffers import bytes_of
+
+TENSORS = 8     # of a gradient, which are enough to tell two batches apart
+
+
+def _tensors(value: Any) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, (list, tuple, Mapping)):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors(item)
+
+
+class Twins:
+    """Equal inputs show it. If the script never calls the model itself, equal gradients do."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._input: str | None = None
+        self._hook = model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
+
+    def close(self) -> None:
+        """Stops looking."""
+        self._hook.remove()
+
+    def _on_forward(self, _: torch.nn.Module, args: Any, kwargs: Any) -> None:
+        if torch.is_grad_enabled():
+            self.saw([args, kwargs])
+
+    def saw(self, batch: Any) -> None:
+        """Only the first counts."""
+        data = [] if self._input else [bytes_of(local(tensor)) for tensor in _tensors(batch)
+                                       if tensor.layout == torch.strided]
+        if any(data):
+            self._input = hashlib.sha256(b"".join(data)).hexdigest()
+
+    def describe(self, gradients: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+        """Norms, not bits, because different hardware rounds differently."""
+        dense = (local(gradients[name]) for name in sorted(gradients)
+                 if not gradients[name].is_sparse)
+        norms = (float(gradient.abs().double().square().sum()) for gradient in dense)
+        return {"input": self._input, "norms": list(itertools.islice(filter(None, norms), TENSORS))}
+
+
+def check(described: Mapping[str, Mapping[str, Any] | None]) -> None:
+    """described: by site, what its rank 0 said."""
+    for (one, a), (other, b) in itertools.combinations(described.items(), 2):
+        if not a or not b:
+            continue
+        alike = a["norms"] and len(a["norms"]) == len(b["norms"]) and all(
+            math.isfinite(x) and math.isclose(x, y, rel_tol=1e-6)
+            for x, y in zip(a["norms"], b["norms"]))
+        if alike or (a["input"] and a["input"] == b["input"]):
+            raise RuntimeError(
+                f"sites {one} and {other} train on the same first batch. torch.distributed spans "
+                "one site, so its rank gives each site the same samples. Use run.loader(...), or "
+                "choose samples and seeds by run.rank and run.world_size.")

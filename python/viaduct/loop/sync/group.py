@@ -1,0 +1,200 @@
+"""All ranks of all sites that train together. An exchange first gathers a site, then the sites.
+
+A reader is one data rank, such as "cloud/3". Ranks that hold one model together are one reader.
+"""
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from ..data import source_quotas
+from ..mesh import transport_check
+from ..mesh.site import Site
+from ..mesh.sums import Sums
+from ..native.link import Totals
+from ..settings import Settings
+from . import notes
+from .exchanges import Exchanges, Sum
+from .notes import LEAVE, MEET, Note
+from .topk_exchange import CODED, Codes
+
+Tensors = Mapping[str, torch.Tensor]
+WEIGHTED = ("average", "merge", CODED)      # kinds whose sums have the shares of data.sources
+# What the script does when it makes an exchange of each kind.
+CALLS = {"first": "calls run.average()", "average": "calls run.average()",
+         "gather": "calls run.mean() or run.gather()", "agree": "asks for a batch",
+         "merge": "ends a round of local steps", CODED: "ends a round of local steps",
+         "compare": "is at the start",
+         "copy": "is at the start", "last": "calls run.leave()", LEAVE: "calls run.leave()"}
+
+
+class Heard(NamedTuple):
+    """The result of an exchange."""
+
+    sites: dict[str, Note]                  # that took part
+    readers: dict[str, dict[str, Any]]      # what each of their readers said
+    used: list[str]                         # parameters for which somebody gave a value
+    sum: Sum | None                      # None: the values have not left this site
+    newcomers: bool = False                 # some site waits for a meeting
+
+    def weight(self, reader: str) -> float:
+        """In the sum. Only the shares of data.sources make it other than 1."""
+        return float(self.sites[reader.rpartition("/")[0]].said.get("weight", 1))
+
+    @property
+    def total_weight(self) -> float:
+        return sum(map(self.weight, self.readers))
+
+
+class Given(NamedTuple):
+    """The first half of an exchange."""
+
+    note: Note              # of this site
+    round: int | None       # None: it stays inside the site
+
+
+def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
+    places = {(said["kind"], said["step"]): who for who, said in calls.items()}
+    if len(places) > 1:
+        told = ", but ".join(f"{who} {CALLS.get(kind, kind)} in step {step + 1}"
+                             for (kind, step), who in places.items())
+        raise RuntimeError(
+            f"the ranks take different paths through the script: {told}. All must make the same "
+            "calls of `run`. Decide by values that all have, as in `loss = run.mean(loss)`, and "
+            "name each counter in state=.")
+
+
+class Team:
+    """`exchanges` is None outside a run."""
+
+    def __init__(self, settings: Settings, site: Site, parameters: Tensors,
+                 modules: list[torch.nn.Module]) -> None:
+        """Collective."""
+        self.site, self.name = site, settings.site
+        self.sums = Sums(site, parameters, modules)
+        self.across, self._sources = settings.across, settings.sources
+        self.exchanges: Exchanges | None = None
+        self.codes = Codes(self.sums, settings.density) if settings.density else None
+        self.reader = f"{self.name}/{site.data_rank}"
+        self.members: list[list[Any]] = []
+        self.readers: list[str] = []
+        self.set_members([[self.name, site.data_size]])
+        names = site.gather(json.dumps(list(parameters)).encode())
+        self._names = sorted({name for each in names for name in json.loads(each)})
+        self._bit = {name: 1 << i for i, name in enumerate(self._names)}
+
+    def set_members(self, members: list[list[Any]]) -> None:
+        """members: name and data ranks of each site."""
+        self.members = members
+        self.readers = [f"{name}/{i}" for name, size in members for i in range(size)]
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the first site, whose weights and buffers count."""
+        return bool(self.members[0][0] == self.name)
+
+    def weight_of(self, site: str) -> float:
+        """Of each reader of a member, in the next sum."""
+        if not self._sources:
+            return 1.0
+        return float(source_quotas.parts(self._sources, self.members)[site].weight)
+
+    def exchange(self, mine: Note, values: Tensors, totals: Totals | None) -> Heard:
+        """Collective. mine: "kind", "step", and what this reader says. totals None: in the site.
+
+        "buffers" lists the data of the note. "first" is taken from rank 0 only.
+        """
+        return self.take(self.give(mine, values, totals))
+
+    def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Given:
+        """Collective. Of the kind CODED, `values` keep what does not cross."""
+        used = sum(self._bit[name] for name in values)
+        note = self._of_site(Note({**mine.said, "reader": self.site.data_rank,
+                                   "used": f"{used:x}"}, mine.data))
+        if totals is None or self.exchanges is None:
+            return Given(note, None)
+        exchanges, readers = self.exchanges, note.said["readers"]
+        while transport_check.notices:
+            exchanges.link.notice("gpu_fallback", 0, transport_check.notices.pop())
+        weight = self.weight_of(self.name)
+        if weight != 1 and note.kind in WEIGHTED:
+            note.said["weight"] = weight
+        losses = [said["loss"] for said in readers if said.get("loss")]
+        totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
+                                 loss_sum=weight * sum(loss[0] for loss in losses),
+                                 weight=weight * sum(loss[1] for loss in losses),
+                                 lr=readers[0].get("lr", math.nan))
+        if not self.across:     # the round only commits the step
+            exchanges.exchange(Note({"kind": note.kind}), totals)
+            return Given(note, None)
+        names, copies = self._used(int(note.said["used"], 16)), note.kind == "copy"
+
+        def fill() -> list[int]:
+            return self.sums.collect(values, 1.0 if copies else weight * self.site.data_size,
+                                     exchanges.outbox, names, first_only=copies)
+
+        if note.kind == CODED:      # also if the round is committed, for the sake of `values`
+            assert self.codes
+            chunks = self.codes.encode(exchanges, values, names)
+            exchanges.give(note, totals, lambda: chunks, coded=True)
+        else:
+            exchanges.give(note, totals, fill if names else None, raw=copies)
+        return Given(note, exchanges.round)
+
+    def take(self, given: Given) -> Heard:
+        """Collective. Waits for the other sites."""
+        if given.round is None or self.exchanges is None:
+            return self._heard({self.name: given.note}, None)
+        result = self.exchanges.take()
+        sites = {name: each for name, each in result.notes.items() if each.kind != MEET}
+        _check_alike({f"site {name}": each.said for name, each in sites.items()})
+        return self._heard(sites, result)._replace(newcomers=len(sites) < len(result.notes))
+
+    def again(self, given: Given, heard: Heard) -> Heard:
+        """Collective. With a sum that is valid after further exchanges, until the next seal."""
+        assert self.exchanges and given.round is not None
+        return heard._replace(sum=self.exchanges.stored(given.round))
+
+    def mean(self, heard: Heard, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
+        """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
+        if heard.sum is None:
+            return self.sums.average(values, self.site.data_size / divisor, heard.used)
+        chunk = heard.sum.chunk
+        if self.codes and self.exchanges and heard.sites[self.name].kind == CODED:
+            readers = {name: len(note.said["readers"]) * note.said.get("weight", 1)
+                       for name, note in heard.sites.items()}
+            self.codes.add_up(self.exchanges, heard.sum, readers, heard.used)
+            chunk = self.exchanges.outbox
+        return self.sums.deliver(chunk, heard.used, 1 / divisor, values)
+
+    def _of_site(self, mine: Note) -> Note:
+        ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
+        _check_alike({f"rank {i}": note.said for i, note in enumerate(ranks)})
+        readers: list[dict[str, Any]] = [{} for _ in range(self.site.data_size)]
+        used, buffers = 0, []
+        for said in (dict(note.said) for note in ranks):
+            used |= int(said.pop("used"), 16)
+            buffers += said.pop("buffers", [])
+            reader = readers[said.pop("reader")]
+            # Of a pipeline, only the last stage knows the loss.
+            for key, value in said.items():
+                if value is not None and key not in ("kind", "step", "first"):
+                    reader.setdefault(key, value)
+        return Note({"kind": mine.kind, "step": mine.said["step"], "used": f"{used:x}",
+                     "buffers": buffers, "readers": readers, "first": ranks[0].said.get("first")},
+                    b"".join(note.data for note in ranks))
+
+    def _used(self, bits: int) -> list[str]:
+        return [name for name, bit in zip(self._names, reversed(f"{bits:b}")) if bit == "1"]
+
+    def _heard(self, sites: dict[str, Note], result: Sum | None) -> Heard:
+        used = 0
+        for note in sites.values():
+            used |= int(note.said["used"], 16)
+        return Heard(sites, {f"{name}/{i}": said for name, note in sites.items()
+                             for i, said in enumerate(note.said["readers"])},
+                     self._used(used), result)

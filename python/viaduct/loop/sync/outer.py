@@ -1,0 +1,99 @@
+"""Local steps: each site trains by itself, and an outer optimizer applies the mean change.
+
+This is DiLoCo (arXiv:2311.08105). All sites make the same outer step, with Nesterov momentum.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from ..settings import LocalSteps
+
+SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
+
+
+def _wide(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
+
+
+class Outer:
+    """Has the common weights, and their momentum, of each parameter that was ever trained."""
+
+    def __init__(self, settings: LocalSteps, parameters: Mapping[str, torch.Tensor]) -> None:
+        self._settings, self._parameters = settings, parameters
+        self.steps = 0      # of the open round
+        self.common: dict[str, torch.Tensor] = {}
+        self._momentum: dict[str, torch.Tensor] = {}
+
+    def track(self, names: Iterable[str]) -> None:
+        """Before the first step that changes these."""
+        for name in names:
+            if name in self._parameters and name not in self.common:
+                self.common[name] = _wide(self._parameters[name])
+                self._momentum[name] = torch.zeros_like(self.common[name])
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this site has steps that the common weights lack."""
+        return self.steps > 0
+
+    def length(self, step: int) -> int:
+        """Of a round that begins there. Early ones are short, for early weights change quickly."""
+        every, growth = self._settings.every, self._settings.growth
+        return max(min(every, step // growth if growth else every), 1)
+
+    def is_due(self, step: int) -> bool:
+        """Whether the open round ends before this step."""
+        return self.steps >= self.length(step - self.steps)
+
+    def rates(self, steps: int, last: bool) -> tuple[float, float]:
+        """The learning rate and the momentum for a round of so many steps."""
+        lr, momentum = self._settings.lr, self._settings.momentum
+        if last:
+            return 1.0, 0.0
+        return (lr + momentum / 3, momentum / 2) if steps < SHORT_ROUND_STEPS else (lr, momentum)
+
+    @torch.no_grad()
+    def changes(self) -> dict[str, torch.Tensor]:
+        """Of this site, with the sign of a gradient."""
+        return {name: common - self._parameters[name] for name, common in self.common.items()}
+
+    @torch.no_grad()
+    def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
+        """last: takes the plain mean, as the script may have loaded the weights that it wants."""
+        lr, momentum = self.rates(self.steps, last)
+        self.track(mean)        # only other sites have trained these
+        for name, change in mean.items():
+            trains = self._parameters[name].requires_grad       # else it must come to rest
+            memory = self._momentum[name].mul_(momentum * trains).add_(change, alpha=float(trains))
+            self.common[name].sub_(change.add_(memory, alpha=momentum), alpha=lr)
+        for name, common in self.common.items():
+            self._parameters[name].copy_(common)
+        self.steps = 0
+
+    @torch.no_grad()
+    def adopt(self, names: Iterable[str]) -> None:
+        """These parameters were replaced by another site's."""
+        for name in self.common.keys() & set(names):
+            self.common[name].copy_(self._parameters[name])
+
+    @torch.no_grad()
+    def drop_steps(self) -> None:
+        """Those of the open round are another site's."""
+        for name, common in self.common.items():
+            self._parameters[name].copy_(common)
+
+    def state_dict(self) -> dict[str, Any]:
+        """For a seal."""
+        return {"steps": self.steps, "common": self.common, "momentum": self._momentum}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """From a seal."""
+        self.steps = state["steps"]
+        self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
+
+    def _placed(self, saved: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        return {name: value.to(self._parameters[name].device) for name, value in saved.items()
+                if name in self._parameters}

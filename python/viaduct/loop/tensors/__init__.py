@@ -1,0 +1,1 @@
+"""Names, local shards and hashes of tensors."""

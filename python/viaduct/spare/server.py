@@ -1,0 +1,115 @@
+"""The spare process: imports PyTorch once, and forks a process whenever the agent needs a rank.
+
+agent/spare.c starts it with the number of a socket and the script's command line. It answers in
+lines: `ready MODULES`, `forked PID`, or `fresh REASON` if ranks need a fresh interpreter.
+"""
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import socket
+import sys
+
+from .preload import Preloaded, UnfitImport, check_interpreter, check_not_hidden, preload
+from .rank import Rank, parse_order, show_command
+from .script import COMPILER, LIBRARIES, Unfit, imports_of, variables_named
+
+# A terminal or Slurm sends these to all processes of a run. The spare ends with its agent.
+BLOCKED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+ENTRY = "import sys; sys.path[:] = filter(None, sys.path); from viaduct.spare import main; main({})"
+
+
+def _say(agent: socket.socket, line: str) -> None:
+    agent.sendall(os.fsencode(line.replace("\n", " ") + "\n"))
+
+
+def _inheritable() -> set[int]:
+    found = set()
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # the listing's own
+            if os.get_inheritable(fd):
+                found.add(fd)
+    return found
+
+
+def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Preloaded:
+    """Runs the script's first imports, at most `limit` statements."""
+    check_interpreter()
+    folder = os.path.dirname(os.path.realpath(command[0]))
+    if not getattr(sys.flags, "safe_path", False):
+        check_not_hidden(set(sys.modules), folder)
+        sys.path.insert(0, folder)
+    sys.argv[:] = command
+    imports, environment = imports_of(command[0]), dict(os.environ)
+    inherited = _inheritable()
+    gc.disable()  # imports make little garbage
+    try:
+        done = preload(imports, len(imports.statements) if limit is None else limit,
+                       variables_named(command[0]))
+    except UnfitImport as why:
+        if why.index < imports.required:
+            raise
+        # An import cannot be undone, so a new process stops before it.
+        for fd in _inheritable() - inherited:
+            os.set_inheritable(fd, False)
+        agent.set_inheritable(True)
+        os.execve(sys.executable, [sys.executable, "-c", ENTRY.format(why.index),
+                                   str(agent.fileno()), *command], environment)
+    gc.freeze()  # a collection would write to these objects, and so copy their pages in each rank
+    gc.enable()
+    return done
+
+
+def _fork_orphan() -> int:
+    """Like os.fork, but the new process becomes a child of the agent, which is a subreaper."""
+    answer, answering = os.pipe()
+    parent = os.fork()
+    if parent == 0:
+        pid = -1
+        try:
+            pid = os.fork()
+            if pid:
+                os.write(answering, b"%d" % pid)
+        finally:
+            if pid:
+                os._exit(0)
+    else:
+        os.waitpid(parent, 0)
+    os.close(answering)
+    with open(answer, "rb", buffering=0) as file:
+        return int(file.read(32) or -1) if parent else 0
+
+
+def _serve(agent: socket.socket) -> bytes:
+    """Returns only in a fork, with what the agent sent to it."""
+    while True:
+        _, sockets, _, _ = socket.recv_fds(agent, 1, 1)
+        if not sockets:
+            os._exit(0)
+        with open(sockets[0], "rb") as orders:
+            pid = _fork_orphan()
+            if pid == 0:
+                agent.close()
+                return orders.read()
+        _say(agent, f"forked {pid}" if pid > 0 else "fresh the spare process cannot fork")
+
+
+def main(limit: int | None = None) -> None:
+    """Returns only in a rank, when its script has ended."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+    agent, command = socket.socket(fileno=int(sys.argv[1])), sys.argv[2:]
+    agent.set_inheritable(False)
+    show_command([sys.executable, "viaduct.spare"])  # `pkill -f train.py` is for the ranks
+    try:
+        preloaded = _prepare(agent, command, limit)
+    except (Unfit, OSError) as why:
+        _say(agent, f"fresh {why}")
+        os._exit(0)
+    loaded = [n for n in (*LIBRARIES, COMPILER) if n in sys.modules and n != "viaduct"]
+    _say(agent, f"ready {', '.join(loaded)}")
+    order = parse_order(_serve(agent))
+    if order is None:
+        os._exit(0)
+    Rank(preloaded, command, order).run()
