@@ -1,5 +1,6 @@
-/* A manifest describes plain files. A folder has each of them as it is, or encrypted under a name
- * with a tag (base/security/crypt.h). No check needs a key, so a wrong key never looks like damage. */
+/* A manifest describes plain files. A folder has each of them as it is, or encrypted under a
+ * name with a tag (base/security/crypt.h). No check needs a key, so a wrong key never looks like
+ * damage. */
 #include <dirent.h>
 #include <errno.h>
 #include <stdio.h>

@@ -1,5 +1,5 @@
-/* `viaduct rehearse`: the traces that ranks write (python/viaduct/loop/checks/rehearsal.py), how they
- * differ, and what that means. */
+/* `viaduct rehearse`: the traces that ranks write (python/viaduct/loop/checks/rehearsal.py), how
+ * they differ, and what that means. */
 #ifndef VIADUCT_CLI_REHEARSE_H
 #define VIADUCT_CLI_REHEARSE_H
 

@@ -73,8 +73,9 @@ def test_later_states_of_a_joined_site_do_not_count():
 
     joined = note([1, 8, 8], [1, 12, 12])
     assert restart_policy.choose({"a": note([1, 4, 4]), "b": joined}) == (1, 12, 12)
-    assert restart_policy.choose({"a": note([1, 4, 4], back=[1, 1, 4, 4]), "b": joined}) == (1, 4, 4)
-    assert restart_policy.choose({"a": note([2, 2, 6], back=[1, 1, 4, 4]), "b": joined}) == (2, 2, 6)
+    choose = restart_policy.choose
+    assert choose({"a": note([1, 4, 4], back=[1, 1, 4, 4]), "b": joined}) == (1, 4, 4)
+    assert choose({"a": note([2, 2, 6], back=[1, 1, 4, 4]), "b": joined}) == (2, 2, 6)
 
 
 def test_a_joined_site_remembers_that_the_run_went_back(workspace, monkeypatch):

@@ -219,7 +219,8 @@ def check_wire_proof():
 
     assert choose(dist.all_to_all_single) == gpu and not told
     assert choose(one_bit_lost) == transport_check.CPU and "from rank 3 to rank 2" in told.pop()
-    assert choose(torch.Tensor.copy_) == transport_check.CPU and "from rank 1 to rank 0" in told.pop()
+    assert choose(torch.Tensor.copy_) == transport_check.CPU
+    assert "from rank 1 to rank 0" in told.pop()
     with mock.patch.dict(os.environ, VIADUCT_NCCL="off" if site.rank == 1 else "auto"):
         assert choose(None) == transport_check.CPU and not told
     site.close()

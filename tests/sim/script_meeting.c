@@ -1,5 +1,5 @@
-/* How a site finds its state: the model of loop/checkpoint/state_sync.py, and of what loop/checkpoint/restart_policy.py decides in
- * a meeting. A checkpoint crosses in one piece. */
+/* How a site finds its state: the model of loop/checkpoint/state_sync.py, and of what
+ * loop/checkpoint/restart_policy.py decides in a meeting. A checkpoint crosses in one piece. */
 #include "base/base.h"
 #include "tests/sim/sim.h"
 

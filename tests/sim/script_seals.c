@@ -1,5 +1,5 @@
-/* A site's seals and checkpoints: the model of loop/checkpoint/manager.py, and of what loop/checkpoint/restart_policy.py decides
- * for a site that restarts by itself. */
+/* A site's seals and checkpoints: the model of loop/checkpoint/manager.py, and of what
+ * loop/checkpoint/restart_policy.py decides for a site that restarts by itself. */
 #include <stdio.h>
 #include <string.h>
 

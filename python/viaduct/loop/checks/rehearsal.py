@@ -1,6 +1,6 @@
 """A rank under `viaduct rehearse`: it writes down what each step sees, dies once, and halts.
 
-A trace has one JSON line for each group of values. cli/rehearsal/rehearse_trace.c compares the traces.
+A trace has one JSON line for each group of values. cli/rehearsal/rehearse_trace.c compares them.
 """
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The loader of a run: passes, iterators and saved positions.
 
-A feed reads one kind of data (indexed.py, streams.py, shard_batches.py). Its book is the pure core that
-decides who reads what (sampler.py, shard_assignment.py).
+A feed reads one kind of data (indexed.py, streams.py, shard_batches.py). Its book is the pure core
+that decides who reads what (sampler.py, shard_assignment.py).
 """
 from __future__ import annotations
 

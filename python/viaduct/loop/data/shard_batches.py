@@ -1,4 +1,4 @@
-"""Batches of a sharded stream: each reader reads only the rows that shard_assignment.py gives it."""
+"""Batches of a sharded stream: each reader reads only what shard_assignment.py gives it."""
 from __future__ import annotations
 
 import contextlib

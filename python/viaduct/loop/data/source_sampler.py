@@ -94,7 +94,8 @@ class Mixer:
         own, skip = [], int(rank)
         for site, part in self.parts.items():
             ranks = self._ranks[site]
-            for name, count in source_quotas.counts(part.mix, ranks * self._batch, self.taken).items():
+            counts = source_quotas.counts(part.mix, ranks * self._batch, self.taken)
+            for name, count in counts.items():
                 for first, end in self.queues[name].take(count):
                     self._held.append([site, name, first, end])
                     if site == own_site:
