@@ -1,0 +1,130 @@
+# The manual as a site: `make docs`. tests/docs holds its links and its size.
+site_name: Viaduct
+site_description: Train one PyTorch model over several clusters and clouds
+site_dir: build/site
+use_directory_urls: false
+strict: true
+hooks: [packaging/site_hooks.py]
+
+theme:
+  name: material
+  font: false   # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.footer, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      # The anchors that a repository browser gives to the same headings.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+plugins:
+  - search:
+      separator: '[\s\-,:=()\[\]"/]+|\.(?!\d)'   # `ram_every` finds `checkpoint.ram_every`
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [python]
+          options:
+            allow_inspection: false   # reads the source, so the build needs no PyTorch
+            docstring_style: google
+            docstring_section_style: list
+            filters: ["!^_"]
+            members_order: source
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+# design/README.md lists the design pages.
+not_in_nav: /design/
+
+nav:
+  - Start:
+      - Overview: README.md
+      - When to choose Viaduct: manual/when-to-choose.md
+      - Install: manual/install.md
+      - First run: manual/first-run.md
+      - Concepts and glossary: concepts.md
+      - Walk-throughs:
+          - To a chat server: manual/walk-chat.md
+          - To an image server: manual/walk-images.md
+          - Slurm and a cloud machine: manual/cluster-and-cloud.md
+          - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
+  - Train:
+      - Your script: manual/pytorch.md
+      - Rehearse: manual/rehearse.md
+      - Start, errors and end: manual/scripts.md
+      - Data: manual/data.md
+      - Frameworks: manual/frameworks.md
+      - Large models: manual/large-models.md
+      - GPUs: manual/gpus.md
+      - Links between sites: manual/two-sites.md
+      - Overlap and top-k: manual/overlap.md
+  - Run on your machines:
+      - Choose a topology: manual/topology.md
+      - Slurm: manual/slurm.md
+      - mpirun: manual/mpirun.md
+      - Join: manual/join.md
+      - Kubernetes and SkyPilot: manual/kubernetes.md
+      - Hub: manual/hub.md
+      - File systems: manual/file-systems.md
+  - Operate:
+      - manual/monitoring.md
+      - manual/resume.md
+      - manual/object-stores.md
+      - manual/losses.md
+      - manual/takeover.md
+      - manual/troubleshooting.md
+  - Protect:
+      - manual/access.md
+      - manual/secrets.md
+      - manual/masking.md
+      - manual/encryption.md
+      - manual/residency.md
+      - manual/audit.md
+  - Ship:
+      - manual/prune-and-quantize.md
+      - manual/shrink.md
+      - manual/recovery.md
+      - manual/language-models.md
+      - manual/serving.md
+      - manual/registry-copies.md
+      - manual/registry-roles.md
+      - manual/model-server.md
+      - manual/deploy.md
+  - Runs with lanes:
+      - Lanes and built-in models: manual/built-in-models.md
+      - C programs: manual/own-trainer.md
+      - The earlier interface: manual/earlier-interface.md
+      - GPUs with lanes: manual/lanes-gpus.md
+  - Reference:
+      - Python API: manual/python-api.md
+      - Commands: manual/commands.md
+      - Spec: manual/spec.md
+      - Environment variables: manual/environment.md
+      - Framework support: manual/framework-support.md
+      - Data loader support: manual/loader-support.md
+      - Notices of the earlier interface: manual/earlier-notices.md
+      - Limits: limits.md
+      - Benchmarks: benchmarks.md
+      - Compatibility: manual/compatibility.md
+      - Changelog: repository/CHANGELOG.md
+      - Security: repository/SECURITY.md
+  - Design and contributing:
+      - Architecture: architecture.md
+      - Design pages: design/README.md
+      - Contributing: repository/CONTRIBUTING.md
+      - Tests: testing.md
+      - Writing style: STYLE.md
