@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|pytest|torch|models|frameworks|shrink|presidio|rare_frameworks|tools]...
+# usage: venv.sh [lint|docs|pytest|torch|models|frameworks|shrink|presidio|rare_frameworks|tools]...
 # Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
@@ -28,9 +28,16 @@ create() {
         >"$("$venv/bin/python" -c 'import site; print(site.getsitepackages()[0])')/quick_python.pth"
 }
 
+# mypy reads the types of PyTorch and NumPy.
 group_lint() {
-    install ruff mypy
-    imports mypy.main
+    need torch
+    install --no-warn-conflicts ruff mypy import-linter
+    imports 'mypy.main, importlinter.cli'
+}
+
+group_docs() {
+    install --no-warn-conflicts 'mkdocs<2' mkdocs-material mkdocstrings-python
+    imports 'mkdocs, material, mkdocstrings_handlers.python'
 }
 
 group_pytest() {
@@ -60,8 +67,9 @@ group_models() {
 group_frameworks() {
     need models
     install --no-warn-conflicts datasets webdataset pillow requests lightning-utilities
-    install --no-deps lightning torchmetrics trl timm torchvision torchdata    # as accelerate
-    imports 'datasets, webdataset, lightning, trl, timm, torchdata.stateful_dataloader'
+    # Without their dependencies, as accelerate.
+    install --no-deps lightning torchmetrics trl timm torchvision torchdata pytorch-ignite
+    imports 'datasets, webdataset, lightning, trl, timm, torchdata.stateful_dataloader, ignite'
 }
 
 # transformers imports torchao wherever it finds it, which would slow every test. So it has a folder.
@@ -96,15 +104,32 @@ group_tools() {
     imports 'h5py, jsonschema, grafana_foundation_sdk, tensorboard, kubernetes, kubernetes_validate'
 }
 
-# Each test calls this script, so a mark records that a group is complete in these versions.
-versions=$(cat tests/oracle/venv.sh ${PIP_CONSTRAINT:+"$PIP_CONSTRAINT"} | cksum | cut -d' ' -f1)
-is_complete() { [ -x "$venv/bin/python" ] && [ -e "$venv/complete-$1-$versions" ]; }
+# The commands of a group, and of the groups that it needs.
+recipe() {
+    local text
+    text=$(declare -f "group_$1")
+    echo "$text"
+    if [[ $text =~ need\ ([a-z_]+) ]]; then recipe "${BASH_REMATCH[1]}"; fi
+}
+
+# Each test calls this script, so a mark records that a group is complete. Its name depends on the
+# recipe, the pins of the packages in it, and the pins that no group names.
+mark() {
+    local sum
+    sum=$(OWN=$(recipe "$1") ALL=$(declare -f) awk -F== '
+        function names(text) { return text ~ "[ \047]" $1 "[^a-z0-9-]" }
+        BEGIN { print ENVIRON["OWN"] }
+        !/^#/ && (names(ENVIRON["OWN"]) || !names(ENVIRON["ALL"]))
+    ' "${PIP_CONSTRAINT:-/dev/null}" | cksum)
+    echo "$venv/complete-$1-${sum%% *}"
+}
+is_complete() { [ -x "$venv/bin/python" ] && [ -e "$(mark "$1")" ]; }
 need() {
     is_complete "$1" && return
     echo "viaduct: installing Python packages into $venv: $1" >&2
     [ -x "$venv/bin/pip" ] && [ -x "$venv/bin/python" ] || create
     "group_$1"
-    touch "$venv/complete-$1-$versions"
+    touch "$(mark "$1")"
 }
 
 [ $# -gt 0 ] || set -- pytest torch models
