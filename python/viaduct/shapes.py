@@ -13,9 +13,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from . import safetensors_header
 from .errors import ViaductError
 
-MAX_JSON_BYTES = 100_000_000    # that of a safetensors header
+MAX_JSON_BYTES = 100_000_000
 MAX_DIMS, MAX_ELEMENTS = 64, 1 << 50
 FLOATS = ("F64", "F32", "F16", "BF16", "F8_E4M3", "F8_E5M2")
 MALFORMED = (AttributeError, LookupError, RecursionError, TypeError, ValueError)
@@ -38,12 +39,11 @@ def _elements(shape: Sequence[int]) -> int:
 def _header(path: Path) -> list[int]:
     """The file may end after its header."""
     with open(path, "rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        if length > MAX_JSON_BYTES:
-            raise ValueError(f"{path.name} does not begin with a header")
-        tensors = json.loads(file.read(length))
-    tensors.pop("__metadata__", None)
-    sizes = [(_elements(t["shape"]), t["dtype"] in FLOATS) for t in tensors.values()]
+        try:
+            tensors = safetensors_header.decode(file.read, only_shapes=True).tensors
+        except ValueError as why:
+            raise ValueError(f"{path.name}: {why}") from None
+    sizes = [(math.prod(t.shape), t.dtype in FLOATS) for t in tensors.values()]
     if 10 * sum(n for n, is_float in sizes if not is_float) > sum(n for n, _ in sizes):
         raise ViaductError(f"{path} {QUANTIZED}")
     return [n for n, is_float in sizes if is_float]

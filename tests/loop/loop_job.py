@@ -50,6 +50,10 @@ def fault(place):
             job = Path(os.environ["VIADUCT_RUN"], "state/job").read_text().split()[0]
             for path in Path("/dev/shm").glob(f"viaduct-{job}-{me[0]}-seal*"):
                 path.unlink()
+        if what == "logout":        # as systemd's RemoveIPC
+            job = Path(os.environ["VIADUCT_RUN"], "state/job").read_text().split()[0]
+            for path in Path("/dev/shm").glob(f"viaduct-{job}*"):
+                path.unlink(missing_ok=True)
         if what in ("kill", "forget"):
             os.kill(os.getpid(), signal.SIGKILL)
 

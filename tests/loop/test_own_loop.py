@@ -95,6 +95,16 @@ def test_a_kill_at_any_point_changes_no_bit(workspace, calm):
         line["loss"] for line in calm[2]]
 
 
+def test_a_logout_costs_no_checkpoint_and_no_step(workspace, calm, forked):
+    faults = ["a/0:between:2:logout", "a/1:between:4", "b/0:between:4", "b/0:update:9:logout"]
+    report = own_runs.completed(spec_of(workspace, faults=faults, checkpoint={"every": 5}))
+    assert_all_happened(workspace, faults)
+    assert_same(workspace, calm[1])
+    assert not any(restart["lost_steps"] for restart in report["restarts"])
+    assert notices(report) == []
+    assert len(list(workspace.glob("run/ckpt/*/step-00000010"))) == 2
+
+
 def held_run(workspace, spec):
     """Starts the run, and returns when the script has reached its first fault."""
     process = harness.start(spec, workspace / "run")

@@ -10,6 +10,7 @@ import stat
 import threading
 from pathlib import Path
 
+import harness
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -83,6 +84,43 @@ def test_seals_are_private_and_damage_is_seen(tmp_path):
     for data in (b"", whole[:20], whole[:2000], whole.replace(b'"step":1', b'"step":3')):
         path.write_bytes(data)
         assert rig.seals.labels() == [label(0), None]
+
+
+@pytest.mark.parametrize("then", ["seals", "waits", "has restarted"])
+def test_deleted_seals_come_back(tmp_path, then):
+    rig = trained(tmp_path / "shm")
+    rig.seal(1)
+    rig.seal(2)
+    expected = weights(rig.model)
+    if then == "has restarted":
+        rig.seals.close()
+        rig = trained(tmp_path / "shm", seed=1)
+    shutil.rmtree(tmp_path / "shm")
+    if then == "seals":
+        rig.seal(3)
+    else:
+        assert harness.wait_for(lambda: not rig.seals.any_deleted(), WAIT_S)
+    rig.seals.close()
+    again = trained(tmp_path / "shm", seed=2)
+    assert again.seals.labels() == [label(2), label(3 if then == "seals" else 1)]
+    again.restore(2)
+    assert weights(again.model) == expected
+
+
+def test_a_deleted_seal_becomes_a_checkpoint_without_room_for_its_copy(tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "sendfile", full)
+    rig, again = trained(tmp_path), trained(tmp_path, seed=1)
+    rig.seal(1)
+    (tmp_path / "a-seal-state-0-1").unlink()
+    rig.seals.undelete()
+    rig.save(1)
+    rig.seals.close()
+    assert list(tmp_path.glob("a-seal-*")) == []
+    again.restore(1, stored=True)
+    assert weights(again.model) == weights(rig.model)
 
 
 def test_a_full_folder_is_an_error_and_the_other_seal_stays(tmp_path, monkeypatch):

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from .. import safetensors_header
 from .errors import DENIED, ServeError
 
-HEADER_BYTES = 64 << 20
+JSON_BYTES = 64 << 20
 TEXT_BYTES = 4 << 20
 PIECE_CHARS = 80
 # Of safetensors: Triton's name, and bytes of an element.
@@ -63,19 +64,17 @@ def _idx(folder: Path, wanted: int) -> Iterator[Sample]:
 
 def _tensors(folder: Path, told: dict[str, Any], wanted: int, whole: bool) -> Iterator[Sample]:
     with (folder / "samples.safetensors").open("rb") as file:
-        length = int.from_bytes(_read(file, 0, 8), "little")
-        header = json.loads(_read(file, 8, length if length <= HEADER_BYTES else -1))
+        header = safetensors_header.decode(file.read).tensors
 
         def tensor(name: str, row: int) -> Tensor:
             entry = header[name]
-            datatype, element_bytes = TYPES[entry["dtype"]]
-            shape = entry["shape"] if whole else [1, *entry["shape"][1:]]
-            size = element_bytes * math.prod(map(int, shape))
-            return Tensor(datatype, shape,
-                          _read(file, 8 + length + entry["data_offsets"][0] + row * size, size))
+            datatype, element_bytes = TYPES[entry.dtype]
+            shape = [*entry.shape] if whole else [1, *entry.shape[1:]]
+            size = element_bytes * math.prod(shape)
+            return Tensor(datatype, shape, _read(file, entry.offset + row * size, size))
 
         names = told["inputs"]
-        rows = [1 if whole else int(header[f"{batch}.input.{names[0]}"]["shape"][0])
+        rows = [1 if whole else header[f"{batch}.input.{names[0]}"].shape[0]
                 for batch in range(told["batches"])]
         batch = first = 0
         for i in spread(sum(rows), wanted):
@@ -102,7 +101,7 @@ def samples(folder: Path, wanted: int, whole_batches: bool = False) -> Iterator[
     """whole_batches: for a model whose first dimension is fixed."""
     try:
         with (folder / "evaluation.json").open("rb") as file:
-            told = json.loads(file.read(HEADER_BYTES))
+            told = json.loads(file.read(JSON_BYTES))
         yield from (_idx(folder, wanted) if told["kind"] == "idx"
                     else _tensors(folder, told, wanted, whole_batches))
     except DAMAGE as why:

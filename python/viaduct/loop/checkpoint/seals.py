@@ -2,30 +2,39 @@
 
 A file has a mark, the tensors, and the header. The mark is cleared first and set last, and has the
 header's checksum, so a seal that a kill has torn does not count.
+
+systemd empties a user's shared memory at the last logout. So the rank keeps both files open, and
+writes a deleted one again.
 """
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import mmap
 import os
 import struct
 import threading
+import time
+import weakref
 import zlib
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 
 from ...errors import ViaductError
+from ...safetensors_header import MAX_HEADER_BYTES
+from ..mesh.site import Site
 from ..native.link import copy_uncached
 from ..state.frozen import Frozen
 from ..state.reader import Source
-from ..state.tensor_file import FORMAT, MAX_HEADER_BYTES, Snapshot, TensorFile, too_long
+from ..state.tensor_file import FORMAT, Snapshot, TensorFile, too_long
 
 MAGIC = b"VDSEAL01"
 MARK = struct.Struct("<8sQQI")      # magic, bytes of tensors, bytes of the header, its CRC-32
 ALIGN_BYTES = 64
 SPARE_BYTES = 64 << 10              # so that a list that grows does not move the file each step
+WATCH_S = 0.5
 
 
 class SealFile(TensorFile):
@@ -51,6 +60,48 @@ class Slot:
         self.path, self.readers = path, 0
         self.memory: Any = None
         self.address = 0
+        self._file: BinaryIO | None = None
+        with contextlib.suppress(OSError, ViaductError):    # else reserve() makes it, or says why
+            self._file = self._open(0)
+
+    def _open(self, flags: int) -> BinaryIO:
+        if flags & os.O_CREAT:
+            os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
+        fd = os.open(self.path, flags | os.O_RDWR | os.O_NOFOLLOW, 0o600)
+        if os.fstat(fd).st_uid != os.geteuid():
+            os.close(fd)
+            raise ViaductError(f"{self.path} belongs to another user. Set VIADUCT_SHM_DIR "
+                               "to a folder of your own.")
+        return open(fd, "r+b", buffering=0)
+
+    @property
+    def is_deleted(self) -> bool:
+        return self._file is not None and os.fstat(self._file.fileno()).st_nlink == 0
+
+    def read(self) -> SealFile:
+        return SealFile(self.path, self._file.fileno() if self._file else None)
+
+    def undelete(self) -> None:
+        """Linux cannot link a deleted file, so this copies it. Without room it stays deleted."""
+        if self._file is None or not self.is_deleted:
+            return
+        old = self._file.fileno()
+        try:
+            new = self._open(os.O_CREAT | os.O_EXCL)
+        except OSError:
+            return
+        try:
+            at = new.seek(MARK.size)
+            while count := os.sendfile(new.fileno(), old, at, 1 << 30):
+                at += count
+            os.pwrite(new.fileno(), os.pread(old, MARK.size, 0), 0)
+        except OSError:
+            new.close()
+            with contextlib.suppress(OSError):
+                os.unlink(self.path)
+            return
+        self.close()
+        self._file = new
 
     def reserve(self, size_bytes: int) -> None:
         # The first seals are larger: they have gradients, and all of what the ranks share.
@@ -60,17 +111,12 @@ class Slot:
         self.close()
         size_bytes += SPARE_BYTES
         try:
-            fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-            try:
-                if os.fstat(fd).st_uid != os.geteuid():
-                    raise ViaductError(f"{self.path} belongs to another user. Set VIADUCT_SHM_DIR "
-                                       "to a folder of your own.")
-                os.ftruncate(fd, size_bytes)
-                os.posix_fallocate(fd, 0, size_bytes)       # else a full disk is a SIGBUS
-                self.memory = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE
-                                        if hasattr(mmap, "MAP_POPULATE") else mmap.MAP_SHARED)
-            finally:
-                os.close(fd)
+            self._file = self._open(os.O_CREAT)
+            fd = self._file.fileno()
+            os.ftruncate(fd, size_bytes)
+            os.posix_fallocate(fd, 0, size_bytes)       # else a full disk is a SIGBUS
+            self.memory = mmap.mmap(fd, size_bytes,
+                                    mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         except OSError as why:
             raise ViaductError(f"cannot keep {size_bytes / 1e6:.0f} MB of state in {self.path}: "
                                f"{why.strerror}. Each rank needs two such files. Enlarge the "
@@ -88,24 +134,50 @@ class Slot:
     def close(self) -> None:
         if self.memory is not None:
             self.memory.close()
-        self.memory = None
+        if self._file is not None:
+            self._file.close()
+        self.memory = self._file = None
+
+
+def _watch(reference: weakref.ref[Seals]) -> None:
+    """For long steps and waits. It acts one look later, when the deletion is over."""
+    seen = False
+    while seals := reference():
+        if seen:
+            seals.undelete()
+        seen = seals.any_deleted()
+        del seals
+        time.sleep(WATCH_S)
 
 
 class Seals:
     """`frozen` is State.frozen. Checkpoints take from it what the seals leave out."""
 
-    def __init__(self, prefix: str, site: Any, site_name: str,
+    def __init__(self, prefix: str, site: Site, site_name: str,
                  frozen: Frozen | None = None) -> None:
         self._prefix, self._site, self._site_name = str(prefix).rstrip("-"), site, site_name
         self.frozen = frozen or Frozen()
         self._slots = [Slot(self._path(site.rank, slot)) for slot in (0, 1)]
         self._free = threading.Condition()
+        threading.Thread(target=_watch, args=(weakref.ref(self),), name="viaduct-seals",
+                         daemon=True).start()
+
+    def any_deleted(self) -> bool:
+        with self._free:
+            return any(slot.is_deleted for slot in self._slots)
+
+    def undelete(self) -> None:
+        with self._free:
+            for slot in self._slots:
+                slot.undelete()
 
     def _path(self, rank: int, slot: int) -> str:
         return f"{self._prefix}-state-{rank}-{slot}"
 
     def _file(self, rank: int, slot: int) -> SealFile:
-        file = SealFile(self._path(rank, slot))
+        with self._free:
+            file = (self._slots[slot].read() if rank == self._site.rank
+                    else SealFile(self._path(rank, slot)))
         if (file.site, file.rank, file.size) != (self._site_name, rank, self._site.size):
             raise ViaductError(f"{file.path} is of a site with other ranks")
         return file
@@ -119,7 +191,7 @@ class Seals:
                 found.append(None)
         return found
 
-    def write(self, slot: int, label: Any, snapshot: Snapshot | None) -> None:
+    def write(self, slot: int, label: object, snapshot: Snapshot | None) -> None:
         items = snapshot.items if snapshot else []
         pieces, at = [], 0
         for item in items:
@@ -134,6 +206,9 @@ class Seals:
         target = self._slots[slot]
         with self._free:
             self._free.wait_for(lambda: target.readers == 0)
+            if target.is_deleted:
+                target.close()      # which makes room for the copy of the other
+            self.undelete()
             target.reserve(ALIGN_BYTES + at + len(text))
             target.memory[:MARK.size] = bytes(MARK.size)
             for item, piece in zip(items, pieces):

@@ -5,7 +5,6 @@ ONNX, an evaluation, a folder for transformers, and the other modules of its sta
 """
 from __future__ import annotations
 
-import json
 import re
 import sys
 import traceback
@@ -16,6 +15,7 @@ from typing import Any
 import torch
 
 from ... import export as files
+from ... import safetensors_header
 from ...compress.batches import is_indexed
 from ...compress.pipeline import JUDGED
 from ...errors import describe, exit_now
@@ -28,7 +28,7 @@ from ..mixture import Mixture, Openers
 from ..native import hdf5
 from ..settings import DataSource
 from ..state.capture import State
-from ..state.tensor_file import SAFETENSORS, memory_of, row_major
+from ..state.tensor_file import memory_of, row_major
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import canonical_name, local, unwrap
 from .base import ShortRun
@@ -255,21 +255,15 @@ def _save(module: torch.nn.Module, path: Path) -> None:
     tensors = {canonical_name(name): local(value) for name, value in module.state_dict().items()
                if isinstance(value, torch.Tensor)}
     tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))   # aligns
-    types = {**SAFETENSORS, "complex64": "C64"}
-    table: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    at = 0
+    types, rows = safetensors_header.TYPES, []
     for name, tensor in tensors.items():
         dtype = str(tensor.dtype)[len("torch."):]
         if dtype not in types:
             raise ExportError(f"'{name}' of {path.name} is {dtype}, which safetensors lacks. "
                               "Export without: export.to=[onnx]")
-        table[name] = {"dtype": types[dtype], "shape": list(tensor.shape),
-                       "data_offsets": [at, at + tensor.nbytes]}
-        at += tensor.nbytes
-    header = json.dumps(table).encode()
-    header += b" " * (-len(header) % 8)
+        rows.append((name, types[dtype], tensor.shape, tensor.nbytes))
     with open(path, "wb") as out:
-        out.write(len(header).to_bytes(8, "little") + header)
+        out.write(safetensors_header.encode(rows, {"format": "pt"}))
         for tensor in tensors.values():
             for part in row_major(tensor) if tensor.numel() else ():
                 out.write(memory_of(part))

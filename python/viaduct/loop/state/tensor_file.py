@@ -17,22 +17,21 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ... import safetensors_header
 from ...errors import ViaductError
+from ...safetensors_header import MAX_DIMS, MAX_HEADER_BYTES
 from ..native import encrypted
 from ..tensors.local_shards import Box, cut, intersect
 
 FORMAT = 1
-MAX_HEADER_BYTES = 100_000_000      # that of safetensors
-MAX_DIMS = 64
 CHUNK_BYTES = 8 << 20
 # Where a checkpoint keeps a tensor: in this rank's file, in HDF5, or from another rank.
 STATE, WEIGHTS, ELSEWHERE = "state", "weights", ""
 DTYPE_NAMES = {d: str(d)[len("torch."):] for d in vars(torch).values()
                if isinstance(d, torch.dtype)}
 DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
-SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16",
-               "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8", "uint8": "U8",
-               "bool": "BOOL", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
+# Complex numbers are stored as bytes, because older readers refuse a file that has C64.
+SAFETENSORS = {name: code for name, code in safetensors_header.TYPES.items() if code != "C64"}
 # What a document of the wrong form raises in the code that follows it.
 MALFORMED = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 
@@ -109,10 +108,11 @@ def _checked(row: Any, data_bytes: int) -> Piece:
 class TensorFile:
     """Reads with pread, so that a file that shrinks gives an error and no signal."""
 
-    def __init__(self, path: Path | str) -> None:
+    def __init__(self, path: Path | str, fd: int | None = None) -> None:
+        """fd: of the file, if the caller has it open. It stays the caller's."""
         self.path = path
         try:
-            self.fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self.fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if fd is None else os.dup(fd)
         except OSError as why:
             raise ViaductError(f"cannot read {path}: {why.strerror}") from None
         self._close = weakref.finalize(self, os.close, self.fd)
@@ -152,11 +152,17 @@ class TensorFile:
 
     def locate(self) -> tuple[str | bytes, int, int]:
         """The header, and the offset and length of the data."""
-        length = int.from_bytes(self._read(8, 0), "little")
-        if length > min(MAX_HEADER_BYTES, self.size_bytes - 8):
-            raise ValueError("the header is too long")
-        text = json.loads(self._read(length, 8))["__metadata__"]["viaduct"]
-        return text, 8 + length, self.size_bytes - 8 - length
+        at = 0
+
+        def read(size_bytes: int) -> bytes | bytearray:
+            nonlocal at
+            at += size_bytes
+            if at > self.size_bytes:
+                raise ValueError("the header is too long")
+            return self._read(size_bytes, at - size_bytes)
+
+        header = safetensors_header.decode(read)
+        return header.metadata["viaduct"], header.size_bytes, self.size_bytes - header.size_bytes
 
     def read_into(self, into: memoryview, offset: int) -> None:
         if self._plain:
@@ -209,23 +215,19 @@ def write_safetensors(path: Path, header: dict[str, Any], pieces: Sequence[Piece
                       chunks: Any) -> None:
     """chunks(piece) yields the piece's bytes. The file gets its name when it is whole."""
     pieces = sorted(pieces, key=lambda piece: -DTYPES[piece.dtype].itemsize)     # aligns them
-    table: dict[str, Any] = {}
-    rows, at = [], 0
+    table, rows, at = [], [], 0
     for piece in pieces:
         known = SAFETENSORS.get(piece.dtype)
-        table[piece.key] = {"dtype": known or "U8",
-                            "shape": piece.extent if known else [piece.size_bytes],
-                            "data_offsets": [at, at + piece.size_bytes]}
+        table.append((piece.key, known or "U8", piece.extent if known else (piece.size_bytes,),
+                      piece.size_bytes))
         rows.append(piece._replace(offset=at))
         at += piece.size_bytes
-    table["__metadata__"] = {"viaduct": json.dumps({**header, "tensors": rows})}
-    text = json.dumps(table).encode()
-    text += b" " * (-len(text) % 8)
+    text = safetensors_header.encode(table, {"viaduct": json.dumps({**header, "tensors": rows})})
     if len(text) > MAX_HEADER_BYTES:
         raise too_long(len(text))
 
     def all_chunks() -> Iterator[Any]:
-        yield len(text).to_bytes(8, "little") + text
+        yield text
         for piece in pieces:
             yield from chunks(piece)
 

@@ -34,6 +34,7 @@ class Journal:
         partial = self._folder / f"{self._stem}partial"
         sizes = [[index, data.nbytes] for index, data in tensors.items()]
         try:
+            self._folder.mkdir(0o700, parents=True, exist_ok=True)      # a logout removes it
             with open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as out:
                 out.write(json.dumps(sizes).encode() + b"\n")
                 for data in tensors.values():
@@ -43,7 +44,8 @@ class Journal:
             raise RuntimeError(
                 f"cannot keep the sums of this step in {self._folder}: {why.strerror}. Make room "
                 "there, or set VIADUCT_SHM_DIR.") from None
-        partial.replace(self._path(number))
+        with contextlib.suppress(FileNotFoundError):    # as if the logout had come just after
+            partial.replace(self._path(number))
         self.rounds.add(number)
 
     def read(self, number: int) -> dict[int, memoryview]:
