@@ -1,15 +1,16 @@
 """The released commits, built from the git history, and today's build beside them."""
 import fcntl
 import functools
-import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
 import harness
+from runner.cache import Cache, key_of
 
 # Oldest first. A new release is one more line here.
 RELEASES = {
@@ -22,9 +23,10 @@ WITH_PYTHON = list(RELEASES)[1:]
 # Without optimization a release builds several times faster. Its bits stay the same with the plain
 # kernels, which have no fused multiply-add. The first release has no VIADUCT_KERNELS, so the
 # builds are told that the CPU has nothing better. A newer compiler may warn of more.
-MAKE = ["make", "-s", "viaduct", "libviaduct.so", "CFLAGS_release=-pipe", "WARN=-w",
+MAKE = ["make", "-s", "viaduct", "libviaduct.so", "CFLAGS_release=-pipe", "WARN=-w", "NVCC=",
         "CFLAGS=-O0 '-D__builtin_cpu_supports(feature)=0'"]
 TIMEOUT_S = 300
+CACHE_BYTES = 200_000_000
 
 
 @dataclass(frozen=True)
@@ -90,20 +92,45 @@ def unpack(commit, tree):
     subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
 
 
+def toolchain(tree, env):
+    """The compiler, and the text of the system's headers that the tree includes."""
+    compiler = env.get("CC", "gcc").split()
+    headers = {name for source in tree.rglob("*.[ch]")
+               for name in re.findall(rb"(?m)^#include (<\S+>)", source.read_bytes())}
+    text = b"".join(b"#if __has_include(%b)\n#include %b\n#endif\n" % (name, name)
+                    for name in sorted(headers))
+    preprocess = ["-E", "-dD", "-w", "-D_GNU_SOURCE", "-DPCRE2_CODE_UNIT_WIDTH=8", "-"]
+    return [subprocess.check_output([*compiler, *words], input=text, env=env)
+            for words in (["--version"], preprocess)]
+
+
+def build(commit, tree):
+    """Puts the program and the library into the tree, from the cache if it has them."""
+    # Nothing of the make that runs the tests, such as MODE, may reach this one.
+    env = {key: value for key, value in os.environ.items()
+           if key in ("PATH", "HOME", "CC", "PKG_CONFIG_PATH", "TMPDIR")}
+    env["CCACHE_DISABLE"] = "1"
+    cache = Cache("releases", CACHE_BYTES)
+    key = key_of(commit, *MAKE, env.get("PKG_CONFIG_PATH", ""), *toolchain(tree, env))
+    if archive := cache.get(key):
+        subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
+        return
+    subprocess.run([*MAKE, f"VIADUCT_COMMIT={commit}"], cwd=tree, env=env, check=True,
+                   stdout=subprocess.DEVNULL)
+    built = ["viaduct", *(path.name for path in tree.glob("libviaduct.so*"))]
+    cache.put(key, subprocess.check_output(["tar", "-c", *built], cwd=tree))
+
+
 @functools.cache
 def release(name):
     """Builds a release below build/compat, once for all test programs."""
     tree = harness.ROOT / "build/compat" / name
     tree.parent.mkdir(parents=True, exist_ok=True)
-    stamp, recipe = tree / "built", hashlib.sha256(repr(MAKE).encode()).hexdigest()
+    stamp, recipe = tree / "built", key_of(*MAKE)
     with open(f"{tree}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not stamp.exists() or stamp.read_text() != recipe:
             unpack(RELEASES[name], tree)
-            # Nothing of the make that runs the tests, such as MODE, may reach this one.
-            env = {key: value for key, value in os.environ.items()
-                   if key in ("PATH", "HOME", "CC", "PKG_CONFIG_PATH", "TMPDIR")}
-            subprocess.run([*MAKE, f"VIADUCT_COMMIT={RELEASES[name]}"], cwd=tree, env=env,
-                           check=True, stdout=subprocess.DEVNULL)
+            build(RELEASES[name], tree)
             stamp.write_text(recipe)
     return Build(tree, tree / "viaduct")
