@@ -64,7 +64,7 @@ for _ in run.steps(13 - run.step):
         learn(torch.randn(size + run.rank, 4))
     update(2 * (size + run.rank))
 if "forget:13" in sys.argv:
-    from viaduct.loop.checkpoint.manager import Keeper
-    save = Keeper.save
-    Keeper.save = lambda *given: (fault("forget"), save(*given))[1]
+    from viaduct.loop.checkpoint.manager import CheckpointManager
+    save = CheckpointManager.save
+    CheckpointManager.save = lambda *given: (fault("forget"), save(*given))[1]
 run.leave()

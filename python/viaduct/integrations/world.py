@@ -172,7 +172,7 @@ class World:
                                         mine, {}, True)
             for site, note in heard.sites.items():
                 first = 0
-                for i, said in enumerate(note.said["readers"]):
+                for i, said in enumerate(note.fields["readers"]):
                     end = first + said["bytes"]
                     parts.setdefault(f"{site}/{i}", []).append(note.data[first:end])
                     first = end

@@ -5,17 +5,29 @@ seal begins at its index. Values that the script gathered on the way there are k
 """
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict, TypeVar
 
 STEPS, EPOCHS, MANUAL = "steps", "epochs", "begin_step"
+T = TypeVar("T")
+
+
+class Place(TypedDict):
+    """A Position, as the label of a seal or a checkpoint stores it."""
+
+    loop: int
+    at: int
+    count: int | None
+    final: bool
+    broke: bool
+    first_steps: list[int]
+    gathered: dict[str, list[object]]
 
 
 class Position:
     """`goal`: what describe() gave at the seal, until the script is back there."""
 
     def __init__(self) -> None:
-        self.goal: Mapping[str, Any] | None = None
+        self.goal: Place | None = None
         self.kind: str | None = None     # of the loop that is under way
         self.loop = 0                       # counts the loops that the script has entered
         self.count: int | None = None
@@ -23,10 +35,10 @@ class Position:
         self.broke = False                  # the script has left the last loop early
         self.first_steps: list[int] = []    # of each loop
         self._in_body = False               # behind the first batch of an epoch, or in a step
-        self._gathered: dict[str, list[Any]] = {"outside": [], "epoch": []}
+        self._gathered: dict[str, list[object]] = {"outside": [], "epoch": []}
         self._calls = {"outside": 0, "epoch": 0}
 
-    def describe(self, final: bool) -> dict[str, Any]:
+    def describe(self, final: bool) -> Place:
         """For a label. A framework's loop is still under way at the end if it stopped early."""
         unfinished = final and self.kind is not None
         return {"loop": self.loop, "at": self.at + (unfinished and self.kind == EPOCHS),
@@ -80,7 +92,7 @@ class Position:
                 "loop's step than it did at first. Make such calls depend only on the epoch.")
         return self.note(kept[self._calls[scope]])
 
-    def note(self, result: Any) -> Any:
+    def note(self, result: T) -> T:
         """Keeps the result of a run.gather() that a restart would come through."""
         scope = self._scope()
         if scope:

@@ -12,9 +12,9 @@ import torch
 
 from ..errors import EXIT_AGAIN, WITHHELD, exit_now, may_leave_site
 from .checkpoint import origin
-from .checkpoint.manager import Keeper
-from .checkpoint.restart_policy import Label
-from .checkpoint.state_sync import Meeting, Members, Outcome
+from .checkpoint.manager import CheckpointManager
+from .checkpoint.records import Label
+from .checkpoint.state_sync import Outcome, StateSync
 from .data.loader import Loader
 from .errors import DataError, SourceError
 from .mesh.site import Site
@@ -28,7 +28,7 @@ from .sync.grad_hooks import draws, flat
 from .sync.group import Given, Heard, Team, Tensors
 from .sync.late_outer import LateOuter
 from .sync.metrics import Tally
-from .sync.notes import LEAVE, Note
+from .sync.notes import LEAVE, Members, Note
 from .sync.overlap import Rounds
 from .sync.topk_exchange import CODED
 from .sync.weights import Weights
@@ -74,7 +74,7 @@ class Steps:
         self.position, self.progress, self.tally = Position(), Progress(), Tally()
         self.loaders: list[Loader] = []
         self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
-        self.keeper: Keeper | None = None
+        self.keeper: CheckpointManager | None = None
         self.rehearsal: Rehearsal | None = None
         self.egress: Egress | None = None
         self.expected_steps: int | None = None
@@ -97,21 +97,22 @@ class Steps:
     def find_start(self) -> None:
         """After connect()."""
         assert self.team.exchanges
-        self.keeper = Keeper(self.settings, self.site, self.team.exchanges.link, self.state.frozen)
+        self.keeper = CheckpointManager(self.settings, self.site, self.team.exchanges.link,
+                                        self.state.frozen)
         label, members, _ = self._start = self._meeting().after_start()
         if label:
             self.position.goal, self.progress.step = label["position"], label["step"]
             if label["step"]:
                 self.weights.trust_samples()
-        self.team.set_members(members or (label or {})["members"])
+        self.team.set_members(members or (label["members"] if label else []))
         others = [name for name in self.state.parameters() if name.startswith("state/")]
         if self._has_origin and others and not label:
             self.notice("from_model_only", "--from has loaded the model of viaduct.join. Weights "
                         f"in state=, such as '{others[0]}', begin as the script made them")
 
-    def _meeting(self) -> Meeting:
+    def _meeting(self) -> StateSync:
         assert self.team.exchanges and self.keeper
-        return Meeting(self.settings, self.site, self.team.exchanges, self.keeper)
+        return StateSync(self.settings, self.site, self.team.exchanges, self.keeper)
 
     @property
     def resumed(self) -> bool:
@@ -215,7 +216,7 @@ class Steps:
         if between_sites and kind in COMMITS_SAMPLES:
             said.update(loaders=[loader.note() for loader in self.loaders], taken=self.tally.taken)
             self.tally.taken = 0
-            if self.keeper and self.keeper.timer and self.keeper.timer.is_due:
+            if self.keeper and self.keeper.is_save_due:
                 said["save"] = True
         if between_sites:
             said.update(self.tally.tell(), lr=self._lr())
@@ -383,7 +384,8 @@ class Steps:
 
     def _welcome(self) -> None:
         self.exchange("compare", {}, b"", {}, True)     # a meeting would not tell their losses
-        members = self._meeting().welcome(self._totals()._replace(meets=True))
+        assert self.keeper and self.keeper.newest
+        members = self._meeting().welcome(self.keeper.newest, self._totals()._replace(meets=True))
         self.progress.newcomers = False
         self._regroup(members)
         self._seal()
@@ -409,15 +411,18 @@ class Steps:
         ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
             ledgers and all(ledgers)) else None
         outer = self.weights.outer
-        own = {"steps_of": self.settings.site} if outer and outer.is_open else {}
-        return {"generation": self.team.exchanges.link.generation,
+        label: Label = {
+                "generation": self.team.exchanges.link.generation,
                 "round": self.team.exchanges.round, "step": progress.step,
-                "epoch": progress.epoch, **own,
+                "epoch": progress.epoch,
                 "members": self.team.members, "final": final, "position": position.describe(final),
                 "summary": {"steps": progress.step, "batch": self.global_batch(), "ledger": ledger,
                             "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
                             "samples": progress.samples if ledger else None,
                             **(self.loaders[0].summary() if self.loaders else {})}}
+        if outer and outer.is_open:
+            label["steps_of"] = self.settings.site
+        return label
 
     def _seal(self, final: bool = False, thorough: bool = False) -> None:
         assert self.keeper and self.team.exchanges
@@ -448,7 +453,7 @@ class Steps:
         self._compare(last=True)
         self.tally.seal()
         self.expect(self.progress.step)
-        self.keeper.last_step = self.progress.step
+        self.keeper.leaves_at(self.progress.step)
         self.exchange(LEAVE, {}, b"", {}, True)
         self._seal(final=True)
         assert self.keeper.newest

@@ -9,32 +9,32 @@ import json
 import os
 import shutil
 from pathlib import Path
-from typing import Any
 
 from ...errors import ViaductError
 from ..native import hdf5
+from .records import Label
 
 NEW, OLD = ".new-", ".old-"
 KEPT = "kept"       # the mark of `viaduct ckpt keep`
 
 
-def folder_name(label: Any) -> str:
+def folder_name(label: Label) -> str:
     if type(label["step"]) is not int or not 0 <= label["step"] < 1 << 62:
         raise ViaductError(f"a checkpoint cannot have the step {label['step']!r}")
     return f"step-{label['step']:08}"
 
 
-def label_of(folder: Path) -> Any:
+def label_of(folder: Path) -> Label | None:
     """None unless it is a checkpoint of a script's own loop, with all its files."""
     try:
         label = hdf5.script_of(folder)["label"] if hdf5.present(folder) else None
         whole = label and all(type(label[key]) is int for key in ("generation", "round"))
-        return label if whole and folder.name == folder_name(label) else None
+        return label if label and whole and folder.name == folder_name(label) else None
     except (ViaductError, LookupError, TypeError):
         return None
 
 
-def same(a: Any, b: Any) -> bool:
+def same(a: object, b: object) -> bool:
     """As JSON, which has no tuples, and in which nan equals itself."""
     return json.dumps(a, sort_keys=True) == json.dumps(b, sort_keys=True)
 
@@ -47,7 +47,9 @@ def sync(path: Path) -> None:
         os.close(fd)
 
 
-class Shelf:
+class Directory:
+    """Writes the folder of one site, and also reads those of other sites beside it."""
+
     def __init__(self, folder: Path, keep: int) -> None:
         self.folder, self._keep = folder, keep
 
@@ -55,19 +57,19 @@ class Shelf:
         others = sorted(path for path in self.folder.parent.glob("*") if path != self.folder)
         return [self.folder, *others]
 
-    def labels(self) -> list[Any]:
+    def labels(self) -> list[Label]:
         """Newest first. Of the same state at several sites, this site's."""
-        found: dict[Any, Any] = {}
+        found: dict[tuple[int, int, int], Label] = {}
         for site in self._sites():
             for label in filter(None, map(label_of, site.glob("step-*"))):
                 found.setdefault((label["generation"], label["step"], label["round"]), label)
         return [found[key] for key in sorted(found, reverse=True)]
 
-    def is_own(self, label: Any) -> bool:
+    def is_own(self, label: Label) -> bool:
         """Whether this site has a copy, and does not only see another site's."""
         return same(label_of(self.folder / folder_name(label)), label)
 
-    def find(self, label: Any) -> Path:
+    def find(self, label: Label) -> Path:
         for site in self._sites():
             if same(label_of(site / folder_name(label)), label):
                 return site / folder_name(label)
@@ -76,7 +78,7 @@ class Shelf:
             hdf5.verify(own)        # names the file that is missing
         raise ViaductError(f"{own} is not the checkpoint that the run asks for, or is gone")
 
-    def publish(self, made: Path, label: Any) -> None:
+    def publish(self, made: Path, label: Label) -> None:
         final = self.folder / folder_name(label)
         old = self.folder / (OLD + final.name)
         shutil.rmtree(old, ignore_errors=True)

@@ -6,19 +6,34 @@ import os
 import threading
 from concurrent.futures import Future, wait
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 
 from ..mesh.site import Site
-from ..native.link import Link
 from ..settings import Settings
 from ..state.frozen import Frozen
+from ..state.reader import Source
+from ..state.tensor_file import Snapshot
 from . import restart_policy
-from .restart_policy import Key, Label, key_of
+from .records import Key, Label, SealHeader
+from .restart_policy import key_of
 from .seals import Seals
 from .storage import Checkpoints
 from .timer import Timer
 
 PROGRESS_S, PROGRESS_BYTES = 10, 1 << 20
+
+
+class Coordinator(Protocol):
+    """The part of native.link.Link that is about checkpoints."""
+
+    job: str
+    generation: int
+
+    def order(self) -> tuple[int, int] | None: ...
+
+    def saved(self, step: int, final: bool, error: str = "") -> None: ...
+
+    def progress(self) -> None: ...
 
 
 def _read_bytes() -> int:
@@ -29,34 +44,35 @@ def _read_bytes() -> int:
         return 0
 
 
-def memory_prefix(link: Link, settings: Settings) -> str:
+def memory_prefix(link: Coordinator, settings: Settings) -> str:
     """Of the site's files in shared memory. The run removes them when it ends."""
     folder = os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm"
     return f"{folder}/viaduct-{link.job}-{settings.site}-seal"
 
 
-class Keeper:
+class CheckpointManager:
     """The script's thread seals. Another thread saves when the run stops, whatever the script does.
     """
 
-    def __init__(self, settings: Settings, site: Site, link: Link, frozen: Frozen) -> None:
+    def __init__(self, settings: Settings, site: Site, link: Coordinator, frozen: Frozen) -> None:
         """Collective."""
         self._site, self._link = site, link
         self._seals = Seals(memory_prefix(link, settings), site, settings.site, frozen)
         self._folder = Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site)
         self.checkpoints = Checkpoints(self._folder, site, settings.site, settings.checkpoint_keep,
                                        {})
-        self.timer: Timer | None = None
+        self._timer: Timer | None = None
         if settings.checkpoint_every_s and site.rank == 0:
-            self.timer = Timer(f"{memory_prefix(link, settings)}-time", settings.checkpoint_every_s)
+            self._timer = Timer(f"{memory_prefix(link, settings)}-time",
+                                settings.checkpoint_every_s)
         self._lock = threading.Lock()
         # A seal counts if all ranks have it from the same start.
-        found = site.share(self._seals.labels)
+        found: list[list[SealHeader | None]] = site.share(self._seals.labels)
         self.slots: list[Label | None] = [
-            label["label"] if label and all(other[slot] == label for other in found) else None
-            for slot, label in enumerate(found[0])]
-        self._after: list[Key | None] = [label and label.get("after") for label in found[0]]
-        self.last_step: int | None = None       # set when the script leaves
+            header["label"] if header and all(other[slot] == header for other in found) else None
+            for slot, header in enumerate(found[0])]
+        self._after = [header.get("after") if header else None for header in found[0]]
+        self._last_step: int | None = None       # set when the script leaves
         self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
@@ -66,6 +82,17 @@ class Keeper:
     def newest(self) -> Label | None:
         """The seal that the next contribution names."""
         return None if self._newest is None else self.slots[self._newest]
+
+    @property
+    def sealed_at(self) -> tuple[int, int] | None:
+        """The step and the epoch of the newest seal."""
+        label = self.newest
+        return (label["step"], label["epoch"]) if label else None
+
+    @property
+    def is_save_due(self) -> bool:
+        """Whether this rank asks for a checkpoint by time."""
+        return self._timer is not None and self._timer.is_due
 
     @property
     def after(self) -> list[Key]:
@@ -84,21 +111,26 @@ class Keeper:
         if label and (label["generation"], label["round"]) == (self._link.generation, version):
             self._kept = restart_policy.committed_slot(self.slots, self._link.generation, version)
 
-    def seal(self, label: Label, snapshot: Any) -> None:
+    def seal(self, label: Label, snapshot: Snapshot) -> None:
         """Overwrites the slot that no other site counts on."""
         slot = 1 if self._kept == 0 else 0
         kept = None if self._kept is None else self.slots[self._kept]
         with self._lock:
             self.slots[slot], self._after[slot] = None, key_of(kept) if kept else None
-            self._seals.write(slot, {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
-                                     "after": self._after[slot]}, snapshot)
+            header: SealHeader = {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
+                                  "after": self._after[slot]}
+            self._seals.write(slot, header, snapshot)
             self.slots[slot], self._newest = label, slot
 
     def committed(self) -> None:
         """A round that named the newest seal is committed."""
         self._kept = self._newest
 
-    def open(self, label: Label) -> Any:
+    def leaves_at(self, step: int) -> None:
+        """The script is in run.leave(), and will save this step itself."""
+        self._last_step = step
+
+    def open(self, label: Label) -> Source:
         """A seal, or else a checkpoint, to restore from."""
         slot = self.slot_of(key_of(label))
         return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
@@ -110,8 +142,8 @@ class Keeper:
         """
         slot = self.slot_of(key_of(label))
         assert slot is not None
-        if self.timer:
-            self.timer.reset()
+        if self._timer:
+            self._timer.reset()
         saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
         if final:
             self._last_saving.set_result(saving)
@@ -127,10 +159,10 @@ class Keeper:
         version, step = order
         with self._lock:
             slot = restart_policy.slot_to_save(self.slots, self._link.generation, version, step,
-                                         leaves=self.last_step is not None)
+                                               leaves=self._last_step is not None)
             label = None if slot is None else self.slots[slot]
             saving = self.save(label) if label else None
-        if not saving and step == self.last_step:       # the script's thread is saving that
+        if not saving and step == self._last_step:       # the script's thread is saving that
             saving = self._last_saving.result()
         if saving and self._site.rank:      # rank 0 sees the files of all
             wait([saving])

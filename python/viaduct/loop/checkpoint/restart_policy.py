@@ -6,23 +6,22 @@ step, and the sites that took part. Equal keys mean the same boundary of the sam
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..sync.notes import MEET
+from .records import Key, Label, MeetFields, Offer, Received
 
 LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of base/leader.h
-Label = dict[str, Any]
-Key = tuple[int, int, int]
-Said = Mapping[str, Mapping[str, Any]]      # the notes of one round, by site, in the spec's order
+Notes = Mapping[str, MeetFields]        # of one round, by site, in the spec's order
 
 
-def key_of(label: Mapping[str, Any]) -> Key:
+def key_of(label: Label) -> Key:
     """Newer states have higher keys."""
     return label["generation"], label["round"], label["step"]
 
 
-def _key(said: Any) -> Key | None:
-    return None if said is None else (said[0], said[1], said[2])
+def _key(key: Sequence[int] | None) -> Key | None:
+    return None if key is None else (key[0], key[1], key[2])
 
 
 # ---- a site that restarts by itself ----
@@ -72,9 +71,9 @@ def slot_to_save(slots: Sequence[Label | None], generation: int, version: int, s
 
 
 # ---- a meeting ----
-def offer(label: Label, own: bool = True) -> list[Any]:
+def offer(label: Label, own: bool = True) -> Offer:
     """How a note lists a state that its site can read. own: with the values of its own ranks."""
-    return [key_of(label), [name for name, _ in label["members"]], own]
+    return key_of(label), [name for name, _ in label["members"]], own
 
 
 def offered(newest: Key, generation: int) -> int:
@@ -83,54 +82,55 @@ def offered(newest: Key, generation: int) -> int:
     return newest[2] + (LEADER_OFFERS_OWN if 0 < first <= newest[0] else 0)
 
 
-def _without_void(said: Said) -> Said:
+def _without_void(notes: Notes) -> Notes:
     """A joined site may still hold states that the run has gone back from (`--resume --from`)."""
-    back = next((note["back"] for note in said.values() if note.get("back")), None)
+    back = next((note["back"] for note in notes.values() if note.get("back")), None)
     if not back:
-        return said
+        return notes
     return {site: {**note, "holds": [held for held in note["holds"]
                                      if held[0][0] > back[0] or list(held[0]) <= back[1:]]}
-            for site, note in said.items()}
+            for site, note in notes.items()}
 
 
-def _furthest(said: Said, chosen: Key, members: Collection[str]) -> Key:
+def _furthest(notes: Notes, chosen: Key, members: Collection[str]) -> Key:
     """After a takeover: `chosen`, or more steps of a site that had no part in it.
 
     An earlier leader may have come back, and trained some sites again from a checkpoint. `inherits`
     of a note has the generations that count: after the last `--from`, before the present leader.
     """
-    spans = [note["inherits"] for note in said.values() if "inherits" in note]
+    spans = [note["inherits"] for note in notes.values() if "inherits" in note]
     if not spans or chosen[0] >= spans[0][1]:
         return chosen
     first = max(chosen[0] - chosen[0] % LEADER_SPAN, *(span[0] for span in spans))
-    left_out = [(k[0], k[1], k[2]) for site, note in said.items() if site not in members
+    left_out = [(k[0], k[1], k[2]) for site, note in notes.items() if site not in members
                 for k, *_ in note["holds"] if first <= k[0] and tuple(k) < chosen]
     return max([chosen, *left_out], key=lambda key: (key[2], key))
 
 
-def choose(said: Said) -> Key | None:
+def choose(notes: Notes) -> Key | None:
     """The state that all sites go on from; None: the script's first.
 
     Sites that train decide. Otherwise a state that all its sites still hold keeps the bits of an
     undisturbed run. It wins unless some site would lose more by it than the states of its
     newest round. Local steps make several of those, and none of them need be committed.
     """
-    running = [_key(note["running"]) for note in said.values() if note["running"]]
+    running = [_key(note["running"]) for note in notes.values() if note["running"]]
     if running:
         return running[0]
-    said = _without_void(said)
+    notes = _without_void(notes)
     held = {site: sorted({(k[0], k[1], k[2]) for k, _, own in note["holds"] if own}, reverse=True)
-            for site, note in said.items()}
-    members = {(k[0], k[1], k[2]): names for note in said.values() for k, names, _ in note["holds"]}
+            for site, note in notes.items()}
+    members = {(k[0], k[1], k[2]): names for note in notes.values()
+               for k, names, _ in note["holds"]}
     # A kill may have torn the older seal of a site, so the newer one names it.
     oldest = max((key for site, keys in held.items() if keys
-                  for key in [*keys, *((k[0], k[1], k[2]) for k in said[site].get("after", ()))]
+                  for key in [*keys, *((k[0], k[1], k[2]) for k in notes[site].get("after", ()))]
                   if key[:2] < keys[0][:2]), default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
     chosen = max(whole or members, default=None)
     if chosen:
-        chosen = _furthest(said, chosen, members[chosen])
+        chosen = _furthest(notes, chosen, members[chosen])
     # Before the first step, a site without a seal is no loss: it can make its own first state.
     return chosen if whole or (chosen and chosen[2]) else None
 
@@ -144,17 +144,17 @@ class Agenda(NamedTuple):
     offset: int                 # of the next piece
 
 
-def agenda(said: Said, piece_bytes: int) -> Agenda | None:
+def agenda(notes: Notes, piece_bytes: int) -> Agenda | None:
     """None: some sites still train. piece_bytes: size of the piece that this round carried."""
-    if any(note["kind"] != MEET for note in said.values()):
+    if any(note["kind"] != MEET for note in notes.values()):
         return None
-    chosen = choose(said)
-    ready = [site for site, note in said.items() if _key(note["ready"]) == chosen]
-    lacking = [note for note in said.values()
+    chosen = choose(notes)
+    ready = [site for site, note in notes.items() if _key(note["ready"]) == chosen]
+    lacking = [note for note in notes.values()
                if all(_key(key) != chosen for key, *_ in note["holds"])]
-    if len(ready) == len(said) or not ready or not lacking:
-        return Agenda(chosen, len(ready) == len(said), None, 0)
-    donor, sent = ready[0], said[ready[0]]["piece"]
+    if len(ready) == len(notes) or not ready or not lacking:
+        return Agenda(chosen, len(ready) == len(notes), None, 0)
+    donor, sent = ready[0], notes[ready[0]]["piece"]
     offsets = []
     for note in lacking:
         has = received(note["has"], chosen, donor)
@@ -163,6 +163,6 @@ def agenda(said: Said, piece_bytes: int) -> Agenda | None:
     return Agenda(chosen, False, donor, min(offsets))
 
 
-def received(has: Mapping[str, Any] | None, key: Key | None, donor: str) -> int:
+def received(has: Received | None, key: Key | None, donor: str) -> int:
     """Bytes of that state that a site has. The folders of two donors differ."""
     return has["bytes"] if has and (_key(has["key"]), has["donor"]) == (key, donor) else 0

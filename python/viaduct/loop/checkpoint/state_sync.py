@@ -6,19 +6,19 @@ conclusion from the sum (restart_policy.py). So any site may restart in the midd
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from ..mesh.site import Site
 from ..native.link import Totals
 from ..settings import Settings
 from ..sync.exchanges import Exchanges, Sum
-from ..sync.notes import LEAVE, MEET, Note
+from ..sync.notes import LEAVE, MEET, Members, Note
 from . import origin, restart_policy
-from .manager import Keeper, memory_prefix
-from .restart_policy import Agenda, Key, Label, key_of
+from .manager import CheckpointManager, memory_prefix
+from .records import Key, Label, MeetFields, Received, SentPiece
+from .restart_policy import Agenda, key_of
 
 PIECE_BYTES = 8 << 20
-Members = list[list[Any]]       # name and data ranks of each site that takes part
 
 
 class Outcome(NamedTuple):
@@ -29,16 +29,21 @@ class Outcome(NamedTuple):
     borrowers: tuple[str, ...] = ()     # sites whose state has open steps of other readers
 
 
+def _fields(result: Sum) -> dict[str, MeetFields]:
+    """By site. Of a site that still trains, only "kind" may be read."""
+    return {site: cast(MeetFields, note.fields) for site, note in result.notes.items()}
+
+
 def _agenda(result: Sum) -> Agenda | None:
     if not result.notes:
         return None
-    return restart_policy.agenda({site: note.said for site, note in result.notes.items()},
-                           max(len(note.data) for note in result.notes.values()))
+    return restart_policy.agenda(_fields(result),
+                                 max(len(note.data) for note in result.notes.values()))
 
 
 def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
     """The first site's counts. A machine that has joined keeps the spec that it got then."""
-    first = next((note.said["spec"] for note in result.notes.values() if note.kind == MEET), spec)
+    first = next((note["spec"] for note in _fields(result).values() if note["kind"] == MEET), spec)
     if first != spec and hub:
         raise RuntimeError("this site has another checkpoint.every than the others. Join each with "
                            "its newest token and the same --dir, which has its checkpoints.")
@@ -49,27 +54,27 @@ def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
 
 
 def _hear_back(result: Sum) -> None:
-    for note in result.notes.values():
-        if note.kind == MEET and note.said.get("back"):
-            origin.hear_back(int(note.said["back"][0]))
+    for note in _fields(result).values():
+        if note["kind"] == MEET and (back := note.get("back")):
+            origin.hear_back(int(back[0]))
 
 
-class Meeting:
+class StateSync:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
     def __init__(self, settings: Settings, site: Site, exchanges: Exchanges,
-                 keeper: Keeper) -> None:
+                 manager: CheckpointManager) -> None:
         self._settings, self._site = settings, site
-        self._exchanges, self._keeper = exchanges, keeper
+        self._exchanges, self._manager = exchanges, manager
         self._stored: dict[Key, Label] = {}
         self._foreign: set[Key] = set()     # in the folders of other sites only
         self._damaged: list[str] = []
         self._ready: Key | None = None
-        self._has: dict[str, Any] | None = None      # of a checkpoint that is coming
+        self._has: Received | None = None      # of a checkpoint that is coming
 
     def after_start(self) -> Outcome:
         """Other sites notice nothing if the seals and the journal reach the open round."""
-        exchanges, keeper = self._exchanges, self._keeper
+        exchanges, manager = self._exchanges, self._manager
         journal = exchanges.begin(
             f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
         version = exchanges.version
@@ -79,26 +84,24 @@ class Meeting:
         averaged = [site for site, note in notes.items() if note.kind == "average"]
         if averaged and self._settings.awaited_source(averaged):
             took_part = False       # no site applies that sum, so all meet
-        slot = restart_policy.slot_to_resume(keeper.slots, exchanges.link.generation, journal, version,
-                                       took_part)
-        if slot is not None:
-            keeper.go_on_from(slot, version)
-            assert keeper.newest
-            exchanges.round = exchanges.needed_from = keeper.newest["round"]
-            return Outcome(keeper.newest, None)
+        slot = restart_policy.slot_to_resume(manager.slots, exchanges.link.generation, journal,
+                                             version, took_part)
+        if slot is not None and (label := manager.slots[slot]):
+            manager.go_on_from(slot, version)
+            exchanges.repeat_from(label["round"], needed_from=label["round"])
+            return Outcome(label, None)
         self._list_checkpoints()
         outcome = self._last_conclusion(journal, took_part)
         if outcome is None:
             self._answer_if_over(exchanges.stored(version - 1))
             outcome = self._meet(None, Totals(meets=True))
-        keeper.go_on_from(keeper.slot_of(key_of(outcome.label)) if outcome.label else None,
-                          exchanges.version)
+        manager.go_on_from(manager.slot_of(key_of(outcome.label)) if outcome.label else None,
+                           exchanges.version)
         return outcome
 
-    def welcome(self, totals: Totals) -> Members:
+    def welcome(self, sealed: Label, totals: Totals) -> Members:
         """At a boundary, after its seal: other sites wait to come in."""
-        assert self._keeper.newest
-        self._ready = key_of(self._keeper.newest)
+        self._ready = key_of(sealed)
         return self._meet(self._ready, totals).members or []
 
     def _last_conclusion(self, journal: set[int], took_part: bool) -> Outcome | None:
@@ -113,7 +116,7 @@ class Meeting:
         outcome = self._outcome(agenda, result)
         if agenda.chosen and not outcome.label:
             return None
-        exchanges.round, exchanges.needed_from = number + 1, number
+        exchanges.repeat_from(number + 1, needed_from=number)
         return outcome
 
     def _answer_if_over(self, newest: Sum) -> None:
@@ -121,19 +124,19 @@ class Meeting:
         if self._site.rank or all(note.kind != LEAVE for note in newest.notes.values()):
             return
         link = self._exchanges.link
-        last = [label["step"] for label in self._keeper.checkpoints.labels(only_own=True)
+        last = [label["step"] for label in self._manager.checkpoints.labels(only_own=True)
                 if label["final"] and label["generation"] == link.generation]
         link.saved(max(last, default=0), True, "" if last else "the site has lost its last state")
 
     def _list_checkpoints(self) -> None:
         if self._site.rank == 0:
-            checkpoints = self._keeper.checkpoints
+            checkpoints = self._manager.checkpoints
             self._stored = {key_of(label): label for label in checkpoints.labels()}
             self._foreign = set(self._stored).difference(map(
-                key_of, [*checkpoints.labels(only_own=True), *filter(None, self._keeper.slots)]))
+                key_of, [*checkpoints.labels(only_own=True), *filter(None, self._manager.slots)]))
 
     def _held(self) -> dict[Key, Label]:
-        return {**self._stored, **{key_of(label): label for label in self._keeper.slots if label}}
+        return {**self._stored, **{key_of(label): label for label in self._manager.slots if label}}
 
     def _newest_step(self) -> int:
         """A hub lets no meeting go on while a site that is away has a later checkpoint.
@@ -141,52 +144,54 @@ class Meeting:
         Not the highest step: that may be of a history which the run has given up.
         """
         step = restart_policy.offered(max(self._held(), default=(0, 0, 0)),
-                                self._exchanges.link.generation)
+                                      self._exchanges.link.generation)
         return int(self._site.broadcast(b"%d" % step))
 
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
+        notes = _fields(result)
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
-                       [[site, note.said["size"]] for site, note in result.notes.items()],
-                       tuple(site for site, note in result.notes.items() if "borrows" in note.said))
+                       [(site, note["size"]) for site, note in notes.items()],
+                       tuple(site for site, note in notes.items() if "borrows" in note))
 
-    def _borrows(self) -> dict[str, bool]:
+    def _borrows(self) -> bool:
         """Open steps count only if all readers that made them are here to commit them."""
         label = self._held().get(self._ready) if self._ready else None
         if not label or "steps_of" not in label:
-            return {}
+            return False
         name = self._settings.site
-        is_own = label["steps_of"] == name and dict(label["members"])[name] <= self._site.data_size
-        return {} if is_own else {"borrows": True}
+        return label["steps_of"] != name or dict(label["members"])[name] > self._site.data_size
 
-    def _inherits(self) -> dict[str, list[int]]:
-        """After a takeover: the range of generations whose steps must not be lost."""
+    def _own_fields(self, running: Key | None, back: list[int] | None,
+                    piece: SentPiece | None) -> MeetFields:
+        fields: MeetFields = {
+            "kind": MEET, "size": self._site.data_size, "running": running,
+            "holds": [restart_policy.offer(label, key not in self._foreign)
+                      for key, label in self._held().items()],
+            "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
+            "has": self._has, "back": back, "piece": piece, "spec": self._settings.shared()}
+        if self._borrows():
+            fields["borrows"] = True
         generation = self._exchanges.link.generation
-        first = generation - generation % restart_policy.LEADER_SPAN
-        return {"inherits": [origin.heard_back() + 1, first]} if first else {}
+        if first := generation - generation % restart_policy.LEADER_SPAN:
+            fields["inherits"] = [origin.heard_back() + 1, first]
+        return fields
 
     def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
         piece, data, spec = None, b"", self._settings.shared()
         back = origin.went_back(exchanges.link.generation)
         while True:
-            exchanges.needed_from = exchanges.round     # no round of a meeting is repeated
+            exchanges.release_sums()        # no round of a meeting is repeated
             if self._settings.hub and not running:
                 totals = totals._replace(offered=self._newest_step())
-            result = exchanges.exchange(Note({
-                "kind": MEET, "size": self._site.data_size, "running": running,
-                "holds": [restart_policy.offer(label, key not in self._foreign)
-                          for key, label in self._held().items()],
-                "after": self._keeper.after,
-                "damaged": self._damaged[:1], "ready": self._ready, "has": self._has,
-                "back": back, "piece": piece, "spec": spec, **self._borrows(),
-                **self._inherits()}, data), totals)
+            result = exchanges.exchange(Note(self._own_fields(running, back, piece), data), totals)
             if not back and self._site.rank == 0:
                 _hear_back(result)
             _check_one_spec(result, spec, self._settings.hub)
             if result.notes[self._settings.site].kind == LEAVE:     # given before the restart
                 self._answer_if_over(result)
-            self._keeper.committed()
+            self._manager.committed()
             exchanges.journal.drop_below(exchanges.round)
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
             agenda = _agenda(result)
@@ -206,7 +211,7 @@ class Meeting:
                 piece, data = self._next_piece(agenda)
 
     def _check_nothing_lost(self, agenda: Agenda, result: Sum) -> None:
-        damaged = [text for note in result.notes.values() for text in note.said["damaged"]]
+        damaged = [text for note in _fields(result).values() for text in note["damaged"]]
         if agenda.chosen is None and damaged:
             raise RuntimeError(f"no site has a checkpoint that can be read: {damaged[0]}")
 
@@ -214,9 +219,9 @@ class Meeting:
         """A damaged checkpoint is no longer offered, so the next round chooses again."""
         if key == self._ready or (key and key not in self._held()):
             return
-        if key and self._keeper.slot_of(key) is None:
+        if key and self._manager.slot_of(key) is None:
             try:
-                self._keeper.checkpoints.verify(self._stored[key])
+                self._manager.checkpoints.verify(self._stored[key])
             except (OSError, RuntimeError, ValueError) as why:
                 self._damaged.append(str(why))
                 self._exchanges.link.notice("checkpoint_damaged", self._stored.pop(key)["step"],
@@ -224,25 +229,26 @@ class Meeting:
                 return
         self._ready = key
 
-    def _next_piece(self, agenda: Agenda) -> tuple[dict[str, Any] | None, bytes]:
+    def _next_piece(self, agenda: Agenda) -> tuple[SentPiece | None, bytes]:
         assert agenda.chosen
         label = self._held().get(agenda.chosen)
-        if label and self._keeper.slot_of(agenda.chosen) is not None:
-            self._keeper.save(label).result()
+        if label and self._manager.slot_of(agenda.chosen) is not None:
+            self._manager.save(label).result()
         if self._site.rank or not label:
             return None, b""
-        data, total = self._keeper.checkpoints.packed(label, agenda.offset, PIECE_BYTES)
+        data, total = self._manager.checkpoints.packed(label, agenda.offset, PIECE_BYTES)
         return {"key": agenda.chosen, "label": label, "offset": agenda.offset, "total": total}, data
 
     def _take_piece(self, agenda: Agenda, result: Sum) -> None:
         if agenda.donor is None or agenda.chosen is None or agenda.chosen in self._held():
             return
         note = result.notes[agenda.donor]
-        piece, has = note.said["piece"], restart_policy.received(self._has, agenda.chosen, agenda.donor)
+        piece = _fields(result)[agenda.donor]["piece"]
+        has = restart_policy.received(self._has, agenda.chosen, agenda.donor)
         if not piece or key_of(piece["label"]) != agenda.chosen or piece["offset"] != has:
             return
         self._has = {"key": agenda.chosen, "donor": agenda.donor, "bytes": has + len(note.data)}
-        if self._keeper.checkpoints.receive(piece["label"], has, note.data, piece["total"]):
+        if self._manager.checkpoints.receive(piece["label"], has, note.data, piece["total"]):
             self._stored[agenda.chosen] = piece["label"]
             self._has, self._ready = None, agenda.chosen
             self._exchanges.link.saved(piece["label"]["step"], False)

@@ -14,12 +14,13 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 
 from ...errors import ViaductError
+from ..mesh.site import Site
 from ..native import encrypted, hdf5
 from ..state import joined_model
 from ..state.frozen import Frozen
@@ -39,8 +40,9 @@ from ..state.tensor_file import (
 from ..tensors import hashes
 from ..tensors.local_shards import box_of, local
 from . import transfer
-from .directory import NEW, Shelf, folder_name, label_of, same
-from .seals import SealFile, Seals
+from .directory import NEW, Directory, folder_name, label_of, same
+from .records import Label
+from .seals import SealFile
 
 POLL_S = 0.005, 0.25        # at first, and at most
 REMEMBERED = 16             # saves: only one of the two seals can be asked for again
@@ -50,36 +52,49 @@ def _state_file(rank: int) -> str:
     return f"state-{rank:05}.safetensors"
 
 
+class SealSource(Protocol):
+    """What a checkpoint is made from. A slot stays unchanged from hold() to release()."""
+
+    @property
+    def frozen(self) -> Frozen: ...
+
+    def hold(self, slot: int) -> SealFile: ...
+
+    def release(self, slot: int) -> None: ...
+
+
 class Checkpoints:
-    def __init__(self, folder: Path, site: Any, site_name: str, keep: int, meta: Any) -> None:
+    def __init__(self, folder: Path, site: Site, site_name: str, keep: int,
+                 meta: Mapping[str, object]) -> None:
         """Collective; nothing else is."""
         self._site, self._site_name, self._meta = site, site_name, meta
-        self._shelf = Shelf(Path(folder), keep)
+        self._directory = Directory(Path(folder), keep)
         self._token = site.broadcast(secrets.token_hex(8).encode()).decode()
         self._saves: dict[str, tuple[str, Future[None]]] = {}       # by folder name
         self._attempts: dict[str, int] = {}
-        self._lock, self._shelf_lock = threading.Lock(), threading.Lock()
+        self._lock, self._directory_lock = threading.Lock(), threading.Lock()
         self._tidy = site.rank != 0
-        self._queues: list[queue.SimpleQueue[Any]] = []
+        self._queues: list[queue.SimpleQueue[Callable[[], None]]] = []
         self._unpacker: transfer.Unpacker | None = None
 
     @contextlib.contextmanager
-    def _shelved(self) -> Iterator[Shelf]:
-        with self._shelf_lock:
+    def _locked(self) -> Iterator[Directory]:
+        with self._directory_lock:
             if not self._tidy:
-                self._shelf.tidy(self._token)
+                self._directory.tidy(self._token)
                 self._tidy = True
-            yield self._shelf
+            yield self._directory
 
-    def labels(self, only_own: bool = False) -> list[Any]:
-        with self._shelved() as shelf:
-            return [label for label in shelf.labels() if not only_own or shelf.is_own(label)]
+    def labels(self, only_own: bool = False) -> list[Label]:
+        with self._locked() as directory:
+            return [label for label in directory.labels()
+                    if not only_own or directory.is_own(label)]
 
-    def verify(self, label: Any) -> None:
-        hdf5.verify(self._shelf.find(label))
+    def verify(self, label: Label) -> None:
+        hdf5.verify(self._directory.find(label))
 
-    def open(self, label: Any) -> Source:
-        folder = self._shelf.find(label)
+    def open(self, label: Label) -> Source:
+        folder = self._directory.find(label)
         files = [TensorFile(folder / name) for name in hdf5.files_of(folder)]
         try:
             source = Source(f"the checkpoint {folder}", files, self._site, self._site_name)
@@ -89,11 +104,11 @@ class Checkpoints:
             raise damaged(folder, repr(why)) from why
         return source
 
-    def packed(self, label: Any, offset: int, size: int) -> tuple[bytes, int]:
-        return transfer.pack(self._shelf.find(label), offset, size)
+    def packed(self, label: Label, offset: int, size: int) -> tuple[bytes, int]:
+        return transfer.pack(self._directory.find(label), offset, size)
 
-    def receive(self, label: Any, offset: int, data: bytes, total: int) -> bool:
-        folder = self._shelf.folder / f"{NEW}{self._token}-received"
+    def receive(self, label: Label, offset: int, data: bytes, total: int) -> bool:
+        folder = self._directory.folder / f"{NEW}{self._token}-received"
         unpacker, self._unpacker = self._unpacker, None
         try:
             if offset == 0:
@@ -105,14 +120,15 @@ class Checkpoints:
             if not unpacker.take(data):
                 self._unpacker = unpacker
                 return False
-            with self._shelved() as shelf:
-                shelf.publish(folder, label)
+            with self._locked() as directory:
+                directory.publish(folder, label)
             return True
         finally:
             if self._unpacker is None:
                 shutil.rmtree(folder, ignore_errors=True)
 
-    def save(self, seals: Seals, slot: int, label: Any, summary: Any) -> Future[None]:
+    def save(self, seals: SealSource, slot: int, label: Label,
+             summary: Mapping[str, object]) -> Future[None]:
         """Returns when large frozen parameters are written, which the script may change next."""
         text = json.dumps(label, sort_keys=True)
         with self._lock:
@@ -127,8 +143,8 @@ class Checkpoints:
                 if len(kept) > REMEMBERED:
                     del kept[next(iter(kept))]
             mark = hashlib.sha256(f"{self._attempts[text]}{text}".encode()).hexdigest()[:16]
-            attempt = Attempt(self._shelf.folder / f"{NEW}{self._token}-{mark}", self._site.rank,
-                              json.loads(text), summary, done)
+            attempt = Attempt(self._directory.folder / f"{NEW}{self._token}-{mark}",
+                              self._site.rank, json.loads(text), summary, done)
             if not self._queues:
                 # Two, so that a seal is released while rank 0 still publishes the one before.
                 # Daemons, so that one that waits for a dead rank lets the process end.
@@ -146,7 +162,7 @@ class Checkpoints:
                 self._queues[0].put(lambda: self._write(attempt, seal, seals, slot))
         return done
 
-    def _write(self, attempt: Attempt, seal: SealFile, seals: Seals, slot: int) -> None:
+    def _write(self, attempt: Attempt, seal: SealFile, seals: SealSource, slot: int) -> None:
         with attempt.guarded():
             try:
                 attempt.write_sealed(seal)
@@ -177,15 +193,15 @@ class Checkpoints:
                 for part in parts:
                     part.unlink()
                 hdf5.verify(folder)
-                with self._shelved() as shelf:
-                    shelf.publish(folder, label)
+                with self._locked() as directory:
+                    directory.publish(folder, label)
             shutil.rmtree(folder, ignore_errors=True)
             attempt.done.set_result(None)
 
-    def _is_published(self, label: Any) -> bool:
+    def _is_published(self, label: Label) -> bool:
         """By an earlier start of the ranks."""
-        with self._shelved() as shelf:
-            final = shelf.folder / folder_name(label)
+        with self._locked() as directory:
+            final = directory.folder / folder_name(label)
         try:
             if same(label_of(final), label):
                 hdf5.verify(final)
@@ -195,7 +211,7 @@ class Checkpoints:
         return False
 
 
-def _work(jobs: queue.SimpleQueue[Any]) -> None:
+def _work(jobs: queue.SimpleQueue[Callable[[], None]]) -> None:
     while True:
         jobs.get()()
 
@@ -203,7 +219,7 @@ def _work(jobs: queue.SimpleQueue[Any]) -> None:
 class Attempt:
     """One rank's files of one checkpoint."""
 
-    def __init__(self, folder: Path, rank: int, label: Any, summary: Any,
+    def __init__(self, folder: Path, rank: int, label: Label, summary: Mapping[str, object],
                  done: Future[None]) -> None:
         self.folder, self.rank = folder.absolute(), rank
         self.label, self.summary, self.done = label, summary, done
@@ -229,7 +245,7 @@ class Attempt:
             error.__cause__ = why
             self.done.set_exception(error)
 
-    def _header(self, seal: SealFile, tree: Any) -> dict[str, Any]:
+    def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
         return {**seal.header, "label": self.label, "tree": tree}
 
     def write_frozen(self, seal: SealFile, frozen: Frozen) -> None:

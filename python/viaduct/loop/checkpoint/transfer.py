@@ -9,11 +9,11 @@ import os
 import re
 import shutil
 from pathlib import Path
-from typing import Any
 
 from ...errors import ViaductError
 from ..native import encrypted, hdf5
 from .directory import same, sync
+from .records import Label
 
 MAX_LIST_BYTES, MAX_FILES, MAX_MANIFEST_BYTES = 16 << 20, 100_000, 64 << 20
 NAME = re.compile(r"(part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors)"
@@ -41,9 +41,9 @@ def _refusal(why: str) -> ViaductError:
     return ViaductError(f"the checkpoint that another site sends is refused: {why}")
 
 
-def _listed(text: bytes, room_bytes: int) -> list[list[Any]]:
+def _listed(text: bytes, room_bytes: int) -> list[tuple[str, int]]:
     try:
-        files = [[name, length] for name, length in json.loads(text)]
+        files = [(name, length) for name, length in json.loads(text)]
     except (TypeError, ValueError, RecursionError):
         raise _refusal("its list of files cannot be read") from None
     for name, length in files:
@@ -58,7 +58,7 @@ def _listed(text: bytes, room_bytes: int) -> list[list[Any]]:
 
 
 class Unpacker:
-    def __init__(self, folder: Path, label: Any, total: int) -> None:
+    def __init__(self, folder: Path, label: Label, total: int) -> None:
         self.folder, self.label, self.total, self.offset = folder, label, total, 0
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
@@ -66,7 +66,7 @@ class Unpacker:
             raise _refusal(f"{folder.parent} has no room for {total} bytes")
         self._head, self._manifest = bytearray(), bytearray()
         self._names: list[str] = []
-        self._left: list[list[Any]] | None = None       # name, bytes still to come
+        self._left: list[tuple[str, int]] | None = None       # name, bytes still to come
 
     def take(self, data: bytes) -> bool:
         """True when the folder is whole and has the hashes of its manifest."""
@@ -77,7 +77,7 @@ class Unpacker:
         while rest and self._left:
             name, length = self._left[0]
             part, rest = rest[:length], rest[length:]
-            self._left[0][1] -= len(part)
+            self._left[0] = name, length - len(part)
             if name == hdf5.MANIFEST:
                 self._manifest += part
             else:

@@ -68,7 +68,7 @@ class Buffers:
         if not note.data:
             return
         buffers, data, at = self._plain(), bytearray(note.data), 0
-        for name, shape, size_bytes in note.said["buffers"]:
+        for name, shape, size_bytes in note.fields["buffers"]:
             buffer = buffers.get(name)
             if size_bytes and buffer is not None and (list(buffer.shape), buffer.nbytes) == (
                     shape, size_bytes):

@@ -101,6 +101,14 @@ class Exchanges:
         self.round = self.version
         return set.intersection(*(set(json.loads(rounds)) for rounds in kept))
 
+    def repeat_from(self, number: int, needed_from: int) -> None:
+        """After a restart: the next exchange is that round, which may be committed already."""
+        self.round, self.needed_from = number, needed_from
+
+    def release_sums(self) -> None:
+        """No restart will repeat the rounds so far."""
+        self.needed_from = self.round
+
     def _tensor(self, chunk: int, site: int = -1) -> int:
         """The index of a chunk in the layout, or of a site's code of it."""
         return len(self._names) + self._stride * chunk + 1 + site
@@ -145,7 +153,7 @@ class Exchanges:
 
     def _notes(self, tensors: Mapping[int, memoryview]) -> dict[str, Note]:
         said = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
-        return {note.said["site"]: note for note in notes.decode(self._site.broadcast(said))}
+        return {note.fields["site"]: note for note in notes.decode(self._site.broadcast(said))}
 
     def exchange(self, note: Note, totals: Totals) -> Sum:
         """Collective, after a gather. Rank 0's note counts."""
@@ -168,7 +176,7 @@ class Exchanges:
                      for i in (fill() if fill else ())]
             used = {tensor: self._elements[tensor] for tensor in given}
             if self._site.rank == 0:
-                used[self.link.site] = self._put(Note({**note.said, "site": name}, note.data))
+                used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
             waiting(lambda: self.link.give(number, used, totals, raw))
             self._fetch = lambda: self.link.wait(number + 1)
 

@@ -19,7 +19,7 @@ from ..native.link import Totals
 from ..settings import Settings
 from . import notes
 from .exchanges import Exchanges, Sum
-from .notes import LEAVE, MEET, Note
+from .notes import LEAVE, MEET, Members, Note
 from .topk_exchange import CODED, Codes
 
 Tensors = Mapping[str, torch.Tensor]
@@ -43,7 +43,7 @@ class Heard(NamedTuple):
 
     def weight(self, reader: str) -> float:
         """In the sum. Only the shares of data.sources make it other than 1."""
-        return float(self.sites[reader.rpartition("/")[0]].said.get("weight", 1))
+        return float(self.sites[reader.rpartition("/")[0]].fields.get("weight", 1))
 
     @property
     def total_weight(self) -> float:
@@ -80,16 +80,15 @@ class Team:
         self.exchanges: Exchanges | None = None
         self.codes = Codes(self.sums, settings.density) if settings.density else None
         self.reader = f"{self.name}/{site.data_rank}"
-        self.members: list[list[Any]] = []
+        self.members: Members = []
         self.readers: list[str] = []
-        self.set_members([[self.name, site.data_size]])
+        self.set_members([(self.name, site.data_size)])
         names = site.gather(json.dumps(list(parameters)).encode())
         self._names = sorted({name for each in names for name in json.loads(each)})
         self._bit = {name: 1 << i for i, name in enumerate(self._names)}
 
-    def set_members(self, members: list[list[Any]]) -> None:
-        """members: name and data ranks of each site."""
-        self.members = members
+    def set_members(self, members: Members) -> None:
+        self.members = [(name, size) for name, size in members]     # a label has lists
         self.readers = [f"{name}/{i}" for name, size in members for i in range(size)]
 
     @property
@@ -113,16 +112,16 @@ class Team:
     def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Given:
         """Collective. Of the kind CODED, `values` keep what does not cross."""
         used = sum(self._bit[name] for name in values)
-        note = self._of_site(Note({**mine.said, "reader": self.site.data_rank,
+        note = self._of_site(Note({**mine.fields, "reader": self.site.data_rank,
                                    "used": f"{used:x}"}, mine.data))
         if totals is None or self.exchanges is None:
             return Given(note, None)
-        exchanges, readers = self.exchanges, note.said["readers"]
+        exchanges, readers = self.exchanges, note.fields["readers"]
         while transport_check.notices:
             exchanges.link.notice("gpu_fallback", 0, transport_check.notices.pop())
         weight = self.weight_of(self.name)
         if weight != 1 and note.kind in WEIGHTED:
-            note.said["weight"] = weight
+            note = Note({**note.fields, "weight": weight}, note.data)
         losses = [said["loss"] for said in readers if said.get("loss")]
         totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
                                  loss_sum=weight * sum(loss[0] for loss in losses),
@@ -131,7 +130,7 @@ class Team:
         if not self.across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
             return Given(note, None)
-        names, copies = self._used(int(note.said["used"], 16)), note.kind == "copy"
+        names, copies = self._used(int(note.fields["used"], 16)), note.kind == "copy"
 
         def fill() -> list[int]:
             return self.sums.collect(values, 1.0 if copies else weight * self.site.data_size,
@@ -151,7 +150,7 @@ class Team:
             return self._heard({self.name: given.note}, None)
         result = self.exchanges.take()
         sites = {name: each for name, each in result.notes.items() if each.kind != MEET}
-        _check_alike({f"site {name}": each.said for name, each in sites.items()})
+        _check_alike({f"site {name}": each.fields for name, each in sites.items()})
         return self._heard(sites, result)._replace(newcomers=len(sites) < len(result.notes))
 
     def again(self, given: Given, heard: Heard) -> Heard:
@@ -165,7 +164,7 @@ class Team:
             return self.sums.average(values, self.site.data_size / divisor, heard.used)
         chunk = heard.sum.chunk
         if self.codes and self.exchanges and heard.sites[self.name].kind == CODED:
-            readers = {name: len(note.said["readers"]) * note.said.get("weight", 1)
+            readers = {name: len(note.fields["readers"]) * note.fields.get("weight", 1)
                        for name, note in heard.sites.items()}
             self.codes.add_up(self.exchanges, heard.sum, readers, heard.used)
             chunk = self.exchanges.outbox
@@ -173,10 +172,10 @@ class Team:
 
     def _of_site(self, mine: Note) -> Note:
         ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
-        _check_alike({f"rank {i}": note.said for i, note in enumerate(ranks)})
+        _check_alike({f"rank {i}": note.fields for i, note in enumerate(ranks)})
         readers: list[dict[str, Any]] = [{} for _ in range(self.site.data_size)]
         used, buffers = 0, []
-        for said in (dict(note.said) for note in ranks):
+        for said in (dict(note.fields) for note in ranks):
             used |= int(said.pop("used"), 16)
             buffers += said.pop("buffers", [])
             reader = readers[said.pop("reader")]
@@ -184,8 +183,8 @@ class Team:
             for key, value in said.items():
                 if value is not None and key not in ("kind", "step", "first"):
                     reader.setdefault(key, value)
-        return Note({"kind": mine.kind, "step": mine.said["step"], "used": f"{used:x}",
-                     "buffers": buffers, "readers": readers, "first": ranks[0].said.get("first")},
+        return Note({"kind": mine.kind, "step": mine.fields["step"], "used": f"{used:x}",
+                     "buffers": buffers, "readers": readers, "first": ranks[0].fields.get("first")},
                     b"".join(note.data for note in ranks))
 
     def _used(self, bits: int) -> list[str]:
@@ -194,7 +193,7 @@ class Team:
     def _heard(self, sites: dict[str, Note], result: Sum | None) -> Heard:
         used = 0
         for note in sites.values():
-            used |= int(note.said["used"], 16)
+            used |= int(note.fields["used"], 16)
         return Heard(sites, {f"{name}/{i}": said for name, note in sites.items()
-                             for i, said in enumerate(note.said["readers"])},
+                             for i, said in enumerate(note.fields["readers"])},
                      self._used(used), result)

@@ -6,29 +6,30 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 SIZES = struct.Struct("<QQ")
 MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are only compared
+Members = Sequence[tuple[str, int]]     # name and data ranks of each site that takes part
 
 
 class Note(NamedTuple):
-    """`said` has at least "kind"."""
+    """`fields` has at least "kind"."""
 
-    said: dict[str, Any]
+    fields: Mapping[str, Any]
     data: bytes = b""
 
     @property
     def kind(self) -> str:
-        return str(self.said["kind"])
+        return str(self.fields["kind"])
 
 
 def encode(notes: Sequence[Note]) -> bytes:
     """Each is padded to whole 32-bit elements."""
     pieces = []
     for note in notes:
-        text = json.dumps(note.said, separators=(",", ":")).encode()
+        text = json.dumps(note.fields, separators=(",", ":")).encode()
         pieces += [SIZES.pack(len(text), len(note.data)), text, note.data,
                    bytes(-(len(text) + len(note.data)) % 4)]
     return b"".join(pieces)
@@ -46,11 +47,11 @@ def decode(data: bytes) -> list[Note]:
         if end > len(data):
             raise ValueError("a note is cut off")
         try:
-            said = json.loads(data[text_at:text_at + text_bytes])
+            fields = json.loads(data[text_at:text_at + text_bytes])
         except RecursionError:
             raise ValueError("a note is nested too deeply") from None
-        if not isinstance(said, dict) or "kind" not in said:
+        if not isinstance(fields, dict) or "kind" not in fields:
             raise ValueError("a note has no kind")
-        notes.append(Note(said, data[text_at + text_bytes:end]))
+        notes.append(Note(fields, data[text_at + text_bytes:end]))
         at = end + -end % 4
     return notes

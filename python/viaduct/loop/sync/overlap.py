@@ -140,7 +140,7 @@ class Rounds:
         heard = flight.heard = steps.take(flight.given)
         for i, (loader, mark) in enumerate(zip(steps.loaders, flight.marks)):
             loader.confirm({who: each["loaders"][i] for who, each in heard.readers.items()}, mark)
-        digests = {site: note.said["first"] or {} for site, note in heard.sites.items()}
+        digests = {site: note.fields["first"] or {} for site, note in heard.sites.items()}
         if drift.differing(digests) or any(name not in digests for name, _ in self._team.members):
             self.outer.unsettled = True
 

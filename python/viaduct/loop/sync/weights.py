@@ -58,7 +58,7 @@ class Weights:
             first = self.twins.describe(gradients)
             self.trust_samples()
             heard = self._exchange("first", {"first": first}, b"", {}, True)
-            duplicate_data.check({site: note.said["first"] for site, note in heard.sites.items()})
+            duplicate_data.check({site: note.fields["first"] for site, note in heard.sites.items()})
         listed, data = self.buffers.pack() if self._team.leads or self.outer else ([], b"")
         heard = self._exchange("average", {"count": count, "buffers": listed}, data, gradients,
                                self.outer is None)
@@ -104,7 +104,7 @@ class Weights:
         if self.outer and step:     # an average of the weights, say, follows its own site
             digest = {name: digest[name] for name in digest if name in self.outer.common}
         heard = self._exchange("last" if last else "compare", {"first": digest}, b"", {}, True)
-        digests = {site: note.said["first"] for site, note in heard.sites.items()}
+        digests = {site: note.fields["first"] for site, note in heard.sites.items()}
         names = drift.differing(digests)
         if names:
             self._copy(names, next(iter(digests)))

@@ -1,4 +1,4 @@
-"""What the keeper tells the coordinator, with stand-ins for the link, the seals and the disk."""
+"""What the manager tells the coordinator, with stand-ins for the link, the seals and the disk."""
 import sys
 from concurrent.futures import Future
 from unittest import mock
@@ -18,7 +18,7 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
     monkeypatch.setattr(manager, "Seals", mock.Mock())
     monkeypatch.setattr(manager, "Checkpoints", lambda *_: mock.Mock(save=lambda *_: written))
-    kept = manager.Keeper(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
+    kept = manager.CheckpointManager(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
     kept.save(label)        # for a meeting
     kept.save(label, final=True)
     assert link.saved.call_args_list == [mock.call(6, False, ""), mock.call(6, True, "")]

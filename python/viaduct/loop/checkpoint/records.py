@@ -1,0 +1,79 @@
+"""The records that seals, checkpoints and the notes of a meeting hold. No torch.
+
+All are JSON, and their keys are part of the stored format. A tuple comes back from JSON as a list,
+so unpack or convert it before a comparison.
+"""
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypedDict
+
+from ..position import Place
+from ..sync.notes import Members
+
+Key = tuple[int, int, int]      # of a state: generation, round, step
+# A state that a site can read: its key, its sites, and whether it has the values of this site.
+Offer = tuple[Sequence[int], Sequence[str], bool]
+
+
+class _LabelOptions(TypedDict, total=False):
+    steps_of: str       # inside a round of local steps: the site whose open steps the state has
+
+
+class Label(_LabelOptions):
+    """Says which boundary a seal or a checkpoint is of."""
+
+    generation: int
+    round: int          # the next one after the boundary
+    step: int
+    epoch: int
+    members: Members
+    final: bool         # made by run.leave()
+    position: Place
+    summary: Mapping[str, object]       # for the report
+
+
+class SealHeader(TypedDict):
+    """What a slot holds besides the state."""
+
+    label: Label
+    start: str          # of the site's processes that wrote it
+    after: Key | None   # the seal that was committed then
+
+
+class SentPiece(TypedDict):
+    """Describes the data of a note: a piece of a packed checkpoint. The numbers are bytes."""
+
+    key: Sequence[int]
+    label: Label
+    offset: int
+    total: int
+
+
+class Received(TypedDict):
+    """How much of a packed checkpoint has arrived."""
+
+    key: Sequence[int]
+    donor: str
+    bytes: int
+
+
+class _MeetOptions(TypedDict, total=False):
+    borrows: bool           # the state has open steps that this site cannot commit
+    inherits: list[int]     # after a takeover: the range of generations whose steps must stay
+
+
+class MeetFields(_MeetOptions):
+    """A site's note in one round of a meeting."""
+
+    kind: str
+    size: int                           # data ranks
+    running: Sequence[int] | None       # the key of its present state, if the site trains
+    holds: list[Offer]
+    after: Sequence[Sequence[int]]      # of its seals' headers
+    damaged: list[str]                  # why a checkpoint cannot be read
+    ready: Sequence[int] | None         # the key of the state that it has verified
+    has: Received | None
+    back: list[int] | None              # origin.went_back()
+    piece: SentPiece | None
+    spec: str                           # Settings.shared()
