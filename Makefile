@@ -197,9 +197,10 @@ build/viaduct.1: viaduct
 	@./viaduct help --man >$@
 build/viaduct-spec.5: viaduct
 	@./viaduct schema --man >$@
-#: reference      docs/manual/spec.md anew, after a change of jobs/keys.c
+#: reference      writes docs/manual/spec.md and commands.md, after a change of the keys or the commands
 reference: viaduct
 	@./viaduct schema --markdown >docs/manual/spec.md
+	@./viaduct help --markdown >docs/manual/commands.md
 .PHONY: man reference
 
 #: demo           installs what is missing, builds, runs the main job over two sites into build/demo/<UTC time>

@@ -30,8 +30,23 @@ static int option_index(const struct verb *v, const char *text, size_t length)
     return -1;
 }
 
-static int refuse(const struct verb *v, const char *text, struct err *err)
+const struct subcommand *args_subcommand(const struct verb *v, const char *const *words,
+                                         unsigned count)
 {
+    for (unsigned i = 1; i < count; i++) {
+        int k = option_index(v, words[i], strlen(words[i]));
+        if (words[i][0] != '-' && !is_override(words[i]))
+            return subcommand_find(v, words[i]);
+        i += k >= 0 && v->options[k].value;
+    }
+    return NULL;
+}
+
+static int refuse(const struct args *a, const char *text, struct err *err)
+{
+    struct verb narrow;
+    const struct verb *v =
+        verb_narrow(a->verb, subcommand_find(a->verb, a->positional[0]), &narrow);
     char known[400] = "";
     const char *names[CLI_OPTIONS_MAX] = {NULL}, *nearest;
     unsigned count = 0;
@@ -109,7 +124,7 @@ static int option(struct args *a, int argc, char **argv, int *i, struct err *err
     size_t length = strcspn(text, "=");
     int k = option_index(a->verb, text, length);
     if (k < 0)
-        return refuse(a->verb, text, err);
+        return refuse(a, text, err);
     const struct option *o = &a->verb->options[k];
     if (!o->value && text[length] == '=')
         return err_set(err, ERR_USAGE, "option %s does not take a value", o->name);
@@ -156,10 +171,29 @@ const char *args_choices(const struct args *a, const char *name)
     return a->verb->options[k].choices;
 }
 
+static int refuse_subcommand(const struct verb *v, const char *given, struct err *err)
+{
+    char known[300] = "";
+    size_t n = 0;
+    for (const struct subcommand *s = v->subcommands; s->name && n < sizeof known; s++)
+        n += (size_t)snprintf(known + n, sizeof known - n, "%s%s",
+                              !n          ? ""
+                              : s[1].name ? ", "
+                                          : " or ",
+                              s->name);
+    return given ? err_set(err, ERR_USAGE, "unknown command '%s %.60s'; use %s", v->name, given,
+                           known)
+                 : err_set(err, ERR_USAGE, "the subcommand is missing; use %s", known);
+}
+
 int args_usage(const struct args *a, struct err *err)
 {
     char synopsis[600];
-    verb_synopsis(a->verb, synopsis, sizeof synopsis);
+    struct verb narrow;
+    const struct subcommand *s = subcommand_find(a->verb, a->positional[0]);
+    if (a->verb->subcommands && !s)
+        return refuse_subcommand(a->verb, a->positional[0], err);
+    verb_synopsis(verb_narrow(a->verb, s, &narrow), synopsis, sizeof synopsis);
     return err_set(err, ERR_USAGE, "use: viaduct %s", synopsis);
 }
 

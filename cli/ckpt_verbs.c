@@ -335,10 +335,7 @@ int verb_ckpt(int argc, char **argv)
     else if (rc == 0 && strcmp(noun, "convert") == 0)
         rc = convert(&a, json, &err);
     else if (rc == 0)
-        rc = err_set(&err, ERR_USAGE,
-                     "unknown command 'ckpt %s'; use ls, show, verify, keep, upload, download, "
-                     "convert, merge or drill",
-                     noun);
+        rc = args_usage(&a, &err);
     advise(&err);
     return rc < 0 ? err_print("ckpt", &err) : 0;
 }

@@ -32,12 +32,21 @@ struct option {
     char letter;           /* 'f': -f is the same */
     bool required, hidden; /* hidden: between our own processes, nobody is told of it */
 };
+/* `verify` of `viaduct ckpt`. Members are as in struct verb. The verb's other options only get a
+ * warning, because released command lines must keep working. */
+struct subcommand {
+    const char *name, *arguments, *does, *more;
+    const char *options, *required; /* "--out|--json": which options of the verb */
+    const char *json;               /* replaces the help of --json, or NULL */
+    bool overrides;
+    const char *exits, *examples[2];
+};
 #define CLI_OPTIONS_MAX 24
 struct verb {
     /* arguments: what is no option, as the synopsis has it */
     const char *name, *arguments, *does;
     const char *more;  /* what there is to say besides, or NULL */
-    const char *nouns; /* "ls|show|verify": what the first word may be, or NULL */
+    const char *nouns; /* "bash|zsh|fish": what the first word may be, or NULL */
     enum takes takes;  /* the words after it */
     bool overrides;    /* takes key.path=value */
     struct option options[CLI_OPTIONS_MAX]; /* ends with name NULL */
@@ -47,10 +56,15 @@ struct verb {
     int (*main)(int argc, char **argv); /* argv[0] is the verb */
     /* a process of a run, or what a shell asks: no person types it */
     bool role;
+    const struct subcommand *subcommands; /* ends with name NULL; or NULL */
+    const char *parent;                   /* of a subcommand: its verb */
 };
 const struct verb *verb_after(
     const struct verb *before);                 /* NULL: before the first, after the last */
 const struct verb *verb_find(const char *name); /* or NULL */
+const struct subcommand *subcommand_find(const struct verb *v, const char *name); /* or NULL */
+/* The row of a subcommand, with only its options, in *out. s NULL: returns v. */
+const struct verb *verb_narrow(const struct verb *v, const struct subcommand *s, struct verb *out);
 
 int verb_validate(int argc, char **argv);
 int verb_init(int argc, char **argv);
@@ -103,6 +117,9 @@ struct args {
 };
 /* argv[0] is the verb. 0, or ERR_USAGE with the nearest option named. */
 int args_parse(struct args *a, int argc, char **argv, struct err *err);
+/* The subcommand in these words, also if they do not parse; or NULL. words[0] is the verb. */
+const struct subcommand *args_subcommand(const struct verb *v, const char *const *words,
+                                         unsigned count);
 /* Warns on stderr of options and overrides that do nothing beside the other arguments. */
 void cli_warn_of_idle_arguments(int argc, char **argv);
 /* Of an option that the verb has: its value, "" for a flag that was given; NULL: not given. */
@@ -121,6 +138,7 @@ void cli_print_help(FILE *out);
 void cli_print_verb(const struct verb *v, FILE *out);
 /* Takes the next word off "a|b|c"; false: none is left. */
 bool words_next(const char **words, char *word, size_t size);
+bool words_have(const char *words, const char *word);
 /* The keys of the spec, as a man page and as docs/manual/spec.md. */
 void cli_print_spec_man(FILE *out);
 void cli_print_spec_markdown(FILE *out);

@@ -252,13 +252,17 @@ static void complete(const struct verb *v, const char *const *words, unsigned co
         snprintf(name, sizeof name, "%.*s", (int)(equals + 1 - word), word);
         offer_option_value(&(struct typing){name, equals + 1}, same, words, count);
     } else if (word[0] == '-') {
-        offer_options(&t, v, words, count);
+        struct verb narrow;
+        offer_options(&t, verb_narrow(v, args_subcommand(v, words, count), &narrow), words, count);
     } else if (equals && v->overrides) {
         offer_values(word);
+    } else if (v->subcommands && positionals == 0) {
+        for (const struct subcommand *s = v->subcommands; s->name; s++)
+            offer(&t, s->name, "", s->does);
     } else if (v->nouns && positionals == 0) {
         offer_words(&t, v->nouns);
     } else {
-        if (positionals == (v->nouns != NULL))
+        if (positionals == (v->nouns || v->subcommands))
             offer_taken(&t, v->takes, words, count);
         else if (v->overrides)
             offer_keys(&t);

@@ -4,12 +4,20 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "cli/cli.h"
+#include "cli/help.h"
 
-struct exit_code {
-    const char *code, *means;
+#define COLUMNS 79
+
+const struct help_entry help_groups[] = {
+    {"A first run", "init|doctor|rehearse|run|status|stop"},
+    {"Check and watch", "validate|plan|top|logs|report"},
+    {"Other machines", "join|token|drain|takeover|submit|slurm|relay"},
+    {"Checkpoints and models", "ckpt|export|eval|models"},
+    {"Access and encryption", "grant|login|access|revoke|audit|decrypt|rekey"},
+    {"Tools", "bench|schema|completion|help|version"},
+    {NULL, NULL},
 };
-static const struct exit_code exit_codes[] = {
+const struct help_entry help_exit_codes[] = {
     {"0", "success"},
     {"1", "failure"},
     {"2", "usage or invalid spec"},
@@ -19,11 +27,9 @@ static const struct exit_code exit_codes[] = {
     {"6", "conflict"},
     {"75", "temporary failure: try again"},
     {"128+n", "ended by signal n"},
+    {NULL, NULL},
 };
-struct entry {
-    const char *name, *text;
-};
-static const struct entry environment[] =
+static const struct help_entry environment[] =
     {
         {"NO_COLOR", "disables colours."},
         {"VIADUCT_PLUGINS", "folder of the MPI and CUDA plugins, if not beside the program."},
@@ -31,17 +37,18 @@ static const struct entry environment[] =
         {"VIADUCT_FAILPOINT", "name:action[:n] kills, stops or ends a process at a named place in "
                               "the code, for tests. `viaduct doctor --json` lists the names."},
 },
-                          files[] = {
-                              {"RUN/spec.yaml", "the spec with all defaults"},
-                              {"RUN/report.json, RUN/report.html",
-                               "the result of the run, for programs and for people"},
-                              {"RUN/metrics.jsonl, RUN/tb/",
-                               "metrics, one line per step, and the same for TensorBoard"},
-                              {"RUN/events.jsonl, RUN/log/", "events, and the log of each process"},
-                              {"RUN/audit.jsonl", "the audit log: who did what"},
-                              {"RUN/ckpt/SITE/step-N/", "checkpoints"},
-                              {"RUN/export/", "the exported model"},
-                              {"RUN/state/", "internal state of the run; do not change it"},
+                               files[] = {
+                                   {"RUN/spec.yaml", "the spec with all defaults"},
+                                   {"RUN/report.json, RUN/report.html",
+                                    "the result of the run, for programs and for people"},
+                                   {"RUN/metrics.jsonl, RUN/tb/",
+                                    "metrics, one line per step, and the same for TensorBoard"},
+                                   {"RUN/events.jsonl, RUN/log/",
+                                    "events, and the log of each process"},
+                                   {"RUN/audit.jsonl", "the audit log: who did what"},
+                                   {"RUN/ckpt/SITE/step-N/", "checkpoints"},
+                                   {"RUN/export/", "the exported model"},
+                                   {"RUN/state/", "internal state of the run; do not change it"},
 };
 
 bool words_next(const char **words, char *word, size_t size)
@@ -54,6 +61,15 @@ bool words_next(const char **words, char *word, size_t size)
     return true;
 }
 
+bool words_have(const char *words, const char *word)
+{
+    char one[80];
+    while (words_next(&words, one, sizeof one))
+        if (strcmp(one, word) == 0)
+            return true;
+    return false;
+}
+
 /* ---- --help ---- */
 static bool is_last(const struct verb *v, const struct option *o)
 {
@@ -63,7 +79,10 @@ static bool is_last(const struct verb *v, const struct option *o)
 void verb_synopsis(const struct verb *v, char *out, size_t size)
 {
     size_t n =
-        (size_t)snprintf(out, size, "%s%s%s", v->name, *v->arguments ? " " : "", v->arguments);
+        (size_t)snprintf(out, size, "%s%s%s%s%s", v->parent ? v->parent : "", v->parent ? " " : "",
+                         v->name, *v->arguments ? " " : "", v->arguments);
+    if (v->subcommands)
+        return;
     for (const struct option *o = v->options; !is_last(v, o) && n < size; o++)
         if (!o->hidden)
             n += (size_t)snprintf(out + n, size - n, o->required ? " %s%s%s" : " [%s%s%s]", o->name,
@@ -72,22 +91,47 @@ void verb_synopsis(const struct verb *v, char *out, size_t size)
         snprintf(out + n, size - n, " [key.path=value ...]");
 }
 
-/* In lines of at most 110 columns behind `indent` spaces; the first line is begun already. */
-static void print_wrapped(FILE *out, unsigned indent, const char *text)
+/* In a command, what stands in brackets or quotes is one word. */
+static size_t word_length(const char *text, bool command)
 {
-    unsigned column = indent;
-    while (*text) {
-        size_t n = strcspn(text, " ");
-        if (column > indent && column + n > 110)
-            fprintf(out, "\n%*s", (int)(column = indent), "");
-        fprintf(out, "%s%.*s", column > indent ? " " : "", (int)n, text);
-        column += (unsigned)n + 1;
-        text += n + (text[n] == ' ');
-    }
-    fprintf(out, "\n");
+    const char *close = command && *text == '['    ? strchr(text, ']')
+                        : command && *text == '\'' ? strchr(text + 1, '\'')
+                                                   : NULL;
+    size_t n = close ? (size_t)(close - text) : 0;
+    return n + strcspn(text + n, " ");
 }
 
-static void option_name(const struct option *o, char *out, size_t size)
+/* Continues a line at `column`; further lines begin at `indent`. line_end: what ends each line of a
+ * command but its last. NULL: the text is prose. */
+static void print_lines(FILE *out, unsigned column, unsigned indent, const char *text,
+                        const char *line_end)
+{
+    const char *end = line_end ? line_end : "";
+    for (bool first = true; *text; first = false) {
+        size_t n = word_length(text, line_end != NULL);
+        if (!first && column + 1 + n + (text[n] ? strlen(end) : 0) > COLUMNS) {
+            fprintf(out, "%s\n%*s", end, (int)indent, "");
+            column = indent;
+            first = true;
+        }
+        fprintf(out, "%s%.*s", first ? "" : " ", (int)n, text);
+        column += (unsigned)n + !first;
+        text += n + (text[n] == ' ');
+    }
+    fputs("\n", out);
+}
+
+/* A name, and its text from column `indent` on. */
+static void print_entry(FILE *out, const char *name, unsigned indent, const char *text)
+{
+    if (*name && strlen(name) + 4 > indent)
+        fprintf(out, "  %s\n%*s", name, (int)indent, "");
+    else
+        fprintf(out, "  %-*s", (int)indent - 2, name);
+    print_lines(out, indent, indent, text, NULL);
+}
+
+void help_option_name(const struct option *o, char *out, size_t size)
 {
     char letter[8] = "";
     if (o->letter)
@@ -95,7 +139,7 @@ static void option_name(const struct option *o, char *out, size_t size)
     snprintf(out, size, "%s%s%s%s", letter, o->name, o->value ? " " : "", o->value ? o->value : "");
 }
 
-static void option_help(const struct option *o, char *out, size_t size)
+void help_option_text(const struct option *o, char *out, size_t size)
 {
     char choices[120] = "", word[60];
     const char *rest = o->choices;
@@ -105,57 +149,80 @@ static void option_help(const struct option *o, char *out, size_t size)
     snprintf(out, size, "%s%s", o->help, choices);
 }
 
-void cli_print_verb(const struct verb *v, FILE *out)
+void help_print_synopsis(const struct verb *v, FILE *out)
+{
+    char text[700];
+    verb_synopsis(v, text, sizeof text);
+    fputs("viaduct ", out);
+    print_lines(out, 8, 8, text, "");
+}
+
+static void print_options(const struct verb *v, FILE *out)
 {
     char text[700], name[80];
-    verb_synopsis(v, text, sizeof text);
-    fprintf(out, "viaduct ");
-    print_wrapped(out, 8, text);
-    fprintf(out, "  ");
-    print_wrapped(out, 2, v->does);
-    if (v->more) {
-        fprintf(out, "\n  ");
-        print_wrapped(out, 2, v->more);
-    }
-    if (v->options[0].name)
-        fprintf(out, "\noptions:\n");
+    if (v->options[0].name || v->overrides)
+        fputs("\noptions:\n", out);
     for (const struct option *o = v->options; !is_last(v, o); o++) {
         if (o->hidden)
             continue;
-        option_name(o, name, sizeof name);
-        option_help(o, text, sizeof text);
-        fprintf(out, "  %-18s ", name);
-        print_wrapped(out, 21, text);
+        help_option_name(o, name, sizeof name);
+        help_option_text(o, text, sizeof text);
+        print_entry(out, name, 22, text);
     }
     if (v->overrides)
-        fprintf(out,
-                "  %-18s overrides a key of the spec, in YAML: train.batch=512, 'sites=[{name: a, "
-                "via: local, ranks: 2}]', export=null\n",
-                "key.path=value");
-    if (v->exits) {
-        const char *rest = v->exits;
-        fprintf(out, "\nexit codes (`viaduct --help` lists the general ones):\n");
-        while (words_next(&rest, text, sizeof text))
-            fprintf(out, "  %s\n", text);
+        print_entry(out, "key.path=value", 22, HELP_OF_OVERRIDES);
+}
+
+static void print_subcommands(const struct verb *v, FILE *out)
+{
+    fputs("\nsubcommands:\n", out);
+    for (const struct subcommand *s = v->subcommands; s->name; s++)
+        print_entry(out, s->name, 14, s->does);
+    fprintf(out, "\n`viaduct %s SUBCOMMAND --help` shows arguments and options.\n", v->name);
+}
+
+void cli_print_verb(const struct verb *v, FILE *out)
+{
+    char text[200];
+    help_print_synopsis(v, out);
+    print_entry(out, "", 2, v->does);
+    if (v->more) {
+        fputs("\n", out);
+        print_entry(out, "", 2, v->more);
     }
-    fprintf(out, "\nexamples:\n");
-    for (unsigned i = 0; i < ARRAY_LEN(v->examples) && v->examples[i]; i++)
-        fprintf(out, "  %s\n", v->examples[i]);
+    if (v->subcommands)
+        print_subcommands(v, out);
+    else
+        print_options(v, out);
+    if (v->exits)
+        fputs("\nexit codes (`viaduct --help` lists the general ones):\n", out);
+    for (const char *rest = v->exits; words_next(&rest, text, sizeof text);)
+        print_entry(out, "", 2, text);
+    fputs("\nexamples:\n", out);
+    for (unsigned i = 0; i < ARRAY_LEN(v->examples) && v->examples[i]; i++) {
+        fputs("  ", out);
+        print_lines(out, 2, 6, v->examples[i], " \\");
+    }
 }
 
 void cli_print_help(FILE *out)
 {
-    fprintf(out,
-            "viaduct " VIADUCT_VERSION
-            ": trains one model across several sites as if they were one machine\n\n  viaduct init "
-            "> job.yaml && viaduct validate job.yaml\n  viaduct run job.yaml\n\ncommands:\n");
-    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
-        if (!v->role)
-            fprintf(out, "  %-10s %s\n", v->name, v->does);
-    fprintf(out, "\n`viaduct COMMAND --help` shows options and examples. Exit codes:");
-    for (unsigned i = 0; i < ARRAY_LEN(exit_codes); i++)
-        fprintf(out, "%s %s %s", i ? "," : "", exit_codes[i].code, exit_codes[i].means);
-    fprintf(out, ".\n");
+    char name[32], codes[300] = "Exit codes:";
+    fputs("viaduct " VIADUCT_VERSION ": trains one model across several sites\n\n"
+          "To train a PyTorch script, begin with these commands:\n"
+          "    viaduct init --torch train.py\n"
+          "    viaduct run train.yaml\n",
+          out);
+    for (const struct help_entry *group = help_groups; group->name; group++) {
+        fprintf(out, "\n%s:\n", group->name);
+        for (const char *rest = group->text; words_next(&rest, name, sizeof name);)
+            print_entry(out, name, 14, verb_find(name)->does);
+    }
+    fputs("\n`viaduct COMMAND --help` shows options and examples.\n", out);
+    for (const struct help_entry *e = help_exit_codes; e->name; e++)
+        snprintf(codes + strlen(codes), sizeof codes - strlen(codes), " %s %s%c", e->name, e->text,
+                 e[1].name ? ',' : '.');
+    print_lines(out, 0, 0, codes, NULL);
 }
 
 /* ---- roff ---- */
@@ -212,17 +279,19 @@ static void roff_line(FILE *out, const char *before, const char *text, const cha
 static void roff_verb(FILE *out, const struct verb *v)
 {
     char text[700], name[80];
-    fprintf(out, ".SS %s\n", v->name);
+    fprintf(out, ".SS %s%s%s\n", v->parent ? v->parent : "", v->parent ? " " : "", v->name);
     verb_synopsis(v, text, sizeof text);
     roff_line(out, "\\fBviaduct ", text, "\\fR\n.PP\n");
     roff_line(out, "", v->does, ".\n");
     if (v->more)
         roff_line(out, "", v->more, "\n");
+    if (v->subcommands)
+        return;
     for (const struct option *o = v->options; !is_last(v, o); o++) {
         if (o->hidden)
             continue;
-        option_name(o, name, sizeof name);
-        option_help(o, text, sizeof text);
+        help_option_name(o, name, sizeof name);
+        help_option_text(o, text, sizeof text);
         roff_entry(out, name, text);
     }
     const char *rest = v->exits;
@@ -250,21 +319,26 @@ static void print_man(FILE *out)
 {
     roff_title(out, "VIADUCT", "1");
     fputs(".SH NAME\nviaduct \\- trains one model across several sites as if they were one "
-          "machine\n.SH SYNOPSIS\n\\fBviaduct\\fR \\fICOMMAND\\fR [\\fINOUN\\fR] [\\fIoptions\\fR] "
+          "machine\n.SH SYNOPSIS\n\\fBviaduct\\fR \\fICOMMAND\\fR [\\fISUBCOMMAND\\fR] "
+          "[\\fIoptions\\fR] "
           "[\\fIkey.path=value\\fR ...]\n.SH DESCRIPTION\nA coordinator assigns training data to "
-          "workers at several sites.\nWorkers sum their gradients inside a site.\nA sharded "
+          "ranks at several sites.\nRanks sum their gradients inside a site.\nA sharded "
           "parameter server combines the sums of all sites over TLS.\nIf a process dies, the run "
-          "recovers and ends with the same weights.\nResults go to stdout, everything else to "
+          "restarts it and continues.\nResults go to stdout, everything else to "
           "stderr.\nA YAML file describes the job, see\n.BR viaduct\\-spec (5).\nYou can override "
           "any key on the command line with \\fIkey.path=value\\fR.\nThe value is YAML; null "
           "restores the default.\n.SH COMMANDS\n",
           out);
-    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v))
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v)) {
+        struct verb narrow;
         if (!v->role)
             roff_verb(out, v);
+        for (const struct subcommand *s = v->subcommands; s && s->name; s++)
+            roff_verb(out, verb_narrow(v, s, &narrow));
+    }
     fputs(".SH EXIT STATUS\n", out);
-    for (unsigned i = 0; i < ARRAY_LEN(exit_codes); i++)
-        roff_entry(out, exit_codes[i].code, exit_codes[i].means);
+    for (const struct help_entry *e = help_exit_codes; e->name; e++)
+        roff_entry(out, e->name, e->text);
     fputs(".SH ENVIRONMENT\n", out);
     for (unsigned i = 0; i < ARRAY_LEN(environment); i++)
         roff_entry(out, environment[i].name, environment[i].text);
@@ -284,11 +358,16 @@ int verb_help(int argc, char **argv)
         print_man(stdout);
         return 0;
     }
+    if (args_value(&a, "--markdown")) {
+        help_print_markdown(stdout);
+        return 0;
+    }
+    struct verb narrow;
     const struct verb *v = a.positional_count ? verb_find(a.positional[0]) : NULL;
     if (a.positional_count && (!v || v->role))
         return cli_unknown_verb(a.positional[0]);
     if (v)
-        cli_print_verb(v, stdout);
+        cli_print_verb(verb_narrow(v, subcommand_find(v, a.positional[1]), &narrow), stdout);
     else
         cli_print_help(stdout);
     return 0;
@@ -301,14 +380,7 @@ static void key_text(const struct job_key *k, char *out, size_t size)
     if (k->fallback && n < size)
         n += (size_t)snprintf(out + n, size - n, "; default %s", k->fallback);
     if (k->required && n < size)
-        n += (size_t)snprintf(out + n, size - n, "; required");
-    if (k->later && n < size) {
-        char word[60];
-        const char *rest = k->later;
-        n += (size_t)snprintf(out + n, size - n, "; not in this version:");
-        for (unsigned i = 0; words_next(&rest, word, sizeof word) && n < size; i++)
-            n += (size_t)snprintf(out + n, size - n, "%s %s", i ? "," : "", word);
-    }
+        snprintf(out + n, size - n, "; required");
 }
 
 void cli_print_spec_man(FILE *out)
@@ -317,8 +389,9 @@ void cli_print_spec_man(FILE *out)
     char text[600];
     roff_title(out, "VIADUCT-SPEC", "5");
     fputs(".SH NAME\nviaduct\\-spec \\- the job spec of viaduct\n.SH DESCRIPTION\nA spec is a YAML "
-          "file; scalars follow the core schema of YAML 1.2.\nEverything but \\fBviaduct\\fR, "
-          "\\fBname\\fR, \\fBmodel\\fR and \\fBdata\\fR\nhas a default.\nUnknown keys, wrong "
+          "file; scalars follow the core schema of YAML 1.2.\nIt needs \\fBviaduct\\fR, "
+          "\\fBname\\fR, and either \\fBworker\\fR,\nor \\fBmodel\\fR and \\fBdata\\fR.\nUnknown "
+          "keys, wrong "
           "units, duplicate keys and impossible combinations\nare errors. To list all of them, "
           "use\n.BR \"viaduct validate\" .\n\\fB${VAR}\\fR and \\fB${VAR:\\-default}\\fR in values "
           "are environment variables. A key that ends with [] is an element of a list.\n.BR "

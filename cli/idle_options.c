@@ -6,26 +6,6 @@
 #include "base/base.h"
 #include "cli/cli.h"
 
-/* The help of an option for some nouns only begins with them: "promote, rollback: ...". */
-static bool is_for_other_nouns(const struct verb *v, const struct option *o, const char *noun)
-{
-    char word[32], listed[80], wanted[40];
-    size_t length = o->help ? strcspn(o->help, ":") : 0;
-    bool names_nouns = false, known = false;
-    if (!length || !o->help[length] || length > 60 || strcmp(o->name, "--json") == 0)
-        return false;
-    snprintf(listed, sizeof listed, " %.*s,", (int)length, o->help);
-    for (const char *rest = v->nouns; words_next(&rest, word, sizeof word);) {
-        snprintf(wanted, sizeof wanted, " %s,", word);
-        bool named = strstr(listed, wanted) != NULL, given = strcmp(word, noun) == 0;
-        if (named && given)
-            return false;
-        names_nouns = names_nouns || strncmp(listed, wanted, strlen(wanted)) == 0;
-        known = known || given;
-    }
-    return names_nouns && known;
-}
-
 static void warn(const struct args *a, const char *what, size_t length, const char *why)
 {
     fprintf(stderr, "viaduct %s: warning: %.*s has no effect %s\n", a->verb->name, (int)length,
@@ -39,6 +19,7 @@ static void warn_of_pairs(const struct args *a)
         bool with; /* the option is idle with the other one; else without it */
     } pairs[] = {
         {"bench", "--steps", "--full", "with --full, which trains as long as the spec says", true},
+        {"help", "--markdown", "--man", "with --man", true},
         {"schema", "--markdown", "--man", "with --man", true},
         {"slurm", "--token", "--site", "without --site", false},
     };
@@ -75,15 +56,6 @@ static const char *why_idle(const char *verb, const char *noun, const char *over
     return NULL;
 }
 
-static bool refuses_overrides(const char *verb)
-{
-    char word[16];
-    for (const char *rest = "init|doctor|relay|models"; words_next(&rest, word, sizeof word);)
-        if (strcmp(word, verb) == 0)
-            return true;
-    return false;
-}
-
 void cli_warn_of_idle_arguments(int argc, char **argv)
 {
     struct args a;
@@ -92,17 +64,19 @@ void cli_warn_of_idle_arguments(int argc, char **argv)
     if (args_parse(&a, argc, argv, &none) < 0)
         return;
     const struct verb *v = a.verb;
-    const char *noun = v->nouns && a.positional_count ? a.positional[0] : "";
+    const struct subcommand *s = subcommand_find(v, a.positional[0]);
+    const char *noun = s ? s->name : "";
     snprintf(why, sizeof why, "with `%s %.20s`", v->name, noun);
-    for (unsigned i = 0; *noun && i < CLI_OPTIONS_MAX && v->options[i].name; i++)
-        if (a.value[i] && is_for_other_nouns(v, &v->options[i], noun))
+    for (unsigned i = 0; s && i < CLI_OPTIONS_MAX && v->options[i].name; i++)
+        if (a.value[i] && !words_have(s->options, v->options[i].name) &&
+            strcmp(v->options[i].name, "--json") != 0)
             warn(&a, v->options[i].name, strlen(v->options[i].name), why);
     warn_of_pairs(&a);
     for (unsigned i = 0; i < a.override_count; i++) {
-        bool applies = v->overrides || strcmp(noun, "drill") == 0;
-        const char *idle = applies                      ? why_idle(v->name, noun, a.override[i])
-                           : refuses_overrides(v->name) ? NULL
-                                                        : "with this command";
+        bool applies = v->overrides || (s && s->overrides);
+        const char *idle = applies ? why_idle(v->name, noun, a.override[i])
+                           : words_have("init|doctor|relay|models", v->name) ? NULL
+                                                                             : "with this command";
         if (idle)
             warn(&a, a.override[i], strcspn(a.override[i], "="), idle);
     }

@@ -57,7 +57,10 @@ int main(int argc, char **argv)
         return cli_unknown_verb(name);
     for (int i = 2; i < argc && !v->role; i++)
         if (strcmp(argv[i], "--help") == 0 || strcmp(argv[i], "-h") == 0) {
-            cli_print_verb(v, stdout);
+            struct verb narrow;
+            const struct subcommand *s =
+                args_subcommand(v, (const char *const *)argv + 1, (unsigned)argc - 1);
+            cli_print_verb(verb_narrow(v, s, &narrow), stdout);
             return after_print(name, 0);
         }
     if (!v->role)

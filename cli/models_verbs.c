@@ -311,36 +311,27 @@ enum noun { LS, SHOW, REGISTER, VERIFY, PROMOTE, ROLLBACK, ROLLOUT, SERVE, DEPLO
 /* PULLS, PUSHES: an exchange with the copies before, and after. No store delays a rollback. */
 enum { PULLS = 1, PUSHES = 2, NAMES_COPY = 4 };
 static const struct {
-    const char *name, *use;
+    const char *name;
     unsigned least, most;
     int (*run)(const struct models_command *c, struct err *err);
     enum registry_role role;
     unsigned traits;
-} nouns[] = {
-    [LS] = {"ls", "ls [MODEL]", 1, 2},
-    [SHOW] = {"show", "show MODEL [VERSION] [--audit]", 2, 3},
-    [REGISTER] = {"register", "register RUN [--model NAME]", 2, 2, NULL, REGISTRY_OPERATOR,
-                  PULLS | PUSHES},
-    [VERIFY] = {"verify", "verify", 1, 1},
-    [PROMOTE] = {"promote", "promote MODEL VERSION [--alias NAME] [--expect N] [--reason TEXT]", 3,
-                 3, models_promote, REGISTRY_PROMOTER, PULLS | PUSHES},
-    [ROLLBACK] = {"rollback", "rollback MODEL [--alias NAME] [--expect N] [--reason TEXT]", 2, 2,
-                  models_rollback, REGISTRY_OPERATOR, PUSHES},
-    [ROLLOUT] = {"rollout", "rollout MODEL VERSION [--share PERCENT] [--watch SECONDS]", 3, 3,
-                 models_rollout, REGISTRY_PROMOTER, PULLS | PUSHES},
-    [SERVE] = {"serve", "serve MODEL [--listen HOST:PORT] [serve.KEY=VALUE ...]", 2, 2,
-               models_serve},
-    [DEPLOY] = {"deploy", "deploy MODEL [VERSION] --out DIR [serve.KEY=VALUE ...]", 2, 3,
-                models_deploy},
-    {"open", "open MODEL VERSION", 3, 3, models_open},
-    {"roles", "roles", 1, 1, models_roles},
-    {"grant", "grant USER viewer|operator|promoter|owner", 3, 3, models_grant, REGISTRY_OWNER,
-     PUSHES},
-    {"sync", "sync [--repair]", 1, 1, models_sync},
-    {"replicate", "replicate COPY [--samples] [--remove]", 2, 2, models_replicate, REGISTRY_OWNER,
-     NAMES_COPY},
-    {"clone", "clone COPY [--samples]", 2, 2, models_clone, REGISTRY_OWNER, NAMES_COPY},
-    {"restore", "restore COPY [--samples]", 2, 2, models_restore, REGISTRY_OWNER, NAMES_COPY}};
+} nouns[] = {[LS] = {"ls", 1, 2},
+             [SHOW] = {"show", 2, 3},
+             [REGISTER] = {"register", 2, 2, NULL, REGISTRY_OPERATOR, PULLS | PUSHES},
+             [VERIFY] = {"verify", 1, 1},
+             [PROMOTE] = {"promote", 3, 3, models_promote, REGISTRY_PROMOTER, PULLS | PUSHES},
+             [ROLLBACK] = {"rollback", 2, 2, models_rollback, REGISTRY_OPERATOR, PUSHES},
+             [ROLLOUT] = {"rollout", 3, 3, models_rollout, REGISTRY_PROMOTER, PULLS | PUSHES},
+             [SERVE] = {"serve", 2, 2, models_serve},
+             [DEPLOY] = {"deploy", 2, 3, models_deploy},
+             {"open", 3, 3, models_open},
+             {"roles", 1, 1, models_roles},
+             {"grant", 3, 3, models_grant, REGISTRY_OWNER, PUSHES},
+             {"sync", 1, 1, models_sync},
+             {"replicate", 2, 2, models_replicate, REGISTRY_OWNER, NAMES_COPY},
+             {"clone", 2, 2, models_clone, REGISTRY_OWNER, NAMES_COPY},
+             {"restore", 2, 2, models_restore, REGISTRY_OWNER, NAMES_COPY}};
 
 static int permit(struct registry *r, const struct args *a, unsigned n, struct err *err)
 {
@@ -413,13 +404,9 @@ static int act(const struct args *a, struct job *job, struct err *err)
     struct registry *r;
     while (n < ARRAY_LEN(nouns) && strcmp(nouns[n].name, noun) != 0)
         n++;
-    if (n == ARRAY_LEN(nouns))
-        return err_set(err, ERR_USAGE, "use: viaduct models %s; see viaduct models --help",
-                       a->verb->nouns);
-    if ((a->override_count && n != SERVE && n != DEPLOY) || a->positional_count < nouns[n].least ||
-        a->positional_count > nouns[n].most)
-        return err_set(err, ERR_USAGE, "use: viaduct models %s [--registry DIR] [--json]",
-                       nouns[n].use);
+    if (n == ARRAY_LEN(nouns) || (a->override_count && n != SERVE && n != DEPLOY) ||
+        a->positional_count < nouns[n].least || a->positional_count > nouns[n].most)
+        return args_usage(a, err);
     char second[PATH_MAX];
     const char *run = n == REGISTER ? recovery_follow(a->positional[1], second) : NULL;
     const struct job_spec *spec = run ? spec_of(run, job) : NULL;

@@ -64,9 +64,8 @@ static const struct verb verbs_of_runs[] = {
      .examples = {"viaduct validate job.yaml", "viaduct validate job.yaml train.batch=512 --json"},
      .main = verb_validate},
 
-    {"plan", "SPEC",
-     "shows layout, memory per worker, predicted step time, and bytes between sites",
-     .takes = TAKES_SPEC, .overrides = true,
+    {"plan", "SPEC", "predicts memory, step time and the bytes between sites", .takes = TAKES_SPEC,
+     .overrides = true,
      .more = "If `worker` is a Python script, the command starts it once to measure it. It does "
              "not start or measure other programs. With --model it starts no script, and shows "
              "what an own loop would cost each node. MODEL is a number such as 70B, a safetensors "
@@ -91,8 +90,8 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct plan job.yaml 'sites=[{name: a, via: local, ranks: 2}]' --json"},
      .main = verb_plan},
 
-    {"rehearse", "SPEC", "checks on this machine that a restart does not change your training",
-     .takes = TAKES_SPEC, .overrides = true,
+    {"rehearse", "SPEC", "checks that a restart does not change your training", .takes = TAKES_SPEC,
+     .overrides = true,
      .more = "For a script with `parallel: script`. The command trains a few steps twice: "
              "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
              "step and value that differ. It uses the first two sites, as local ones with at most "
@@ -109,12 +108,11 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct rehearse train.yaml --steps 100 'sites=[{name: a, ranks: 4}]'"},
      .main = verb_rehearse},
 
-    {"run", "SPEC",
-     "trains a model, then exports it; with mpirun, the MPI ranks are the workers of one site",
-     .takes = TAKES_SPEC, .overrides = true,
+    {"run", "SPEC", "trains a model, then exports it", .takes = TAKES_SPEC, .overrides = true,
      .more = "Ctrl-C, SIGTERM or a closed terminal saves a checkpoint and stops the run. A second "
              "Ctrl-C, after one second or later, ends it at once. If a run does not complete, the "
-             "command prints the command that resumes it.",
+             "command prints the command that resumes it. Under mpirun, the MPI ranks are the "
+             "ranks of one site.",
      .options =
          {{"--dir", "RUN",
            "run directory, default runs/NAME; must be empty, unless you add --resume", TAKES_RUN},
@@ -197,9 +195,9 @@ static const struct verb verbs_of_runs[] = {
      .examples = {"viaduct status runs/fashion-mnist", "viaduct status runs/fashion-mnist --json"},
      .main = verb_status},
 
-    {"top", "RUN", "full-screen live view: steps, loss, time per part of a step, sites, events",
+    {"top", "RUN", "shows steps, loss, times, sites and events live, on a full screen",
      .takes = TAKES_RUN,
-     .options = {{"--once", .help = "prints the view once, for a pipe or a file"},
+     .options = {{"--once", .help = "prints the screen once, for a pipe or a file"},
                  JSON_OPTION(
                      "the output of `status --json`, one line every 2 s until the run ends")},
      .exits = "4 no such run",
@@ -236,8 +234,8 @@ static const struct verb verbs_of_runs[] = {
                  {"--token", "FILE", "single-use token from `viaduct run` or `viaduct token`",
                   TAKES_FILE, .required = true},
                  {"--dir", "DIR",
-                  "folder for this machine's files, default runs/join-NAME; with the same folder "
-                  "you can rejoin without a new token",
+                  "folder for this machine's files, default runs/join-NAME; with the same folder, "
+                  "the used token lets you join again",
                   TAKES_DIR},
                  {"--patience", "HOURS",
                   "how long to retry while the run is unreachable, for example because it waits in "
@@ -258,7 +256,7 @@ static const struct verb verbs_of_runs[] = {
                   "data.train.images=/data/images.gz"},
      .main = verb_join},
 
-    {"takeover", "DIR", "continues a run whose coordinator is lost, at a site that has joined it",
+    {"takeover", "DIR", "continues a run at a joined site, after its coordinator is lost",
      .takes = TAKES_DIR, .overrides = true,
      .more = "DIR is the --dir of that site. The command starts a new hub on this machine and "
              "stays until the run ends. The other sites join it with new tokens and their old "
@@ -275,8 +273,7 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct takeover /data/lm --door gpu1:7443 --alone"},
      .main = verb_takeover},
 
-    {"relay", "RUN", "forwards a port of this host to a run, on whichever node Slurm starts it",
-     .takes = TAKES_RUN,
+    {"relay", "RUN", "forwards a port of this host to a run in a Slurm job", .takes = TAKES_RUN,
      .more = "Start it on a host that other machines can reach, such as the login node of a "
              "cluster. The spec needs `coordinator: {door: SITE}`, and that site needs a "
              "`door_address` with this host and a port. You can start the relay before the run. It "
@@ -346,7 +343,7 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct report runs/killed && xdg-open runs/killed/report.html"},
      .main = verb_report},
 
-    {"audit", "RUN", "verifies the audit log, checks the configuration and writes a report",
+    {"audit", "RUN", "verifies the audit log and the configuration, and writes a report",
      .takes = TAKES_RUN,
      .options = {{"--head", "HEAD", "head of an earlier audit, which the log must contain",
                   TAKES_TEXT},
@@ -377,9 +374,10 @@ static const struct verb other_verbs[] = {
                   "viaduct completion fish > ~/.config/fish/completions/viaduct.fish"},
      .main = verb_completion},
 
-    {"help", "[VERB]", "lists all commands, or explains one", .takes = TAKES_VERB,
-     .options = {{"--man", .help = "prints the man page viaduct(1) instead"}},
-     .examples = {"viaduct help run", "viaduct help --man | man -l -"}, .main = verb_help},
+    {"help", "[COMMAND [SUBCOMMAND]]", "lists all commands, or explains one", .takes = TAKES_VERB,
+     .options = {{"--man", .help = "prints the man page viaduct(1) instead"},
+                 {"--markdown", .help = "prints docs/manual/commands.md instead"}},
+     .examples = {"viaduct help ckpt verify", "viaduct help --man | man -l -"}, .main = verb_help},
 
     {"version", "", "prints version and build",
      .options = {JSON_OPTION("{version, frame_version, spec}")},

@@ -10,5 +10,6 @@
     }
 
 extern const struct verb verbs_of_models[]; /* ends with name NULL */
+extern const struct subcommand bench_subcommands[], ckpt_subcommands[], models_subcommands[];
 
 #endif

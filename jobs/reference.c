@@ -63,20 +63,24 @@ static void takes(char *out, size_t size, const struct key *k)
     }
 }
 
+/* The loader knows such a key only to refuse it with a clear message. */
+static bool is_reserved(const struct key *k)
+{
+    return k->later && strcmp(k->later, "*") == 0;
+}
+
 bool job_key(unsigned index, struct job_key *out)
 {
     const struct key *k = keys;
-    while (k->path && index--)
+    while (k->path && (is_reserved(k) || index--))
         k++;
     if (!k->path)
         return false;
-    bool whole = k->later && strcmp(k->later, "*") == 0;
     *out = (struct job_key){.path = k->path,
                             .doc = k->doc,
                             .fallback = k->fallback,
                             .choices = k->choices,
-                            .later = whole ? NULL : k->later,
-                            .refused = whole ? "not in this version" : k->refused,
+                            .refused = k->refused,
                             .required = k->required,
                             .map = k->type == KEY_MAP,
                             .file = k->type == KEY_PATH,

@@ -22,7 +22,8 @@ run 0 "examples:" ./viaduct bench --help
 run 2 "unknown option '--jsno'; did you mean '--json'?" ./viaduct validate $demo --jsno
 run 2 "the options of this command: --dir, --resume, --from, --site, --coordinator, --token, --worker" ./viaduct run $demo --foreign-gang
 ! grep -q external "$work/out"; ok $? "an option between its own processes is not offered"
-for word in "ls RUN" "show CKPT" "verify CKPT|RUN" "--json" "RUN/ckpt/SITE/step-"; do run 0 "$word" ./viaduct ckpt --help; done
+run 0 "RUN/ckpt/SITE/step-" ./viaduct ckpt --help
+for word in "ls RUN" "show CKPT" "verify CKPT|RUN"; do run 0 "$word|ADDRESS [--json]" ./viaduct ckpt "${word% *}" --help; done
 for target in all clean help test demo sim sim-rules; do run 0 "$target " make --no-print-directory help; done
 run 0 "valid" ./viaduct validate $demo
 run 0 "[]" ./viaduct validate $demo --json

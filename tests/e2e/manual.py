@@ -106,8 +106,10 @@ def commands_exist():
     helps, wrong, seen = {}, [], 0
     for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES]:
         for verb, rest in re.findall(r"viaduct ([a-z]+)((?: +(?!#|&|\|)[^\s`)]+)*)", p.read_text()):
+            if verb in ("ckpt", "models", "bench"):       # the options are in the help of the subcommand
+                verb += re.match(r"( [a-z]+)?", rest)[0]
             if verb not in helps:
-                r = viaduct("help", verb)
+                r = viaduct("help", *verb.split())
                 helps[verb] = r.stdout if r.returncode == 0 else None
             options = re.findall(r"(?<!\S)--[a-z-]+", rest)
             if helps[verb] is None and options:
@@ -278,7 +280,7 @@ def doctors(work):
 
 
 # ---- completion ----
-CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "keep", "upload", "download", "merge", "drill"]), ("viaduct ckpt show --", ["--dtype", "--split", "--out", "--undo", "--weights", "--run", "--steps", "--spec", "--site", "--tolerance", "--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
+CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "keep", "upload", "download", "merge", "drill"]), ("viaduct ckpt show --", ["--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
          ("viaduct run job.yaml train.op", ["train.optimizer."]), ("viaduct run job.yaml train.optimizer.name=", ["train.optimizer.name=sgd", "train.optimizer.name=adamw"]),
          ("viaduct run job.yaml train.lane", ["train.lanes="]), ("viaduct status ", ["runs/", "runs/first"]), ("viaduct status runs/f", ["runs/first"]), ("viaduct plan j", ["job.yaml"]),
          ("viaduct drain runs/first --site ", ["edge", "home"]), ("viaduct run job.yaml --dir=ru", ["--dir=runs/", "--dir=runs/first"]), ("viaduct nonsense ", []), ("viaduct validate ./none/", [])]

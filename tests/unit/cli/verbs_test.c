@@ -11,7 +11,7 @@
 #include <wordexp.h>
 
 #include "base/base.h"
-#include "cli/cli.h"
+#include "cli/help.h"
 
 static void rows_are_whole(void **state)
 {
@@ -39,13 +39,15 @@ static void rows_are_whole(void **state)
     assert_true(verbs_seen > 20);
 }
 
-static bool is_noun(const struct verb *v, const char *word)
+static void each_verb_is_in_one_group(void **state)
 {
-    char noun[40];
-    for (const char *rest = v->nouns; words_next(&rest, noun, sizeof noun);)
-        if (strcmp(noun, word) == 0)
-            return true;
-    return false;
+    (void)state;
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v)) {
+        unsigned groups = 0;
+        for (const struct help_entry *group = help_groups; group->name; group++)
+            groups += words_have(group->text, v->name);
+        assert_int_equal(groups, !v->role);
+    }
 }
 
 static char *first_spec(void)
@@ -96,7 +98,9 @@ static void check_command(const char *command, const char *spec)
     if (rc < 0)
         fail_msg("%s", err.text);
     if (v->nouns)
-        assert_true(is_noun(v, a.positional[0]));
+        assert_true(words_have(v->nouns, a.positional[0]));
+    const struct subcommand *s = subcommand_find(v, a.positional[0]);
+    assert_true(s || !v->subcommands);
     assert_true(a.override_count == 0 || v->overrides);
     for (const struct option *o = v->options; o < v->options + CLI_OPTIONS_MAX && o->name; o++) {
         const char *value = args_value(&a, o->name), *rest = o->choices;
@@ -106,6 +110,9 @@ static void check_command(const char *command, const char *spec)
             known = strcmp(word, value) == 0;
         assert_true(known);
         assert_true(value || !o->required);
+        if (s)
+            assert_true(value ? words_have(s->options, o->name)
+                              : !words_have(s->required, o->name));
     }
     if (a.override_count)
         check_overrides(spec, &a);
@@ -139,6 +146,30 @@ static void examples_parse(void **state)
             }
             assert_true(own);
         }
+    free(spec);
+}
+
+static void subcommands_have_examples_and_all_options(void **state)
+{
+    (void)state;
+    char *spec = first_spec(), word[80];
+    for (const struct verb *v = verb_after(NULL); v; v = verb_after(v)) {
+        bool used[CLI_OPTIONS_MAX] = {false};
+        for (const struct subcommand *s = v->subcommands; s && s->name; s++) {
+            snprintf(word, sizeof word, "viaduct %s %s", v->name, s->name);
+            assert_non_null(s->examples[0]);
+            for (unsigned i = 0; i < ARRAY_LEN(s->examples) && s->examples[i]; i++) {
+                assert_non_null(strstr(s->examples[i], word));
+                check_command(s->examples[i], spec);
+            }
+            for (const char *rest = s->options; words_next(&rest, word, sizeof word);)
+                assert_null(args_value(&(struct args){.verb = v}, word)); /* else it aborts */
+            for (unsigned i = 0; v->options[i].name; i++)
+                used[i] = used[i] || words_have(s->options, v->options[i].name);
+        }
+        for (unsigned i = 0; v->subcommands && v->options[i].name; i++)
+            assert_true(used[i]);
+    }
     free(spec);
 }
 
@@ -295,6 +326,8 @@ int main(void)
         cmocka_unit_test(rows_are_whole),
         cmocka_unit_test(a_home_folder_is_found_after_an_equals_sign),
         cmocka_unit_test(examples_parse),
+        cmocka_unit_test(each_verb_is_in_one_group),
+        cmocka_unit_test(subcommands_have_examples_and_all_options),
         cmocka_unit_test(wrong_options_are_refused),
         cmocka_unit_test(a_relay_needs_a_site_that_joins),
         cmocka_unit_test(a_relay_drops_a_caller_that_the_run_dropped)};

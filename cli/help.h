@@ -1,0 +1,21 @@
+/* What --help, the man page and docs/manual/commands.md share. */
+#ifndef VIADUCT_CLI_HELP_H
+#define VIADUCT_CLI_HELP_H
+
+#include "cli/cli.h"
+
+struct help_entry {
+    const char *name, *text;
+};
+/* Both end with name NULL. The text of a group names its verbs: "init|doctor". */
+extern const struct help_entry help_groups[], help_exit_codes[];
+
+#define HELP_OF_OVERRIDES "overrides a key of the spec with a YAML value; null restores its default"
+
+void help_option_name(const struct option *o, char *out, size_t size); /* "--dir RUN" */
+void help_option_text(const struct option *o, char *out, size_t size);
+/* "viaduct run SPEC [--dir RUN] ...", in lines that fit a terminal. */
+void help_print_synopsis(const struct verb *v, FILE *out);
+void help_print_markdown(FILE *out);
+
+#endif
