@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Union
+from typing import Any, Union, cast
 
 import torch
 
@@ -78,7 +78,7 @@ def to_cpu(value: Any) -> Any:
 def forward_names(model: torch.nn.Module) -> list[str]:
     """Names of the parameters of model.forward, without *args and **kwargs."""
     if hasattr(model, "get_base_model"):        # PEFT passes on what it does not name
-        model = model.get_base_model()
+        model = cast(Any, model).get_base_model()
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return [p.name for p in inspect.signature(model.forward).parameters.values() if p.kind in kinds]
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -52,7 +52,7 @@ def _rows(places: torch.Tensor, question: Question, share: float) -> tuple[torch
     keep = places < share
     *inputs, target = (t[keep] if t is not None and t.shape[:1] == keep.shape else t
                        for t in (*question.inputs, question.target))
-    return places[keep], Question(tuple(inputs), target)
+    return places[keep], Question(tuple(cast("list[torch.Tensor]", inputs)), target)
 
 
 def _spread(questions: Iterable[Question]) -> list[Question]:

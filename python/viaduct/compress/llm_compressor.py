@@ -6,7 +6,7 @@ import json
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -97,13 +97,14 @@ def _modifier(request: dict[str, Any]) -> Any:
 def _quantize(request: dict[str, Any]) -> None:
     from llmcompressor import oneshot
     source, folder = Path(request["source"]), Path(request["folder"])
-    model, data = pretrained.load(source, "auto"), None
+    model = pretrained.load(source, "auto")
+    data: torch.utils.data.DataLoader[object] | None = None
     if request["samples"]:
         batches: dict[str, dict[str, torch.Tensor]] = {}
         for key, tensor in load_file(request["samples"]).items():
             number, _, name = key.partition(".")
             batches.setdefault(number, {})[name] = tensor.clone()
-        data = torch.utils.data.DataLoader(list(batches.values()), batch_size=None)
+        data = torch.utils.data.DataLoader(cast(Any, list(batches.values())), batch_size=None)
     oneshot(model=model, recipe=_modifier(request), dataset=data)
     model.save_pretrained(folder, save_compressed=True)
     for path in source.iterdir():       # the tokenizer

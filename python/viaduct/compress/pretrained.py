@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -44,7 +44,7 @@ def merge_adapters(model: torch.nn.Module) -> bool:
             continue
         found = True
     if found and getattr(model, "_hf_peft_config_loaded", False):
-        model._hf_peft_config_loaded = False        # else save_pretrained writes an adapter
+        cast(Any, model)._hf_peft_config_loaded = False     # else save_pretrained writes an adapter
     return found
 
 

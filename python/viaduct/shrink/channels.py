@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -47,7 +47,7 @@ def cut(task: Task, share: float) -> torch.nn.Module:
     model = clone(task.teacher).requires_grad_()
     last, function = last_layers(model, task), task.function(model)
     inner = [each for each in model.modules() if has_matrix(each) and each not in last]
-    widths = [len(each.weight) for each in inner]
+    widths = [len(cast(torch.Tensor, each.weight)) for each in inner]
     # torch-pruning leaves a layer whole if none of its channels would stay.
     narrow = {each: max(1 - 1.5 / width, 0) for each, width in zip(inner, widths)
               if width * (1 - share) < 1}

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from typing import cast
 
 import torch
 
@@ -29,8 +30,9 @@ class Sparsity:
         self._sparsity, self._weights = sparsity, []
         if not sparsity:
             return
-        heads = [each.weight for each in last_layers(student, task)]
-        matrices = [each.weight for each in student.modules() if has_matrix(each)]
+        heads = [cast(torch.Tensor, each.weight) for each in last_layers(student, task)]
+        matrices = [cast(torch.Tensor, each.weight) for each in student.modules()
+                    if has_matrix(each)]
         # Behind a residual connection many layers are last. Then only the very last is the head.
         if len(heads) > len(task.answer(student)):
             heads = matrices[-1:]

@@ -5,7 +5,7 @@ import contextlib
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -44,7 +44,7 @@ def plain(model: torch.nn.Module) -> torch.nn.Module:
         raise ExportError("a learned prompt cannot be merged into the weights, so this model "
                           "cannot be shrunk. Train it with LoRA, or in full")
     if pretrained.merge_adapters(model) and hasattr(model, "get_base_model"):
-        model = model.get_base_model()
+        model = cast(Any, model).get_base_model()
     model.zero_grad(set_to_none=True)
     return model.float().eval()
 

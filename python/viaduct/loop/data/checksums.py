@@ -8,9 +8,15 @@ import os
 import re
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 import torch
+
+from .records import Checksum
+
+if TYPE_CHECKING:
+    from numpy import generic
+    from numpy.typing import NDArray
 
 FLOATS_READ = 256       # of each array
 TOLERANCE = 1e-4        # other CPUs round differently, so floats are not compared bit for bit
@@ -23,7 +29,7 @@ class _Sum:
     def __init__(self) -> None:
         self.crc, self.floats, self.scale, self.count = 0, 0.0, 0.0, 0
 
-    def result(self) -> list[Any]:
+    def result(self) -> Checksum:
         return [self.crc, self.floats, math.sqrt(self.scale)]
 
     def exact(self, data: bytes) -> None:
@@ -36,13 +42,13 @@ class _Sum:
                 self.floats += value * math.sin(self.count)     # the order matters
                 self.scale += value * value
 
-    def array(self, flat: Any, is_float: bool) -> None:
+    def array(self, flat: torch.Tensor | NDArray[generic], is_float: bool) -> None:
         if is_float:
             self.inexact(flat[::max(1, len(flat) // FLOATS_READ)].tolist())
         else:
             self.exact(repr(flat[::max(1, len(flat) // (4 * FLOATS_READ))].tolist()).encode())
 
-    def add(self, value: Any, depth: int = 0) -> None:
+    def add(self, value: object, depth: int = 0) -> None:
         if depth > MAX_DEPTH:
             return
         if isinstance(value, float):
@@ -58,8 +64,9 @@ class _Sum:
                 self.array(real.reshape(-1), real.is_floating_point())
         elif hasattr(value, "dtype") and hasattr(value, "reshape"):     # NumPy
             if value.dtype.kind in "fcbiuSU":
-                self.array((value.real if value.dtype.kind == "c" else value).reshape(-1),
-                           value.dtype.kind in "fc")
+                array = cast("NDArray[generic]", value)
+                self.array((array.real if array.dtype.kind == "c" else array).reshape(-1),
+                           array.dtype.kind in "fc")
         elif isinstance(value, Mapping):
             # WebDataset's __url__ and __local_path__ may differ between sites.
             for key in sorted(set(value) - {"__url__", "__local_path__"}, key=str):
@@ -78,7 +85,7 @@ class _Sum:
 class ContentSum(_Sum):
     """Sites keep their files in different folders. So a path counts as the start of its file."""
 
-    def add(self, value: Any, depth: int = 0) -> None:
+    def add(self, value: object, depth: int = 0) -> None:
         if isinstance(value, os.PathLike):
             value = str(value)
         if isinstance(value, str) and len(value) < PATH_MAX and "/" in value:
@@ -90,12 +97,12 @@ class ContentSum(_Sum):
         super().add(value, depth)
 
 
-def checksum(row: Any) -> list[Any]:
+def checksum(row: object) -> Checksum:
     total = _Sum()
     total.add(row)
     return total.result()
 
 
-def same(one: list[Any], other: list[Any]) -> bool:
+def same(one: Checksum, other: Checksum) -> bool:
     return bool(one[0] == other[0] and abs(one[1] - other[1]) <= TOLERANCE * one[2]
                 and abs(one[2] - other[2]) <= TOLERANCE * one[2])

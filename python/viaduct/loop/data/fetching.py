@@ -16,7 +16,7 @@ from ...loader import WorkerStart
 WORKER_OPTIONS = ("timeout", "multiprocessing_context", "prefetch_factor", "persistent_workers")
 
 
-def mixed(*parts: Any) -> int:
+def mixed(*parts: object) -> int:
     """A seed of 63 bits for each tuple of numbers and strings."""
     return int.from_bytes(hashlib.blake2b(repr(parts).encode(), digest_size=8).digest(), "big") >> 1
 
@@ -66,14 +66,14 @@ class Draws:
             _restore(outside)
 
 
-def unchanged(item: Any) -> Any:
+def unchanged(item: object) -> Any:
     return item
 
 
 class Produced(IterableDataset[Any]):
     """A generator function as a data set, so that a worker process can run it."""
 
-    def __init__(self, produce: Callable[..., Iterator[Any]], *arguments: Any) -> None:
+    def __init__(self, produce: Callable[..., Iterator[object]], *arguments: object) -> None:
         self._produce, self._arguments = produce, arguments
 
     def __iter__(self) -> Iterator[Any]:
@@ -81,7 +81,7 @@ class Produced(IterableDataset[Any]):
 
 
 def pipeline(items: Any, workers: int, options: Mapping[str, Any],
-             tasks: Iterable[Any] | None = None) -> DataLoader[Any]:
+             tasks: Iterable[object] | None = None) -> DataLoader[Any]:
     """PyTorch's processes, prefetching and pinning for items that are whole batches."""
     chosen = {name: options[name] for name in WORKER_OPTIONS if workers and name in options}
     if workers:
@@ -92,7 +92,7 @@ def pipeline(items: Any, workers: int, options: Mapping[str, Any],
                       generator=torch.Generator(), **chosen)
 
 
-def pinned(batch: Any, options: Mapping[str, Any]) -> Any:
+def pinned(batch: object, options: Mapping[str, object]) -> Any:
     """A batch that was made in this process, in pinned memory if the script asked for that."""
     if options.get("pin_memory") and torch.cuda.is_available():
         return next(iter(pipeline([batch], 0, options)))

@@ -12,19 +12,20 @@ from torch.utils.data import Subset
 from ..errors import DataError
 from .fetching import Draws, mixed, pipeline, seed_host
 from .options import Recipe, nested
+from .records import Notes
 from .sampler import Deal, Dealer, batch_count
 
 ENDLESS_FACTOR = 64     # a sampler without a length may give this many times the data set
 Task = tuple[int, list[Any]]    # a seed and indices
 
 
-def _plain(index: Any) -> Any:
+def _plain(index: object) -> Any:
     if isinstance(index, (list, range)):
         return [_plain(one) for one in index]
     return index.tolist() if hasattr(index, "tolist") else index
 
 
-def _checksum(indices: Sequence[Any], crc: int = 0) -> int:
+def _checksum(indices: Sequence[object], crc: int = 0) -> int:
     for first in range(0, len(indices), 65536):
         crc = zlib.crc32(repr(_plain(indices[first:first + 65536])).encode(), crc)
     return crc
@@ -170,7 +171,7 @@ class IndexedFeed:
         self.book.take(deal)
         return next(self._batches), samples
 
-    def compare(self, notes: Any) -> None:
+    def compare(self, notes: Notes) -> None:
         """The book compares all that there is."""
 
     def drop(self) -> None:

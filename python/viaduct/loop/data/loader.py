@@ -15,6 +15,7 @@ import torch
 from ..errors import DataError
 from .indexed import IndexedFeed
 from .options import UNSET, Recipe, recipe_of
+from .records import LoaderNote, Notes
 from .sampler import Json
 from .shard_batches import ShardedFeed
 from .source_batches import MixedFeed
@@ -44,7 +45,7 @@ class Host(Protocol):
     def boundary(self) -> None:
         """Called when a batch exists, before it is taken. May call state_dict() and regroup()."""
 
-    def agree(self, value: Json) -> dict[str, Json]:
+    def agree(self, value: LoaderNote) -> dict[str, Json]:
         """The values of all readers, who must call it at the same place. It is an exchange."""
 
     def notice(self, kind: str, text: str) -> None: ...
@@ -62,7 +63,7 @@ def _setup_of(recipe: Recipe) -> dict[str, Json]:
     return setup
 
 
-def _compare(host: Host, setup: Mapping[str, Json], notes: Mapping[str, Json]) -> None:
+def _compare(host: Host, setup: Mapping[str, object], notes: Notes) -> None:
     for name, note in notes.items():
         for (key, own), other in zip(setup.items(), note["setup"]):
             if own != other:
@@ -70,7 +71,7 @@ def _compare(host: Host, setup: Mapping[str, Json], notes: Mapping[str, Json]) -
                                 f"reader {host.reader}. Use the same on all ranks.")
 
 
-def _agree(host: Host, setup: Mapping[str, Json], value: Json) -> dict[str, Json]:
+def _agree(host: Host, setup: Mapping[str, object], value: LoaderNote) -> dict[str, Json]:
     notes = host.agree({"setup": list(setup.values()), **value})
     _compare(host, setup, notes)
     return notes
@@ -92,9 +93,9 @@ class Pass(Iterator[Any]):
 class Loader:
     """This reader's batches. Each iter() is the next pass; after a restore it is the saved one."""
 
-    def __init__(self, host: Host, data: Any, batch_size: int | None = UNSET,
+    def __init__(self, host: Host, data: object, batch_size: int | None = UNSET,
                  shuffle: bool | None = None, seed: int | None = None,
-                 **options: Any) -> None:
+                 **options: object) -> None:
         self._host = host
         self._recipe = recipe = recipe_of(data, batch_size, shuffle, seed, host.seed, options)
         self._setup = _setup_of(recipe)
@@ -220,12 +221,12 @@ class Loader:
         self.samples += samples
         return batch
 
-    def note(self) -> Json:
+    def note(self) -> LoaderNote:
         self._notice_break()
         self._follow_readers()
         return {"setup": list(self._setup.values()), **self._book.note()}
 
-    def commit(self, notes: Mapping[str, Json]) -> None:
+    def commit(self, notes: Notes) -> None:
         """Counts what the readers of an exchange have taken."""
         _compare(self._host, self._setup, notes)
         self._feed.compare(notes)
@@ -244,7 +245,7 @@ class Loader:
         self._follow_readers()
         return mark
 
-    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+    def confirm(self, notes: Notes, mark: Json) -> None:
         """As commit(), but the batches of a reader without a note wait for the next commit()."""
         _compare(self._host, self._setup, notes)
         self._feed.compare(notes)

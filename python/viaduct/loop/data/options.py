@@ -1,9 +1,9 @@
 """What the script asked for: the arguments of run.loader, or those of its DataLoader."""
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 
 from torch.utils.data import (
     BatchSampler,
@@ -20,6 +20,10 @@ from ..errors import DataError
 from .fetching import WORKER_OPTIONS
 from .shard_formats import Shards, shards_of
 
+if TYPE_CHECKING:
+    from typing_extensions import TypeGuard
+
+S = TypeVar("S", bound=Iterable[object])
 UNSET: Any = object()       # batch_size=None means "no batching", as for DataLoader
 FETCHING = ("num_workers", "pin_memory", "worker_init_fn", *WORKER_OPTIONS)
 OPTIONS = ("sampler", "batch_sampler", "drop_last", "collate_fn", "generator", *FETCHING)
@@ -55,12 +59,12 @@ class Recipe:
         """Per batch."""
         return self.batch_size or 1
 
-    def batch_of(self, samples: list[Any]) -> Any:
+    def batch_of(self, samples: Sequence[object]) -> Any:
         batched = self.batch_size is not None or self.chooses_batches
         return self.collate(samples if batched else samples[0])
 
 
-def _taken_over(loader: DataLoader[Any]) -> dict[str, Any]:
+def _taken_over(loader: DataLoader[object]) -> dict[str, Any]:
     if type(loader).__iter__ is not DataLoader.__iter__ and not type(loader).__module__.startswith(
             "torchdata."):
         raise DataError(f"run.loader cannot follow the __iter__ of {type(loader).__name__}. Pass "
@@ -76,13 +80,13 @@ def _taken_over(loader: DataLoader[Any]) -> dict[str, Any]:
             "sampler": loader.sampler}
 
 
-def _is_plain(sampler: Any, kind: type[Any]) -> bool:
+def _is_plain(sampler: object, kind: type[S]) -> TypeGuard[S]:
     return isinstance(sampler, kind) and type(sampler).__iter__ is kind.__iter__
 
 
-def _understand(sampler: Any, length: int) -> dict[str, Any] | None:
+def _understand(sampler: object, length: int) -> dict[str, Any] | None:
     """The settings that replace a sampler which takes each sample once."""
-    if _is_plain(sampler, DistributedSampler) and len(sampler.dataset) == length:
+    if _is_plain(sampler, DistributedSampler) and len(cast(Sized, sampler.dataset)) == length:
         return {"shuffle": sampler.shuffle, "seed": sampler.seed, "even": sampler.drop_last}
     if _is_plain(sampler, SequentialSampler) and len(sampler) == length:
         return {"shuffle": False}
@@ -93,7 +97,7 @@ def _understand(sampler: Any, length: int) -> dict[str, Any] | None:
     return None
 
 
-def nested(sampler: Any) -> Iterator[Any]:
+def nested(sampler: object) -> Iterator[Any]:
     """A sampler and those that it wraps."""
     for _ in range(8):
         if sampler is None:
@@ -102,7 +106,7 @@ def nested(sampler: Any) -> Iterator[Any]:
         sampler = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
 
 
-def _check_chooser(chooser: Any) -> None:
+def _check_chooser(chooser: object) -> None:
     if iter_is_self(chooser):
         raise DataError("run.loader: the sampler is an iterator, which can be read only once. "
                         "Pass a list, or an object whose __iter__ starts again.")
@@ -114,11 +118,11 @@ def _check_chooser(chooser: Any) -> None:
                 "the ranks of all sites.")
 
 
-def iter_is_self(data: Any) -> bool:
+def iter_is_self(data: object) -> bool:
     return isinstance(data, Iterator) and not isinstance(data, IterableDataset)
 
 
-def _is_stream(data: Any) -> bool:
+def _is_stream(data: object) -> bool:
     if isinstance(data, (IterableDataset, Shards)):
         return True
     is_hugging_face_stream = hasattr(data, "num_shards") and not hasattr(data, "__len__")
@@ -131,8 +135,8 @@ def _is_stream(data: Any) -> bool:
     return True
 
 
-def recipe_of(data: Any, batch_size: Any, shuffle: bool | None, seed: int | None,
-              default_seed: int, options: dict[str, Any]) -> Recipe:
+def recipe_of(data: Any, batch_size: int | None, shuffle: bool | None, seed: int | None,
+              default_seed: int, options: Mapping[str, object]) -> Recipe:
     unknown = sorted(set(options) - {*OPTIONS, *OWN_OPTIONS, *IGNORED})
     if unknown:
         raise TypeError(f"run.loader has no option {unknown[0]}. It takes those of DataLoader.")

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Callable
 
 from ..errors import DataError
+from .records import LoaderNote, Notes, PassNote
 
 Json = Any
 OPEN = "open"       # the script is in this pass
@@ -184,23 +185,23 @@ class Dealer:
                 total += batches - deal.taken(self.reader)
         return total
 
-    def note(self) -> Json:
+    def note(self) -> LoaderNote:
         return {"pass": self.number, "deals": [
             {"pass": deal.number, "mark": deal.mark(), "size": deal.size, "order": deal.order,
              "probe": deal.probe, "over": deal.status in (ENDED, LEFT),
              "batches": [deal.taken(self.reader) - deal.ahead, deal.taken(self.reader)]}
             for deal in self.deals]}
 
-    def commit(self, notes: Mapping[str, Json]) -> None:
+    def commit(self, notes: Notes) -> None:
         """Counts the batches in the notes. Those of a reader without a note are dealt again."""
         self._commit(notes, deals_again=True)
 
-    def confirm(self, notes: Mapping[str, Json], _: Json) -> None:
+    def confirm(self, notes: Notes, _: object) -> None:
         """Counts notes that the readers have gone on from. It deals nothing again, because a cut
         would count their newer batches before any commit has them."""
         self._commit(notes, deals_again=False)
 
-    def _commit(self, notes: Mapping[str, Json], deals_again: bool) -> None:
+    def _commit(self, notes: Notes, deals_again: bool) -> None:
         for deal in list(self.deals):
             entries = {name: entry for name, note in notes.items() for entry in note["deals"]
                        if entry["pass"] == deal.number}
@@ -220,7 +221,7 @@ class Dealer:
             elif len(over) == len(notes):
                 self._retire(deal, deal.done)
 
-    def _count(self, deal: Deal, entries: Mapping[str, Json]) -> None:
+    def _count(self, deal: Deal, entries: Mapping[str, PassNote]) -> None:
         taken, mark = deal.taken(self.reader), deal.mark()
         for name, entry in entries.items():
             if entry["size"] is not None and deal.size is None:

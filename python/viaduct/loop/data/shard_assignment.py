@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Callable
 
 from ..errors import DataError
+from .records import LoaderNote, Notes, ShardReport
 from .sampler import Json, batch_count, units_before
 from .spans import Span, balanced, divide, row_count, split_at, unknown_shards
 
@@ -44,14 +45,14 @@ def _listed(spans: Sequence[Span]) -> Json:
     return [list(span) for span in spans]
 
 
-def report_of(spans: Sequence[Span], used: Sequence[Span], have: int, ended: bool) -> Json:
+def report_of(spans: Sequence[Span], used: Sequence[Span], have: int, ended: bool) -> ShardReport:
     """`used`: since the last report. If `ended`, all spans have known ends."""
     return {"spans": _listed(spans), "used": _listed(used), "have": have, "ended": ended}
 
 
 class Sharer:
     def __init__(self, reader: str, readers: Sequence[str], files: int, batch: int,
-                 drop_last: bool, workers: int, report: Callable[[], Json]) -> None:
+                 drop_last: bool, workers: int, report: Callable[[], ShardReport]) -> None:
         """report(): this reader's, see report_of."""
         self.reader, self._files, self._report = reader, files, report
         self._batch, self._drop_last, self._workers = batch, drop_last, workers
@@ -122,16 +123,16 @@ class Sharer:
             share.reports += 1
         return sizes[self.reader]
 
-    def place(self) -> Json:
+    def place(self) -> list[int]:
         return [self.number, self._taken]
 
-    def check_places(self, notes: Mapping[str, Json]) -> None:
+    def check_places(self, notes: Notes) -> None:
         for name, note in notes.items():
             if note["place"] != self.place():
                 raise DataError(f"readers {name} and {self.reader} have taken different numbers "
                                 "of batches. All ranks must read a sharded stream in step.")
 
-    def _apply(self, share: Share, report: Json) -> None:
+    def _apply(self, share: Share, report: ShardReport) -> None:
         used = _spans(report["used"])
         gap = share.skip - row_count(used)
         self._counts["missing" if gap > 0 else "duplicated"] += abs(gap)
@@ -139,7 +140,7 @@ class Sharer:
         share.have, share.ended = report["have"], report["ended"]
         share.reports += 1
 
-    def agreed(self, reports: Mapping[str, Json]) -> None:
+    def agreed(self, reports: Mapping[str, ShardReport]) -> None:
         """Takes the reports of all readers that are present. Repeat it until is_sure()."""
         for name, report in reports.items():
             self._apply(self.shares[name], report)
@@ -177,11 +178,11 @@ class Sharer:
             rows = [batches * self._batch] * len(rows)
         self._tail = [0, batches, rows, self._batch]
 
-    def note(self) -> Json:
+    def note(self) -> LoaderNote:
         moved = self.shares[self.reader].skip > 0
         return {"place": self.place(), "report": self._report() if moved else None}
 
-    def commit(self, notes: Mapping[str, Json]) -> None:
+    def commit(self, notes: Notes) -> None:
         self.check_places(notes)
         for name, note in notes.items():
             share = self.shares[name]
@@ -197,7 +198,7 @@ class Sharer:
                 "held": {name: [len(share.used), share.loose]
                          for name, share in self.shares.items()}}
 
-    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+    def confirm(self, notes: Notes, mark: Json) -> None:
         """Counts notes that the readers have gone on from. `used` and `loose` have only grown."""
         for name in notes:
             share, (used, loose) = self.shares[name], mark["held"][name]

@@ -9,6 +9,7 @@ from ..errors import DataError
 from .checksums import same
 from .fetching import pinned
 from .options import Recipe
+from .records import Notes
 from .sampler import Json
 from .shard_assignment import Share, Sharer
 from .shard_formats import Shards
@@ -87,5 +88,5 @@ class ShardedFeed:
             rows = cursor.take(self.book.take())
         return pinned(self._recipe.batch_of(rows), self._recipe.fetching), len(rows)
 
-    def compare(self, notes: Mapping[str, Json]) -> None:
+    def compare(self, notes: Notes) -> None:
         """_reports has compared the streams."""

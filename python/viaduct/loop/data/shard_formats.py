@@ -19,7 +19,7 @@ BY_SHARD = {f"{name}Iterable" for name in (
     "VerticallyConcatenatedMultiSourcesExamples")}
 
 
-def _names(items: Iterable[Any]) -> list[Any]:
+def _names(items: Iterable[object]) -> list[Any]:
     """What identifies shards at every site. Their folders may differ."""
     return [os.path.basename(item).split("?")[0] if isinstance(item, (str, os.PathLike))
             else item if isinstance(item, int) else None for item in items]
@@ -43,7 +43,7 @@ class Shards:
         self.mark = zlib.crc32(repr(_names(self.shards)).encode())
 
 
-def _stages(stage: Any) -> Iterator[Any]:
+def _stages(stage: object) -> Iterator[Any]:
     yield stage
     inner = getattr(stage, "ex_iterable", None)
     for one in [inner] if inner is not None else getattr(stage, "ex_iterables", ()):
@@ -119,12 +119,12 @@ def _of_web(data: Any) -> Shards | None:
     return shards
 
 
-def _is_of(data: Any, module: str, name: str) -> bool:
+def _is_of(data: object, module: str, name: str) -> bool:
     kind = getattr(sys.modules.get(module), name, None)
     return kind is not None and isinstance(data, kind) and type(data).__iter__ is kind.__iter__
 
 
-def shards_of(data: Any, wanted: bool | None) -> Shards | None:
+def shards_of(data: object, wanted: bool | None) -> Shards | None:
     """None: each reader reads the whole stream. `wanted` is the option by_shards."""
     is_hugging_face = _is_of(data, "datasets", "IterableDataset")
     if is_hugging_face and getattr(getattr(data, "_distributed", None), "world_size", 1) > 1:

@@ -48,7 +48,7 @@ def first_row(shards: Shards) -> Json:
 class _Packer(pickle.Pickler):
     """For the pipe from a worker process. Shared memory would take a descriptor per row."""
 
-    def reducer_override(self, value: Any) -> Any:
+    def reducer_override(self, value: object) -> Any:
         if (type(value) is torch.Tensor and value.layout == torch.strided
                 and value.untyped_storage().nbytes() > value.nbytes):
             return value.clone().__reduce_ex__(pickle.HIGHEST_PROTOCOL)     # not all of its base
@@ -168,7 +168,7 @@ class Cursor:
         return report_of(spans, self.used, min(len(self._queue), self._ahead), ended)
 
 
-def _walk(files: Files, spans: list[Span], read: dict[tuple[Key, int], Any]) -> Iterator[Row]:
+def _walk(files: Files, spans: list[Span], read: dict[tuple[Key, int], object]) -> Iterator[Row]:
     for place, span in enumerate(spans):
         for shard in span.shards:
             key = span.number, span.width, shard

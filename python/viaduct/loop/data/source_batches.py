@@ -13,7 +13,7 @@ from .checksums import ContentSum, same
 from .fetching import Draws, mixed, pipeline, seed_host
 from .indexed import Order, Tasks
 from .options import Recipe
-from .sampler import Json
+from .records import Notes
 from .source_sampler import Mixer, Places
 from .streams import REPEATABLE
 
@@ -22,7 +22,7 @@ END = object()
 Task = tuple[int, Places, dict[str, list[int]]]     # with a seed, and Queue.start of each source
 
 
-def hashed(*values: Any) -> str:
+def hashed(*values: object) -> str:
     """Short, so that it says little more than whether two values are equal."""
     return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
 
@@ -165,7 +165,7 @@ class MixedFeed:
         batch, book.starts = next(self._batches)
         return batch, self._recipe.units
 
-    def compare(self, notes: Mapping[str, Json]) -> None:
+    def compare(self, notes: Notes) -> None:
         """The book compares all that there is."""
 
     def drop(self) -> None:

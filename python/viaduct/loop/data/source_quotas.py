@@ -76,7 +76,8 @@ def _flows(demand: Mapping[Group, Fraction], ranks: Mapping[str, int],
 
 
 @functools.lru_cache(maxsize=16)
-def _parts(sources: tuple[DataSource, ...], members: tuple[Any, ...]) -> dict[str, Part]:
+def _parts(sources: tuple[DataSource, ...], members: tuple[tuple[str, int], ...]) -> dict[str,
+           Part]:
     ranks = dict(members)
     groups = {source.name: tuple(filter(source.permits, ranks)) for source in sources}
     shares = {source.name: Fraction(str(source.share)) for source in sources if groups[source.name]}

@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field
 from ..errors import SourceError
 from ..settings import DataSource
 from . import source_quotas
+from .records import LoaderNote, Notes
 from .sampler import Json
 
 Places = list[tuple[str, range]]        # by source
@@ -108,7 +109,7 @@ class Mixer:
         """For a copy that only looks ahead."""
         self._held = []
 
-    def note(self) -> Json:
+    def note(self) -> LoaderNote:
         return {"dealt": zlib.crc32(repr((self.taken, self._held)).encode()),
                 "identities": self.identities, "starts": dict(self.starts)}
 
@@ -116,12 +117,12 @@ class Mixer:
         """What a commit of the present notes will count."""
         return [len(self._held), self.taken]
 
-    def commit(self, notes: Mapping[str, Json]) -> None:
+    def commit(self, notes: Notes) -> None:
         """The places of a site without a note are dealt again."""
         self.confirm(notes, self.mark())
         self._give_back(set(map(site_of, notes)))
 
-    def confirm(self, notes: Mapping[str, Json], mark: Json) -> None:
+    def confirm(self, notes: Notes, mark: Json) -> None:
         """Counts notes that the readers may have gone on from."""
         sites, (spans, taken) = set(map(site_of, notes)), mark
         for source in self.absent(sites):
@@ -151,7 +152,7 @@ class Mixer:
         """Places that were dealt, and are not counted."""
         return self.queues[name].returned + [held[2:] for held in self._held if held[1] == name]
 
-    def _identify(self, reader: str, identities: Mapping[str, Json]) -> None:
+    def _identify(self, reader: str, identities: Mapping[str, list[object]]) -> None:
         for name, own in identities.items():
             known = self.queues[name].identity = self.queues[name].identity or own
             if own != known:

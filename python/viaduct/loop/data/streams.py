@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ..errors import DataError
 from .checksums import checksum, same
 from .fetching import Draws, Produced, mixed, pinned, pipeline, seed_host
 from .options import Recipe
+from .records import Notes
 from .sampler import Deal, Dealer, Json, batch_count
 
 PROBES = 4      # rows per batch whose checksums the readers compare
@@ -142,7 +143,7 @@ class StreamFeed:
             return read.rows, read.samples
         return pinned(recipe.batch_of(read.rows), recipe.fetching), read.samples
 
-    def compare(self, notes: Mapping[str, Json]) -> None:
+    def compare(self, notes: Notes) -> None:
         seen: dict[tuple[int, int], tuple[str, Json]] = {}
         for name, note in notes.items():
             for entry in note["deals"]:

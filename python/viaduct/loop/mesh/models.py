@@ -3,11 +3,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
 from ..tensors.local_shards import box_of, canonical_name, is_distributed, unwrap
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
 
 # Libraries mark with these a plain tensor that is only a part of the tensor of that name.
 PART_MARKS = ("_is_flat_param", "_fsdp_flattened", "_st_info", "ds_id", "tensor_model_parallel")
@@ -15,7 +18,7 @@ USE_DTENSOR = ("Shard the model with torch.distributed.fsdp.fully_shard (FSDP2) 
                "parallelize_module, whose DTensors say which part a rank has.")
 
 
-def _is_a(module: torch.nn.Module, name: str) -> bool:
+def _is_a(module: object, name: str) -> bool:
     """isinstance, without importing the class."""
     return any(kind.__name__ == name for kind in type(module).__mro__)
 
@@ -24,10 +27,10 @@ def reshard(model: torch.nn.Module) -> None:
     """After a forward pass without a backward pass, FSDP2 shows whole copies of parameters."""
     for module in model.modules():
         if _is_a(module, "FSDPModule"):
-            module.reshard()
+            cast(Any, module).reshard()
 
 
-def check_parameter(name: str, tensor: Any) -> None:
+def check_parameter(name: str, tensor: torch.Tensor) -> None:
     """Raises ValueError for a parameter that has no values, or whose place is not known."""
     if torch.nn.parameter.is_lazy(tensor):
         raise ValueError(f"'{name}' belongs to a lazy module and has no shape yet. Run one forward "
@@ -88,7 +91,7 @@ def sparse_weights(model: torch.nn.Module) -> list[torch.Tensor]:
             if isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag)) and module.sparse]
 
 
-def _data_ranks(tensor: Any, owner: torch.nn.Module | None) -> int:
+def _data_ranks(tensor: DTensor, owner: torch.nn.Module | None) -> int:
     """Over how many ranks FSDP2 averages this DTensor's gradient. Its axes are the mesh's first."""
     if owner is None:
         return 1

@@ -46,7 +46,7 @@ class Holding:
         self._count = tuple(local(parameter).shape)
         self._spread = is_distributed(parameter)
 
-    def _is_placed(self, value: Any) -> bool:
+    def _is_placed(self, value: torch.Tensor) -> bool:
         return not is_distributed(value) or (
             self._spread and value.placements == self.parameter.placements
             and value.device_mesh == self.parameter.device_mesh)

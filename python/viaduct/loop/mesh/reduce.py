@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from .layout import Piece, Round, Route
+from .transports import Collective, Shared
 
 Find = Callable[[Piece], Any]       # a view of a piece's elements; None where a rank has no value
 Scale = Callable[[Piece], float]
@@ -56,7 +57,8 @@ def _add(piece: Piece, others: list[torch.Tensor], mine: torch.Tensor | None) ->
     return total
 
 
-def to_owners(route: Route, wire: Any, source: Find, target: Find, scale: Scale) -> None:
+def to_owners(route: Route, wire: Collective | Shared, source: Find, target: Find,
+              scale: Scale) -> None:
     """The holders' mean of `source`, times the scale, into the owner's `target`."""
     for piece in route.alone:
         _write(target(piece), source(piece), scale(piece))
@@ -71,8 +73,8 @@ def to_owners(route: Route, wire: Any, source: Find, target: Find, scale: Scale)
         wire.release()
 
 
-def to_holders(route: Route, wire: Any, dtype: torch.dtype, source: Find, target: Find,
-               scale: Scale) -> None:
+def to_holders(route: Route, wire: Collective | Shared, dtype: torch.dtype, source: Find,
+               target: Find, scale: Scale) -> None:
     """The owner's `source`, times the scale, into each holder's `target`."""
     for piece in route.alone:
         _write(target(piece), source(piece), scale(piece))
@@ -88,7 +90,8 @@ def to_holders(route: Route, wire: Any, dtype: torch.dtype, source: Find, target
         wire.release()
 
 
-def among_holders(route: Route, wire: Any, dtype: torch.dtype, value: Find, scale: Scale) -> None:
+def among_holders(route: Route, wire: Collective | Shared, dtype: torch.dtype, value: Find,
+                  scale: Scale) -> None:
     """The holders' mean, times the scale, in place. Each owner is a holder."""
     for piece in route.alone:
         if scale(piece) != 1:

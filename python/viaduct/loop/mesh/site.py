@@ -9,13 +9,16 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import torch
 import torch.distributed as dist
 
 from ...parallel import LOST
 from . import models
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 # Ranks wait here while another site is away. A rank that dies closes its sockets, which ends it.
 WAIT = timedelta(days=365)
@@ -63,7 +66,8 @@ class Site:
 
     lost_peer = staticmethod(lost_peer)
 
-    def __init__(self, model: torch.nn.Module, data_mesh: Any = None) -> None:
+    def __init__(self, model: torch.nn.Module,
+                 data_mesh: DeviceMesh | dist.ProcessGroup | None = None) -> None:
         self.model = model
         self._group: Any = None
         self._room_bytes = {"gather": ROOM_BYTES, "broadcast": ROOM_BYTES}
@@ -86,7 +90,7 @@ class Site:
         _check_ignored(found)
         self.data_rank, self.data_size = _data_place(found, self.rank)
 
-    def _describe(self, data_mesh: Any) -> dict[str, Any]:
+    def _describe(self, data_mesh: DeviceMesh | dist.ProcessGroup | None) -> Description:
         models.reshard(self.model)
         models.check_model(self.model)
         return {"data": _place_in(data_mesh),
@@ -95,7 +99,7 @@ class Site:
                 "ignored": models.ignored_by_ddp(self.model),
                 "doubt": models.not_data_parallel(self.model, self.size) if self.size > 1 else ""}
 
-    def share(self, make: Callable[[], Any]) -> list[Any]:
+    def share(self, make: Callable[[], object]) -> list[Any]:
         """Each rank's make(), as JSON. A ValueError on one rank is raised on all: none waits."""
         try:
             mine = [None, make()]
@@ -145,7 +149,7 @@ class Site:
         if length <= MOST_ROOM_BYTES:
             self._room_bytes[kind] = 1 << length.bit_length()
 
-    def collective(self, name: str, *arguments: Any) -> None:
+    def collective(self, name: str, *arguments: object) -> None:
         """Runs a method of the site's gloo group to its end."""
         group = self._group     # if close() in another thread freed it, it would wait for this
         if group is None:
@@ -182,6 +186,16 @@ class Site:
                 dist.destroy_process_group()
 
 
+class Description(TypedDict):
+    """What a rank tells the others about its part of the model."""
+
+    data: Any       # its index among the data ranks and their number, if the script names a mesh
+    names: list[str]
+    peers: list[int]
+    ignored: list[str]
+    doubt: str      # why it may not be data parallel
+
+
 def _place_in(data_mesh: Any) -> tuple[int, int] | None:
     if data_mesh is None:
         return None
@@ -198,7 +212,7 @@ def _place_in(data_mesh: Any) -> tuple[int, int] | None:
                      f"contain this rank; it is {data_mesh!r}.")
 
 
-def _check_ignored(found: list[dict[str, Any]]) -> None:
+def _check_ignored(found: list[Description]) -> None:
     for name, holders in Counter(name for each in found for name in each["ignored"]).items():
         if holders > 1:
             raise ValueError(f"DDP ignores '{name}', so it differs between the ranks, but it has "
@@ -207,7 +221,7 @@ def _check_ignored(found: list[dict[str, Any]]) -> None:
                              "it a DTensor. If it is equal on all ranks, take it off DDP's list.")
 
 
-def _check_namesakes(found: list[dict[str, Any]]) -> None:
+def _check_namesakes(found: list[Description]) -> None:
     """Ranks with the same samples divide the model. Where PyTorch does not know of that, tensors of
     one name are most likely different layers or slices, which must not be averaged."""
     first: dict[tuple[int, str], int] = {}
@@ -224,7 +238,7 @@ def _check_namesakes(found: list[dict[str, Any]]) -> None:
                     "context parallelism, apply DDP or fully_shard over them.")
 
 
-def _data_place(found: list[dict[str, Any]], rank: int) -> tuple[int, int]:
+def _data_place(found: list[Description], rank: int) -> tuple[int, int]:
     """This rank's index among those with different samples, and their number."""
     places = [each["data"] for each in found]
     if not any(places):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import mmap
 import os
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -83,7 +82,7 @@ def _host() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink("/proc/self/ns/pid")
 
 
-def _map(offer: Any, length: int) -> mmap.mmap | None:
+def _map(offer: dict[str, str] | None, length: int) -> mmap.mmap | None:
     try:
         if offer and offer["host"] == _host() and offer["name"] in os.readlink(offer["path"]):
             with open(offer["path"], "r+b") as file:

@@ -34,7 +34,7 @@ def _library() -> Any:
     return loaded
 
 
-def _call(name: str, *arguments: Any) -> int:
+def _call(name: str, *arguments: object) -> int:
     error = library.Error()
     code: int = getattr(_library(), f"viaduct_crypt_{name}")(*arguments, c.byref(error))
     if code < 0:
@@ -42,7 +42,7 @@ def _call(name: str, *arguments: Any) -> int:
     return code
 
 
-def _address(data: Any) -> Any:
+def _address(data: bytes | bytearray | memoryview) -> Any:
     return data if isinstance(data, bytes) else (c.c_char * 0).from_buffer(data)
 
 
@@ -59,7 +59,8 @@ def stored_names(folder: Path | str, files: Sequence[tuple[str, str]]) -> list[s
     return [tagged.get((name, sha256[:8]), name) for name, sha256 in files]
 
 
-def write(out: BinaryIO, path: Path, chunks: Callable[[], Iterable[Any]]) -> None:
+def write(out: BinaryIO, path: Path,
+          chunks: Callable[[], Iterable[bytes | bytearray | memoryview]]) -> None:
     """Tries again if a scheduler's signal to all processes has ended age."""
     for left in reversed(range(ATTEMPTS)):
         try:
@@ -70,7 +71,7 @@ def write(out: BinaryIO, path: Path, chunks: Callable[[], Iterable[Any]]) -> Non
         os.ftruncate(out.fileno(), os.lseek(out.fileno(), 0, os.SEEK_SET))
 
 
-def _write(fileno: int, path: Path, chunks: Iterable[Any]) -> None:
+def _write(fileno: int, path: Path, chunks: Iterable[bytes | bytearray | memoryview]) -> None:
     fd, writer, whole = c.c_int(fileno), c.c_void_p(), False
     _call("create", os.fsencode(path), c.byref(fd), c.byref(writer))
     try:

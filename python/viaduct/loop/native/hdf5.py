@@ -11,7 +11,7 @@ import functools
 import json
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, Union
 
@@ -69,7 +69,7 @@ def _library() -> Any:
     return loaded
 
 
-def _call(name: str, *arguments: Any) -> None:
+def _call(name: str, *arguments: object) -> None:
     error = library.Error()
     code = getattr(_library(), f"viaduct_ckpt_{name}")(*arguments, c.byref(error))
     if code < 0:
@@ -128,7 +128,7 @@ def _site_index() -> int:
 
 
 def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, int, int], None],
-          files: Sequence[str], meta: Any) -> None:
+          files: Sequence[str], meta: Mapping[str, Any]) -> None:
     """Writes the model, and publishes it together with `files`, which are in the folder already.
 
     read(index of the entry, first element, count, address) fills at most 65536 elements.
@@ -137,7 +137,7 @@ def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, in
     check(entries)
     raised: list[BaseException] = []
 
-    def guarded(_: Any, entry: int, first: int, count: int, address: int) -> int:
+    def guarded(_: object, entry: int, first: int, count: int, address: int) -> int:
         try:
             read(entry, first, count, address)
         except BaseException as why:    # ctypes would print it and go on

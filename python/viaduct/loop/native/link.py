@@ -11,7 +11,7 @@ import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from ... import library
 from ...errors import JOB_FAILED, ViaductError
@@ -98,7 +98,7 @@ def copy_uncached(to: int, source: int, size_bytes: int) -> None:
     _load().viaduct_link_copy(to, source, size_bytes)
 
 
-def _checked(function: Any, *arguments: Any) -> None:
+def _checked(function: Callable[..., int], *arguments: object) -> None:
     error = library.Error()
     code = function(*arguments, error)
     if code < 0:
@@ -152,7 +152,7 @@ class Link:
                 self._calls -= 1
                 self._idle.notify_all()
 
-    def _call(self, function: Any, *arguments: Any) -> None:
+    def _call(self, function: Callable[..., int], *arguments: object) -> None:
         with self._held() as is_open:
             if not is_open:
                 raise ViaductError("this process has left the run", WRONG_USE)
@@ -162,13 +162,13 @@ class Link:
                 self.stopped = True
                 raise
 
-    def _tell(self, function: Any, *arguments: Any) -> None:
+    def _tell(self, function: Callable[..., int], *arguments: object) -> None:
         """Nobody listens after leave()."""
         with self._held() as is_open:
             if is_open:
                 _checked(function, self._handle, *arguments)
 
-    def _of_tensor(self, function: Any, tensor: int) -> int:
+    def _of_tensor(self, function: Callable[..., int], tensor: int) -> int:
         if self._left:
             raise ViaductError("this process has left the run", WRONG_USE)
         if tensor not in self._own:

@@ -10,6 +10,7 @@ import torch
 
 from ...errors import ViaductError
 from ..mesh import models
+from ..mesh.site import Site
 from ..native import hdf5
 from ..tensors import generators, hashes
 from ..tensors.inventory import Inventory
@@ -26,7 +27,8 @@ THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in ev
 
 
 class State:
-    def __init__(self, site: Any, model: torch.nn.Module, named: MutableMapping[str, Any]) -> None:
+    def __init__(self, site: Site, model: torch.nn.Module,
+                 named: MutableMapping[str, object]) -> None:
         self._site, self._model, self._named = site, model, named
         self._origins, self._replicas, self.frozen = Origins(), Replicas(site), Frozen()
         self._covered: dict[int, Any] = {}
@@ -37,13 +39,13 @@ class State:
     def _inventory(self) -> Inventory:
         return Inventory(self._model, self._named)
 
-    def parameters(self) -> dict[str, Any]:
+    def parameters(self) -> dict[str, torch.Tensor]:
         return self._inventory().parameters
 
     def buffers(self) -> dict[str, torch.Tensor]:
         return self._inventory().buffer_tensors()
 
-    def optimizers(self) -> list[Any]:
+    def optimizers(self) -> list[torch.optim.Optimizer]:
         return [one for found in self._inventory().optimizers.values() for one in found]
 
     def covers(self, tensor: torch.Tensor) -> bool:
@@ -65,7 +67,7 @@ class State:
         self._write_script(Writer(inventory, self._origins), inventory)
         self.frozen.watch(inventory.parameters)
 
-    def capture(self, own: Any, gradients: Collection[str], thorough: bool = False) -> Snapshot:
+    def capture(self, own: object, gradients: Collection[str], thorough: bool = False) -> Snapshot:
         """Collective. `thorough`: a checkpoint will be made of it, so hash all that is frozen."""
         if self._names is None:
             self.check()
@@ -136,7 +138,7 @@ class State:
                             for name, (module, key) in inventory.buffers.items()},
                 "training": {prefix: module.training for prefix, module in modules},
                 "extra": {prefix + get: writer.write(getattr(module, get)(), prefix + get, True)
-                          for prefix, module in modules for get, _ in extras_of(module.__class__)},
+                          for prefix, module in modules for get, _ in extras_of(module)},
                 "named": {key: writer.write(value, f"state/{key}")
                           for key, value in self._named.items()}}
 
@@ -160,7 +162,7 @@ class State:
         return found
 
     def digest(self, frozen: bool,
-               tensors: Mapping[str, Any] | None = None) -> dict[str, list[Any]]:
+               tensors: Mapping[str, torch.Tensor] | None = None) -> dict[str, list[Any]]:
         """Collective. `frozen`: also of those that require no gradient. None: of the parameters."""
         rows = []
         for name, p in (self.parameters() if tensors is None else tensors).items():

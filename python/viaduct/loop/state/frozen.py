@@ -5,7 +5,6 @@ A restarted script builds them again. The seal has their hashes, to refuse other
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 
@@ -20,7 +19,7 @@ def hash_of(parameter: torch.Tensor) -> int:
     return hashes.box_hash(local(parameter), box_of(parameter).first)
 
 
-def _version(parameter: Any) -> tuple[int, int]:
+def _version(parameter: torch.Tensor) -> tuple[int, int]:
     return (0, 0) if parameter.is_inference() else (parameter._version, local(parameter)._version)
 
 

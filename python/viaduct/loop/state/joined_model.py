@@ -4,7 +4,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +61,7 @@ def _rows(source: Source) -> list[Any]:
     return [row for rank in sorted(source.trees) for row in source.trees[rank]["model"]]
 
 
-def write(folder: Path, source: Source, files: Sequence[str], meta: Any) -> None:
+def write(folder: Path, source: Source, files: Sequence[str], meta: Mapping[str, object]) -> None:
     listed, keys = entries(_rows(source))
     window: list[Any] = [-1, 0, torch.empty(0)]     # entry, first element, values
 

@@ -2,9 +2,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
+from torch.optim import Optimizer
 
 from ...errors import ViaductError
 from ..tensors.inventory import Inventory, load_exactly, undo_casts
@@ -14,13 +15,25 @@ from .tree_reader import Reader
 MEMBERS = ("params", "param_names")     # the keys of a group that are no options
 
 
+class SavedGroup(TypedDict):
+    params: list[str]
+    options: object
+
+
+# It has either "whole", a state_dict of an unusual form, or the keys after it.
+SavedOptimizer = TypedDict("SavedOptimizer", {
+    "class": str, "whole": list[Any], "groups": list[SavedGroup], "slots": dict[str, object],
+    "partial": bool, "rest": object}, total=False)
+Found = list[tuple[Reader, SavedOptimizer]]     # the preferred rank's first
+
+
 def _holder(optimizer: Any) -> Any:
     """The optimizer that has the state. ZeRO's own state_dict() would need a collective."""
     zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
     return optimizer.optim if zero else optimizer
 
 
-def _is_standard(optimizer: Any) -> bool:
+def _is_standard(optimizer: Optimizer) -> bool:
     """Whether `state` and `param_groups` are all there is. Then they are read and set directly,
     because load_state_dict() casts the state to its parameter's type and replaces the groups."""
     kind, base = type(optimizer), torch.optim.Optimizer
@@ -29,11 +42,11 @@ def _is_standard(optimizer: Any) -> bool:
             and not any(hooks))
 
 
-def _parameters(optimizer: Any) -> list[torch.Tensor]:
+def _parameters(optimizer: Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _indices(packed: Any, optimizer: Any) -> list[Any] | None:
+def _indices(packed: object, optimizer: Optimizer) -> list[Any] | None:
     """The keys of the parameters in a state_dict of the usual form; else None."""
     if not isinstance(packed, dict) or not {"state", "param_groups"} <= packed.keys():
         return None
@@ -41,7 +54,8 @@ def _indices(packed: Any, optimizer: Any) -> list[Any] | None:
     return found if len(found) == len(_parameters(optimizer)) else None
 
 
-def write(optimizer: Any, path: str, index: int, writer: Writer, inventory: Inventory) -> Any:
+def write(optimizer: Optimizer, path: str, index: int, writer: Writer,
+          inventory: Inventory) -> SavedOptimizer:
     names, holder = inventory.names, _holder(optimizer)
     for p in _parameters(optimizer):
         if id(p) not in names:
@@ -65,16 +79,17 @@ def write(optimizer: Any, path: str, index: int, writer: Writer, inventory: Inve
         name = names[id(p)]
         if key in state:
             slots[name] = _write_slot(state.pop(key), f"{path}/{name}", name, writer)
-    groups = [{"params": [names[id(p)] for p in group["params"]],
-               "options": writer.write({k: v for k, v in group.items() if k not in MEMBERS},
-                                       f"{path}/{index}/param_groups/{i}", True)}
-              for i, group in enumerate(optimizer.param_groups)]
+    groups: list[SavedGroup] = [
+        {"params": [names[id(p)] for p in group["params"]],
+         "options": writer.write({k: v for k, v in group.items() if k not in MEMBERS},
+                                 f"{path}/{index}/param_groups/{i}", True)}
+        for i, group in enumerate(optimizer.param_groups)]
     return {"class": type(holder).__name__, "groups": groups, "slots": slots,
             "partial": holder is not optimizer,
             "rest": writer.write([state, extra], f"{path}/{index}", True)}
 
 
-def _write_slot(slot: Any, path: str, name: str, writer: Writer) -> Any:
+def _write_slot(slot: object, path: str, name: str, writer: Writer) -> Any:
     node = writer.write(slot, path, True, name)
     if type(slot) is dict and "step" in slot and node[1][0] == "step" and type(node[1][1]) is list:
         if node[1][1][0] == "tensor" and slot["step"].is_cpu:
@@ -82,8 +97,8 @@ def _write_slot(slot: Any, path: str, name: str, writer: Writer) -> Any:
     return node
 
 
-def restore(optimizers: Sequence[Any], saved: Sequence[tuple[Reader, list[Any]]], path: str,
-            inventory: Inventory, mine: bool, early: bool) -> None:
+def restore(optimizers: Sequence[Optimizer], saved: Sequence[tuple[Reader, list[SavedOptimizer]]],
+            path: str, inventory: Inventory, mine: bool, early: bool) -> None:
     """All optimizers under one name. `saved`: those of each rank, the preferred rank first."""
     taken = {inventory.names.get(id(p)) for optimizer in optimizers for p in _parameters(optimizer)}
     for index, optimizer in enumerate(optimizers):
@@ -104,7 +119,7 @@ def restore(optimizers: Sequence[Any], saved: Sequence[tuple[Reader, list[Any]]]
         _restore_slots(_holder(optimizer), found, path, inventory, mine)
 
 
-def _restore_whole(optimizer: Any, found: list[tuple[Reader, Any]], path: str) -> None:
+def _restore_whole(optimizer: Optimizer, found: Found, path: str) -> None:
     """A state_dict of another form, such as torchtitan's flat one. If the ranks saved different
     keys, as stages of a pipeline do, each takes the keys that it has now."""
     live = optimizer.state_dict()
@@ -123,8 +138,8 @@ def _restore_whole(optimizer: Any, found: list[tuple[Reader, Any]], path: str) -
     load_exactly(optimizer.state_dict, optimizer.load_state_dict, state)
 
 
-def _add_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str, inventory: Inventory,
-                taken: set[Any]) -> None:
+def _add_groups(optimizer: Optimizer, found: Found, path: str, inventory: Inventory,
+                taken: set[str | None]) -> None:
     """What the script added to the optimizer in a part of the loop that it does not run again."""
     for reader, node in found:
         for i, group in enumerate(node["groups"]):
@@ -143,12 +158,12 @@ def _add_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str, inve
             taken.update(held)
 
 
-def _restore_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str,
+def _restore_groups(optimizer: Optimizer, found: Found, path: str,
                     inventory: Inventory) -> None:
     by_name: dict[str, Any] = {}
     for reader, node in found:
-        for group in node["groups"]:
-            by_name.update({name: (reader, group) for name in group["params"]
+        for saved in node["groups"]:
+            by_name.update({name: (reader, saved) for name in saved["params"]
                             if name not in by_name})
     for i, group in enumerate(optimizer.param_groups):
         names = [inventory.names.get(id(p), "?") for p in group["params"]]
@@ -172,7 +187,7 @@ def _restore_groups(optimizer: Any, found: list[tuple[Reader, Any]], path: str,
                 group[key] = value
 
 
-def _restore_slots(holder: Any, found: list[tuple[Reader, Any]], path: str, inventory: Inventory,
+def _restore_slots(holder: Optimizer, found: Found, path: str, inventory: Inventory,
                    mine: bool) -> None:
     reader, first = found[0]
     # An optimizer may keep the state of a parameter on one rank only.

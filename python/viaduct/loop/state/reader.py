@@ -4,11 +4,12 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, Callable, NamedTuple
+from typing import Callable, NamedTuple
 
 import torch
 
 from ...errors import ViaductError
+from ..mesh.site import Site
 from ..tensors.local_shards import Box, intersect
 from .tensor_file import DTYPE_NAMES, TensorFile, copy_box
 
@@ -22,7 +23,7 @@ class Held(NamedTuple):
 
 
 class Source:
-    def __init__(self, name: str, files: Sequence[TensorFile], site: Any, site_name: str) -> None:
+    def __init__(self, name: str, files: Sequence[TensorFile], site: Site, site_name: str) -> None:
         self.name, self.files, self.label = name, files, files[0].label
         self.trees = {file.rank: file.tree for file in files if file.tree is not None}
         # Whether this very rank wrote a part of it.

@@ -10,11 +10,13 @@ import json
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+from ..mesh.site import Site
 from ..tensors import hashes
 from .tensor_file import ELSEWHERE, STATE, Item
 
 COMPARE_AT = (1, 2, 3, 4, 16, 64)
 COMPARE_EVERY = 256
+Place = tuple[str, tuple[int, ...], tuple[int, ...]]    # a tensor's key, and a box of it
 
 
 class Duty(NamedTuple):
@@ -22,8 +24,8 @@ class Duty(NamedTuple):
     keeps: bool     # for a checkpoint
 
 
-def deal(holders: dict[Any, list[int]], size_bytes: dict[Any, int], node_of: Sequence[int],
-         rank: int) -> dict[Any, Duty]:
+def deal(holders: dict[Place, list[int]], size_bytes: dict[Place, int], node_of: Sequence[int],
+         rank: int) -> dict[Place, Duty]:
     """On each node the holder with the least to copy seals a tensor. The first node keeps it."""
     load = [0] * len(node_of)
     duties = {}
@@ -38,19 +40,19 @@ def deal(holders: dict[Any, list[int]], size_bytes: dict[Any, int], node_of: Seq
     return duties
 
 
-def _place(item: Item) -> tuple[str, tuple[int, ...], tuple[int, ...]]:
+def _place(item: Item) -> Place:
     return item.key, item.first, tuple(item.tensor.shape)
 
 
 class Replicas:
-    def __init__(self, site: Any) -> None:
+    def __init__(self, site: Site) -> None:
         self._site, self._captures = site, 0
-        self._hashes: dict[Any, Any] = {}
-        self._moved: set[Any] = set()
-        self._differ: set[Any] = set()
-        self._lowest: dict[Any, int] = {}
-        self._duties: dict[Any, Duty] = {}
-        self._holders: dict[Any, str] = {}      # a name for the set of ranks that share it
+        self._hashes: dict[Place, Any] = {}
+        self._moved: set[Place] = set()
+        self._differ: set[Place] = set()
+        self._lowest: dict[Place, int] = {}
+        self._duties: dict[Place, Duty] = {}
+        self._holders: dict[Place, str] = {}      # a name for the set of ranks that share it
 
     def assign(self, trained: Sequence[Item], resting: Sequence[Item],
                known: dict[str, int], private: Collection[str], thorough: bool = False) -> None:
@@ -76,7 +78,7 @@ class Replicas:
             elif self._lowest.get(place, self._site.rank) != self._site.rank:
                 item.role = ELSEWHERE
 
-    def _has_parted(self, trained: Sequence[Item], places: Sequence[Any]) -> bool:
+    def _has_parted(self, trained: Sequence[Item], places: Sequence[Place]) -> bool:
         shared: dict[str, list[Any]] = {holders: [] for holders in self._holders.values()}
         for item, place in zip(trained, places):
             if place in self._holders:
@@ -97,9 +99,9 @@ class Replicas:
                   else hashes.box_hash(item.tensor, item.first)] for item in resting]
         mine = json.dumps([site.rank - site.local_rank, rows]).encode()
         found = [json.loads(data) for data in site.gather(mine)]
-        holders: dict[Any, list[int]] = {}
-        size_bytes: dict[Any, int] = {}
-        now: dict[Any, tuple[bool, int]] = {}
+        holders: dict[Place, list[int]] = {}
+        size_bytes: dict[Place, int] = {}
+        now: dict[Place, tuple[bool, int]] = {}
         for rank, (_, theirs) in enumerate(found):
             for key, first, extent, size, trains, value in theirs:
                 place = key, tuple(first), tuple(extent)

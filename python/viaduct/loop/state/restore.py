@@ -21,9 +21,14 @@ from .tree_reader import Reader
 SAME_SCRIPT = "Go on with the model and the state that were saved, or start a new run."
 
 
-@functools.cache
-def extras_of(kind: type) -> list[tuple[str, str]]:
+def extras_of(module: torch.nn.Module) -> list[tuple[str, str]]:
     """The methods that get and set what a module has beyond parameters and buffers."""
+    kind: type = module.__class__
+    return _extras_of(kind)
+
+
+@functools.cache
+def _extras_of(kind: type) -> list[tuple[str, str]]:
     def own(name: str) -> bool:
         return getattr(kind, name) is not getattr(torch.nn.Module, name)
 
@@ -33,7 +38,7 @@ def extras_of(kind: type) -> list[tuple[str, str]]:
     return found
 
 
-def _lists_optimizers(value: Any) -> bool:
+def _lists_optimizers(value: object) -> bool:
     """Such a list stays as it is: a rank of another pipeline has more or fewer of them."""
     return isinstance(value, (list, tuple)) and bool(value) and all(
         isinstance(item, torch.optim.Optimizer) for item in value)
@@ -71,7 +76,7 @@ class Restore:
                 raise ViaductError(f"{name} has '{key}' as {dtype} {tuple(shape)}, and the script "
                                    f"as {DTYPE_NAMES[p.dtype]} {tuple(p.shape)}. {SAME_SCRIPT}")
 
-    def all(self, named: MutableMapping[str, Any], reseed: int) -> tuple[Any, set[str]]:
+    def all(self, named: MutableMapping[str, object], reseed: int) -> tuple[Any, set[str]]:
         gradients = self._parameters()
         self._modules()
         # Before the optimizers, whose groups a schedule's load_state_dict() may set.
@@ -122,6 +127,7 @@ class Restore:
 
     def _modules(self) -> None:
         modules, buffers = self._inventory.modules, self._section("buffers")
+        module: torch.nn.Module | None
         for name, (module, key) in self._inventory.buffers.items():
             if name not in buffers and key not in module._non_persistent_buffers_set:
                 raise ViaductError(f"{self._source.name} has no buffer '{name}'. {SAME_SCRIPT}")
@@ -141,7 +147,7 @@ class Restore:
                 modules[prefix].training = bool(training)
         extras = self._section("extra")
         for prefix, module in modules.items():
-            for get, put in extras_of(module.__class__):
+            for get, put in extras_of(module):
                 if prefix + get not in extras:
                     raise ViaductError(f"{self._source.name} has no '{prefix}{get}()'. "
                                        + SAME_SCRIPT)

@@ -10,10 +10,10 @@ import json
 import math
 import os
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 import torch
 
@@ -87,7 +87,7 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
     return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")
 
 
-def sizes(value: Any) -> tuple[int, ...]:
+def sizes(value: Sequence[int]) -> tuple[int, ...]:
     """A shape or an index from a file."""
     if len(value) > MAX_DIMS or any(type(n) is not int or not 0 <= n < 1 << 62 for n in value):
         raise ValueError("a shape is out of range")
@@ -186,7 +186,8 @@ class TensorFile:
         return flat
 
 
-def copy_box(elements: Any, held: Box, into: torch.Tensor, wanted: Box) -> None:
+def copy_box(elements: Callable[[int, int], torch.Tensor], held: Box, into: torch.Tensor,
+             wanted: Box) -> None:
     """Copies what two boxes share, some rows at a time. elements(first, count) reads `held`."""
     common = intersect(held, wanted)
     if common is None:
@@ -211,8 +212,8 @@ def row_major(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
         yield part.cpu().resolve_conj().resolve_neg().contiguous()
 
 
-def write_safetensors(path: Path, header: dict[str, Any], pieces: Sequence[Piece],
-                      chunks: Any) -> None:
+def write_safetensors(path: Path, header: Mapping[str, object], pieces: Sequence[Piece],
+                      chunks: Callable[[Piece], Iterable[bytearray | memoryview]]) -> None:
     """chunks(piece) yields the piece's bytes. The file gets its name when it is whole."""
     pieces = sorted(pieces, key=lambda piece: -DTYPES[piece.dtype].itemsize)     # aligns them
     table, rows, at = [], [], 0

@@ -12,7 +12,8 @@ import inspect
 import pathlib
 import sys
 import weakref
-from typing import Any
+from types import ModuleType
+from typing import Any, TypedDict
 
 import torch
 
@@ -33,6 +34,17 @@ WAY_OUT = ("Name only numbers, strings, tensors, arrays and containers of them, 
            "state_dict() and load_state_dict().")
 
 
+class TensorOptions(TypedDict, total=False):
+    """How to make a tensor again."""
+
+    like: str                   # the parameter that has its layout and device
+    mesh: list[object]
+    shards: list[int | None]    # the sharded dimension, for each axis of the mesh
+    device: str
+    order: list[int]            # of its dimensions in memory
+    in_place: bool
+
+
 def class_name(kind: type) -> str:
     return f"{kind.__module__}:{kind.__qualname__}"
 
@@ -46,7 +58,7 @@ def find_class(name: str) -> Any:
     return found if isinstance(found, type) else None
 
 
-def code_name(value: Any) -> str | None:
+def code_name(value: object) -> str | None:
     """The name of a function or the like, which the restarted script makes again."""
     if isinstance(value, functools.partial):
         return code_name(value.func) or "partial"
@@ -63,7 +75,7 @@ class Origins:
         self._arrays: dict[str, Any] = {}
         self._objects: set[tuple[str, str]] = set()
 
-    def is_first(self, path: str, array: Any) -> bool:
+    def is_first(self, path: str, array: object) -> bool:
         """Whether a tensor is the one from the start. Only such a one is restored in place: after
         `best = tensor`, the one from the start may be a view of the data set."""
         if self.open:
@@ -111,11 +123,11 @@ class Writer:
             self.items[key] = item
         return item
 
-    def write(self, value: Any, path: str, copied: bool = False, like: str | None = None) -> Any:
+    def write(self, value: object, path: str, copied: bool = False, like: str | None = None) -> Any:
         """`like` names a parameter whose sharding the value's tensors may follow."""
         kind = type(value)
         if kind in SCALARS:
-            return ["int", hex(value)] if kind is int and value.bit_length() > 64 else value
+            return ["int", hex(value)] if type(value) is int and value.bit_length() > 64 else value
         if not copied and self._origins.open and hasattr(kind, "__array__"):
             with contextlib.suppress(TypeError):        # a number has no weak references
                 self._origins.is_first(path, value)     # also if it is saved as a reference
@@ -136,14 +148,14 @@ class Writer:
             return None
         return self._tensor(tensor, path, False, None, aliases=False)
 
-    def _meet(self, value: Any, path: str, copied: bool) -> None:
+    def _meet(self, value: object, path: str, copied: bool) -> None:
         if not copied:
             self._paths[id(value)] = path, value
 
-    def _refusal(self, path: str, value: Any, way_out: str = WAY_OUT) -> ViaductError:
+    def _refusal(self, path: str, value: object, way_out: str = WAY_OUT) -> ViaductError:
         return ViaductError(f"cannot save '{path}', of type {type(value).__name__}. {way_out}")
 
-    def _remade(self, value: Any, path: str, findable: bool = False) -> str:
+    def _remade(self, value: object, path: str, findable: bool = False) -> str:
         name = class_name(type(value))
         if not self._origins.was_there(path, name) and not (findable and find_class(name)):
             raise self._refusal(path, value, "It was made after the first step, so a restarted "
@@ -219,7 +231,7 @@ class Writer:
             return data.hex()
         return [self.add(path, torch.frombuffer(bytearray(data), dtype=torch.uint8)).key, len(data)]
 
-    def _array(self, numpy: Any, value: Any, path: str, copied: bool) -> Any:
+    def _array(self, numpy: ModuleType, value: Any, path: str, copied: bool) -> Any:
         if value.dtype.hasobject or value.dtype.kind == "V":
             raise self._refusal(path, value, "Use an array of numbers or strings.")
         if type(value) is not numpy.ndarray:
@@ -246,15 +258,14 @@ class Writer:
                     self._tensor(value._indices(), f"{path}/indices", True, None),
                     self._tensor(value._values().detach(), f"{path}/values", True, None)]
         item = self.add(path, value)
-        part, options = item.tensor, dict[str, Any]()
+        part, options = item.tensor, TensorOptions()
         alias = self._addresses.get(part.data_ptr()) if aliases and part.numel() else None
         if alias is not None and _same_view(value, parameters[alias]):
             del self.items[item.key]
             return ["detached", alias]      # as in a state_dict() that was not copied
-        distributed = is_distributed(value)
         if like is not None and layout_of(parameters[like]) != layout_of(value):
             like = None
-        if like is None and distributed:
+        if like is None and is_distributed(value):
             layout = layout_of(value)
             like = next((name for name, p in parameters.items() if layout_of(p) == layout), None)
             options["mesh"] = value.device_mesh.mesh.tolist()
@@ -263,7 +274,7 @@ class Writer:
             options["like"] = like
         if value.device != parameters[like].device if like else not value.is_cpu:
             options["device"] = value.device.type
-        if not distributed and not part.is_contiguous():
+        if not is_distributed(value) and not part.is_contiguous():
             strides = torch.empty_like(part, device="meta").stride()
             options["order"] = sorted(range(part.dim()), key=lambda dim: -strides[dim])
         if not copied and self._origins.is_first(path, value):
@@ -275,9 +286,9 @@ def _same_view(a: torch.Tensor, b: torch.Tensor) -> bool:
     return layout_of(a) == layout_of(b) and a.dtype == b.dtype and a.stride() == b.stride()
 
 
-def _is_key(key: Any) -> bool:
+def _is_key(key: object) -> bool:
     """Whether an equal key can be made again. A tensor is equal only to itself."""
     if isinstance(key, (tuple, frozenset)):
         return all(map(_is_key, key))
-    return type(key).__hash__ not in (object.__hash__, torch.Tensor.__hash__) or key is None \
-        or isinstance(key, torch.dtype)
+    by_identity: tuple[object, ...] = object.__hash__, torch.Tensor.__hash__
+    return type(key).__hash__ not in by_identity or key is None or isinstance(key, torch.dtype)

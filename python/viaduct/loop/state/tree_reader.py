@@ -12,7 +12,8 @@ import enum
 import math
 import pathlib
 import types
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -21,8 +22,22 @@ from ..tensors.inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fie
 from ..tensors.local_shards import box_of, is_distributed, local, whole
 from .reader import Source
 from .tensor_file import DTYPES, sizes
-from .tree import FACTORIES, MAPPINGS, SEQUENCES, Origins, class_name, code_name, find_class
+from .tree import (
+    FACTORIES,
+    MAPPINGS,
+    SEQUENCES,
+    Origins,
+    TensorOptions,
+    class_name,
+    code_name,
+    find_class,
+)
 
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from typing_extensions import TypeGuard
+
+T = TypeVar("T")
 KINDS: dict[str, Any] = {tag: kind for kind, tag in {**SEQUENCES, **MAPPINGS}.items()}
 WORDS: dict[str, Any] = {"int": lambda text: int(text, 16), "dtype": DTYPES.__getitem__,
                          "PosixPath": pathlib.PosixPath, "complex": complex}
@@ -38,7 +53,7 @@ class Reader:
         self._used: dict[int, Any] = {}
         self._depth = 0
 
-    def read(self, node: Any, live: Any, path: str, copied: bool = False) -> Any:
+    def read(self, node: object, live: object, path: str, copied: bool = False) -> Any:
         if type(node) in SCALARS:
             return node
         self._depth += 1
@@ -57,30 +72,30 @@ class Reader:
             self._made[path] = value
         return value
 
-    def _differs(self, path: str, saved: str, live: Any) -> ViaductError:
+    def _differs(self, path: str, saved: str, live: object) -> ViaductError:
         return ViaductError(f"{self._source.name} has {saved} as '{path}', and the script has "
                             f"{code_name(live) or type(live).__name__}. Name the same state as "
                             "the script that saved it, and make it before the loop.")
 
-    def _reuses(self, live: Any, kind: type, copied: bool) -> bool:
+    def _reuses(self, live: object, kind: type[T], copied: bool) -> TypeGuard[T]:
         """Two places may begin with one list, and have different ones later."""
         if copied or type(live) is not kind or id(live) in self._used:
             return False
         self._used[id(live)] = live
         return True
 
-    def _values(self, nodes: Any, live: Any, path: str, copied: bool) -> list[Any]:
+    def _values(self, nodes: Sequence[object], live: object, path: str, copied: bool) -> list[Any]:
         old = list(live) if isinstance(live, (list, tuple, collections.deque)) else []
         return [node if type(node) in SCALARS else
                 self.read(node, old[i] if i < len(old) else None, f"{path}/{i}", copied)
                 for i, node in enumerate(nodes)]
 
-    def _sequence(self, kind: Any, live: Any, path: str, copied: bool, nodes: Any,
-                  limit: Any) -> Any:
+    def _sequence(self, kind: type, live: Any, path: str, copied: bool, nodes: Sequence[object],
+                  limit: int | None) -> Any:
         if kind in (tuple, frozenset, torch.Size):
             return kind(self._values(nodes, live, path, copied))
         if self._reuses(live, kind, copied) and getattr(live, "maxlen", None) == limit:
-            value = live
+            value: Any = live
         else:
             value = kind(maxlen=limit) if kind is collections.deque else kind()
         if not copied:
@@ -90,13 +105,13 @@ class Reader:
         (value.update if kind is set else value.extend)(values)
         return value
 
-    def _pairs(self, flat: Any, old: Any, path: str, copied: bool) -> dict[Any, Any]:
+    def _pairs(self, flat: Sequence[object], old: Any, path: str, copied: bool) -> dict[Any, Any]:
         keys = [self.read(node, None, path, True) for node in flat[::2]]
         return {key: self.read(flat[2 * i + 1], old.get(key), f"{path}/{key}", copied)
                 for i, key in enumerate(keys)}
 
-    def _mapping(self, kind: Any, live: Any, path: str, copied: bool, flat: Any,
-                 factory: Any) -> Any:
+    def _mapping(self, kind: type, live: Any, path: str, copied: bool, flat: Sequence[object],
+                 factory: str | None) -> Any:
         value = live if self._reuses(live, kind, copied) else kind()
         if factory is not None:
             if factory not in FACTORIES and type(live) is not kind:
@@ -110,21 +125,21 @@ class Reader:
             value[key] = item
         return value
 
-    def _class(self, name: str, live: Any, path: str) -> Any:
+    def _class(self, name: str, live: object, path: str) -> Any:
         kind = type(live) if class_name(type(live)) == name else find_class(name)
         if kind is None:
             raise self._differs(path, name, live)
         return kind
 
-    def _read_same(self, live: Any, path: str, copied: bool, first: str) -> Any:
+    def _read_same(self, live: object, path: str, copied: bool, first: str) -> Any:
         return self._made.get(first, live)
 
-    def _read_kept(self, live: Any, path: str, copied: bool, name: str | None) -> Any:
+    def _read_kept(self, live: object, path: str, copied: bool, name: str | None) -> Any:
         if live is None or code_name(live) != name:
             raise self._differs(path, name or "a module or an optimizer", live)
         return live
 
-    def _read_object(self, live: Any, path: str, copied: bool, name: str, node: Any) -> Any:
+    def _read_object(self, live: object, path: str, copied: bool, name: str, node: object) -> Any:
         accessors = accessors_of(live)
         # The module may differ: it is __main__ only for a script that was run by its file's name.
         if type(live).__qualname__ != name.partition(":")[2] or not accessors:
@@ -132,7 +147,8 @@ class Reader:
         load_exactly(*accessors, self.read(node, accessors[0](), path, True))
         return live
 
-    def _read_record(self, live: Any, path: str, copied: bool, name: str, flat: Any) -> Any:
+    def _read_record(self, live: object, path: str, copied: bool, name: str,
+                     flat: Sequence[object]) -> Any:
         kind = self._class(name, live, path)
         if issubclass(kind, types.SimpleNamespace):
             blank: Any = types.SimpleNamespace.__new__
@@ -153,22 +169,23 @@ class Reader:
                 vars(value)[key] = item
         return value
 
-    def _read_namedtuple(self, live: Any, path: str, copied: bool, name: str, nodes: Any) -> Any:
+    def _read_namedtuple(self, live: object, path: str, copied: bool, name: str,
+                         nodes: Sequence[object]) -> Any:
         kind = self._class(name, live, path)
         if len(kind._fields) != len(nodes):
             raise self._differs(path, f"{name} with {len(nodes)} fields", live)
         return tuple.__new__(kind, self._values(nodes, live, path, copied))
 
-    def _read_enum(self, live: Any, path: str, copied: bool, name: str, member: str) -> Any:
+    def _read_enum(self, live: object, path: str, copied: bool, name: str, member: str) -> Any:
         kind = self._class(name, live, path)
         if not issubclass(kind, enum.Enum):
             raise ValueError(f"{name} is no enumeration")
         return kind[member]
 
-    def _read_range(self, live: Any, path: str, copied: bool, nodes: Any) -> range:
+    def _read_range(self, live: object, path: str, copied: bool, nodes: Sequence[object]) -> range:
         return range(*self._values(nodes, None, path, True))
 
-    def _read_device(self, live: Any, path: str, copied: bool, text: str) -> torch.device:
+    def _read_device(self, live: object, path: str, copied: bool, text: str) -> torch.device:
         if isinstance(live, torch.device) and not self._source.mine:
             return live     # rank 0's is not this rank's
         try:
@@ -176,10 +193,10 @@ class Reader:
         except RuntimeError:
             raise ValueError(f"'{path}' is no device") from None
 
-    def _read_bytes(self, live: Any, path: str, copied: bool, node: Any) -> bytes:
+    def _read_bytes(self, live: object, path: str, copied: bool, node: object) -> bytes:
         return bytes(self._read_bytearray(None, path, True, node))
 
-    def _read_bytearray(self, live: Any, path: str, copied: bool, node: Any) -> bytearray:
+    def _read_bytearray(self, live: object, path: str, copied: bool, node: Any) -> bytearray:
         if type(node) is str:
             data = bytearray.fromhex(node)
         else:
@@ -194,17 +211,17 @@ class Reader:
         live[:] = data
         return live
 
-    def _flat(self, dtype: str, node: Any, path: str) -> Any:
+    def _flat(self, dtype: str, node: object, path: str) -> Any:
         import numpy
         if type(dtype) is not str or dtype[1] not in "biufcmMSU":
             raise ValueError(f"'{path}' is no array")
         return numpy.frombuffer(self._read_bytearray(None, path, True, node), dtype)
 
-    def _read_number(self, live: Any, path: str, copied: bool, dtype: str, node: Any) -> Any:
+    def _read_number(self, live: object, path: str, copied: bool, dtype: str, node: object) -> Any:
         return self._flat(dtype, node, path)[0]
 
-    def _read_array(self, live: Any, path: str, copied: bool, dtype: str, node: Any, shape: Any,
-                    order: str, in_place: bool) -> Any:
+    def _read_array(self, live: Any, path: str, copied: bool, dtype: str, node: object,
+                    shape: Sequence[int], order: str, in_place: bool) -> Any:
         value = self._flat(dtype, node, path).reshape(sizes(shape), order=order)
         if (in_place and not copied and type(live) is type(value) and live.flags.writeable
                 and self._origins.is_first(path, live)
@@ -214,32 +231,32 @@ class Reader:
         self._origins.replaced(path)
         return value
 
-    def _read_parameter(self, live: Any, path: str, copied: bool, name: str) -> Any:
+    def _read_parameter(self, live: object, path: str, copied: bool, name: str) -> Any:
         if name not in self._parameters:
             raise self._differs(path, f"the parameter '{name}', which this rank lacks,", live)
         return self._parameters[name]
 
-    def _read_detached(self, live: Any, path: str, copied: bool, name: str) -> Any:
+    def _read_detached(self, live: object, path: str, copied: bool, name: str) -> Any:
         return self._read_parameter(live, path, copied, name).detach()
 
-    def _read_sparse(self, live: Any, path: str, copied: bool, shape: Any, coalesced: bool,
-                     indices: Any, values: Any) -> Any:
-        parts = [self.read(node, None, path, True) for node in (indices, values)]
+    def _read_sparse(self, live: object, path: str, copied: bool, shape: Sequence[int],
+                     coalesced: bool, indices: object, values: object) -> Any:
+        where, what = (self.read(node, None, path, True) for node in (indices, values))
         try:
-            return torch.sparse_coo_tensor(*parts, sizes(shape), check_invariants=True,
+            return torch.sparse_coo_tensor(where, what, sizes(shape), check_invariants=True,
                                            is_coalesced=bool(coalesced))
         except RuntimeError as why:
             raise ValueError(f"'{path}': {why}") from None
 
-    def _shape(self, key: str, dtype: str, shape: Any) -> tuple[int, ...]:
+    def _shape(self, key: str, dtype: str, shape: Sequence[int]) -> tuple[int, ...]:
         """Checked before anything of that size is allocated."""
         found = sizes(shape)
         if math.prod(found) and not self._source.has(key, dtype, found):
             raise ValueError(f"it lacks '{key}'")
         return found
 
-    def _read_tensor(self, live: Any, path: str, copied: bool, key: str, dtype: str, shape: Any,
-                     options: Any) -> Any:
+    def _read_tensor(self, live: object, path: str, copied: bool, key: str, dtype: str,
+                     shape: Sequence[int], options: TensorOptions) -> Any:
         shape = self._shape(key, dtype, shape)
         if (options.get("in_place") and not copied and isinstance(live, torch.Tensor)
                 and self._origins.is_first(path, live)
@@ -266,9 +283,9 @@ class Reader:
         else:
             self._source.read(key, tuple(tensor.shape), box_of(tensor), part, self._rank)
 
-    def _new(self, live: Any, dtype: torch.dtype, shape: tuple[int, ...], options: Any,
+    def _new(self, live: object, dtype: torch.dtype, shape: tuple[int, ...], options: TensorOptions,
              copied: bool) -> Any:
-        like = self._parameters.get(options.get("like"))
+        like = self._parameters.get(options.get("like", ""))
         if is_distributed(live) and live.shape == shape and (copied or "mesh" in options):
             like = live
         like = like if like is not None and like.shape == shape else None
@@ -285,7 +302,7 @@ class Reader:
         return torch.empty_permuted(shape, order, dtype=dtype, device=device)
 
 
-def _device(kind: str | None, like: Any) -> torch.device:
+def _device(kind: str | None, like: torch.Tensor | None) -> torch.device:
     if like is not None and kind in (None, like.device.type):
         return like.device
     if kind == "cuda" and torch.cuda.is_available():
@@ -293,8 +310,8 @@ def _device(kind: str | None, like: Any) -> torch.device:
     return torch.device("cpu")
 
 
-def _distributed(meshes: list[Any], dtype: torch.dtype, shape: tuple[int, ...],
-                 options: Any) -> Any:
+def _distributed(meshes: list[DeviceMesh], dtype: torch.dtype, shape: tuple[int, ...],
+                 options: TensorOptions) -> Any:
     """A DTensor with no parameter's layout, such as a factor of Adafactor."""
     from torch.distributed import _tensor as dtensor
     shards = options["shards"]

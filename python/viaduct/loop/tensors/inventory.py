@@ -9,17 +9,18 @@ import random
 import sys
 import types
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Callable, TypeVar
 
 import torch
 
 from .local_shards import WRAPPED, is_distributed, unwrap
 
+T = TypeVar("T")
 SCALARS = frozenset({type(None), bool, int, float, str})
 MAX_DEPTH = 64
 
 
-def is_stateful(value: Any) -> bool:
+def is_stateful(value: object) -> bool:
     return (callable(getattr(value, "state_dict", None)) and not isinstance(value, type)
             and callable(getattr(value, "load_state_dict", None)))
 
@@ -43,7 +44,7 @@ def accessors_of(value: Any) -> tuple[Any, Any] | None:
     return (value.state_dict, value.load_state_dict) if is_stateful(value) else None
 
 
-def undo_casts(saved: Any, now: Any) -> None:
+def undo_casts(saved: object, now: object) -> None:
     """Optimizer.load_state_dict() casts state to its parameter's type, and garbles strings."""
     if isinstance(saved, dict) and isinstance(now, dict):
         for key, value in saved.items():
@@ -57,13 +58,13 @@ def undo_casts(saved: Any, now: Any) -> None:
                 undo_casts(value, found)
 
 
-def load_exactly(get: Any, put: Any, state: Any) -> None:
+def load_exactly(get: Callable[[], object], put: Callable[[T], object], state: T) -> None:
     """The object may hold an optimizer, whose state_dict() has each parameter's live dict."""
     put(state)
     undo_casts(state, get())
 
 
-def fields_of(value: Any) -> dict[str, Any] | None:
+def fields_of(value: object) -> dict[str, Any] | None:
     """The attributes of an object that is only a holder of values."""
     if isinstance(value, (types.SimpleNamespace, argparse.Namespace)):
         return vars(value)
@@ -78,7 +79,7 @@ def _is_fsdp(kind: type) -> bool:
     return any(base.__name__ == "FSDPModule" for base in kind.__mro__)
 
 
-def layout_of(tensor: Any) -> tuple[Any, ...]:
+def layout_of(tensor: torch.Tensor) -> tuple[Any, ...]:
     if is_distributed(tensor):
         return tensor.shape, tensor.device_mesh, tensor.placements
     return (tensor.shape,)
@@ -87,11 +88,11 @@ def layout_of(tensor: Any) -> tuple[Any, ...]:
 class Inventory:
     """Of this moment. An object that is named twice has its first name."""
 
-    def __init__(self, model: torch.nn.Module, named: Mapping[str, Any]) -> None:
+    def __init__(self, model: torch.nn.Module, named: Mapping[str, object]) -> None:
         self.modules: dict[str, torch.nn.Module] = {}       # by prefix: "", "head.", "state/ema/"
         self.parameters: dict[str, torch.Tensor] = {}
         self.buffers: dict[str, tuple[torch.nn.Module, str]] = {}
-        self.optimizers: dict[str, list[Any]] = {}          # by the key in `named`
+        self.optimizers: dict[str, list[torch.optim.Optimizer]] = {}    # by the key in `named`
         self.names: dict[int, str] = {}                     # of parameters, by id
         self.seen: set[int] = set()
         self._loose: list[tuple[str, torch.Tensor]] = []
@@ -109,7 +110,7 @@ class Inventory:
         found = {name: module._buffers[key] for name, (module, key) in self.buffers.items()}
         return {name: tensor for name, tensor in found.items() if tensor is not None}
 
-    def _find(self, value: Any, key: str, path: str, depth: int) -> None:
+    def _find(self, value: object, key: str, path: str, depth: int) -> None:
         if type(value) in SCALARS or id(value) in self.seen or depth > MAX_DEPTH:
             return
         children: Iterable[tuple[Any, Any]] = ()

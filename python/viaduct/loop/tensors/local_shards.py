@@ -3,9 +3,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+    from typing_extensions import TypeGuard
 
 # Attributes under which torch.compile, activation checkpointing and FSDP1 keep the module.
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
@@ -39,7 +43,7 @@ def cut(tensor: torch.Tensor, held: Box, part: Box) -> torch.Tensor:
     return tensor
 
 
-def is_distributed(tensor: Any) -> bool:
+def is_distributed(tensor: object) -> TypeGuard[DTensor]:
     """Whether it is a DTensor. Importing that class would cost a script without any a second."""
     return hasattr(tensor, "placements")
 
