@@ -9,7 +9,10 @@ import transformers
 
 import viaduct
 
-os.environ["VIADUCT_LOOP"] = json.dumps({"sites": ["a"], "ranks": [1], "between": {"mode": "sync"}})
+os.environ["VIADUCT_LOOP"] = json.dumps({
+    "sites": ["a"], "ranks": [1], "between": {"mode": "sync"},
+    "checkpoint": dict.fromkeys(("every", "keep", "ram_every")),
+    "train": dict.fromkeys(("batch", "epochs", "steps"))})
 
 
 class OwnLoop(transformers.Trainer):

@@ -7,9 +7,9 @@ from viaduct.integrations.huggingface import state as hf_state
 
 def test_a_seal_has_the_newest_logs(monkeypatch):
     told, logs = [], []
-    steps = SimpleNamespace(notice=lambda kind, _: told.append(kind))
+    hooks = SimpleNamespace(notice=lambda kind, _: told.append(kind))
     monkeypatch.setattr(hf_state, "LOGS_KEPT", 3)
-    monkeypatch.setattr(hf_state, "world", lambda: SimpleNamespace(steps=steps))
+    monkeypatch.setattr(hf_state, "world", lambda: SimpleNamespace(hooks=hooks))
     monkeypatch.setattr(hf_state, "Attributes", lambda _: SimpleNamespace(
         state_dict=dict, load_state_dict=dict))
     state = SimpleNamespace(log_history=logs, max_steps=9, **dict.fromkeys(hf_state.COUNTERS))

@@ -199,7 +199,11 @@ def test_outside_a_run_sources_are_a_stream(workers):
 
 
 def test_a_framework_is_refused(monkeypatch):
-    monkeypatch.setenv("VIADUCT_LOOP", '{"sources": [{}]}')
+    monkeypatch.setenv("VIADUCT_LOOP", json.dumps({
+        "sites": ["a"], "ranks": [1], "between": {"mode": "sync"},
+        "checkpoint": dict.fromkeys(("every", "keep", "ram_every")),
+        "train": dict.fromkeys(("batch", "epochs", "steps")),
+        "sources": [{"name": "web", "share": 1, "residency": [], "waits": True}]}))
     with pytest.raises(SourceError, match="needs a loop of your own"):
         viaduct.adapt(type("SFTTrainer", (type("Trainer", (), {"__module__": "transformers"}),),
                            {"__module__": "trl.trainer"}))

@@ -6,7 +6,7 @@ import importlib
 import os
 from typing import Any, TypeVar, cast
 
-from ..loop.settings import refuse_sources
+from ..adapter import SourceError, launch
 
 T = TypeVar("T")
 # By the package and name of a base class: the module here whose adapt(trainer) changes it in place.
@@ -15,12 +15,21 @@ ADAPTERS = {("transformers", "Trainer"): "huggingface.trainer"}
 
 def in_run() -> bool:
     """Whether a run, its export or its plan has started this process."""
-    if os.environ.get("VIADUCT_LOOP"):
+    if launch().site:
         return True
-    if os.environ.get("VIADUCT_RUN") or os.environ.get("VIADUCT_PHASE"):
+    if os.environ.get("VIADUCT_RUN") or launch().phase:
         raise ValueError("viaduct.adapt and viaduct.Accelerator need the line `parallel: script` "
                          "in the spec, which makes each site one torch.distributed job. Add it.")
     return False
+
+
+def refuse_sources() -> None:
+    """For the adapter of a framework that opens its data at every site."""
+    if launch().sources:
+        raise SourceError("data.sources needs a loop of your own with run.sources(...), the "
+                          "Trainer of transformers, or Accelerate. This framework opens its data "
+                          "at every site, and may keep samples in its state. See "
+                          "docs/manual/residency.md.")
 
 
 def adapt(trainer: T, **export: Any) -> T:

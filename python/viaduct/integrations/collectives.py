@@ -2,27 +2,29 @@
 from __future__ import annotations
 
 import base64
-import json
 import os
 from typing import Any
 
 import torch
 
-from ..loop.run import Run
-from ..loop.state.tensor_file import DTYPE_NAMES, DTYPES
-from ..loop.sync.buffers import bytes_of
+from .. import Run
+from ..adapter import launch
+from .torch_objects import bytes_of, tensor_of
+from .world import ranks_before
 
 PIECE_CHARS = 8 << 20       # of all ranks in one exchange, so that it fits into a site's note
+DTYPE_NAMES = {each: str(each).removeprefix("torch.") for each in vars(torch).values()
+               if isinstance(each, torch.dtype)}
+DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 
 
 def planned_ranks() -> tuple[int, int] | None:
     """By the spec: the ranks before this site's, and those of all sites. None outside a run."""
-    if not os.environ.get("VIADUCT_LOOP"):
+    started = launch()
+    if not started.site:
         return None
-    said = json.loads(os.environ["VIADUCT_LOOP"])
-    site = said["sites"].index(os.environ.get("VIADUCT_SITE", said["sites"][0]))
     # A plan or an export speaks for the whole run, and does not start all ranks.
-    return 0 if os.environ.get("VIADUCT_PHASE") else sum(said["ranks"][:site]), sum(said["ranks"])
+    return 0 if started.phase else ranks_before(started), sum(started.ranks.values())
 
 
 def gather_tensors(run: Run, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -37,13 +39,8 @@ def gather_tensors(run: Run, tensor: torch.Tensor) -> list[torch.Tensor]:
                                "run.")
         for kept, piece in zip(pieces, more):
             kept.append(piece)
-    return [_tensor(DTYPES[head[0]], head[1], base64.b64decode("".join(kept))).to(tensor.device)
-            for head, kept in zip(heads, pieces)]
-
-
-def _tensor(dtype: torch.dtype, shape: list[int], data: bytes) -> torch.Tensor:
-    flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
-    return flat.view(shape)
+    return [tensor_of(base64.b64decode("".join(kept)), DTYPES[head[0]]).view(head[1])
+            .to(tensor.device) for head, kept in zip(heads, pieces)]
 
 
 def reduce(run: Run, tensor: torch.Tensor, operation: str) -> torch.Tensor:

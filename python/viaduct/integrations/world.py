@@ -1,26 +1,29 @@
 """The ranks of all sites as a framework sees them: their number, and collectives over them."""
 from __future__ import annotations
 
-import base64
 import contextlib
 import functools
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ..loop.data.source_sampler import site_of
-from ..loop.joining import join
-from ..loop.run import Run
-from ..loop.steps import Steps
-from ..loop.sync.buffers import bytes_of
-from ..spare.guard import release as release_guard
+from .. import Run, join
+from ..adapter import Hooks, Launch, launch
+from .torch_objects import bytes_of, tensor_of
 
-PIECE_BYTES = 8 << 20       # of one site in one exchange
-KEPT_BYTES = 64 << 10       # of one rank in a gather whose result each seal keeps
+
+def site_of(rank: str) -> str:
+    """rank: one of Hooks.ranks."""
+    return rank.rpartition("/")[0]
+
+
+def ranks_before(started: Launch) -> int:
+    """Of the sites that precede this one in the spec."""
+    return sum(list(started.ranks.values())[:list(started.ranks).index(started.site)])
 
 
 class SiteLost(RuntimeError):
@@ -31,25 +34,25 @@ class World:
     """Before the join it has the ranks of the spec. After the run it is this site."""
 
     def __init__(self) -> None:
-        said = json.loads(os.environ["VIADUCT_LOOP"])
-        index = said["sites"].index(os.environ.get("VIADUCT_SITE") or said["sites"][0])
+        started = launch()
         self.site_rank = int(os.environ.get("RANK", "0"))
         self.site_size = int(os.environ.get("WORLD_SIZE", "1"))
-        self.planned_size: int = max(sum(said["ranks"]), 1)
-        self.local_steps: bool = said["between"]["mode"] == "local"
-        self.has_sources = bool(said.get("sources"))
-        self._planned_rank: int = sum(said["ranks"][:index]) + self.site_rank
+        self.planned_size = max(sum(started.ranks.values()), 1)
+        self.local_steps, self.has_sources = started.local_steps, bool(started.sources)
+        self._planned_rank = ranks_before(started) + self.site_rank
         self.in_site = False        # collectives stay inside the site
         self.left = False
-        self.in_phase = bool(os.environ.get("VIADUCT_PHASE"))       # for an export or a plan
+        self.in_phase = bool(started.phase)       # for an export or a plan
         self.repeats = True         # a restart makes the gathers before its step again
         self._run: Run | None = None
+        self.hooks: Hooks           # after the join
         self._watched = False
-        self._heard: tuple[Any, list[str]] = None, []
+        self._heard: tuple[object, list[str]] = None, []
 
-    def join(self, model: torch.nn.Module, state: Mapping[str, Any], **options: Any) -> None:
-        release_guard()
-        self._run = join(model, state=state, **options)
+    def join(self, model: torch.nn.Module, state: Mapping[str, object], *,
+             broadcast_buffers: bool, end_call: str | None = None) -> None:
+        self._run = join(model, state=state, broadcast_buffers=broadcast_buffers)
+        self.hooks = Hooks(self._run, end_call=end_call)
 
     def leave(self) -> None:
         self.run.leave()
@@ -65,17 +68,17 @@ class World:
         return self._run
 
     @property
-    def steps(self) -> Steps:
-        return self.run._steps
+    def reader(self) -> str:
+        return self.hooks.ranks[self.run.rank]
 
     @property
     def spans_sites(self) -> bool:
         return self.joined and not self.in_site and not self.left
 
     @property
-    def readers(self) -> list[str]:
+    def readers(self) -> Sequence[str]:
         """A gather notices a lost site before the next average regroups the run."""
-        readers = self.steps.team.readers
+        readers = self.hooks.ranks
         return self._heard[1] if self._heard[0] is readers else readers
 
     def new_batch(self) -> None:
@@ -92,14 +95,14 @@ class World:
     def rank(self) -> int:
         if self.in_site or self.left:
             return self.site_rank
-        return self.readers.index(self.steps.team.reader) if self.joined else self._planned_rank
+        return self.readers.index(self.reader) if self.joined else self._planned_rank
 
     @property
     def in_first_site(self) -> bool:
         """Also after the run."""
         if not self.joined:
             return self._planned_rank == self.site_rank
-        return self.readers[0].rpartition("/")[0] == self.steps.team.name
+        return site_of(self.readers[0]) == site_of(self.reader)
 
     @property
     def writes(self) -> bool:
@@ -133,23 +136,21 @@ class World:
         """Each rank's bytes, in the order of `rank`."""
         if not self.spans_sites:
             return self._gather_in_site(data)
-        position = self.steps.position
-        if position.goal and not self.repeats:      # the restore will replace what follows from it
+        if self.repeats:
+            return self.hooks.gather_recorded(data) or self.exchange(data)
+        if self.hooks.restoring:        # the restore will replace what follows from it
             return [data] * self.size
-        if not (self.repeats and position.is_repeated()):
-            return self.exchange(data)
-        if len(data) > KEPT_BYTES:
-            raise ValueError(
-                f"a gather of {len(data)} bytes comes before the first batch of an epoch. A "
-                f"restart repeats that part of the script, so the limit there is {KEPT_BYTES} "
-                "bytes. Gather sums instead of predictions, or evaluate after the epoch's batches.")
-        return list(map(base64.b64decode, self.run._gather(base64.b64encode(data).decode())))
+        return self.exchange(data)
+
+    def of_first_in_site(self, decision: bool) -> bool:
+        """Collective in the site."""
+        return self.hooks.gather_in_site(bytes([decision]))[0] == b"\1"
 
     def _gather_in_site(self, data: bytes) -> list[bytes]:
         if self.site_size == 1:
             return [data]
         if self.joined and not self.left:
-            return self.steps.site.gather(data)
+            return self.hooks.gather_in_site(data)
         device = "cuda" if dist.get_backend() == "nccl" else "cpu"
 
         def all_gather(mine: torch.Tensor) -> list[torch.Tensor]:
@@ -163,27 +164,15 @@ class World:
 
     def exchange(self, data: bytes) -> list[bytes]:
         """gather(), where a restart does not come through on the way to its step."""
-        piece, expected = PIECE_BYTES // self.site_size, self.readers
-        parts: dict[str, list[bytes]] = {}
-        at, more = 0, True
-        while more:
-            mine, at = data[at:at + piece], at + piece
-            heard = self.steps.exchange("gather", {"bytes": len(mine), "more": at < len(data)},
-                                        mine, {}, True)
-            for site, note in heard.sites.items():
-                first = 0
-                for i, said in enumerate(note.fields["readers"]):
-                    end = first + said["bytes"]
-                    parts.setdefault(f"{site}/{i}", []).append(note.data[first:end])
-                    first = end
-            more = any(said["more"] for said in heard.readers.values())
-        self._heard = self.steps.team.readers, list(heard.readers)
+        expected = list(self.readers)
+        parts = self.hooks.gather(data)
+        self._heard = self.hooks.ranks, list(parts)
         if self.readers != expected:
             if self._watched:
                 raise SiteLost
-            self.steps.notice("gather_incomplete", "A site has gone, so a gather or reduce lacks "
+            self.hooks.notice("gather_incomplete", "A site has gone, so a gather or reduce lacks "
                               "its part. An evaluation that was under way misses some samples.")
-        return [b"".join(parts[reader]) for reader in self.readers]
+        return list(parts.values())
 
     def gather_values(self, value: Any) -> list[Any]:
         """Of numbers, strings, lists and dicts. Arrays and tensors become lists."""
@@ -199,9 +188,7 @@ class World:
             if dtype != str(tensor.dtype):
                 raise ValueError(f"one rank gathers a tensor of {dtype} and another one of "
                                  f"{tensor.dtype}. Use the same type on all ranks.")
-            flat = (torch.frombuffer(bytearray(data), dtype=tensor.dtype) if data
-                    else torch.empty(0, dtype=tensor.dtype))
-            found.append(flat.reshape(shape).to(tensor.device))
+            found.append(tensor_of(data, tensor.dtype).reshape(shape).to(tensor.device))
         return found
 
     def mean(self, number: torch.Tensor) -> torch.Tensor:
@@ -209,8 +196,7 @@ class World:
         numbers = torch.stack(self.gather_tensors(number))
         if not (self.has_sources and self.spans_sites):
             return numbers.mean()
-        weights = numbers.new_tensor([self.steps.team.weight_of(site_of(reader))
-                                      for reader in self.readers])
+        weights = numbers.new_tensor([self.hooks.weight(reader) for reader in self.readers])
         return (numbers * weights).sum() / weights.sum()
 
 

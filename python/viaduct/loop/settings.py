@@ -6,8 +6,6 @@ import os
 from collections.abc import Collection
 from typing import NamedTuple
 
-from .errors import SourceError
-
 
 class LocalSteps(NamedTuple):
     """sync.between of a spec with `mode: local`."""
@@ -105,15 +103,6 @@ def may_read(source: str) -> bool:
     if not os.environ.get("VIADUCT_REHEARSAL"):     # it has only the sources of its machine
         raise ValueError(f"viaduct.may_read: data.sources of the spec has no '{source}'.")
     return False
-
-
-def refuse_sources() -> None:
-    """For the adapter of a framework that opens its data at every site."""
-    if "sources" in json.loads(os.environ.get("VIADUCT_LOOP") or "{}"):
-        raise SourceError("data.sources needs a loop of your own with run.sources(...), the "
-                          "Trainer of transformers, or Accelerate. This framework opens its data "
-                          "at every site, and may keep samples in its state. See "
-                          "docs/manual/residency.md.")
 
 
 def rehearsal_folder() -> str | None:

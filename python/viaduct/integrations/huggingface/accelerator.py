@@ -18,8 +18,8 @@ try:
 except ImportError as why:
     raise ImportError("viaduct.Accelerator needs Accelerate: pip install accelerate") from why
 
-from ...loop.errors import SourceError
-from ...loop.source_set import Sources
+from ... import Sources
+from ...adapter import SourceError
 from ..adapt import in_run
 from ..world import world
 from .collectives import Collectives, check_accelerator
@@ -60,6 +60,7 @@ class InRun(Collectives, Alone):
         self._unsynced, self._loss = 0, 0.0
         self.looped = self._numbered = self._evaluated_alone = False
         self._awaits_step = False       # an optimizer has not used the last gradients
+        self._averaged_step = -1
 
     # ---- preparing ----
     def prepare_model(self, model: Any, *args: Any, **options: Any) -> Any:
@@ -91,7 +92,7 @@ class InRun(Collectives, Alone):
         handler = self.ddp_handler
         shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)
         world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
-                     broadcast_buffers=shares)
+                     broadcast_buffers=shares, end_call="accelerator.end_training()")
 
     # ---- the loop ----
     def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
@@ -113,13 +114,14 @@ class InRun(Collectives, Alone):
             registered=self._custom_objects, accumulation=Counter(self))
         for each in self._optimizers:
             each.optimizer.register_step_pre_hook(self._on_step)
-        if egress := world().steps.egress:
-            egress.parts.update(dict.fromkeys(run.state, tuple), registered=lambda: [
+        if guard := world().hooks.guard:
+            for key in run.state:
+                guard.check_only(key, tuple)
+            guard.check_only("registered", lambda: [
                 (type(each).__name__, each) for each in self._custom_objects])
             check_prepared(each.dataset for each in self._loaders if each is not lead)
         lead.train().attach()
         run.export(**export)
-        run._end_call = "accelerator.end_training()"
         for epoch in run.epochs(count):
             self._lead = lead
             yield epoch
@@ -143,8 +145,8 @@ class InRun(Collectives, Alone):
         trains = loader is self._lead
         if trains:
             self._lead = None
-        elif world().spans_sites and world().steps.averaged:
-            world().steps.end_round()       # with local steps, the sites' weights become one
+        elif world().spans_sites and self._averaged_step == world().run.step:
+            world().hooks.end_round()       # with local steps, the sites' weights become one
         self._evaluated_alone = world().left
         kind = "training" if trains else "evaluation"
         self._reading.append(kind)
@@ -190,6 +192,7 @@ class InRun(Collectives, Alone):
         if self.sync_gradients and not self._unsynced:
             total, self._loss = self._loss, 0.0
             world().run.average(loss=total)
+            self._averaged_step = world().run.step
 
     def _leave(self) -> None:
         if world().joined and not world().left:

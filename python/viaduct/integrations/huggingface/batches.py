@@ -11,15 +11,15 @@ from accelerate.state import GradientState
 from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader, IterableDataset
 
-from ...loop.data.loader import Loader
-from ...loop.data.options import FETCHING
-from ...loop.data.shard_formats import shards_of
-from ...loop.errors import SourceError
-from ...loop.source_set import Sources
+from ... import Sources
+from ...adapter import SourceError, is_read_by_shards
 from ..world import World
 from .order import Order
 
 ENDLESS = 2**40     # batches: the run says when a pass is over
+# The options of a DataLoader that do not choose its samples.
+PASSED_ON = ("collate_fn", "generator", "num_workers", "pin_memory", "worker_init_fn", "timeout",
+             "multiprocessing_context", "prefetch_factor", "persistent_workers")
 
 
 class _Dealt(IterableDataset[Any]):
@@ -91,16 +91,15 @@ class Training(Prepared):
     def __init__(self, world: World, loader: DataLoader[Any], config: Any, device: Any) -> None:
         super().__init__(world, loader, config, device)
         self.order = None if self.is_stream else Order(world, loader, config)
-        self.loader: Loader
 
     def __len__(self) -> int:
         size = self._world.planned_size
         return self.order.batch_count(size) if self.order is not None else self._stream_length(size)
 
     def attach(self) -> None:
-        """After the join."""
+        """After the join. It makes `loader`."""
         run, given = self._world.run, self.base_dataloader
-        options = {name: getattr(given, name) for name in ("collate_fn", "generator", *FETCHING)}
+        options = {name: getattr(given, name) for name in PASSED_ON}
         data: Any = self.dataset
         if isinstance(data, Sources):
             del options["generator"]
@@ -113,7 +112,7 @@ class Training(Prepared):
             raise SourceError("the spec has data.sources, so the training set must be "
                               "viaduct.Sources(...). See docs/manual/residency.md.")
         if self.order is None:
-            if self.rank_batch_size and shards_of(data, None) is None:
+            if self.rank_batch_size and not is_read_by_shards(data):
                 data = _Dealt(data, self.rank_batch_size, self._world.planned_size)
             options.update(batch_size=self.rank_batch_size, drop_last=given.drop_last)
         elif self.order.batch_size:
@@ -124,11 +123,11 @@ class Training(Prepared):
         run.state["order"] = self.order
 
     def __iter__(self) -> Iterator[Any]:
-        steps, batches = self._world.steps, iter(self.loader)
-        if self.order is not None and not steps.position.goal:
+        hooks, batches = self._world.hooks, iter(self.loader)
+        if self.order is not None and not hooks.restoring:
             self.order.begin()
-            if steps.progress.step == 0 and (count := self.order.repeated()):
-                steps.notice("samples_repeated", (
+            if self._world.run.step == 0 and (count := self.order.repeated()):
+                hooks.notice("samples_repeated", (
                     f"As under torchrun, Accelerate repeats {count} samples in each pass to fill "
                     "the last batches. The report counts them as samples of their own."))
         self.begin()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate.utils import DistributedType, recursively_apply
 
-from ...loop.errors import SourceError
+from ...adapter import SourceError
 from ..world import world
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def check_accelerator(accelerator: Any) -> None:
 
 def _check_may_leave(value: Any) -> None:
     """Predictions, labels and inputs have a dimension for the batch. A loss or a count has none."""
-    if world().spans_sites and world().steps.egress and (
+    if world().spans_sites and world().hooks.guard and (
             not isinstance(value, torch.Tensor) or value.dim()):
         raise SourceError("a gather or reduce of the accelerator could carry samples of a "
                           "restricted source to other sites. Give it only tensors without "

@@ -1,16 +1,15 @@
 """Joins a Trainer to the run, counts its epochs, and chooses the site that writes its files."""
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import transformers
 
-from ...loop.settings import check_agrees
-from ...loop.tensors.inventory import is_stateful
-from ..world import world
+from ...adapter import launch
+from ..torch_objects import is_stateful
+from ..world import site_of, world
 from .batches import Training
 from .sources import LOGGED_WORDS, check_best_model
 from .state import Attributes, Best, Progress, held_by, named_callbacks
@@ -21,7 +20,7 @@ class Flow(transformers.TrainerCallback):
 
     def __init__(self, trainer: Any, export: dict[str, Any]) -> None:
         self.trainer, self.export = trainer, export
-        self.makes_batches = False
+        self.makes_batches = self.has_looped = False
         self.batches: Training
         self.progress: Progress | None = None
         self.best: Best
@@ -47,11 +46,10 @@ class Flow(transformers.TrainerCallback):
     def choose_writer(self) -> None:
         """Collective in the site. An exchange since the marks were made has shown them all."""
         assert self.progress
-        steps = world().steps
-        sites = [reader.rpartition("/")[0] for reader in world().readers]
-        earlier = set(sites[:sites.index(steps.team.name)])
+        sites = list(map(site_of, world().readers))
+        earlier = set(sites[:sites.index(site_of(world().reader))])
         alone = not any(self._mark(site).exists() for site in earlier)
-        self.progress.writes = steps.site.broadcast(bytes([alone])) == b"\1"
+        self.progress.writes = world().of_first_in_site(alone)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         trainer = self.trainer
@@ -61,14 +59,14 @@ class Flow(transformers.TrainerCallback):
                  "scaler": trainer.accelerator.scaler, "trainer": self.progress, "best": self.best,
                  **{name: each if is_stateful(each) else Attributes(each)
                     for name, each in self.callbacks.items()}}
-        mark = self._mark(os.environ.get("VIADUCT_SITE", ""))
+        mark = self._mark(launch().site)
         if world().site_rank == 0 and not world().in_phase:
             mark.parent.mkdir(parents=True, exist_ok=True)
             mark.touch()
         shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
         world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
-        if egress := world().steps.egress:
-            egress.allow_words(LOGGED_WORDS)
+        if guard := world().hooks.guard:
+            guard.allow_words(LOGGED_WORDS)
             check_best_model(trainer)
         self.batches.attach()
         world().run.export(**self.export)
@@ -76,18 +74,19 @@ class Flow(transformers.TrainerCallback):
         self._check_run(args, state)
 
     def _check_run(self, args: Any, state: Any) -> None:
-        steps, in_phase = world().steps, world().in_phase
-        settings, epochs = steps.settings, args.num_train_epochs if args.max_steps < 0 else None
-        check_agrees("steps", settings.steps, state.max_steps, f"trains {state.max_steps} steps")
-        check_agrees("epochs", settings.epochs, epochs,
-                     f"trains {epochs} epochs" if epochs else "counts steps")
-        if self.checkpoint and not world().run.resumed and not in_phase:
+        if world().in_phase:
+            return
+        hooks, epochs = world().hooks, args.num_train_epochs if args.max_steps < 0 else None
+        hooks.check_length("steps", state.max_steps, f"trains {state.max_steps} steps")
+        hooks.check_length("epochs", epochs,
+                           f"trains {epochs} epochs" if epochs else "counts steps")
+        if self.checkpoint and not world().run.resumed:
             raise ValueError(
                 "resume_from_checkpoint is set, but this run is new. To go on with a run, use "
                 "`viaduct run SPEC --dir RUN --resume`. To start from the weights of a checkpoint, "
                 "load them with from_pretrained. To start anew, empty output_dir.")
-        if world().run.world_size != world().planned_size and not in_phase:
-            steps.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
+        if world().run.world_size != world().planned_size:
+            hooks.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
                          f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
                          "fewer epochs in these steps.")
 
@@ -109,18 +108,18 @@ class Flow(transformers.TrainerCallback):
 
     def _guard_state(self) -> None:
         """A subclass or a callback may keep a batch in an attribute, or log a text."""
-        egress = world().steps.egress
-        if not egress:
+        guard = world().hooks.guard
+        if not guard:
             return
         for key, value in world().run.state.items():
             if isinstance(value, (Progress, Attributes)):
-                egress.parts[key] = value.parts
+                guard.check_only(key, value.parts)
             elif key in self.callbacks:
-                egress.parts[key] = {type(value).__name__: value}.items
+                guard.check_only(key, {type(value).__name__: value}.items)
             elif isinstance(value, dict):       # of held_by()
-                egress.parts[key] = value.items
+                guard.check_only(key, value.items)
             elif key in ("optimizer", "schedule", "scaler", "best"):
-                egress.parts[key] = tuple
+                guard.check_only(key, tuple)
 
     def epochs(self) -> Iterator[int]:
         """Until the Trainer stops, which its steps decide."""
@@ -130,20 +129,19 @@ class Flow(transformers.TrainerCallback):
             if not is_stateful(callback):
                 run.state[f"{name}/objects"] = held_by(callback, trainer)
         self._guard_state()
-        first = True
-        for self.epoch in run._epochs(None):
+        first = self.has_looped = True
+        for self.epoch in world().hooks.epochs(None):
             state, self.taken = trainer.state, 0
             if first and progress.max_steps != state.max_steps:
                 progress.ended = False
-                world().steps.notice("schedule_changed", (
+                world().hooks.notice("schedule_changed", (
                     f"The Trainer's schedule had {progress.max_steps} steps and now has "
                     f"{state.max_steps}. Set max_steps if other ranks shall not change it."))
             if progress.ended or state.global_step >= state.max_steps:
-                if world().steps.position.goal:
-                    world().steps.restore(arrived=True)
+                world().hooks.finish_restore()
                 break
             if first:
-                world().steps.expect(state.max_steps)
+                world().hooks.expect_steps(state.max_steps)
             if run.resumed or not first:
                 trainer.control.should_training_stop = False
                 trainer.control = trainer.callback_handler.on_epoch_begin(

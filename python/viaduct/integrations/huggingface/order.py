@@ -11,8 +11,7 @@ import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
-from ...loop.data.options import nested
-from ...loop.sync.buffers import bytes_of
+from ..torch_objects import bytes_of, nested
 from ..world import World
 
 KEPT_PASSES = 3     # what a lost site left of a pass is read in the next one

@@ -7,12 +7,9 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from ...loop.checks.egress import Egress
-from ...loop.data.source_sampler import site_of
-from ...loop.errors import SourceError
-from ...loop.settings import from_environment, rehearsal_folder
-from ...loop.source_set import Sources
-from ..world import world
+from ... import Sources
+from ...adapter import ResidencyGuard, SourceError, launch
+from ..world import site_of, world
 
 # In the names that the Trainer logs, and in those of the most usual metrics.
 LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime total_flos "
@@ -21,12 +18,13 @@ LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime
 
 
 @functools.cache
-def _tracker_guard() -> Egress | None:
+def _tracker_guard() -> ResidencyGuard | None:
     """The run has one too, but a script can log before it joins."""
-    settings = from_environment()
-    if not settings.restricts:
+    if not launch().restricted:
         return None
-    return Egress([*settings.sites, *(each.name for each in settings.sources), LOGGED_WORDS])
+    guard = ResidencyGuard()
+    guard.allow_words(LOGGED_WORDS)
+    return guard
 
 
 def check_tracked(logs: Mapping[str, Any], data_sets: Iterable[Any]) -> None:
@@ -35,7 +33,7 @@ def check_tracked(logs: Mapping[str, Any], data_sets: Iterable[Any]) -> None:
     if not guard or any(isinstance(each, Sources) and "log_history" in each.shareable
                         for each in data_sets):
         return
-    if not all(guard.is_plain(each) for pair in logs.items() for each in pair):
+    if not all(guard.may_leave(each) for pair in logs.items() for each in pair):
         raise SourceError("a logged value could carry samples of a restricted source to a tracker "
                           "or the Hub. Log only single numbers, under names that the script spells "
                           "out. If the logs never hold a sample, say so: "
@@ -76,9 +74,9 @@ def check_best_model(trainer: Any) -> None:
     """An entry of eval_dataset belongs to the source of its name, or else to any."""
     if not trainer.args.load_best_model_at_end or world().in_phase:
         return
-    settings, (entry, length) = world().steps.settings, _best_entry(trainer)
-    for source in [each for each in settings.sources if each.name == entry] or settings.sources:
-        if length == 0 and not source.waits and not source.permits(settings.site):
+    started, (entry, length) = launch(), _best_entry(trainer)
+    for source in [each for each in started.sources if each.name == entry] or started.sources:
+        if length == 0 and not source.waits and started.site not in source.sites:
             raise SourceError(
                 f"source '{source.name}' has `away: skip`, and this site has no samples for "
                 "metric_for_best_model. load_best_model_at_end would discard the steps after that "
@@ -87,10 +85,10 @@ def check_best_model(trainer: Any) -> None:
 
 
 def _lacks_source() -> bool:
-    if world().in_phase or rehearsal_folder():      # they have the sources of one machine
+    if world().in_phase or launch().rehearsal_folder:      # they have the sources of one machine
         return world().has_sources
     sites = set(map(site_of, world().readers))
-    return not all(any(map(each.permits, sites)) for each in world().steps.settings.sources)
+    return any(sites.isdisjoint(each.sites) for each in launch().sources)
 
 
 @contextlib.contextmanager
@@ -102,7 +100,7 @@ def unless_metric_is_away(trainer: Any) -> Iterator[None]:
         if getattr(why.__cause__, "args", None) != (_best_metric(trainer.args),) or (
                 _best_entry(trainer)[1] != 0 or not _lacks_source()):
             raise
-        if world().steps.keeper:
-            world().steps.notice("gather_incomplete", (
+        if not world().in_phase:
+            world().hooks.notice("gather_incomplete", (
                 "A source is away, and an evaluation lacks metric_for_best_model. It does not "
                 "count for the best model, early stopping or the schedule."))

@@ -11,8 +11,7 @@ from typing import Any
 import numpy
 import torch
 
-from ...loop.tensors.inventory import is_stateful
-from ...loop.tensors.local_shards import is_distributed
+from ..torch_objects import is_stateful
 from ..world import to_json, world
 
 COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
@@ -70,7 +69,7 @@ class Attributes:
         return changed
 
     def parts(self) -> Iterator[tuple[str, Any]]:
-        """For Egress."""
+        """For the residency guard."""
         yield from self.state_dict().items()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -91,7 +90,7 @@ class Progress:
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
         self._first = 0     # where they begin in log_history
         self._lost = 0      # by restarts
-        self._checked: set[str] = set()     # of the history, by Egress
+        self._checked: set[str] = set()     # of the history, by the residency guard
         self._ended: dict[str, Any] | None = None
         self.max_steps: int = trainer.state.max_steps       # when the state was saved
         self.ended = False
@@ -112,7 +111,7 @@ class Progress:
                 "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
 
     def parts(self) -> Iterator[tuple[str, Any]]:
-        """For Egress."""
+        """For the residency guard."""
         saved = self.state_dict()
         yield from saved["attributes"].items()
         for entry in set(saved["history"]) - self._checked:
@@ -134,7 +133,7 @@ class Progress:
         self._history, self._first = list(saved["history"]), 0
         self._lost = saved.get("lost_logs", 0)
         if self._lost:
-            world().steps.notice("log_history_cut", (
+            world().hooks.notice("log_history_cut", (
                 f"after a restart, trainer.state.log_history has its newest {LOGS_KEPT} entries "
                 "only. metrics.jsonl of the run has all steps"))
         state.log_history[:] = map(json.loads, self._history)
@@ -165,7 +164,8 @@ def held_by(callback: Any, trainer: Any) -> dict[str, Any]:
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to(tensor.device if is_distributed(tensor) else "cpu", copy=True)
+    is_dtensor = hasattr(tensor, "placements")
+    return tensor.detach().to(tensor.device if is_dtensor else "cpu", copy=True)
 
 
 class Best:

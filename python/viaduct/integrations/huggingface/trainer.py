@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import torch
 from transformers.trainer_utils import EvalLoopOutput, has_length
 
-from ...loop.settings import rehearsal_folder
+from ...adapter import launch
 from ..adapt import mix_in
 from ..world import SiteLost, world
 from .batches import ENDLESS, Evaluation, Training
@@ -91,7 +91,7 @@ class _Trainer(Base):
             raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
                                "Start another run for it.")
         check_trainer(self)
-        if folder := rehearsal_folder():
+        if folder := launch().rehearsal_folder:
             self.args.output_dir, self.args.push_to_hub = folder, False
         # After a restart the script may find checkpoints in output_dir. The run's state is newer.
         self._viaduct.checkpoint = resume_from_checkpoint
@@ -168,7 +168,7 @@ class _Trainer(Base):
     def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **options: Any) -> None:
         control = self.control
         if control.should_evaluate or control.should_save:
-            world().steps.end_round()       # with local steps, the sites' weights become one
+            world().hooks.end_round()       # with local steps, the sites' weights become one
         if control.should_log and self.state.global_step > self._globalstep_last_logged:
             tr_loss.copy_(world().mean(tr_loss))
         super()._maybe_log_save_evaluate(tr_loss, *args, **options)
@@ -192,7 +192,7 @@ class _Trainer(Base):
 
     # ---- evaluation ----
     def _evaluate(self, *args: Any, **options: Any) -> Any:
-        if world().run.resumed and world().steps.position.kind is None:
+        if world().run.resumed and not self._viaduct.has_looped:
             return {}       # eval_on_start: the saved state has its result
         with unless_metric_is_away(self):
             return super()._evaluate(*args, **options)
@@ -212,7 +212,7 @@ class _Trainer(Base):
     def _whole(self, work: Callable[[], Any]) -> Any:
         """Outside the loop each site does all of it. Inside, it begins again if a site goes."""
         everyone = world()
-        if not self._viaduct.trains or everyone.steps.position.goal:
+        if not self._viaduct.trains or everyone.hooks.restoring:
             with everyone.inside_site():
                 return work()
         while True:
@@ -241,11 +241,11 @@ class _Trainer(Base):
                         if isinstance(value, numbers.Real)}
         if not everyone.spans_sites:
             return output
-        if everyone.steps.egress:
-            everyone.steps.egress.check_texts("a metric's name", mine)
+        if everyone.hooks.guard:
+            everyone.hooks.guard.check_texts("a metric's name", mine)
         told = [each for each in everyone.gather_values([output.num_samples, mine]) if each[1]]
         if len({count for count, _ in told}) > 1:
-            everyone.steps.notice("data_differ", (
+            everyone.hooks.notice("data_differ", (
                 "the sites evaluate on different numbers of samples, and the metrics of the first "
                 "count. Give eval_dataset one entry per data set, which is [] at other sites"))
         count, metrics = told[0] if told else (output.num_samples, {})
@@ -281,5 +281,5 @@ class _Trainer(Base):
         self._viaduct.best.load()
         folder = self.state.best_model_checkpoint
         lacks = self.args.should_save and not os.path.isdir(folder)
-        if world().steps.site.broadcast(bytes([lacks])) == b"\1":
+        if world().of_first_in_site(lacks):
             self.save_model(folder, _internal_call=True)

@@ -8,11 +8,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from ...loop.data.options import nested
-from ...loop.data.sampler import batch_count
-from ...loop.position import EPOCHS
-from ...loop.run import Run
-from ...loop.settings import check_agrees
+from ... import Run
+from ...adapter import Hooks
+from ..torch_objects import nested
 
 
 class Fit:
@@ -28,9 +26,10 @@ class Fit:
             raise ValueError("with use_distributed_sampler=False, Viaduct cannot know whether the "
                              "ranks have the same data set. Remove that option, and give each rank "
                              "the whole data set: the run divides it.")
-        self._data, self._trainer, self._run = data, trainer, run
+        self._data, self._trainer, self._run, self._hooks = data, trainer, run, Hooks(run)
         self._loader, self._planned_ranks = run.loader(data), planned_ranks
         self._epochs: Iterator[int] | None = None
+        self._epoch_count: int | None = None
         self._entered = False       # the epoch that Lightning is about to begin
         self._batches: Any = None
         self._has_drawn = False
@@ -48,10 +47,7 @@ class Fit:
         loader, length = self._loader, len(self._loader)
         if self._epochs is not None or self._run.world_size == self._planned_ranks:
             return length
-        recipe = loader._recipe
-        units = len(recipe.dataset if recipe.chooser is None else recipe.chooser)
-        return batch_count(units - units % self._planned_ranks * recipe.even, self._planned_ranks,
-                           recipe.units, recipe.drop_last)
+        return self._hooks.pass_length(loader, self._planned_ranks)
 
     def __iter__(self) -> Iterator[Any]:
         # Lightning would read a stream one batch ahead, and so begin the next step too early.
@@ -83,22 +79,23 @@ class Fit:
                 trainer.val_check_batch = max(1, int(loop.max_batches * trainer.val_check_interval))
         elif isinstance(trainer.limit_train_batches, int):
             fetcher.length = trainer.limit_train_batches
-        if not self._loader._ready():
+        if not self._loader.has_next():
             fetcher.length = taken + 1
 
     # ---- hooks ----
     def start(self) -> None:
         """After on_train_start. A restart gets the counters of its epoch's beginning here."""
-        trainer, run = self._trainer, self._run
+        trainer, hooks = self._trainer, self._hooks
         epochs = trainer.max_epochs if trainer.max_epochs >= 0 else None
         steps = trainer.max_steps if trainer.max_steps >= 0 else None
-        check_agrees("epochs", run._settings.epochs, epochs, f"has max_epochs={trainer.max_epochs}")
-        check_agrees("steps", run._settings.steps, steps, f"has max_steps={trainer.max_steps}")
-        self._epochs = run._loop(EPOCHS, None if steps else epochs)
+        hooks.check_length("epochs", epochs, f"has max_epochs={trainer.max_epochs}")
+        hooks.check_length("steps", steps, f"has max_steps={trainer.max_steps}")
+        self._epoch_count = None if steps else epochs
+        self._epochs = hooks.epochs(self._epoch_count, strict=False)
         self._entered = next(self._epochs, None) is not None
         if steps:
-            run._steps.expect(steps)
-        if run._steps.position.goal:
+            hooks.expect_steps(steps)
+        if hooks.restoring:
             progress = trainer.fit_loop.epoch_progress
             for counts in (progress.total, progress.current):
                 counts.ready = counts.started = counts.processed
@@ -109,7 +106,6 @@ class Fit:
         if not self._entered:
             next(self._epochs)
         self._entered = False
-        self._run._feeds.new_epoch()
 
     def batch_ends(self) -> None:
         """Before on_train_batch_end, and so before any validation."""
@@ -132,7 +128,7 @@ class Fit:
     def validation_starts(self) -> None:
         """With local steps, it must see the common weights."""
         if self._epochs is not None:
-            self._run._steps.end_round()
+            self._hooks.end_round()
 
     def validation_ends(self) -> None:
         """The run's own pages get what the loggers get."""
@@ -145,12 +141,12 @@ class Fit:
         batches, self._batches = self._batches, None
         if batches is not None:
             batches.close()
-            self._run._feeds.ended(self._loader)
+            self._hooks.end_pass(self._loader)
 
     def end(self) -> None:
         """After on_train_end. Unless all epochs are over, the loop counts as left early."""
         assert self._epochs
-        if self._trainer.current_epoch == self._run._steps.position.count:
+        if self._trainer.current_epoch == self._epoch_count:
             with contextlib.suppress(StopIteration):
                 next(self._epochs)
 

@@ -13,8 +13,11 @@ from typing import Any, Callable
 
 import torch
 
-from ...loop.tensors.inventory import MAX_DEPTH, SCALARS, accessors_of, is_stateful
+from ...adapter import has_state
+from ..torch_objects import is_stateful
 
+SCALARS = (type(None), bool, int, float, str)
+MAX_DEPTH = 64
 OF_TRAINER = ("should_stop", "accumulate_grad_batches", "fit_loop.epoch_loop._batches_that_stepped",
               *(f"_logger_connector._{name}" for name in (
                   "callback_metrics", "logged_metrics", "progress_bar_metrics", "current_fx",
@@ -59,7 +62,7 @@ def _mark(value: Any, depth: int = 0) -> Any:
         return len(value), [_mark(item, depth + 1) for item in items] if small else id(value)
     if type(value).__module__ == "numpy" and getattr(value, "size", 1 << 16) < 1 << 16:
         return value.tobytes()
-    if not depth and not accessors_of(value) and "lightning" not in type(value).__module__:
+    if not depth and not has_state(value) and "lightning" not in type(value).__module__:
         return id(value), _mark(getattr(value, "__dict__", None), 2)        # a meter, say
     return id(value)
 
@@ -73,7 +76,7 @@ class Attributes:
         self._changed: set[str] = set()
         self._told: set[str] = set()
         #: Modules, generators and whatever has a state_dict().
-        self.helpers = {name: value for name, value in self._all().items() if accessors_of(value)}
+        self.helpers = {name: value for name, value in self._all().items() if has_state(value)}
 
     def _all(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self._owner).items()

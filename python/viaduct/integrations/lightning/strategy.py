@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch.utils.data import DistributedSampler
 
-from ... import join
-from ...loop.data.options import nested
-from ...loop.run import Run
-from ...loop.settings import refuse_sources, rehearsal_folder
+from ... import Run, join
+from ...adapter import Hooks, launch
 from .. import collectives
+from ..adapt import refuse_sources
+from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
 
@@ -99,7 +99,7 @@ def _default_export(module: Any, pl: Any) -> dict[str, Any]:
 
 def _is_trial() -> bool:
     """A plan, an export or a rehearsal must not replace the files of the real run."""
-    return bool(os.environ.get("VIADUCT_PHASE") or rehearsal_folder())
+    return bool(launch().phase or launch().rehearsal_folder)
 
 
 def _is_of_site(group: Any) -> bool:
@@ -158,7 +158,7 @@ class _Strategy:
         """Before configure_optimizers, which may ask for the number of steps."""
         module, trainer = self.lightning_module, self.lightning_module.trainer
         _check(trainer)
-        if folder := rehearsal_folder():
+        if folder := launch().rehearsal_folder:
             for callback in trainer.checkpoint_callbacks:
                 callback.dirpath = folder
         run = join(module, state={**lightning_state.modules_of(trainer), "script": self.named},
@@ -173,7 +173,7 @@ class _Strategy:
         self.run, self._sigterm = run, signal.getsignal(signal.SIGTERM)
         for callback in trainer.checkpoint_callbacks if _is_trial() else ():
             callback.save_last = None       # a link is made without the strategy
-            callback.dirpath = rehearsal_folder() or getattr(callback, "dirpath", None)
+            callback.dirpath = launch().rehearsal_folder or getattr(callback, "dirpath", None)
         self._hooks = hooks_of(self.pl, self)
         trainer.callbacks.insert(0, self._hooks)
         self._metrics = {name: each for name, each in module.named_modules()
@@ -208,10 +208,10 @@ class _Strategy:
     def on_train_start(self) -> None:
         assert self.run and self.fit is not None
         trainer = self.lightning_module.trainer
-        if os.environ.get("VIADUCT_RUN") and self._sigterm is not None:
+        if launch().site and self._sigterm is not None:
             # Lightning would end the script in an orderly way, which the run takes for a failure.
             signal.signal(signal.SIGTERM, self._sigterm)
-        tell = functools.partial(self.run._steps.notice, "state_not_named")
+        tell = functools.partial(Hooks(self.run).notice, "state_not_named")
         self.run.state.update(lightning_state.state_of(trainer, self.pl, self.run.site,
                                                        self._metrics, tell))
         self.fit.start()

@@ -7,11 +7,24 @@ from typing import Any
 
 import torch
 
-from ...loop.run import Run
-from ...loop.tensors.local_shards import canonical_name
+from ... import Run
+from ...adapter import Hooks
+from ..world import site_of
 
 # Buffers that torchtitan adds up over a site's ranks, to set the experts' biases.
 LOADS = ("tokens_per_expert_E", "required_bias_histogram_EB")
+# Sites may differ in what they compile or recompute.
+WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+
+
+def _unwrapped(name: str) -> str:
+    return ".".join(word for word in name.split(".") if word not in WRAPPERS)
+
+
+def place_in_site(run: Run) -> tuple[int, int]:
+    """This data rank among those of its site, and their number."""
+    sites = list(map(site_of, Hooks(run).ranks))
+    return run.rank - sites.index(sites[run.rank]), sites.count(sites[run.rank])
 
 
 def joined(parts: Sequence[torch.nn.Module]) -> torch.nn.Module:
@@ -36,9 +49,9 @@ class Loads:
     """Adds the tokens that other sites gave each expert, so that all sites set the same biases."""
 
     def __init__(self, model: torch.nn.Module, run: Run, context: Any) -> None:
-        self._model, self._run, self._site = model, run, run._steps.site
+        self._model, self._run, self._hooks = model, run, Hooks(run)
         self._before: dict[str, torch.Tensor] = {}
-        self.exist = any(self._site.gather(b"1" if self._buffers() else b""))
+        self.exist = any(self._hooks.gather_in_site(b"1" if self._buffers() else b""))
 
         def is_first(axis: str) -> bool:
             mesh = context.get_optional_mesh(axis)
@@ -49,7 +62,7 @@ class Loads:
         self._takes = is_first("loss") and (is_first("tp") or not context.ep_enabled)
 
     def _buffers(self) -> dict[str, torch.Tensor]:
-        return {canonical_name(name): buffer for name, buffer in self._model.named_buffers()
+        return {_unwrapped(name): buffer for name, buffer in self._model.named_buffers()
                 if name.endswith(LOADS)}
 
     def begin(self) -> None:
@@ -61,10 +74,11 @@ class Loads:
         buffers, run = self._buffers(), self._run
         mine = {name: (buffer - self._before[name]).tolist() for name, buffer in buffers.items()}
         totals: dict[str, torch.Tensor] = {}
-        for said in self._site.gather(json.dumps(mine if self._gives else {}).encode()):
+        for said in self._hooks.gather_in_site(json.dumps(mine if self._gives else {}).encode()):
             for name, counts in json.loads(said).items():
                 totals[name] = torch.tensor(counts, dtype=torch.float64) + totals.get(name, 0)
         told = run.site, {name: total.tolist() for name, total in totals.items()}
-        for site, counts in filter(None, run.gather(None if self._site.data_rank else told)):
+        data_rank, _ = place_in_site(run)
+        for site, counts in filter(None, run.gather(None if data_rank else told)):
             for name, buffer in buffers.items() if self._takes and site != run.site else ():
                 buffer.add_(torch.tensor(counts[name], dtype=torch.float64).to(buffer))

@@ -1,9 +1,8 @@
 """torchtitan in a run. A recipe ends with `return viaduct.torchtitan(config)`."""
 from __future__ import annotations
 
-import copy
+import collections
 import dataclasses
-import json
 import os
 from collections.abc import Iterator
 from importlib import metadata
@@ -14,11 +13,12 @@ from torchtitan import trainer, training_engine
 from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.distributed.utils import dist_sum
 
-from ... import join
-from ...loop.run import Run
-from ...loop.settings import refuse_sources, rehearsal_folder
+from ... import Run, join
+from ...adapter import Hooks, launch
+from ..adapt import refuse_sources
+from ..world import site_of
 from .data import Shares
-from .model import Loads, joined
+from .model import Loads, joined, place_in_site
 
 # As torchtitan demands of each Config. It needs Python 3.11, so this file may use newer options.
 OPTIONS: dict[str, Any] = {"kw_only": True, "slots": True}
@@ -85,19 +85,20 @@ class Engine(training_engine.TrainingEngine):
     def forward_backward(self, *, microbatch_groups: Any, global_loss_token_counts: Any,
                          global_routing_token_counts: torch.Tensor) -> Any:
         """The counts that come in are those of this site."""
-        run, device, steps = self.run, self.device, self.run._steps
+        run, device, hooks = self.run, self.device, Hooks(self.run)
         of_site = torch.as_tensor(global_loss_token_counts), global_routing_token_counts
-        mine: dict[str, Any] = {"reader": steps.team.reader, "cursor": self.shares.cursor(),
+        mine: dict[str, Any] = {"reader": hooks.ranks[run.rank], "cursor": self.shares.cursor(),
                                 "site": run.site, "counts": [each.tolist() for each in of_site]}
-        local = steps.weights.outer is not None
-        heard = run.gather(mine) if self._reaches_all() else [mine]
+        local = launch().local_steps
+        reaches_all = hooks.step_ends_round or run.step + 1 == self.config.training.steps
+        heard = run.gather(mine) if reaches_all else [mine]
         sites = {said["site"]: said["counts"] for said in ([mine] if local else heard)}
         totals = [torch.tensor(counts, device=device).sum(0) for counts in zip(*sites.values())]
         shares_loads = self.loads.exist and len(sites) > 1
         if shares_loads:
             self.loads.begin()
         # torchtitan adds up the gradients of a site's ranks, where the run expects their mean.
-        ranks = steps.site.data_size
+        _, ranks = place_in_site(run)
         result = super().forward_backward(microbatch_groups=microbatch_groups,
                                           global_loss_token_counts=totals[0] * ranks,
                                           global_routing_token_counts=totals[1] * ranks)
@@ -112,16 +113,8 @@ class Engine(training_engine.TrainingEngine):
             weighted = part * (float(loss) if mesh is None else dist_sum(loss, mesh))
         run.average(loss=weighted, count=part)
         self.shares.commit({said["reader"]: said["cursor"] for said in heard
-                            if said["reader"] in steps.team.readers})
+                            if said["reader"] in hooks.ranks})
         return result._replace(loss=loss)
-
-    def _reaches_all(self) -> bool:
-        """With local steps, only the last step of a round talks to other sites."""
-        outer, step = copy.copy(self.run._steps.weights.outer), self.run.step + 1
-        if outer is None:
-            return True
-        outer.steps += 1
-        return bool(outer.is_due(step) or step == self.config.training.steps)
 
 
 class Trainer(trainer.Trainer):
@@ -148,22 +141,22 @@ class Trainer(trainer.Trainer):
         self.dataloader.divide(_planned_readers(run))
         run.state["data"] = self.dataloader
         if "dp_shard" in config.debug.distinct_seed_mesh_axes:
-            torch.manual_seed((torch.initial_seed() + run.rank - run._steps.site.data_rank) % 2**64)
-        if run._settings.across and any(
+            torch.manual_seed((torch.initial_seed() + run.rank - place_in_site(run)[0]) % 2**64)
+        if sum(map(bool, launch().ranks.values())) > 1 and any(
                 type(each).__name__ == "BatchWiseLoadBalanceLoss" for each in model.modules()):
-            run._steps.notice("loss_spans_site", "BatchWiseLoadBalanceLoss counts the tokens of "
+            Hooks(run).notice("loss_spans_site", "BatchWiseLoadBalanceLoss counts the tokens of "
                               "one site only, so it differs from that of one large job.")
         self._tokens, self._steps = tokens, run.steps(config.training.steps)
-        self._paused, self._is_short = 0, bool(os.environ.get("VIADUCT_PHASE"))
+        self._paused, self._is_short = 0, bool(launch().phase)
 
     def should_continue_training(self) -> bool:
         if next(self._steps, None) is None:
             return False
-        steps, shares = self.run._steps, self.dataloader
-        shares.open(steps.team.readers, steps.team.reader)
+        hooks, shares = Hooks(self.run), self.dataloader
+        shares.open(hooks.ranks, hooks.ranks[self.run.rank])
         paused, self._paused = self._paused, len(shares.owners) - self.run.world_size
         if self._paused > paused and not self._is_short:
-            steps.notice("samples_missing", f"{self._paused} of {len(shares.owners)} shares of the "
+            hooks.notice("samples_missing", f"{self._paused} of {len(shares.owners)} shares of the "
                          "data wait for their site: torchtitan's loader cannot deal them again.")
         if self._tokens >= 0:
             each = (self.config.training.num_tokens_per_microbatch_per_dp_rank
@@ -176,7 +169,7 @@ class Trainer(trainer.Trainer):
 
     def microbatch_generator(self, data_iterable: Any) -> Iterator[Any]:
         for batch in super().microbatch_generator(data_iterable):
-            self.run._feeds.delivered(batch.as_input_dict())
+            Hooks(self.run).show_batch(batch.as_input_dict())
             yield batch
 
     def train(self) -> None:
@@ -192,24 +185,23 @@ def _prepare(config: Any) -> None:
     data = config.dataloader
     config.dataloader = _SharesConfig(inner=data, max_num_documents=data.max_num_documents,
                                       num_mtp_layers=data.num_mtp_layers)
-    if os.environ.get("VIADUCT_LOOP"):      # sites may share a file system
-        config.dump_folder = os.path.join(
-            rehearsal_folder() or config.dump_folder,
-            os.environ.get("VIADUCT_PHASE") or os.environ["VIADUCT_SITE"])
-    if os.environ.get("VIADUCT_PHASE") == "export":     # which has one rank
+    started = launch()
+    if started.site:        # sites may share a file system
+        config.dump_folder = os.path.join(started.rehearsal_folder or config.dump_folder,
+                                          started.phase or started.site)
+    if started.phase == "export":     # which has one rank
         config.parallelism = dataclasses.replace(config.parallelism,
                                                  **{f"{name}_degree": 1 for name in DEGREES})
 
 
 def _planned_readers(run: Run) -> list[str]:
     """Each rank of a site that has not come yet gets a share too, as its mesh is not known."""
-    team, site = run._steps.team, run._steps.site
+    readers, started = Hooks(run).ranks, launch()
     if not run.site:
-        return list(team.readers)
-    spec = json.loads(os.environ["VIADUCT_LOOP"])
-    if os.environ.get("VIADUCT_PHASE"):     # it has one site, and takes the others to be alike
-        count = max(sum(spec["ranks"]) * site.data_size // site.size, site.data_size)
-        return [f"/{i}" for i in range(count)]
-    present = {name: ranks for name, ranks in team.members}
-    return [f"{name}/{i}" for name, ranks in zip(spec["sites"], spec["ranks"])
+        return list(readers)
+    if started.phase:       # it has one site, and takes the others to be alike
+        count = sum(started.ranks.values()) * len(readers) // torch.distributed.get_world_size()
+        return [f"/{i}" for i in range(max(count, len(readers)))]
+    present = collections.Counter(map(site_of, readers))
+    return [f"{name}/{i}" for name, ranks in started.ranks.items()
             for i in range(present.get(name, ranks))]
