@@ -201,7 +201,12 @@ build/viaduct-spec.5: viaduct
 reference: viaduct
 	@./viaduct schema --markdown >docs/manual/spec.md
 	@./viaduct help --markdown >docs/manual/commands.md
-.PHONY: man reference
+#: docs           builds the manual as a site, into build/site
+docs:
+	@bash tests/oracle/venv.sh docs
+	@PATH="$(CURDIR)/build/venv-oracle/bin:$$PATH" NO_MKDOCS_2_WARNING=1 python -I -m mkdocs build
+	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+.PHONY: man reference docs
 
 #: demo           installs what is missing, builds, runs the main job over two sites into build/demo/<UTC time>
 demo:

@@ -40,6 +40,7 @@ plugins:
             docstring_style: google
             docstring_section_style: list
             filters: ["!^_"]
+            heading_level: 3
             members_order: source
             separate_signature: true
             show_bases: false
@@ -68,6 +69,7 @@ nav:
       - Start, errors and end: manual/scripts.md
       - Data: manual/data.md
       - Frameworks: manual/frameworks.md
+      - Write an adapter: manual/adapters.md
       - Large models: manual/large-models.md
       - GPUs: manual/gpus.md
       - Links between sites: manual/two-sites.md

@@ -19,7 +19,8 @@ from harness import PROGRAM, ROOT, finish, skip, test, viaduct, workspace
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
-RUNNABLE = ["first-run", "two-sites", "resume", "prune-and-quantize"]
+# tests/packaging/test_install.py follows first-run.md, from a wheel.
+RUNNABLE = ["built-in-models", "resume", "prune-and-quantize"]
 WAIT_S = 240
 
 
@@ -62,7 +63,7 @@ def pages_run(work):
     for page in runs:
         test(f"the commands of {page.name}.md run as written", page.ok, page.output)
     first = {p.name: p for p in runs}
-    test("... and the first run leaves what its page lists", all((first["first-run"].folder / "runs/first" / f).exists() for f in (
+    test("... and the built-in model leaves all its files", all((first["built-in-models"].folder / "runs/pair" / f).exists() for f in (
         "report.html", "report.json", "metrics.jsonl", "tb", "events.jsonl", "log", "ckpt", "export/float/model.onnx", "spec.yaml", "plan.json")))
     test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["resume"].output, first["resume"].output)
 
@@ -81,8 +82,8 @@ def manual_is_right():
             if not page.exists() or anchor and anchor not in anchors(page):
                 broken.append(f"{p.name}: {target}#{anchor}")
     test("every link of README and manual leads somewhere", not broken, broken)
-    left_out = [p.name for p in PAGES if f"manual/{p.name}" not in (ROOT / "docs/README.md").read_text()]
-    test("the index has every page", not left_out, left_out)
+    left_out = [p.name for p in PAGES if f"manual/{p.name}" not in (ROOT / "mkdocs.yml").read_text()]
+    test("the navigation has every page", not left_out, left_out)
     test("docs/manual/spec.md is what the table of keys says (viaduct schema --markdown)", viaduct("schema", "--markdown").stdout == (ROOT / "docs/manual/spec.md").read_text())
     sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("base/*/*.c"), *ROOT.glob("cli/*/*.c"),
                                               *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py")])

@@ -1,5 +1,6 @@
 """The three ways to install with pip. Each trains over two sites after its checkout is gone."""
 import os
+import re
 import runpy
 import shutil
 import sys
@@ -85,6 +86,24 @@ def test_pip_installs_the_wheel(workspace, wheel):
     for library in ("libuv", "libssl", "libsqlite3", "libhdf5", "libhwloc", "libyaml"):
         line, = (line for line in loaded.splitlines() if line.strip().startswith(library))
         assert f"=> {venv.resolve()}/" in line
+
+
+def test_the_first_page_of_the_manual_runs_from_the_wheel(workspace, wheel):
+    venv = install(workspace, wheel, PIP_NO_INDEX=1)
+    page = (ROOT / "docs/manual/first-run.md").read_text()
+    script, commands, shown = ("".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.S | re.M))
+                               for kind in ("python", "sh", "text"))
+    folder = workspace / "empty"
+    folder.mkdir()
+    (folder / "train.py").write_text(script)
+    printed = call("bash", "-eo", "pipefail", "-c", commands, cwd=folder, timeout=600,
+                   PATH=f"{venv}/bin:/usr/bin:/bin").stdout
+    assert shown in printed and re.search("^same", printed, re.M), printed
+    assert "notice" not in printed, printed
+    onprem, cloud = re.findall(r"accuracy: ([\d.]+)", printed)
+    assert float(onprem) == float(cloud) > 0.9
+    listed = re.findall("`(.*?)`", "".join(re.findall(r"^\| (`.*?) \|", page, re.M)))
+    assert listed and not [name for name in listed if not (folder / "runs/first" / name).exists()]
 
 
 def test_wheel_has_every_module_the_licences_and_not_mpi(wheel):
