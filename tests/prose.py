@@ -29,6 +29,15 @@ BANNED = {
     r"the same bits": "bitwise identical weights",
     r"world": "MPI job",
 }
+# Words of the code that the README and the manual leave to keys and file names: docs/concepts.md.
+NOT_IN_MANUAL = {
+    r"(?<!-)workers?(?![.-]\S)": "rank",
+    r"gangs?": "the ranks of a site",
+    r"(?<![-.])doors?": "gateway",
+    r"visitors?|visiting sites?": "joined site",
+    r"replicas? of (a|the|each) checkpoint|checkpoint('s)? replicas?": "copy",
+}
+MANUAL = r"README\.md|docs/(README|concepts|limits|manual/(?!commands|spec|metrics).*)\.md"
 
 
 def plain(text):
@@ -77,13 +86,14 @@ def sentences(text):
 
 
 def check(path, parts):
+    banned = {**BANNED, **NOT_IN_MANUAL} if re.fullmatch(MANUAL, path) else BANNED
     for line, text in parts:
         text = plain(text)
         for sentence in sentences(text):
             words = len(re.findall(r"[^\s]*\w[^\s]*", sentence))
             if words > WORDS_MAX:
-                yield f"{path}:{line}: a sentence of {words} words: {sentence.strip()[:60]}..."
-        for pattern, instead in BANNED.items():
+                yield f"{path}:{line}: a sentence of {words} words; write two, and keep the nouns: {sentence.strip()[:60]}..."
+        for pattern, instead in banned.items():
             match = re.search(rf"\b(?:{pattern})\b", text, re.I)
             if match:
                 yield f"{path}:{line}: '{match.group()}': write: {instead}"

@@ -4,6 +4,7 @@ import html
 import importlib
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -112,3 +113,12 @@ def test_broken_links_and_forgotten_pages_fail_the_build(root, config, tmp_path)
     assert result.returncode != 0 and "4 warnings" in result.stdout + result.stderr, result.stderr
     for name in ("#absent", "gone.c", "gone.md", "forgotten.md"):
         assert name in result.stderr
+
+
+@pytest.mark.parametrize("page, text, findings", [
+    ("docs/manual/hub.md", "Two workers use the door.", 2),
+    ("docs/manual/hub.md", "Two ranks use the gateway. Set `worker` and `door`.", 0),
+    ("docs/design/hub.md", "Two workers use the door.", 0)])
+def test_lint_holds_the_manual_to_its_glossary(root, page, text, findings):
+    check = runpy.run_path(str(root / "tests/prose.py"))["check"]
+    assert len(list(check(page, [(1, text)]))) == findings
