@@ -42,6 +42,7 @@ plugins:
             filters: ["!^_"]
             heading_level: 3
             members_order: source
+            overloads_only: true
             separate_signature: true
             show_bases: false
             show_root_heading: true
