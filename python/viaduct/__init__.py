@@ -25,6 +25,8 @@ from .spare.guard import release as _release_guard
 
 if TYPE_CHECKING:
     import torch
+    from torch.distributed.device_mesh import DeviceMesh
+    from torchtitan.trainer import Trainer as TitanTrainer
 
     from .huggingface import TrainerCallback
     from .integrations.huggingface.accelerator import Accelerator
@@ -59,35 +61,46 @@ if os.environ.get("VIADUCT_LOOP"):
 
 
 @overload
-def join(model: "torch.nn.Module", *, state: Optional[Mapping[str, Any]] = None,
-         data_mesh: Any = None, broadcast_buffers: Optional[bool] = None) -> "Run": ...
+def join(model: "torch.nn.Module", *, state: Optional[Mapping[str, object]] = None,
+         data_mesh: Optional[DeviceMesh] = None,
+         broadcast_buffers: Optional[bool] = None) -> "Run": ...
 @overload
-def join(model: "torch.nn.Module", optimizer: Any, samples: int, every: Optional[int] = None,
-         epochs: int = 1, **options: Any) -> Any: ...
-def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
-         every: Optional[int] = None, epochs: int = 1, **options: Any) -> Any:
-    """Enters the run that this process belongs to; started by hand, the script trains alone.
+def join(model: "torch.nn.Module", optimizer: torch.optim.Optimizer, samples: int,
+         every: Optional[int] = None, epochs: int = 1, **options: object) -> Any: ...
+def join(model: "torch.nn.Module", optimizer: Optional[torch.optim.Optimizer] = None,
+         samples: Optional[int] = None, every: Optional[int] = None, epochs: int = 1,
+         **options: Any) -> Any:
+    """Enters the run that this process belongs to. Started by hand, the script trains alone.
 
-    model              any nn.Module: bare, compiled, in DDP or FSDP2, or this rank's stage
-    state              by name, all else that a restart must restore: optimizers, schedules, other
-                       modules, anything with state_dict(), and dicts of the script's own values
-    data_mesh          with tensor or pipeline parallelism: the 1-D mesh over which samples differ
-    broadcast_buffers  whether all ranks take the first rank's buffers; by default, as DDP would
+    A script with its own loop gives `model` and these keywords. `state` names all else that a
+    restart must restore: optimizers, schedules, other modules, anything with `state_dict()`, and
+    dicts of the script's own values. `data_mesh` is for tensor or pipeline parallelism: the 1-D
+    mesh over which samples differ. `broadcast_buffers` says whether all ranks take the first rank's
+    buffers; by default, as DDP would.
 
-    With `optimizer` and `samples`, the parameter servers run the optimizer instead:
+    With `optimizer` and `samples`, the run has lanes, and the parameter servers run the optimizer.
 
-    optimizer    torch.optim.AdamW, Adam or SGD; groups, rates and schedules stay the script's
-    samples      length of the data set
-    every        1: exact synchronous training. N: each lane makes up to N steps by itself, with
-                 any optimizer, and then the sites exchange what changed. Default: what
-                 sync.between of the spec says
-    outer_lr, outer_momentum  with local steps: how the mean change is applied; 0.7 and 0.6
-    epochs       passes over the data when the script runs alone (a run's spec says its own)
-    ema          a module whose tensors the script changes at each step, as an AveragedModel: the
-                 run keeps them through restarts
-    ignore_frozen_params  the run holds trained parameters only, as of a LoRA model. Every process
-                 loads the same frozen ones itself; checkpoints are without them
-    state_bytes  room for the state of learning rate schedules, where 4096 are too few
+    Args:
+        model: Any module: bare, compiled, in DDP or FSDP2, or this rank's stage of a pipeline.
+        optimizer: With lanes: AdamW, Adam or SGD. Groups, rates and schedules stay the script's.
+        samples: With lanes: the length of the data set.
+        every: With lanes: 1 is synchronous training. With N, each lane makes up to N local steps,
+            with any optimizer. By default, `sync.between` of the spec decides.
+        epochs: With lanes: the passes over the data when the script runs alone.
+        **options: The three keywords above, or those for lanes. `outer_lr` (0.7) and
+            `outer_momentum` (0.6) apply the mean change of local steps. `ema` is a module that the
+            script changes at each step, and that the run keeps through restarts.
+            `ignore_frozen_params` keeps frozen parameters out of the run and its checkpoints, so
+            each process must load them. `state_bytes` (4096) is the room for the state of
+            schedules.
+
+    Returns:
+        A `viaduct.Run`. With lanes, the run of the earlier interface.
+
+    Example:
+        ```python
+        run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule})
+        ```
     """
     _release_guard()
     if optimizer is None and samples is None:
@@ -128,18 +141,37 @@ def join(model: "torch.nn.Module", optimizer: Any = None, samples: Any = None,
     return run
 
 
-def mesh() -> Any:
-    """The ranks that hold this rank's model together, as a DeviceMesh with the dimensions "shard"
-    and "tensor". `parallel` in the spec says how many they are; alone both have size 1.
+def mesh() -> DeviceMesh:
+    """Gives the ranks that hold this rank's model together, in a run with lanes.
 
+    Returns:
+        A mesh with the dimensions "shard" and "tensor". `parallel` in the spec sets their sizes.
+            Alone, both have size 1.
+
+    Example:
+        ```python
         fully_shard(model, mesh=viaduct.mesh()["shard"])
+        ```
     """
     from .parallel import mesh as made
     return made()
 
 
-def torchtitan(config: Any) -> Any:
-    """Makes a recipe of torchtitan train in the run: `return viaduct.torchtitan(config)`."""
+def torchtitan(config: TitanTrainer.Config) -> TitanTrainer.Config:
+    """Makes a recipe of torchtitan train over all sites.
+
+    Args:
+        config: The recipe of torchtitan's own `Trainer`.
+
+    Returns:
+        The same recipe, for a subclass of that `Trainer` which joins the run.
+
+    Example:
+        ```python
+        def my_recipe():
+            return viaduct.torchtitan(llama3_8b())
+        ```
+    """
     from .integrations.torchtitan.trainer import adapt
     return adapt(config)
 

@@ -37,7 +37,21 @@ LOADER_DIED = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exit
 
 
 class ViaductError(RuntimeError):
-    """The run cannot go on, or not in this process. `code` is viaduct.h's."""
+    """The run cannot go on, or not in this process. A script must let it end the process.
+
+    Args:
+        text: What has happened.
+        code: An error code of `viaduct.h`. It is kept as the attribute `code`.
+
+    Example:
+        ```python
+        try:
+            train(batch)
+        except viaduct.ViaductError:
+            log_file.flush()
+            raise
+        ```
+    """
 
     def __init__(self, text: str, code: int = JOB_FAILED) -> None:
         super().__init__(text)

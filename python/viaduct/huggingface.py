@@ -113,10 +113,16 @@ class Batches:
 
 
 class TrainerCallback(transformers.TrainerCallback):
-    """Does nothing when the script runs alone.
+    """Makes a Hugging Face Trainer train in a run with lanes. Alone, it does nothing.
 
-    ignore_frozen_params: as in viaduct.join, for LoRA and other adapters.
-    export: what run.leave takes, such as eval=test_data and tokenizer=tokenizer.
+    Args:
+        ignore_frozen_params: As in `viaduct.join`, for LoRA and the like.
+        **export: What `run.leave` takes, such as `eval=test_data` and `tokenizer=tokenizer`.
+
+    Example:
+        ```python
+        trainer = Trainer(model, args, train_dataset=data, callbacks=[viaduct.TrainerCallback()])
+        ```
     """
 
     def __init__(self, ignore_frozen_params: bool = False, **export: Any) -> None:

@@ -35,8 +35,17 @@ def refuse_sources() -> None:
 def adapt(trainer: T, **export: Any) -> T:
     """Makes a Hugging Face or TRL trainer train over all sites. Outside a run it does nothing.
 
-    trainer  an object, which is changed in place and returned, or a class
-    export   what run.export takes, such as tokenizer=tokenizer
+    Args:
+        trainer: A trainer, which is changed in place, or its class.
+        **export: What `run.export` takes.
+
+    Returns:
+        The same trainer. For a class, a subclass whose objects are adapted.
+
+    Example:
+        ```python
+        viaduct.adapt(trainer, tokenizer=tokenizer).train()
+        ```
     """
     kind: Any = trainer if isinstance(trainer, type) else type(trainer)
     bases = [(base.__module__.partition(".")[0], base.__name__) for base in kind.__mro__]

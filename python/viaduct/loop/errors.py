@@ -6,6 +6,13 @@ class DataError(ValueError):
 
 
 class SourceError(DataError):
-    """About data.sources. Its text quotes no data, so it may leave the site."""
+    """A ValueError about `data.sources`. Its text leaves the site, so it must quote no data.
+
+    Example:
+        ```python
+        if launch().sources:
+            raise SourceError("this framework opens its data at every site.")
+        ```
+    """
 
     may_leave_site = True

@@ -92,7 +92,19 @@ def from_environment() -> Settings:
 
 
 def may_read(source: str) -> bool:
-    """As run.may_read, for a script whose framework joins the run later."""
+    """Does what `run.may_read` does, for a script whose framework joins the run later.
+
+    Args:
+        source: A name in `data.sources`.
+
+    Returns:
+        Whether this process may open that source. True outside a run.
+
+    Example:
+        ```python
+        eval_dataset = {"notes": open_notes("test") if viaduct.may_read("notes") else []}
+        ```
+    """
     if not os.environ.get("VIADUCT_LOOP"):
         return True
     settings, phase = from_environment(), os.environ.get("VIADUCT_PHASE")

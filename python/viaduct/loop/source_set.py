@@ -16,11 +16,27 @@ from .mixture import Openers, check_openers
 
 
 class Sources(IterableDataset[Any]):
-    """In a run, the adapter hands it to run.sources. Outside, it is a stream with equal shares."""
+    """Stands for the spec's `data.sources` where a framework wants one training set.
+
+    In a run, the adapter hands it to `run.sources`. Outside, it is a stream with equal shares. Each
+    argument is kept as an attribute.
+
+    Args:
+        openers: By source, a function that returns the data set or stream.
+        shuffle: Whether each pass over a source has a new order.
+        seed: Of that order. By default, the seed of the spec.
+        epoch_samples: Its length, for all ranks together. By default it does not end.
+        shareable: Attributes of the trainer or its callbacks that never hold a sample.
+
+    Example:
+        ```python
+        data = viaduct.Sources({"web": open_web, "notes": open_notes})
+        viaduct.adapt(Trainer(model, args, train_dataset=data)).train()
+        ```
+    """
 
     def __init__(self, openers: Openers, *, shuffle: bool = True, seed: int | None = None,
                  epoch_samples: int | None = None, shareable: Iterable[str] = ()) -> None:
-        """As run.sources. epoch_samples: its length, for all ranks; by default it does not end."""
         check_openers(openers, (), allows_more=True)
         if epoch_samples is not None and (type(epoch_samples) is not int or epoch_samples < 1):
             raise SourceError("viaduct.Sources: epoch_samples must be a positive integer.")
@@ -35,6 +51,16 @@ class Sources(IterableDataset[Any]):
         return self.epoch_samples
 
     def set_epoch(self, number: int) -> None:
+        """Chooses the samples of the next pass outside a run. Frameworks call it.
+
+        Args:
+            number: The epoch, from 0.
+
+        Example:
+            ```python
+            data.set_epoch(epoch)
+            ```
+        """
         self._epoch.fill_(number)
 
     def __iter__(self) -> Iterator[Any]:

@@ -32,18 +32,50 @@ LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batc
 
 
 class Alone(accelerate.Accelerator):
-    """Outside a run."""
+    """Accelerate's `Accelerator` with two more methods. In a run, a subclass spans all sites.
+
+    Example:
+        ```python
+        accelerator = viaduct.Accelerator(gradient_accumulation_steps=4)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        ```
+    """
 
     def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
-        """range(count), but a restart goes on in its epoch. The run ends with this loop.
+        """Loops as `range(count)`, but a restart goes on in its epoch. The run ends with this loop.
 
-        loader  the prepared training loader, if it was not the first to be prepared
-        export  what run.export takes
+        Args:
+            count: All epochs, including those before a restart.
+            loader: The prepared training loader, if it was not the first to be prepared.
+            **export: What `run.export` takes.
+
+        Returns:
+            The numbers of the epochs that are left.
+
+        Example:
+            ```python
+            for epoch in accelerator.epochs(3):
+                for batch in loader:
+                    train(batch)
+            ```
         """
         return iter(range(count))
 
     def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
-        """As enumerate(loader), but the numbers go on after a restart."""
+        """Loops as `enumerate(loader)`, but the numbers go on after a restart.
+
+        Args:
+            loader: A prepared loader.
+
+        Returns:
+            Each batch's number in its epoch, and the batch.
+
+        Example:
+            ```python
+            for i, batch in accelerator.enumerate(loader):
+                ends_step = i % 4 == 3
+            ```
+        """
         return enumerate(loader)
 
 

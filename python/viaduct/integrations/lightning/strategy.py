@@ -33,11 +33,22 @@ CALLBACKS = {       # that cannot work, and the way out
 def strategy(*, state: Mapping[str, Any] | None = None, export: Mapping[str, Any] | None = None,
              broadcast_buffers: bool = True, process_group_backend: str | None = None,
              package: str | None = None) -> Any:
-    """A strategy that computes what "ddp" would with the ranks of all sites.
+    """Makes a strategy of Lightning that computes what "ddp" would with the ranks of all sites.
 
-    state    by name, what a restart must restore besides the trainer, the module and the callbacks
-    export   the arguments of run.export
-    package  "lightning.pytorch" or "pytorch_lightning"; by default the first that is imported
+    Args:
+        state: By name, what a restart must restore besides trainer, module and callbacks.
+        export: The arguments of `run.export`.
+        broadcast_buffers: Whether all ranks take the first rank's buffers, as in DDP.
+        process_group_backend: The backend of `torch.distributed` inside a site.
+        package: "lightning.pytorch" or "pytorch_lightning". By default, the first that is imported.
+
+    Returns:
+        A strategy for one `Trainer.fit`.
+
+    Example:
+        ```python
+        L.Trainer(max_epochs=3, strategy=viaduct.LightningStrategy()).fit(module, loader)
+        ```
     """
     refuse_sources()
     package = package or next((name for name in PACKAGES if name in sys.modules), PACKAGES[0])

@@ -91,7 +91,18 @@ class Pass(Iterator[Any]):
 
 
 class Loader:
-    """This reader's batches. Each iter() is the next pass; after a restore it is the saved one."""
+    """This rank's batches. `run.loader` and `run.sources` make it.
+
+    Attributes:
+        dataset: The data set or stream. None for `run.sources`.
+        batch_size: The samples in a batch of this rank. None if the script forms the batches.
+        position: The number of batches that the present pass has given.
+
+    Example:
+        ```python
+        loader = run.loader(data, batch_size=32)
+        ```
+    """
 
     def __init__(self, host: Host, data: object, batch_size: int | None = UNSET,
                  shuffle: bool | None = None, seed: int | None = None,
@@ -121,7 +132,19 @@ class Loader:
         return kind(recipe, host.reader, host.readers, host.seed)
 
     def __len__(self) -> int:
-        """The batches of a pass. It changes when sites go or come."""
+        """Counts the batches of a pass.
+
+        Returns:
+            Their number for this rank. It changes when sites go or come.
+
+        Raises:
+            TypeError: The data is a stream without a length.
+
+        Example:
+            ```python
+            print(f"batch {loader.position} of {len(loader)}")
+            ```
+        """
         self._notice_break()
         remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
         if remaining is None or self._recipe.is_stream:
@@ -129,6 +152,17 @@ class Loader:
         return self.position + remaining
 
     def __iter__(self) -> Iterator[Any]:
+        """Begins the next pass, and ends any earlier one.
+
+        Returns:
+            Its batches. After a restart, the rest of the saved pass.
+
+        Example:
+            ```python
+            for x, y in loader:
+                train(x, y)
+            ```
+        """
         self._follow_readers()
         # An iterator that waits at the very end of the saved pass is replaced to get the next one.
         replaces = self._open_iterator() is not None and self._book.remaining() == 0
@@ -146,15 +180,43 @@ class Loader:
 
     @property
     def epoch(self) -> int:
-        """The present pass, from 0."""
+        """The present pass.
+
+        Returns:
+            Its number, from 0.
+
+        Example:
+            ```python
+            run.log(passes=loader.epoch)
+            ```
+        """
         return max(self._book.number, 0)
 
     def enumerate(self) -> Iterator[tuple[int, Any]]:
-        """As enumerate(loader), but the numbers go on after a restart."""
+        """Loops as `enumerate(loader)`, but the numbers go on after a restart.
+
+        Returns:
+            Each batch's number in its pass, and the batch.
+
+        Example:
+            ```python
+            for i, batch in loader.enumerate():
+                ends_step = i % 4 == 3
+            ```
+        """
         return ((self.position - 1, batch) for batch in self)
 
     def has_next(self) -> bool:
-        """Whether the present pass has another batch. All readers must ask at the same place."""
+        """Looks ahead without beginning a step. All ranks must ask at the same place.
+
+        Returns:
+            Whether the present pass has another batch.
+
+        Example:
+            ```python
+            ends_step = loader.position % 4 == 0 or not loader.has_next()
+            ```
+        """
         return self._ready()
 
     def _begin(self) -> None:

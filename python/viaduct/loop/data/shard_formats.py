@@ -28,9 +28,19 @@ def _names(items: Iterable[object]) -> list[Any]:
 class Shards:
     """A stream of which each rank reads only its own shards.
 
-    read(shard, seed) yields the finished rows of one shard: decoded, shuffled, packed. It must end,
-    and give the same rows whenever it gets the same arguments. The seed differs for each shard and
-    pass. The global generators are seeded with it, too.
+    Args:
+        shards: Names them, for example by their paths, in the same order at each site.
+        read: `read(shard, seed)` yields the finished rows of one shard: decoded, shuffled, packed.
+            It must end, and give the same rows for the same arguments. The seed differs for each
+            shard and pass. The global generators are seeded with it, too.
+
+    Example:
+        ```python
+        def read(path, seed):
+            yield from numpy.random.default_rng(seed).permutation(numpy.load(path))
+
+        loader = run.loader(viaduct.Shards(sorted(glob("data/*.npy")), read), batch_size=8)
+        ```
     """
 
     def __init__(self, shards: Iterable[Any], read: Callable[[Any, int], Iterable[Any]]) -> None:
