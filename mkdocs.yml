@@ -84,34 +84,30 @@ nav:
       - Hub: manual/hub.md
       - File systems: manual/file-systems.md
   - Operate:
-      - manual/monitoring.md
-      - manual/resume.md
-      - manual/object-stores.md
-      - manual/losses.md
-      - manual/takeover.md
-      - manual/troubleshooting.md
+      - Monitor: manual/monitoring.md
+      - Stop and resume: manual/resume.md
+      - Backups and stores: manual/backups.md
+      - Takeover: manual/takeover.md
+      - Troubleshooting: manual/troubleshooting.md
   - Protect:
-      - manual/access.md
-      - manual/secrets.md
-      - manual/masking.md
-      - manual/encryption.md
-      - manual/residency.md
-      - manual/audit.md
+      - Access: manual/access.md
+      - Secrets and personal data: manual/secrets.md
+      - Encryption: manual/encryption.md
+      - Data residency: manual/residency.md
+      - Audit: manual/audit.md
   - Ship:
-      - manual/prune-and-quantize.md
-      - manual/shrink.md
-      - manual/recovery.md
-      - manual/language-models.md
-      - manual/serving.md
-      - manual/registry-copies.md
-      - manual/registry-roles.md
-      - manual/model-server.md
-      - manual/deploy.md
+      - Export and quantize: manual/prune-and-quantize.md
+      - Shrink and prune: manual/shrink.md
+      - Language models: manual/language-models.md
+      - Model registry: manual/serving.md
+      - Serve: manual/model-server.md
+      - Deploy on Kubernetes: manual/deploy.md
   - Runs with lanes:
       - Lanes and built-in models: manual/built-in-models.md
       - C programs: manual/own-trainer.md
       - The earlier interface: manual/earlier-interface.md
       - GPUs with lanes: manual/lanes-gpus.md
+      - Operate and export: manual/lanes-operation.md
   - Reference:
       - Python API: manual/python-api.md
       - Commands: manual/commands.md
@@ -120,6 +116,10 @@ nav:
       - Framework support: manual/framework-support.md
       - Data loader support: manual/loader-support.md
       - Notices of the earlier interface: manual/earlier-notices.md
+      - Messages and exit codes: manual/messages.md
+      - Metrics and report fields: manual/metrics.md
+      - Files and formats: manual/file-formats.md
+      - Deadlines: manual/deadlines.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md

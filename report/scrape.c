@@ -1,5 +1,5 @@
 /* What Prometheus reads: one table says each metric's name, type, labels, help and place in struct
- * scrape; docs/manual/monitoring.md is held against it. */
+ * scrape; docs/manual/metrics.md is held against it. */
 #include "report/report.h"
 
 #include <math.h>

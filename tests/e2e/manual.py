@@ -20,7 +20,7 @@ from harness import PROGRAM, ROOT, finish, skip, test, viaduct, workspace
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
 # tests/packaging/test_install.py follows first-run.md, from a wheel.
-RUNNABLE = ["built-in-models", "resume", "prune-and-quantize"]
+RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
 
 
@@ -55,17 +55,16 @@ class Page(threading.Thread):
 
 def pages_run(work):
     runs = [Page(name, work) for name in RUNNABLE]
-    for pair in (runs[:2], runs[2:]):
-        for page in pair:
-            page.start()
-        for page in pair:
-            page.join()
+    for page in runs:
+        page.start()
+    for page in runs:
+        page.join()
     for page in runs:
         test(f"the commands of {page.name}.md run as written", page.ok, page.output)
     first = {p.name: p for p in runs}
     test("... and the built-in model leaves all its files", all((first["built-in-models"].folder / "runs/pair" / f).exists() for f in (
         "report.html", "report.json", "metrics.jsonl", "tb", "events.jsonl", "log", "ckpt", "export/float/model.onnx", "spec.yaml", "plan.json")))
-    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["resume"].output, first["resume"].output)
+    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["lanes-operation"].output, first["lanes-operation"].output)
 
 
 # ---- words of the manual ----
@@ -88,9 +87,9 @@ def manual_is_right():
     sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("base/*/*.c"), *ROOT.glob("cli/*/*.c"),
                                               *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py")])
     sources = re.sub(r'"\s*\n\s*"', "", sources) + os.strerror(28)      # long texts are written in several pieces
-    messages = re.findall(r"^\| (`+ ?)(.+?) ?`+ \|", (ROOT / "docs/manual/troubleshooting.md").read_text().split("## By message")[1], re.M)
+    messages = re.findall(r"^\| (`+ ?)(.+?) ?`+ \|", (ROOT / "docs/manual/messages.md").read_text().split("## By message")[1].split("\n## ")[0], re.M)
     wrong = [m for _, m in messages if m not in sources]
-    test(f"each of the {len(messages)} messages that troubleshooting.md explains is one of the program's", len(messages) > 10 and not wrong, wrong)
+    test(f"each of the {len(messages)} messages that messages.md explains is one of the program's", len(messages) > 10 and not wrong, wrong)
 
 
 def pictures_are_text():

@@ -1,4 +1,4 @@
-"""The commands of docs/manual/losses.md, on an encrypted run with a real S3 server."""
+"""The commands of docs/manual/backups.md, on an encrypted run with a real S3 server."""
 import importlib
 import re
 import shlex
@@ -10,7 +10,7 @@ from serve_rig import Models
 
 
 def commands_by_heading(root):
-    sections = (root / "docs/manual/losses.md").read_text().split("\n## ")[1:]
+    sections = (root / "docs/manual/backups.md").read_text().split("\n## ")[1:]
     return {text.split("\n")[0]: re.findall(r"^    viaduct (.*)", text, re.M) for text in sections}
 
 
@@ -44,32 +44,32 @@ def test_each_command_of_the_page(root, program, workspace, s3):
     models("promote", "small", 1)
 
     before = stored()
-    assert all("\nsame: " in said for said in follow("The drill"))
+    assert all("\nsame: " in said for said in follow("Prove a backup"))
     assert stored() == before
 
     weights = harness.report(runs / "first")["weights_sha256"]
     shutil.rmtree(runs / "first")
-    from_the_store, _ = page.pop("A disk")      # the next test runs the second command
+    from_the_store, _ = page.pop("A lost disk")      # the next test runs the second command
     viaduct(f"{from_the_store} train.steps=60")
     assert harness.report(runs / "again")["weights_sha256"] == weights
 
     shutil.rmtree(runs / "again/ckpt/cloud", ignore_errors=True)
-    follow("A site", "train.steps=80")
+    follow("A lost site", "train.steps=80")
     assert harness.report(runs / "again")["steps"] == 80
 
     s3.rclone("delete", s3.remote(bucket))
     viaduct("ckpt drill s3://bucket/first", code=4)
-    follow("The store")
+    follow("A lost store")
 
     shown = models.shown()
     shutil.rmtree(models.root)
-    follow("The registry")
+    follow("A lost registry")
     assert models.shown() == shown
 
     key.unlink()
     viaduct("ckpt drill s3://bucket/first", code=5)
-    assert "steps 81 to 88" in follow("A key")[0]
-    assert not page
+    assert "steps 81 to 88" in follow("A lost key")[0]
+    assert not any(page.values())
 
     part = f"{bucket}/" + next(name for name in s3.names(bucket) if re.search("0080-.*part-", name))
     s3.write(part, s3.read(part)[::-1])
@@ -88,7 +88,7 @@ def test_the_command_that_resumes_without_the_hub(root, program, workspace, fork
     for folder in job.dir, workspace / "cloud":
         shutil.rmtree(folder)
 
-    _, line = commands_by_heading(root)["A disk"]
+    _, line = commands_by_heading(root)["A lost disk"]
     job.dir = workspace / "runs/again"
     job.ends(job.start(*shlex.split(line)))
     assert [row["step"] for row in harness.json_lines(job.dir / "metrics.jsonl")] == [11, 12]
