@@ -19,7 +19,7 @@ files() {
     done
     for f in jobs/examples/*.yaml; do echo "644 $f $share/viaduct/examples/${f##*/}"; done
     echo "644 $made/own_trainer.c $share/viaduct/examples/own_trainer.c"
-    for f in python/viaduct/*.py python/viaduct/*/*.py python/viaduct/py.typed; do echo "644 $f $PREFIX/lib/viaduct/$f"; done
+    find python/viaduct -name '*.py' -o -name py.typed | while read -r f; do echo "644 $f $PREFIX/lib/viaduct/$f"; done
     echo "644 $made/viaduct.1 $share/man/man1/viaduct.1"
     echo "644 $made/viaduct-spec.5 $share/man/man5/viaduct-spec.5"
     echo "644 $made/viaduct.bash $share/bash-completion/completions/viaduct"
@@ -70,9 +70,9 @@ case $1 in
         files | while read -r _ _ target; do
             rm -f "$DESTDIR$target"
         done
-        rm -rf "$DESTDIR$PREFIX"/lib/viaduct/python/viaduct/{,*/}__pycache__   # made by whoever imported it
-        packages=(python/viaduct/*/)
-        for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python/viaduct lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/manual share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
+        mapfile -t packages < <(find python/viaduct -depth -type d ! -name __pycache__)
+        for d in "${packages[@]}"; do rm -rf "$DESTDIR$PREFIX/lib/viaduct/$d/__pycache__"; done   # made by whoever imported it
+        for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/manual share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
             [ ! -d "$DESTDIR$PREFIX/$d" ] || rmdir --ignore-fail-on-non-empty "$DESTDIR$PREFIX/$d"
         done ;;
 esac

@@ -57,7 +57,7 @@ wheel-files: $(MOVABLE)
 	@rm -rf build/$@
 	@install -D -m 755 $(BUNDLE)/made/viaduct build/$@/bin/viaduct
 	@install -D -m 755 $(BUNDLE)/made/libviaduct.so build/$@/lib/$(SONAME)
-	@for f in python/viaduct/*.py python/viaduct/*/*.py python/viaduct/py.typed; do install -D -m 644 $$f build/$@/lib/viaduct/$$f || exit; done
+	@for f in $$(find python/viaduct -name '*.py' -o -name py.typed); do install -D -m 644 $$f build/$@/lib/viaduct/$$f || exit; done
 	@for plugin in $(notdir $(PLUGINS)); do install -m 644 $(BUNDLE)/made/$$plugin build/$@/lib/viaduct || exit; done
 
 #: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`
