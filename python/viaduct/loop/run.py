@@ -8,8 +8,8 @@ import math
 import os
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Union
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from typing import TYPE_CHECKING, Any, TypeVar, Union, overload
 
 import torch
 
@@ -29,18 +29,36 @@ from .settings import DataSource, Settings, check_agrees
 from .steps import Steps
 from .sync.buffers import shares_by_default
 
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from transformers import PreTrainedTokenizerBase
+
+    from .data.shard_formats import Shards
+
+Batch = TypeVar("Batch")
+# Sized: a data set needs only __len__ and __getitem__.
+Samples = Union[torch.utils.data.Dataset[object], Iterable[object], Sized]
 Number = Union[float, torch.Tensor]
 Parameters = Union[torch.nn.Module, torch.optim.Optimizer, Iterable[torch.Tensor]]
 
 
 class Run:
-    """This process's part in a run; viaduct.join makes it. All ranks must make the same calls.
+    """This process's part in a run. `viaduct.join` makes it. All ranks must make the same calls.
 
-    Alone and under torchrun it does the same, without other sites, seals and checkpoints.
+    Alone and under `torchrun` it does the same, without other sites, seals and checkpoints.
+
+    Attributes:
+        state: What a restart restores besides the model. Entries may be added until the first step.
+
+    Example:
+        ```python
+        run = viaduct.join(model, state={"optimizer": optimizer})
+        run.state["schedule"] = schedule
+        ```
     """
 
-    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None = None, *,
-                 data_mesh: Any = None, broadcast_buffers: bool | None = None,
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None = None, *,
+                 data_mesh: DeviceMesh | None = None, broadcast_buffers: bool | None = None,
                  settings: Settings | None = None) -> None:
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"viaduct.join: the model is a {type(model).__name__}, not an "
@@ -48,7 +66,6 @@ class Run:
                             "state=.")
         if not isinstance(state, (Mapping, type(None))):
             raise TypeError('viaduct.join: state= needs names: state={"optimizer": optimizer}.')
-        #: What a restart restores besides the model. Entries may be added until the first step.
         self.state: dict[str, Any] = dict(state or {})
         self._settings = settings or Settings()
         if self._settings.across:
@@ -82,35 +99,93 @@ class Run:
     # ---- where the run stands ----
     @property
     def rank(self) -> int:
-        """Among the ranks of all sites that have different samples. Use it for data and seeds."""
+        """This rank among the ranks of all sites that have different samples.
+
+        Returns:
+            A number below `world_size`. It can change when a site goes or comes.
+
+        Example:
+            ```python
+            my_files = test_files[run.rank::run.world_size]
+            ```
+        """
         return self._steps.team.readers.index(self._steps.team.reader)
 
     @property
     def world_size(self) -> int:
-        """How many such ranks there are. Both numbers change when a site goes or comes."""
+        """The number of ranks that have different samples, at all sites together.
+
+        Returns:
+            At least 1. It changes when a site goes or comes.
+
+        Example:
+            ```python
+            global_batch = 32 * run.world_size
+            ```
+        """
         return len(self._steps.team.readers)
 
     @property
     def site(self) -> str:
-        """The name of this site; empty outside a run."""
+        """The site of this process.
+
+        Returns:
+            Its name in the spec. It is empty outside a run.
+
+        Example:
+            ```python
+            folder = "/mnt/data" if run.site == "cloud" else "/scratch/data"
+            ```
+        """
         return self._settings.site
 
     @property
     def step(self) -> int:
-        """Steps before the present one. After a restart it is right from viaduct.join on."""
+        """The number of steps before the present one.
+
+        Returns:
+            The same count on all ranks. After a restart it is right from `viaduct.join` on.
+
+        Example:
+            ```python
+            warmup = min(1.0, (run.step + 1) / 100)
+            ```
+        """
         return self._steps.progress.step
 
     @property
     def resumed(self) -> bool:
-        """Whether this process goes on from a saved state."""
+        """Whether this process goes on from a saved state.
+
+        Returns:
+            True after a restart or a resume. The loop then restores the state.
+
+        Example:
+            ```python
+            print("going on" if run.resumed else "starting", "at step", run.step)
+            ```
+        """
         return self._steps.resumed
 
     # ---- data ----
-    def loader(self, data: Any, batch_size: int | None = UNSET, shuffle: bool | None = None,
-               seed: int | None = None, **options: Any) -> Loader:
-        """Batches of this rank; each sample of a pass goes to one rank. Make it before the loop.
+    def loader(self, data: Samples | Shards, batch_size: int | None = UNSET,
+               shuffle: bool | None = None, seed: int | None = None, **options: object) -> Loader:
+        """Divides data among the ranks of all sites. Call it once, before the loop.
 
-        data: a data set, a stream, or a DataLoader. options: those of DataLoader.
+        Args:
+            data: A data set, a stream, `viaduct.Shards`, or a DataLoader, whose options it takes.
+            batch_size: The samples in a batch of one rank; by default 1. None: no batching.
+            shuffle: Whether each pass has a new order.
+            seed: Of that order. By default, that of the sampler, the generator or the spec.
+            **options: Those of DataLoader. For shards, also `by_shards` and `lookahead`.
+
+        Returns:
+            This rank's batches. Each sample of a pass goes to one rank.
+
+        Example:
+            ```python
+            loader = run.loader(data, batch_size=32, shuffle=True, num_workers=2)
+            ```
         """
         self._check_no_sources("run.loader")
         if self._steps.position.kind == EPOCHS:
@@ -121,8 +196,23 @@ class Run:
         self._steps.loaders.append(loader)
         return loader
 
-    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
-        """Iterates over a loader of the script's own. It, or its sampler, must be in `state`."""
+    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Iterates over a loader that the script itself divides among the ranks.
+
+        Args:
+            loader: It, its sampler or its data set must be in `state`, and know the position.
+
+        Returns:
+            The batches of one pass. After a restart, the rest of the saved pass.
+
+        Example:
+            ```python
+            run.state["loader"] = stateful_loader
+            for epoch in run.epochs(3):
+                for batch in run.batches(stateful_loader):
+                    train(batch)
+            ```
+        """
         self._check_no_sources("run.batches")
         if self._agreement:
             self._agreement.own_loader(loader, self.world_size)
@@ -130,14 +220,26 @@ class Run:
 
     def sources(self, openers: Openers, batch_size: int, shuffle: bool | None = None,
                 seed: int | None = None, *, epoch_batches: int | None = None,
-                shareable: Iterable[str] = (), **options: Any) -> Loader:
-        """Batches of data.sources, in the spec's shares. Outside a run the shares are equal.
+                shareable: Iterable[str] = (), **options: object) -> Loader:
+        """Mixes the spec's `data.sources` in their shares. Outside a run the shares are equal.
 
-        openers        by name, a function that returns the data set or stream; it is called only
-                       at the sites that may read it
-        epoch_batches  ends each loop over the loader after so many; by default it does not end
-        shareable      entries of `state` that never hold a sample
-        options        collate_fn, and those of DataLoader about workers
+        Args:
+            openers: By source, a function that returns the data set or stream. It is called only at
+                the sites that may read the source.
+            batch_size: The samples in a batch of one rank.
+            shuffle: Whether each pass over a source has a new order.
+            seed: Of that order. By default, the seed of the spec.
+            epoch_batches: Ends each loop over the loader after so many. By default it does not end.
+            shareable: Entries of `state` that never hold a sample.
+            **options: `collate_fn`, and the options of DataLoader about worker processes.
+
+        Returns:
+            This rank's batches. A source that ends begins again.
+
+        Example:
+            ```python
+            loader = run.sources({"web": open_web, "notes": open_notes}, batch_size=8)
+            ```
         """
         if self._steps.loaders or self._steps.position.loop:
             raise SourceError("call run.sources once, before the loop, and without run.loader.")
@@ -151,12 +253,24 @@ class Run:
         self._steps.loaders.append(self._mixture)
         return self._mixture
 
-    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: object) -> Mixture:
         sources = self._settings.sources or [DataSource(name) for name in openers]
         return Mixture(self._feeds, sources, openers, epoch_batches, **options)
 
     def may_read(self, source: str) -> bool:
-        """Whether this process may open that source, for example to validate on it."""
+        """Tells whether this process may open a source, for example to validate on it.
+
+        Args:
+            source: A name in `data.sources`.
+
+        Returns:
+            Whether the source's `residency` allows it. True outside a run.
+
+        Example:
+            ```python
+            held_out = open_notes("test") if run.may_read("notes") else []
+            ```
+        """
         for each in self._settings.sources:
             if each.name == source:
                 return self._permits(each)
@@ -181,7 +295,21 @@ class Run:
 
     # ---- the loop ----
     def epochs(self, count: int) -> Iterator[int]:
-        """range(count), but a restart goes on in its epoch, at the batch that is next."""
+        """Loops as `range(count)`, but a restart goes on in its epoch, at the next batch.
+
+        Args:
+            count: All epochs, including those before a restart.
+
+        Returns:
+            The numbers of the epochs that are left. Each has one loop over the run's batches.
+
+        Example:
+            ```python
+            for epoch in run.epochs(3):
+                for batch in loader:
+                    train(batch)
+            ```
+        """
         check_agrees("epochs", self._settings.epochs, count, f"trains {count} epochs")
         check_agrees("steps", self._settings.steps, None, "counts epochs")
         return self._epochs(count)
@@ -195,7 +323,21 @@ class Run:
             self._feeds.epoch_ends()
 
     def steps(self, count: int | None = None) -> Iterator[int]:
-        """range(count), but a restart goes on with its step. None: until the script breaks."""
+        """Loops as `range(count)`, but a restart goes on with its step.
+
+        Args:
+            count: All steps, including those before a restart. None: until the script breaks.
+
+        Yields:
+            The numbers of the steps that are left. Each step must call `average`.
+
+        Example:
+            ```python
+            batches = iter(loader)
+            for step in run.steps(1000):
+                train(next(batches))
+            ```
+        """
         check_agrees("steps", self._settings.steps, count, f"trains {count} steps")
         check_agrees("epochs", self._settings.epochs, None, "counts steps")
         for index in self._loop(STEPS, count):
@@ -204,10 +346,16 @@ class Run:
             self._check_averaged()
 
     def begin_step(self) -> None:
-        """For a framework, which has its own loop: call it before each step's first batch.
+        """Begins a step of a framework that has its own loop. Call it before the first batch.
 
         The first call after a restart restores the state. The framework must then go on from
         `step`, by counters that are part of the state.
+
+        Example:
+            ```python
+            run.begin_step()
+            train(next(batches))
+            ```
         """
         position = self._steps.position
         if position.kind == MANUAL:
@@ -278,12 +426,22 @@ class Run:
 
     def average(self, only: Parameters | None = None, *, loss: Number | None = None,
                 count: Number | None = None) -> None:
-        """Replaces each .grad by its mean over all ranks of all sites; with local steps, of this.
+        """Replaces each `.grad` by its mean over the ranks of all sites.
 
-        only   a module, an optimizer or parameters: leaves all other gradients alone
-        loss   this rank's loss, for the terminal and the reports
-        count  the loss was a sum over so many tokens, say: divides the sum of the ranks' gradients
-               by the sum of their counts
+        With local steps, the mean spans this site only. Call it before any clipping.
+
+        Args:
+            only: A module, an optimizer or parameters. All other gradients stay as they are.
+            loss: This rank's loss, for the terminal and the reports.
+            count: For a loss that is a sum, the number of its terms, such as tokens. The sum of the
+                ranks' gradients is then divided by the sum of their counts.
+
+        Example:
+            ```python
+            loss.backward()
+            run.average(loss=loss)
+            optimizer.step()
+            ```
         """
         self._check_joined()
         steps = self._steps
@@ -314,13 +472,25 @@ class Run:
             steps.rehearsal.averaged()
 
     # ---- values ----
-    def gather(self, value: Any) -> list[Any]:
-        """Each rank's value, in the order of `rank`. It must be small, and fit into JSON."""
+    def gather(self, value: object) -> list[Any]:
+        """Collects a value from the ranks of all sites.
+
+        Args:
+            value: It must be small, and fit into JSON.
+
+        Returns:
+            On each rank, all values in the order of `rank`. Tuples have become lists.
+
+        Example:
+            ```python
+            run.gather(10 * run.rank)       # [0, 10] on both of two ranks
+            ```
+        """
         if self._steps.egress and not self._steps.position.goal:
             self._steps.egress.check_texts("run.gather", value)
         return self._gather(value)
 
-    def _gather(self, value: Any) -> list[Any]:
+    def _gather(self, value: object) -> list[Any]:
         self._check_joined()
         position = self._steps.position
         if position.goal:
@@ -328,10 +498,27 @@ class Run:
         heard = self._steps.exchange("gather", {"value": value}, b"", {}, True)
         return list(position.note([said.get("value") for said in heard.readers.values()]))
 
-    def mean(self, value: Any, weight: Number = 1.0) -> Any:
-        """Of a number or a small tensor, over all ranks: for decisions that all must make alike.
+    @overload
+    def mean(self, value: torch.Tensor, weight: Number = 1.0) -> torch.Tensor: ...
+    @overload
+    def mean(self, value: float, weight: Number = 1.0) -> float: ...
+    @overload
+    def mean(self, value: Sequence[Number], weight: Number = 1.0) -> list[float]: ...
+    def mean(self, value: Number | Sequence[Number], weight: Number = 1.0) -> Number | list[float]:
+        """Averages a value over the ranks of all sites, for decisions that all must make alike.
 
-        weight: the samples that this rank's value is the mean of, if ranks have unequally many.
+        Args:
+            value: A number, a list of numbers, or a small tensor.
+            weight: The number of samples behind this rank's value, if the ranks differ in that.
+
+        Returns:
+            The same float, list or tensor on each rank. A tensor of integers becomes float64.
+
+        Example:
+            ```python
+            run.mean(run.rank)      # 0.5 on both of two ranks
+            schedule.step(run.mean(test_loss, weight=len(my_samples)))
+            ```
         """
         own = torch.as_tensor(value, dtype=torch.float64).detach().cpu()
         pairs = [pair for pair in self.gather([own.tolist(), _number(weight)]) if pair[1]]
@@ -343,7 +530,15 @@ class Run:
         return mean.to(value.device, value.dtype if value.is_floating_point() else torch.float64)
 
     def log(self, **values: Number) -> None:
-        """For metrics.jsonl, TensorBoard and the run page, as the mean over the ranks that give it.
+        """Records numbers in `metrics.jsonl`, for TensorBoard and on the run page.
+
+        Args:
+            **values: Numbers by name. Each is averaged over the ranks that give it.
+
+        Example:
+            ```python
+            run.log(accuracy=correct / total)
+            ```
         """
         steps = self._steps
         if steps.position.goal or self._left:
@@ -363,25 +558,42 @@ class Run:
                     functools.partial(self._link.value, value=number, step=step))
 
     # ---- the end ----
-    def export(self, *, eval: Any = None, metric: Any = None, inputs: Any = None,
-               module: torch.nn.Module | None = None, tokenizer: Any = None, loss: Any = None,
-               student: Any = None) -> None:
-        """Options for the export, which starts the script once more. Call it before the loop.
+    def export(self, *, eval: Samples | None = None, metric: Callable[..., object] | None = None,
+               inputs: Callable[..., object] | None = None, module: torch.nn.Module | None = None,
+               tokenizer: PreTrainedTokenizerBase | None = None,
+               loss: Callable[..., torch.Tensor] | None = None,
+               student: torch.nn.Module | Callable[..., torch.nn.Module] | None = None) -> None:
+        """Sets options for the export, which starts the script once more. Call it before the loop.
 
-        eval       a data set, or batches: measures the model, and decides the gate of int8
-        metric     (output, batch) -> a score for each sample, higher is better
-        inputs     batch -> the tuple or dict that the model is called with
-        module     goes into the ONNX file instead of the model
-        tokenizer  is saved beside a model of transformers
-        loss       (output, batch) -> the loss of the task, for the recovery of a smaller model
-        student    for export.shrink.student: a module, or a function that makes one
+        Args:
+            eval: A data set, or batches. The export measures the model on them, also for the gate.
+            metric: Maps the output and the batch to a score for each sample. Higher is better.
+            inputs: Maps a batch to the tuple or dict that the model is called with.
+            module: Goes into the ONNX file instead of the model.
+            tokenizer: Is saved beside a model of transformers.
+            loss: Maps the output and the batch to the task's loss, for a recovery run.
+            student: For `export.shrink.student`, a module or a function that makes one.
+
+        Example:
+            ```python
+            run.export(eval=test_data, metric=lambda output, batch: output.argmax(1) == batch[1])
+            ```
         """
         if self._steps.begun:
             raise RuntimeError("run.export(...) was called after the first step, but the export "
                                "runs the script only that far. Move it before the loop.")
 
     def leave(self) -> None:
-        """Ends the run as completed, and saves the model as it is now. Call it after the loop."""
+        """Ends the run as completed, and saves the model as it is now. Call it after the loop.
+
+        It does nothing while an exception is handled, so that a failed run does not complete.
+
+        Example:
+            ```python
+            model.load_state_dict(best_weights)
+            run.leave()
+            ```
+        """
         handled = sys.exc_info()[0]
         if self._left or handled not in (None, StopIteration):
             # `finally: run.leave()` must not complete a run that has failed.
@@ -426,7 +638,7 @@ def _number(value: Number) -> float:
     return float(value.detach() if isinstance(value, torch.Tensor) else value)
 
 
-def _check_stays_in_site(objects: Iterable[Any]) -> None:
+def _check_stays_in_site(objects: Iterable[object]) -> None:
     for model in objects:
         for name, module in model.named_modules() if isinstance(model, torch.nn.Module) else ():
             if isinstance(module, torch.nn.SyncBatchNorm):
