@@ -135,7 +135,10 @@ $B/%.inc: %
 	@sed -e 's/\\/\\\\/g' -e 's/"/\\"/g' -e 's/^/"/' -e 's/$$/\\n"/' $< >$@
 $B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page.js.inc
 
--include $(shell find $B build/fuzz -name '*.d' 2>/dev/null)
+# Makes for other modes and for clang-tidy run beside this one, and must not read half a file.
+ifneq ($(filter-out lint tidy/%,$(or $(MAKECMDGOALS),all)),)
+-include $(shell find $B $(if $(filter release,$(MODE)),build/fuzz) -name '*.d' 2>/dev/null)
+endif
 
 $B/build_id.h: $(COLL_SOURCES)
 	@mkdir -p $(@D)

@@ -4,12 +4,6 @@ LIBDIR ?= $(PREFIX)/lib
 VERSION := $(shell sed -n 's/^\#define VIADUCT_VERSION "\(.*\)"/\1/p' base/base.h)
 INSTALL_ENV := DESTDIR='$(DESTDIR)' PREFIX='$(PREFIX)' LIBDIR='$(LIBDIR)' VERSION=$(VERSION) SONAME=$(SONAME) BUILD=$B
 
-# An empty Debian 12: its packages, the Apptainer definition, the README's two commands (CHROOT_TEST=test: `make test` in there, too).
-PACKAGING_LONG := tests/long/debian.sh tests/long/apptainer.sh tests/long/apptainer_cuda.sh \
-    tests/long/chroot.sh
-# Other systems and old packages.
-PACKAGING_LONG += tests/long/test_glibc_2_28.py tests/long/test_aarch64.py tests/long/test_oldest_packages.py
-
 .PHONY: install uninstall bundle wheel wheel-files portable deb gpu-programs
 #: install        into $(DESTDIR)$(PREFIX), /usr/local unless PREFIX= says so: program, library, header, viaduct.pc, plugins, examples, manual, completions, systemd unit
 install: all

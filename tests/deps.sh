@@ -6,7 +6,7 @@ libraries=$(dirname "$0")/../packaging/libraries.sh
 build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
-quick="age git clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
+quick="age ccache git clang-14 clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
 # The releases that tests/compat builds need libzstd.
 test="$quick clang libclang-rt-14-dev iptables chromium libzstd-dev"
 wanted="$build"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs ruff, mypy, shellcheck and clang-tidy on the files that were added after the commit below,
-# committed or not. Older files are exempt.
+# committed or not. Older files are exempt. import-linter checks the order of the Python package.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 last_exempt=833f3ff
@@ -25,6 +25,7 @@ while IFS= read -r file; do
                 tests/runner/test_*) ;;
                 tests/runner/*) typed[tests/runner]+=$file$'\n' ;;
                 tests/*) ;;
+                python/viaduct/*) typed[python/viaduct]+=$file$'\n' ;;
                 *) typed[$(dirname "$file")]+=$file$'\n' ;;
             esac ;;
         *.sh:* | *.bash:* | *:'#!'*[/\ ]sh | *:'#!'*[/\ ]sh\ * | *:'#!'*bash*) shell+=("$file") ;;
@@ -36,16 +37,29 @@ status=0
 check() {    # name, command
     "${@:2}" || { echo "lint: $1 failed" >&2; status=1; }
 }
+# shellcheck disable=SC2317
+quietly() {
+    local said
+    said=$("$@" 2>&1) || { echo "$said"; return 1; }
+}
 
 bash tests/oracle/venv.sh lint || exit 1
 if [ ${#python[@]} -gt 0 ]; then
     check ruff "$bin/ruff" check -q --config ruff.toml --output-format concise -- "${python[@]}"
 fi
+# mypy checks its cache against the hash of each source. A new clone starts from that of the last.
+mypy_cache() {
+    cat mypy.ini tests/constraints.txt | python3 tests/runner/cache.py "$1" mypy build/mypy-cache
+}
+first_run=false
+[ -d build/mypy-cache ] || [ ${#typed[@]} -eq 0 ] || { first_run=true; mypy_cache restore; }
 for folder in "${!typed[@]}"; do
     mapfile -t files <<<"${typed[$folder]%$'\n'}"
     check mypy "$bin/python" -m mypy --config-file mypy.ini --no-error-summary \
         --scripts-are-modules -- "${files[@]}"
 done
+if $first_run; then mypy_cache save; fi
+PYTHONPATH=python check import-linter quietly "$bin/lint-imports" --no-cache
 if [ ${#shell[@]} -gt 0 ]; then
     check shellcheck shellcheck -x -f gcc -- "${shell[@]}"
     # shellcheck disable=SC2016

@@ -13,18 +13,18 @@ unit: $(foreach f,$(FOLDERS),$(UNIT_$f)) $(LIBVIADUCT)
 #: lint           lint-new, then layout, include rules and prose
 lint: lint-new
 	@bash tests/lint.sh
-#: lint-new       ruff, mypy, shellcheck and clang-tidy on the files added after 833f3ff
+#: lint-new       import-linter; ruff, mypy, shellcheck and clang-tidy on the files added after 833f3ff
 lint-new:
 	+@bash tests/lint_new.sh
 .PHONY: lint-new
 
 # tidy/FILE runs clang-tidy on one file. Warnings of the compiler are left to the build.
-# Its analyzer is faster with huge pages.
-TIDY = GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=67108864 \
-    clang-tidy-14 --quiet $* -- -w -fno-caret-diagnostics $(CUDA_CFLAGS)
+TIDY = $(TIDY_PYTHON) -S tests/runner/tidy.py $* -w -fno-caret-diagnostics $(CUDA_CFLAGS)
+TIDY_PYTHON = $(firstword $(wildcard build/venv-oracle/bin/python) python3)
 TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
 TIDY_KERNEL = -x c++ -std=c++17 -I.
-tidy/%: $B/build_id.h $B/device_id.h $B/commit.h $B/audit/page.css.inc always
+TIDY_HEADERS := $B/build_id.h $B/device_id.h $B/commit.h $B/audit/page.css.inc
+tidy/%: $(TIDY_HEADERS) always
 	@$(TIDY) $(if $(filter %.cu %.cuh,$*),$(TIDY_KERNEL),$(TIDY_C))
 
 # ---- oracles: small drivers linked with everything the program has ----
@@ -46,7 +46,6 @@ FUZZ_SRC := $(wildcard base/*.c base/security/*.c) net/msg.c net/decision.c $(wi
 FUZZ_SRC += $(wildcard export/registry_history*.c) export/registry_row.c export/page.c export/attempt.c
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
 FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined
-FUZZ_SECONDS ?= 5
 build/fuzz/obj/%.o: %.c
 	@mkdir -p $(@D)
 	@echo "  CLANG $<"
@@ -110,23 +109,32 @@ RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS) \
 IN_PARALLEL = --no-print-directory -j$(shell echo $$(($(CORES) + 1)))
 
 #: test           installs what is missing, then lint and the quick tests, PyTorch runs included
-test:
-	@bash tests/deps.sh quick
-	@bash tests/oracle/venv.sh lint
-	@$(MAKE) $(IN_PARALLEL) quick-packages lint-and-build
-	@$(RUN_TESTS) $(QUICK_TESTS)
-#: test-all       installs what is missing, then all other tests of CI
-test-all:
-	@bash tests/deps.sh test
-	@$(MAKE) $(IN_PARALLEL) all-packages other-builds
-	@$(RUN_TESTS) $(OTHER_TESTS)
+#: test-all       the same for all other tests of CI; `make test test-all` runs both in one pool
+TIERS := $(or $(sort $(filter test test-all,$(MAKECMDGOALS))),test test-all)
+if_tier = $(if $(filter $1,$(TIERS)),$2,$3)
+test test-all: tiers
+	@:
+tiers: test-prepare
+	@$(RUN_TESTS) $(sort $(call if_tier,test,$(QUICK_TESTS)) $(call if_tier,test-all,$(OTHER_TESTS)))
+#: test-prepare   the installs, lint and builds of both tiers, without the tests
+PACKAGES := $(call if_tier,test-all,all-packages,quick-packages)
+test-prepare:
+	@mkdir -p build/results && date +%s >build/results/began
+	@bash tests/deps.sh $(call if_tier,test-all,test,quick)
+	@tests/ccache.sh $(MAKE) $(IN_PARALLEL) -k PACKAGES=$(PACKAGES) $(PACKAGES) \
+	    $(call if_tier,test,lint-when-installed) all test-programs \
+	    $(call if_tier,test-all,all-tools other-builds)
+	@echo "the preparation took $$(($$(date +%s) - $$(cat build/results/began))) s"
+#: test-costs     writes tests/costs.txt from the results of `make test test-all`
+test-costs:
+	@python3 tests/runner/costs.py tests/costs.txt build/results/tiers.jsonl $(TESTS)
 #: test-list      the tier of each test program
 test-list:
 	@printf 'test %s\n' $(QUICK_TESTS) && printf 'test-all %s\n' $(OTHER_TESTS)
 
 #: oracle         the tests that compare with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana
 oracle:
-	@$(MAKE) $(IN_PARALLEL) all-packages $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
+	@$(MAKE) $(IN_PARALLEL) all-packages all-tools $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
 	@$(RUN_TESTS) $(filter tests/oracle/%,$(TESTS))
 #: test-gpu       the tests about CUDA, NCCL and RDMA that need neither a GPU nor PyTorch
 test-gpu: test-builds
@@ -134,25 +142,25 @@ test-gpu: test-builds
 	    grep -E 'gpu|nccl|rdma|split|/fake/')
 
 quick-packages:
-	@bash tests/oracle/venv.sh pytest torch models
+	@tests/cached_venv.sh lint pytest torch models
 all-packages:
-	@bash tests/oracle/venv.sh lint pytest torch models tools frameworks shrink presidio
+	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio
+all-tools:
 	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
-# Builds run one after another where they write the same files: all modes share build/cuda.
-lint-and-build: lint
-	@$(MAKE) --no-print-directory all test-programs
-other-builds:
-	@$(MAKE) --no-print-directory all test-programs
-	@$(MAKE) --no-print-directory asan-builds tsan-builds fuzz bundle
+# Makes that run side by side must not write the same file. So this one first writes the headers for
+# clang-tidy, and build/cuda, which all modes share.
+lint-when-installed: $(PACKAGES) $(TIDY_HEADERS)
+	@$(MAKE) --no-print-directory lint
+asan-builds tsan-builds: $(if $(CUDA_PLUGIN),build/cuda/images.o)
+other-builds: all test-programs asan-builds tsan-builds fuzz bundle
 test-builds:
-	@$(MAKE) $(IN_PARALLEL) all test-programs
-	@$(MAKE) $(IN_PARALLEL) asan-builds tsan-builds
+	@$(MAKE) $(IN_PARALLEL) all test-programs asan-builds tsan-builds
 asan-builds:
 	@$(MAKE) --no-print-directory test-programs MODE=asan
 tsan-builds:
 	@$(MAKE) --no-print-directory tsan-programs MODE=tsan
-.PHONY: test-all test-list test-gpu quick-packages all-packages lint-and-build other-builds \
-    test-builds asan-builds tsan-builds
+.PHONY: test-all test-list test-gpu quick-packages all-packages all-tools other-builds \
+    tiers test-prepare test-costs lint-when-installed test-builds asan-builds tsan-builds
 
 #: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without and with a hub, and 100,000 with takeovers
 sim-campaign: $B/tests/sim/sim
@@ -162,23 +170,15 @@ sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000 --takeover
 .PHONY: sim-campaign
 
-#: check-all      longer campaigns, with fresh seeds: three seeds and one hash at full length, every kill, packages, 100,000 simulated seeds, the protocol's model in larger bounds, fuzzing for a minute each
+# Each script and pytest file in tests/long is a test, except for these parts of others.
+LONG_TESTS := $(filter-out $(patsubst %,tests/long/%.sh,chroot_base emulated service_check), \
+    $(wildcard tests/long/*.sh tests/long/test_*.py))
+RANDOM_TESTS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(PYTHON_UNITS) $B/tests/sim/sim \
+    tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh tests/fuzz/smoke.sh
+#: check-all      tests/long, the full forms of tests, and the random tests with a fresh seed; continues where it was stopped
 check-all: export VIADUCT_TEST_SEED ?= fresh
-check-all: export TEST_FULL = 1
-check-all: all fuzz
-	@$(MAKE) $(IN_PARALLEL) all-packages other-builds
-	@TEST_TIMEOUT_S=3600 tests/run.sh $(FULLER_TESTS) $(LONG_UNITS)
-	@TEST_TIMEOUT_S=3600 tests/run.sh tests/long/accuracy.sh tests/long/bits.sh tests/long/kills.sh tests/long/soft_roce.sh \
-	    tests/long/gpt2.sh tests/long/heartbeats.sh tests/long/test_own_mpi_join.py \
-	    tests/long/test_second_run_sites.py tests/long/test_cloud_sites.py tests/long/test_hub_faults.py \
-	    tests/long/test_slurm_and_kubernetes.py tests/long/test_takeover_faults.py tests/long/test_host_keys.py \
-	    tests/long/test_mpi_layouts.py tests/long/test_slurm_mishaps.py tests/long/test_slurm_loaders.py \
-	    tests/long/test_more_endings.py tests/long/test_long_waits.py tests/long/test_store_faults.py \
-	    tests/long/test_serve_canaries.py tests/long/test_compress_ways.py \
-	    tests/long/test_hf_adapters_more.py tests/long/test_lightning_runs.py \
-	    tests/long/test_torchtitan.py tests/long/test_overlap_faults.py \
-	    tests/long/test_rehearse_mistakes.py $(PACKAGING_LONG)
-	@$(MAKE) --no-print-directory sim-campaign model-large
-	@$(MAKE) --no-print-directory sim unit
-	@tests/run.sh tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh
-	@FUZZ_SECONDS=60 tests/run.sh tests/fuzz/smoke.sh
+check-all: export TEST_TIMEOUT_S ?= 7200
+check-all:
+	@$(MAKE) --no-print-directory test-prepare TIERS=test-all
+	@TEST_FULL=1 FUZZ_SECONDS=60 TEST_RESULTS=build/results/$@.jsonl exec tests/run.sh --continue \
+	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_TESTS) $(RANDOM_TESTS))

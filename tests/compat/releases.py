@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import harness
-from runner.cache import Cache, key_of
+from runner.cache import Entry, key_of
 
 # Oldest first. A new release is one more line here.
 RELEASES = {
@@ -26,7 +26,6 @@ WITH_PYTHON = list(RELEASES)[1:]
 MAKE = ["make", "-s", "viaduct", "libviaduct.so", "CFLAGS_release=-pipe", "WARN=-w", "NVCC=",
         "CFLAGS=-O0 '-D__builtin_cpu_supports(feature)=0'"]
 TIMEOUT_S = 300
-CACHE_BYTES = 200_000_000
 
 
 @dataclass(frozen=True)
@@ -110,15 +109,17 @@ def build(commit, tree):
     env = {key: value for key, value in os.environ.items()
            if key in ("PATH", "HOME", "CC", "PKG_CONFIG_PATH", "TMPDIR")}
     env["CCACHE_DISABLE"] = "1"
-    cache = Cache("releases", CACHE_BYTES)
     key = key_of(commit, *MAKE, env.get("PKG_CONFIG_PATH", ""), *toolchain(tree, env))
-    if archive := cache.get(key):
-        subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
-        return
-    subprocess.run([*MAKE, f"VIADUCT_COMMIT={commit}"], cwd=tree, env=env, check=True,
-                   stdout=subprocess.DEVNULL)
-    built = ["viaduct", *(path.name for path in tree.glob("libviaduct.so*"))]
-    cache.put(key, subprocess.check_output(["tar", "-c", *built], cwd=tree))
+    entry, made = Entry("release", key), tree / "made"
+    if not entry.restore(made):
+        subprocess.run([*MAKE, f"VIADUCT_COMMIT={commit}"], cwd=tree, env=env, check=True,
+                       stdout=subprocess.DEVNULL)
+        made.mkdir()
+        for path in [tree / "viaduct", *tree.glob("libviaduct.so*")]:
+            path.rename(made / path.name)
+        entry.save(made)
+    for path in list(made.iterdir()):
+        path.rename(tree / path.name)
 
 
 @functools.cache

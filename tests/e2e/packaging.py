@@ -6,12 +6,12 @@ import re
 import shlex
 import shutil
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import ROOT, complete, environment, events, finish, one_site, report, skip, spec, test, two_sites, workspace
 
 BUNDLE_LIMIT = 40 << 20
+OWN_BUNDLE = "BUNDLE=build/bundle-test"     # other tests read build/bundle meanwhile
 FAKES = ROOT / "build/release/fake"
 ON_FAKES = {"PATH": "/usr/bin:/bin", "VIADUCT_CUDA_LIBRARIES": str(FAKES)}
 UNIT_SCORE_LIMIT = 2.0
@@ -28,10 +28,10 @@ def call(*words, timeout=300, **more):
     return subprocess.run([str(w) for w in words], capture_output=True, text=True, errors="backslashreplace", timeout=timeout, **more)
 
 
-def make(*words, **more):
+def make(*words, within=(), **more):
     """Not as a part of the make that runs the tests."""
     plain = {k: v for k, v in environment().items() if k not in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MODE", "LIBDIR", "PREFIX", "DESTDIR")}
-    return call("make", "--no-print-directory", *words, cwd=ROOT, env=plain, **more)
+    return call(*within, "make", "--no-print-directory", *words, cwd=ROOT, env=plain, **more)
 
 
 def both(r):
@@ -121,14 +121,14 @@ def bundled(w):
     if not shutil.which("zstd"):
         skip("make bundle", "no zstd (apt-get install zstd)")
         return None
-    r = make("bundle", umask=0o022)
+    r = make("bundle", OWN_BUNDLE, umask=0o022)
     found = re.search(r"(\S+\.tar\.zst): (\d+) bytes, (\d+) libraries; the host needs glibc ([0-9.]+) or newer", r.stdout)
     if not test("make bundle says its size and the glibc that it needs", r.returncode == 0 and found, both(r)):
         return None
     packed = ROOT / found[1]
     test(f"at most 40 MB: {int(found[2])} bytes", packed.stat().st_size == int(found[2]) <= BUNDLE_LIMIT)
     first = hashlib.sha256(packed.read_bytes()).hexdigest()
-    r = make("bundle", umask=0o077)
+    r = make("bundle", OWN_BUNDLE, umask=0o077)
     test("made again under another umask: the same bytes", r.returncode == 0 and hashlib.sha256(packed.read_bytes()).hexdigest() == first, both(r))
     call("tar", "-C", w, "--zstd", "-xf", packed)
     return next(w.glob("viaduct-*"), None)
@@ -217,11 +217,11 @@ def gpu_tests(w, bundle):
     test("the bundle has the modules that its GPU tests import", not absent, absent)
     if not finds_gpus("the bundle", bundle / "bin/viaduct"):
         return
-    r = call(bundle / "bench/gpu.sh", "--rehearsal", "--only", "kernels,staging", "--patience", 3,
+    r = call(bundle / "bench/gpu.sh", "--rehearsal", "--only", "kernels,staging", "--patience", 10,
              "--out", "bench.md", env=ON_FAKES, cwd=w, timeout=800)
     test("bench/gpu.sh runs from the bundle",
          r.returncode == 0 and (w / "bench.md").read_text().count("| rehearsed |") == 9, both(r))
-    r = rehearse("device_test|rdma_test|runs.py", 3)
+    r = rehearse("device_test|rdma_test|runs.py", 10)
     table = (w / "table.md").read_text()
     wanted = ("| device | 4 x ", "driver for CUDA", "cuDNN 9", "## device_test",
               "NCCL with 4 ranks: bitwise identical weights | passed")
@@ -241,7 +241,7 @@ def gpu_tests(w, bundle):
 
 def wheel(w, needs):
     """Into an empty virtual environment, without an index: no compiler, no torch, no other package."""
-    r = make("wheel", timeout=900)
+    r = make("wheel", OWN_BUNDLE, within=("flock", "build/venv-packaging.lock"), timeout=900)
     found = re.search(r"(\S+manylinux_(\d+)_(\d+)_\S+\.whl): (\d+) bytes", r.stdout)
     if not test("make wheel says its size; its tag is the glibc that the bundle needs", r.returncode == 0 and found
                 and needs == f"GLIBC_{found[2]}.{found[3]}" and f"glibc {found[2]}.{found[3]} or newer" in r.stdout and int(found[4]) <= BUNDLE_LIMIT, both(r)):
@@ -295,12 +295,10 @@ def main():
         if bundle:
             moved(w, bundle)
             needs = (bundle / "share/doc/viaduct/glibc").read_text().strip()
-            with ThreadPoolExecutor(1) as pool:     # no other test uses the second core
-                (w / "wheel").mkdir()
-                wheeled = pool.submit(wheel, w / "wheel", needs)
-                gpu_tests(w, bundle)
-                in_bare_root(w, bundle, wanted)
-                wheeled.result()
+            (w / "wheel").mkdir()
+            wheel(w / "wheel", needs)
+            gpu_tests(w, bundle)
+            in_bare_root(w, bundle, wanted)
         uninstalled(w)
         unit(w)
         container("viaduct.def")

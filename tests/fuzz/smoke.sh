@@ -1,12 +1,19 @@
 #!/usr/bin/env bash
 # Each fuzz target for FUZZ_SECONDS (default 5). Prints TAP.
+# If the same binary has searched before, the default replays the inputs that it found then.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
+corpus() {   # save or restore
+    { echo "${VIADUCT_TEST_SEED:-1}"; cat "$f" tests/fuzz/smoke.sh; git ls-files -s jobs/examples/*.yaml tests/fixtures; } |
+        python3 -S tests/runner/cache.py "$1" fuzz "$work"
+}
 n=0
 for f in build/fuzz/*; do
     [ -x "$f" ] && [ -f "$f" ] || continue
     n=$((n + 1))
     work=$(mktemp -d)
+    limit=-max_total_time=${FUZZ_SECONDS:-5}
+    [ -z "${FUZZ_SECONDS:-}" ] && corpus restore && limit=-runs=0
     # Good inputs to start from.
     case "$f" in
         */spec) cp jobs/examples/*.yaml tests/fixtures/specs/*.yaml "$work"/ ;;
@@ -21,8 +28,9 @@ for f in build/fuzz/*; do
         */sparse) printf '\0\0\5%b%b' '\1\0\0\0\0\0\0\0\1\0\0\0\0\0\200\177'{,} >"$work/two" ;;
         */idx) printf '\0\0\10\3\0\0\0\1\0\0\0\1\0\0\0\1\5' >"$work/images"; printf '\0\0\10\1\0\0\0\1\1' >"$work/labels" ;;
     esac
-    if "$f" -seed="${VIADUCT_TEST_SEED:-1}" -max_total_time="${FUZZ_SECONDS:-5}" -rss_limit_mb=4096 -timeout=10 -artifact_prefix="$work/" "$work" >"$work.log" 2>&1; then
+    if "$f" -seed="${VIADUCT_TEST_SEED:-1}" "$limit" -rss_limit_mb=4096 -timeout=10 -artifact_prefix="$work/" "$work" >"$work.log" 2>&1; then
         echo "ok $n - $f ($(grep -oE 'Done [0-9]+ runs' "$work.log" | tail -1))"
+        [ -n "${FUZZ_SECONDS:-}" ] || [ "$limit" = -runs=0 ] || corpus save
     else
         echo "not ok $n - $f"
         tail -n 25 "$work.log" | sed 's/^/# /'

@@ -4,6 +4,7 @@ usage: preloaded.py serve SOCKET MODULE...
        preloaded.py SOCKET SCRIPT ARGUMENT...      stands in for `python3 SCRIPT ...`
 """
 import atexit
+import contextlib
 import gc
 import importlib
 import json
@@ -65,10 +66,23 @@ def attend(link):
             run_script(*json.loads(request))
         finally:
             os._exit(1)     # an error of our own is no success of the script
-    threading.Thread(target=lambda: (link.recv(1), os.kill(child, signal.SIGKILL)),
-                     daemon=True).start()
-    end = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)       # its number stays taken
-    link.send(b"%d" % (end.si_status if end.si_code == os.CLD_EXITED else -end.si_status))
+    reaping = threading.Lock()      # no kill once the child's number may be another's
+    threading.Thread(target=lambda: (link.recv(1), kill(child, reaping)), daemon=True).start()
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+    reaping.acquire()
+    link.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+def kill(child, reaping):
+    with reaping:
+        os.kill(child, signal.SIGKILL)
+
+
+def reap(*_signal):
+    """Only the CPU time of a child that was waited for counts as the test's."""
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def serve(path, *modules):
@@ -78,7 +92,7 @@ def serve(path, *modules):
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(path)
     listener.listen()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, reap)
     print("ready", flush=True)
     while True:
         link, _ = listener.accept()

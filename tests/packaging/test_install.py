@@ -39,7 +39,8 @@ def built_checkout(folder):
     checkout = copy_sources(folder / "checkout")
     objects = checkout / "build/release"
     shutil.copytree(ROOT / "build/release", objects,
-                    ignore=shutil.ignore_patterns("tests", "fake", "mutants", "plugins"))
+                    ignore=shutil.ignore_patterns("tests", "fake", "mutants", "plugins",
+                                                  "packaging"))
     return checkout
 
 
@@ -50,7 +51,8 @@ def wheel(tmp_path_factory, program):
     checkout = built_checkout(folder)
     tools = ROOT / "build/venv-packaging"
     (folder / "cmocka.h").write_text("#error the wheel must not need cmocka\n")
-    call("make", "wheel", cwd=checkout, CPATH=folder, PACKAGING_VENV=tools, **NO_CUDA)
+    call("flock", f"{tools}.lock", "make", "wheel", cwd=checkout, CPATH=folder,
+         PACKAGING_VENV=tools, **NO_CUDA)
     made, = (checkout / "build/wheel").iterdir()
     kept = folder / made.name
     made.rename(kept)
@@ -72,7 +74,8 @@ def test_pip_installs_from_git_although_the_compiler_warns(workspace):
     call("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "-qm", "All",
          cwd=checkout, GIT_CONFIG_GLOBAL=os.devnull)
     compiler = workspace / "cc"     # the last -O counts, also over that of the kernels
-    compiler.write_text('#!/bin/sh\nexec gcc "$@" -O0 -g0 -DTWICE=1 -DTWICE=2\n')
+    compiler.write_text(f'#!/bin/sh\nexec "{ROOT}/tests/ccache.sh" gcc "$@"'
+                        ' -O0 -g0 -DTWICE=1 -DTWICE=2\n')
     compiler.chmod(0o755)
     venv = install(workspace, f"git+{checkout.as_uri()}", CC=compiler, **NO_CUDA)
     shutil.rmtree(checkout)

@@ -1,4 +1,6 @@
-"""Results of builds and checkers, kept outside the clone under a hash of their inputs.
+"""Keeps what installs, builds and checkers made outside the clone, under a hash of their inputs.
+
+usage: cache.py save|restore KIND FOLDER <INPUTS
 
 An entry is one file that appears by a rename, so processes need no lock and may be killed.
 """
@@ -7,15 +9,16 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+LIMITS_MB = {"clang-tidy": 10, "fuzz": 100, "mypy": 500, "release": 200, "venv": 8000}
 BLOCK_BYTES = 4096
-DIGEST_BYTES = 32
 
 
-def folder() -> Path:
+def top_folder() -> Path:
     home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     return Path(os.environ.get("TEST_CACHE") or home / "viaduct-tests").absolute()
 
@@ -25,35 +28,52 @@ def key_of(*inputs: str | bytes) -> str:
     return hashlib.sha256(b"".join(digests)).hexdigest()
 
 
-class Cache:
-    def __init__(self, name: str, limit_bytes: int) -> None:
-        self.folder = folder() / name
-        self.limit_bytes = limit_bytes
+class Entry:
+    def __init__(self, kind: str, key: str) -> None:
+        self.path = top_folder() / kind / key
+        self.limit_bytes = LIMITS_MB[kind] * 10**6
 
-    def get(self, key: str) -> bytes | None:
-        """None if the entry is missing or damaged."""
+    def use(self) -> bool:
+        """Whether the entry exists. If so, it is now the last to be pruned."""
         try:
-            stored = (self.folder / key).read_bytes()
-            os.utime(self.folder / key)
+            os.utime(self.path)
         except OSError:
-            return None
-        data = stored[DIGEST_BYTES:]
-        return data if hashlib.sha256(data).digest() == stored[:DIGEST_BYTES] else None
+            return False
+        return True
 
-    def put(self, key: str, data: bytes) -> None:
+    def restore(self, folder: Path) -> bool:
+        """Creates the folder whole, or not at all."""
+        if not self.use():
+            return False
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
+            new = Path(temporary, "new")
+            new.mkdir()
+            if subprocess.call(["tar", "-xf", self.path], cwd=new) != 0:
+                return False
+            new.rename(folder)
+        return True
+
+    def save(self, folder: Path | None = None) -> None:
+        """Without a folder the entry is only a mark. A cache that cannot be written is no error."""
         try:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile(dir=self.folder, delete=False) as file:
-                file.write(hashlib.sha256(data).digest() + data)
-            os.replace(file.name, self.folder / key)
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.NamedTemporaryFile(dir=self.path.parent, delete=False) as file:
+                try:
+                    if folder:
+                        subprocess.run(["tar", "-c", "."], cwd=folder, stdout=file, check=True)
+                        os.fsync(file.fileno())
+                    os.replace(file.name, self.path)
+                finally:
+                    Path(file.name).unlink(missing_ok=True)
             self._prune()
-        except OSError as why:
+        except (OSError, subprocess.CalledProcessError) as why:
             print(f"viaduct: not cached: {why}", file=sys.stderr)
 
     def _prune(self) -> None:
         """Keeps the entries that were used last. Files of killed writers age in the same way."""
         entries = []
-        for path in self.folder.iterdir():
+        for path in self.path.parent.iterdir():
             with contextlib.suppress(FileNotFoundError):
                 entries.append((path.stat(), path))
         total_bytes = 0
@@ -61,3 +81,17 @@ class Cache:
             total_bytes += max(status.st_size, BLOCK_BYTES)
             if total_bytes > self.limit_bytes:
                 path.unlink(missing_ok=True)
+
+
+def main(words: list[str]) -> int:
+    if len(words) != 3 or words[0] not in ("save", "restore") or words[1] not in LIMITS_MB:
+        sys.exit(__doc__)
+    entry, folder = Entry(words[1], key_of(sys.stdin.buffer.read())), Path(words[2])
+    if words[0] == "restore":
+        return 0 if entry.restore(folder) else 1
+    entry.save(folder)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

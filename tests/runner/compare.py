@@ -21,7 +21,7 @@ VARIABLE = re.compile(r"(?<![\w.])/[^\s:,']+|\b[0-9a-f]{8,}\b|[-+]?\d+(?:\.\d+)?
 def passed(paths: list[Path]) -> Counter[Name]:
     records = [json.loads(line) for path in paths for line in path.read_text().splitlines()]
     return Counter((record["program"], test["name"]) for record in records
-                   for test in record["tests"] if test["status"] == "passed")
+                   for test in record.get("tests", []) if test["status"] == "passed")
 
 
 def pattern(name: Name) -> Name:

@@ -35,6 +35,7 @@ class Job:
         self.output = Output()
         self.wall_s = self.cpu_s = 0.0
         self.stderr = ""
+        self.loads: list[float] = []
         # Files, not pipes: a process that a test leaves behind would keep a pipe open.
         self._out, self._err = folder / "out", folder / "err"
         self._bytes_read = 0

@@ -5,6 +5,7 @@ docs/testing.md describes the environment variables that it reads.
 from __future__ import annotations
 
 import io
+import json
 import os
 import random
 import re
@@ -16,11 +17,13 @@ import time
 from pathlib import Path
 
 from job import Job, is_pytest
+from load import Load
 from pool import Entry, Pool
 from report import Report
+from results import progress_in
 from tables import ROOT, AcceptedSkips, Costs
 
-POLL_S = 0.02
+POLL_S = 0.04
 
 
 def must_be_alone(program: str) -> bool:
@@ -36,7 +39,7 @@ def table_name(program: str) -> str:
     return os.path.relpath(Path(path).parent.resolve() / Path(path).name, ROOT) + separator + test
 
 
-def prepare_environment() -> None:
+def prepare_environment(seed: str) -> None:
     # These tests expect the weights of a CPU. tests/gpu/run.sh tests real GPUs.
     if os.path.exists("/dev/nvidiactl"):
         os.environ.setdefault("VIADUCT_DEVICE", "cpu")
@@ -46,7 +49,6 @@ def prepare_environment() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     # Programs share cores. An OpenMP thread that spins takes the core of the one it waits for.
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
-    seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
     if seed == "fresh":
         seed = str(random.randrange(2, 2**31))
         print(f"to repeat this run: VIADUCT_TEST_SEED={seed}")
@@ -72,17 +74,25 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
     strict = os.environ.get("CI", "").lower() not in ("", "0", "false")
     timeout_s = os.environ.get("TEST_TIMEOUT_S") or "900"
     jobs: dict[Entry, Job] = {}
+    load = Load()
+    fills_machine = pool.cores > load.cores
     try:
         while (pool.waiting or jobs) and not signals:
-            while entry := pool.take():
+            while entry := pool.take() or (
+                    pool.take_extra() if fills_machine and load.has_idle_core() else None):
                 jobs[entry] = Job(entry.program, Path(tempfile.mkdtemp(dir=folder)), timeout_s)
             time.sleep(POLL_S)
+            threads_per_core = load.sample()
+            for job in jobs.values():
+                job.loads.append(threads_per_core)
             for entry in [entry for entry, job in jobs.items() if job.has_ended()]:
                 pool.release(entry)
                 job = jobs.pop(entry)
                 if strict:
                     refuse_skips(job, accepted)
                 report.add(job)
+            for job in jobs.values():
+                report.watch(job)
     finally:
         for job in jobs.values():
             job.terminate()
@@ -91,19 +101,27 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
     return not signals
 
 
-def main(programs: list[str]) -> int:
+def main(words: list[str]) -> int:
+    programs = [word for word in words if word != "--continue"]
     if not programs:
-        sys.exit("usage: tests/run.sh PROGRAM|test_NAME.py[::TEST]...")
+        sys.exit("usage: tests/run.sh [--continue] PROGRAM|test_NAME.py[::TEST]...")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     try:
         cores = float(os.environ.get("TEST_JOBS") or 0)
     except ValueError:
         sys.exit(f"TEST_JOBS is '{os.environ['TEST_JOBS']}'; use a number of cores")
-    prepare_environment()
     # Removed from the environment, so that a runner inside a test does not write the same file.
     path = Path(os.environ.pop("TEST_RESULTS", "") or ROOT / "build/results/last.jsonl")
     path.parent.mkdir(parents=True, exist_ok=True)
+    seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
+    progress = progress_in(path, programs, seed) if "--continue" in words else None
+    prepare_environment(progress.seed if progress else seed)
+    if progress and progress.ended:
+        print(f"continuing after {len(progress.ended)} of {len(programs)} programs, with "
+              f"VIADUCT_TEST_SEED={progress.seed}; to begin again, delete {path}")
+        for result in progress.ended:
+            programs.remove(result.program)
     install = ["bash", "tests/oracle/venv.sh", "pytest"]
     if any(map(is_pytest, programs)) and subprocess.call(install, cwd=ROOT) != 0:
         sys.exit("pytest could not be installed")
@@ -112,6 +130,11 @@ def main(programs: list[str]) -> int:
     began_s = time.monotonic()
     with path.open("w") as results, tempfile.TemporaryDirectory(prefix="viaduct-run-") as folder:
         report = Report(results)
+        if progress:
+            print(json.dumps({"inputs": progress.inputs, "seed": os.environ["VIADUCT_TEST_SEED"]}),
+                  file=results, flush=True)
+            for result in progress.ended:
+                report.record(result)
         if not run(pool, report, folder):
             return 130
         report.close(time.monotonic() - began_s)

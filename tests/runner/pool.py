@@ -7,6 +7,7 @@ from tables import Cost
 
 # Programs that only wait still need memory, and all of them work at some moment.
 PROGRAMS_PER_CORE = 3
+EXTRA_CORES = 1
 
 
 @dataclass(eq=False)
@@ -34,6 +35,15 @@ class Pool:
             if entry.cost.cores <= free:
                 return self._begin(entry)
         return None
+
+    def take_extra(self) -> Entry | None:
+        """For a core that is idle although the costs fill the pool: the shortest program."""
+        if (not self.running or self.running[0].alone
+                or len(self.running) >= PROGRAMS_PER_CORE * self.cores):
+            return None
+        free = self.cores + EXTRA_CORES - sum(entry.cost.cores for entry in self.running) + 1e-9
+        fitting = [entry for entry in self.waiting if not entry.alone and entry.cost.cores <= free]
+        return self._begin(min(fitting, key=lambda entry: entry.cost.wall_s)) if fitting else None
 
     def release(self, entry: Entry) -> None:
         self.running.remove(entry)

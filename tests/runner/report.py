@@ -3,10 +3,11 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from statistics import fmean
 from typing import TextIO
 
 from job import Job, is_pytest
-from tap import Test
+from results import Result
 
 STATUSES = ("passed", "failed", "skipped")
 SLOWEST = 10
@@ -20,13 +21,26 @@ def show(lines: list[str], prefix: str = "    ") -> None:
 class Report:
     def __init__(self, results: TextIO) -> None:
         self.results = results
-        self.jobs: list[Job] = []
+        self.ended: list[Result] = []
         self.counts: Counter[str] = Counter()
+        self._tests_seen: Counter[Job] = Counter()
+
+    def record(self, result: Result) -> None:
+        self.ended.append(result)
+        self.counts.update(test.status for test in result.tests)
+        print(result.line(), file=self.results, flush=True)
+
+    def watch(self, job: Job) -> None:
+        """Names the new failures of a program that still runs."""
+        for test in job.output.tests[self._tests_seen[job]:]:
+            if test.status == "failed":
+                print(f"FAILING {job.program}: {test.name}")
+                print(json.dumps({"program": job.program, "failing": test.name,
+                                  "notes": test.notes}), file=self.results, flush=True)
+        self._tests_seen[job] = len(job.output.tests)
 
     def add(self, job: Job) -> None:
-        self.jobs.append(job)
         tests = job.output.tests
-        self.counts.update(test.status for test in tests)
         passed, failed, skipped = map(job.output.count, STATUSES)
         print(f"{job.program:<52} {passed:4} passed {failed:3} failed {skipped:3} skipped "
               f"{job.wall_s:6.1f} s {job.cpu_s:6.1f} s CPU")
@@ -39,18 +53,15 @@ class Report:
             if not is_pytest(job.program):
                 show(job.stdout().splitlines()[-15:], "    out: ")
             show(job.stderr.splitlines()[-40:], "    err: ")
-        record = {"program": job.program, **self._times(job), "tests": [
-            {"name": test.name, "status": test.status, "reason": test.reason, **self._times(test)}
-            for test in tests]}
-        print(json.dumps(record), file=self.results, flush=True)
+        self.record(Result(job.program, job.wall_s, job.cpu_s, tests, fmean(job.loads)))
 
     def close(self, wall_s: float) -> None:
-        tests = [(job, test) for job in self.jobs for test in job.output.tests]
+        tests = [(job, test) for job in self.ended for test in job.tests]
         if wall_s >= 10:
-            cpu_s = sum(job.cpu_s for job in self.jobs)
-            print(f"{wall_s:.0f} s, {cpu_s:.0f} s CPU; all times are in {self.results.name}")
+            cpu_s = sum(job.cpu_s for job in self.ended)
+            print(f"the tests took {wall_s:.0f} s, {cpu_s:.0f} s CPU; see {self.results.name}")
             print("slowest programs:")
-            for job in sorted(self.jobs, key=lambda job: -job.wall_s)[:SLOWEST]:
+            for job in sorted(self.ended, key=lambda job: -job.wall_s)[:SLOWEST]:
                 print(f"{job.wall_s:8.1f} s {job.cpu_s:6.1f} s CPU  {job.program}")
             print("slowest tests:")
             for job, test in sorted(tests, key=lambda pair: -pair[1].wall_s)[:SLOWEST]:
@@ -60,7 +71,3 @@ class Report:
             if test.status == "failed":
                 print(f"FAILED {job.program}: {test.name}")
         print(", ".join(f"{self.counts[status]} {status}" for status in STATUSES))
-
-    @staticmethod
-    def _times(timed: Job | Test) -> dict[str, float]:
-        return {"wall_s": round(timed.wall_s, 2), "cpu_s": round(timed.cpu_s, 2)}

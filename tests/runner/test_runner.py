@@ -21,7 +21,8 @@ def run(root, tmp_path):
         env = {**os.environ, "CI": "", "VIADUCT_TEST_SEED": "", "TEST_RESULTS": str(results), **env}
         done = subprocess.run([root / "tests/run.sh", *(f"./{name}" for name in programs)],
                               cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-        return done, [json.loads(line) for line in results.read_text().splitlines()]
+        records = map(json.loads, results.read_text().splitlines())
+        return done, [record for record in records if "tests" in record]
     return run
 
 
@@ -143,3 +144,35 @@ def test_pool_fills_the_cores_with_the_longest_programs_first(root, monkeypatch)
     assert begun("mid") == ["short"]
     assert begun("short") == []
     assert begun("waits") == ["alone"]
+
+
+def test_an_idle_core_gets_one_more_program(root, monkeypatch):
+    monkeypatch.syspath_prepend(root / "tests/runner")
+    from pool import Entry, Pool
+    from tables import Cost
+
+    pool = Pool([Entry("alone", Cost(1, 1), alone=True),
+                 *(Entry(f"{s} s", Cost(1, s)) for s in (2, 3, 4, 5))], cores=2)
+    assert [entry.program for entry in iter(pool.take, None)] == ["5 s", "4 s"]
+    assert [entry.program for entry in iter(pool.take_extra, None)] == ["2 s"]
+
+
+def test_a_failure_is_visible_while_its_program_runs(run):
+    done, _ = run({"slow": """
+        echo 'not ok 1 - early'
+        until grep -q '"failing": "early"' results.jsonl; do sleep 0.05; done
+        echo 'ok 2 - late'; echo 1..2"""}, TEST_TIMEOUT_S="60")
+    assert done.stdout.count("FAILING ./slow: early\n") == 1
+    assert verdict(done) == (1, "1 passed, 1 failed, 0 skipped")
+
+
+def test_costs_come_from_a_whole_run(root, tmp_path):
+    table, results = tmp_path / "costs.txt", tmp_path / "results.jsonl"
+    table.write_text("# kept\nold | 1 | 9\n")
+    results.write_text("".join(
+        json.dumps({"program": name, "wall_s": s, "cpu_s": s / 2, "load": 1.6, "tests": []}) + "\n"
+        for name, s in (("long", 40), ("short", 1))))
+    command = [sys.executable, root / "tests/runner/costs.py", table, results, "long", "short"]
+    assert subprocess.call([*command, "not-run"]) == 1 and "old" in table.read_text()
+    subprocess.check_call(command)
+    assert " ".join(table.read_text().split()) == "# kept long | 0.8 | 40"

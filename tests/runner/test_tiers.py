@@ -45,21 +45,42 @@ def test_each_row_names_a_program(root, tiers, table):
         assert not glob or glob.startswith("#") or fnmatch.filter(programs, glob), line
 
 
+def planned(root, *goals):
+    """The words of the commands before the one call of the runner, and that call's arguments."""
+    plan = subprocess.check_output(["make", "-n", "MAKE=true", *goals], cwd=root, text=True)
+    before, after = plan.replace("\\\n", "").split("tests/run.sh")
+    return before.split(), after.splitlines()[0].split()
+
+
+@pytest.mark.parametrize("goals", [["test"], ["test-all"], ["test", "test-all"]], ids=" ".join)
+def test_the_chosen_tiers_run_in_one_pool(root, tiers, goals):
+    before, programs = planned(root, *goals)
+    assert programs == sorted(program for tier, program in tiers if tier in goals)
+    assert ("lint-when-installed" in before) == ("test" in goals)
+    assert ("other-builds" in before) == ("test-all" in goals)
+
+
+def test_check_all_finds_the_long_tests(root):
+    _, words = planned(root, "check-all")
+    long = {str(path.relative_to(root)) for path in root.glob("tests/long/test_*.py")}
+    assert long and {"--continue", "tests/long/model.sh", *long} <= set(words)
+    assert all(os.access(root / word, os.X_OK) for word in words if word.endswith(".sh"))
+
+
 GOOD = 'echo "2 passed, 0 failed, 1 skipped"'
 
 
-@pytest.mark.parametrize("quick, other, closing", [
-    (GOOD, GOOD, "4 passed, 0 failed, 2 skipped"),
-    ('echo "1 passed, 2 failed, 0 skipped"; false', GOOD, "3 passed, 2 failed, 1 skipped"),
-    ("echo lint: ruff failed; false", GOOD, "0 passed, 1 failed, 0 skipped"),
-    (GOOD, "true", "2 passed, 1 failed, 1 skipped"),
-    (GOOD, f"{GOOD}; false", "4 passed, 1 failed, 2 skipped"),
+@pytest.mark.parametrize("recipe, closing", [
+    (GOOD, "2 passed, 0 failed, 1 skipped"),
+    ('echo "1 passed, 2 failed, 0 skipped"; false', "1 passed, 2 failed, 0 skipped"),
+    ("echo lint: ruff failed; false", "0 passed, 1 failed, 0 skipped"),
+    ("true", "0 passed, 1 failed, 0 skipped"),
+    (f"{GOOD}; false", "2 passed, 1 failed, 1 skipped"),
 ], ids=["green", "failed test", "failed lint", "no test ran", "failure after the tests"])
-def test_ci_sums_both_tiers_in_strict_mode(root, tmp_path, quick, other, closing):
+def test_ci_runs_both_tiers_in_strict_mode(root, tmp_path, recipe, closing):
     shutil.copytree(root / ".ci", tmp_path / ".ci")
-    strict = '@[ "$$CI $$VIADUCT_TEST_SEED" = "true 1" ]'
-    (tmp_path / "Makefile").write_text(
-        f"test:\n\t{strict}\n\t@{quick}\ntest-all:\n\t{strict}\n\t@{other}\n")
+    strict = '@[ "$$CI $$VIADUCT_TEST_SEED $(MAKECMDGOALS)" = "true 1 test test-all" ]'
+    (tmp_path / "Makefile").write_text(f"test test-all: tiers\ntiers:\n\t{strict}\n\t@{recipe}\n")
     done = subprocess.run([tmp_path / ".ci/run"], capture_output=True, text=True, check=False,
                           env={"PATH": os.environ["PATH"], "VIADUCT_TEST_SEED": "fresh"})
     assert done.stdout.splitlines()[-1] == closing
