@@ -4,6 +4,7 @@ from __future__ import annotations
 import functools
 import importlib
 import os
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from ..adapter import SourceError, launch
@@ -32,7 +33,7 @@ def refuse_sources() -> None:
                           "docs/manual/residency.md.")
 
 
-def adapt(trainer: T, **export: Any) -> T:
+def adapt(trainer: T, **export: object) -> T:
     """Makes a Hugging Face or TRL trainer train over all sites. Outside a run it does nothing.
 
     Args:
@@ -65,16 +66,16 @@ def adapt(trainer: T, **export: Any) -> T:
     return trainer
 
 
-def _subclass(kind: Any, change: Any, export: dict[str, Any]) -> type:
+def _subclass(kind: type[object], change: Callable[..., None], export: dict[str, object]) -> type:
     @functools.wraps(kind.__init__)
-    def init(self: Any, *args: Any, **options: Any) -> None:
+    def init(self: object, *args: object, **options: object) -> None:
         kind.__init__(self, *args, **options)
         change(self, **export)
 
     return type(kind.__name__, (kind,), {"__init__": init})
 
 
-def mix_in(mixin: type, target: Any) -> None:
+def mix_in(mixin: type, target: object) -> None:
     """Makes an object one of a subclass in which the methods of `mixin` come first."""
     if not isinstance(target, mixin):
         target.__class__ = type(type(target).__name__, (mixin, type(target)), {})

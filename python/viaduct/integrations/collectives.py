@@ -55,7 +55,7 @@ def reduce(run: Run, tensor: torch.Tensor, operation: str) -> torch.Tensor:
     return (total / len(every) if operation in ("mean", "avg") else total).to(tensor.dtype)
 
 
-def broadcast(run: Run, value: Any, source: int) -> Any:
+def broadcast(run: Run, value: object, source: int) -> Any:
     """Of a tensor, or of what JSON gives back as it was. Pickles never cross the link."""
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
@@ -71,7 +71,7 @@ def broadcast(run: Run, value: Any, source: int) -> Any:
     return found.to(value.device) if isinstance(value, torch.Tensor) else found
 
 
-def _is_json(value: Any) -> bool:
+def _is_json(value: object) -> bool:
     if isinstance(value, dict):
         return all(isinstance(key, str) and _is_json(item) for key, item in value.items())
     if isinstance(value, list):

@@ -174,7 +174,7 @@ class World:
                               "its part. An evaluation that was under way misses some samples.")
         return list(parts.values())
 
-    def gather_values(self, value: Any) -> list[Any]:
+    def gather_values(self, value: object) -> list[Any]:
         """Of numbers, strings, lists and dicts. Arrays and tensors become lists."""
         return [json.loads(each) for each in self.gather(to_json(value).encode())]
 
@@ -200,8 +200,8 @@ class World:
         return (numbers * weights).sum() / weights.sum()
 
 
-def to_json(value: Any) -> str:
-    def plain(item: Any) -> Any:
+def to_json(value: object) -> str:
+    def plain(item: object) -> Any:
         if not hasattr(item, "tolist"):
             raise TypeError(f"a {type(item).__name__} cannot go to other sites or into a seal, "
                             "because Viaduct uses no pickle. Use numbers, strings, lists, dicts.")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -26,6 +26,10 @@ from .collectives import Collectives, check_accelerator
 from .prepared import Counter, Loader, Scheduler
 from .sources import check_prepared, check_tracked
 
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
+Batch = TypeVar("Batch")
 LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batch in loader`, so "
         "that a restart finds its place. The loader is the first that was prepared, or the one "
         "in accelerator.epochs(N, loader).")
@@ -41,7 +45,8 @@ class Alone(accelerate.Accelerator):
         ```
     """
 
-    def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
+    def epochs(self, count: int, loader: Iterable[object] | None = None,
+               **export: object) -> Iterator[int]:
         """Loops as `range(count)`, but a restart goes on in its epoch. The run ends with this loop.
 
         Args:
@@ -61,7 +66,7 @@ class Alone(accelerate.Accelerator):
         """
         return iter(range(count))
 
-    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+    def enumerate(self, loader: Iterable[Batch]) -> Iterator[tuple[int, Batch]]:
         """Loops as `enumerate(loader)`, but the numbers go on after a restart.
 
         Args:
@@ -82,7 +87,7 @@ class Alone(accelerate.Accelerator):
 class InRun(Collectives, Alone):
     """It joins the run when the script first needs the other sites."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
+    def __init__(self, *args: object, **options: object) -> None:
         super().__init__(*args, **options)
         check_accelerator(self)
         self._loaders: list[Loader] = []
@@ -95,13 +100,14 @@ class InRun(Collectives, Alone):
         self._averaged_step = -1
 
     # ---- preparing ----
-    def prepare_model(self, model: Any, *args: Any, **options: Any) -> Any:
+    def prepare_model(self, model: torch.nn.Module, *args: object, **options: object) -> Any:
         prepared = super().prepare_model(model, *args, **options)
         self._named.append(prepared)
         return prepared
 
-    def prepare_data_loader(self, data_loader: Any, device_placement: Any = None,
-                            slice_fn_for_dispatch: Any = None) -> Any:
+    def prepare_data_loader(self, data_loader: DataLoader[object],
+                            device_placement: bool | None = None,
+                            slice_fn_for_dispatch: Callable[..., object] | None = None) -> Any:
         if getattr(data_loader, "_is_accelerate_prepared", False):
             return data_loader
         places = self.device_placement if device_placement is None else device_placement
@@ -109,7 +115,7 @@ class InRun(Collectives, Alone):
                                      self.device if places else None))
         return self._loaders[-1]
 
-    def prepare_scheduler(self, scheduler: Any) -> Any:
+    def prepare_scheduler(self, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Any:
         prepared = super().prepare_scheduler(scheduler)
         prepared.__class__ = Scheduler
         return prepared
@@ -127,7 +133,8 @@ class InRun(Collectives, Alone):
                      broadcast_buffers=shares, end_call="accelerator.end_training()")
 
     # ---- the loop ----
-    def epochs(self, count: int, loader: Any = None, **export: Any) -> Iterator[int]:
+    def epochs(self, count: int, loader: Iterable[object] | None = None,
+               **export: Any) -> Iterator[int]:
         lead = loader if loader is not None else next(iter(self._loaders), None)
         if not isinstance(lead, Loader):
             raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned.")
@@ -166,7 +173,7 @@ class InRun(Collectives, Alone):
             raise RuntimeError("the optimizer has a schedule that a restart would begin again. "
                                "Give it to accelerator.register_for_checkpointing().")
 
-    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+    def enumerate(self, loader: Iterable[Batch]) -> Iterator[tuple[int, Batch]]:
         training = getattr(loader, "training", None)
         if loader is not self._lead or training is None:
             return enumerate(loader)
@@ -191,7 +198,7 @@ class InRun(Collectives, Alone):
         finally:
             self._reading.remove(kind)
 
-    def _on_step(self, *_: Any) -> None:
+    def _on_step(self, *_: object) -> None:
         self._awaits_step = False
 
     def _check_accumulation(self) -> None:
@@ -205,7 +212,7 @@ class InRun(Collectives, Alone):
                 "with `for i, batch in accelerator.enumerate(loader)`.")
 
     @contextlib.contextmanager
-    def no_sync(self, model: Any) -> Iterator[None]:
+    def no_sync(self, model: torch.nn.Module) -> Iterator[None]:
         self._unsynced += 1
         try:
             with super().no_sync(model):
@@ -213,7 +220,7 @@ class InRun(Collectives, Alone):
         finally:
             self._unsynced -= 1
 
-    def backward(self, loss: torch.Tensor, **options: Any) -> None:
+    def backward(self, loss: torch.Tensor, **options: object) -> None:
         """Averages where DDP has done so: before the script unscales and clips."""
         if self._reading != ["training"]:
             raise RuntimeError(f"accelerator.backward() is outside the run's loop, or inside the "
@@ -242,27 +249,27 @@ class InRun(Collectives, Alone):
             warnings.warn("the run has ended with the loop over accelerator.epochs(), so this "
                           "gather or reduce spans one site. Move it into the loop.", stacklevel=3)
 
-    def gather(self, tensor: Any) -> Any:
+    def gather(self, tensor: object) -> Any:
         self._before_collective()
         return super().gather(tensor)
 
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+    def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> Any:
         self._before_collective()
         return super().gather_for_metrics(input_data, use_gather_object)
 
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+    def reduce(self, tensor: object, reduction: str = "sum", scale: float = 1.0) -> Any:
         self._before_collective()
         return super().reduce(tensor, reduction, scale)
 
-    def pad_across_processes(self, *args: Any, **options: Any) -> Any:
+    def pad_across_processes(self, *args: object, **options: object) -> Any:
         self._before_collective()
         return super().pad_across_processes(*args, **options)
 
-    def init_trackers(self, *args: Any, **options: Any) -> None:
+    def init_trackers(self, *args: object, **options: object) -> None:
         if world().writes:
             super().init_trackers(*args, **options)
 
-    def log(self, values: dict[str, Any], *args: Any, **options: Any) -> None:
+    def log(self, values: dict[str, object], *args: object, **options: object) -> None:
         if world().has_sources and self.trackers:
             check_tracked(values, (each.dataset for each in self._loaders))
         super().log(values, *args, **options)
@@ -270,26 +277,26 @@ class InRun(Collectives, Alone):
             world().run.log(**{name: value for name, value in values.items()
                                if isinstance(value, (int, float)) and name != "loss"})
 
-    def save(self, *args: Any, **options: Any) -> None:
+    def save(self, *args: object, **options: object) -> None:
         if world().writes:
             super().save(*args, **options)
 
-    def save_model(self, *args: Any, **options: Any) -> None:
+    def save_model(self, *args: object, **options: object) -> None:
         if world().writes:
             super().save_model(*args, **options)
 
-    def save_state(self, output_dir: Any = None, *args: Any, **options: Any) -> Any:
+    def save_state(self, output_dir: str | None = None, *args: object, **options: object) -> Any:
         return super().save_state(output_dir, *args, **options) if world().writes else output_dir
 
-    def load_state(self, *args: Any, **options: Any) -> None:
+    def load_state(self, *args: object, **options: object) -> None:
         raise RuntimeError("a run restores its own state, and only its first site has the files "
                            "of save_state(). Use `viaduct run SPEC --dir RUN --resume`.")
 
-    def skip_first_batches(self, *args: Any, **options: Any) -> None:
+    def skip_first_batches(self, *args: object, **options: object) -> None:
         raise RuntimeError("a run goes on at its next batch by itself. Remove "
                            "skip_first_batches().")
 
-    def split_between_processes(self, *args: Any, **options: Any) -> Any:
+    def split_between_processes(self, *args: object, **options: object) -> Any:
         if not world().left:
             raise RuntimeError("split_between_processes() would give each site all inputs. Take "
                                "inputs[accelerator.process_index::accelerator.num_processes].")

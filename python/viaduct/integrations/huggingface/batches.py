@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate.data_loader import DataLoaderStateMixin, get_sampler, prepare_data_loader
@@ -16,6 +16,9 @@ from ...adapter import SourceError, is_read_by_shards
 from ..world import World
 from .order import Order
 
+if TYPE_CHECKING:
+    from accelerate import DataLoaderConfiguration
+
 ENDLESS = 2**40     # batches: the run says when a pass is over
 # The options of a DataLoader that do not choose its samples.
 PASSED_ON = ("collate_fn", "generator", "num_workers", "pin_memory", "worker_init_fn", "timeout",
@@ -25,7 +28,7 @@ PASSED_ON = ("collate_fn", "generator", "num_workers", "pin_memory", "worker_ini
 class _Dealt(IterableDataset[Any]):
     """A stream, reordered so that rank r gets its r-th batch from run.loader."""
 
-    def __init__(self, rows: Any, batch_size: int, size: int) -> None:
+    def __init__(self, rows: Iterable[object], batch_size: int, size: int) -> None:
         self._rows, self._batch_size, self._size = rows, batch_size, size
 
     def set_epoch(self, number: int) -> None:
@@ -43,8 +46,9 @@ class _Dealt(IterableDataset[Any]):
 class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
     """What accelerator.accumulate() and gather_for_metrics() ask of a loader."""
 
-    def __init__(self, world: World, loader: DataLoader[Any], config: Any, device: Any) -> None:
-        """config: a DataLoaderConfiguration. device: None leaves the batches where they are."""
+    def __init__(self, world: World, loader: DataLoader[object], config: DataLoaderConfiguration,
+                 device: torch.device | None) -> None:
+        """device: None leaves the batches where they are."""
         self._world, self.base_dataloader, self._config = world, loader, config
         self._device, self._drop_last = device, loader.drop_last
         self.gradient_state = GradientState()
@@ -61,8 +65,8 @@ class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
 
     @property
     def rank_batch_size(self) -> int | None:
-        splits = self._config.split_batches and self.batch_size
-        return self.batch_size // self._world.planned_size if splits else self.batch_size
+        size = self.batch_size
+        return size // self._world.planned_size if size and self._config.split_batches else size
 
     @property
     def total_batch_size(self) -> int | None:
@@ -79,7 +83,7 @@ class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
         batches, rest = divmod(self.total_dataset_length, (self.rank_batch_size or 1) * size)
         return batches + (rest > 0 and not self._drop_last)
 
-    def _placed(self, batch: Any) -> Any:
+    def _placed(self, batch: object) -> Any:
         if self._device is None:
             return batch
         return send_to_device(batch, self._device, non_blocking=self._config.non_blocking)
@@ -88,7 +92,8 @@ class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
 class Training(Prepared):
     """Its passes are the run's. The length is that for the ranks of the spec, like the schedule."""
 
-    def __init__(self, world: World, loader: DataLoader[Any], config: Any, device: Any) -> None:
+    def __init__(self, world: World, loader: DataLoader[object], config: DataLoaderConfiguration,
+                 device: torch.device | None) -> None:
         super().__init__(world, loader, config, device)
         self.order = None if self.is_stream else Order(world, loader, config)
 

@@ -16,7 +16,7 @@ FOR_SOURCES = ("_get_num_items_in_batch", "_determine_best_metric")
 OWN_LOOP = "Write the loop with viaduct.join."
 
 
-def check_trainer(trainer: Any) -> None:
+def check_trainer(trainer: transformers.Trainer) -> None:
     version, args, kind = transformers.__version__, trainer.args, type(trainer)
     if older(version, TRANSFORMERS):
         raise RuntimeError(f"viaduct.adapt needs transformers {TRANSFORMERS} or newer; this is "

@@ -17,7 +17,7 @@ else:
 UNFIT = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
 
 
-def check_accelerator(accelerator: Any) -> None:
+def check_accelerator(accelerator: Base) -> None:
     """Refuses what would not train as under torchrun."""
     state, config = accelerator.state, accelerator.parallelism_config
     if accelerator.distributed_type in UNFIT or getattr(state, "deepspeed_plugin", None):
@@ -36,7 +36,7 @@ def check_accelerator(accelerator: Any) -> None:
                          "TrainingArguments(use_cpu=True).")
 
 
-def _check_may_leave(value: Any) -> None:
+def _check_may_leave(value: object) -> None:
     """Predictions, labels and inputs have a dimension for the batch. A loss or a count has none."""
     if world().spans_sites and world().hooks.guard and (
             not isinstance(value, torch.Tensor) or value.dim()):
@@ -64,7 +64,7 @@ class Collectives(Base):
     def is_last_process(self) -> bool:
         return world().rank == world().size - 1
 
-    def gather(self, tensor: Any) -> Any:
+    def gather(self, tensor: object) -> Any:
         def one(mine: torch.Tensor) -> torch.Tensor:
             _check_may_leave(mine)
             if world().size == 1 and world().planned_size == 1:
@@ -73,7 +73,7 @@ class Collectives(Base):
 
         return recursively_apply(one, tensor, error_on_other_type=True)
 
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+    def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> Any:
         try:
             recursively_apply(lambda tensor: tensor, input_data, error_on_other_type=True)
         except TypeError:
@@ -89,7 +89,7 @@ class Collectives(Base):
         return items[:remainder] if self.gradient_state.end_of_dataloader and (
             remainder > 0) else items
 
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+    def reduce(self, tensor: object, reduction: str = "sum", scale: float = 1.0) -> Any:
         """`scale` is for XLA only."""
         def one(mine: torch.Tensor) -> torch.Tensor:
             _check_may_leave(mine)
@@ -101,7 +101,7 @@ class Collectives(Base):
 
         return recursively_apply(one, tensor, error_on_other_type=True)
 
-    def pad_across_processes(self, tensor: Any, dim: int = 0, pad_index: int = 0,
+    def pad_across_processes(self, tensor: object, dim: int = 0, pad_index: int = 0,
                              pad_first: bool = False) -> Any:
         def one(mine: torch.Tensor) -> torch.Tensor:
             if not -mine.dim() <= dim < mine.dim():

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import transformers
 
@@ -14,11 +14,14 @@ from .batches import Training
 from .sources import LOGGED_WORDS, check_best_model
 from .state import Attributes, Best, Progress, held_by, named_callbacks
 
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+
 
 class Flow(transformers.TrainerCallback):
     """The adapter's own state. It is the first callback, so the others see what it corrects."""
 
-    def __init__(self, trainer: Any, export: dict[str, Any]) -> None:
+    def __init__(self, trainer: Trainer, export: dict[str, Any]) -> None:
         self.trainer, self.export = trainer, export
         self.makes_batches = self.has_looped = False
         self.batches: Training
@@ -51,7 +54,8 @@ class Flow(transformers.TrainerCallback):
         alone = not any(self._mark(site).exists() for site in earlier)
         self.progress.writes = world().of_first_in_site(alone)
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
+                       **_: object) -> None:
         trainer = self.trainer
         self.progress, self.best = Progress(trainer), Best(trainer.model)
         self.callbacks = named_callbacks(trainer)
@@ -73,7 +77,7 @@ class Flow(transformers.TrainerCallback):
         state.is_world_process_zero = world().is_first and not world().in_phase
         self._check_run(args, state)
 
-    def _check_run(self, args: Any, state: Any) -> None:
+    def _check_run(self, args: TrainingArguments, state: TrainerState) -> None:
         if world().in_phase:
             return
         hooks, epochs = world().hooks, args.num_train_epochs if args.max_steps < 0 else None
@@ -90,10 +94,12 @@ class Flow(transformers.TrainerCallback):
                          f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
                          "fewer epochs in these steps.")
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
+                      **_: object) -> None:
         self.best.add_thawed()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
+                    **_: object) -> None:
         world().in_site = False
         loader = self.batches.loader
         try:
@@ -102,7 +108,8 @@ class Flow(transformers.TrainerCallback):
             length = state.max_steps * args.gradient_accumulation_steps
         state.epoch = self.epoch + loader.position / max(length, loader.position)
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
+                     **_: object) -> None:
         if not self.taken and self.batches.loader.position:     # a restart with other ranks
             control.should_training_stop = False
 

@@ -5,7 +5,7 @@ import base64
 import itertools
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
@@ -14,7 +14,16 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from ..torch_objects import bytes_of, nested
 from ..world import World
 
+if TYPE_CHECKING:
+    from accelerate import DataLoaderConfiguration
+
 KEPT_PASSES = 3     # what a lost site left of a pass is read in the next one
+
+
+class Saved(TypedDict):
+    passes: dict[int, list[Any]]        # ranks, seed, and the states of the generators
+    begun: int
+    generators: list[torch.Tensor | None]
 
 
 def _state(text: str) -> torch.Tensor:
@@ -27,8 +36,8 @@ class Order:
     A pass follows from the first rank's generators at its start, which the state keeps.
     """
 
-    def __init__(self, world: World, loader: DataLoader[Any], config: Any) -> None:
-        """config: a DataLoaderConfiguration."""
+    def __init__(self, world: World, loader: DataLoader[object],
+                 config: DataLoaderConfiguration) -> None:
         self._world, self._config, self._loader_generator = world, config, loader.generator
         batches: Any = loader.batch_sampler
         if batches is None or isinstance(loader.sampler, BatchSampler):
@@ -129,7 +138,7 @@ class Order:
             generator.set_state(own)
         return self._dealt(listed, size)
 
-    def _dealt(self, listed: list[list[Any]], size: int) -> Iterator[Any]:
+    def _dealt(self, listed: list[list[object]], size: int) -> Iterator[Any]:
         drops = getattr(self._batches, "drop_last", False)
         if self.batch_size is None:
             whole: Any = _Listed(listed, getattr(self._batches, "batch_size", None), drops)
@@ -164,11 +173,11 @@ class Order:
             return count - count % (self.batch_size * size)  # type: ignore[no-any-return]
         return count + self.repeated()
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> Saved:
         own = [each and each.get_state() for each in (self._generator, self._loader_generator)]
         return {"passes": dict(self._passes), "begun": self._begun, "generators": own}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: Saved) -> None:
         self._passes, self._begun = dict(state["passes"]), state["begun"]
         self._number = max(self._begun - 1, 0)
         for generator, own in zip((self._generator, self._loader_generator), state["generators"]):
@@ -179,13 +188,14 @@ class Order:
 class _Listed(list):  # type: ignore[type-arg]
     """Batches with the attributes of the sampler that made them."""
 
-    def __init__(self, batches: list[list[Any]], batch_size: int | None, drop_last: bool) -> None:
+    def __init__(self, batches: list[list[object]], batch_size: int | None,
+                 drop_last: bool) -> None:
         super().__init__(map(list, batches))
         self.batch_size, self.drop_last = batch_size, drop_last
 
 
-def give_generator(sampler: Any) -> None:
+def give_generator(sampler: object) -> None:
     """As prepare() does with several processes, so that they can shuffle alike."""
-    if getattr(sampler, "generator", False) is None:
+    if hasattr(sampler, "generator") and sampler.generator is None:
         seed = int(torch.empty((), dtype=torch.int64).random_())
         sampler.generator = torch.Generator().manual_seed(seed)

@@ -2,19 +2,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from accelerate.scheduler import AcceleratedScheduler
 
-from ..world import world
+from ..world import World, world
 from .batches import Evaluation, Prepared, Training
 from .order import give_generator
+
+if TYPE_CHECKING:
+    import torch
+    from accelerate import DataLoaderConfiguration
+    from torch.utils.data import DataLoader
+    from .accelerator import InRun
 
 
 class Scheduler(AcceleratedScheduler):
     """Accelerate makes one step of a schedule for each process, here for those of all sites."""
 
-    def step(self, *args: Any, **options: Any) -> None:
+    def step(self, *args: object, **options: object) -> None:
         if not (self.step_with_optimizer and self.gradient_state.sync_gradients) or (
                 self.split_batches or any(each.step_was_skipped for each in self.optimizers)):
             super().step(*args, **options)
@@ -28,7 +34,9 @@ class Scheduler(AcceleratedScheduler):
 class Loader(Prepared):
     """Only the loop tells which loader trains. Its other passes are evaluations."""
 
-    def __init__(self, owner: Any, *args: Any) -> None:
+    def __init__(self, owner: InRun, everyone: World, loader: DataLoader[object],
+                 config: DataLoaderConfiguration, device: torch.device | None) -> None:
+        args = everyone, loader, config, device
         super().__init__(*args)
         self._owner, self._args = owner, args
         self.evaluation = Evaluation(*args)
@@ -55,7 +63,7 @@ class Loader(Prepared):
 class Counter:
     """accelerator.step, by which accumulate() counts batches."""
 
-    def __init__(self, owner: Any) -> None:
+    def __init__(self, owner: InRun) -> None:
         self._owner = owner
 
     def state_dict(self) -> dict[str, int]:

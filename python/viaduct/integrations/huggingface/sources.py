@@ -4,12 +4,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from typing import TYPE_CHECKING, Any
 
 from ... import Sources
 from ...adapter import ResidencyGuard, SourceError, launch
 from ..world import site_of, world
+
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainingArguments
 
 # In the names that the Trainer logs, and in those of the most usual metrics.
 LOGGED_WORDS = ("train eval test loss epoch step grad_norm learning_rate runtime total_flos "
@@ -27,7 +30,7 @@ def _tracker_guard() -> ResidencyGuard | None:
     return guard
 
 
-def check_tracked(logs: Mapping[str, Any], data_sets: Iterable[Any]) -> None:
+def check_tracked(logs: Mapping[str, object], data_sets: Iterable[object]) -> None:
     """Before a tracker gets them, which may upload them at once."""
     guard = _tracker_guard()
     if not guard or any(isinstance(each, Sources) and "log_history" in each.shareable
@@ -40,14 +43,14 @@ def check_tracked(logs: Mapping[str, Any], data_sets: Iterable[Any]) -> None:
                           'viaduct.Sources(..., shareable=["log_history"]).')
 
 
-def _length(data: Any) -> int | None:
+def _length(data: object) -> int | None:
     try:
-        return len(data)
+        return len(data) if isinstance(data, Sized) else None
     except TypeError:
         return None
 
 
-def check_prepared(data_sets: Iterable[Any]) -> None:
+def check_prepared(data_sets: Iterable[object]) -> None:
     """Collective. Of a set that only one site has, the other sites' parts would be left out."""
     if world().run.resumed or world().in_phase:
         return
@@ -57,11 +60,11 @@ def check_prepared(data_sets: Iterable[Any]) -> None:
                           "own. For restricted data, use a DataLoader that is not prepared.")
 
 
-def _best_metric(args: Any) -> str:
+def _best_metric(args: TrainingArguments) -> str:
     return "eval_" + (args.metric_for_best_model or "").removeprefix("eval_")
 
 
-def _best_entry(trainer: Any) -> tuple[Any, int | None]:
+def _best_entry(trainer: Trainer) -> tuple[Any, int | None]:
     """The key in eval_dataset that metric_for_best_model is of, and its samples at this site."""
     data, metric = trainer.eval_dataset, _best_metric(trainer.args)
     if not isinstance(data, dict):
@@ -70,7 +73,7 @@ def _best_entry(trainer: Any) -> tuple[Any, int | None]:
     return entry, _length(data.get(entry))
 
 
-def check_best_model(trainer: Any) -> None:
+def check_best_model(trainer: Trainer) -> None:
     """An entry of eval_dataset belongs to the source of its name, or else to any."""
     if not trainer.args.load_best_model_at_end or world().in_phase:
         return
@@ -92,7 +95,7 @@ def _lacks_source() -> bool:
 
 
 @contextlib.contextmanager
-def unless_metric_is_away(trainer: Any) -> Iterator[None]:
+def unless_metric_is_away(trainer: Trainer) -> Iterator[None]:
     """Around the Trainer's use of metric_for_best_model, which needs the site with its samples."""
     try:
         yield

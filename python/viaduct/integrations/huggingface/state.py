@@ -5,14 +5,17 @@ import collections
 import copy
 import json
 import numbers
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import numpy
 import torch
 
 from ..torch_objects import is_stateful
 from ..world import to_json, world
+
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainerCallback
 
 COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
             "best_global_step", "best_model_checkpoint")
@@ -28,15 +31,15 @@ ARRAYS = (torch.Tensor, numpy.ndarray)
 DEPTH = 8
 
 
-def _leaves(value: Any, depth: int = 0) -> Iterator[Any]:
-    if depth < DEPTH and type(value) in SEQUENCES + MAPPINGS:
+def _leaves(value: object, depth: int = 0) -> Iterator[Any]:
+    if depth < DEPTH and type(value) in SEQUENCES + MAPPINGS and isinstance(value, Iterable):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _leaves(item, depth + 1)
     else:
         yield value
 
 
-def _kind(value: Any) -> str:
+def _kind(value: object) -> str:
     """"values", "arrays", or "other" for what cannot be saved."""
     kind = "values"
     for leaf in _leaves(value):
@@ -53,7 +56,7 @@ class Attributes:
     Its settings thus stay the script's, and may differ after a resume.
     """
 
-    def __init__(self, owner: Any) -> None:
+    def __init__(self, owner: object) -> None:
         self._owner = owner
         self._first = {name: copy.deepcopy(value) for name, value in vars(owner).items()
                        if name not in NOT_STATE and _kind(value) == "values"}
@@ -72,7 +75,7 @@ class Attributes:
         """For the residency guard."""
         yield from self.state_dict().items()
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, object]) -> None:
         for name, value in state.items():
             self._first.pop(name, None)
             present = getattr(self._owner, name, None)
@@ -85,7 +88,7 @@ class Attributes:
 class Progress:
     """The Trainer's counters and logs. After end() they stay as the loop left them."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._attributes = trainer, Attributes(trainer)
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
         self._first = 0     # where they begin in log_history
@@ -118,7 +121,7 @@ class Progress:
             yield "log_history", json.loads(entry)
         self._checked = set(saved["history"])
 
-    def _follow_logs(self, logs: list[Any]) -> None:
+    def _follow_logs(self, logs: list[object]) -> None:
         """The last known entry is taken again, because a callback may have added to it."""
         first = max(len(logs) - LOGS_KEPT, 0)
         known = max(min(self._first + len(self._history), len(logs)) - 1, first)
@@ -142,7 +145,7 @@ class Progress:
         self.writes = saved["writes"]
 
 
-def named_callbacks(trainer: Any) -> dict[str, Any]:
+def named_callbacks(trainer: Trainer) -> dict[str, Any]:
     """By names that do not depend on the displays, which may differ between sites."""
     found: dict[str, Any] = {}
     for callback in trainer.callback_handler.callbacks:
@@ -156,7 +159,7 @@ def named_callbacks(trainer: Any) -> dict[str, Any]:
     return found
 
 
-def held_by(callback: Any, trainer: Any) -> dict[str, Any]:
+def held_by(callback: TrainerCallback, trainer: Trainer) -> dict[str, Any]:
     """The modules and other objects with state_dict() that a callback has of its own."""
     others = trainer.model, trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
     return {name: value for name, value in vars(callback).items()

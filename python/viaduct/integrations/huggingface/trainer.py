@@ -7,7 +7,7 @@ import itertools
 import numbers
 import os
 from collections.abc import Callable, Iterator
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, TypeVar
 
 import torch
 from transformers.trainer_utils import EvalLoopOutput, has_length
@@ -21,10 +21,15 @@ from .collectives import Collectives
 from .flow import Flow
 from .sources import check_tracked, unless_metric_is_away
 
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+    from transformers import Trainer
+
+T = TypeVar("T")
 Base: Any = object      # mixins have the attributes of what they are mixed into
 
 
-def adapt(trainer: Any, **export: Any) -> None:
+def adapt(trainer: Trainer, **export: object) -> None:
     if isinstance(trainer, _Trainer):
         return
     check_trainer(trainer)
@@ -55,13 +60,13 @@ class _Arguments(Base):
         return index == 0 and bool(self.writes())
 
     @contextlib.contextmanager
-    def main_process_first(self, *args: Any, **options: Any) -> Iterator[None]:
+    def main_process_first(self, *args: object, **options: object) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             if world().site_size > 1:
                 stack.enter_context(super().main_process_first(*args, **options))
             yield
 
-    def __reduce_ex__(self, _protocol: Any) -> Any:
+    def __reduce_ex__(self, _protocol: SupportsIndex) -> Any:
         """training_args.bin must load without Viaduct."""
         rebuild = copyreg._reconstructor  # type: ignore[attr-defined]
         return rebuild, (type(self).__bases__[1], object, None), vars(self)
@@ -72,8 +77,9 @@ class _Accelerator(Collectives):
 
     flow: Flow
 
-    def prepare_data_loader(self, data_loader: Any, device_placement: Any = None,
-                            slice_fn_for_dispatch: Any = None) -> Any:
+    def prepare_data_loader(self, data_loader: DataLoader[object],
+                            device_placement: bool | None = None,
+                            slice_fn_for_dispatch: Callable[..., object] | None = None) -> Any:
         if getattr(data_loader, "_is_accelerate_prepared", False):
             return data_loader
         kind = Training if self.flow.makes_batches else Evaluation
@@ -86,7 +92,8 @@ class _Trainer(Base):
     _viaduct: Flow
     current_flos: float
 
-    def train(self, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+    def train(self, resume_from_checkpoint: str | bool | None = None, *args: object,
+              **options: object) -> Any:
         if world().joined:
             raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
                                "Start another run for it.")
@@ -99,7 +106,7 @@ class _Trainer(Base):
         self._viaduct.leave()
         return result
 
-    def hyperparameter_search(self, *_args: Any, **_options: Any) -> NoReturn:
+    def hyperparameter_search(self, *_args: object, **_options: object) -> NoReturn:
         raise RuntimeError("a run trains one model. Start one run for each trial.")
 
     def is_world_process_zero(self) -> bool:
@@ -121,14 +128,14 @@ class _Trainer(Base):
             flow.makes_batches = False
         return batches
 
-    def _run_epoch(self, **given: Any) -> None:
+    def _run_epoch(self, **given: object) -> None:
         """All epochs: their number and length change when sites go or come."""
         for epoch in self._viaduct.epochs():
             super()._run_epoch(**{**given, "epoch": epoch, "steps_in_epoch": ENDLESS,
                                   "num_update_steps_per_epoch": ENDLESS})
         self.control.should_training_stop = True
 
-    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int,
+    def get_batch_samples(self, epoch_iterator: Iterator[object], num_batches: int,
                           device: torch.device) -> Any:
         flow, group = self._viaduct, self.args.gradient_accumulation_steps
 
@@ -146,7 +153,7 @@ class _Trainer(Base):
             self.control.should_epoch_stop = True
         return samples, count
 
-    def _get_num_items_in_batch(self, *args: Any, **options: Any) -> Any:
+    def _get_num_items_in_batch(self, *args: object, **options: object) -> Any:
         """With data.sources each token counts with its site's weight, in the divisor too."""
         everyone = world()
         if not (everyone.has_sources and everyone.spans_sites and not everyone.in_phase
@@ -156,7 +163,7 @@ class _Trainer(Base):
             count = super()._get_num_items_in_batch(*args, **options)
         return None if count is None else everyone.mean(count / everyone.site_size) * everyone.size
 
-    def training_step(self, *args: Any, **options: Any) -> torch.Tensor:
+    def training_step(self, *args: object, **options: object) -> torch.Tensor:
         """Averages where DDP has done so: before the Trainer unscales and clips."""
         flow, loss = self._viaduct, super().training_step(*args, **options)
         flow.loss += loss.detach()
@@ -165,7 +172,8 @@ class _Trainer(Base):
             world().run.average(loss=total)
         return loss  # type: ignore[no-any-return]
 
-    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **options: Any) -> None:
+    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: object,
+                                 **options: object) -> None:
         control = self.control
         if control.should_evaluate or control.should_save:
             world().hooks.end_round()       # with local steps, the sites' weights become one
@@ -178,7 +186,7 @@ class _Trainer(Base):
             self.state.total_flos += sum(world().gather_values(self.current_flos))
             self.current_flos = 0
 
-    def log(self, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+    def log(self, logs: dict[str, object], *args: object, **options: object) -> None:
         if world().has_sources and (self.args.push_to_hub or any(
                 base.__module__.startswith("transformers.integrations")
                 for each in self.callback_handler.callbacks for base in type(each).__mro__)):
@@ -191,25 +199,25 @@ class _Trainer(Base):
                 and not name.endswith(("_runtime", "_per_second", "_time"))})
 
     # ---- evaluation ----
-    def _evaluate(self, *args: Any, **options: Any) -> Any:
+    def _evaluate(self, *args: object, **options: object) -> Any:
         if world().run.resumed and not self._viaduct.has_looped:
             return {}       # eval_on_start: the saved state has its result
         with unless_metric_is_away(self):
             return super()._evaluate(*args, **options)
         return {}
 
-    def _determine_best_metric(self, *args: Any, **options: Any) -> Any:
+    def _determine_best_metric(self, *args: object, **options: object) -> Any:
         with unless_metric_is_away(self):
             return super()._determine_best_metric(*args, **options)
         return False
 
-    def evaluate(self, *args: Any, **options: Any) -> Any:
+    def evaluate(self, *args: object, **options: object) -> Any:
         return self._whole(lambda: super(_Trainer, self).evaluate(*args, **options))
 
-    def predict(self, *args: Any, **options: Any) -> Any:
+    def predict(self, *args: object, **options: object) -> Any:
         return self._whole(lambda: super(_Trainer, self).predict(*args, **options))
 
-    def _whole(self, work: Callable[[], Any]) -> Any:
+    def _whole(self, work: Callable[[], T]) -> T:
         """Outside the loop each site does all of it. Inside, it begins again if a site goes."""
         everyone = world()
         if not self._viaduct.trains or everyone.hooks.restoring:
@@ -219,7 +227,7 @@ class _Trainer(Base):
             with contextlib.suppress(SiteLost), everyone.watched(), everyone.inside_site(False):
                 return work()
 
-    def evaluation_loop(self, *args: Any, **options: Any) -> Any:
+    def evaluation_loop(self, *args: object, **options: object) -> Any:
         """All ranks take the first one's metrics, since other processors may round otherwise."""
         if world().has_sources:
             return self._evaluation_in_site(*args, **options)
@@ -230,7 +238,8 @@ class _Trainer(Base):
             output.metrics.update(world().gather_values(mine)[0])
         return output
 
-    def _evaluation_in_site(self, dataloader: Any, *args: Any, **options: Any) -> Any:
+    def _evaluation_in_site(self, dataloader: DataLoader[object], *args: object,
+                            **options: object) -> Any:
         """Predictions and labels stay here. The numbers of the first site with samples count."""
         everyone = world()
         output, mine = EvalLoopOutput((), None, {}, 0), None
@@ -252,7 +261,7 @@ class _Trainer(Base):
         return output._replace(num_samples=count, metrics={**(output.metrics or {}), **metrics})
 
     # ---- files ----
-    def _save_checkpoint(self, *args: Any, **options: Any) -> None:
+    def _save_checkpoint(self, *args: object, **options: object) -> None:
         flow, state = self._viaduct, self.state
         if world().in_phase:        # output_dir has the files of the real run
             return
@@ -269,7 +278,7 @@ class _Trainer(Base):
     def _folder(self, step: int) -> str:
         return os.path.join(self.args.output_dir, f"checkpoint-{step}")
 
-    def _finalize_training(self, *args: Any, **options: Any) -> Any:
+    def _finalize_training(self, *args: object, **options: object) -> Any:
         best = self.state.best_model_checkpoint
         if best and self.args.should_save and not self.args.load_best_model_at_end and (
                 not os.path.isdir(best)):

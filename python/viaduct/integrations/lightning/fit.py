@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -12,11 +12,16 @@ from ... import Run
 from ...adapter import Hooks
 from ..torch_objects import nested
 
+if TYPE_CHECKING:
+    from types import ModuleType
+    from lightning.pytorch import Callback, Trainer
+    from lightning.pytorch.strategies import DDPStrategy
+
 
 class Fit:
     """Lightning sees it as the training DataLoader, and calls its hooks before all callbacks."""
 
-    def __init__(self, trainer: Any, run: Run, data: Any, planned_ranks: int) -> None:
+    def __init__(self, trainer: Trainer, run: Run, data: object, planned_ranks: int) -> None:
         if not isinstance(data, DataLoader):
             raise TypeError(f"the training data is a {type(data).__name__}, whose position a "
                             "restart cannot find. Give Lightning a torch.utils.data.DataLoader.")
@@ -151,24 +156,26 @@ class Fit:
                 next(self._epochs)
 
 
-def hooks_of(pl: Any, strategy: Any) -> Any:
+def hooks_of(pl: ModuleType, strategy: DDPStrategy) -> Callback:
     """A callback that calls the strategy's Fit."""
-    class Hooks(pl.Callback):
-        def on_train_epoch_start(self, *_: Any) -> None:
+    base: Any = pl.Callback
+
+    class Hooks(base):
+        def on_train_epoch_start(self, *_: object) -> None:
             strategy.fit.epoch_starts()
 
-        def on_train_batch_end(self, *_: Any) -> None:
+        def on_train_batch_end(self, *_: object) -> None:
             strategy.fit.batch_ends()
 
-        def on_validation_start(self, *_: Any) -> None:
+        def on_validation_start(self, *_: object) -> None:
             if strategy.fit is not None:
                 strategy.fit.validation_starts()
 
-        def on_validation_end(self, *_: Any) -> None:
+        def on_validation_end(self, *_: object) -> None:
             if strategy.fit is not None:
                 strategy.fit.validation_ends()
 
-        def on_train_epoch_end(self, *_: Any) -> None:
+        def on_train_epoch_end(self, *_: object) -> None:
             strategy.fit.pass_ends()
 
     return Hooks()

@@ -9,12 +9,18 @@ from __future__ import annotations
 import importlib
 import operator
 from collections.abc import Mapping
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 import torch
 
 from ...adapter import has_state
 from ..torch_objects import is_stateful
+
+if TYPE_CHECKING:
+    from types import ModuleType
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from torchmetrics import Metric
 
 SCALARS = (type(None), bool, int, float, str)
 MAX_DEPTH = 64
@@ -29,11 +35,11 @@ OF_META = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_gr
            "add_dataloader_idx", "dataloader_idx", "metric_attribute")
 
 
-def _get(owner: Any, names: tuple[str, ...]) -> dict[str, Any]:
+def _get(owner: object, names: tuple[str, ...]) -> dict[str, Any]:
     return {name: getattr(owner, name) for name in names if hasattr(owner, name)}
 
 
-def _set(owner: Any, values: Mapping[str, Any]) -> None:
+def _set(owner: object, values: Mapping[str, object]) -> None:
     for path, value in values.items():
         before, _, name = path.rpartition(".")
         setattr(operator.attrgetter(before)(owner) if before else owner, name, value)
@@ -70,7 +76,7 @@ def _mark(value: Any, depth: int = 0) -> Any:
 class Attributes:
     """The attributes of a module or a callback that training has changed, and its helpers."""
 
-    def __init__(self, owner: Any, ignored: set[str], tell: Callable[[str], None]) -> None:
+    def __init__(self, owner: object, ignored: set[str], tell: Callable[[str], None]) -> None:
         self._owner, self._ignored, self._tell = owner, ignored, tell
         self._first = {name: (value, _mark(value)) for name, value in self._all().items()}
         self._changed: set[str] = set()
@@ -99,7 +105,7 @@ class Attributes:
                            "on it, make it in __init__, with state_dict() and load_state_dict().")
         return found
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, object]) -> None:
         self._changed.update(state)
         vars(self._owner).update(state)
 
@@ -107,7 +113,7 @@ class Attributes:
 class Loops:
     """The trainer's counters, and the values of self.log and of torchmetrics."""
 
-    def __init__(self, trainer: Any, package: str, metrics: Mapping[str, Any]) -> None:
+    def __init__(self, trainer: Trainer, package: str, metrics: Mapping[str, Metric]) -> None:
         self._trainer, self._metrics = trainer, metrics
         self._result: Any = importlib.import_module(
             f"{package}.trainer.connectors.logger_connector.result")
@@ -138,13 +144,14 @@ class Loops:
             results.update({key: self._rebuild(**each) for key, each in saved.items()})
 
     @staticmethod
-    def _describe(result: Any) -> dict[str, Any]:
+    def _describe(result: Metric) -> dict[str, Any]:
         meta = result.meta
         return {"meta": {**_get(meta, OF_META), "reduce_fx": meta.reduce_fx.__name__},
                 "sync": {"_should": meta.sync.should, "rank_zero_only": meta.sync.rank_zero_only},
                 "values": _get(result, (*OF_RESULT, "value") if result.is_tensor else OF_RESULT)}
 
-    def _rebuild(self, meta: dict[str, Any], sync: dict[str, Any], values: dict[str, Any]) -> Any:
+    def _rebuild(self, meta: dict[str, Any], sync: dict[str, object],
+                 values: dict[str, object]) -> Any:
         described = self._result._Metadata(**meta)
         described.sync = self._result._Sync(fn=self._trainer.strategy.reduce, **sync)
         result = self._result._ResultMetric(described, "value" in values)
@@ -157,7 +164,7 @@ class Loops:
 class Saver:
     """A ModelCheckpoint. Its folder outlasts a restart, but each site has its own."""
 
-    def __init__(self, callback: Any, site: str) -> None:
+    def __init__(self, callback: ModelCheckpoint, site: str) -> None:
         self._callback, self._site = callback, site
 
     def state_dict(self) -> dict[str, Any]:
@@ -169,7 +176,7 @@ class Saver:
         if state["site"] == self._site:
             callback.dirpath = own["dirpath"]
 
-        def moved(path: Any) -> Any:
+        def moved(path: object) -> Any:
             if not isinstance(path, str) or not path.startswith(state["own"]["dirpath"]):
                 return path
             return callback.dirpath + path[len(state["own"]["dirpath"]):]
@@ -179,7 +186,7 @@ class Saver:
         _set(callback, state["more"])
 
 
-def state_of(trainer: Any, pl: Any, site: str, metrics: Mapping[str, Any],
+def state_of(trainer: Trainer, pl: ModuleType, site: str, metrics: Mapping[str, Metric],
              tell: Callable[[str], None]) -> dict[str, Any]:
     """The entries of run.state. `pl` is Lightning's package."""
     module = trainer.lightning_module
@@ -203,7 +210,7 @@ def state_of(trainer: Any, pl: Any, site: str, metrics: Mapping[str, Any],
     return state
 
 
-def modules_of(trainer: Any) -> dict[str, torch.nn.Module]:
+def modules_of(trainer: Trainer) -> dict[str, torch.nn.Module]:
     """Those that callbacks keep, such as an average of the weights."""
     found: dict[str, torch.nn.Module] = {}
     for callback in trainer.callbacks:

@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils.data import DistributedSampler
@@ -22,6 +22,11 @@ from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
 
+if TYPE_CHECKING:
+    from types import ModuleType
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.strategies import DDPStrategy
+
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 TUNE_BEFORE = "It trains and then rewinds. Find the value without this strategy, and set it."
 CALLBACKS = {       # that cannot work, and the way out
@@ -30,9 +35,9 @@ CALLBACKS = {       # that cannot work, and the way out
     "ModelPruning": "It replaces parameters during the fit. Prune before or after the fit."}
 
 
-def strategy(*, state: Mapping[str, Any] | None = None, export: Mapping[str, Any] | None = None,
-             broadcast_buffers: bool = True, process_group_backend: str | None = None,
-             package: str | None = None) -> Any:
+def strategy(*, state: Mapping[str, object] | None = None,
+             export: Mapping[str, object] | None = None, broadcast_buffers: bool = True,
+             process_group_backend: str | None = None, package: str | None = None) -> DDPStrategy:
     """Makes a strategy of Lightning that computes what "ddp" would with the ranks of all sites.
 
     Args:
@@ -70,7 +75,7 @@ def _class_for(package: str) -> Any:
     return type("LightningStrategy", (_Strategy, pl.strategies.DDPStrategy), {"pl": pl})
 
 
-def _launched(pl: Any) -> Any:
+def _launched(pl: ModuleType) -> Any:
     environments: Any = importlib.import_module(f"{pl.__name__}.plugins.environments")
 
     class Launched(environments.TorchElasticEnvironment):
@@ -80,7 +85,7 @@ def _launched(pl: Any) -> Any:
     return Launched()
 
 
-def _check(trainer: Any) -> None:
+def _check(trainer: Trainer) -> None:
     for callback in trainer.callbacks:
         for kind in type(callback).__mro__:
             if kind.__name__ in CALLBACKS:
@@ -101,7 +106,7 @@ def _check(trainer: Any) -> None:
                          "run, raise max_epochs and use `viaduct run --resume`.")
 
 
-def _default_export(module: Any, pl: Any) -> dict[str, Any]:
+def _default_export(module: LightningModule, pl: ModuleType) -> dict[str, Any]:
     """A module without forward() is often only a shell around the network."""
     children = [child for child in module.children() if any(True for _ in child.parameters())]
     is_shell = type(module).forward is pl.LightningModule.forward and len(children) == 1
@@ -113,7 +118,7 @@ def _is_trial() -> bool:
     return bool(launch().phase or launch().rehearsal_folder)
 
 
-def _is_of_site(group: Any) -> bool:
+def _is_of_site(group: torch.distributed.ProcessGroup | None) -> bool:
     """Lightning gives WORLD where the script names no group."""
     return group is not None and group is not torch.distributed.group.WORLD
 
@@ -159,7 +164,7 @@ class _Strategy:
         if "LOCAL_WORLD_SIZE" in os.environ and self.parallel_devices:
             count, given = int(os.environ["LOCAL_WORLD_SIZE"]), self.parallel_devices
             self.parallel_devices = given[:count] if len(given) >= count else [
-                torch.device(given[0].type, None if given[0].type == "cpu" else i)
+                torch.device("cpu") if given[0].type == "cpu" else torch.device(given[0].type, i)
                 for i in range(count)]
             self.num_nodes = int(os.environ["WORLD_SIZE"]) // count
         self._ddp.set_world_ranks()
@@ -191,14 +196,15 @@ class _Strategy:
                          if isinstance(each, importlib.import_module("torchmetrics").Metric)}
         self._synced = [each for each in self._metrics.values() if each.dist_sync_fn is None]
 
-        def gather(tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
+        def gather(tensor: torch.Tensor,
+                   group: torch.distributed.ProcessGroup | None = None) -> list[torch.Tensor]:
             """Each seal would keep what the sanity check gathers, and nobody reads it."""
             return [tensor] if trainer.sanity_checking else collectives.gather_tensors(run, tensor)
 
         for metric in self._synced:
             metric.dist_sync_fn = gather
 
-    def process_dataloader(self, dataloader: Any) -> Any:
+    def process_dataloader(self, dataloader: object) -> Any:
         if self.run is None:
             return dataloader
         if not self.lightning_module.trainer.training:
@@ -235,8 +241,8 @@ class _Strategy:
         finally:
             self._averages = before
 
-    def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any,
-                 **kwargs: Any) -> Any:
+    def backward(self, closure_loss: torch.Tensor, optimizer: torch.optim.Optimizer | None,
+                 *args: object, **kwargs: object) -> Any:
         """Averages where DDP has: before on_after_backward, unscaling and clipping."""
         module, precision = self.lightning_module, self.precision_plugin
         scaled = precision.pre_backward(closure_loss, module)
@@ -277,14 +283,15 @@ class _Strategy:
             raise RuntimeError(f"{call} was called before the sites have met, and would span one "
                                "site only. Move it from setup to on_fit_start.")
 
-    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+    def reduce(self, tensor: object, group: torch.distributed.ProcessGroup | None = None,
+               reduce_op: torch.distributed.ReduceOp | str | None = "mean") -> Any:
         if not isinstance(tensor, torch.Tensor) or not self._exchanges:
             return tensor
         if self.run is None:
             self._check_joined("reduce")
         if self.run is None or _is_of_site(group):
             return self._ddp.reduce(tensor, group, reduce_op)
-        name = getattr(reduce_op, "name", reduce_op or "sum").lower()
+        name = str(getattr(reduce_op, "name", reduce_op or "sum")).lower()
         result = collectives.reduce(self.run, tensor, name)
         with torch.no_grad():
             return tensor.copy_(result)     # as all_reduce does
@@ -297,7 +304,8 @@ class _Strategy:
             found = self.run.gather(bool(decision))
         return bool(min(found) if all else max(found))
 
-    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> Any:
+    def all_gather(self, tensor: torch.Tensor, group: torch.distributed.ProcessGroup | None = None,
+                   sync_grads: bool = False) -> Any:
         if self.run is None:
             self._check_joined("all_gather")
         if self.run is None or _is_of_site(group) or (
@@ -308,7 +316,7 @@ class _Strategy:
                              "Gather without them, or within the site: group=dist.new_group().")
         return torch.stack(collectives.gather_tensors(self.run, tensor))
 
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
+    def broadcast(self, obj: object, src: int = 0) -> Any:
         if self.run is None or self.world_size == self._ddp.world_size:
             return self._ddp.broadcast(obj, src)
         return collectives.broadcast(self.run, obj, src)
@@ -318,12 +326,13 @@ class _Strategy:
     def _writes(self) -> bool:
         return self._ddp.global_rank == 0 and not _is_trial()
 
-    def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(self, checkpoint: dict[str, object], filepath: str | os.PathLike[str],
+                        storage_options: object = None) -> None:
         if self._writes:
             self._ddp.checkpoint_io.save_checkpoint(checkpoint, filepath,
                                                     storage_options=storage_options)
 
-    def remove_checkpoint(self, filepath: Any) -> None:
+    def remove_checkpoint(self, filepath: str | os.PathLike[str]) -> None:
         if self._writes:
             with contextlib.suppress(FileNotFoundError):        # sites may share the folder
                 self._ddp.checkpoint_io.remove_checkpoint(filepath)

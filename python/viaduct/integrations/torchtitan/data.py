@@ -8,7 +8,10 @@ from __future__ import annotations
 import ast
 import pickle
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
+
+if TYPE_CHECKING:
+    from torchtitan.components.data.loader import BaseDataLoader
 
 PICKLED = "hf"      # under this key, torchtitan keeps the cursor of a Hugging Face stream
 
@@ -25,7 +28,7 @@ def _plain(value: Any) -> Any:
     return _scalar(value)
 
 
-def _pickled(value: Any) -> Any:
+def _pickled(value: object) -> Any:
     """The way back. No bytes from outside reach the loader, because it would unpickle them."""
     if isinstance(value, dict):
         return {key: pickle.dumps(_pickled(item)) if key == PICKLED else _pickled(item)
@@ -35,14 +38,14 @@ def _pickled(value: Any) -> Any:
     return _scalar(value)
 
 
-def _scalar(value: Any) -> Any:
+def _scalar(value: object) -> Any:
     if value is None or type(value) in (bool, int, float, str):
         return value
     raise TypeError(f"the state of torchtitan's loader has a {type(value).__name__}. Let it have "
                     "only numbers and strings, in lists and dicts.")
 
 
-def cursor_of(state: Mapping[str, Any]) -> str:
+def cursor_of(state: Mapping[str, object]) -> str:
     """As text that JSON can carry, and that keeps tuples and numbers as keys."""
     return repr(_plain(dict(state)))
 
@@ -66,10 +69,15 @@ def assign(owners: Sequence[str], readers: Sequence[str]) -> list[str]:
     return list(readers)
 
 
+class Saved(TypedDict):
+    owners: list[str]
+    cursors: list[str | None]
+
+
 class Shares:
     """Stands for the loader, which is built when the first batch is asked for."""
 
-    def __init__(self, config: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, config: BaseDataLoader.Config, options: Mapping[str, object]) -> None:
         self._config, self._options = config, options
         self.max_num_documents = config.max_num_documents
         self.owners: list[str] = []
@@ -109,13 +117,13 @@ class Shares:
         """By reader."""
         self.cursors = [cursors.get(owner, old) for owner, old in zip(self.owners, self.cursors)]
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> Saved:
         if not self.owners:
             raise ValueError("torchtitan's checkpointer has found a training to go on with. Let it "
                              "load only weights: initial_load_path, and an empty folder.")
         return {"owners": self.owners, "cursors": self.cursors}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Saved) -> None:
         self.close()
         self.owners, self.cursors = list(state["owners"]), list(state["cursors"])
 
