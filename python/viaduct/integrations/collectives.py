@@ -67,7 +67,8 @@ def broadcast(run: Run, value: object, source: int) -> Any:
     is_tensor, plain = run.gather([is_tensor, value if mine and not is_tensor else None])[source]
     if not is_tensor:
         return plain
-    found = gather_tensors(run, value if mine else torch.empty(0))[source]
+    given = value if mine and isinstance(value, torch.Tensor) else torch.empty(0)
+    found = gather_tensors(run, given)[source]
     return found.to(value.device) if isinstance(value, torch.Tensor) else found
 
 

@@ -261,9 +261,10 @@ class InRun(Collectives, Alone):
         self._before_collective()
         return super().reduce(tensor, reduction, scale)
 
-    def pad_across_processes(self, *args: object, **options: object) -> Any:
+    def pad_across_processes(self, tensor: object, dim: int = 0, pad_index: int = 0,
+                             pad_first: bool = False) -> Any:
         self._before_collective()
-        return super().pad_across_processes(*args, **options)
+        return super().pad_across_processes(tensor, dim, pad_index, pad_first)
 
     def init_trackers(self, *args: object, **options: object) -> None:
         if world().writes:

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -53,7 +53,7 @@ class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
         self._device, self._drop_last = device, loader.drop_last
         self.gradient_state = GradientState()
         self.dataset, self.batch_size = loader.dataset, loader.batch_size
-        self.collate_fn = loader.collate_fn
+        self.collate_fn: Callable[..., object] = loader.collate_fn
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         self._is_accelerate_prepared = True
 

@@ -1,8 +1,6 @@
 """The settings of a Trainer that cannot work over several sites."""
 from __future__ import annotations
 
-from typing import Any
-
 import transformers
 
 from ...versions import TRANSFORMERS, older, upgrade

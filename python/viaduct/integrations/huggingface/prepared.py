@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     import torch
     from accelerate import DataLoaderConfiguration
     from torch.utils.data import DataLoader
+
     from .accelerator import InRun
 
 

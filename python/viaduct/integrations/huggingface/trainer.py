@@ -227,7 +227,7 @@ class _Trainer(Base):
             with contextlib.suppress(SiteLost), everyone.watched(), everyone.inside_site(False):
                 return work()
 
-    def evaluation_loop(self, *args: object, **options: object) -> Any:
+    def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """All ranks take the first one's metrics, since other processors may round otherwise."""
         if world().has_sources:
             return self._evaluation_in_site(*args, **options)

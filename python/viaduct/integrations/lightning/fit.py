@@ -14,6 +14,7 @@ from ..torch_objects import nested
 
 if TYPE_CHECKING:
     from types import ModuleType
+
     from lightning.pytorch import Callback, Trainer
     from lightning.pytorch.strategies import DDPStrategy
 

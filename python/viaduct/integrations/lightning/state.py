@@ -18,6 +18,7 @@ from ..torch_objects import is_stateful
 
 if TYPE_CHECKING:
     from types import ModuleType
+
     from lightning.pytorch import Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
     from torchmetrics import Metric

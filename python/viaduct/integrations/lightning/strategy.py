@@ -24,6 +24,7 @@ from .fit import Fit, hooks_of
 
 if TYPE_CHECKING:
     from types import ModuleType
+
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.strategies import DDPStrategy
 

@@ -3,13 +3,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
 from ... import Run
 from ...adapter import Hooks
 from ..world import site_of
+
+if TYPE_CHECKING:
+    from torchtitan.distributed.parallelism_context import ParallelismContext
 
 # Buffers that torchtitan adds up over a site's ranks, to set the experts' biases.
 LOADS = ("tokens_per_expert_E", "required_bias_histogram_EB")
@@ -48,7 +51,7 @@ def joined(parts: Sequence[torch.nn.Module]) -> torch.nn.Module:
 class Loads:
     """Adds the tokens that other sites gave each expert, so that all sites set the same biases."""
 
-    def __init__(self, model: torch.nn.Module, run: Run, context: Any) -> None:
+    def __init__(self, model: torch.nn.Module, run: Run, context: ParallelismContext) -> None:
         self._model, self._run, self._hooks = model, run, Hooks(run)
         self._before: dict[str, torch.Tensor] = {}
         self.exist = any(self._hooks.gather_in_site(b"1" if self._buffers() else b""))

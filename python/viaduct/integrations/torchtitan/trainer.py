@@ -4,9 +4,9 @@ from __future__ import annotations
 import collections
 import dataclasses
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import metadata
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torchtitan import trainer, training_engine
@@ -20,13 +20,17 @@ from ..world import site_of
 from .data import Shares
 from .model import Loads, joined, place_in_site
 
+if TYPE_CHECKING:
+    from torchtitan.components.data.types import TrainingMicrobatch
+    from torchtitan.components.optim.ema import EMA
+
 # As torchtitan demands of each Config. It needs Python 3.11, so this file may use newer options.
 OPTIONS: dict[str, Any] = {"kw_only": True, "slots": True}
 DEGREES = ("data_parallel_replicate", "data_parallel_shard", "tensor_parallel", "pipeline_parallel",
            "context_parallel", "expert_parallel")
 
 
-def adapt(config: Any) -> Any:
+def adapt(config: trainer.Trainer.Config) -> trainer.Trainer.Config:
     """The same recipe, trained as torchrun would train it with the data ranks of all sites."""
     refuse_sources()
     version = metadata.version("torchtitan")
@@ -46,18 +50,18 @@ def adapt(config: Any) -> Any:
 class _SharesConfig(BaseDataLoader.Config):
     inner: Any
 
-    def build(self, **options: Any) -> Shares:
+    def build(self, **options: object) -> Shares:
         return Shares(self.inner, options)
 
 
 class _Average:
     """torchtitan's EMA poses as an optimizer, but only its state_dict() has the averages."""
 
-    def __init__(self, ema: Any) -> None:
+    def __init__(self, ema: EMA) -> None:
         self.state_dict, self.load_state_dict = ema.state_dict, ema.load_state_dict
 
 
-def _averages(config: Any, ema: Any) -> dict[str, Any]:
+def _averages(config: EMA.Config, ema: EMA | None) -> dict[str, Any]:
     """Each tensor has a name of its own, so that another pipeline finds those of its stages."""
     if ema is None:
         return {}
@@ -82,7 +86,8 @@ class Engine(training_engine.TrainingEngine):
         """At each start, because a seal lacks large frozen weights."""
         super().load_checkpoint()
 
-    def forward_backward(self, *, microbatch_groups: Any, global_loss_token_counts: Any,
+    def forward_backward(self, *, microbatch_groups: list[list[TrainingMicrobatch]],
+                         global_loss_token_counts: int | torch.Tensor,
                          global_routing_token_counts: torch.Tensor) -> Any:
         """The counts that come in are those of this site."""
         run, device, hooks = self.run, self.device, Hooks(self.run)
@@ -126,7 +131,7 @@ class Trainer(trainer.Trainer):
 
     engine_cls = Engine
 
-    def __init__(self, config: Any) -> None:
+    def __init__(self, config: trainer.Trainer.Config) -> None:
         tokens = config.training.num_tokens_per_train_step
         _prepare(config)
         super().__init__(config)
@@ -167,7 +172,7 @@ class Trainer(trainer.Trainer):
             self.gradient_accumulation_steps = max(self._tokens // each, 1)
         return True
 
-    def microbatch_generator(self, data_iterable: Any) -> Iterator[Any]:
+    def microbatch_generator(self, data_iterable: Iterable[TrainingMicrobatch]) -> Iterator[Any]:
         for batch in super().microbatch_generator(data_iterable):
             Hooks(self.run).show_batch(batch.as_input_dict())
             yield batch
@@ -177,7 +182,7 @@ class Trainer(trainer.Trainer):
         self.run.leave()
 
 
-def _prepare(config: Any) -> None:
+def _prepare(config: trainer.Trainer.Config) -> None:
     if config.checkpointer is not None and not config.checkpointer.load_only:
         raise ValueError("the run writes the checkpoints, with the state of all sites. Set "
                          "checkpointer to None, or to load_only=True with an initial_load_path.")

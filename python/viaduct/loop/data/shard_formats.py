@@ -8,7 +8,7 @@ import os
 import sys
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 from ..errors import DataError
 
@@ -17,6 +17,7 @@ BY_SHARD = {f"{name}Iterable" for name in (
     "Examples", "ArrowExamples", "RebatchedArrowExamples", "SelectColumns", "MappedExamples",
     "FilteredExamples", "InterleavedShardsExamples", "BufferShuffledExamples", "FormattedExamples",
     "VerticallyConcatenatedMultiSourcesExamples")}
+Shard = TypeVar("Shard")
 
 
 def _names(items: Iterable[object]) -> list[Any]:
@@ -43,10 +44,12 @@ class Shards:
         ```
     """
 
-    def __init__(self, shards: Iterable[Any], read: Callable[[Any, int], Iterable[Any]]) -> None:
+    def __init__(self, shards: Iterable[Shard],
+                 read: Callable[[Shard, int], Iterable[object]]) -> None:
         if isinstance(shards, (str, bytes, set, frozenset)) or not callable(read):
             raise TypeError("Shards takes a list of shards and a function read(shard, seed).")
-        self.shards, self.read = list(shards), read
+        self.shards: list[object] = list(shards)
+        self.read: Callable[..., Iterable[Any]] = read
         if not self.shards:
             raise DataError("the list of shards is empty. Check the path of the data.")
         self.shuffles = self.repeats = False    # as the library's own stream would

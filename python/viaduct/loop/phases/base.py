@@ -32,7 +32,7 @@ class _Feeds(Feeds):
         if begins and not (self.steps.averaged or self.steps.due):
             self._run.step_begins()
 
-    def delivered(self, batch: Any) -> None:
+    def delivered(self, batch: object) -> None:
         self._run.delivered(batch)
 
     def ended(self, source: object) -> None:
@@ -43,7 +43,7 @@ class _Feeds(Feeds):
 class ShortRun(Run):
     """A run without other sites that ends the process by finish(), at the latest with its loop."""
 
-    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None,
                  options: Mapping[str, Any]) -> None:
         super().__init__(model, state, **options)
         self._feeds = _Feeds(self._steps, self)
@@ -57,7 +57,7 @@ class ShortRun(Run):
         return [each._replace(residency=()) for each in self._settings.sources
                 if self._permits(each)]
 
-    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: object) -> Mixture:
         if not self._readable():
             raise SourceError(f"this machine counts as site {self._settings.home}, which may read "
                               "none of data.sources.")
@@ -66,7 +66,7 @@ class ShortRun(Run):
     def step_begins(self) -> None:
         """Called at each boundary."""
 
-    def delivered(self, batch: Any) -> None:
+    def delivered(self, batch: object) -> None:
         """Called with each batch of the run's loaders."""
 
     def finish(self) -> None:
@@ -88,13 +88,13 @@ class ShortRun(Run):
             self.finish()
 
 
-def export(model: torch.nn.Module, state: Mapping[str, Any] | None,
-           options: Mapping[str, Any]) -> Run:
+def export(model: torch.nn.Module, state: Mapping[str, object] | None,
+           options: Mapping[str, object]) -> Run:
     from .export import ExportRun
     return ExportRun(model, state, options)
 
 
-def probe(model: torch.nn.Module, state: Mapping[str, Any] | None,
-          options: Mapping[str, Any]) -> Run:
+def probe(model: torch.nn.Module, state: Mapping[str, object] | None,
+          options: Mapping[str, object]) -> Run:
     from .probe import ProbeRun
     return ProbeRun(model, state, options)

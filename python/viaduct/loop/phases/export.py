@@ -1,4 +1,4 @@
-"""The export of a script with its own loop. ../export.py makes the files.
+"""The export of a script with its own loop. viaduct/export.py makes the files.
 
 The stage has written model.safetensors from the checkpoint. The script adds what needs its code:
 ONNX, an evaluation, a folder for transformers, and the other modules of its state.
@@ -10,6 +10,7 @@ import sys
 import traceback
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from types import TracebackType
 from typing import Any
 
 import torch
@@ -23,9 +24,12 @@ from ...export import ExportError
 from ..checkpoint import origin
 from ..checkpoint.storage import Checkpoints
 from ..data.loader import Loader
+from ..data.options import UNSET
+from ..data.shard_formats import Shards
 from ..mesh.site import Site
 from ..mixture import Mixture, Openers
 from ..native import hdf5
+from ..run import Batch, Samples
 from ..settings import DataSource
 from ..state.capture import State
 from ..state.tensor_file import memory_of, row_major
@@ -49,7 +53,7 @@ class OneReader:
 
     def notice(self, kind: str, text: str) -> None: ...
 
-    def agree(self, value: Any) -> dict[str, Any]:
+    def agree(self, value: object) -> dict[str, Any]:
         return {self.reader: value}
 
 
@@ -75,8 +79,8 @@ def set_stance(stance: str) -> None:
 class ExportRun(ShortRun):
     """Ends at the first boundary, or at the first average() if it must see the model's inputs."""
 
-    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
-                 options: Mapping[str, Any]) -> None:
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None,
+                 options: Mapping[str, object]) -> None:
         self.request = files.read_request()
         sys.excepthook = self._died
         super().__init__(model, state, options)
@@ -94,17 +98,18 @@ class ExportRun(ShortRun):
         super().export(**options)
         self.options = options
 
-    def loader(self, data: Any, *args: Any, **options: Any) -> Loader:
-        loader = super().loader(data, *args, **options)
+    def loader(self, data: Samples | Shards, batch_size: int | None = UNSET,
+               shuffle: bool | None = None, seed: int | None = None, **options: object) -> Loader:
+        loader = super().loader(data, batch_size, shuffle, seed, **options)
         if self.source is None:
-            self.source = Loader(OneReader(), data, *args, **options)
+            self.source = Loader(OneReader(), data, batch_size, shuffle, seed, **options)
             self.batch_size = loader.batch_size or 1
             self.collate = loader.collate_fn if loader.batch_size else None
             if loader.batch_size and is_indexed(loader.dataset):
                 self.data = loader.dataset
         return loader
 
-    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         if self.source is None:
             self.source = loader
             self.batch_size = getattr(loader, "batch_size", None) or 1
@@ -115,17 +120,17 @@ class ExportRun(ShortRun):
         """What the export writes goes to registries, stores and servers."""
         return not source.residency
 
-    def _mix(self, openers: Openers, epoch_batches: int | None, **options: Any) -> Mixture:
+    def _mix(self, openers: Openers, epoch_batches: int | None, **options: object) -> Mixture:
         sources = self._readable()
         mixture = Mixture(self._feeds, sources or [DataSource("eval")],
                           openers if sources else {"eval": lambda: _StandIn(self)}, epoch_batches,
                           **options)
-        self.batch_size, self.collate = options["batch_size"], mixture.collate_fn
+        self.batch_size, self.collate = mixture.batch_size or 1, mixture.collate_fn
         if sources:
             self._draw_from(mixture.data_of(max(sources, key=lambda each: each.share).name))
         return mixture
 
-    def _draw_from(self, data: Any) -> None:
+    def _draw_from(self, data: object) -> None:
         self.source = Loader(OneReader(), data, self.batch_size, collate_fn=self.collate)
         self.data = None if self.source.recipe.is_stream else data
 
@@ -141,7 +146,7 @@ class ExportRun(ShortRun):
                               "Or export only the weights: export.to=[safetensors]")
         self._draw_from(self.options["eval"])
 
-    def delivered(self, batch: Any) -> None:
+    def delivered(self, batch: object) -> None:
         self._batch = batch
 
     @property
@@ -155,11 +160,12 @@ class ExportRun(ShortRun):
         self._hook = unwrap(self.model).register_forward_pre_hook(self._called, prepend=True,
                                                                   with_kwargs=True)
 
-    def _called(self, model: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    def _called(self, model: torch.nn.Module, args: tuple[object, ...],
+                kwargs: dict[str, object]) -> None:
         if self.call is None and torch.is_grad_enabled():       # else it is an evaluation
             self.call = Call(model, args, kwargs, self._batch)
 
-    def average(self, *_: Any, **__: Any) -> None:
+    def average(self, *_: object, **__: object) -> None:
         self.finish()
 
     def finish(self) -> None:
@@ -179,7 +185,8 @@ class ExportRun(ShortRun):
         files.write_answer(self.request, answer)
         exit_now(1 if "error" in answer else 0)
 
-    def _died(self, kind: type[BaseException], value: BaseException, trace: Any) -> None:
+    def _died(self, kind: type[BaseException], value: BaseException,
+              trace: TracebackType | None) -> None:
         traceback.print_exception(kind, value, trace)
         files.write_answer(self.request, {"error": (
             f"{describe(kind, value, trace)}. For the export, the script runs once more up to its "
@@ -198,7 +205,7 @@ class ExportRun(ShortRun):
         return work.run_all() if self.runs_model else work.run_without_samples()
 
 
-def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, Any],
+def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, object],
                     module: torch.nn.Module | None, folder: Path) -> dict[str, torch.nn.Module]:
     """The modules only: the state of optimizers would take twice their memory.
 
@@ -220,7 +227,7 @@ def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, Any]
     return {}
 
 
-def restore(site: Site, model: torch.nn.Module, named: dict[str, Any], folder: Path) -> None:
+def restore(site: Site, model: torch.nn.Module, named: dict[str, object], folder: Path) -> None:
     source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
     State(site, model, named).restore(source, 0, early=True)
 
@@ -238,7 +245,8 @@ def check_whole(model: torch.nn.Module, folder: Path) -> None:
                               "model. Or export without: export.to=[safetensors]")
 
 
-def other_modules(model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
+def other_modules(model: torch.nn.Module,
+                  state: Mapping[str, object]) -> dict[str, torch.nn.Module]:
     """By names that can be part of a file's, and differ."""
     found = {}
     for prefix, module in Inventory(model, state).modules.items():

@@ -14,7 +14,7 @@ ONLY_FOR_THE_LOSS = (*TARGETS, "shift_labels", "num_items_in_batch")
 CONSTANTS = (type(None), bool, int, float, str)
 
 
-def _fields(batch: Any) -> dict[Any, torch.Tensor]:
+def _fields(batch: object) -> dict[Any, torch.Tensor]:
     """Its tensors by key or index. None is the key of a batch that is one tensor."""
     pairs: Any = [(None, batch)]
     if isinstance(batch, (Mapping, tuple, list)):
@@ -32,8 +32,8 @@ class Call:
     batch: the newest one of the run's loaders; None if the script has its data from elsewhere.
     """
 
-    def __init__(self, model: torch.nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any],
-                 batch: Any) -> None:
+    def __init__(self, model: torch.nn.Module, args: tuple[object, ...],
+                 kwargs: Mapping[str, object], batch: object) -> None:
         names = forward_names(model)
         given: dict[Any, Any] = {**dict(zip(names, args)), **kwargs}
         unnamed = dict(list(enumerate(args))[len(names):])      # forward(*args)
@@ -55,10 +55,10 @@ class Call:
                       for name, tensor in self._tensors.items()}
 
     @staticmethod
-    def _is_target(value: Any, batch: Any) -> bool:
+    def _is_target(value: object, batch: object) -> bool:
         return isinstance(value, torch.Tensor) and _same(value.cpu(), target_of(batch))
 
-    def _arranged(self, tensors: dict[Any, torch.Tensor]) -> Inputs:
+    def _arranged(self, tensors: dict[object, torch.Tensor]) -> Inputs:
         if self._problem or not tensors:
             raise ExportError(f"the loop calls the model with {self._problem or 'no tensor'}, and "
                               "an exported model takes only tensors. Give a module that does, "
@@ -68,7 +68,7 @@ class Call:
     def example(self) -> Inputs:
         return self._arranged(self._tensors)
 
-    def inputs(self, batch: Any) -> Inputs:
+    def inputs(self, batch: object) -> Inputs:
         """The same call for another batch."""
         fields = _fields(to_cpu(batch))
         if not self._saw_batch:

@@ -20,6 +20,7 @@ import torch
 
 from ...errors import exit_now
 from ..position import EPOCHS, STEPS
+from ..run import Number, Parameters
 from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
 from ..sync.late_outer import LateOuter
 from ..sync.outer import Outer
@@ -43,7 +44,7 @@ class Time(NamedTuple):
         return Time(*(end - begin for begin, end in zip(self, Time.now())))
 
 
-def _timed(work: Callable[[], Any]) -> Time:
+def _timed(work: Callable[[], object]) -> Time:
     """The second time, because the first touches new memory."""
     work()
     began = Time.now()
@@ -72,8 +73,8 @@ def _copy_time(size_bytes: float, device: torch.device) -> Time:
 class ProbeRun(ShortRun):
     """Writes $VIADUCT_PROBE."""
 
-    def __init__(self, model: torch.nn.Module, state: Mapping[str, Any] | None,
-                 options: Mapping[str, Any]) -> None:
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None,
+                 options: Mapping[str, object]) -> None:
         super().__init__(model, state, options)
         weights = self._steps.weights
         if self._settings.overlap or self._settings.density:
@@ -95,7 +96,7 @@ class ProbeRun(ShortRun):
         self._loop_kind, self._loop_count = kind, count
         return super()._loop(kind, count)
 
-    def average(self, only: Any = None, **values: Any) -> None:
+    def average(self, only: Parameters | None = None, **values: Number | None) -> None:
         if isinstance(only, torch.nn.Module):
             only = only.parameters()
         elif isinstance(only, torch.optim.Optimizer):
@@ -106,7 +107,7 @@ class ProbeRun(ShortRun):
         names = weights.parameters if only is None else weights.watch.names_of(only)
         self._exchanges.append([n for n in names if weights.parameters[n].grad is not None])
 
-    def _gather(self, value: Any) -> list[Any]:
+    def _gather(self, value: object) -> list[Any]:
         self._exchanges.append([])
         return super()._gather(value)
 
@@ -149,6 +150,7 @@ class ProbeRun(ShortRun):
             outer.depart(trains_on=self._settings.overlap > 0, coded=False)
         elif outer:
             outer.changes()         # the end of a round needs their memory
+        mine: dict[str, object]
         mine = {"start_bytes": self._start_bytes, "plain_bytes": _peak_bytes(),
                 "gpu_bytes": torch.cuda.max_memory_reserved(),      # 0 if it used no GPU
                 # A slot keeps the size of its largest seal.
@@ -182,7 +184,8 @@ class ProbeRun(ShortRun):
         for i, used in enumerate(exchanges if self._settings.across else ()):
             values = {name: parameters[name].detach() for name in used if name in parameters}
 
-            def across(i: int = i, used: Any = used, values: Any = values) -> None:
+            def across(i: int = i, used: list[str] = used,
+                       values: dict[str, torch.Tensor] = values) -> None:
                 chunks[i] = sums.collect(values, 1.0, box, used)
                 sums.deliver(box, used, 1.0, values)
 
