@@ -15,18 +15,14 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
-#include "cli/cli.h"
+#include "cli/doctor.h"
 #include "cli/export_needs.h"
-#include "cli/doctor_gpus.h"
 #include "collectives/collectives.h"
 #include "device/device.h"
 #include "launch/launch.h"
 #include "net/net.h"
 #include "slurm/slurm.h"
 #include "store/store.h"
-
-enum state { OK, MISSING, TOO_OLD, TOO_SMALL, FAILED };
-static const char *const state_names[] = {"ok", "missing", "too old", "too small", "failed"};
 
 #define COMMAND_MS 3000
 #define RDMA_LOCKED_MIB 256 /* enough for the links of a rank in the largest site */
@@ -473,7 +469,7 @@ static const struct check {
     {"TLS", probe_tls, true, "all connections between sites", "apt-get install libssl3"},
     {"HDF5", probe_hdf5, true, "checkpoints", "apt-get install libhdf5-103-1"},
     {"age", probe_age, false, "a spec with `encryption`", "apt-get install age"},
-    {"Fashion-MNIST", probe_data, false, "`viaduct init`, the examples and `make demo`",
+    {"Fashion-MNIST", probe_data, false, "the examples with built-in models, and `make demo`",
      "apt-get install dataset-fashion-mnist"},
     {"Open MPI", probe_mpi, false, "mpirun viaduct run", "apt-get install openmpi-bin"},
     {"MPI plugin", probe_plugin, false, "mpirun viaduct run",
@@ -514,77 +510,38 @@ static const struct check {
     {"torchao", probe_aware, false, "export.quantize.aware", "pip install torchao"},
     {"Traefik", probe_proxy, false, "viaduct models serve and rollout",
      "conda install -c conda-forge 'traefik>=3.7'"},
-    {"namespaces", probe_netns, false,
-     "tests that simulate several hosts (hosts.sh, door.sh, join.sh)",
+    {"namespaces", probe_netns, false, "Viaduct's own tests that simulate several hosts",
      "run them as root, in a container with --privileged"},
 };
 
-static void print_json(const struct machine *m, const enum state *state, const struct look *look)
+struct finding *doctor_add(struct checkup *c, const char *name, bool needed, const char *matters)
 {
-    char text[3][1400];
-    json_quote(text[0], sizeof text[0], m->cpu_name);
-    printf("{\"cpu\":%s,\"packages\":%u,\"numa_nodes\":%u,\"cores\":%u,\"threads\":%u,\"memory_"
-           "bytes\":%llu,\"parts\":{",
-           text[0], m->packages, m->numa_nodes, m->cores, m->threads,
-           (unsigned long long)m->memory_bytes);
+    CHECK(c->count < FINDINGS_MAX);
+    struct finding *f = &c->finding[c->count++];
+    *f = (struct finding){.state = OK, .needed = needed, .matters = matters};
+    snprintf(f->name, sizeof f->name, "%s", name);
+    return f;
+}
+
+bool doctor_check(struct checkup *c, const char *names, bool needed)
+{
+    bool ok = true;
+    for (const struct check *k = checks; k < checks + ARRAY_LEN(checks); k++) {
+        if (!words_have(names, k->name))
+            continue;
+        struct look look = {&c->machine, c->gpus, ""};
+        struct finding *f = doctor_add(c, k->name, needed, k->matters);
+        f->state = k->probe(&look);
+        snprintf(f->found, sizeof f->found, "%s", look.found);
+        snprintf(f->fix, sizeof f->fix, "%s", k->get);
+        ok = ok && f->state == OK;
+    }
+    return ok;
+}
+
+void doctor_check_machine(struct checkup *c, bool optional)
+{
     for (unsigned i = 0; i < ARRAY_LEN(checks); i++)
-        printf("%s\"%s\":%s", i ? "," : "", checks[i].name, state[i] == OK ? "true" : "false");
-    printf("},\"checks\":[");
-    for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
-        json_quote(text[0], sizeof text[0], look[i].found);
-        json_quote(text[1], sizeof text[1], checks[i].matters);
-        json_quote(text[2], sizeof text[2], checks[i].get);
-        printf("%s{\"name\":\"%s\",\"state\":\"%s\",\"needed\":%s,\"found\":%s,\"matters\":%s,"
-               "\"get\":%s}",
-               i ? "," : "", checks[i].name, state_names[state[i]],
-               checks[i].needed ? "true" : "false", text[0], text[1], text[2]);
-    }
-    printf("],\"gpus\":[");
-    doctor_list_gpus(true);
-    printf("],\"failpoints\":[");
-    for (unsigned f = 0; f < FAILPOINTS; f++)
-        printf("%s\"%s\"", f ? "," : "", failpoint_name((enum failpoint)f));
-    printf("]}\n");
-}
-
-static void print_table(const enum state *state, const struct look *look)
-{
-    for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
-        printf("%-9s  %-13s  %s\n", state_names[state[i]], checks[i].name, look[i].found);
-        if (checks[i].probe == probe_gpu)
-            doctor_list_gpus(false);
-        if (state[i] != OK)
-            printf("%26s%s for: %s\n"
-                   "%26sfix: %s\n",
-                   "", checks[i].needed ? "needed" : "only", checks[i].matters, "", checks[i].get);
-    }
-}
-
-int verb_doctor(int argc, char **argv)
-{
-    struct args a;
-    struct err err = ERR_INIT;
-    struct machine m;
-    struct look look[ARRAY_LEN(checks)];
-    enum state state[ARRAY_LEN(checks)];
-    struct gpu_verdict gpus[GPU_TESTS];
-    bool whole = true;
-    int rc = args_parse(&a, argc, argv, &err);
-    if (rc == 0 && a.positional_count + a.override_count > 0)
-        rc = args_usage(&a, &err);
-    if (rc == 0)
-        rc = machine_probe(&m, &err);
-    if (rc < 0)
-        return err_print("doctor", &err);
-    doctor_test_gpus(gpus);
-    for (unsigned i = 0; i < ARRAY_LEN(checks); i++) {
-        look[i] = (struct look){&m, gpus, ""};
-        state[i] = checks[i].probe(&look[i]);
-        whole = whole && state[i] != FAILED && (state[i] == OK || !checks[i].needed);
-    }
-    if (args_value(&a, "--json"))
-        print_json(&m, state, look);
-    else
-        print_table(state, look);
-    return whole ? 0 : 1;
+        if (optional || checks[i].needed)
+            doctor_check(c, checks[i].name, checks[i].needed);
 }

@@ -101,10 +101,8 @@ static size_t word_length(const char *text, bool command)
     return n + strcspn(text + n, " ");
 }
 
-/* Continues a line at `column`; further lines begin at `indent`. line_end: what ends each line of a
- * command but its last. NULL: the text is prose. */
-static void print_lines(FILE *out, unsigned column, unsigned indent, const char *text,
-                        const char *line_end)
+void help_print_lines(FILE *out, unsigned column, unsigned indent, const char *text,
+                      const char *line_end)
 {
     const char *end = line_end ? line_end : "";
     for (bool first = true; *text; first = false) {
@@ -128,7 +126,7 @@ static void print_entry(FILE *out, const char *name, unsigned indent, const char
         fprintf(out, "  %s\n%*s", name, (int)indent, "");
     else
         fprintf(out, "  %-*s", (int)indent - 2, name);
-    print_lines(out, indent, indent, text, NULL);
+    help_print_lines(out, indent, indent, text, NULL);
 }
 
 void help_option_name(const struct option *o, char *out, size_t size)
@@ -154,7 +152,7 @@ void help_print_synopsis(const struct verb *v, FILE *out)
     char text[700];
     verb_synopsis(v, text, sizeof text);
     fputs("viaduct ", out);
-    print_lines(out, 8, 8, text, "");
+    help_print_lines(out, 8, 8, text, "");
 }
 
 static void print_options(const struct verb *v, FILE *out)
@@ -201,13 +199,13 @@ void cli_print_verb(const struct verb *v, FILE *out)
     fputs("\nexamples:\n", out);
     for (unsigned i = 0; i < ARRAY_LEN(v->examples) && v->examples[i]; i++) {
         fputs("  ", out);
-        print_lines(out, 2, 6, v->examples[i], " \\");
+        help_print_lines(out, 2, 6, v->examples[i], " \\");
     }
 }
 
 void cli_print_help(FILE *out)
 {
-    char name[32], codes[300] = "Exit codes:";
+    char name[32];
     fputs("viaduct " VIADUCT_VERSION ": trains one model across several sites\n\n"
           "To train a PyTorch script, begin with these commands:\n"
           "    viaduct init --torch train.py\n"
@@ -219,10 +217,12 @@ void cli_print_help(FILE *out)
             print_entry(out, name, 14, verb_find(name)->does);
     }
     fputs("\n`viaduct COMMAND --help` shows options and examples.\n", out);
-    for (const struct help_entry *e = help_exit_codes; e->name; e++)
-        snprintf(codes + strlen(codes), sizeof codes - strlen(codes), " %s %s%c", e->name, e->text,
-                 e[1].name ? ',' : '.');
-    print_lines(out, 0, 0, codes, NULL);
+    int column = fprintf(out, "Exit codes:");
+    for (const struct help_entry *e = help_exit_codes; e->name; e++) {
+        if ((size_t)column + strlen(e->name) + strlen(e->text) + 3 > COLUMNS)
+            column = fprintf(out, "\n ");
+        column += fprintf(out, " %s %s%s", e->name, e->text, e[1].name ? "," : ".\n");
+    }
 }
 
 /* ---- roff ---- */

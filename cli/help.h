@@ -14,6 +14,10 @@ extern const struct help_entry help_groups[], help_exit_codes[];
 
 void help_option_name(const struct option *o, char *out, size_t size); /* "--dir RUN" */
 void help_option_text(const struct option *o, char *out, size_t size);
+/* Continues a line at `column`; further lines begin at `indent`. line_end: what ends each line of a
+ * command but its last. NULL: the text is prose. */
+void help_print_lines(FILE *out, unsigned column, unsigned indent, const char *text,
+                      const char *line_end);
 /* "viaduct run SPEC [--dir RUN] ...", in lines that fit a terminal. */
 void help_print_synopsis(const struct verb *v, FILE *out);
 void help_print_markdown(FILE *out);

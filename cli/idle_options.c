@@ -75,8 +75,8 @@ void cli_warn_of_idle_arguments(int argc, char **argv)
     for (unsigned i = 0; i < a.override_count; i++) {
         bool applies = v->overrides || (s && s->overrides);
         const char *idle = applies ? why_idle(v->name, noun, a.override[i])
-                           : words_have("init|doctor|relay|models", v->name) ? NULL
-                                                                             : "with this command";
+                           : words_have("init|relay|models", v->name) ? NULL
+                                                                      : "with this command";
         if (idle)
             warn(&a, a.override[i], strcspn(a.override[i], "="), idle);
     }

@@ -9,10 +9,13 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/security/crypt.h"
 #include "cli/cli.h"
+#include "cli/init_next.h"
 #include "cli/init_script.h"
 #include "data/data.h"
 #include "device/device.h"
+#include "store/store.h"
 
 #define FASHION_MNIST "/usr/share/datasets/fashion-mnist"
 
@@ -104,12 +107,53 @@ static int choose(const struct args *a, const char *option, int *index, struct e
                  : 0;
 }
 
+/* The sites are other machines, so the cores and GPUs of this one say nothing. */
+static int settle_hub(const struct args *a, struct job_init *what, struct err *err)
+{
+    const char *via = args_value(a, "--via"), *port = strrchr(what->hub, ':');
+    uint64_t sites = 2, gpus = 0;
+    if (!args_value(a, "--torch"))
+        return err_set(err, ERR_USAGE, "a hub needs a PyTorch script; add --torch");
+    if ((via && strcmp(via, "join") != 0) || args_value(a, "--cloud"))
+        return err_set(err, ERR_USAGE,
+                       "all sites join a hub, so leave out --via and --cloud; a Slurm job joins "
+                       "with `viaduct slurm render --site`");
+    if (!port || port == what->hub || port[1 + strspn(port + 1, "0123456789")] ||
+        strtoul(port + 1, NULL, 10) - 1 >= UINT16_MAX || strchr(what->hub, '/') ||
+        host_is_everywhere(what->hub))
+        return err_set(err, ERR_USAGE,
+                       "--hub takes the HOST:PORT at which the sites reach the hub, like "
+                       "hub.example.org:7443");
+    TRY(args_number(a, "--sites", SITES_MAX - 1, &sites, err));
+    TRY(args_number(a, "--gpus", NODE_GPUS_MAX, &gpus, err));
+    what->sites = (unsigned)sites;
+    what->gpus = (unsigned)gpus;
+    what->ranks = MAX(what->gpus, 1u);
+    return 0;
+}
+
+/* A relative path in a spec would count from the spec's folder. */
+static int settle_store_and_key(const struct args *a, struct job_init *what,
+                                struct crypt_keys *keys, struct err *err)
+{
+    what->store = args_value(a, "--store");
+    if (what->store && store_check_address(what->store, err) < 0)
+        return err_wrap(err, "--store");
+    if (args_value(a, "--key") && crypt_keys_add(keys, args_value(a, "--key"), err) < 0)
+        return err_wrap(err, "--key");
+    what->key = keys->count ? keys->path[0] : NULL;
+    return 0;
+}
+
 static int settle_sites(const struct args *a, struct job_init *what, struct err *err)
 {
     /* in the order of the option's choices */
     static const enum job_via launchers[] = {VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN};
     int via;
     uint64_t sites;
+    what->hub = args_value(a, "--hub");
+    if (what->hub)
+        return settle_hub(a, what, err);
     TRY(choose(a, "--via", &via, err));
     what->via = launchers[via];
     sites = what->via == VIA_JOIN ? 2 : 1;
@@ -138,20 +182,23 @@ static int settle_sites(const struct args *a, struct job_init *what, struct err 
     return 0;
 }
 
-/* Whole and valid, or an error; *text: malloc. */
-static int make(const struct job_init *what, char **text, size_t *size, struct err *err)
+struct draft {
+    struct job job;
+    char *text; /* malloc */
+    size_t size;
+};
+
+/* Whole and valid, or an error. */
+static int make(const struct job_init *what, struct draft *d, struct err *err)
 {
-    struct job *job = calloc(1, sizeof *job);
-    FILE *out = open_memstream(text, size);
-    CHECK(job != NULL && out != NULL);
+    FILE *out = open_memstream(&d->text, &d->size);
+    CHECK(out != NULL);
     job_init_print(out, what);
     fclose(out);
-    int rc = job_load_text(job, "the new spec", *text, *size, NULL, 0, false, err);
-    if (job->problems.count)
-        rc = err_set(err, ERR_USAGE, "%s: %s", job->problems.item[0].path,
-                     job->problems.item[0].text);
-    job_fini(job);
-    free(job);
+    int rc = job_load_text(&d->job, "the new spec", d->text, d->size, NULL, 0, false, err);
+    if (d->job.problems.count)
+        rc = err_set(err, ERR_USAGE, "%s: %s", d->job.problems.item[0].path,
+                     d->job.problems.item[0].text);
     return rc;
 }
 
@@ -173,6 +220,16 @@ static int write_new(const char *path, const char *text, size_t size, const char
         return 0;
     unlink(path); /* a part of a spec would be in the way of the next try */
     return err_errno(err, why, "cannot write %s", path);
+}
+
+/* The key comes last, so that a refused command leaves none. */
+static int write_spec(const char *path, const struct draft *d, const char *other, struct err *err)
+{
+    TRY(write_new(path, d->text, d->size, other, err));
+    int rc = init_key(&d->job.spec, err);
+    if (rc < 0)
+        unlink(path);
+    return rc;
 }
 
 /* What a job may be called, out of a file's name; else "my-model". */
@@ -236,12 +293,10 @@ static bool uses_earlier_interface(const char *script)
     return earlier;
 }
 
-static int init_torch(const struct args *a, struct job_init *what, struct err *err)
+static int init_torch(const struct args *a, struct job_init *what, struct draft *d, struct err *err)
 {
     static const char *const of_others[] = {"--family", "--data", "--out"};
     struct torch_files f;
-    char *text;
-    size_t size;
     for (unsigned i = 0; i < ARRAY_LEN(of_others); i++)
         if (args_value(a, of_others[i]))
             return err_set(err, ERR_USAGE,
@@ -252,25 +307,49 @@ static int init_torch(const struct args *a, struct job_init *what, struct err *e
     what->name = f.name;
     what->script = f.file;
     what->own_loop = !uses_earlier_interface(f.script);
-    TRY(make(what, &text, &size, err));
+    if (what->hub && !what->own_loop)
+        return err_set(err, ERR_USAGE,
+                       "a hub needs a script with its own loop, but %s does not call run.average()",
+                       f.script);
+    TRY(make(what, d, err));
     bool own = access(f.script, F_OK) == 0;
     int rc = own ? 0 : write_new(f.script, init_script, strlen(init_script), "folder", err);
-    if (rc == 0 && (rc = write_new(f.spec, text, size, "folder", err)) < 0 && !own)
+    if (rc == 0 && (rc = write_spec(f.spec, d, "folder", err)) < 0 && !own)
         unlink(f.script);
-    free(text);
     if (rc == 0 && own)
-        fprintf(stderr,
-                "wrote %s for your %s, which must call viaduct.join (see docs/manual/pytorch.md); "
-                "train with: viaduct run %s\n",
-                f.spec, f.script, f.spec);
+        fprintf(stderr, "wrote %s for %s, which must call viaduct.join or use an adapter\n", f.spec,
+                f.script);
     if (rc == 0 && !what->own_loop)
         fprintf(stderr,
                 "%s seems to use the earlier interface, without run.average(); if it does "
                 "not, replace `train` in the spec with `parallel: script`\n",
                 f.script);
     if (rc == 0 && !own)
-        fprintf(stderr, "wrote %s and %s; train with: viaduct run %s\n", f.spec, f.script, f.spec);
+        fprintf(stderr, "wrote %s and %s\n", f.spec, f.script);
+    if (rc == 0)
+        init_print_next(&d->job.spec, f.spec);
     return rc;
+}
+
+static int init_built_in(const struct args *a, struct job_init what, struct draft *d,
+                         struct err *err)
+{
+    const char *out = args_value(a, "--out");
+    struct found f = {0};
+    int family = 0;
+    TRY(choose(a, "--family", &family, err));
+    TRY(find_data(args_value(a, "--data"), &f, &what, err));
+    what.name = a->positional_count ? a->positional[0] : "my-job";
+    what.family = family ? "mlp" : "cnn";
+    TRY(make(&what, d, err));
+    TRY(out ? write_spec(out, d, "--out", err) : init_key(&d->job.spec, err));
+    if (out) {
+        fprintf(stderr, "wrote %s\n", out);
+        init_print_next(&d->job.spec, out);
+    } else {
+        fwrite(d->text, 1, d->size, stdout);
+    }
+    return 0;
 }
 
 int verb_init(int argc, char **argv)
@@ -280,38 +359,24 @@ int verb_init(int argc, char **argv)
     /* of Fashion-MNIST */
     struct job_init what = {
         .samples = 60000, .classes = 10, .channels = 1, .height = 28, .width = 28};
-    char host[256] = "localhost", *text = NULL;
-    size_t size = 0;
-    int family = 0;
-    struct found *f = calloc(1, sizeof *f);
-    CHECK(f != NULL);
+    char host[256] = "localhost";
+    struct crypt_keys keys = {0};
+    struct draft *d = calloc(1, sizeof *d);
+    CHECK(d != NULL);
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0 && (a.positional_count > 1 || a.override_count))
         rc = args_usage(&a, &err);
     if (rc == 0)
-        rc = choose(&a, "--family", &family, &err);
-    if (rc == 0)
         rc = settle_sites(&a, &what, &err);
+    if (rc == 0)
+        rc = settle_store_and_key(&a, &what, &keys, &err);
     gethostname(host, sizeof host - 1);
     what.host = host;
-    if (rc == 0 && args_value(&a, "--torch")) {
-        rc = init_torch(&a, &what, &err);
-        free(f);
-        return rc < 0 ? err_print("init", &err) : 0;
-    }
     if (rc == 0)
-        rc = find_data(args_value(&a, "--data"), f, &what, &err);
-    if (rc == 0) {
-        what.name = a.positional_count ? a.positional[0] : "my-job";
-        what.family = family ? "mlp" : "cnn";
-        rc = make(&what, &text, &size, &err);
-    }
-    const char *out = args_value(&a, "--out");
-    if (rc == 0 && out)
-        rc = write_new(out, text, size, "--out", &err);
-    else if (rc == 0)
-        fwrite(text, 1, size, stdout);
-    free(text);
-    free(f);
+        rc = args_value(&a, "--torch") ? init_torch(&a, &what, d, &err)
+                                       : init_built_in(&a, what, d, &err);
+    job_fini(&d->job);
+    free(d->text);
+    free(d);
     return rc < 0 ? err_print("init", &err) : 0;
 }

@@ -25,34 +25,48 @@
     }
 
 static const struct verb verbs_of_runs[] = {
-    {"init", "[NAME]", "writes a short job spec that works on this machine",
-     .more = "The spec goes to stdout, or with --out to a new file. The command asks no questions. "
-             "It reads image size and number of classes from the data files.",
-     .options = {{"--family", "NAME", "model family, default cnn", .choices = "cnn|mlp"},
-                 {"--data", "DIR",
-                  "folder with train-images-idx3-ubyte, train-labels-idx1-ubyte, "
-                  "t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte, each plain or .gz; default: "
-                  "Fashion-MNIST from its Debian package",
-                  TAKES_DIR},
-                 {"--sites", "N", "number of sites, default 1", TAKES_NUMBER},
-                 {"--gpus", "N",
-                  "number of GPUs per site, with one rank each; default: the GPUs of this machine",
-                  TAKES_NUMBER},
-                 {"--via", "LAUNCHER", "how the processes of the sites start, default local",
-                  .choices = "local|mpirun|slurm|join"},
-                 {"--cloud", "HOST:PORT",
-                  "with --via slurm: adds a site `cloud` that joins through this port of the login "
-                  "node (see `viaduct relay`)",
-                  TAKES_TEXT},
-                 {"--out", "FILE", "writes to FILE instead of stdout", TAKES_FILE},
-                 {"--torch", .help = "for your own PyTorch model. If NAME is a script, writes a "
-                                     "spec beside it. If NAME is a folder, writes train.yaml "
-                                     "there, and an example train.py unless it has one"}},
-     .exits = "4 no data in --data DIR|6 a file of that name exists",
-     .examples = {"viaduct init > job.yaml",
-                  "viaduct init mnist --sites 2 --data /data/mnist --out mnist.yaml",
+    {"init", "[NAME]", "writes a job spec for your PyTorch script or a built-in model",
+     .more = "The command asks no questions and overwrites no file. Without --torch, the spec is "
+             "for a built-in model, and goes to stdout. Image size and number of classes then come "
+             "from the data files.",
+     .options =
+         {{"--torch",
+           .help =
+               "for your own PyTorch model. If NAME is a script, writes a spec beside it. If NAME "
+               "is a folder, writes train.yaml there, and an example train.py unless it has one"},
+          {"--sites", "N", "number of sites that train, default 1; 2 if sites join", TAKES_NUMBER},
+          {"--gpus", "N",
+           "number of GPUs per site, with one rank each; default: the GPUs of this machine, or one "
+           "rank per site with --hub",
+           TAKES_NUMBER},
+          {"--hub", "HOST:PORT", "with --torch: adds a hub, which all sites join at this address",
+           TAKES_TEXT},
+          {"--store", "ADDRESS", "keeps copies of the checkpoints in this object store",
+           TAKES_TEXT},
+          {"--key", "FILE",
+           "encrypts checkpoints and models with this key of age; creates the key if FILE does not "
+           "exist",
+           TAKES_FILE},
+          {"--via", "LAUNCHER", "how the processes of the sites start, default local",
+           .choices = "local|mpirun|slurm|join"},
+          {"--cloud", "HOST:PORT",
+           "with --via slurm: adds a site `cloud` that joins through this port of the login node "
+           "(see `viaduct relay`)",
+           TAKES_TEXT},
+          {"--family", "NAME", "built-in model, default cnn", .choices = "cnn|mlp"},
+          {"--data", "DIR",
+           "for a built-in model: folder with train-images-idx3-ubyte, train-labels-idx1-ubyte, "
+           "t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte, each plain or .gz; default: "
+           "Fashion-MNIST from its Debian package",
+           TAKES_DIR},
+          {"--out", "FILE", "for a built-in model: writes to FILE instead of stdout", TAKES_FILE}},
+     .exits = "4 no such script, no data in --data DIR, or no age-keygen|5 age refuses the key|6 a "
+              "file of that name exists",
+     .examples = {"viaduct init --torch train.py --sites 2",
                   "viaduct init --torch spirals && viaduct run spirals/train.yaml",
-                  "viaduct init --torch finetune.py --sites 2"},
+                  "viaduct init --torch train.py --hub hub.example.org:7443 --key ~/run.key "
+                  "--store s3://bucket/train",
+                  "viaduct init mnist --sites 2 --data /data/mnist --out mnist.yaml"},
      .main = verb_init},
 
     {"validate", "SPEC", "checks a job spec and lists all errors", .takes = TAKES_SPEC,
@@ -356,10 +370,23 @@ static const struct verb verbs_of_runs[] = {
 };
 
 static const struct verb other_verbs[] = {
-    {"doctor", "", "checks this machine and prints how to install missing packages",
-     .options = {JSON_OPTION("the result as JSON, with the names of all failpoints")},
-     .exits = "0 everything that a run needs is installed|1 something is missing",
-     .examples = {"viaduct doctor", "viaduct doctor --json"}, .main = verb_doctor},
+    {"doctor", "[SPEC]", "checks that this machine has what a spec needs", .takes = TAKES_SPEC,
+     .overrides = true,
+     .more = "The command checks only what SPEC uses: Python, PyTorch, the script's imports, GPUs, "
+             "shared memory, launcher, keys, and the packages for the export. It writes and "
+             "deletes a small file in each object store. It does not start the script. Each "
+             "problem comes with a fix. Without SPEC, the command lists all that Viaduct can use.",
+     .options = {{"--site", "NAME",
+                  "checks this machine as a node of that site; default: as the machine that starts "
+                  "the run",
+                  TAKES_SITE},
+                 JSON_OPTION("the result as JSON, with the names of all failpoints")},
+     .exits = "0 nothing that is needed is missing|1 something is missing|2 invalid spec|4 no such "
+              "file or site",
+     .examples = {"viaduct doctor train.yaml",
+                  "viaduct doctor train.yaml --site cloud encryption.key=/dev/shm/run.key",
+                  "viaduct doctor --json"},
+     .main = verb_doctor},
 
     {"schema", "", "prints the JSON Schema of job specs",
      .options = {JSON_OPTION("no effect: the output is always JSON"),

@@ -147,8 +147,8 @@ const struct verb verbs_of_models[] = {
                                   "reads all versions on both sides, and replaces damaged ones"},
                  {"--audit", .help = "prints who changed which alias, when and why"},
                  JSON_OPTION("the output as JSON")},
-     .examples = {"viaduct models register runs/fashion-mnist && viaduct models promote "
-                  "fashion-mnist 1 --reason 'first one'",
+     .examples = {"viaduct models register runs/fashion-mnist",
+                  "viaduct models promote fashion-mnist 1 --reason 'first one'",
                   "viaduct models rollback fashion-mnist --expect 2",
                   "viaduct models rollout fashion-mnist 3 --share 10"},
      .main = verb_models},

@@ -33,7 +33,7 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
                                         [VIA_MPIRUN] = "cluster",
                                         [VIA_SLURM] = "onprem",
                                         [VIA_JOIN] = "home"};
-    enum job_via v = w->via == VIA_JOIN && i == 0 ? VIA_LOCAL : w->via;
+    enum job_via v = w->hub ? VIA_JOIN : w->via == VIA_JOIN && i == 0 ? VIA_LOCAL : w->via;
     const char *name = i == 0 ? w->sites == 1 && v == VIA_LOCAL ? "local" : first[w->via]
                        : w->via == VIA_JOIN ? "edge"
                                             : "cloud";
@@ -117,6 +117,34 @@ static void print_model(FILE *out, const struct job_init *w)
         fprintf(out, "  lanes: %-47u# at least one per rank\n", choose_lanes(w));
 }
 
+/* A hub that only this machine can reach opens no port to others. */
+static void print_hub(FILE *out, const char *address)
+{
+    bool loopback = strncmp(address, "127.", 4) == 0 || strncmp(address, "localhost:", 10) == 0 ||
+                    strncmp(address, "[::1]:", 6) == 0;
+    fprintf(out, "coordinator: {door: hub}    # all sites connect to the gateway of the hub\n"
+                 "sites:    # ranks: training processes of a site, usually one per GPU\n"
+                 "  - {name: hub, ranks: 0, door: ");
+    if (!loopback)
+        fprintf(out, "\"0.0.0.0%s\", door_address: ", strrchr(address, ':'));
+    print_path(out, address);
+    fprintf(out, "}\n");
+}
+
+static void print_store_and_key(FILE *out, const struct job_init *w)
+{
+    if (w->store) {
+        fprintf(out, "checkpoint: {every: 30m, to: [");
+        print_path(out, w->store);
+        fprintf(out, "]}\n");
+    }
+    if (w->key) {
+        fprintf(out, "encryption: {key: ");
+        print_path(out, w->key);
+        fprintf(out, "}    # keep a copy of the key elsewhere\n");
+    }
+}
+
 void job_init_print(FILE *out, const struct job_init *w)
 {
     static const char *const hints[] = {
@@ -137,11 +165,15 @@ void job_init_print(FILE *out, const struct job_init *w)
     if (w->relay)
         fprintf(out, "coordinator: {door: onprem}                             # others reach the "
                      "run at that site's door_address: viaduct relay RUN\n");
-    fprintf(out, "sites:%s# %s\n",
-            w->script ? "    " : "                                                  ",
-            hints[w->via]);
+    if (w->hub)
+        print_hub(out, w->hub);
+    else
+        fprintf(out, "sites:%s# %s\n",
+                w->script ? "    " : "                                                  ",
+                hints[w->via]);
     for (unsigned i = 0; i < w->sites; i++)
         print_site(out, w, i);
     if (w->relay)
         fprintf(out, "  - {name: cloud, via: join, ranks: %u}\n", w->ranks);
+    print_store_and_key(out, w);
 }

@@ -381,8 +381,8 @@ struct job_key {
     /* "train.optimizer.lr"; an element of a list: "sites[].name" */
     const char *path, *doc;
     char takes[160]; /* "an integer from 1 to 64" */
-    /* default as it would be written; "a|b"; choices to come; why the key is not taken; or NULL */
-    const char *fallback, *choices, *later, *refused;
+    /* default as it would be written; "a|b"; why the key is not taken; or NULL */
+    const char *fallback, *choices, *refused;
     bool required, map, file, yes_no;
 };
 bool job_key(unsigned index, struct job_key *out);
@@ -401,6 +401,8 @@ struct job_init {
     const char *host; /* of this machine, as those that join reach it */
     /* HOST:PORT of a login node through which a cloud machine joins a Slurm job; NULL: none does */
     const char *relay;
+    const char *hub;         /* HOST:PORT; all `sites` then join. Or NULL */
+    const char *store, *key; /* for checkpoint.to and encryption.key; or NULL */
 };
 #define JOB_INIT_LANES 8 /* the default of train.lanes */
 void job_init_print(FILE *out, const struct job_init *what);

@@ -39,8 +39,7 @@ bool rundirs_had_world(const char *dir)
     return had;
 }
 
-/* One word of a shell's command line. */
-static size_t quote(char *out, size_t size, const char *word)
+size_t shell_quote(char *out, size_t size, const char *word)
 {
     static const char plain[] =
         "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_./-+=:,@%";
@@ -104,10 +103,10 @@ void rundirs_resume_command(const char *dir, char *out, size_t size)
     if (whole)
         return;
     snprintf(path, sizeof path, "%s/spec.yaml", dir);
-    quote(spec, sizeof spec, path);
-    quote(word, sizeof word, dir);
+    shell_quote(spec, sizeof spec, path);
+    shell_quote(word, sizeof word, dir);
     own_name(own);
-    quote(program, sizeof program, own);
+    shell_quote(program, sizeof program, own);
     snprintf(out, size, "%s%s%s run %s --resume --dir %s%s%s", before, *before ? " " : "", program,
              spec, word, *after ? " " : "", after);
 }
@@ -120,14 +119,15 @@ int rundirs_keep_command(const char *dir, const char *before, int argc, char **a
     own_name(own);
     size_t n = (size_t)snprintf(text, RESUME_COMMAND_BYTES, "%s\n\n%s%s", before, before,
                                 *before ? " " : "");
-    n += quote(text + n, RESUME_COMMAND_BYTES - n, own);
+    n += shell_quote(text + n, RESUME_COMMAND_BYTES - n, own);
     for (int i = 0; i < argc && n < RESUME_COMMAND_BYTES; i++) {
         if (strncmp(argv[i], "--external-gang=", 16) == 0 || strncmp(argv[i], "--ranks=", 8) == 0)
             continue; /* between our own processes */
         if (job_override_has_secret(argv[i]))
             continue; /* this line is printed, and the folder has the value */
         n += (size_t)snprintf(text + n, RESUME_COMMAND_BYTES - n, " ");
-        n += n < RESUME_COMMAND_BYTES ? quote(text + n, RESUME_COMMAND_BYTES - n, argv[i]) : 0;
+        n +=
+            n < RESUME_COMMAND_BYTES ? shell_quote(text + n, RESUME_COMMAND_BYTES - n, argv[i]) : 0;
     }
     int rc = n + 2 < RESUME_COMMAND_BYTES
                  ? 0
@@ -168,9 +168,9 @@ static void print_anew(const char *dir, FILE *out)
 {
     char path[PATH_MAX + 64], spec[2 * PATH_MAX + 64], own[PATH_MAX], program[2 * PATH_MAX];
     snprintf(path, sizeof path, "%s/spec.yaml", dir);
-    quote(spec, sizeof spec, path);
+    shell_quote(spec, sizeof spec, path);
     own_name(own);
-    quote(program, sizeof program, own);
+    shell_quote(program, sizeof program, own);
     struct job *job = calloc(1, sizeof *job);
     struct job_worker script;
     struct err none = ERR_INIT;

@@ -262,8 +262,8 @@ def test_a_script_steps_down_to_its_own_copies(work):
 
 
 # ---- the commands ----
-def doctor(**env):
-    result = viaduct("doctor", "--json", env=environment(**{**GPUS, **env}), timeout=600)
+def doctor(*words, **env):
+    result = viaduct("doctor", *words, "--json", env=environment(**{**GPUS, **env}), timeout=600)
     found = {check["name"]: check for check in json.loads(result.stdout)["checks"]}
     return result.returncode, found
 
@@ -284,6 +284,14 @@ def test_doctor_finds_faults(work, env, told):
     failed = {name: check["found"] for name, check in found.items() if check["state"] == "failed"}
     assert code == 1 and failed.keys() == told.keys(), failed
     assert all(text in failed[name] for name, text in told.items()), failed
+
+
+def test_doctor_tests_only_gpus_that_the_spec_uses(work):
+    job, wrong = ROOT / "jobs/examples/local.yaml", {"FAKE_CUDA_WRONG": "path_decode:skip:1:1"}
+    code, found = doctor(job, "sites=[{name: a, ranks: 2, gpus: 2}]", **wrong)
+    assert code == 1 and [found[name]["state"] for name in ("GPUs", "GPU kernels")] == ["ok", "failed"]
+    code, found = doctor(job, "sites=[{name: a, gpus: 0}]", **wrong)
+    assert code == 0 and "GPUs" not in found
 
 
 def test_plan_counts_nccl_and_the_sums(work):

@@ -1,0 +1,98 @@
+"""For `viaduct doctor SPEC`: whether this Python can run a script. The script is not started.
+
+    python -m viaduct.doctor SCRIPT none|present|required
+
+The last word is about GPUs. Each line of the output is one Finding, with tabs between its fields.
+"""
+from __future__ import annotations
+
+import ast
+import importlib.util
+import platform
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from . import library, versions
+
+
+class Finding(NamedTuple):
+    state: Literal["ok", "missing", "warning"]
+    name: str
+    found: str
+    fix: str = ""
+
+
+def check_python() -> Finding:
+    try:
+        library.load()
+    except ImportError as why:
+        return Finding("missing", "Python", str(why), "install Viaduct into this environment")
+    return Finding("ok", "Python", f"{platform.python_version()}, {sys.executable}")
+
+
+def check_torch(gpus: str) -> Finding:
+    install = f"{sys.executable} -m pip install 'torch>={versions.TORCH}' numpy"
+    try:
+        import torch
+    except (ImportError, OSError) as why:
+        return Finding("missing", "PyTorch", str(why), install)
+    version = str(torch.__version__)
+    if versions.older(version, versions.TORCH):
+        return Finding("missing", "PyTorch", f"{version} is older than {versions.TORCH}", install)
+    if gpus != "none" and not torch.cuda.is_available():
+        return Finding("missing" if gpus == "required" else "warning", "PyTorch",
+                       f"{version} cannot use the GPUs of this machine",
+                       "install PyTorch for the CUDA version that nvidia-smi shows")
+    return Finding("ok", "PyTorch", version)
+
+
+def _may_change_path(source: str) -> bool:
+    return any(word in source for word in ("sys.path", "sys.modules", "addsitedir"))
+
+
+def certain_imports(tree: ast.Module, folder: Path) -> Iterator[str]:
+    """The packages that the script imports without a condition, while its search path is known."""
+    for node in tree.body:
+        if isinstance(node, ast.Import):
+            modules = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            modules = [node.module]
+        elif _may_change_path(ast.unparse(node)):
+            return
+        else:
+            continue
+        for name in (module.partition(".")[0] for module in modules):
+            yield name
+            if any(own.is_file() and _may_change_path(own.read_text(errors="replace"))
+                   for own in (folder / f"{name}.py", folder / name / "__init__.py")):
+                return
+
+
+def check_imports(script: Path) -> Finding:
+    try:
+        tree = ast.parse(script.read_bytes(), str(script))
+    except OSError:
+        return Finding("warning", "imports", f"not checked without {script}",
+                       "copy the script there, and repeat this command")
+    except (SyntaxError, ValueError) as why:
+        return Finding("missing", "imports", f"this Python cannot read the script: {why}",
+                       "correct the script, or use the Python that it was written for")
+    names = list(dict.fromkeys(certain_imports(tree, script.parent)))
+    absent = [name for name in names
+              if name not in sys.modules and importlib.util.find_spec(name) is None]
+    if absent:      # the name of a module need not be that of its package
+        return Finding("missing", "imports", f"no module {', '.join(absent)}",
+                       f"{sys.executable} -m pip install PACKAGE")
+    return Finding("ok", "imports", ", ".join(names) or "none at the top of the script")
+
+
+def main(script: Path, gpus: str) -> None:
+    sys.path[0] = str(script.parent)        # as for the script itself
+    for finding in (check_python(), check_torch(gpus), check_imports(script)):
+        print("\n" + "\t".join(" ".join(field.split())[:900] for field in finding))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).resolve(), sys.argv[2])

@@ -1,0 +1,98 @@
+"""`viaduct init` with a hub, a store and a key. The store is a remote of rclone on a folder."""
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import harness
+import pytest
+
+SCRIPT = """import torch, viaduct
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+run = viaduct.join(model, state={"optimizer": optimizer})
+for step in run.steps(3):
+    model(torch.randn(8, 4)).square().mean().backward()
+    run.average()
+    optimizer.step()
+run.leave()
+"""
+
+
+def call(folder: Path, line: str, **env: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run([harness.PROGRAM, *shlex.split(line)], cwd=folder, capture_output=True,
+                          text=True, timeout=harness.TIMEOUT_S, env=harness.environment(**env))
+
+
+@pytest.mark.usefixtures("forked")
+def test_the_printed_commands_train_and_leave_an_encrypted_copy(
+        workspace: Path, tools: Callable[[str], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    tools("store")
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    monkeypatch.setenv("RCLONE_CONFIG", os.devnull)
+    monkeypatch.setenv("RCLONE_CONFIG_DISK_TYPE", "local")
+    (workspace / "my code").mkdir()
+    (workspace / "my code/train.py").write_text(SCRIPT)
+    store, (port,) = f"rclone://disk/{workspace}/store", harness.free_ports(1)
+    made = call(workspace, f"init --torch 'my code/train.py' --hub 127.0.0.1:{port} "
+                           f"--store {store} --key run.key")
+    assert made.returncode == 0 and (workspace / "run.key").stat().st_mode & 0o777 == 0o600
+    printed = made.stderr.replace("\\\n", "").replace("/dev/shm/run.key", f"{workspace}/run.key")
+    doctor, run, *joins = re.findall(r"^  viaduct (.*)", printed, re.M)
+    tokens = [workspace / path for path in re.findall(r"^Copy (\S+\.token)", printed, re.M)]
+    assert len(joins) == len(tokens) == 2 and call(workspace, doctor).returncode == 0
+
+    def start(line: str) -> "subprocess.Popen[bytes]":
+        return subprocess.Popen([harness.PROGRAM, *shlex.split(line)], cwd=workspace)
+
+    # Otherwise the first site could finish these three steps alone.
+    processes = [start(f"{run} sync.between.wait=forever")]
+    try:
+        for token, join in zip(tokens, joins):
+            assert harness.wait_for(token.exists)
+            shutil.copy(token, workspace)
+            processes.append(start(join))
+        assert [process.wait(harness.TIMEOUT_S) for process in processes] == [0, 0, 0]
+    finally:
+        for process in processes:
+            process.kill()
+    copies = json.loads(call(workspace, f"ckpt ls {store} --json").stdout)
+    assert max(copy["step"] for copy in copies) == 3
+    convert = f"ckpt convert {store} model.safetensors"
+    assert call(workspace, convert).returncode == 5
+    assert call(workspace, convert, VIADUCT_KEY="run.key").returncode == 0
+    assert list((workspace / "runs/train/export").rglob("model.safetensors*.age"))
+
+
+def test_an_existing_key_stays_and_a_named_hub_listens_everywhere(tmp_path: Path) -> None:
+    assert call(tmp_path, "init --key run.key").returncode == 0
+    key = (tmp_path / "run.key").read_bytes()
+    made = call(tmp_path, "init --torch --hub hub.example.org:7443 --sites 7 --gpus 8 --key run.key")
+    spec = (tmp_path / "train.yaml").read_text()
+    assert made.returncode == 0 and (tmp_path / "run.key").read_bytes() == key
+    assert 'door: "0.0.0.0:7443", door_address: "hub.example.org:7443"' in spec
+    assert spec.count("via: join, ranks: 8, gpus: 8") == 7
+
+
+@pytest.mark.parametrize(("line", "code", "error"), [
+    ("--hub localhost:7443 --key new", 2, "add --torch"),
+    ("--torch --hub localhost --key new", 2, "HOST:PORT"),
+    ("--torch --hub localhost:0", 2, "HOST:PORT"),
+    ("--torch --hub 0.0.0.0:7443", 2, "HOST:PORT"),
+    ("--torch --hub localhost:7443 --sites 8", 2, "from 1 to 7"),
+    ("--torch --hub localhost:7443 --via slurm", 2, "slurm render"),
+    ("--torch --store bucket --key new", 2, "--store"),
+    ("--torch --key AGE-SECRET-KEY-1", 2, "not the key itself"),
+    ("--torch --key notes", 5, "notes"),
+    ("--torch --key absent/new", 1, "cannot create the key"),
+    ("--out notes --key new", 6, "exists"),
+])
+def test_a_refused_command_leaves_nothing(tmp_path: Path, line: str, code: int, error: str) -> None:
+    (tmp_path / "notes").write_text("mine\n")
+    result = call(tmp_path, f"init {line}")
+    assert result.returncode == code and error in result.stderr, result.stderr
+    assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("notes", "mine\n")]
