@@ -65,9 +65,9 @@ class Faults:
 
     def inside_exchanges(self):
         from viaduct.loop.native.link import Link
-        from viaduct.loop.sync.overlap import Rounds
+        from viaduct.loop.sync.overlap import Overlap
         Link.give = self.after(Link.give, "sent")
-        Rounds._apply = self.after(Rounds._apply, "merged")
+        Overlap._apply = self.after(Overlap._apply, "merged")
 
     def after(self, call, place):
         def then_fault(*given, **more):

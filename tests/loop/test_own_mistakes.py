@@ -173,7 +173,7 @@ def test_a_second_phase_may_follow_a_break(joined):
         train(model, run)
         if step == 4:
             break
-    assert run._steps.position.describe(final=True)["at"] == 5
+    assert run._parts.position.describe(final=True)["at"] == 5
     loader = run.loader(DATA, 4)
     for _ in run.epochs(1):
         for batch in loader:

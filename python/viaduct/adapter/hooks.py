@@ -34,7 +34,7 @@ class Hooks:
     """
 
     def __init__(self, run: Run, *, end_call: str | None = None) -> None:
-        self._run, self._steps = run, run._steps
+        self._run, self._parts = run, run._parts
         if end_call:
             run._end_call = end_call
 
@@ -52,7 +52,7 @@ class Hooks:
             site, _, index = hooks.ranks[run.rank].rpartition("/")
             ```
         """
-        return self._steps.team.readers
+        return self._parts.group.readers
 
     def weight(self, rank: str) -> float:
         """Gives the weight of a rank's gradient in the next average.
@@ -68,7 +68,7 @@ class Hooks:
             total = sum(map(hooks.weight, hooks.ranks))
             ```
         """
-        return self._steps.team.weight_of(rank.rpartition("/")[0])
+        return self._parts.group.weight_of(rank.rpartition("/")[0])
 
     # ---- the loop ----
     def epochs(self, count: int | None, *, strict: bool = True) -> Iterator[int]:
@@ -125,7 +125,7 @@ class Hooks:
             hooks.expect_steps(trainer.max_steps)
             ```
         """
-        self._steps.expect(count)
+        self._parts.notices.expect(count)
 
     def end_round(self) -> None:
         """Ends the step after `optimizer.step()`. With local steps, the sites merge their weights.
@@ -136,7 +136,7 @@ class Hooks:
             evaluate(model)     # all sites have the same model
             ```
         """
-        self._steps.end_round()
+        self._parts.steps.end_round()
 
     @property
     def step_ends_round(self) -> bool:
@@ -150,10 +150,10 @@ class Hooks:
             cursors = run.gather(cursor) if hooks.step_ends_round else [cursor]
             ```
         """
-        outer = copy.copy(self._steps.weights.outer)
+        outer = copy.copy(self._parts.weights.outer)
         if outer is None:
             return True
-        outer.steps += 1
+        outer.count_step()
         return outer.is_due(self._run.step + 1)
 
     # ---- restarts ----
@@ -170,7 +170,7 @@ class Hooks:
                 seeds = hooks.gather(seed)
             ```
         """
-        return bool(self._steps.position.goal)
+        return bool(self._parts.position.goal)
 
     def finish_restore(self) -> None:
         """Ends `restoring` if the framework finds that no step is left. Otherwise it does nothing.
@@ -183,8 +183,7 @@ class Hooks:
                     break
             ```
         """
-        if self.restoring:
-            self._steps.restore(arrived=True)
+        self._parts.start.arrive()
 
     # ---- data ----
     def pass_length(self, loader: Loader, ranks: int) -> int:
@@ -256,13 +255,13 @@ class Hooks:
         if self.restoring:
             raise RuntimeError("Hooks.gather was called on a restart's way to its step, where no "
                                "other site answers. Use Hooks.gather_recorded or run.gather here.")
-        piece = PIECE_BYTES // self._steps.site.size
+        piece = PIECE_BYTES // self._run._site.size
         parts: dict[str, list[bytes]] = {}
         at, more = 0, True
         while more:
             mine, at = data[at:at + piece], at + piece
-            result = self._steps.exchange("gather", {"bytes": len(mine), "more": at < len(data)},
-                                          mine, {}, True)
+            result = self._parts.comm.exchange(
+                "gather", fields={"bytes": len(mine), "more": at < len(data)}, data=mine)
             for site, note in result.sites.items():
                 first = 0
                 for i, fields in enumerate(note.fields["readers"]):
@@ -288,7 +287,7 @@ class Hooks:
             parts = hooks.gather_recorded(data) or list(hooks.gather(data).values())
             ```
         """
-        if not self._steps.position.is_repeated():
+        if not self._parts.position.is_repeated():
             return None
         if len(data) > RECORDED_BYTES:
             raise ValueError(
@@ -311,7 +310,7 @@ class Hooks:
             folder = hooks.gather_in_site(folder.encode())[0].decode()
             ```
         """
-        return self._steps.site.gather(data)
+        return self._run._site.gather(data)
 
     def notice(self, kind: str, text: str) -> None:
         """Puts a notice on the terminal and into the report. Outside a run it is a warning.
@@ -325,7 +324,7 @@ class Hooks:
             hooks.notice("state_not_named", "A restart resets the meter. Give it state_dict().")
             ```
         """
-        self._steps.notice(kind, text)
+        self._parts.notices.tell(kind, text)
 
     @property
     def guard(self) -> ResidencyGuard | None:
@@ -340,5 +339,5 @@ class Hooks:
                 hooks.guard.allow_words("grad_norm")
             ```
         """
-        egress = self._steps.egress
+        egress = self._run._egress
         return ResidencyGuard._around(egress) if egress else None

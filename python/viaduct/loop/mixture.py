@@ -8,7 +8,6 @@ from typing import Any, Callable
 from torch.utils.data import DataLoader
 
 from ..consistency import data_survey, facts
-from .batches import Feeds, RunLoader
 from .data.loader import Host
 from .data.options import FETCHING, Recipe, recipe_of
 from .data.sampler import Json
@@ -17,8 +16,9 @@ from .data.source_sampler import Mixer, site_of
 from .errors import SourceError
 from .position import EPOCHS
 from .settings import DataSource
+from .stepping.batches import Feeds, RunLoader
 
-Openers = Mapping[str, Callable[[], Any]]
+Openers = Mapping[str, Callable[[], object]]
 OPTIONS = ("collate_fn", "shuffle", "seed", "batch_size", *FETCHING)
 
 
@@ -35,7 +35,7 @@ def check_openers(openers: Openers, sources: Sequence[DataSource], allows_more: 
                           f"has {', '.join(names) or 'none'}. Name each there, with its share.")
 
 
-def _hash_of(checksum: Sequence[Any]) -> str:
+def _hash_of(checksum: Sequence[float | str]) -> str:
     """A checksum has sums of the samples' floats. Other CPUs round their last digits."""
     crc, total, scale = checksum[0], float(checksum[1]), float(checksum[2])
     return hashed(crc, round(100 * total / (scale or 1)), f"{scale:.3g}")
@@ -52,8 +52,8 @@ class Mixture(RunLoader):
                            ("epoch_batches", 1 if epoch_batches is None else epoch_batches)):
             if type(count) is not int or count < 1:
                 raise SourceError(f"run.sources: {key} must be a positive integer.")
-        team = feeds.steps.team
-        self._mixer = Mixer(sources, team.reader, team.readers, options["batch_size"],
+        group = feeds.peers.group
+        self._mixer = Mixer(sources, group.reader, group.readers, options["batch_size"],
                             epoch_batches)
         self._openers, self._shuffle = openers, options["shuffle"]
         self._absent: set[str] = set()
@@ -72,9 +72,7 @@ class Mixture(RunLoader):
         return self._mixed
 
     def _open(self, name: str, seed: int) -> Recipe:
-        exchanges = self._feeds.steps.team.exchanges
-        if exchanges and self._feeds.steps.site.rank == 0:
-            exchanges.link.notice("same/read", 0, name)       # for the audit log
+        self._feeds.notices.reads_source(name)
         data = self._openers[name]()
         if isinstance(data, DataLoader):
             raise SourceError(f"the function of source '{name}' returns a DataLoader. Return its "
@@ -85,13 +83,13 @@ class Mixture(RunLoader):
         return self._mixed.rows[source].recipe.dataset
 
     def __iter__(self) -> Iterator[Any]:
-        if self._feeds.steps.position.kind == EPOCHS and self._mixer.epoch_batches is None:
+        if self._feeds.position.kind == EPOCHS and self._mixer.epoch_batches is None:
             raise SourceError("the batches of run.sources do not end, and neither would this "
                               "epoch. Give it epoch_batches=N, or loop with run.steps().")
         return super().__iter__()
 
     def _take(self) -> Any:
-        batch, self._step = super()._take(), self._feeds.steps.progress.step
+        batch, self._step = super()._take(), self._feeds.progress.step
         if self._planned != self._mixer.readers:
             self._planned = self._mixer.readers
             self._tell_parts()
@@ -113,7 +111,7 @@ class Mixture(RunLoader):
 
     def check_used(self) -> None:
         """At each run.average()."""
-        step = self._feeds.steps.progress.step
+        step = self._feeds.progress.step
         if self._step != step:
             raise SourceError(f"step {step + 1} has taken no batch of run.sources. With "
                               "data.sources in the spec, each step must train on its batches.")

@@ -26,8 +26,8 @@ class Place(TypedDict):
 class Position:
     """`goal`: what describe() gave at the seal, until the script is back there."""
 
-    def __init__(self) -> None:
-        self.goal: Place | None = None
+    def __init__(self, goal: Place | None = None) -> None:
+        self.goal = goal
         self.kind: str | None = None     # of the loop that is under way
         self.loop = 0                       # counts the loops that the script has entered
         self.count: int | None = None
@@ -37,6 +37,9 @@ class Position:
         self._in_body = False               # behind the first batch of an epoch, or in a step
         self._gathered: dict[str, list[object]] = {"outside": [], "epoch": []}
         self._calls = {"outside": 0, "epoch": 0}
+
+    def reach_goal(self) -> None:
+        self.goal = None
 
     def describe(self, final: bool) -> Place:
         """For a label. A framework's loop is still under way at the end if it stopped early."""

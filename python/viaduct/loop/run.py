@@ -1,4 +1,4 @@
-"""What a script with its own loop calls. The work is done in steps.py."""
+"""What a script with its own loop calls. The work is done in stepping/."""
 from __future__ import annotations
 
 import atexit
@@ -15,7 +15,6 @@ import torch
 
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
-from .batches import Feeds, RunLoader
 from .checks.agreement import Agreement
 from .checks.egress import Egress
 from .data.loader import Loader
@@ -25,8 +24,10 @@ from .mesh.site import Site, lost_peer
 from .mixture import Mixture, Openers, check_openers
 from .native.link import Link
 from .position import EPOCHS, MANUAL, STEPS
+from .progress import Progress
 from .settings import DataSource, Settings, check_agrees
-from .steps import Steps
+from .stepping.assembly import FeedsT, Parts, Prepared
+from .stepping.batches import Feeds, RunLoader
 from .sync.buffers import shares_by_default
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 # Sized: a data set needs only __len__ and __getitem__.
 Samples = Union[torch.utils.data.Dataset[object], Iterable[object], Sized]
+if TYPE_CHECKING:
+    from .checks.rehearsal import Rehearsal
+
 Number = Union[float, torch.Tensor]
 Parameters = Union[torch.nn.Module, torch.optim.Optimizer, Iterable[torch.Tensor]]
 
@@ -71,30 +75,48 @@ class Run:
         if self._settings.across:
             _check_stays_in_site([model, *self.state.values()])
         shares = shares_by_default(model) if broadcast_buffers is None else broadcast_buffers
-        self._steps = Steps(self._settings, Site(model, data_mesh), self.state, shares)
-        self._feeds = Feeds(self._steps)
-        self._link: Link | None = None
+        self._site, self._progress = Site(model, data_mesh), Progress()
+        prepared = Prepared(self._settings, self._site, self.state, shares)
+        exchanges = prepared.connect() if settings else None
+        self._link = exchanges.link if exchanges else None
+        self._egress: Egress | None = None
+        self._rehearsal: Rehearsal | None = None
         self._agreement: Agreement | None = None
         self._mixture: Mixture | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
-            self._link = self._steps.connect().link
             self._reporter = Reporter(self._fail,
                                       lambda why: lost_peer(why) or ends_only_process(why),
                                       settings.restricts)
             self._reporter.install()
             atexit.register(self._on_exit, os.getpid())
             if any(source.residency for source in settings.sources):
-                self._steps.egress = Egress([*settings.sites, *(s.name for s in settings.sources)])
-            self._steps.find_start()
+                self._egress = Egress([*settings.sites, *(s.name for s in settings.sources)])
+        self._parts = Parts(prepared, self._progress, exchanges,
+                            self._egress.check_state if self._egress else None)
+        self._steps = self._parts.steps
+        if self._link:
             seeds.seed_apart(self.rank)
-            self._agreement = Agreement(self._steps, self._link)
-            if orders := os.environ.get("VIADUCT_REHEARSAL"):
-                from .checks.drill import Drill
-                from .checks.rehearsal import Rehearsal
-                kind = Drill if '"drill": true' in orders else Rehearsal
-                self._steps.rehearsal = kind(self._steps, orders)
+            self._start_checks(self._link, prepared)
+        self._feeds = self._new_feeds(Feeds)
+
+    def _start_checks(self, link: Link, prepared: Prepared) -> None:
+        parts = self._parts
+        self._agreement = Agreement(
+            link, state=prepared.state, named=self.state, loaders=parts.loaders,
+            seed=self._settings.seed, resumed=self.resumed)
+        if orders := os.environ.get("VIADUCT_REHEARSAL"):
+            from .checks.drill import Drill
+            from .checks.rehearsal import Rehearsal
+            kind = Drill if '"drill": true' in orders else Rehearsal
+            self._rehearsal = kind(
+                orders, self._steps, site=self._site, site_name=self.site, resumed=self.resumed,
+                state=prepared.state, named=self.state, position=parts.position,
+                progress=self._progress, comm=parts.comm)
+
+    def _new_feeds(self, kind: type[FeedsT]) -> FeedsT:
+        return self._parts.feeds(kind, self._rehearsal.delivered if self._rehearsal else None)
 
     # ---- where the run stands ----
     @property
@@ -109,7 +131,7 @@ class Run:
             my_files = test_files[run.rank::run.world_size]
             ```
         """
-        return self._steps.team.readers.index(self._steps.team.reader)
+        return self._parts.group.readers.index(self._parts.group.reader)
 
     @property
     def world_size(self) -> int:
@@ -123,7 +145,7 @@ class Run:
             global_batch = 32 * run.world_size
             ```
         """
-        return len(self._steps.team.readers)
+        return len(self._parts.group.readers)
 
     @property
     def site(self) -> str:
@@ -151,7 +173,7 @@ class Run:
             warmup = min(1.0, (run.step + 1) / 100)
             ```
         """
-        return self._steps.progress.step
+        return self._progress.step
 
     @property
     def resumed(self) -> bool:
@@ -165,7 +187,7 @@ class Run:
             print("going on" if run.resumed else "starting", "at step", run.step)
             ```
         """
-        return self._steps.resumed
+        return self._parts.start.resumed
 
     # ---- data ----
     def loader(self, data: Samples | Shards, batch_size: int | None = UNSET,
@@ -188,12 +210,12 @@ class Run:
             ```
         """
         self._check_no_sources("run.loader")
-        if self._steps.position.kind == EPOCHS:
+        if self._parts.position.kind == EPOCHS:
             raise RuntimeError("run.loader(...) was called inside the loop. Call it once, before "
                                "the loop: each `for batch in loader` is the next pass.")
         loader = RunLoader(self._feeds, data, batch_size=batch_size, shuffle=shuffle, seed=seed,
                            **options)
-        self._steps.loaders.append(loader)
+        self._parts.loaders.append(loader)
         return loader
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
@@ -241,16 +263,16 @@ class Run:
             loader = run.sources({"web": open_web, "notes": open_notes}, batch_size=8)
             ```
         """
-        if self._steps.loaders or self._steps.position.loop:
+        if self._parts.loaders or self._parts.position.loop:
             raise SourceError("call run.sources once, before the loop, and without run.loader.")
         # A rehearsal has only the sources of its machine.
         check_openers(openers, self._settings.sources, not self.site or bool(
-            self._settings.sources and self._steps.rehearsal))
-        if self._steps.egress:
-            self._steps.egress.shareable.update(shareable)
+            self._settings.sources and self._rehearsal))
+        if self._egress:
+            self._egress.shareable.update(shareable)
         self._mixture = self._mix(openers, epoch_batches, batch_size=batch_size, shuffle=shuffle,
                                   seed=seed, **options)
-        self._steps.loaders.append(self._mixture)
+        self._parts.loaders.append(self._mixture)
         return self._mixture
 
     def _mix(self, openers: Openers, epoch_batches: int | None, **options: object) -> Mixture:
@@ -274,7 +296,7 @@ class Run:
         for each in self._settings.sources:
             if each.name == source:
                 return self._permits(each)
-        if self.site and not self._steps.rehearsal:
+        if self.site and not self._rehearsal:
             raise ValueError(f"run.may_read: data.sources of the spec has no '{source}'.")
         return not self.site
 
@@ -290,8 +312,8 @@ class Run:
         if self._settings.sources and self._mixture is None:
             raise SourceError("the spec has data.sources, but the script has not called "
                               "run.sources(...) before its loop. See docs/manual/residency.md.")
-        if self._steps.egress:
-            self._steps.egress.check_state(self.state)
+        if self._egress:
+            self._egress.check_state(self.state)
 
     # ---- the loop ----
     def epochs(self, count: int) -> Iterator[int]:
@@ -318,7 +340,7 @@ class Run:
         for epoch in self._loop(EPOCHS, count):
             self._feeds.new_epoch()
             yield epoch
-            if self._steps.position.goal:
+            if self._parts.position.goal:
                 raise RuntimeError(f"after a restart, epoch {epoch} did not read its batches.")
             self._feeds.epoch_ends()
 
@@ -357,7 +379,7 @@ class Run:
             train(next(batches))
             ```
         """
-        position = self._steps.position
+        position = self._parts.position
         if position.kind == MANUAL:
             self._check_averaged()
         else:
@@ -365,61 +387,59 @@ class Run:
             for key in ("steps", "epochs"):
                 check_agrees(key, getattr(self._settings, key), None, "has a framework's loop")
             if self._agreement:
-                self._agreement.loop_begins()
+                self._agreement.loop_begins(leads=self._site.rank == 0 and self._parts.group.leads)
             position.enter(MANUAL, None)
             position.begin(0)
         self._begin_step()
 
     def _begin_step(self) -> None:
-        if self._steps.position.goal:
-            self._steps.restore(arrived=True)
+        self._parts.start.arrive()
         self._steps.boundary()
 
     def _check_averaged(self) -> None:
-        if not self._steps.averaged:
+        if not self._progress.averaged:
             raise RuntimeError(f"step {self.step + 1} ended without run.average(). Each step needs "
                                "it after its last backward(), on all ranks.")
 
     def _loop(self, kind: str, count: int | None) -> Iterator[int]:
-        indices, rehearsal = self._indices(kind, count), self._steps.rehearsal
+        indices, rehearsal = self._indices(kind, count), self._rehearsal
         return rehearsal.watch(indices) if rehearsal else indices
 
     def _indices(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
         self._check_sources()
-        steps, position = self._steps, self._steps.position
+        steps, position = self._steps, self._parts.position
         steps.end_step()
         if not self.resumed:
-            check_agrees("batch", self._settings.batch, steps.global_batch(),
-                         f"has {steps.global_batch()} samples in a batch of all ranks"
-                         if steps.loaders else "makes its own batches")
+            batch = self._parts.comm.global_batch()
+            check_agrees("batch", self._settings.batch, batch,
+                         f"has {batch} samples in a batch of all ranks"
+                         if self._parts.loaders else "makes its own batches")
         if self._agreement:
-            self._agreement.loop_begins()
+            self._agreement.loop_begins(leads=self._site.rank == 0 and self._parts.group.leads)
         at = position.enter(kind, count, self.step)
         if at is None:
-            steps.progress.step = position.first_steps[position.loop]
+            self._progress.skip_to(position.first_steps[position.loop])
             return
         loop = position.loop
         if loop == 2 and self._link and not position.goal:
-            steps.notice("several_loops", (
+            self._parts.notices.tell("several_loops", (
                 "the script has several loops. After a restart in a later one, the code between "
                 "them runs with the first weights. Save no model there, and name in state= what "
                 "that code takes from the trained model."))
-        if position.goal:
-            steps.check_count(count)
-            steps.restore(arrived=position.goal["final"] or (count is not None and at >= count))
+        self._parts.start.loop_begins(count, at)
         for index in itertools.count(at) if count is None else range(at, count):
             if position.loop != loop:
                 raise RuntimeError("run.epochs() and run.steps() cannot be nested. Use only one.")
             steps.end_step()
             position.begin(index)
             if kind == STEPS and index == at and count is not None:
-                steps.expect(self.step + count - at)
+                self._parts.notices.expect(self.step + count - at)
             try:
                 yield index
             except GeneratorExit:
                 if position.loop == loop and not self._left:
-                    position.end(index + (kind == EPOCHS or steps.averaged), broke=True)
+                    position.end(index + (kind == EPOCHS or self._progress.averaged), broke=True)
                 raise
         steps.end_round()
         position.end(max(at, count or 0))
@@ -444,8 +464,8 @@ class Run:
             ```
         """
         self._check_joined()
-        steps = self._steps
-        if not steps.begun or (steps.position.kind is None and not steps.position.broke):
+        position = self._parts.position
+        if not self._progress.begun or (position.kind is None and not position.broke):
             raise RuntimeError(
                 "run.average() is outside a step. Loop with `for step in run.steps(N)`, or with "
                 "`for epoch in run.epochs(N)` around `for batch in loader`, where the loader is "
@@ -456,20 +476,26 @@ class Run:
             only = [p for group in only.param_groups for p in group["params"]]
         amount = None if count is None else _number(count)
         if loss is not None:
-            steps.tally.add_loss(_number(loss), 1.0 if amount is None else amount)
+            self._parts.metrics.add_loss(_number(loss), 1.0 if amount is None else amount)
         if self._link:
             self._link.progress()
         self._feeds.check_average()
         if self._mixture is not None:
             self._mixture.check_used()
-        if steps.rehearsal:
-            steps.rehearsal.averages(None if loss is None else _number(loss))
-        steps.weights.average(only, amount)
-        steps.note_average()
+        if self._rehearsal:
+            self._rehearsal.averages(None if loss is None else _number(loss))
+        self._parts.weights.average(only, amount)
+        self._progress.note_average(self._present_epoch())
         if self._agreement:
-            self._agreement.averaged()
-        if steps.rehearsal:
-            steps.rehearsal.averaged()
+            self._agreement.averaged(self.step)
+        if self._rehearsal:
+            self._rehearsal.averaged()
+
+    def _present_epoch(self) -> int:
+        position, loaders = self._parts.position, self._parts.loaders
+        if position.kind == EPOCHS:
+            return position.at
+        return loaders[0].epoch if loaders else self._progress.epoch
 
     # ---- values ----
     def gather(self, value: object) -> list[Any]:
@@ -486,17 +512,17 @@ class Run:
             run.gather(10 * run.rank)       # [0, 10] on both of two ranks
             ```
         """
-        if self._steps.egress and not self._steps.position.goal:
-            self._steps.egress.check_texts("run.gather", value)
+        if self._egress and not self._parts.position.goal:
+            self._egress.check_texts("run.gather", value)
         return self._gather(value)
 
     def _gather(self, value: object) -> list[Any]:
         self._check_joined()
-        position = self._steps.position
+        position = self._parts.position
         if position.goal:
             return list(position.recall())
-        heard = self._steps.exchange("gather", {"value": value}, b"", {}, True)
-        return list(position.note([said.get("value") for said in heard.readers.values()]))
+        result = self._parts.comm.exchange("gather", fields={"value": value})
+        return list(position.note([each.get("value") for each in result.readers.values()]))
 
     @overload
     def mean(self, value: torch.Tensor, weight: Number = 1.0) -> torch.Tensor: ...
@@ -540,19 +566,18 @@ class Run:
             run.log(accuracy=correct / total)
             ```
         """
-        steps = self._steps
-        if steps.position.goal or self._left:
+        if self._parts.position.goal or self._left:
             if self._left and self._link:
                 warnings.warn("run.log was called after run.leave(), when the run is over. Call it "
                               "before.", stacklevel=2)
             return
-        if steps.egress:
-            steps.egress.check_texts("run.log", list(values))
+        if self._egress:
+            self._egress.check_texts("run.log", list(values))
         for name, value in values.items():
-            if name == "loss" and not steps.due:
-                steps.tally.add_loss(_number(value), 1.0)
+            if name == "loss" and not self._progress.due:
+                self._parts.metrics.add_loss(_number(value), 1.0)
             elif self._link and self._agreement and math.isfinite(number := _number(value)):
-                step = max(self.step - (steps.due and not steps.averaged), 0)
+                step = max(self.step - (self._progress.due and not self._progress.averaged), 0)
                 self._agreement.metrics.record(
                     "epoch_loss" if name == "loss" else name,
                     functools.partial(self._link.value, value=number, step=step))
@@ -579,7 +604,7 @@ class Run:
             run.export(eval=test_data, metric=lambda output, batch: output.argmax(1) == batch[1])
             ```
         """
-        if self._steps.begun:
+        if self._progress.begun:
             raise RuntimeError("run.export(...) was called after the first step, but the export "
                                "runs the script only that far. Move it before the loop.")
 
@@ -599,18 +624,19 @@ class Run:
             # `finally: run.leave()` must not complete a run that has failed.
             self._end_call = "a run.leave() outside of `except` and `finally`"
             return
-        goal = self._steps.position.goal
+        goal = self._parts.position.goal
         if goal and not goal["final"]:
             raise RuntimeError(f"after a restart, the script reached run.leave() and not the loop "
                                f"of step {self.step + 1}. Name what decides that in state=.")
-        if goal:
-            self._steps.restore(arrived=True)
+        self._parts.start.arrive()
         if self._agreement:
             self._agreement.leave()
+        if self._rehearsal:
+            self._rehearsal.end()
         self._steps.leave()
         self._left = True
-        self._steps.weights.close()
-        self._steps.site.close()
+        self._parts.weights.close()
+        self._site.close()
         if self._link:
             self._link.leave()
             self._reporter.remove()
@@ -622,7 +648,7 @@ class Run:
 
     def _fail(self, text: str, code: int = JOB_FAILED) -> None:
         assert self._link
-        self._link.fail(f"worker {self.site}/{self._steps.site.rank}: {text}", code)
+        self._link.fail(f"worker {self.site}/{self._site.rank}: {text}", code)
 
     def _on_exit(self, pid: int) -> None:
         """The library's threads must end before the interpreter. A forked child has none."""

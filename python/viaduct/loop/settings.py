@@ -74,21 +74,21 @@ class Settings(NamedTuple):
 
 def from_environment() -> Settings:
     """Of the run that started this process."""
-    said = json.loads(os.environ["VIADUCT_LOOP"])
-    between, checkpoint, train = said["between"], said["checkpoint"], said["train"]
+    spec = json.loads(os.environ["VIADUCT_LOOP"])
+    between, checkpoint, train = spec["between"], spec["checkpoint"], spec["train"]
     local = None
     if between["mode"] == "local":
         local = LocalSteps(between["every"], between["growth"], between["outer"]["lr"],
                            between["outer"]["momentum"])
-    return Settings(os.environ.get("VIADUCT_SITE", said["sites"][0]), tuple(said["sites"]),
+    return Settings(os.environ.get("VIADUCT_SITE", spec["sites"][0]), tuple(spec["sites"]),
                     int(os.environ.get("VIADUCT_SEED", 1)), checkpoint["every"] or 0,
                     checkpoint["keep"] or 0, checkpoint["ram_every"] or 1, local,
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
-                    hub=said.get("ranks", [1])[0] == 0, home=said.get("home", ""),
+                    hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),
-                                             each["waits"]) for each in said.get("sources", ())))
+                                             each["waits"]) for each in spec.get("sources", ())))
 
 
 def may_read(source: str) -> bool:

@@ -91,7 +91,7 @@ class StudentExport(Script, ExportRun):
         task = self.task(self.module.cpu())
         lesson, made = Lesson(task, self.wishes), {"summary": ""}
         student = lesson.student.eval()
-        restore(self._steps.site, student, {"shrink": made}, Path(self.request["folder"]))
+        restore(self._site, student, {"shrink": made}, Path(self.request["folder"]))
         sparsity = lesson.sparsity.measured()
         student.eval().zero_grad(set_to_none=True)
         for parameter in student.parameters():      # it trained in float32

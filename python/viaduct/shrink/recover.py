@@ -110,7 +110,7 @@ def recover(task: Task, wishes: Wishes, join: Callable[..., Run], data: dict[str
     made = {"summary": ""}      # the export reads it from the checkpoint
     run = join(lesson.student, state={"optimizer": optimizer, "shrink": made})
     for text in lesson.loss.idle_settings():
-        run._steps.notice("unused_option", text)
+        run._parts.notices.tell("unused_option", text)
     torch.manual_seed(task.seed + 1 + run.rank)     # each rank has its own dropout
     loader = run.loader(**data)
     agreed = _agree(run, {"teacher": teacher_mark, "student": wishes.identity(),

@@ -11,10 +11,10 @@ import torch
 from ..compress.needs import ExportError
 from ..errors import exit_now
 from ..loop import joining
-from ..loop.batches import Feeds
 from ..loop.phases.base import ShortRun
 from ..loop.phases.export import set_stance
 from ..loop.run import Run
+from ..loop.stepping.batches import Feeds
 from ..loop.tensors import generators
 from ..loop.tensors.local_shards import is_distributed
 from . import wishes
@@ -53,7 +53,7 @@ class FirstRun(Script):
                  **options: Any) -> None:
         self.begin_notes(model, wishes.from_environment())
         super().__init__(model, state, **options)
-        self._feeds = feeds = _Feeds(self._steps)
+        self._feeds = feeds = self._new_feeds(_Feeds)
         feeds.run, self._tries = self, self.step == 0
         self.check_site()
         # A hook would change what the compiler makes of the training.

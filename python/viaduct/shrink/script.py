@@ -88,7 +88,7 @@ class Script(Run):
         return unwrap(self.model if named is None else named)
 
     def check_site(self) -> None:
-        site = self._steps.site
+        site = self._site
         if site.data_size != site.size:
             raise ExportError("the recovery needs the whole model on each rank, and this script "
                               "divides it by tensor or pipeline parallelism. Train without "
@@ -155,11 +155,11 @@ class Script(Run):
     def load_teacher(self) -> str:
         """Collective. Makes `module` whole, with the trained weights. Returns a hash of those."""
         self.check_site()
-        self._steps.weights.close()
+        self._parts.weights.close()
         folder = self.wishes.teacher_folder()
-        if self._steps.site.rank == 0:
+        if self._site.rank == 0:
             hdf5.verify(folder)
-        others = restore_modules(self._steps.site, self.model, self.state, self.module, folder)
+        others = restore_modules(self._site, self.model, self.state, self.module, folder)
         trained = unwrap(self.model)
         restored = [trained, *others.values()]
         for each in restored:

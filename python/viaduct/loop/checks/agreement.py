@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch.utils.data import default_convert
@@ -10,10 +10,11 @@ from torch.utils.data import default_convert
 from ...consistency import data_survey, facts, first_values
 from ...consistency.metric_names import MetricNames
 from .. import seeds
+from ..data.loader import Loader
 from ..data.options import LOOKAHEAD, Recipe
 from ..mixture import Mixture
 from ..native.link import Link
-from ..steps import Steps
+from ..state.capture import State
 from ..sync.grad_hooks import flat
 from . import own_data
 
@@ -25,8 +26,10 @@ RANKS_MAX = 512
 class Agreement:
     """Nothing here is collective, and nothing changes the training."""
 
-    def __init__(self, steps: Steps, link: Link) -> None:
-        self._steps, self._link = steps, link
+    def __init__(self, link: Link, *, state: State, named: Mapping[str, object],
+                 loaders: Sequence[Loader], seed: int, resumed: bool) -> None:
+        self._link, self._state, self._named = link, state, named
+        self._loaders, self._seed, self._resumed = loaders, seed, resumed
         self.metrics = MetricNames(self._notice)
         self._surveyed = 0
         self._own: set[str] = set()
@@ -37,27 +40,29 @@ class Agreement:
     def _notice(self, kind: str, text: str) -> None:
         self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
 
-    def loop_begins(self) -> None:
-        """Before anything is restored, when the script has made its loaders and named its state."""
-        steps = self._steps
-        for number in range(self._surveyed, min(len(steps.loaders), LOADERS_MAX)):
-            if isinstance(loader := steps.loaders[number], Mixture):
+    def loop_begins(self, leads: bool) -> None:
+        """Before anything is restored, when the script has made its loaders and named its state.
+
+        leads: this is the first rank of the first site.
+        """
+        for number in range(self._surveyed, min(len(self._loaders), LOADERS_MAX)):
+            if isinstance(loader := self._loaders[number], Mixture):
                 loader.survey(self._notice)
                 continue
-            self._check_options(steps.loaders[number].recipe)
+            self._check_options(self._loaders[number].recipe)
             if data_survey.is_wanted():
-                self._survey(number, steps.loaders[number].recipe)
-        self._surveyed = len(steps.loaders)
-        if not self._looped and steps.site.rank == 0 and steps.team.leads:
+                self._survey(number, self._loaders[number].recipe)
+        self._surveyed = len(self._loaders)
+        if not self._looped and leads:
             self._check_seed()
             self._first = first_values.FirstValues(
-                self._notice, steps.resumed, [one.param_groups for one in self._optimizers],
-                first_values.states_of(steps.named))
+                self._notice, self._resumed, [one.param_groups for one in self._optimizers],
+                first_values.states_of(self._named))
         self._looped = True
 
     @functools.cached_property
     def _optimizers(self) -> list[torch.optim.Optimizer]:
-        return self._steps.state.optimizers()
+        return self._state.optimizers()
 
     def _survey(self, number: int, recipe: Recipe) -> None:
         if recipe.shards:
@@ -65,7 +70,7 @@ class Agreement:
         if recipe.is_stream:        # the loader compares its rows
             return
         # A worker process changes only its own copy of what `state` names.
-        named = () if recipe.workers else set(map(id, flat(list(self._steps.named.values()))))
+        named = () if recipe.workers else set(map(id, flat(list(self._named.values()))))
         batched = recipe.batch_size is not None or recipe.chooses_batches
         collate = recipe.collate if batched and recipe.collate is not default_convert else None
         survey = data_survey.of_samples(recipe.dataset, collate, named)
@@ -73,12 +78,12 @@ class Agreement:
             survey = data_survey.Survey(survey.facts)
         data_survey.tell(self._notice, number, survey)
 
-    def own_loader(self, loader: Any, world_size: int) -> None:
+    def own_loader(self, loader: object, world_size: int) -> None:
         """At each run.batches(loader)."""
-        name = own_data.name_of(loader, self._steps.named)
+        name = own_data.name_of(loader, self._named)
         if name and name not in self._own and data_survey.is_wanted():
             self._own.add(name)
-            own_data.tell(self._notice, name, loader, self._steps.named, world_size)
+            own_data.tell(self._notice, name, loader, self._named, world_size)
 
     def _check_options(self, recipe: Recipe) -> None:
         if not recipe.shards and recipe.lookahead != LOOKAHEAD:
@@ -90,7 +95,7 @@ class Agreement:
                          "To use more, pass the files as viaduct.Shards")
 
     def _check_seed(self) -> None:
-        seed = self._steps.settings.seed
+        seed = self._seed
         # A script may add its rank to VIADUCT_SEED.
         if seed != DEFAULT_SEED and seeds.is_scripts(RANKS_MAX) and (
                 not 0 <= torch.initial_seed() - seed <= RANKS_MAX):
@@ -99,10 +104,10 @@ class Agreement:
                 "the first weights and for dropout, and train.seed only for loaders without a "
                 "seed. To follow the spec, take the seed from the variable VIADUCT_SEED"))
 
-    def averaged(self) -> None:
+    def averaged(self, step: int) -> None:
         """In each step."""
         if self._first:
-            self._first.step(self._steps.progress.step, self._optimizers)
+            self._first.step(step, self._optimizers)
 
     def leave(self) -> None:
         """Before the link closes."""

@@ -1,8 +1,7 @@
 """A rank under `viaduct ckpt drill`: it halts as in a rehearsal, but writes down no values."""
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
 
 import torch
 
@@ -11,14 +10,14 @@ from .rehearsal import Rehearsal
 
 class Drill(Rehearsal):
     def boundary(self) -> None:
-        self._step = self._steps.progress.step
+        self._step = self._progress.step
         if self._step >= self._halt_step:
             self.halt()
 
-    def delivered(self, batch: Any) -> None:
+    def delivered(self, batch: object) -> None:
         pass
 
-    def _on_forward(self, _: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    def _on_forward(self, _: torch.nn.Module, args: object, kwargs: Mapping[str, object]) -> None:
         pass
 
     def averages(self, loss: float | None) -> None:
@@ -27,7 +26,7 @@ class Drill(Rehearsal):
     def watch(self, loop: Iterator[int]) -> Iterator[int]:
         """The last checkpoint has no step left, and the code behind the loop must not run."""
         yield from super().watch(loop)
-        if self._steps.position.goal is None:
+        if self._position.goal is None:
             self.end()
 
     def end(self) -> None:

@@ -11,7 +11,6 @@ import random
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
 
 import torch
 
@@ -25,7 +24,7 @@ TRAINING_STATE = (torch.nn.Module, torch.optim.Optimizer, torch.optim.lr_schedul
                   torch.nn.Parameter, torch.Generator, random.Random)
 STATE_MODULES = ("numpy.random", "torch.amp.", "torch.cuda.amp.", "timm.scheduler.",
                  "torch.distributed.fsdp.sharded_grad_scaler")
-Parts = Callable[[], Iterable[tuple[str, Any]]]
+Parts = Callable[[], Iterable[tuple[str, object]]]
 
 
 class Egress:
@@ -47,7 +46,7 @@ class Egress:
     def _is_known(self, text: str) -> bool:
         return self._words.issuperset(WORD.findall(text))
 
-    def is_plain(self, value: Any, depth: int = 0) -> bool:
+    def is_plain(self, value: object, depth: int = 0) -> bool:
         """An empty list fails too, so that the refusal comes before the first step."""
         if value is None or isinstance(value, (numbers.Number, *TRAINING_STATE)) or type(
                 value).__module__.startswith(STATE_MODULES):
@@ -64,7 +63,7 @@ class Egress:
         return isinstance(inner, Mapping) and len(inner) <= ITEMS_MAX and depth < MAX_DEPTH and all(
             self.is_plain(each, depth + 1) for pair in inner.items() for each in pair)
 
-    def check_state(self, named: Mapping[str, Any]) -> None:
+    def check_state(self, named: Mapping[str, object]) -> None:
         """Before each seal."""
         for key, value in named.items():
             if key in self.parts:
@@ -87,7 +86,7 @@ class Egress:
                     "that the script spells out. If it never holds a sample, say so: "
                     f'viaduct.Sources(..., shareable=["{name}"]).')
 
-    def check_texts(self, call: str, value: Any) -> None:
+    def check_texts(self, call: str, value: object) -> None:
         """value: what fits into JSON."""
         if isinstance(value, str) and not self._is_known(value):
             raise SourceError(f"{call} got a text with words that are not in the script. It could "

@@ -13,7 +13,7 @@ NUMBER = 9      # of the facts; the keys of each loader begin with its name
 WHOLE_SAMPLERS = ("SequentialSampler", "RandomSampler")     # torchdata has its own classes
 
 
-def name_of(loader: Any, named: Mapping[str, Any]) -> str:
+def name_of(loader: object, named: Mapping[str, object]) -> str:
     """Its place in `state`, which is the same after a restart. Empty: it has none."""
     parts = [loader, *(getattr(loader, key, loader)
                        for key in ("sampler", "batch_sampler", "dataset"))]
@@ -24,7 +24,7 @@ def name_of(loader: Any, named: Mapping[str, Any]) -> str:
     return ""
 
 
-def _obstacle(loader: Any, restored: set[int], world_size: int) -> str:
+def _obstacle(loader: object, restored: set[int], world_size: int) -> str:
     if not isinstance(loader, DataLoader):
         return "it is no DataLoader"
     data = loader.dataset
@@ -39,7 +39,7 @@ def _obstacle(loader: Any, restored: set[int], world_size: int) -> str:
     return ""
 
 
-def tell(notice: facts.Notice, name: str, loader: Any, named: Mapping[str, Any],
+def tell(notice: facts.Notice, name: str, loader: Any, named: Mapping[str, object],
          world_size: int) -> None:
     """Once for each loader and start of the script."""
     restored = set(map(id, flat(list(named.values()))))

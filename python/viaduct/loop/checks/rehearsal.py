@@ -11,38 +11,45 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..position import EPOCHS
+from ..mesh.site import Site
+from ..position import EPOCHS, Position
+from ..progress import Progress
+from ..state.capture import State
+from ..stepping.steps import Steps
+from ..sync.communicator import Communicator
 from ..tensors import generators
 from . import rehearsal_values
 from .rehearsal_values import flatten, text_of
-
-if TYPE_CHECKING:
-    from ..steps import Steps
 
 
 class Rehearsal:
     """`orders`: folder of the traces, and after how many steps to kill (0: never) and to halt."""
 
-    def __init__(self, steps: Steps, orders: str) -> None:
-        said = json.loads(orders)
-        self._steps, self._halt_step = steps, said["halt"]
-        self._kill_step = None if steps.resumed else said["kill"] or None
-        life = said["life"] + (steps.resumed and bool(said["kill"]))
-        self._path = Path(said["folder"], f"{steps.settings.site}-{steps.site.rank}.{life}")
+    def __init__(self, orders: str, steps: Steps, *, site: Site, site_name: str, resumed: bool,
+                 state: State, named: Mapping[str, object], position: Position, progress: Progress,
+                 comm: Communicator) -> None:
+        fields = json.loads(orders)
+        self._steps, self._site, self._comm = steps, site, comm
+        self._state, self._named, self._parameters = state, named, state.parameters()
+        self._position, self._progress = position, progress
+        self._halt_step = fields["halt"]
+        self._kill_step = None if resumed else fields["kill"] or None
+        life = fields["life"] + (resumed and bool(fields["kill"]))
+        self._path = Path(fields["folder"], f"{site_name}-{site.rank}.{life}")
         self._step: int | None = None
         self._counts: collections.Counter[str] = collections.Counter()
-        steps.site.model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
+        steps.observe(self.boundary)
+        site.model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
 
     def _write(self, kind: str, values: dict[str, str], at_boundary: bool = False) -> None:
         if self._step is None:
             return
-        position = self._steps.position
+        position = self._position
         self._counts[kind] += 1
         line = {"step": self._step, "kind": kind, "count": self._counts[kind], "values": values,
                 "boundary": at_boundary, "epoch": position.at if position.kind == EPOCHS else None}
@@ -52,7 +59,7 @@ class Rehearsal:
     def _rates(self) -> dict[str, str]:
         """With the momentum and all else that a schedule may change."""
         return {f"{key} of {type(optimizer).__name__} {i + 1}, group {j + 1}": text_of(value)
-                for i, optimizer in enumerate(self._steps.state.optimizers())
+                for i, optimizer in enumerate(self._state.optimizers())
                 for j, group in enumerate(optimizer.param_groups)
                 for key, value in sorted(group.items(), key=lambda pair: pair[0] != "lr")
                 if isinstance(value, (int, float, tuple, torch.Tensor))}
@@ -60,17 +67,16 @@ class Rehearsal:
     # ---- what the run calls ----
     def boundary(self) -> None:
         """Causes come before their effects, because the first difference is reported."""
-        steps = self._steps
-        if self._step == steps.progress.step:       # the script has left a loop for the next
+        if self._step == self._progress.step:       # the script has left a loop for the next
             return
-        self._step = steps.progress.step
+        self._step = self._progress.step
         self._counts.clear()
-        tensors = {**steps.state.parameters(), **steps.state.buffers()}
+        tensors = {**self._state.parameters(), **self._state.buffers()}
         variables, unnamed = rehearsal_values.of_script(tensors.values())
         optimizers = {f"{type(one).__name__} {i + 1}": list(one.state.values())
-                      for i, one in enumerate(steps.state.optimizers())}
+                      for i, one in enumerate(self._state.optimizers())}
         for kind, values in (("variable", variables), ("rate", self._rates()),
-                             ("generator", _generators()), ("named", flatten(steps.named)),
+                             ("generator", _generators()), ("named", flatten(self._named)),
                              ("unnamed", unnamed), ("weight", flatten(tensors)),
                              ("optimizer", {name: rehearsal_values.unordered(each)
                                             for name, each in optimizers.items()})):
@@ -78,10 +84,10 @@ class Rehearsal:
         if self._step >= self._halt_step:
             self.halt()
 
-    def delivered(self, batch: Any) -> None:
+    def delivered(self, batch: object) -> None:
         self._write("batch", flatten({"batch": batch}))
 
-    def _on_forward(self, _: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    def _on_forward(self, _: torch.nn.Module, args: object, kwargs: Mapping[str, object]) -> None:
         if not torch.compiler.is_compiling() and torch.is_grad_enabled():
             self._write("input", flatten({"argument": args, **kwargs}))
 
@@ -91,10 +97,10 @@ class Rehearsal:
         self._write("generator", _generators())
         self._write("loss", {} if loss is None else {"loss": text_of(loss)})
         self._write("gradient", flatten({name: parameter.grad for name, parameter
-                                         in self._steps.weights.parameters.items()}))
+                                         in self._parameters.items()}))
 
     def averaged(self) -> None:
-        if self._step == self._kill_step and self._steps.site.rank == 0:
+        if self._step == self._kill_step and self._site.rank == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def watch(self, loop: Iterator[int]) -> Iterator[int]:
@@ -102,7 +108,7 @@ class Rehearsal:
         try:
             yield from loop
         except GeneratorExit:
-            if _breaks() and (self._step or self._steps.averaged):
+            if _breaks() and (self._step or self._progress.averaged):
                 self.end()
             raise
         if self._step is not None:
@@ -111,14 +117,14 @@ class Rehearsal:
     def end(self) -> None:
         """The script has no more steps."""
         self._steps.end_step()
-        self._step = self._steps.progress.step
+        self._step = self._progress.step
         self._counts.clear()
-        self._write("last", flatten(self._steps.state.parameters()), at_boundary=True)
+        self._write("last", flatten(self._state.parameters()), at_boundary=True)
         self.halt()
 
     def halt(self) -> None:
         """Commits the newest seal, and waits for the stop that `viaduct rehearse` then sends."""
-        self._steps.exchange("rehearse", {}, b"", {}, True)
+        self._comm.exchange("rehearse")
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)       # a handler might save the model
         self._path.with_name(self._path.name + ".halted").touch()

@@ -61,7 +61,7 @@ def text_of(value: Any) -> str:
     return text if len(text) <= 60 else f"hash {zlib.crc32(text.encode(errors='replace')):08x}"
 
 
-def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, str]]:
+def _leaves(value: object, path: str, depth: int) -> Iterator[tuple[str, str]]:
     if isinstance(value, (torch.nn.Module, torch.optim.Optimizer)) or depth > MAX_DEPTH:
         return      # the trace has them under their own kinds
     if isinstance(value, SEQUENCES) and len(value) > SHOWN_ITEMS:
@@ -76,19 +76,19 @@ def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, str]]:
         yield path, text_of(inner)
 
 
-def flatten(values: Mapping[str, Any]) -> dict[str, str]:
+def flatten(values: Mapping[str, object]) -> dict[str, str]:
     """A text for each number or tensor inside, by paths like my['best']."""
     return {path: text for name, value in values.items() for path, text in _leaves(value, name, 0)}
 
 
-def digest(value: Any, depth: int = 0) -> str:
+def digest(value: object, depth: int = 0) -> str:
     """One text for all that a value holds."""
     items = value if isinstance(value, SEQUENCES) else [value]
     leaves = [sorted(_leaves(item, "", depth + 1)) for item in items]
     return f"hash {zlib.crc32(ascii(leaves).encode()):08x}"
 
 
-def unordered(values: Iterable[Any]) -> str:
+def unordered(values: Iterable[object]) -> str:
     """An optimizer's state has the order of the first gradients, and a restored one another."""
     return digest(sorted(digest(value) for value in values if value))
 
@@ -112,10 +112,10 @@ def _is_scripts(kind: type) -> bool:
     return bool(path) and not _is_library(str(path))
 
 
-def _reachable(name: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+def _reachable(name: str, value: object, depth: int) -> Iterator[tuple[str, object]]:
     """The value, and what small containers and objects of the script's own classes hold."""
     yield name, value
-    inner: Iterable[tuple[str, Any]] = ()
+    inner: Iterable[tuple[str, object]] = ()
     if isinstance(value, dict) and len(value) <= SHOWN_ITEMS:
         inner = ((f"{name}[{text_of(key)}]", item) for key, item in value.items())
     elif isinstance(value, SEQUENCES) and len(value) <= SHOWN_ITEMS:
@@ -140,7 +140,7 @@ def _training_state(value: Any, known: set[int]) -> str | None:
     return None
 
 
-def _hint(value: Any) -> str | None:
+def _hint(value: object) -> str | None:
     if isinstance(value, torch.Tensor):
         return text_of(value) if value.numel() <= SMALL_ELEMENTS else None
     if isinstance(value, (dict, set, *SEQUENCES)):
@@ -157,7 +157,7 @@ def of_script(tensors: Iterable[torch.Tensor]) -> tuple[dict[str, str], dict[str
 
     tensors: those of the run's state, which are left out.
     """
-    known, scopes = set(map(id, tensors)), dict[str, Any]()
+    known, scopes = set(map(id, tensors)), dict[str, object]()
     frames = list(script_frames())
     for scope in itertools.chain((f.f_locals for f in frames), (f.f_globals for f in frames)):
         for name, value in list(scope.items()):

@@ -13,31 +13,28 @@ from typing import Any
 import torch
 
 from .. import settings
-from ..batches import Feeds
 from ..errors import SourceError
 from ..mixture import Mixture, Openers
 from ..position import EPOCHS
 from ..run import Run
-from ..steps import Steps
+from ..stepping.batches import Feeds
 
 
 class _Feeds(Feeds):
-    def __init__(self, steps: Steps, run: ShortRun) -> None:
-        super().__init__(steps)
-        self._run = run
+    run: ShortRun
 
     def boundary(self, source: object) -> None:
-        begins = self.steps.averaged or self.steps.due
+        begins = self.progress.averaged or self.progress.due
         super().boundary(source)
-        if begins and not (self.steps.averaged or self.steps.due):
-            self._run.step_begins()
+        if begins and not (self.progress.averaged or self.progress.due):
+            self.run.step_begins()
 
     def delivered(self, batch: object) -> None:
-        self._run.delivered(batch)
+        self.run.delivered(batch)
 
     def ended(self, source: object) -> None:
-        if self.steps.position.kind == EPOCHS and source is self._lead:
-            self._run.finish()
+        if self.position.kind == EPOCHS and source is self._lead:
+            self.run.finish()
 
 
 class ShortRun(Run):
@@ -46,7 +43,8 @@ class ShortRun(Run):
     def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None,
                  options: Mapping[str, Any]) -> None:
         super().__init__(model, state, **options)
-        self._feeds = _Feeds(self._steps, self)
+        self._feeds = feeds = self._new_feeds(_Feeds)
+        feeds.run = self
         # Other sites are missing from the global batch, so the spec's cannot be compared.
         self._settings = settings.from_environment()._replace(batch=None)
 

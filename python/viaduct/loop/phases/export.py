@@ -197,7 +197,7 @@ class ExportRun(ShortRun):
         is_average = not hdf5.files_of(folder)
         if is_average or others or self.runs_model or hasattr(unwrap(self.model),
                                                               "save_pretrained"):
-            others = restore_modules(self._steps.site, self.model, self.state,
+            others = restore_modules(self._site, self.model, self.state,
                                      self.options.get("module"), folder)
         work = OwnWork(self, list(others.values()))
         for name, module in others.items() if self.request["safetensors"] else ():

@@ -23,7 +23,6 @@ from ..position import EPOCHS, STEPS
 from ..run import Number, Parameters
 from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
 from ..sync.late_outer import LateOuter
-from ..sync.outer import Outer
 from .base import ShortRun
 
 MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0
@@ -76,11 +75,7 @@ class ProbeRun(ShortRun):
     def __init__(self, model: torch.nn.Module, state: Mapping[str, object] | None,
                  options: Mapping[str, object]) -> None:
         super().__init__(model, state, options)
-        weights = self._steps.weights
-        if self._settings.overlap or self._settings.density:
-            weights.outer = LateOuter(self._settings, weights.parameters)
-        elif self._settings.local:
-            weights.outer = Outer(self._settings.local, weights.parameters)
+        self._parts.weights.imitate(self._settings)
         self._began: Time | None = None
         self._step_times: list[Time] = []
         self._capture_times: list[Time] = []
@@ -103,8 +98,8 @@ class ProbeRun(ShortRun):
             only = [p for group in only.param_groups for p in group["params"]]
         only = None if only is None else list(only)
         super().average(only, **values)
-        weights = self._steps.weights
-        names = weights.parameters if only is None else weights.watch.names_of(only)
+        weights = self._parts.weights
+        names = weights.parameters if only is None else weights.hooks.names_of(only)
         self._exchanges.append([n for n in names if weights.parameters[n].grad is not None])
 
     def _gather(self, value: object) -> list[Any]:
@@ -121,20 +116,20 @@ class ProbeRun(ShortRun):
         self._end_step()
         made, spent_s = len(self._step_times), sum(t.wall_s for t in self._step_times)
         enough = made >= MAX_STEPS or (made >= MIN_STEPS and spent_s > SECONDS)
-        if self._steps.site.broadcast(b"1" if enough else b""):
+        if self._site.broadcast(b"1" if enough else b""):
             self.finish()
         self._began = Time.now()
 
     def _end_step(self) -> None:
         if self._began and any(self._exchanges):
             self._step_times.append(self._began.elapsed())
-            taken = sum(loader.samples for loader in self._steps.loaders[:1])
+            taken = sum(loader.samples for loader in self._parts.loaders[:1])
             if len(self._step_times) == 1:      # the last step of an epoch may be short
                 self._samples = taken
             self._last_exchanges = self._exchanges
         self._began, self._exchanges = None, []
         began = Time.now()
-        snapshot = self._steps._capture()
+        snapshot = self._parts.snapshots.capture()
         header_bytes = len(json.dumps([snapshot.tree, [item.piece(0) for item in snapshot.items]]))
         self._capture_times.append(began.elapsed())
         self._seal_bytes.append(header_bytes + sum(item.tensor.nbytes for item in snapshot.items))
@@ -145,7 +140,7 @@ class ProbeRun(ShortRun):
             self._end_step()
         if not self._step_times:
             raise RuntimeError("the script made no step with gradients and run.average()")
-        site, outer = self._steps.site, self._steps.weights.outer
+        site, outer = self._site, self._parts.weights.outer
         if isinstance(outer, LateOuter):
             outer.depart(trains_on=self._settings.overlap > 0, coded=False)
         elif outer:
@@ -160,7 +155,7 @@ class ProbeRun(ShortRun):
         exchanges = [sorted(set().union(*names)) for names in zip(*found)]
         chunks, exchange_time = self._exchange(exchanges)
         mine.update(self._boxes(chunks), chunks=chunks, **self._times(exchange_time))
-        _, data = self._steps.weights.buffers.pack()
+        _, data = self._parts.weights.buffers.pack()
         ranks = site.share(lambda: {**mine, "buffer_bytes": len(data)})
         if site.rank == 0:
             path = Path(os.environ["VIADUCT_PROBE"])
@@ -171,7 +166,7 @@ class ProbeRun(ShortRun):
 
     def _exchange(self, exchanges: list[list[str]]) -> tuple[list[list[int]], Time]:
         """This rank's chunks in each exchange, and what moving them adds. Spoils the weights."""
-        sums, parameters = self._steps.team.sums, self._steps.weights.parameters
+        sums, parameters = self._parts.group.sums, self._parts.weights.parameters
         chunks: list[list[int]] = [[] for _ in exchanges]
         total = Time(0, 0)
         boxes: dict[int, torch.Tensor] = {}
@@ -199,7 +194,7 @@ class ProbeRun(ShortRun):
     def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
         """The journal keeps the sums since a seal. The comparison before a checkpoint is a further
         exchange, so the step's last sum is among them. A large one takes the outbox's place."""
-        sizes = [4 * elements for _, elements in self._steps.team.sums.chunks]
+        sizes = [4 * elements for _, elements in self._parts.group.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
         steps = 1 if self._settings.local else self._settings.seal_every
         freed = sum(last for last in each[-1:] if last >= LARGE_BYTES)
@@ -207,7 +202,7 @@ class ProbeRun(ShortRun):
                 "journal_bytes": steps * sum(each)}
 
     def _times(self, exchange: Time) -> dict[str, float]:
-        device = next(iter(self._steps.weights.parameters.values())).device
+        device = next(iter(self._parts.weights.parameters.values())).device
         copy, capture = _copy_time(self._seal_bytes[-1], device), self._capture_times[-1]
         capture = min(capture, _median(self._capture_times))    # the first ones compare hashes
         seal = Time(*((a + b) / self._settings.seal_every for a, b in zip(copy, capture)))
@@ -216,23 +211,23 @@ class ProbeRun(ShortRun):
                 for unit, value in zip(("ms", "cpu_ms"), each)}
 
     def _told(self, ranks: list[dict[str, Any]], exchanges: int) -> dict[str, Any]:
-        steps, sums = self._steps, self._steps.team.sums
+        sums = self._parts.group.sums
         given = [i for rank in ranks for exchange in rank.pop("chunks") for i in exchange]
         used, buffer_bytes = set(given), sum(rank["buffer_bytes"] for rank in ranks)
         # As exchanges.py declares them, because that decides which shard has which.
-        note = (NOTE_BYTES + steps.weights.buffers.size_bytes) // 4
+        note = (NOTE_BYTES + self._parts.weights.buffers.size_bytes) // 4
         tensors = [(f"note.{i}", note, False) for i in range(len(self._settings.sites))]
         tensors += [(name, count, i in used) for i, (name, count) in enumerate(sums.chunks)]
         samples = 0
         with contextlib.suppress(TypeError, IndexError):        # a stream, or no loader
-            samples = len(steps.loaders[0].dataset)
-        return {"ranks": ranks, "data_ranks": steps.site.data_size, "exchanges": exchanges,
+            samples = len(self._parts.loaders[0].dataset)
+        return {"ranks": ranks, "data_ranks": self._site.data_size, "exchanges": exchanges,
                 "measured_steps": len(self._step_times), "reader_samples": self._samples,
                 "samples": samples, "buffer_bytes": buffer_bytes,
                 "exchanged_elements": sum(sums.chunks[i][1] for i in given),
                 "epochs": self._loop_count if self._loop_kind == EPOCHS else None,
                 "steps": self._loop_count if self._loop_kind == STEPS else (
-                    None if self._loop_count else steps.expected_steps),
+                    None if self._loop_count else self._parts.notices.expected_steps),
                 "tensors": [{"name": name, "dims": [count], "frozen": not moves}
                             for name, count, moves in tensors],
                 "parameters": sum(count for _, count in sums.chunks)}

@@ -3,13 +3,13 @@ from __future__ import annotations
 
 import ctypes
 import json
-from typing import Any, Callable
+from typing import Callable
 
 import torch
 
 from ..mesh.site import Site
 from ..tensors.local_shards import is_distributed
-from .notes import Note
+from .notes import BufferList, Note
 
 SMALL_BYTES = 1 << 16       # larger buffers are mostly constant tables: they go only when changed
 
@@ -34,7 +34,7 @@ class Buffers:
         """Collective."""
         self._find = find
         sizes = {name: buffer.nbytes for name, buffer in self._plain().items()}
-        held = [json.loads(said) for said in site.gather(json.dumps(sizes).encode())]
+        held = [json.loads(text) for text in site.gather(json.dumps(sizes).encode())]
         self.size_bytes = sum({k: v for each in held for k, v in each.items()}.values())
         self._gives = set(sizes).difference(*held[:site.rank])
         self._last: dict[str, torch.Tensor] = {}
@@ -48,7 +48,7 @@ class Buffers:
         self._last = {name: buffer.clone() for name, buffer in self._plain().items()
                       if name in self._gives and buffer.nbytes > SMALL_BYTES}
 
-    def pack(self, whole: bool = False) -> tuple[list[Any], bytes]:
+    def pack(self, whole: bool = False) -> tuple[BufferList, bytes]:
         """The list and the data for this rank's note."""
         listed, pieces = [], []
         for name, buffer in self._plain().items() if self._gives else ():
@@ -59,7 +59,7 @@ class Buffers:
                 if not whole and last is not None and torch.equal(last.to(buffer), buffer):
                     continue
                 self._last[name] = buffer.clone()
-            listed.append([name, list(buffer.shape), buffer.nbytes])
+            listed.append((name, list(buffer.shape), buffer.nbytes))
             pieces.append(bytes_of(buffer))
         return listed, b"".join(pieces)
 

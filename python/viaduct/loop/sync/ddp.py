@@ -5,7 +5,6 @@ of a process, which changes the order of its sums: a restart would then change t
 """
 import contextlib
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 class Handover:
     """A script's own communication hook stays in place."""
 
-    def __init__(self, objects: Iterable[Any]) -> None:
+    def __init__(self, objects: Iterable[object]) -> None:
         self._active = True
         for model in objects:
             for module in model.modules() if isinstance(model, torch.nn.Module) else ():
@@ -28,7 +27,8 @@ class Handover:
         self._active = False
 
     # DDP compares these annotations with the classes, so they cannot be postponed.
-    def _reduce(self, group: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    def _reduce(self, group: "dist.ProcessGroup",
+                bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         if not self._active:
             from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
             return allreduce_hook(group, bucket)

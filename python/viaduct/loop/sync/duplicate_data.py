@@ -5,7 +5,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TypedDict
 
 import torch
 
@@ -15,7 +15,12 @@ from .buffers import bytes_of
 TENSORS = 8     # of a gradient, which are enough to tell two batches apart
 
 
-def _tensors(value: Any) -> Iterator[torch.Tensor]:
+class FirstBatch(TypedDict):
+    input: str | None       # a hash
+    norms: list[float]      # of some gradients
+
+
+def _tensors(value: object) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, (list, tuple, Mapping)):
@@ -23,29 +28,39 @@ def _tensors(value: Any) -> Iterator[torch.Tensor]:
             yield from _tensors(item)
 
 
-class Twins:
+class DuplicateCheck:
     """Equal inputs show it. If the script never calls the model itself, equal gradients do."""
 
-    def __init__(self, model: torch.nn.Module) -> None:
+    def __init__(self, model: torch.nn.Module | None) -> None:
+        """None: there is only one site."""
         self._input: str | None = None
-        self._hook = model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
+        self._hook = None if model is None else model.register_forward_pre_hook(
+            self._on_forward, with_kwargs=True)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the sites have yet to be compared."""
+        return self._hook is not None
 
     def close(self) -> None:
         """Stops looking."""
-        self._hook.remove()
+        if self._hook:
+            self._hook.remove()
+        self._hook = None
 
-    def _on_forward(self, _: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    def _on_forward(self, _: torch.nn.Module, args: object, kwargs: object) -> None:
         if torch.is_grad_enabled():
             self.saw([args, kwargs])
 
-    def saw(self, batch: Any) -> None:
+    def saw(self, batch: object) -> None:
         """Only the first counts."""
-        data = [] if self._input else [bytes_of(local(tensor)) for tensor in _tensors(batch)
-                                       if tensor.layout == torch.strided]
+        if self._input or not self.is_open:
+            return
+        data = [bytes_of(local(each)) for each in _tensors(batch) if each.layout == torch.strided]
         if any(data):
             self._input = hashlib.sha256(b"".join(data)).hexdigest()
 
-    def describe(self, gradients: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+    def describe(self, gradients: Mapping[str, torch.Tensor]) -> FirstBatch:
         """Norms, not bits, because different hardware rounds differently."""
         dense = (local(gradients[name]) for name in sorted(gradients)
                  if not gradients[name].is_sparse)
@@ -53,7 +68,7 @@ class Twins:
         return {"input": self._input, "norms": list(itertools.islice(filter(None, norms), TENSORS))}
 
 
-def check(described: Mapping[str, Mapping[str, Any] | None]) -> None:
+def check(described: Mapping[str, FirstBatch | None]) -> None:
     """described: by site, what its rank 0 said."""
     for (one, a), (other, b) in itertools.combinations(described.items(), 2):
         if not a or not b:

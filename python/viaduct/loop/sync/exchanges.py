@@ -94,7 +94,7 @@ class Exchanges:
         seen = [0, 1]
         while min(seen) != max(seen):       # a sum from before a restart may commit meanwhile
             self.version = waiting(lambda: self.link.wait(self.version))
-            seen = [int(said) for said in self._site.gather(b"%d" % self.version)]
+            seen = [int(data) for data in self._site.gather(b"%d" % self.version)]
             self.version = max(seen)
         self.journal = Journal(journal_prefix, self.link.generation)
         kept = self._site.gather(json.dumps(sorted(self.journal.rounds)).encode())
@@ -152,8 +152,8 @@ class Exchanges:
         return Sum(self._notes(kept), self._inbox if newest else chunk, code)
 
     def _notes(self, tensors: Mapping[int, memoryview]) -> dict[str, Note]:
-        said = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
-        return {note.fields["site"]: note for note in notes.decode(self._site.broadcast(said))}
+        data = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
+        return {note.fields["site"]: note for note in notes.decode(self._site.broadcast(data))}
 
     def exchange(self, note: Note, totals: Totals) -> Sum:
         """Collective, after a gather. Rank 0's note counts."""

@@ -5,7 +5,7 @@ import functools
 import random
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Callable
+from typing import Callable
 
 import torch
 from torch.optim import Optimizer
@@ -20,7 +20,7 @@ from ..state.capture import State
 TRIAL_SEALS = 3
 
 
-def flat(values: Iterable[Any]) -> Iterator[Any]:
+def flat(values: Iterable[object]) -> Iterator[object]:
     """The objects inside lists, tuples and dicts."""
     for value in values:
         if isinstance(value, (list, tuple, dict)):
@@ -29,13 +29,13 @@ def flat(values: Iterable[Any]) -> Iterator[Any]:
             yield value
 
 
-def draws(value: Any) -> bool:
+def draws(value: object) -> bool:
     """Whether it is a random generator, a loader or a sampler."""
     return isinstance(value, (torch.Generator, random.Random, DataLoader, Sampler)) or type(
         value).__module__.startswith("numpy.random")
 
 
-class Watch:
+class GradHooks:
     """Knows of each gradient whether it is averaged, and whether an optimizer has used it."""
 
     def __init__(self, state: State, parameters: Mapping[str, torch.Tensor]) -> None:
@@ -43,8 +43,8 @@ class Watch:
         self._name = {id(parameter): name for name, parameter in parameters.items()}
         self.own: set[str] = set()          # gradients of this rank alone
         self._unused: set[str] = set()      # averaged, but no optimizer has made a step since
-        self.computed = False               # a backward pass has run since this was cleared
-        self._used: dict[str, tuple[weakref.ref[Any], int]] = {}
+        self.computed = False               # a backward pass has run since forget_backward()
+        self._used: dict[str, tuple[weakref.ref[torch.Tensor], int]] = {}
         self._adds_up = False               # the script does not zero gradients after a step
         self._averages = self._seals = 0
         self._stepped_at: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
@@ -79,6 +79,9 @@ class Watch:
         self.own.difference_update(names)
         self._averages += 1
 
+    def forget_backward(self) -> None:
+        self.computed = False
+
     def pending(self) -> list[str]:
         """Gradients that the script still needs, so that a seal must keep them."""
         # In the first steps nobody knows yet whether the script zeroes them.
@@ -97,19 +100,19 @@ class Watch:
         self._unused = set(pending) - self.own
         self._averages += bool(self._unused)
 
-    def _on_gradient(self, name: str, parameter: Any) -> None:
+    def _on_gradient(self, name: str, parameter: torch.Tensor) -> None:
         self.own.add(name)
         self.computed = True
         used = self._used.pop(name, None)
-        gradient: Any = parameter.grad
-        same = used is not None and used[0]() is gradient
-        if used and same and gradient._version == used[1] + 1:
+        gradient = parameter.grad
+        if (used and gradient is not None and used[0]() is gradient
+                and gradient._version == used[1] + 1):
             self._adds_up = True        # the only change since the step is this addition
 
-    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         self._depth[optimizer] = self._depth.get(optimizer, 0) + 1
 
-    def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _on_step(self, optimizer: Optimizer, *_: object) -> None:
         """After the step, because a closure may compute and average the gradients inside it."""
         self._depth[optimizer] = max(self._depth.get(optimizer, 0) - 1, 0)
         if self._depth[optimizer]:      # of super().step()
@@ -152,7 +155,7 @@ class Watch:
         """Whether check_optimizers() has work."""
         return bool(self._unchecked)
 
-    def check_optimizers(self, named: Mapping[str, Any], notice: Callable[[str, str], None]
+    def check_optimizers(self, named: Mapping[str, object], notice: Callable[[str, str], None]
                          ) -> None:
         """After a capture. A container may hold an optimizer, so its tensors count as proof."""
         known = self._state.optimizers()
@@ -171,7 +174,7 @@ class Watch:
         self._unchecked = []
 
 
-def _schedule_in(named: Mapping[str, Any]) -> Any | None:
+def _schedule_in(named: Mapping[str, object]) -> object:
     """Any object that can be saved may be one, or contain one."""
     return next((value for value in flat(named.values()) if hasattr(value, "state_dict")
                  and not isinstance(value, (torch.nn.Module, Optimizer))

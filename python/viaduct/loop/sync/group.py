@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import torch
 
@@ -19,8 +19,8 @@ from ..native.link import Totals
 from ..settings import Settings
 from . import notes
 from .exchanges import Exchanges, Sum
-from .notes import LEAVE, MEET, Members, Note
-from .topk_exchange import CODED, Codes
+from .notes import LEAVE, MEET, Members, Note, ReaderFields
+from .topk_exchange import CODED, TopKExchange
 
 Tensors = Mapping[str, torch.Tensor]
 WEIGHTED = ("average", "merge", CODED)      # kinds whose sums have the shares of data.sources
@@ -32,13 +32,13 @@ CALLS = {"first": "calls run.average()", "average": "calls run.average()",
          "copy": "is at the start", "last": "calls run.leave()", LEAVE: "calls run.leave()"}
 
 
-class Heard(NamedTuple):
+class Result(NamedTuple):
     """The result of an exchange."""
 
     sites: dict[str, Note]                  # that took part
-    readers: dict[str, dict[str, Any]]      # what each of their readers said
+    readers: dict[str, ReaderFields]        # what each of their readers told
     used: list[str]                         # parameters for which somebody gave a value
-    sum: Sum | None                      # None: the values have not left this site
+    sum: Sum | None                         # None: the values have not left this site
     newcomers: bool = False                 # some site waits for a meeting
 
     def weight(self, reader: str) -> float:
@@ -50,15 +50,15 @@ class Heard(NamedTuple):
         return sum(map(self.weight, self.readers))
 
 
-class Given(NamedTuple):
+class Pending(NamedTuple):
     """The first half of an exchange."""
 
     note: Note              # of this site
     round: int | None       # None: it stays inside the site
 
 
-def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
-    places = {(said["kind"], said["step"]): who for who, said in calls.items()}
+def _check_alike(calls: Mapping[str, Note]) -> None:
+    places = {(note.kind, note.fields["step"]): who for who, note in calls.items()}
     if len(places) > 1:
         told = ", but ".join(f"{who} {CALLS.get(kind, kind)} in step {step + 1}"
                              for (kind, step), who in places.items())
@@ -68,23 +68,21 @@ def _check_alike(calls: Mapping[str, Mapping[str, Any]]) -> None:
             "name each counter in state=.")
 
 
-class Team:
+class Group:
     """`exchanges` is None outside a run."""
 
-    def __init__(self, settings: Settings, site: Site, parameters: Tensors,
-                 modules: list[torch.nn.Module]) -> None:
-        """Collective."""
-        self.site, self.name = site, settings.site
-        self.sums = Sums(site, parameters, modules)
-        self.across, self._sources = settings.across, settings.sources
-        self.exchanges: Exchanges | None = None
-        self.codes = Codes(self.sums, settings.density) if settings.density else None
+    def __init__(self, settings: Settings, site: Site, members: Members, *, names: Iterable[str],
+                 sums: Sums, topk: TopKExchange | None, exchanges: Exchanges | None) -> None:
+        """Collective. names: of this rank's parameters."""
+        self.site, self.name, self.sums = site, settings.site, sums
+        self._across, self._sources = settings.across, settings.sources
+        self._exchanges, self._topk = exchanges, topk
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: Members = []
         self.readers: list[str] = []
-        self.set_members([(self.name, site.data_size)])
-        names = site.gather(json.dumps(list(parameters)).encode())
-        self._names = sorted({name for each in names for name in json.loads(each)})
+        self.set_members(members)
+        held = site.gather(json.dumps(list(names)).encode())
+        self._names = sorted({name for each in held for name in json.loads(each)})
         self._bit = {name: 1 << i for i, name in enumerate(self._names)}
 
     def set_members(self, members: Members) -> None:
@@ -102,34 +100,30 @@ class Team:
             return 1.0
         return float(source_quotas.parts(self._sources, self.members)[site].weight)
 
-    def exchange(self, mine: Note, values: Tensors, totals: Totals | None) -> Heard:
-        """Collective. mine: "kind", "step", and what this reader says. totals None: in the site.
+    def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Pending:
+        """Collective. Of the kind CODED, `values` keep what does not cross.
 
-        "buffers" lists the data of the note. "first" is taken from rank 0 only.
+        mine: "kind", "step", and ReaderFields. totals None: the exchange stays inside the site.
         """
-        return self.take(self.give(mine, values, totals))
-
-    def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Given:
-        """Collective. Of the kind CODED, `values` keep what does not cross."""
         used = sum(self._bit[name] for name in values)
         note = self._of_site(Note({**mine.fields, "reader": self.site.data_rank,
                                    "used": f"{used:x}"}, mine.data))
-        if totals is None or self.exchanges is None:
-            return Given(note, None)
-        exchanges, readers = self.exchanges, note.fields["readers"]
+        if totals is None or self._exchanges is None:
+            return Pending(note, None)
+        exchanges, readers = self._exchanges, note.fields["readers"]
         while transport_check.notices:
             exchanges.link.notice("gpu_fallback", 0, transport_check.notices.pop())
         weight = self.weight_of(self.name)
         if weight != 1 and note.kind in WEIGHTED:
             note = Note({**note.fields, "weight": weight}, note.data)
-        losses = [said["loss"] for said in readers if said.get("loss")]
-        totals = totals._replace(samples=sum(said.get("samples", 0) for said in readers),
+        losses = [fields["loss"] for fields in readers if fields.get("loss")]
+        totals = totals._replace(samples=sum(fields.get("samples", 0) for fields in readers),
                                  loss_sum=weight * sum(loss[0] for loss in losses),
                                  weight=weight * sum(loss[1] for loss in losses),
                                  lr=readers[0].get("lr", math.nan))
-        if not self.across:     # the round only commits the step
+        if not self._across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
-            return Given(note, None)
+            return Pending(note, None)
         names, copies = self._used(int(note.fields["used"], 16)), note.kind == "copy"
 
         def fill() -> list[int]:
@@ -137,50 +131,56 @@ class Team:
                                      exchanges.outbox, names, first_only=copies)
 
         if note.kind == CODED:      # also if the round is committed, for the sake of `values`
-            assert self.codes
-            chunks = self.codes.encode(exchanges, values, names)
+            assert self._topk
+            chunks = self._topk.encode(exchanges, values, names)
             exchanges.give(note, totals, lambda: chunks, coded=True)
         else:
             exchanges.give(note, totals, fill if names else None, raw=copies)
-        return Given(note, exchanges.round)
+        return Pending(note, exchanges.round)
 
-    def take(self, given: Given) -> Heard:
+    def fetch_meanwhile(self) -> None:
+        """After give(): the sum arrives while the script computes."""
+        if self._exchanges:
+            self._exchanges.fetch_meanwhile()
+
+    def take(self, pending: Pending) -> Result:
         """Collective. Waits for the other sites."""
-        if given.round is None or self.exchanges is None:
-            return self._heard({self.name: given.note}, None)
-        result = self.exchanges.take()
-        sites = {name: each for name, each in result.notes.items() if each.kind != MEET}
-        _check_alike({f"site {name}": each.fields for name, each in sites.items()})
-        return self._heard(sites, result)._replace(newcomers=len(sites) < len(result.notes))
+        if pending.round is None or self._exchanges is None:
+            return self._result({self.name: pending.note}, None)
+        total = self._exchanges.take()
+        sites = {name: each for name, each in total.notes.items() if each.kind != MEET}
+        _check_alike({f"site {name}": each for name, each in sites.items()})
+        return self._result(sites, total)._replace(newcomers=len(sites) < len(total.notes))
 
-    def again(self, given: Given, heard: Heard) -> Heard:
+    def again(self, pending: Pending, result: Result) -> Result:
         """Collective. With a sum that is valid after further exchanges, until the next seal."""
-        assert self.exchanges and given.round is not None
-        return heard._replace(sum=self.exchanges.stored(given.round))
+        if pending.round is None or self._exchanges is None:
+            return result
+        return result._replace(sum=self._exchanges.stored(pending.round))
 
-    def mean(self, heard: Heard, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
+    def mean(self, result: Result, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
         """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
-        if heard.sum is None:
-            return self.sums.average(values, self.site.data_size / divisor, heard.used)
-        chunk = heard.sum.chunk
-        if self.codes and self.exchanges and heard.sites[self.name].kind == CODED:
+        if result.sum is None:
+            return self.sums.average(values, self.site.data_size / divisor, result.used)
+        chunk = result.sum.chunk
+        if self._topk and self._exchanges and result.sites[self.name].kind == CODED:
             readers = {name: len(note.fields["readers"]) * note.fields.get("weight", 1)
-                       for name, note in heard.sites.items()}
-            self.codes.add_up(self.exchanges, heard.sum, readers, heard.used)
-            chunk = self.exchanges.outbox
-        return self.sums.deliver(chunk, heard.used, 1 / divisor, values)
+                       for name, note in result.sites.items()}
+            self._topk.add_up(self._exchanges, result.sum, readers, result.used)
+            chunk = self._exchanges.outbox
+        return self.sums.deliver(chunk, result.used, 1 / divisor, values)
 
     def _of_site(self, mine: Note) -> Note:
         ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
-        _check_alike({f"rank {i}": note.fields for i, note in enumerate(ranks)})
-        readers: list[dict[str, Any]] = [{} for _ in range(self.site.data_size)]
+        _check_alike({f"rank {i}": note for i, note in enumerate(ranks)})
+        readers: list[dict[str, object]] = [{} for _ in range(self.site.data_size)]
         used, buffers = 0, []
-        for said in (dict(note.fields) for note in ranks):
-            used |= int(said.pop("used"), 16)
-            buffers += said.pop("buffers", [])
-            reader = readers[said.pop("reader")]
+        for fields in (dict(note.fields) for note in ranks):
+            used |= int(fields.pop("used"), 16)
+            buffers += fields.pop("buffers", [])
+            reader = readers[fields.pop("reader")]
             # Of a pipeline, only the last stage knows the loss.
-            for key, value in said.items():
+            for key, value in fields.items():
                 if value is not None and key not in ("kind", "step", "first"):
                     reader.setdefault(key, value)
         return Note({"kind": mine.kind, "step": mine.fields["step"], "used": f"{used:x}",
@@ -190,10 +190,10 @@ class Team:
     def _used(self, bits: int) -> list[str]:
         return [name for name, bit in zip(self._names, reversed(f"{bits:b}")) if bit == "1"]
 
-    def _heard(self, sites: dict[str, Note], result: Sum | None) -> Heard:
+    def _result(self, sites: dict[str, Note], total: Sum | None) -> Result:
         used = 0
         for note in sites.values():
             used |= int(note.fields["used"], 16)
-        return Heard(sites, {f"{name}/{i}": said for name, note in sites.items()
-                             for i, said in enumerate(note.fields["readers"])},
-                     self._used(used), result)
+        return Result(sites, {f"{name}/{i}": fields for name, note in sites.items()
+                             for i, fields in enumerate(note.fields["readers"])},
+                     self._used(used), total)

@@ -7,12 +7,11 @@ a residual holds that instead, as in SparseLoCo (arXiv:2508.15706).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
 
 import torch
 
 from ..settings import Settings
-from .outer import Outer, _wide
+from .outer import Outer, OuterState, _wide
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
@@ -103,13 +102,13 @@ class LateOuter(Outer):
         """It is another site's, or the weights that it belongs to are replaced."""
         self._residual = {}
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> OuterState:
         assert self._sent is None       # no seal lies between a departure and its merge
         return {**super().state_dict(), "residual": self._residual, "unsettled": self.unsettled,
                 "merged_steps": self.merged_steps, "checked_step": self.checked_step,
                 "trained": sorted(self._trained)}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: OuterState) -> None:
         """Also of a run that had no `overlap` so far."""
         super().load_state_dict(state)
         self._residual = self._placed(state.get("residual", {}) if self._has_residual else {})

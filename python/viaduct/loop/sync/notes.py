@@ -7,11 +7,33 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
+
+from ..data.records import LoaderNote
 
 SIZES = struct.Struct("<QQ")
 MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are only compared
 Members = Sequence[tuple[str, int]]     # name and data ranks of each site that takes part
+BufferList = list[tuple[str, list[int], int]]       # name, shape and bytes of each in the data
+
+
+class ReaderFields(TypedDict, total=False):
+    """What one reader tells in an exchange. A field that is None does not arrive."""
+
+    value: Any              # of run.gather() or a loader: whatever fits into JSON
+    bytes: int              # of a gather of data: this reader's part of it
+    more: bool              # and whether another piece follows
+    count: float | None     # of run.average()
+    # These two arrive in the note of the site.
+    buffers: BufferList
+    first: object           # taken from rank 0 only
+    # The communicator adds these.
+    loaders: list[LoaderNote]
+    taken: int
+    save: bool
+    samples: float
+    loss: list[float] | None    # its sum and its weight
+    lr: float | None
 
 
 class Note(NamedTuple):

@@ -5,13 +5,29 @@ This is DiLoCo (arXiv:2311.08105). All sites make the same outer step, with Nest
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TypedDict
 
 import torch
 
 from ..settings import LocalSteps
 
 SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
+
+
+class _LateState(TypedDict, total=False):
+    """What LateOuter adds."""
+
+    residual: dict[str, torch.Tensor]
+    unsettled: bool
+    merged_steps: int
+    checked_step: int
+    trained: list[str]
+
+
+class OuterState(_LateState):
+    steps: int
+    common: dict[str, torch.Tensor]
+    momentum: dict[str, torch.Tensor]
 
 
 def _wide(tensor: torch.Tensor) -> torch.Tensor:
@@ -33,6 +49,9 @@ class Outer:
             if name in self._parameters and name not in self.common:
                 self.common[name] = _wide(self._parameters[name])
                 self._momentum[name] = torch.zeros_like(self.common[name])
+
+    def count_step(self) -> None:
+        self.steps += 1
 
     @property
     def is_open(self) -> bool:
@@ -85,11 +104,11 @@ class Outer:
         for name, common in self.common.items():
             self._parameters[name].copy_(common)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> OuterState:
         """For a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: OuterState) -> None:
         """From a seal."""
         self.steps = state["steps"]
         self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])

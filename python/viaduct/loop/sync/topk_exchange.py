@@ -17,7 +17,7 @@ from .exchanges import Exchanges, Sum
 CODED = "top-k"     # the kind of such an exchange
 
 
-class Codes:
+class TopKExchange:
     """encode() is collective."""
 
     def __init__(self, sums: Sums, density: float) -> None:

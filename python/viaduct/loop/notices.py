@@ -1,0 +1,33 @@
+"""What a rank tells the user through the run. Nothing here is collective."""
+from __future__ import annotations
+
+import warnings
+
+from .native.link import Link
+from .progress import Progress
+
+
+class Notices:
+    """`link` is None outside a run. rank: in the site."""
+
+    def __init__(self, link: Link | None, rank: int, progress: Progress) -> None:
+        self._link, self._rank, self._progress = link, rank, progress
+        self.expected_steps: int | None = None
+
+    def tell(self, kind: str, text: str) -> None:
+        """For the terminal and the report."""
+        if self._link:
+            self._link.notice(kind, self._progress.step, text)
+        elif self._rank == 0:
+            warnings.warn(text, stacklevel=2)
+
+    def expect(self, steps: int) -> None:
+        """Tells the terminal how long the run will be."""
+        self.expected_steps = steps
+        if self._link:
+            self._link.value("viaduct.steps", steps, self._progress.step)
+
+    def reads_source(self, name: str) -> None:
+        """For the audit log."""
+        if self._link and self._rank == 0:
+            self._link.notice("same/read", 0, name)

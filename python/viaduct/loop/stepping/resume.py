@@ -1,0 +1,117 @@
+"""Brings a restarted script back to the state of a seal or a checkpoint."""
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
+
+from ...errors import WITHHELD, may_leave_site
+from ..checkpoint.records import Label
+from ..errors import DataError
+from ..native.link import Link
+from ..notices import Notices
+from ..position import Position
+from ..progress import Progress
+from ..settings import Settings
+from ..state.capture import State
+from ..state.reader import Source
+from ..sync.communicator import Communicator
+from ..sync.grad_hooks import draws, flat
+from ..sync.group import Group
+from ..sync.notes import Members
+from .snapshots import Snapshots
+
+WRONG_REQUEST = -2      # of viaduct.h; the run exits with code 2
+
+
+class Start:
+    """Of a process that begins with the script's first state, and so has nothing to restore."""
+
+    resumed = False
+    repeats = False     # the site goes on from its own seal, without a meeting
+
+    def loop_begins(self, count: int | None, at: int) -> None:
+        """Collective. The script enters a loop that is not skipped, at the index `at`."""
+
+    def arrive(self) -> None:
+        """Collective. The script is where a seal can lie. Only the first call restores."""
+
+    @contextlib.contextmanager
+    def refusing_other_data(self) -> Iterator[None]:
+        """Other data before the first step of a resume are a wrong request, not a failed run."""
+        yield
+
+
+class Resume(Start):
+    """members: those of the meeting that chose the state, if there was one."""
+
+    resumed = True
+
+    def __init__(self, settings: Settings, label: Label, members: Members | None,
+                 borrowers: Collection[str], *, open_state: Callable[[Label], Source], link: Link,
+                 state: State, named: Mapping[str, object], snapshots: Snapshots,
+                 position: Position, progress: Progress, group: Group, comm: Communicator,
+                 notices: Notices) -> None:
+        self._settings, self._label, self._open = settings, label, open_state
+        self._members, self._borrowers, self.repeats = members, borrowers, not members
+        self._state, self._named, self._snapshots = state, named, snapshots
+        self._position, self._progress = position, progress
+        self._link, self._group, self._comm, self._notices = link, group, comm, notices
+
+    def loop_begins(self, count: int | None, at: int) -> None:
+        if goal := self._position.goal:
+            self._check_count(goal["count"], count)
+            self._restore(arrived=goal["final"] or (count is not None and at >= count))
+
+    def arrive(self) -> None:
+        if self._position.goal:
+            self._restore(arrived=True)
+
+    @contextlib.contextmanager
+    def refusing_other_data(self) -> Iterator[None]:
+        try:
+            yield
+        except GeneratorExit:       # also at the exit of Python, when DataError is None already
+            raise
+        except DataError as why:
+            if self._members and self._progress.step == self._label["step"]:
+                text = why if not self._settings.restricts or may_leave_site(why) else WITHHELD
+                self._link.fail(f"site {self._settings.site}: {text}", WRONG_REQUEST)
+            raise
+
+    def _restore(self, arrived: bool) -> None:
+        """arrived: the script is at the seal's place. Until then it may change its state."""
+        settings, label = self._settings, self._label
+        reseed = zlib.crc32(f"{settings.seed} {label['step']} {self._group.reader}".encode())
+        source = self._open(label)
+        saved, pending = self._state.restore(source, reseed, early=not arrived)
+        if source.is_checkpoint:
+            source.close()      # an encrypted one holds processes and memory
+        with self.refusing_other_data():
+            self._snapshots.load(saved, pending, borrows=settings.site in self._borrowers)
+        if self._members:
+            self._progress.note_saved(label["step"])
+            self._comm.note_saved()
+            self._group.set_members(label["members"])       # as the restored loaders know them
+            self._comm.note_meeting(self._members, self._borrowers)
+        if arrived and not source.mine:
+            self._tell_copies()
+        if arrived:
+            self._position.reach_goal()
+
+    def _tell_copies(self) -> None:
+        names = [key for key, value in self._named.items() if any(map(draws, flat([value])))]
+        if names:
+            self._notices.tell("state_copied", (
+                f"the ranks of site {self._settings.site} took '{names[0]}' from another rank. If "
+                "each rank must draw its own numbers or samples from it, they now draw the same. "
+                "Use the default generators and run.loader, which stay apart"))
+
+    def _check_count(self, was: int | None, count: int | None) -> None:
+        """A count that the script computes from run.step would be lower after each restart."""
+        if was != count and self.repeats:
+            raise RuntimeError(f"the loop's count was {was}, and is {count} after a restart. "
+                               "Give it the whole count: the loop skips what is done.")
+        if was != count:
+            self._notices.tell("length_changed", f"the loop's count was {was}, and is now {count}. "
+                               "It includes what was trained before")

@@ -1,0 +1,99 @@
+"""What a seal keeps of the loop itself, beside the script's state. The keys are a stored format."""
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, TypedDict
+
+from ..notices import Notices
+from ..progress import Progress
+from ..state.capture import State
+from ..state.tensor_file import Snapshot
+from ..sync.communicator import Communicator
+from ..sync.late_outer import LateOuter
+from ..sync.metrics import Metrics, MetricsState
+from ..sync.outer import OuterState
+from ..sync.weights import Weights
+from .loader_set import LoaderSet
+
+StateCheck = Callable[[Mapping[str, object]], None]
+
+
+class Counters(TypedDict):
+    step: int
+    epoch: int
+    compared_step: int
+    saved_step: int
+    samples: int
+    save_asked: bool
+    newcomers: bool
+    counted: bool
+
+
+class LoopState(TypedDict):
+    who: list[str | int]        # wrote it: site, rank, ranks of the site
+    progress: Counters
+    tally: MetricsState
+    batches: dict[str, int]
+    loaders: list[Any]          # each kind of loader has its own form
+    gradients: list[str]        # not yet averaged
+    outer: OuterState | None
+
+
+class Snapshots:
+    """check: refuses named state that must not leave the site."""
+
+    def __init__(self, who: tuple[str, int, int], *, state: State, named: Mapping[str, object],
+                 progress: Progress, comm: Communicator, metrics: Metrics, loaders: LoaderSet,
+                 weights: Weights, notices: Notices, check: StateCheck | None) -> None:
+        self._who, self._state, self._named, self._check = who, state, named, check
+        self._progress, self._comm, self._metrics = progress, comm, metrics
+        self._loaders, self._weights, self._notices = loaders, weights, notices
+
+    def capture(self, thorough: bool = False) -> Snapshot:
+        """Collective. thorough: a checkpoint may be made of it."""
+        hooks = self._weights.hooks
+        if self._check:
+            self._check(self._named)
+        snapshot = self._state.capture(self._loop_state(), hooks.pending(), thorough)
+        if hooks.has_unchecked:
+            hooks.check_optimizers(self._named, self._notices.tell)
+        return snapshot
+
+    def _loop_state(self) -> LoopState:
+        progress, comm, loaders = self._progress, self._comm, self._loaders
+        site, rank, size = self._who
+        outer = self._weights.outer
+        return {"who": [site, rank, size],
+                "progress": {"step": progress.step, "epoch": progress.epoch,
+                             "compared_step": progress.compared_step,
+                             "saved_step": progress.saved_step, "samples": comm.samples,
+                             "save_asked": comm.save_asked, "newcomers": comm.newcomers,
+                             "counted": loaders.counted},
+                "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
+                "loaders": [loader.state_dict() for loader in loaders],
+                "gradients": self._weights.hooks.kept(),
+                "outer": outer.state_dict() if outer else None}
+
+    def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
+        """pending: gradients that the seal had. borrows: its open steps are of other readers."""
+        counters, loaders, outer = saved["progress"], self._loaders, self._weights.outer
+        if len(saved["loaders"]) != len(loaders):
+            raise RuntimeError(f"the script had {len(saved['loaders'])} loaders at step "
+                               f"{counters['step']}, and has {len(loaders)} now. Call "
+                               "run.loader(...) once for each data set, before the loop.")
+        for loader, state in zip(loaders, saved["loaders"]):
+            loader.load_state_dict(state)
+        loaders.restore(open_batches=saved["batches"], counted=counters["counted"])
+        self._progress.restore(step=counters["step"], epoch=counters["epoch"],
+                               compared_step=counters["compared_step"],
+                               saved_step=counters["saved_step"])
+        self._comm.restore(samples=counters["samples"], save_asked=counters["save_asked"],
+                           newcomers=counters["newcomers"])
+        self._metrics.restore(saved["tally"] if tuple(saved["who"]) == self._who else None)
+        self._weights.hooks.restore(saved["gradients"], pending)
+        if outer and saved["outer"]:
+            outer.load_state_dict(saved["outer"])
+            if isinstance(outer, LateOuter) and saved["who"][0] != self._who[0]:
+                outer.drop_residual()
+            if borrows:
+                outer.drop_steps()

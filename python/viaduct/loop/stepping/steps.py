@@ -1,0 +1,139 @@
+"""Ends steps, rounds and the run, and carries out what boundary.py decides."""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..notices import Notices
+from ..position import Position
+from ..progress import Progress
+from ..settings import Settings
+from ..state.capture import State
+from ..sync.communicator import Communicator
+from ..sync.metrics import Metrics
+from ..sync.notes import LEAVE
+from ..sync.overlap import Overlap
+from ..sync.weights import Weights
+from .boundary import STAGES, Action, Facts
+from .resume import Start
+from .sealing import Sealing
+from .snapshots import Snapshots
+
+
+class Steps:
+    """`sealing` is None outside a run, and `overlap` without overlap and top-k."""
+
+    def __init__(self, settings: Settings, *, state: State, position: Position, progress: Progress,
+                 comm: Communicator, metrics: Metrics, weights: Weights, overlap: Overlap | None,
+                 snapshots: Snapshots, sealing: Sealing | None, start: Start,
+                 notices: Notices) -> None:
+        self._settings, self._state, self._notices = settings, state, notices
+        self._position, self._progress, self._start = position, progress, start
+        self._comm, self._metrics, self._weights, self._overlap = comm, metrics, weights, overlap
+        self._snapshots, self._sealing = snapshots, sealing
+        self._observers: list[Callable[[], None]] = []
+
+    def observe(self, after_boundary: Callable[[], None]) -> None:
+        self._observers.append(after_boundary)
+
+    def end_step(self) -> None:
+        """Counts the step, if there was one."""
+        if self._progress.averaged:
+            self._progress.count_step()
+            if self._weights.outer:
+                self._weights.outer.count_step()
+
+    def end_round(self) -> None:
+        """Collective. After an epoch or a loop, so that an evaluation sees the common weights."""
+        self.end_step()
+        if self._overlap:
+            self._overlap.settle()
+        else:
+            self._weights.merge(last=False)
+
+    def boundary(self) -> None:
+        """Collective. Before the first batch of a step."""
+        self.end_step()
+        first = not self._progress.begun
+        if first:
+            if not self._start.resumed:
+                self._state.check()
+            self._metrics.follow(self._state.optimizers())
+            self._weights.buffers.remember()
+        self._progress.note_boundary()
+        if self._sealing:
+            self._decide_and_act(self._sealing, first)
+        elif self._weights.hooks.has_unchecked:
+            self._snapshots.capture()       # finds the mistakes that a run would find
+        for observer in self._observers:
+            observer()
+
+    def _decide_and_act(self, sealing: Sealing, first: bool) -> None:
+        # The first boundary after a restart is that of the seal. A meeting asks for a new one.
+        restored = first and self._start.repeats and sealing.is_sealed_here
+        done: list[Action] = []
+        for stage in STAGES:
+            for action in stage(self._facts(first, restored), done):
+                self._act(action, sealing)
+                done.append(action)
+
+    def _facts(self, first: bool, restored: bool) -> Facts:
+        settings, progress = self._settings, self._progress
+        outer, overlap = self._weights.outer, self._overlap
+        return Facts(
+            step=progress.step, compared_step=progress.compared_step,
+            saved_step=progress.saved_step, seal_every=settings.seal_every,
+            checkpoint_every=settings.checkpoint_every, across=settings.across,
+            first=first, restored=restored,
+            save_asked=self._comm.save_asked, newcomers=self._comm.newcomers,
+            round_open=bool(outer and outer.is_open),
+            round_due=bool(outer and outer.steps and outer.is_due(progress.step)),
+            in_flight=bool(overlap and overlap.in_flight),
+            merge_due=bool(overlap and overlap.is_merge_due),
+            just_merged=bool(overlap and overlap.has_just_merged))
+
+    def _act(self, action: Action, sealing: Sealing) -> None:
+        if action in (Action.SEAL, Action.SEAL_THOROUGHLY):
+            sealing.seal(thorough=action is Action.SEAL_THOROUGHLY)
+        elif action is Action.END_ROUND and self._overlap:
+            self._overlap.end_due_round()
+        elif action is Action.END_ROUND:
+            self._weights.merge(last=False)
+        elif action is Action.MERGE and self._overlap:
+            self._overlap.merge()
+        elif action is Action.CHECK_FINITE:
+            self._weights.sound_digest(self._progress.step)
+        elif action is Action.COMPARE:
+            self._compare(last=False)
+        elif action is Action.SAVE:
+            sealing.save()
+        elif action is Action.MEET:
+            sealing.meet()
+        else:
+            raise AssertionError(action)
+
+    def _compare(self, last: bool) -> None:
+        news = self._weights.compare(self._progress.step, last)
+        self._progress.note_compared()
+        if news:
+            self._notices.tell("weights_drifted", news)
+
+    def leave(self) -> None:
+        """Collective. Gives all sites the same weights, and saves them."""
+        self.end_step()
+        if self._sealing is None:
+            self._comm.exchange(LEAVE)
+            return
+        if self._weights.outer and self._weights.outer.is_open:
+            if self._position.broke:
+                self._notices.tell("round_left_open", (
+                    "the script left its loop inside a round of local steps. Until run.leave(), "
+                    "each site had weights of its own"))
+            if self._overlap:
+                self._overlap.settle_last()
+            else:
+                self._weights.merge(last=True)
+        elif self._overlap:
+            self._overlap.tell_of_unsent()
+        self._compare(last=True)
+        self._notices.expect(self._progress.step)
+        self._sealing.leave()

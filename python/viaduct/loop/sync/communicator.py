@@ -1,0 +1,156 @@
+"""Every exchange of a rank passes here, because one between the sites also commits.
+
+It commits the newest seal with its losses, and often the samples that the loaders have dealt. Its
+result shows which sites have gone, and which wait to come in.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Protocol
+
+from ...errors import EXIT_AGAIN, exit_now
+from ..data.loader import Loader
+from ..errors import SourceError
+from ..native.link import Totals
+from ..notices import Notices
+from ..progress import Progress
+from ..settings import Settings
+from .group import Group, Pending, Result, Tensors
+from .metrics import Metrics
+from .notes import LEAVE, Members, Note, ReaderFields
+from .topk_exchange import CODED
+
+COMMITS_SAMPLES = ("average", "merge", CODED)
+
+
+class Sealer(Protocol):
+    """What an exchange needs of the checkpoint manager."""
+
+    @property
+    def sealed_at(self) -> tuple[int, int] | None: ...
+
+    @property
+    def is_save_due(self) -> bool: ...
+
+    def committed(self) -> None: ...
+
+
+class Communicator:
+    """exchange(), begin() and finish() are collective."""
+
+    def __init__(self, settings: Settings, *, group: Group, progress: Progress, metrics: Metrics,
+                 loaders: Sequence[Loader], notices: Notices, sealer: Sealer | None,
+                 started_at: tuple[int, int]) -> None:
+        """sealer: None outside a run. started_at: the step and the epoch of the first state."""
+        self._settings, self._group, self._progress = settings, group, progress
+        self._metrics, self._loaders, self._notices = metrics, loaders, notices
+        self._sealer, self._started_at = sealer, started_at
+        self._make_way: Callable[[str], None] | None = None
+        # What the exchanges have shown, so it is equal on all ranks.
+        self.samples = 0
+        self.save_asked = False     # by some site's timer
+        self.newcomers = False      # some site waits for a meeting
+
+    def restore(self, *, samples: int, save_asked: bool, newcomers: bool) -> None:
+        self.samples, self.save_asked, self.newcomers = samples, save_asked, newcomers
+
+    def note_saved(self) -> None:
+        self.save_asked = False
+
+    def note_meeting(self, members: Members, borrowers: Collection[str] = ()) -> None:
+        """The batches that `borrowers` had taken since their last commit are dealt again."""
+        self.newcomers = False
+        self._regroup(members, borrowers)
+
+    def exchange(self, kind: str, *, fields: ReaderFields | None = None, data: bytes = b"",
+                 values: Tensors | None = None, between_sites: bool = True) -> Result:
+        """All readers get each other's `fields` and `data`. Group.mean has the sum of `values`."""
+        if not between_sites:
+            note = Note({"kind": kind, "step": self._progress.step, **(fields or {})}, data)
+            return self._group.take(self._group.give(note, values or {}, None))
+        if self._make_way:
+            self._make_way(kind)
+        result = self.finish(self._give(kind, fields or {}, data, values or {}))
+        if kind in COMMITS_SAMPLES:
+            for i, loader in enumerate(self._loaders):
+                loader.commit({who: each["loaders"][i] for who, each in result.readers.items()})
+            self._regroup([member for member in self._group.members if member[0] in result.sites])
+        return result
+
+    def begin(self, kind: str, *, fields: ReaderFields, data: bytes, values: Tensors,
+              make_way: Callable[[str], None]) -> Pending:
+        """An exchange between the sites that goes on while the script computes.
+
+        Only one can be open. make_way gets the kind of one that cannot wait, and calls finish().
+        """
+        pending = self._give(kind, fields, data, values)
+        self._group.fetch_meanwhile()
+        self._make_way = make_way
+        return pending
+
+    def finish(self, pending: Pending) -> Result:
+        """Waits for the other sites. The caller tells the loaders."""
+        result = self._group.take(pending)
+        self._make_way = None
+        if self._sealer:
+            self._sealer.committed()
+        self.newcomers |= result.newcomers
+        if pending.note.kind in COMMITS_SAMPLES:
+            self._check_sources(result)
+            self.save_asked |= any("save" in each for each in result.readers.values())
+            self.samples += sum(each["taken"] for each in result.readers.values())
+        return result
+
+    def totals(self) -> Totals:
+        """The steps that the next contribution commits."""
+        sealed_at = self._sealer.sealed_at if self._sealer else None
+        return Totals(*(sealed_at or self._started_at))
+
+    def global_batch(self) -> int | None:
+        """Samples in one batch of all readers, if run.loader makes them."""
+        size = self._loaders[0].batch_size if self._loaders else None
+        return size * len(self._group.readers) if size else None
+
+    def _give(self, kind: str, fields: ReaderFields, data: bytes, values: Tensors) -> Pending:
+        fields, progress = fields.copy(), self._progress
+        if kind in COMMITS_SAMPLES:
+            fields["loaders"] = [loader.note() for loader in self._loaders]
+            fields["taken"] = self._metrics.tell_taken()
+            if self._sealer and self._sealer.is_save_due:
+                fields["save"] = True
+        note = Note({"kind": kind, "step": progress.step, **fields, **self._metrics.tell()}, data)
+        last = Totals(progress.step, progress.epoch, last=True)
+        return self._group.give(note, values, last if kind == LEAVE else self.totals())
+
+    def _check_sources(self, result: Result) -> None:
+        """The coordinator waits for their sites. But one that is back without its seals can only
+        ask for a meeting. A synchronous step is then repeated after that meeting."""
+        source = self._settings.awaited_source(result.sites)
+        if source and not result.newcomers:
+            raise SourceError(f"no site that may read source '{source}' takes part any more. "
+                              "Resume the run when one is back, or set `away: skip` for it.")
+        if source and not self._settings.local:
+            print(f"viaduct: starts again: the step is repeated with source '{source}'", flush=True)
+            exit_now(EXIT_AGAIN)
+        if source:
+            self._notices.tell("source_away", (
+                f"this round of local steps lacks source '{source}', because its site has lost "
+                "those steps. Their samples are dealt again"))
+
+    def _regroup(self, members: Members, borrowers: Collection[str] = ()) -> None:
+        group = self._group
+        if members == group.members and not borrowers:
+            return
+        before, batch = group.members, self.global_batch()
+        group.set_members(members)
+        for loader in self._loaders:
+            loader.regroup([reader for reader in group.readers
+                            if reader.rpartition("/")[0] in borrowers])
+        if members == before:
+            return
+        ranks = [", ".join(f"{name} ({size})" for name, size in each) for each in (before, members)]
+        effect = (f"A batch of all ranks has {self.global_batch()} samples instead of {batch}"
+                  if batch else "The global batch changes with them, and the script's own "
+                  "loader must deal the samples by run.rank and run.world_size")
+        self._notices.tell("global_batch_changed", (
+            f"the sites and their data ranks were {ranks[0]} and are now {ranks[1]}. {effect}"))
