@@ -218,7 +218,7 @@ static void count_servers(struct run_plan *p, const struct job_spec *spec)
     count_seconds(p, &load);
 }
 
-/* A round ends with a seal, and none is made while its change crosses (steps.py). */
+/* A round ends with a seal, and none is made while its change crosses (boundary.py). */
 static double seals_per_step(const struct run_plan *p, const struct job_spec *spec)
 {
     const double regular = 1.0 / MAX(spec->ram_every, 1U), every = p->pace.every;

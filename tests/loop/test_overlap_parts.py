@@ -135,7 +135,7 @@ DATA = {"map": lambda: range(ROWS), "stream": Stream,
 
 
 class LateReaders(readers.Readers):
-    """As rounds.py uses them. `counted` has the rows whose changes have reached the weights."""
+    """As overlap.py uses them. `counted` has the rows whose changes have reached the weights."""
 
     def __init__(self, *given):
         super().__init__(*given)

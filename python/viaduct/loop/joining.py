@@ -14,7 +14,7 @@ from .run import Run
 _joined = False
 
 
-def join(model: torch.nn.Module, *, state: Mapping[str, Any] | None = None,
+def join(model: torch.nn.Module, *, state: Mapping[str, object] | None = None,
          data_mesh: Any = None, broadcast_buffers: bool | None = None) -> Run:
     """See viaduct.join."""
     global _joined
