@@ -16,9 +16,12 @@ from runner.cache import Entry, key_of
 RELEASES = {
     "d8d8168": "d8d8168c0a560706e1a2837650b5daa7903ab762",
     "833f3ff": "833f3ff300a011da1e194eea4986f6f4f56c4c52",
+    "22b4dc13": "22b4dc13a5b9d3872126668045942c97659bb167",
 }
 FIRST = next(iter(RELEASES))
 WITH_PYTHON = list(RELEASES)[1:]
+# These also have the audit log, registry 3, private values, and export.gate.max_total_drop.
+WITH_OWN_LOOPS = list(RELEASES)[2:]
 
 # Without optimization a release builds several times faster. Its bits stay the same with the plain
 # kernels, which have no fused multiply-add. The first release has no VIADUCT_KERNELS, so the
@@ -32,6 +35,10 @@ TIMEOUT_S = 300
 class Build:
     tree: Path
     program: Path
+
+    @property
+    def is_early(self):
+        return self != TODAY and self.tree.name not in WITH_OWN_LOOPS
 
     def environment(self, failpoint=None):
         return harness.environment(failpoint, VIADUCT_KERNELS="plain",

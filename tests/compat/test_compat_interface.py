@@ -91,7 +91,7 @@ def test_defaults_stay(name, workspace):
                            model={"family": "mlp", "classes": 10, "input": [1, 28, 28]},
                            export={"prune": {"epochs": 0.1}, "quantize": {"images": 16},
                                    "gate": {"max_drop": 1}})
-        build.train(folder, *(["export.gate.max_total_drop=1"] if build is TODAY else []))
+        build.train(folder, *([] if build.is_early else ["export.gate.max_total_drop=1"]))
         found.append(settings(folder / "run/spec.yaml"))
     assert len(found[0]) > 30
     assert found[0] <= found[1]

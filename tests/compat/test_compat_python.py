@@ -1,25 +1,31 @@
 """Python scripts of each release train with today's package."""
 import ast
+import functools
 import importlib.util
 import inspect
+import json
 import shutil
+import subprocess
+import sys
 
 import harness
 import pytest
-from releases import TODAY, WITH_PYTHON, release
+from releases import TODAY, WITH_OWN_LOOPS, WITH_PYTHON, release
 from stored import lose_checkpoints_after
 
-pytestmark = pytest.mark.parametrize("name", WITH_PYTHON)
+each_release = pytest.mark.parametrize("name", WITH_PYTHON)
 
 
+@each_release
 @pytest.mark.parametrize("script", ["init", "gpt"])
 def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace):
-    old = release(name)
+    # Later examples have their own loop: see test_compat_own_loops.py.
+    old, author = release(name), release(WITH_PYTHON[0])
     if script == "init":
-        old.call("init", "--torch", cwd=workspace)
+        author.call("init", "--torch", cwd=workspace)
         (workspace / "train.yaml").rename(workspace / "job.yaml")
     else:
-        example = old.tree / "jobs/examples" / script
+        example = author.tree / "jobs/examples" / script
         shutil.copy(example / "train.py", workspace)
         shutil.copy(example / "spec.yaml", workspace / "job.yaml")
     small = ["train={steps: 4, batch: 4, lanes: 2}", "sites=[{name: onprem}]", "export=null",
@@ -61,6 +67,7 @@ def defaults(args):
             for arg, value in zip(args.args + args.kwonlyargs, values)}
 
 
+@each_release
 def test_functions_keep_their_arguments(name):
     old, new = signatures(release(name)), signatures(TODAY)
     assert {".join", "Run.loader", "Alone.leave", "TrainerCallback.__init__"} <= set(old)
@@ -75,6 +82,7 @@ def test_functions_keep_their_arguments(name):
             assert (before[arg] in (None, default)) if arg in before else default, (function, arg)
 
 
+@each_release
 def test_the_export_module_offers_all_that_it_did(name, monkeypatch):
     monkeypatch.syspath_prepend(TODAY.tree / "python")
     new = importlib.import_module("viaduct.export")
@@ -107,3 +115,37 @@ def test_the_export_module_offers_all_that_it_did(name, monkeypatch):
         return scores[0].summary(), module.decide(*scores, 0.1, 1)
 
     assert judged(new) == judged(old)
+
+
+# Prints the parameters of each public function and method, wherever its module is.
+PUBLIC_NAMES = """
+import inspect, json, torch, viaduct
+offered = {name: getattr(viaduct, name) for name in viaduct.__all__}
+run = viaduct.join(torch.nn.Linear(1, 1), state={})
+offered.update(run=run, loader=run.loader([1, 2]))
+for owner, value in list(offered.items()):
+    offered.update({f"{owner}.{name}": inspect.getattr_static(value, name) for name in dir(value)
+                    if name[0] != "_" or name == "__init__" and owner in ("Shards", "Sources")})
+print(json.dumps({name: [[p.name, p.kind, p.default is not p.empty or "VAR" in p.kind.name]
+                         for p in inspect.signature(value).parameters.values()]
+                  if inspect.isfunction(value) else [] for name, value in offered.items()}))
+"""
+
+
+@functools.cache
+def public_names(build):
+    return json.loads(subprocess.check_output(
+        [sys.executable, "-c", PUBLIC_NAMES],
+        env={**build.environment(), "PYTHONPATH": str(build.tree / "python")}))
+
+
+@pytest.mark.parametrize("name", WITH_OWN_LOOPS)
+def test_the_public_names_of_own_loops_stay(name):
+    old, new = public_names(release(name)), public_names(TODAY)
+    assert {"Run.average", "loader.enumerate", "Accelerator.epochs", "Shards.__init__"} <= set(old)
+    assert set(old) - set(new) == set()
+    for key, was in old.items():
+        positional = [p for p in was if p[1] <= inspect.Parameter.POSITIONAL_OR_KEYWORD]
+        assert [p[0] for p in new[key][:len(positional)]] == [p[0] for p in positional], key
+        assert {p[0] for p in was} <= {p[0] for p in new[key]}, key
+        assert all(p[2] or p in was for p in new[key]), key

@@ -72,7 +72,7 @@ def test_completed_run_stays_and_exports_again(stored):
 
 
 def test_an_audit_says_what_was_not_recorded(stored):
-    _, folder = stored
+    old, folder = stored
 
     def of_the_log():
         result = harness.viaduct("audit", folder / "run", "--json")
@@ -80,9 +80,9 @@ def test_an_audit_says_what_was_not_recorded(stored):
         return "".join(each["text"] for each in json.loads(result.stdout)["findings"]
                        if (each["topic"], each["result"]) == ("log", "attention"))
 
-    assert "There is no audit log" in of_the_log()
+    assert "There is no audit log" in of_the_log() if old.is_early else not of_the_log()
     TODAY.train(folder, "--resume", "--from", EPOCH_STEPS)
-    assert "after the start of the run" in of_the_log()
+    assert "after the start of the run" in of_the_log() if old.is_early else not of_the_log()
 
 
 def test_a_long_log_gets_a_digest(original, workspace):
@@ -194,12 +194,12 @@ def test_registry_is_whole_and_goes_on(stored):
     TODAY.call("models", "verify", cwd=folder)
     assert (folder / "models/registry.db").read_bytes() == database
     now = TODAY.json("models", "show", "small", "--audit", cwd=folder)
-    for version in now["versions"]:
+    for version in now["versions"] if old.is_early else ():
         assert version.pop("format") == "onnx"
         assert not any([version.pop(key) for key in (
             "signature", "method", "base_model", "metric", "score", "evaluation_sha256", "serve",
             "files_sha256")])
-    for version in shown["versions"]:
+    for version in shown["versions"] if old.is_early else ():
         version.pop("signature", None)
     assert now == shown
     TODAY.call("export", "run", "export.quantize=null", "export.gate=null", cwd=folder)
@@ -210,11 +210,11 @@ def test_registry_is_whole_and_goes_on(stored):
 
 
 def test_damage_of_any_registry_file_is_found(stored):
-    _, folder = stored
+    old, folder = stored
     parts = ("serving/small", "triton/small", "triton/small.canary", "store/small")
     files = [path for part in parts for path in (folder / "models" / part).rglob("*")
              if path.is_file()]
-    assert len(files) == 13
+    assert len(files) == (13 if old.is_early else 19)
     for path in files:
         intact = path.read_bytes()
         path.write_bytes(intact[:-2] + bytes([intact[-2] ^ 1]) + intact[-1:])

@@ -62,6 +62,6 @@ def test_a_rendered_script_passes_a_literal_secret_on(workspace, name):
     here.chmod(0o755)
     done = build.call("slurm", "render", spec, "--dir", "run", "--program", here,
                       f"worker.env.HF_TOKEN={KEY}", cwd=workspace)
-    assert (KEY in done.stdout + done.stderr) == (build is not TODAY)
+    assert (KEY in done.stdout + done.stderr) == build.is_early
     subprocess.run(["bash", "-c", done.stdout], env=TODAY.environment(), check=True, timeout=120)
     assert seen(workspace) == f"||{KEY}"

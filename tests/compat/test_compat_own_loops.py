@@ -1,0 +1,158 @@
+"""A run with `parallel: script` that a release stopped ends today with that release's weights."""
+import contextlib
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import harness
+import pytest
+from loop import encrypted_runs, forks
+from releases import TIMEOUT_S, TODAY, WITH_OWN_LOOPS, release
+
+JOB = Path(__file__).with_name("own_loop_job.py")
+SITES = [{"name": name, "via": "local", "ranks": 1, "threads": 1} for name in "ab"]
+LOCAL = {"mode": "local", "every": 3, "growth": 0}
+
+
+@pytest.fixture(scope="module")
+def forking_path(frameworks):
+    with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama",
+                    "trl.trainer.sft_trainer", "lightning.pytorch") as path:
+        yield path
+
+
+@pytest.fixture(params=WITH_OWN_LOOPS)
+def old(request, forked, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)     # each build brings its own package
+    return release(request.param)
+
+
+def write_job(folder, script, *args, **top):
+    folder.mkdir()
+    (folder / "job.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "own", "parallel": "script", "export": None, "sites": SITES,
+        "worker": {"program": str(script), "args": [str(arg) for arg in (folder, *args)]}, **top}))
+    return folder
+
+
+def stop_when_held(build, folder, processes):
+    """Returns the step of the checkpoint."""
+    harness.wait_for(lambda: (folder / "fault-0").exists() or processes[0].poll() is not None,
+                     TIMEOUT_S)
+    assert (folder / "fault-0").exists(), harness.logs(folder / "run")
+    build.call("stop", "run", cwd=folder)
+    for process in processes:
+        process.wait(TIMEOUT_S)
+    report = harness.report(folder / "run")
+    assert report["status"] == "stopped"
+    return report["checkpoint"]["step"]
+
+
+def undisturbed(old, workspace, *job, **top):
+    folder = write_job(workspace / "whole", *job, **top)
+    (folder / "fault-0").touch()
+    old.call("run", "job.yaml", "--dir", folder / "run", cwd=folder)
+    return harness.report(folder / "run")
+
+
+def assert_went_on(folder, step, wanted):
+    found = harness.report(folder / "run")
+    assert 0 < step < wanted["steps"]
+    assert [event["step"] for event in harness.events(folder / "run", "resumed")] == [step]
+    for key in ("status", "steps", "samples", "ledger", "weights_sha256"):
+        assert found[key] == wanted[key], key
+    kinds = [{notice["kind"] for notice in each.get("notices") or []} for each in (found, wanted)]
+    assert kinds[0] <= kinds[1], found["notices"]
+
+
+def check_resume(old, workspace, *job, **top):
+    wanted = undisturbed(old, workspace, *job, **top)
+    folder = write_job(workspace / "stopped", *job, **top)
+    words = "run", "job.yaml", "--dir", folder / "run"
+    step = stop_when_held(old, folder, [old.start(*words, cwd=folder)])
+    TODAY.call(*words, "--resume", cwd=folder)
+    assert_went_on(folder, step, wanted)
+
+
+def test_each_build_runs_its_own_package(old, workspace):
+    script = workspace / "where.py"
+    script.write_text(JOB.read_text() + '(folder / "package").write_text(viaduct.__file__)\n')
+    undisturbed(old, workspace, script, "rows", -1)
+    assert Path((workspace / "whole/package").read_text()).samefile(
+        old.tree / "python/viaduct/__init__.py")
+
+
+@pytest.mark.parametrize(("data", "between"), [("shards", {}), ("rows", LOCAL)],
+                         ids=["shards", "local steps"])
+def test_own_loop(old, workspace, data, between):
+    check_resume(old, workspace, JOB, data, 10, sync={"between": between})
+
+
+@pytest.mark.parametrize(("script", "options"), [
+    ("hf_trainer_job.py", {"kind": "lm", "faults": ["b/0:substep:5:hold"]}),
+    ("hf_trainer_job.py", {"kind": "sft", "faults": ["b/0:substep:3:hold"],
+                           "arguments": {"max_steps": 7}}),
+    ("hf_accelerate_job.py", {"faults": ["b/0:batch:5:hold"]})],
+    ids=["Trainer", "TRL", "Accelerate"])
+def test_hugging_face(old, workspace, script, options):
+    check_resume(old, workspace, old.tree / "tests/loop" / script, json.dumps(options))
+
+
+def test_lightning(old, workspace):
+    check_resume(old, workspace, old.tree / "tests/loop/lightning_job.py", "classifier",
+                 "--faults", "b/0:forward:5:hold")
+
+
+@pytest.mark.full
+def test_torchtitan(old, workspace, root, monkeypatch):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=root, check=True)
+    monkeypatch.setenv("HF_HOME", str(workspace / "cache"))
+    script = old.tree / "tests/long/titan_job.py"
+    subprocess.run([sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=c10d",
+                    "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script, workspace,
+                    workspace, "--seed", "--adamw"], check=True,
+                   env={**old.environment(), "PYTHONPATH": str(old.tree / "python")})
+    check_resume(old, workspace, script, workspace, "--adamw", "--tokens", 512, "--faults",
+                 "b/0:averaged:3:hold")
+
+
+def start_hub(build, folder, *words):
+    """The processes of the hub and of both sites."""
+    address = folder / "run/state/coordinator.addr"
+    address.unlink(missing_ok=True)
+    hub = build.start("run", "job.yaml", "--dir", folder / "run", *words, cwd=folder)
+
+    def listens():
+        with contextlib.suppress(OSError):
+            return "tls:" in address.read_text() and (folder / "run/state/tokens/b.token").exists()
+
+    assert harness.wait_for(lambda: listens() or hub.poll(), TIMEOUT_S) and hub.poll() is None
+    return [hub, *(build.start("join", "--token", f"run/state/tokens/{site}.token", "--dir",
+                               folder / site, cwd=folder) for site in "ab")]
+
+
+@pytest.mark.parametrize("lost", [()], ids=["all disks kept"])
+def test_hub_with_a_store_and_encryption(old, workspace, tools, monkeypatch, lost):
+    tools("store")
+    monkeypatch.setenv("RCLONE_CONFIG_STORE_TYPE", "local")
+    wanted = undisturbed(old, workspace, JOB, "rows", 10)
+    store, key = f"rclone://store/{workspace}/bucket", encrypted_runs.new_key(workspace / "key")
+    (workspace / "bucket").mkdir()
+    folder = write_job(
+        workspace / "stopped", JOB, "rows", 10, coordinator={"door": "hub"},
+        sites=[{"name": "hub", "ranks": 0, "door": f"127.0.0.1:{harness.free_ports(1)[0]}"},
+               *({**site, "via": "join"} for site in SITES)],
+        sync={"between": {"wait": "forever"}}, checkpoint={"to": [store]},
+        encryption={"key": str(key)})
+    step = stop_when_held(old, folder, start_hub(old, folder))
+    assert list((workspace / "bucket").rglob("*.age"))
+    TODAY.call("ckpt", "verify", store, cwd=folder)
+    for name in lost:
+        shutil.rmtree(folder / name)
+    for process in start_hub(TODAY, folder, "--resume"):
+        assert process.wait(TIMEOUT_S) == 0, harness.logs(folder / "run")
+    assert_went_on(folder, step, wanted)
+    assert list((workspace / "bucket").rglob(f"*step-{wanted['steps']:08}*"))
+    TODAY.call("ckpt", "verify", store, cwd=folder)
