@@ -428,8 +428,8 @@ static void look_at_script(struct children *c)
     int64_t now = st.st_mtim.tv_sec * 1000000000ll + st.st_mtim.tv_nsec;
     if (c->script_ns && c->script_ns != now)
         log_warn(c->log,
-                 "%s has changed since the run began; workers that start from now on run the new "
-                 "version, running workers keep the old one",
+                 "%s has changed since the run began; ranks that start from now on run the new "
+                 "version, running ranks keep the old one",
                  c->script);
     c->script_ns = now;
 }

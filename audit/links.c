@@ -57,7 +57,7 @@ void audit_check_links(struct audit *a)
                         site->name);
         else
             finding_add(a, FINDING_PASSED,
-                        "Site %s has one machine, so its workers need no network among themselves.",
+                        "Site %s has one machine, so its ranks need no network among themselves.",
                         site->name);
     }
     for (unsigned i = 0; i < a->spec->checkpoint_to_count; i++)

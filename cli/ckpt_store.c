@@ -30,8 +30,8 @@ static void print_row(const struct backup_catalog *c, uint32_t i, bool json)
                i ? "," : "", copy->site, copy->steps, copy->generation, verified ? "true" : "false",
                copy->kept ? "true" : "false", address);
     else
-        printf("%-16s %10" PRIu64 " %10" PRIu64 "  %-10s %s\n", copy->site, copy->steps,
-               copy->generation, verified && copy->kept ? "kept" : states[copy->state], address);
+        printf("%-16s %10" PRIu64 "  %-10s %s\n", copy->site, copy->steps,
+               verified && copy->kept ? "kept" : states[copy->state], address);
 }
 
 static int ls(const struct args *a, struct err *err)
@@ -46,7 +46,7 @@ static int ls(const struct args *a, struct err *err)
     if (json)
         printf("[");
     else if (c.count)
-        printf("%-16s %10s %10s  %-10s %s\n", "SITE", "STEP", "GENERATION", "STATE", "PATH");
+        printf("%-16s %10s  %-10s %s\n", "SITE", "STEP", "STATE", "PATH");
     else
         (void)fprintf(stderr, "viaduct ckpt: %s has no checkpoint\n", a->positional[1]);
     for (uint32_t i = 0; i < c.count; i++)

@@ -49,6 +49,19 @@ static uint64_t steps_of(const struct ckpt_found *f)
     return steps;
 }
 
+static bool is_hub(const char *run)
+{
+    char file[PATH_MAX + 16];
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(file, sizeof file, "%s/spec.yaml", run);
+    bool hub = job_load(job, file, NULL, 0, false, &(struct err)ERR_INIT) == 0 &&
+               job_has_hub(&job->spec) && !rundirs_has_joined(run);
+    job_fini(job);
+    free(job);
+    return hub;
+}
+
 static int ls(const char *run, bool json, struct err *err)
 {
     struct ckpt_found *found;
@@ -57,7 +70,7 @@ static int ls(const char *run, bool json, struct err *err)
     if (json)
         printf("[");
     else if (count)
-        printf("%-16s %10s %10s  %-10s %s\n", "SITE", "STEP", "GENERATION", "STATE", "PATH");
+        printf("%-16s %10s  %-10s %s\n", "SITE", "STEP", "STATE", "PATH");
     for (uint32_t i = 0; i < count; i++) {
         const struct ckpt_found *f = &found[i];
         char quoted[2200];
@@ -69,8 +82,7 @@ static int ls(const char *run, bool json, struct err *err)
                    f->published ? "true" : "false", ckpt_is_kept(f->dir) ? ",\"kept\":true" : "",
                    quoted);
         else
-            printf("%-16s %10llu %10u  %-10s %s\n", f->site, (unsigned long long)steps_of(f),
-                   f->generation,
+            printf("%-16s %10llu  %-10s %s\n", f->site, (unsigned long long)steps_of(f),
                    !f->published          ? "unfinished"
                    : ckpt_is_kept(f->dir) ? "kept"
                                           : "published",
@@ -78,6 +90,11 @@ static int ls(const char *run, bool json, struct err *err)
     }
     if (json)
         printf("]\n");
+    else if (!count && is_hub(run))
+        fprintf(stderr,
+                "viaduct ckpt: %s is a hub, which gets only the last checkpoint. List a site's "
+                "--dir, or a store of checkpoint.to\n",
+                run);
     else if (!count)
         fprintf(stderr, "viaduct ckpt: %s has no checkpoint yet\n", run);
     free(found);
@@ -87,14 +104,14 @@ static int ls(const char *run, bool json, struct err *err)
 static void show_position(const char *dir, const struct ckpt_manifest *m)
 {
     if (m->meta.script_json) {
-        printf("%s\n  step %llu, generation %u, of a script with its own loop", dir,
-               (unsigned long long)m->meta.step, m->meta.generation);
+        printf("%s\n  step %llu, of a script with its own loop", dir,
+               (unsigned long long)m->meta.step);
         return;
     }
     printf("%s\n"
-           "  step %llu, generation %u, epoch %u, next sample %llu of %llu, phase %s\n"
+           "  step %llu, epoch %u, next sample %llu of %llu, phase %s\n"
            "  optimizer %s",
-           dir, (unsigned long long)m->meta.trained_steps, m->meta.generation, m->meta.pass + 1,
+           dir, (unsigned long long)m->meta.trained_steps, m->meta.pass + 1,
            (unsigned long long)m->meta.position, (unsigned long long)m->meta.samples_per_pass,
            m->meta.phase, m->meta.optimizer);
     for (uint32_t s = 0; s < m->meta.slot_count; s++)

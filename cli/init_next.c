@@ -64,5 +64,5 @@ void init_print_next(const struct job_spec *spec, const char *file)
         if (spec->sites[i].via == VIA_JOIN)
             print_join(spec, spec->sites[i].name);
     if (hub && spec->checkpoint_to_count)
-        fprintf(stderr, "\nEach site needs rclone, and credentials for the store.\n");
+        fprintf(stderr, "\nThe hub and each site need rclone, and credentials for the store.\n");
 }

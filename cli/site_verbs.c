@@ -115,9 +115,10 @@ static int drain_site(const struct args *a, const struct rundir *run, const stru
         return err_set(err, ERR_CONFLICT, "%s is not running (%s)", run->path, status);
     TRY(rc);
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,
-            gives_up ? "the run no longer waits for its checkpoints"
-            : hub    ? "if no other site has the state, it saves a checkpoint first"
-                     : "the other sites have taken over its lanes and replicas");
+            gives_up             ? "the run no longer waits for its checkpoints"
+            : hub                ? "if no other site has the state, it saves a checkpoint first"
+            : job->spec.own_loop ? "the other sites continue with a smaller global batch"
+                                 : "the other sites have taken over its lanes and replicas");
     return 0;
 }
 

@@ -382,7 +382,12 @@ static void draw_events(struct canvas *c, const struct top_state *s)
         style(c, tone_of(e->event) == GOOD ? PLAIN : tone_of(e->event));
         print(c, "%-11s ", e->event);
         style(c, PLAIN);
-        print(c, "%-18s %6llu  %s", e->who, e->step, e->text);
+        if (c->look->width >= 100)
+            print(c, "%-18s %6llu  %s", e->who, e->step, e->text);
+        else if (strcmp(e->who, "coordinator") == 0) /* the text needs the room */
+            print(c, "%6llu  %s", e->step, e->text);
+        else
+            print(c, "%6llu  %s: %s", e->step, e->who, e->text);
         end_line(c);
     }
 }

@@ -52,7 +52,7 @@ static void take_wait(const json_t *site, char *out, size_t size)
     else if (json_is_true(json_object_get(site, "awaited")))
         snprintf(out, size, "awaited");
     else if (json_is_false(json_object_get(site, "takes_part")))
-        snprintf(out, size, "takes no part");
+        snprintf(out, size, "does not train");
 }
 
 void top_take_status(const char *json, struct top_state *out)
@@ -164,13 +164,17 @@ static void take_events(const struct rundir *run, struct top_state *out)
     FILE *f = open_end(run, "events.jsonl", EVENT_BYTES);
     while (f && fgets(line, sizeof line, f)) {
         json_t *e = json_loads(line, 0, NULL);
-        if (json_is_object(e)) {
+        const char *kind = json_string_value(json_object_get(e, "event"));
+        /* Changes of the protocol's view are for developers, who have events.jsonl. */
+        if (kind && strcmp(kind, "view") != 0) {
             if (out->event_count == TOP_EVENTS)
                 memmove(out->event, out->event + 1, --out->event_count * sizeof out->event[0]);
             struct top_event *to = &out->event[out->event_count++];
             copy_text(e, "time", time, sizeof time);
             snprintf(to->time, sizeof to->time, "%.8s", strlen(time) > 11 ? time + 11 : "");
             copy_text(e, "event", to->event, sizeof to->event);
+            if (strcmp(kind, "lane lost") == 0) /* of an own loop, whose lanes are its sites */
+                snprintf(to->event, sizeof to->event, "site lost");
             copy_text(e, "who", to->who, sizeof to->who);
             copy_text(e, "text", to->text, sizeof to->text);
             to->step = (unsigned long long)json_integer_value(json_object_get(e, "step"));

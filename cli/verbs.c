@@ -150,10 +150,10 @@ static const struct verb verbs_of_runs[] = {
            TAKES_FILE},
           {"--once", "ID", "if a start with this ID has used --from, resumes instead",
            .hidden = true},
-          {"--external-gang", "NAME", "mpirun started the workers of this site", .hidden = true},
-          {"--ranks", "N", "number of workers of a site that joins", .hidden = true},
+          {"--external-gang", "NAME", "mpirun started the ranks of this site", .hidden = true},
+          {"--ranks", "N", "number of ranks of a site that joins", .hidden = true},
           {"--worker", "PROGRAM",
-           "your own training program, which every worker runs; for a spec without `worker`",
+           "your own training program, which every rank runs; for a spec without `worker`",
            TAKES_FILE}},
      .exits = "2 invalid spec|3 the job failed|4 no valid checkpoint is left, or no such site|5 "
               "the token was refused|6 the directory is in use or not empty|75 the coordinator was "

@@ -132,9 +132,9 @@ static int wait_for_gang(struct group *g, struct err *err)
         membership_wait(g->config.member);
     if (g->is->end.code < 0)
         return *err = g->is->end, err->code;
-    return g->is->stopping ? err_set(err, ERR_ABORTED,
-                                     "the run ended before all workers of this site had joined")
-                           : 0;
+    return g->is->stopping
+               ? err_set(err, ERR_ABORTED, "the run ended before all ranks of this site had joined")
+               : 0;
 }
 
 /* Shared memory on one host; links between hosts. A trainer may ask for MPI instead, which knows

@@ -206,7 +206,7 @@ static void on_view(struct membership *m, const struct msg_view *told)
     if (!is->plan.embedded)
         ps_peers_view(m->peers, told);
     if (is->view.gang[is->who.site].incarnation > is->who.instance) {
-        end_with(m, ERR_ABORTED, "a newer launch of this site's workers has replaced this process");
+        end_with(m, ERR_ABORTED, "a newer launch of this site's ranks has replaced this process");
         return;
     }
     if (!same)

@@ -196,7 +196,7 @@ int gpu_leave_nccl(struct coll_gpu *g, const struct err *why, struct err *err)
         ban_nccl(g);
         device_abandon(g->device);
         return err_set(err, ERR_ABORTED,
-                       "NCCL cannot be stopped, so the workers restart without it: %.600s",
+                       "NCCL cannot be stopped, so the ranks restart without it: %.600s",
                        why->text);
     }
     for (unsigned p = 0; p < POOL_LENT; p++)

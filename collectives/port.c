@@ -213,7 +213,7 @@ static const char *refused(struct coll_port *p, const struct link *link,
         strcmp(link_peer_site(link), p->site_name) != 0)
         return "it is not a rank of this site";
     if (who->instance != p->config.incarnation)
-        return "it is from another launch of this site's workers";
+        return "it is from another launch of this site's ranks";
     return who->index < LANES_MAX ? NULL : "its rank number is out of range";
 }
 
@@ -253,7 +253,7 @@ static void take(struct peer *q, const struct msg_insite *m, const uint8_t *payl
     struct coll_port *p = q->port;
     const char *wrong = NULL;
     if (m->site != p->config.site || m->incarnation != p->config.incarnation)
-        wrong = "a message from another launch of this site's workers";
+        wrong = "a message from another launch of this site's ranks";
     else if (p->where && m->turn == p->turn)
         wrong = p->ops->take(p->arg, q->rank, m, payload, size);
     else if (m->turn != p->turn + 1 || m->kind != INSITE_OPEN || m->round != 0 || q->early)

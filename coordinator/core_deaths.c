@@ -85,8 +85,7 @@ void deaths_durable(struct core *c)
 /* A visitor that dies takes only its own copy of a checkpoint with it. */
 void deaths_one(struct core *c, struct core_out *out, struct process_id who, const char *why)
 {
-    static const char *const names[] = {
-        [ROLE_WORKER] = "a worker", [ROLE_PS] = "a parameter server"};
+    static const char *const names[] = {[ROLE_WORKER] = "a rank", [ROLE_PS] = "a parameter server"};
     snprintf(c->deaths.last, sizeof c->deaths.last, "%s", why);
     if (who.role == ROLE_WORKER && c->gang[who.site].relaunches == 0)
         c->deaths.erred &= (uint8_t) ~(1U << who.site);
@@ -106,7 +105,7 @@ void deaths_too_many(struct core *c, struct core_out *out, unsigned site, const 
 {
     char text[TEXT_LIMIT];
     snprintf(text, sizeof text,
-             "the workers of site %s died %u times without progress between them (last: %.440s)",
+             "the ranks of site %s died %u times without progress between them (last: %.440s)",
              c->plan.site_name[site], c->gang[site].relaunches, why);
     if (fails_alone(c, site))
         send_away(c, out, site, STOP_FAILED, text);
@@ -122,7 +121,7 @@ void deaths_not_joined(struct core *c, struct core_out *out, unsigned site, uint
     if (!ran && c->agent[site].joined)
         core_event(c, out, "slow start",
                    (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
-                   "the workers of site %s did not join within %llu s, and start again; if they "
+                   "the ranks of site %s did not join within %llu s, and start again; if they "
                    "need longer, raise coordinator.start_seconds",
                    c->plan.site_name[site], (unsigned long long)age_ms / 1000);
     gang_died(c, out, site, ran, "did not join in time");

@@ -29,7 +29,7 @@ bool hangs_restart(struct core *c, struct core_out *out, unsigned site, uint64_t
     if (still_ms < limit_ms)
         return false;
     snprintf(why, sizeof why,
-             "its workers contributed nothing to a step for too long (%llu s); if a step or an "
+             "its ranks contributed nothing to a step for too long (%llu s); if a step or an "
              "evaluation needs that time, raise coordinator.step_timeout",
              (unsigned long long)quiet_ms / 1000);
     gang_died(c, out, site, true, why);

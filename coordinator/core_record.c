@@ -148,22 +148,25 @@ static bool skips_for_ever(const struct line *l)
 static void end_as_not_finite(struct core *c, const struct line *l, struct core_out *out,
                               const struct shard_report *r)
 {
-    char tensor[TEXT_LIMIT / 2], lanes[160], since[64] = "";
+    char tensor[TEXT_LIMIT / 2], lanes[160] = "in the sum of all sites", since[64] = "";
     if (r->totals.skips)
         snprintf(since, sizeof since, ", as in the %u steps before it", SKIPS_LIMIT - 1);
     if (r->nonfinite > 0) {
         record_say_tensor(c, r->nonfinite_block, tensor);
-        say_lanes(c, r->nonfinite_lanes, lanes);
+        if (!c->plan.own)
+            say_lanes(c, r->nonfinite_lanes, lanes);
         core_diverge(c, out,
                      "step %llu: the gradient of %s is NaN or infinite (%llu values, %s)%s; start "
                      "a new run with a lower learning rate or with gradient clipping",
                      step_of(c, l->round) + 1, tensor, (unsigned long long)r->nonfinite, lanes,
                      since);
     } else {
+        if (!c->plan.own)
+            snprintf(lanes, sizeof lanes, "lanes 0-%u", c->plan.lanes - 1u);
         core_diverge(c, out,
-                     "step %llu: the loss is NaN or infinite (lanes 0-%u)%s; check the data, or "
+                     "step %llu: the loss is NaN or infinite (%s)%s; check the data, or "
                      "start a new run with a lower learning rate",
-                     step_of(c, l->round) + 1, c->plan.lanes - 1u, since);
+                     step_of(c, l->round) + 1, lanes, since);
     }
 }
 

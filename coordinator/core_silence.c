@@ -181,10 +181,11 @@ static int whom_to_set_aside(const struct core *c, const struct gaps *g, bool wh
 static void set_aside(struct core *c, struct core_out *out, unsigned site, const struct gaps *g)
 {
     struct aside *a = &c->aside[site];
-    core_event(c, out, "set aside", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
-               "no data between it and site %s for %u s; the other sites take its lanes until its "
-               "workers reach all parameter servers again",
-               c->plan.site_name[g->who.site == site ? g->shard.site : g->who.site], g->ms / 1000);
+    core_event(
+        c, out, "set aside", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
+        "no data between it and site %s for %u s; the other sites train without it until its "
+        "ranks reach all parameter servers again",
+        c->plan.site_name[g->who.site == site ? g->shard.site : g->who.site], g->ms / 1000);
     own_lane_lost(c, out, site, "no data reaches it");
     a->on = true;
     a->until_ms = c->now_ms + (c->config.lease_ms << MIN(a->times, BACK_DOUBLINGS));
@@ -279,7 +280,7 @@ static bool waits_for_scripts(struct core *c, struct core_out *out, uint64_t wai
         if (!owes(c, i))
             continue;
         if ((silence_lags(c, i) ? waited : quiet_ms) >= unusual_ms(c))
-            name_site(c, out, i, "its workers have not contributed yet");
+            name_site(c, out, i, "its ranks have not contributed yet");
         hangs_restart(c, out, i, quiet_ms);
     }
     if (any)
@@ -300,7 +301,7 @@ static void judge_workers(struct core *c, struct core_out *out, uint64_t waited)
             continue;
         any = true;
         if (waited >= unusual_ms(c))
-            name_site(c, out, i, "its workers have not contributed yet");
+            name_site(c, out, i, "its ranks have not contributed yet");
         hung = hangs_restart(c, out, i, quiet_ms) || hung;
     }
     late = any ? hung : late;
@@ -362,7 +363,7 @@ static void name_absent(struct core *c, struct core_out *out)
     if (c->now_ms - c->silence.waits_ms < c->config.relaunch_ms + name_ms(c))
         return;
     for (unsigned i = 0; i < c->next.site_count; i++) {
-        snprintf(why, sizeof why, "%u of its %u workers have joined", c->gang[i].joined.count,
+        snprintf(why, sizeof why, "%u of its %u ranks have joined", c->gang[i].joined.count,
                  c->next.gang[i].ranks);
         if (c->next.gang[i].wanted && !gang_whole(c, i))
             name_site(c, out, i, why);

@@ -216,9 +216,9 @@ void view_roll_back(struct core *c, struct core_out *out)
     if (skips_newest) /* an agent that was away at that decision has not published it */
         ckpt_send(c, out);
     core_event(c, out, "rollback", (struct process_id){0},
-               c->plan.own ? "after step %llu, generation %u: the sites go on from their own states"
-                           : "to step %llu, generation %u",
-               step_of(c, v->base), v->generation);
+               c->plan.own ? "after step %llu: the sites continue from their own states"
+                           : "to step %llu, so later steps are repeated",
+               step_of(c, v->base));
     c->dirty = true;
 }
 
@@ -280,8 +280,8 @@ static void roll_back_embedded(struct core *c, struct core_out *out)
     for (unsigned s = 0; s < v->shard_count; s++)
         copy_begin(&v->shard[s], 0, COPY_PRIMARY);
     begin_generation(c);
-    core_event(c, out, "rollback", (struct process_id){0}, "to step %llu, generation %u",
-               step_of(c, v->base), v->generation);
+    core_event(c, out, "rollback", (struct process_id){0},
+               "to step %llu, so later steps are repeated", step_of(c, v->base));
     c->dirty = true;
 }
 
@@ -500,7 +500,7 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
              another_gang_works(c, site)) {
         gang_enter(c, site, GANG_PARKED);
         core_event(c, out, "lanes moved", gang_process(c, site),
-                   "its workers did not return within %llu ms", (unsigned long long)g->patience_ms);
+                   "its ranks did not return within %llu ms", (unsigned long long)g->patience_ms);
     }
 }
 

@@ -50,7 +50,7 @@ void site_arrived(struct core *c, struct core_out *out, unsigned site)
             slot_vacate(c, s, 0);
     core_event(c, out, "site joined",
                (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
-               "its workers get lanes when they reach the parameter servers");
+               "its ranks begin to train when they reach the parameter servers");
 }
 
 void copies_come(struct core *c, unsigned site)

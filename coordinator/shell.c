@@ -319,8 +319,9 @@ static void on_own_durable(struct shell *s, const struct checkpoint_entry *e)
 {
     char text[64];
     shell_own_checkpoint(s);
-    snprintf(text, sizeof text, "durable at %d of %u sites", __builtin_popcountll(e->site_mask),
-             s->job.spec.site_count);
+    snprintf(text, sizeof text, "saved at %d of %u sites",
+             __builtin_popcountll(e->site_mask >> job_has_hub(&s->job.spec)),
+             job_training_sites(&s->job.spec));
     shell_event_at(s, "checkpoint", "coordinator", e->step, text);
 }
 
@@ -337,8 +338,8 @@ static void on_durable(struct shell *s, const struct checkpoint_entry *e)
     s->saved.sites = e->site_mask;
     snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%s/step-%08llu",
              s->job.spec.sites[site].name, (unsigned long long)e->step);
-    shell_event(s, "checkpoint", "coordinator", e->step, "durable at %d of %u sites",
-                __builtin_popcountll(e->site_mask), s->job.spec.site_count);
+    shell_event(s, "checkpoint", "coordinator", e->step, "saved at %d of %u sites",
+                __builtin_popcountll(e->site_mask), job_training_sites(&s->job.spec));
 }
 
 static void on_core_event(struct shell *s, const struct core_action *a)

@@ -92,7 +92,7 @@ static bool describe(const char *name, const struct known *k, const struct telle
     if (strcmp(name, "script") == 0) {
         snprintf(out->kind, sizeof out->kind, "scripts_differ");
         snprintf(out->text, sizeof out->text,
-                 "%.80s runs another version of %.90s than %.100s. A restarted worker reads "
+                 "%.80s runs another version of %.90s than %.100s. A restarted rank reads "
                  "the file again, and a machine that has joined keeps its copy in DIR/script. If "
                  "the versions train differently, stop the run and give all sites the same one",
                  now, strcmp(d.key, "the-script") == 0 ? "the script" : d.key, then);
@@ -221,7 +221,7 @@ void shell_tell_unused(struct shell *s, const struct msg_join *m)
     if (spec->worker.program && spec->ram_every > 1 && !m->every && spec->sites[0].ps_shards) {
         snprintf(n.text, sizeof n.text,
                  "checkpoint.ram_every of the spec has no effect: without local steps, a restarted "
-                 "worker continues from the parameter servers");
+                 "rank continues from the parameter servers");
         shell_notice(s, m->who, &n);
     }
 }

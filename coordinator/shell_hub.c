@@ -57,7 +57,7 @@ void shell_hub_find_base(struct shell *s)
     const struct takeover *t = &s->config.takeover;
     if (s->fresh && t->leader && core_view(s->core)->number == 0) {
         char text[80];
-        snprintf(text, sizeof text, "as leader %u", t->leader);
+        snprintf(text, sizeof text, "as coordinator number %u", t->leader);
         shell_event_at(s, "took over", "coordinator", t->step, text);
         s->config.checkpoint.step = t->step; /* the metrics begin behind it */
     }

@@ -149,7 +149,7 @@ enum gpu_trust gpu_trust_begin(const char *run_path, const char *site, int64_t r
     const char *cause = self.trust.found.cause;
     if (level != TRUST_ALL)
         err_set(why, ERR_FAILED,
-                "workers that used the GPU failed soon after they started%s%.250s%s; to try it "
+                "ranks that used the GPU failed soon after they started%s%.250s%s; to try it "
                 "again, stop the run, delete %.300s and resume",
                 *cause ? " (" : "", cause, *cause ? ")" : "", self.pattern);
     pthread_mutex_unlock(&self.lock);

@@ -241,10 +241,10 @@ void card_markdown(const struct stage *s, struct page *p)
         }
     }
     page_add(p,
-             "\n## Lineage\n\nStep %llu, generation %u, seed %llu. weights_sha256 `%s`, "
+             "\n## Lineage\n\nStep %llu, seed %llu. weights_sha256 `%s`, "
              "spec_sha256 `%s`, viaduct " VIADUCT_VERSION ".\n",
-             (unsigned long long)s->trained_steps, s->generation,
-             (unsigned long long)s->job.spec.seed, s->weights_sha256, s->spec_sha256);
+             (unsigned long long)s->trained_steps, (unsigned long long)s->job.spec.seed,
+             s->weights_sha256, s->spec_sha256);
     char sources[LINEAGE_TEXT_BYTES];
     lineage_text(s, sources);
     if (*sources)

@@ -154,11 +154,11 @@ static void lineage(const struct stage *s, struct page *p)
         snprintf(batch, sizeof batch, "batch %u in %u lanes, ", s->job.spec.batch,
                  s->job.spec.lanes);
     page_add(p,
-             "<h2>Lineage</h2><p>Step %llu, generation %u, seed %llu, %s"
+             "<h2>Lineage</h2><p>Step %llu, seed %llu, %s"
              "viaduct " VIADUCT_VERSION "<br>weights_sha256 <code>%s</code>"
              "<br>spec_sha256 <code>%s</code></p>",
-             (unsigned long long)s->trained_steps, s->generation,
-             (unsigned long long)s->job.spec.seed, batch, s->weights_sha256, s->spec_sha256);
+             (unsigned long long)s->trained_steps, (unsigned long long)s->job.spec.seed, batch,
+             s->weights_sha256, s->spec_sha256);
     char sources[LINEAGE_TEXT_BYTES];
     lineage_text(s, sources);
     if (*sources) {

@@ -26,7 +26,7 @@ static int open_found(struct stage *s, const struct ckpt_found *f, uint64_t step
         s->limited_pruning = m.meta.limited_pruning;
     int rc = (m.meta.generation == generation || generation == 0) && m.meta.step == step
                  ? load(s, f->dir, &m, out, err)
-                 : err_set(err, ERR_NOT_FOUND, "%s has generation %u", f->dir, m.meta.generation);
+                 : err_set(err, ERR_NOT_FOUND, "%s is from another attempt at this step", f->dir);
     s->samples_per_pass = m.meta.samples_per_pass;
     s->pace = m.meta.pace;
     if (m.meta.step == s->step)
@@ -50,8 +50,8 @@ static int open_any(struct stage *s, const struct ckpt_found *all, uint32_t coun
             return 0;
         log_warn(&s->log, "%s", err->text);
     }
-    return err_wrap(err, "no checkpoint of step %llu, generation %u, in %s/ckpt can be read",
-                    (unsigned long long)step, generation, s->run);
+    return err_wrap(err, "no checkpoint of step %llu in %s/ckpt can be read",
+                    (unsigned long long)step, s->run);
 }
 
 /* `all` has the best one first. Another site's copy stands in for a damaged one only if it is of

@@ -332,7 +332,7 @@ static void check_sites(struct job *job, const struct tree *root)
     const struct tree *replicas = tree_at(root, "checkpoint.replicas");
     if (replicas && s->checkpoint_replicas > s->site_count && !s->checkpoint_to_count)
         problem_at(job, replicas, "checkpoint.replicas", NULL,
-                   "%u replicas need as many sites, but there are only %u (%s)",
+                   "%u copies need as many sites, but there are only %u (%s)",
                    s->checkpoint_replicas, s->site_count, line_of(job, list));
 }
 

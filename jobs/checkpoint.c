@@ -27,7 +27,7 @@ void check_stores(struct job *job, const struct tree *root)
     uint32_t places = s->site_count - job_has_hub(s) + s->checkpoint_to_count;
     if (s->checkpoint_to_count && s->checkpoint_replicas > places)
         problem_at(job, tree_at(root, "checkpoint.replicas"), "checkpoint.replicas", NULL,
-                   "%u replicas need as many sites that train and stores, but there are only %u",
+                   "%u copies need as many sites that train and stores, but there are only %u",
                    s->checkpoint_replicas, places);
 }
 

@@ -54,7 +54,7 @@ static void check_door(struct job *job, const struct tree *site, uint32_t i)
                    door, shown, line_of(job, t_shown));
     if (door && job->spec.sites[i].via == VIA_JOIN)
         problem_at(job, t, path, NULL,
-                   "a site that joins accepts no connections and needs no gateway; remove door");
+                   "a site that joins accepts no connections and needs no gateway; remove `door`");
     if (shown)
         check_dialled(job, t_shown, shown_path, shown, NULL);
     else if (door && !t_shown)

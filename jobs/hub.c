@@ -40,7 +40,7 @@ static void check_hub(struct job *job, const struct tree *root, const struct tre
              !s->checkpoint_to_count)
         problem_at(job, replicas, "checkpoint.replicas",
                    job_text(job, "set it to %u or less", s->site_count - 1),
-                   "a hub stores only the last checkpoint, so it does not count for the replicas");
+                   "a hub stores only the last checkpoint, so it does not count as a copy");
 }
 
 void read_hub(struct job *job, const struct tree *root)
@@ -55,7 +55,7 @@ void read_hub(struct job *job, const struct tree *root)
         if (!s->own_loop)
             problem_at(job, ranks, path, own_loop_or(job, root, "set it to 1 or more"),
                        "a site without ranks is a hub, which needs `parallel: script`; a run with "
-                       "lanes needs workers at a site that does not join");
+                       "lanes needs ranks at a site that does not join");
         else if (i > 0)
             problem_at(job, ranks, path, "set it to 1 or more, or list this site first",
                        "a site without ranks is a hub, and only the first site can be one");

@@ -81,7 +81,7 @@ static void print_script(FILE *out, const struct job_init *w)
             "worker: {program: ",
             w->name);
     print_path(out, w->script);
-    fprintf(out, "}    # may have args: [--depth, 4] and env: {NAME: value}\n");
+    fprintf(out, "}    # also args: [--depth, 4], env: {NAME: value}\n");
     char lanes[24] = "";
     if (choose_lanes(w) > JOB_INIT_LANES)
         snprintf(lanes, sizeof lanes, ", lanes: %u", choose_lanes(w));
@@ -89,8 +89,7 @@ static void print_script(FILE *out, const struct job_init *w)
         fprintf(out, "parallel: script    # the script sets batch size, length and optimizers\n");
     else
         fprintf(out, "train: {epochs: 10, batch: 128%s}    # batch: over all sites\n", lanes);
-    fprintf(out,
-            "export: {to: [safetensors]}    # or onnx, triton, which need more Python packages\n");
+    fprintf(out, "export: {to: [safetensors]}    # or onnx, triton, with more Python packages\n");
 }
 
 static void print_model(FILE *out, const struct job_init *w)

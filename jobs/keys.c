@@ -157,7 +157,8 @@ const struct key keys[] = {
     {"train.seed", KEY_INT, 0, BIG, .fallback = "1", SPEC(seed),
      .doc = "seed of all random numbers of the run"},
     {"train.deterministic", KEY_BOOL, .fallback = "true", SPEC(deterministic),
-     .doc = "same weights for any number of ranks, threads and sites; with false, NCCL adds the "
+     .doc = "with lanes: same weights for any number of ranks, threads and sites; with false, NCCL "
+            "adds the "
             "gradients of a site's GPUs in its own order"},
 
     {"coordinator", KEY_MAP, .doc = "the coordinator, the process that controls the run"},
@@ -183,11 +184,11 @@ const struct key keys[] = {
             "optimizer state, from 10 to 60. Deadlines for the coordinator, a host or a GPU are at "
             "least as long"},
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
-     .doc = "how long workers may take from their start until they join; default 30, or 600 for "
+     .doc = "how long ranks may take from their start until they join; default 30, or 600 for "
             "scripts and GPUs, plus 20 for each GB of weights and optimizer state. It also limits "
             "`viaduct plan`, and the wait for the hosts of an MPI job"},
     {"coordinator.step_timeout", KEY_DURATION, .word = "forever",
-     .doc = "time limit for one step with its evaluation, 15s or more; the site's workers then "
+     .doc = "time limit for one step with its evaluation, 15s or more; the site's ranks then "
             "restart. Default: 30m in which a script neither computes nor prints, more for large "
             "models and long steps"},
     {"coordinator.log", KEY_ENUM, CHOICES("sqlite"), .later = "etcd", .fallback = "sqlite",
@@ -200,7 +201,7 @@ const struct key keys[] = {
     {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
     {"sites[].ranks", KEY_INT, 0, SITE_RANKS_MAX, .fallback = "1", SITE(ranks),
-     .doc = "number of worker processes of the site, over all its nodes; 0: the site is a hub. "
+     .doc = "number of training processes of the site, over all its nodes; 0: the site is a hub. "
             "At most 64 per node, and 64 in all without `parallel: script`"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
      .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
@@ -219,7 +220,7 @@ const struct key keys[] = {
             "port; default: none"},
     {"sites[].door_address", KEY_ADDRESS, SITE(door_address),
      .doc = "HOST:PORT under which others reach the gateway, if it is behind NAT or a forwarded "
-            "port; for a Slurm site: the login node, where `viaduct relay` runs; default: door"},
+            "port; for a Slurm site: the login node, where `viaduct relay` runs; default: `door`"},
     {"sites[].nodes", KEY_INT, 1, SITE_NODES_MAX, .fallback = "1", SITE(nodes),
      .doc = "slurm, join, kubernetes: number of nodes; ranks are spread evenly; at most 64 without "
             "`parallel: script`"},
@@ -374,7 +375,8 @@ const struct key keys[] = {
     {"sync.between", KEY_MAP, .doc = "between sites"},
     {"sync.between.mode", KEY_ENUM, CHOICES("sync", "local"), .later = "ssp|async",
      .fallback = "sync", SPEC(between.mode),
-     .doc = "sync: every step is exchanged; local: each lane makes many steps by itself, and then "
+     .doc = "sync: every step is exchanged; local: each site (with lanes: each lane) makes many "
+            "steps by itself, and then "
             "the sites exchange what changed"},
     {"sync.between.every", KEY_INT, 2, PACE_EVERY_MAX, .fallback = "50", SPEC(between.every),
      .of = "local", .doc = "local: most steps between two exchanges"},
@@ -417,7 +419,7 @@ const struct key keys[] = {
      SPEC_TEXTS(checkpoint_to, checkpoint_to_count)},
     {"checkpoint.to[]", KEY_TEXT, .doc = "address that begins with s3://, gs://, az://, rclone://"},
     {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
-     .doc = "steps between two snapshots in memory, from which a restarted worker continues; "
+     .doc = "steps between two snapshots in memory, from which a restarted rank continues; "
             "default 1, and on GPUs or between local steps as often as 1 % of the time allows"},
 
     {"encryption", KEY_MAP, .nullable = true, .doc = "encrypts stored weights and state with age"},

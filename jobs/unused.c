@@ -97,7 +97,7 @@ static void warn_sites(struct job *job, const struct tree *root)
     /* A script may ask for local steps itself. The coordinator tells then. */
     if (!s->worker.program && s->ram_every > 1 && !job_every(s) && s->sites[0].ps_shards)
         warn(job, tree_at(root, "checkpoint.ram_every"), "checkpoint.ram_every",
-             "without local steps, a restarted worker continues from the parameter servers",
+             "without local steps, a restarted rank continues from the parameter servers",
              "remove it");
 }
 

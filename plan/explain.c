@@ -328,10 +328,11 @@ static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
            "weight and optimizer state (--state), and one copy of that is divided among %s "
            "(--shard). The script's own memory is not included",
            p->shapes.state_bytes, sharing);
-    reason(p, "seals and journal are in shared memory, which must be that large. Set the gradients "
+    reason(p, "seals (snapshots of a rank's state) and journal (sums kept for a restart) are in "
+              "shared memory, which must be that large. Set the gradients "
               "to None after the optimizer's step, or the first seals hold them too");
     reason(p,
-           "out and in: to and from other sites; inside: between workers and parameter servers. "
+           "out and in: to and from other sites; inside: between ranks and parameter servers. "
            "Seconds are those of the slowest process, at an assumed %g GB/s for a seal and %g GB/s "
            "for its connections; the link may be slower (--link)",
            PLAN_SEAL_BYTES_PER_SECOND / 1e9, TLS_BYTES_PER_SECOND / 1e9);

@@ -242,16 +242,22 @@ static void print_sites(const struct run_plan *p, FILE *out)
     int via_width = 7;
     for (uint32_t i = 0; i < p->site_count; i++)
         via_width = MAX(via_width, (int)strlen(p->site[i].via));
-    fprintf(out, "  %-10s %-*s %5s %7s %9s  %s\n", "site", via_width, "via", "ranks", "threads",
-            "memory", p->own.on ? "shared memory per node" : "lanes");
+    fprintf(out, "  %-10s %-*s %5s %7s%s%s\n", "site", via_width, "via", "ranks", "threads",
+            p->measured ? "    memory" : "",
+            !p->own.on    ? "  lanes"
+            : p->measured ? "  shared memory per node"
+                          : "");
     for (uint32_t i = 0; i < p->site_count; i++) {
         const struct plan_site *s = &p->site[i];
-        fprintf(out, "  %-10s %-*s %5u %7u %9s  ", s->name, via_width, s->via, s->ranks, s->threads,
-                p->measured ? bytes_text(s->memory_per_rank_bytes, a) : "unknown");
-        if (p->own.on)
-            fputs(p->measured ? bytes_text(s->shared_memory_bytes, a) : "unknown", out);
-        else
+        fprintf(out, "  %-10s %-*s %5u %7u", s->name, via_width, s->via, s->ranks, s->threads);
+        if (p->measured)
+            fprintf(out, " %9s", bytes_text(s->memory_per_rank_bytes, a));
+        if (!p->own.on) {
+            fputs("  ", out);
             print_lanes(s, out);
+        } else if (p->measured) {
+            fprintf(out, "  %s", bytes_text(s->shared_memory_bytes, a));
+        }
         fprintf(out, "\n");
         print_gpus(&s->gpus, out);
         print_nodes(p, s, out);

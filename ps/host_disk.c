@@ -62,7 +62,7 @@ static int read_from(struct load *l, const char *dir, struct err *err)
         rc = ckpt_read_weights(&fs, dir, &m, h->layout, h->block_first, n, w, err);
     else if (rc == 0 && (!load_accepts(&l->core, m.meta.generation) ||
                          layout_hash(&m.layout) != layout_hash(h->layout)))
-        rc = err_set(err, ERR_NOT_FOUND, "%s belongs to another generation or model", dir);
+        rc = err_set(err, ERR_NOT_FOUND, "%s is from before a rollback, or of another model", dir);
     else if (rc == 0 && n > 0)
         rc = ckpt_read_blocks(&fs, dir, &m, n, block, w, h->slot_count ? s : NULL, err);
     l->past = is_of_another_run(l) ? (struct ckpt_past){.norm = -1} : m.meta.past;
@@ -87,10 +87,9 @@ static void load_work(void *arg)
                    : err_set(&l->err, ERR_NO_MEMORY, "no memory to look for checkpoints");
     if (rc == 0)
         err_set(&l->err, ERR_NOT_FOUND,
-                "the checkpoint of step %llu, generation %u is not in any folder of %s; if a disk "
+                "the checkpoint of step %llu is not in any folder of %s; if a disk "
                 "is only slow, raise coordinator.silence_seconds",
-                (unsigned long long)plan_steps(l->host->config.plan, l->version),
-                l->core.generation, l->root);
+                (unsigned long long)plan_steps(l->host->config.plan, l->version), l->root);
     load_listed(&l->core, found, count, rc);
     for (const struct ckpt_found *f; (f = load_next(&l->core));) {
         struct err why = ERR_INIT;

@@ -162,8 +162,8 @@ static bool check_known(struct shard *s, const struct record *record, struct sha
     if (!mine || record_eq(mine, record) || !RULE_DIFFER)
         return true;
     shard_fail(out,
-               "shard %u has a different record of round %llu (view %u) than it received (view "
-               "%u); resume from a checkpoint",
+               "shard %u has a different record of round %llu (configuration %u) than it received "
+               "(configuration %u); resume from a checkpoint",
                s->config.shard, (unsigned long long)record->round, mine->view, record->view);
     return false;
 }

@@ -222,7 +222,7 @@ function topology() {
 const TONE = [[/dead|lost|fail|damaged/, 'checkpoint'], [/anomaly/, 'between'], [/restart|back|relaunch|resumed/, 'inside'], [/checkpoint|published/,
   'data'], [/./, 'compute']];
 const tone = (kind) => TONE.find(([pattern]) => pattern.test(String(kind)))[1];
-const routine = (e) => /^(view|published|checkpoint)$/.test(e.event);
+const routine = (e) => /^(published|checkpoint)$/.test(e.event);
 function timeline(list) {
   const at = list.map((e) => Date.parse(e.time)).filter(is), from = Math.min(...at), to = Math.max(...at);
   if (at.length < 2 || from === to) return null;
@@ -243,13 +243,15 @@ function timeline(list) {
       s('text', { x: 10, y: height - 4 }, clock(list[0].time)), s('text', { x: width - 10, y: height - 4, 'text-anchor': 'end' },
         `${clock(list[list.length - 1].time)} (${span((to - from) / 1000)})`));
   } });
-  const kinds = [['compute', 'start, view, end'], ['data', 'checkpoint'], ['inside', 'back again'], ['between', 'anomaly'], ['checkpoint', 'death or damage']];
+  const kinds = [['compute', 'start, change, end'], ['data', 'checkpoint'], ['inside', 'back again'], ['between', 'anomaly'], ['checkpoint', 'death or damage']];
   return h('div', {}, box, h('ul', { class: 'legend', style: 'margin-top:10px' },
     kinds.filter(([name]) => list.some((e) => tone(e.event) === name)).map(([name, text]) => item(name, text))));
 }
 function events() {
-  const named = (e) => e.event === 'exported' && /^no files/.test(e.text) ? { ...e, event: 'measured' } : e;
-  const list = D.events.map(named), restarts = R.restarts || [], out = [];
+  const named = (e) => e.event === 'exported' && /^no files/.test(e.text) ? { ...e, event: 'measured' } :
+    e.event === 'lane lost' ? { ...e, event: 'site lost' } : e;
+  /* Changes of the protocol's view are for developers, who have events.jsonl. */
+  const list = D.events.filter((e) => e.event !== 'view').map(named), restarts = R.restarts || [], out = [];
   if (restarts.length) {
     const rows = restarts.map((r) => [h('span', { class: 'keep' }, r.who), grouped(r.at_step), r.cause, grouped(r.lost_steps || 0),
       is(r.seconds) ? span(r.seconds) : 'not yet']);

@@ -39,10 +39,11 @@ int mpi_hosts_check(const struct job_spec *spec, struct err *err)
                        spec->listen, strrchr(spec->listen, ':'));
     for (unsigned i = 0; i < spec->site_count; i++)
         if (is_loopback(spec->sites[i].door))
-            return err_set(err, ERR_USAGE,
-                           "this MPI job has several hosts, but the door of site '%s' is %s, which "
-                           "only the first one reaches; write an address of that host",
-                           spec->sites[i].name, spec->sites[i].door);
+            return err_set(
+                err, ERR_USAGE,
+                "this MPI job has several hosts, but the gateway of site '%s' is %s, which "
+                "only the first one reaches; write an address of that host",
+                spec->sites[i].name, spec->sites[i].door);
     return 0;
 }
 

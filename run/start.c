@@ -66,7 +66,7 @@ static int check_site_option(const struct job_spec *spec, const char *site, stru
         names[i] = spec->sites[i].name;
     if (i < spec->site_count)
         return err_set(err, ERR_USAGE,
-                       "--site %s needs mpirun, which starts the workers of the site: mpirun -n N "
+                       "--site %s needs mpirun, which starts the ranks of the site: mpirun -n N "
                        "viaduct run SPEC --site %s. Without mpirun, leave --site out",
                        site, site);
     const char *nearest = nearest_name(site, names, spec->site_count);

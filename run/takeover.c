@@ -274,7 +274,7 @@ static int keep_spec(struct taking *t, struct err *err)
     const struct job_site *hub = &t->hub.spec.sites[0];
     if (!same_text(t->q->door, hub->door) || !same_text(t->q->door_address, hub->door_address))
         return err_set(err, ERR_USAGE,
-                       "the hub in %s has the door %s. Leave --door out to continue it; for "
+                       "the hub in %s listens at %s. Leave --door out to continue it; for "
                        "another address, take over again with another --dir",
                        t->run, hub->door);
     return 0;

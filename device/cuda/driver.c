@@ -75,7 +75,7 @@ static struct advice advice_for(CUresult result)
     case CUDA_ERROR_DEVICE_UNAVAILABLE:
         return (struct advice){
             ERR_CONFLICT, false,
-            "a GPU in exclusive mode serves one process, so give each worker its own GPU"};
+            "a GPU in exclusive mode serves one process, so give each rank its own GPU"};
     case CUDA_ERROR_NO_BINARY_FOR_GPU:
     case CUDA_ERROR_UNSUPPORTED_PTX_VERSION:
     case CUDA_ERROR_JIT_COMPILER_NOT_FOUND:

@@ -29,7 +29,7 @@ OWN_LOOP = ("The new interface, viaduct.join(model, state=...), trains such a sc
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
 GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
 GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")
-WITHHELD = ("its text stays in the worker's output at that site, because it could quote a "
+WITHHELD = ("its text stays in the rank's output at that site, because it could quote a "
             "restricted source")
 TAIL_BYTES = 2000
 PRINTED_ERROR = re.compile(r"^(?:[\w.]*(?:Error|Exception)): .*", re.MULTILINE)

@@ -289,7 +289,7 @@ def test_doctor_finds_faults(work, env, told):
 def test_doctor_tests_only_gpus_that_the_spec_uses(work):
     job, wrong = ROOT / "jobs/examples/local.yaml", {"FAKE_CUDA_WRONG": "path_decode:skip:1:1"}
     code, found = doctor(job, "sites=[{name: a, ranks: 2, gpus: 2}]", **wrong)
-    assert code == 1 and [found[name]["state"] for name in ("GPUs", "GPU kernels")] == ["ok", "failed"]
+    assert (code, found["GPUs"]["state"], found["GPU kernels"]["state"]) == (1, "ok", "failed")
     code, found = doctor(job, "sites=[{name: a, gpus: 0}]", **wrong)
     assert code == 0 and "GPUs" not in found
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import harness
 import pytest
+from test_screen_words import private_words
 
 SCRIPT = """import torch, viaduct
 model = torch.nn.Linear(4, 1)
@@ -54,6 +55,8 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
     try:
         for token, join in zip(tokens, joins):
             assert harness.wait_for(token.exists)
+            if token == tokens[0]:
+                assert "is a hub" in call(workspace, "ckpt ls runs/train").stderr
             shutil.copy(token, workspace)
             processes.append(start(join))
         assert [process.wait(harness.TIMEOUT_S) for process in processes] == [0, 0, 0]
@@ -66,12 +69,18 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
     assert call(workspace, convert).returncode == 5
     assert call(workspace, convert, VIADUCT_KEY="run.key").returncode == 0
     assert list((workspace / "runs/train/export").rglob("model.safetensors*.age"))
+    for line in ("top runs/train --once", "status runs/train", "ckpt ls train-cloud",
+                 "ckpt show runs/train/ckpt/hub/step-00000003"):
+        screen = call(workspace, line).stdout
+        assert screen and not private_words(screen) and not re.search(r"\blanes?\b", screen)
+    assert "saved at 2 of 2 sites" in (workspace / "runs/train/events.jsonl").read_text()
 
 
 def test_an_existing_key_stays_and_a_named_hub_listens_everywhere(tmp_path: Path) -> None:
     assert call(tmp_path, "init --key run.key").returncode == 0
     key = (tmp_path / "run.key").read_bytes()
-    made = call(tmp_path, "init --torch --hub hub.example.org:7443 --sites 7 --gpus 8 --key run.key")
+    made = call(tmp_path, "init --torch --hub hub.example.org:7443 --sites 7 --gpus 8 "
+                          "--key run.key")
     spec = (tmp_path / "train.yaml").read_text()
     assert made.returncode == 0 and (tmp_path / "run.key").read_bytes() == key
     assert 'door: "0.0.0.0:7443", door_address: "hub.example.org:7443"' in spec

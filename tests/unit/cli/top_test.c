@@ -121,7 +121,7 @@ static void it_tells_of_an_own_loop(void **state)
                     s);
     top_draw(s, &(struct top_look){.width = 100}, &text);
     assert_true(strstr(text, "step 6\n") && strstr(text, "away, awaited for 4 s more"));
-    assert_non_null(strstr(text, "takes no part"));
+    assert_non_null(strstr(text, "does not train"));
     free(text);
     free(s);
 }

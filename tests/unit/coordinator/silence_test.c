@@ -98,12 +98,12 @@ static void test_a_long_step_is_waited_for(void **state)
     report(c, 100, 0, 1, 0, 0); /* a shard is at version 1 and has no contribution */
     pass(c, 250, 170000, well);
     assert_non_null(
-        strstr(named, "waiting for site edge for 1 s: its workers have not contributed yet"));
+        strstr(named, "waiting for site edge for 1 s: its ranks have not contributed yet"));
     assert_null(strstr(named, "dead"));
     assert_int_equal(core_view(c)->gang[1].incarnation, 1);
     assert_int_equal(core_view(c)->gang[1].lanes.hi - core_view(c)->gang[1].lanes.lo, 2);
     pass(c, 170250, 182000, well); /* 180 leases */
-    assert_non_null(strstr(named, "dead: its workers contributed nothing to a step for too long"));
+    assert_non_null(strstr(named, "dead: its ranks contributed nothing to a step for too long"));
 }
 
 /* A link of 1 Mbit/s needs an hour for 450 MB. Then the worker computes, and only then it hangs. */
@@ -122,7 +122,7 @@ static void test_data_that_moves_slowly_is_waited_for(void **state)
     pass(c, 361000, 530000, well);
     assert_null(strstr(named, "dead"));
     pass(c, 530250, 545000, well);
-    assert_non_null(strstr(named, "dead: its workers contributed nothing to a step for too long"));
+    assert_non_null(strstr(named, "dead: its ranks contributed nothing to a step for too long"));
 }
 
 /* A first step may compute for hours: it is waited for as long as lanes are finished. */
@@ -139,7 +139,7 @@ static void test_a_trainer_that_gets_on_is_waited_for(void **state)
         assert_null(strstr(named, "dead"));
     }
     pass(c, 800000, 900000, well); /* nothing for 180 leases */
-    assert_non_null(strstr(named, "dead: its workers contributed nothing to a step for too long"));
+    assert_non_null(strstr(named, "dead: its ranks contributed nothing to a step for too long"));
 }
 
 /* After a resume the first step waits for shards that read a checkpoint. */

@@ -144,7 +144,7 @@ static void test_damage_and_loss(void **state)
     damage(&p, "cloud");
     assert_int_equal(WEXITSTATUS(attempt(&p, "2", "3", NULL, 0)), 3);
     char *out = text_of(&p, "out");
-    assert_non_null(strstr(out, "viaduct: export: no checkpoint of step 3, generation 2"));
+    assert_non_null(strstr(out, "viaduct: export: no checkpoint of step 3 in "));
     assert_non_null(strstr(out, "part-0002-00000003-00-"));
     free(out);
     assert_int_equal(WEXITSTATUS(attempt(&p, "3", "5", NULL, 0)), 4);

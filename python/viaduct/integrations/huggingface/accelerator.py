@@ -125,7 +125,7 @@ class InRun(Collectives, Alone):
             return
         models = self._named or self._models
         if not models:
-            raise RuntimeError("the sites meet when the model is known. Call "
+            raise RuntimeError("the sites connect once they have the model. Call "
                                "accelerator.prepare(model, ...) before this line.")
         handler = self.ddp_handler
         shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)

@@ -281,7 +281,7 @@ class _Strategy:
         trainer = self.lightning_module and self.lightning_module._trainer
         if trainer and trainer.training and self.world_size > self._ddp.world_size and (
                 not trainer.global_step):
-            raise RuntimeError(f"{call} was called before the sites have met, and would span one "
+            raise RuntimeError(f"{call} was called before the sites connect, and would span one "
                                "site only. Move it from setup to on_fit_start.")
 
     def reduce(self, tensor: object, group: torch.distributed.ProcessGroup | None = None,

@@ -151,6 +151,6 @@ class Communicator:
         ranks = [", ".join(f"{name} ({size})" for name, size in each) for each in (before, members)]
         effect = (f"A batch of all ranks has {self.global_batch()} samples instead of {batch}"
                   if batch else "The global batch changes with them, and the script's own "
-                  "loader must deal the samples by run.rank and run.world_size")
+                  "loader must divide the samples by run.rank and run.world_size")
         self._notices.tell("global_batch_changed", (
             f"the sites and their data ranks were {ranks[0]} and are now {ranks[1]}. {effect}"))
