@@ -162,7 +162,7 @@ class State:
         return found
 
     def digest(self, frozen: bool,
-               tensors: Mapping[str, torch.Tensor] | None = None) -> dict[str, list[Any]]:
+               tensors: Mapping[str, torch.Tensor] | None = None) -> dict[str, tuple[str, float]]:
         """Collective. `frozen`: also of those that require no gradient. None: of the parameters."""
         rows = []
         for name, p in (self.parameters() if tensors is None else tensors).items():
@@ -174,8 +174,8 @@ class State:
         for data in self._site.gather(json.dumps(rows).encode()):
             for name, box, value, squares in json.loads(data):
                 boxes.setdefault(name, {}).setdefault(str(box), (value, squares))
-        return {name: [f"{sum(value for value, _ in parts.values()) & hashes.MASK:016x}",
-                       math.sqrt(sum(squares for _, squares in parts.values()))]
+        return {name: (f"{sum(value for value, _ in parts.values()) & hashes.MASK:016x}",
+                       math.sqrt(sum(squares for _, squares in parts.values())))
                 for name, parts in sorted(boxes.items())}
 
 

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
-Digest = Mapping[str, list[Any]]        # by parameter: hash and norm
+Digest = Mapping[str, tuple[str, float]]        # by parameter: hash and norm
 EVERY_STEPS = 100
 
 
@@ -22,7 +21,7 @@ def differing(digests: Mapping[str, Digest]) -> list[str]:
     """Parameters of the first site that another site has with other bits."""
     first, *others = digests.values()
     return sorted(name for name, (bits, _) in first.items()
-                  if any(other.get(name, [bits])[0] != bits for other in others))
+                  if any(name in other and other[name][0] != bits for other in others))
 
 
 def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
