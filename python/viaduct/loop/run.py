@@ -34,14 +34,12 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from transformers import PreTrainedTokenizerBase
 
+    from .checks.rehearsal import Rehearsal
     from .data.shard_formats import Shards
 
 Batch = TypeVar("Batch")
 # Sized: a data set needs only __len__ and __getitem__.
 Samples = Union[torch.utils.data.Dataset[object], Iterable[object], Sized]
-if TYPE_CHECKING:
-    from .checks.rehearsal import Rehearsal
-
 Number = Union[float, torch.Tensor]
 Parameters = Union[torch.nn.Module, torch.optim.Optimizer, Iterable[torch.Tensor]]
 

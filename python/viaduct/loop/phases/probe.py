@@ -214,7 +214,7 @@ class ProbeRun(ShortRun):
         sums = self._parts.group.sums
         given = [i for rank in ranks for exchange in rank.pop("chunks") for i in exchange]
         used, buffer_bytes = set(given), sum(rank["buffer_bytes"] for rank in ranks)
-        # As exchanges.py declares them, because that decides which shard has which.
+        # As sync/exchanges.py declares them, because that decides which shard has which.
         note = (NOTE_BYTES + self._parts.weights.buffers.size_bytes) // 4
         tensors = [(f"note.{i}", note, False) for i in range(len(self._settings.sites))]
         tensors += [(name, count, i in used) for i, (name, count) in enumerate(sums.chunks)]
