@@ -111,6 +111,12 @@ static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
                   "add worker.program=SCRIPT.py to this command");
         return false;
     }
+    if (!r->joined && access(w->folder, X_OK) < 0) {
+        err_errno(&err, errno, "cannot enter %s", w->folder);
+        lacks(doctor_add(c, "folder", !r->submits, "the training script"), err.text,
+              "create it, or correct worker.folder in the spec");
+        return false;
+    }
     int rc = worker_command(w, &command, &err);
     if (rc == 0) {
         const char *gpus = !has_gpus ? "none" : r->requires_gpus ? "required" : "present";

@@ -75,6 +75,7 @@ def test_each_need_is_a_problem(spec: Path, bare: str, words: list[str], lacks: 
 def test_python_script_and_shared_memory(spec: Path, bare: str) -> None:
     assert "Python" in problems(doctor(spec, PATH=str(spec.parent)))
     assert "script" in problems(doctor(spec, "worker.program=absent.py", PATH=bare))
+    assert problems(doctor(spec, "worker.folder=absent")) == {"folder"}
     assert "shared memory" in problems(doctor(spec, PATH=bare, VIADUCT_SHM_DIR=f"{spec}.absent"))
 
 

@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import venv
 from collections.abc import Callable
 from pathlib import Path
 
@@ -45,13 +46,16 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
     printed = made.stderr.replace("\\\n", "").replace("/dev/shm/run.key", f"{workspace}/run.key")
     doctor, run, *joins = re.findall(r"^  viaduct (.*)", printed, re.M)
     tokens = [workspace / path for path in re.findall(r"^Copy (\S+\.token)", printed, re.M)]
-    assert len(joins) == len(tokens) == 2 and call(workspace, doctor).returncode == 0
+    venv.create(workspace / "bare", symlinks=True)      # the hub needs no PyTorch, as doctor says
+    at_hub = f"{workspace}/bare/bin:{os.environ['PATH']}"
+    assert len(joins) == len(tokens) == 2 and call(workspace, doctor, PATH=at_hub).returncode == 0
 
-    def start(line: str) -> "subprocess.Popen[bytes]":
-        return subprocess.Popen([harness.PROGRAM, *shlex.split(line)], cwd=workspace)
+    def start(line: str, **env: str) -> "subprocess.Popen[bytes]":
+        return subprocess.Popen([harness.PROGRAM, *shlex.split(line)], cwd=workspace,
+                                env=harness.environment(**env))
 
     # Otherwise the first site could finish these three steps alone.
-    processes = [start(f"{run} sync.between.wait=forever")]
+    processes = [start(f"{run} sync.between.wait=forever", PATH=at_hub)]
     try:
         for token, join in zip(tokens, joins):
             assert harness.wait_for(token.exists)
