@@ -8,7 +8,7 @@ import pytest
 from loop import overlap_runs, own_runs
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
-from takeover_runs import Lost, kill_all
+from takeover_runs import Lost, begin, kill_all
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -16,14 +16,6 @@ pytestmark = pytest.mark.usefixtures("forked")
 @pytest.fixture(autouse=True)
 def without_spare(monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
-
-
-def begin(job, step):
-    """Both sites hold before that step."""
-    processes = job.run(), job.join("cluster"), job.join("cloud")
-    job.at(step, "cluster")
-    job.at(step, "cloud")
-    return processes
 
 
 def first_step(job):
@@ -47,49 +39,6 @@ def test_a_site_that_was_left_behind_takes_over_and_waits_for_the_other(workspac
     job.ends(cluster)
     job.check_result()
     assert first_step(job) >= 7
-
-
-def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
-    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))       # a resume clears its own host's
-    job = Lost(workspace, holds=(3, 6, 10), checkpoint={"every": 2})
-    run, cluster, cloud = begin(job, 3)
-    old_dir = job.dir
-    job.lose_hub(run, keep_as=workspace / "kept")
-    job.wait_for(lambda: job.mirror("cloud") is not None)
-    hub = job.take_over("cloud", "--alone")
-    job.wait_for(lambda: job.follows("cloud"))
-    job.release(3)
-    job.at(6, "cloud")
-    job.wait_for(lambda: (workspace / "cloud/ckpt/cloud/step-00000006").exists())
-    harness.viaduct("stop", job.dir)
-    job.ends(hub)
-    job.ends(cloud)
-
-    new_dir, job.dir = job.dir, old_dir
-    job.release(6)
-    (workspace / "kept").rename(old_dir)
-    monkeypatch.setenv("VIADUCT_SHM_DIR", str(old_dir))
-    run = job.run("--resume", "sync.between.wait=1s")
-    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))
-    job.at(10, "cluster")
-    cloud = job.join("cloud")       # with the old token
-    job.wait_for(lambda: "the token is of an earlier coordinator" in job.output.read_text())
-    cloud.send_signal(signal.SIGINT)
-    cloud.wait()
-    job.lose_hub(run)
-
-    # The cluster has more steps now, but they must not replace those of the new hub.
-    job.dir = new_dir
-    hub = job.start("run", new_dir / "spec.yaml", "--resume", "--dir", new_dir)
-    job.wait_for(lambda: len(harness.events(job.dir, "started")) == 2)
-    job.ends(job.join("cluster"))
-    job.release(10)
-    cloud = job.join("cloud")
-    for process in (hub, cluster, cloud):
-        job.ends(process)
-    job.check_result()
-    steps = [line["step"] for line in harness.json_lines(job.dir / "metrics.jsonl")]
-    assert steps[-6:] == list(range(7, 13))
 
 
 def test_an_old_hub_that_trains_before_the_new_one_replaces_no_later_steps(workspace):

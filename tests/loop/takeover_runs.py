@@ -77,3 +77,11 @@ class Lost(Hub):
         """As Hub.at, but not of a rank from before."""
         (self.gates / f"at-{step}-{site}").unlink(missing_ok=True)
         return super().at(step, site)
+
+
+def begin(job, step):
+    """Both sites hold before that step."""
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.at(step, "cluster")
+    job.at(step, "cloud")
+    return processes

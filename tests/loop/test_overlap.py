@@ -31,8 +31,7 @@ def test_validate_warns_of_an_outer_step_that_overshoots(program, workspace, lr,
     assert (result.returncode, "overshoot" in result.stderr) == (0, warns)
 
 
-def test_a_hub_passes_the_codes_on(program, workspace, monkeypatch):
-    monkeypatch.setenv("VIADUCT_SPARE", "off")      # each spare would import PyTorch once more
+def test_a_hub_passes_the_codes_on(program, workspace, forked):
     between = {"every": 6, "growth": 0, "overlap": 4, "codec": "top-k", "density": 0.1,
                "outer": {"lr": 1, "momentum": 0}}
     faults = ["cloud/0:backward:13"]

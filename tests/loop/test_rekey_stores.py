@@ -57,7 +57,6 @@ def test_the_old_copy_stays_unless_the_store_lists_the_new_one(store, keys, work
     assert listed(store) == before
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("forked")
 def test_the_rest_of_an_old_copy_is_named_or_deleted(store, keys, workspace, tmp_path):
     old, new = keys

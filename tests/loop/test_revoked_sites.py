@@ -46,9 +46,8 @@ def test_nobody_waits_for_a_revoked_site_even_after_a_takeover(workspace, monkey
     job.check_result()
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("forked")
-@pytest.mark.parametrize("gives_up", [False, True])
+@pytest.mark.parametrize("gives_up", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_a_hub_keeps_the_checkpoint_that_only_a_revoked_site_has(workspace, gives_up):
     job = Lost(workspace, holds=(7,), checkpoint={"every": "2 steps"},
                sync={"between": {"wait": "1m"}})

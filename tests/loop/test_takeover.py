@@ -1,12 +1,13 @@
 """`viaduct takeover`. tests/long/test_takeover_faults.py has more of what can go wrong."""
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
 import harness
 import pytest
-from takeover_runs import Lost, kill_all
+from takeover_runs import Lost, begin, kill_all
 
 
 @pytest.fixture(autouse=True)
@@ -127,3 +128,47 @@ def test_what_cannot_be_taken_over_is_refused_with_the_way_out(workspace):
         code, text = refusal(*words)
         assert (code, wanted[1] in text) == (wanted[0], True), text
     assert not (site / "state/leader").exists()
+
+
+@pytest.mark.usefixtures("forked")
+def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))       # a resume clears its own host's
+    job = Lost(workspace, holds=(3, 6, 10), checkpoint={"every": 2})
+    run, cluster, cloud = begin(job, 3)
+    old_dir = job.dir
+    job.lose_hub(run, keep_as=workspace / "kept")
+    job.wait_for(lambda: job.mirror("cloud") is not None)
+    hub = job.take_over("cloud", "--alone")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.release(3)
+    job.at(6, "cloud")
+    job.wait_for(lambda: (workspace / "cloud/ckpt/cloud/step-00000006").exists())
+    harness.viaduct("stop", job.dir)
+    job.ends(hub)
+    job.ends(cloud)
+
+    new_dir, job.dir = job.dir, old_dir
+    job.release(6)
+    (workspace / "kept").rename(old_dir)
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(old_dir))
+    run = job.run("--resume", "sync.between.wait=1s")
+    monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))
+    job.at(10, "cluster")
+    cloud = job.join("cloud")       # with the old token
+    job.wait_for(lambda: "the token is of an earlier coordinator" in job.output.read_text())
+    cloud.send_signal(signal.SIGINT)
+    cloud.wait()
+    job.lose_hub(run)
+
+    # The cluster has more steps now, but they must not replace those of the new hub.
+    job.dir = new_dir
+    hub = job.start("run", new_dir / "spec.yaml", "--resume", "--dir", new_dir)
+    job.wait_for(lambda: len(harness.events(job.dir, "started")) == 2)
+    job.ends(job.join("cluster"))
+    job.release(10)
+    cloud = job.join("cloud")
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    steps = [line["step"] for line in harness.json_lines(job.dir / "metrics.jsonl")]
+    assert steps[-6:] == list(range(7, 13))
