@@ -12,15 +12,18 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
 import torch                                    # noqa: E402
+from forking import forking_path                # noqa: E402
 from harness import FULL, ROOT, complete, finish, report, script_ranks, skip, start, step_of, test, viaduct, wait_for, workspace    # noqa: E402
 from net import Switch, inside, reason_not      # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
 
 SCRIPT = ROOT / "tests/oracle/parallel_train.py"
 ENV = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+FORKED = {}     # the same for forked ranks, which cannot enter a namespace
 FAKES = ROOT / "build/release/fake"
 LIMIT = 300
-EVEN, UNEVEN = (512, 32), (500, 30)     # samples of the data and of a step; 4 lanes have 8 or 7 each
+# Samples of the data and of a step, and steps that go into a second pass. 4 lanes have 8 or 7 samples each.
+EVEN, UNEVEN = (512, 32, 20), (500, 30, 20) if FULL else (260, 30, 12)
 LOCAL = {"between": {"mode": "local", "every": 5, "growth": 0}}
 # NCCL needs a GPU for each rank that holds a part of a model.
 MODEL_RANKS = torch.cuda.device_count() if DEVICE.type == "cuda" else int(os.environ.get("MODEL_RANKS", 8))
@@ -48,12 +51,12 @@ exec nsenter --net=/run/netns/$net python3 "$@"
 def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sync=None,
           failpoint=None, env=None, **parallel):
     """What went wrong, and the final weights by name. kill: which rank of the first site. host: network namespace and address of the run."""
-    samples, batch = EVEN if sync else UNEVEN
+    samples, batch, steps = EVEN if sync else UNEVEN
     directory, spec = w / name, w / f"{name}.yaml"
     spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5, "ram_every": 1},
                                 "sites": sites, "coordinator": {"listen": f"{host[1] if host else '127.0.0.1'}:0"},
-                                "train": {"steps": 20, "batch": batch, "lanes": 4}, "sync": sync, **({"parallel": parallel} if parallel else {})}))
-    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **ENV, **(env or {}))
+                                "train": {"steps": steps, "batch": batch, "lanes": 4}, "sync": sync, **({"parallel": parallel} if parallel else {})}))
+    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **(ENV if host else FORKED), **(env or {}))
     if kill is not None:
         wait_for(lambda: step_of(directory) >= 7 or p.poll() is not None, LIMIT)
         os.kill(next(pid for pid in script_ranks(directory, SCRIPT) if {f"VIADUCT_RANK={kill}", f"VIADUCT_SITE={sites[0]['name']}"}
@@ -149,8 +152,8 @@ def refusals():
 
 def main():
     one, pair, four = ({"name": "a", "via": "local", "ranks": n} for n in (1, 2, 4))
-    with workspace() as name:
-        w = Path(name)
+    with forking_path("torch.distributed.fsdp", "torch.distributed.tensor.parallel") as path, workspace() as name:
+        w, FORKED["PATH"] = Path(name), path
         wrong, wanted = train(w, "plain", [one], kind="plain")
         test("a model in one rank", not wrong and len(wanted) == 18, wrong)
         for least, most, title, sites, kill, parallel in (

@@ -2,7 +2,6 @@
 if __name__ != "__main__":      # torchvision looks for a package of this name beside the script
     raise ModuleNotFoundError("No module named 'pytorch'", name="pytorch")
 
-import contextlib
 import importlib.util
 import json
 import os
@@ -15,7 +14,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
-from harness import FULL, ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
+from forking import forking_path                # noqa: E402
+from harness import ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
 
 PYTHON = Path(sys.executable).parent
 SCRIPT = ROOT / "tests/oracle/pytorch_train.py"
@@ -122,16 +122,8 @@ def bug(w):
          and "pytorch_train.py:" in said and re.match(r"worker [ab]/[01]: ", said) and not restarted, f"{time.time() - began:.0f} s, {r.returncode} {said}\n{r.stderr}")
 
 
-def forking_path():
-    if FULL:        # as in the bundle, which lacks tests/loop
-        return contextlib.nullcontext(ENV["PATH"])
-    sys.path.append(str(ROOT / "tests"))
-    from loop import forks
-    return forks.path("transformers.models.gpt2.modeling_gpt2")
-
-
 def main():
-    with forking_path() as path, workspace() as name:
+    with forking_path("transformers.models.gpt2.modeling_gpt2") as path, workspace() as name:
         w, FORKED["PATH"] = Path(name), path
         first, wrong = trains(w, "gpt", one(1))
         expected = alone(w, "gpt")

@@ -17,6 +17,7 @@ sys.path.append(str(ROOT / "tests/e2e"))        # has a packaging.py
 
 import fake_gpu                                 # noqa: E402
 import torch                                    # noqa: E402
+from forking import forking_path                # noqa: E402
 from harness import complete, finish, report, run, skip, test, workspace    # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
 from pytorch_servers import Rank, Servers, serve    # noqa: E402
@@ -299,8 +300,7 @@ def whole_run(work, name, ranks, script="pytorch_train.py", sync=None, **env):
     if DEVICE.type == "cpu":
         env.update(FAKE_GPU="1", VIADUCT_CUDA_LIBRARIES=str(FAKES), FAKE_CUDA_DELAY_US="3000")
     env.setdefault("KIND", "resnet")
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    wrong = complete(directory, run(spec, directory, timeout=300, PATH=path, **env))
+    wrong = complete(directory, run(spec, directory, timeout=300, **env))
     said = "".join(p.read_text() for p in (directory / "log").glob("worker*"))
     return None if wrong else report(directory)["weights_sha256"], f"{wrong}\n{said}"
 
@@ -365,6 +365,7 @@ without_values()
 rounds_in_one_process()
 round_without_values()
 choices()
-with workspace() as folder:
+with forking_path() as path, workspace() as folder:
+    os.environ["PATH"] = path
     whole_runs(Path(folder))
 finish()
