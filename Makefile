@@ -136,7 +136,7 @@ $B/%.inc: %
 $B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page.js.inc
 
 # Makes for other modes and for clang-tidy run beside this one, and must not read half a file.
-ifneq ($(filter-out lint tidy/%,$(or $(MAKECMDGOALS),all)),)
+ifneq ($(filter-out layers lint tidy/%,$(or $(MAKECMDGOALS),all)),)
 -include $(shell find $B $(if $(filter release,$(MODE)),build/fuzz) -name '*.d' 2>/dev/null)
 endif
 
@@ -176,6 +176,11 @@ $(LIBVIADUCT): $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	@mkdir -p $(@D) && $(CC) $(filter-out -rdynamic,$(ALL_LDFLAGS)) -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \
 	    -Wl,--no-whole-archive -Wl,--start-group $(filter-out %/client.a,$^) -Wl,--end-group $(LIBS)
 	@ln -sf $(@F) $(@D)/$(SONAME)
+
+#: layers         each folder of C code, then the folders that it may use
+layers:
+	@printf '%s\n' $(foreach f,$(FOLDERS),'$f: $(filter-out $f,$(CLOSURE_$f))')
+.PHONY: layers
 
 #: format         lays out every C file as .clang-format says (clang-format 14, Debian 12's)
 format:

@@ -7,28 +7,14 @@ bad=0
 say() { echo "lint: $*"; bad=1; }
 
 # ---- 1. includes go leftward only, across folders through the public header ----
-declare -A left=(
-    [base]=""
-    [device]="base optim" [net]="base" [model]="base" [store]="base" [jobs]="base store" [report]="base" [optim]="base"
-)
-l1="base device net model jobs report optim store"
-for f in data engine ckpt launch; do left[$f]=$l1; done
-l2="$l1 data engine ckpt launch"
-for f in collectives slurm export plan backup; do left[$f]=$l2; done
-l3="$l2 collectives slurm export plan backup"
-left[coordinator]=$l3
-left[ps]="$l3 coordinator"
-left[client]="${left[ps]} ps"
-left[worker]="${left[client]} client"
-left[agent]="${left[client]} client"
-left[run]="${left[client]} client worker agent"
-left[audit]=$l2
-left[cli]="${left[run]} run audit"
+declare -A left=()
+folders=""
+while IFS=': ' read -r f others; do left[$f]=$others folders+=" $f"; done < <(MAKEFLAGS='' make -s --no-print-directory layers)
+[ -n "$folders" ] || { say "make layers names no folder"; exit 1; }
 # A training process of any kind uses client/, and that ps/: they must not drag the built-in trainer's parts along.
 for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'model|engine|data|jobs' | tr '\n' ' '); done
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
-folders="base device net model jobs report optim store data engine ckpt launch collectives slurm export plan backup coordinator ps client worker agent run audit cli"
 sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
 sources=$(sources_in $folders)
 for f in $folders; do

@@ -5,7 +5,8 @@ cd "$(dirname "$0")/.." || exit 1
 if bash tests/lint.sh; then echo "ok 1 - lint"; else echo "not ok 1 - lint"; fi
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
-cp -r base device net model jobs report optim store data engine ckpt launch collectives slurm export plan backup coordinator ps client worker agent run audit cli tests "$copy"/ 2>/dev/null
+mapfile -t folders < <(MAKEFLAGS='' make -s --no-print-directory layers | cut -d: -f1)
+cp -r "${folders[@]}" Makefile packaging tests "$copy"/ 2>/dev/null
 printf '#include "engine/engine.h"\n#include "data/idx.h"\n' >>"$copy/client/wrong.c"
 printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/base/wrong.c"
 { printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"
