@@ -17,6 +17,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
+# A forked rank runs this file again, and finds the subpackage loaded but not bound to its name.
+from . import adapter as adapter
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt

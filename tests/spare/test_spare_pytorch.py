@@ -31,7 +31,8 @@ same = dict(
     handlers=[str(signal.getsignal(n)) for n in range(1, 32)],
     blocked=list(signal.pthread_sigmask(signal.SIG_BLOCK, [])))
 
-import viaduct
+import viaduct.adapter
+assert not viaduct.adapter.launch().phase       # a fork, too, must find the subpackage
 model = torch.nn.Sequential(torch.nn.Linear(300, 300), torch.nn.Dropout(), torch.nn.Linear(300, 1))
 optimizer = torch.optim.AdamW(model.parameters())
 data = torch.randn(64, 300)
