@@ -128,6 +128,21 @@ def test_a_journal_survives_a_restart_but_not_a_generation(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["journal10-1-7"]
 
 
+@pytest.mark.parametrize("restarted", [False, True])
+def test_the_sum_that_overlap_will_merge_survives_a_logout(tmp_path, restarted):
+    kept, last = journal.Journal(str(tmp_path / "journal0"), 1), journal.MAX_OPEN_FILES
+    for number in range(last + 1):
+        kept.write(number, {3: memoryview(bytes([number]))})
+    if restarted:
+        kept = journal.Journal(str(tmp_path / "journal0"), 1)
+    assert kept.read(last) == {3: bytes([last])}
+    for path in tmp_path.iterdir():
+        path.unlink()
+    assert kept.read(0) == kept.read(0) == {3: b"\0"}
+    kept.drop_below(last + 1)
+    assert kept.rounds == set()
+
+
 def test_a_restart_skips_finished_loops_and_recalls_what_was_gathered():
     first = position.Position()
     first.note(["before"])

@@ -10,6 +10,11 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import BinaryIO
+
+# A logout deletes the files. The oldest stay open, because overlap merges the first sum since the
+# seal from here, also without a restart.
+MAX_OPEN_FILES = 16
 
 
 class Journal:
@@ -19,12 +24,24 @@ class Journal:
         """Removes what other generations left."""
         self._folder, self._stem = Path(prefix).parent, f"{Path(prefix).name}-{generation}-"
         self.rounds: set[int] = set()
+        self._open: dict[int, BinaryIO] = {}
         for path in self._folder.glob(f"{Path(prefix).name}-*"):
             rest = path.name[len(self._stem):]
             if path.name.startswith(self._stem) and rest.isdigit():
                 self.rounds.add(int(rest))
             else:
-                path.unlink()
+                path.unlink(missing_ok=True)
+        for number in sorted(self.rounds):
+            try:
+                self._keep_open(number, open(self._path(number), "r+b"))
+            except FileNotFoundError:
+                self.rounds.remove(number)
+
+    def _keep_open(self, number: int, file: BinaryIO) -> None:
+        if len(self._open) < MAX_OPEN_FILES:
+            self._open[number] = file
+        else:
+            file.close()
 
     def _path(self, number: int) -> Path:
         return self._folder / f"{self._stem}{number}"
@@ -35,10 +52,11 @@ class Journal:
         sizes = [[index, data.nbytes] for index, data in tensors.items()]
         try:
             self._folder.mkdir(0o700, parents=True, exist_ok=True)      # a logout removes it
-            with open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as out:
+            with open(partial, "w+b", opener=lambda path, how: os.open(path, how, 0o600)) as out:
                 out.write(json.dumps(sizes).encode() + b"\n")
                 for data in tensors.values():
                     out.write(data)
+                self._keep_open(number, open(os.dup(out.fileno()), "r+b"))
         except OSError as why:
             partial.unlink(missing_ok=True)
             raise RuntimeError(
@@ -50,12 +68,13 @@ class Journal:
 
     def read(self, number: int) -> dict[int, memoryview]:
         """What write() was given."""
-        tensors = {}
-        with open(self._path(number), "rb") as file:
+        tensors, path, kept = {}, self._path(number), self._open.get(number)
+        with open(os.dup(kept.fileno()) if kept else path, "rb") as file:
+            file.seek(0)
             for index, size_bytes in json.loads(file.readline()):
                 tensors[index] = memoryview(bytearray(size_bytes))
                 if file.readinto(tensors[index]) != size_bytes:
-                    raise RuntimeError(f"{file.name} is damaged. Resume the run from a checkpoint.")
+                    raise RuntimeError(f"{path} is damaged. Resume the run from a checkpoint.")
         return tensors
 
     def drop_below(self, number: int) -> None:
@@ -65,3 +84,6 @@ class Journal:
                 self.rounds.remove(old)
                 with contextlib.suppress(FileNotFoundError):
                     self._path(old).unlink()
+                if file := self._open.pop(old, None):
+                    os.ftruncate(file.fileno(), 0)      # a loader's forked worker has it open too
+                    file.close()
