@@ -8,6 +8,7 @@ import shutil
 import signal
 import stat
 import threading
+import types
 from pathlib import Path
 
 import harness
@@ -105,6 +106,26 @@ def test_deleted_seals_come_back(tmp_path, then):
     assert again.seals.labels() == [label(2), label(3 if then == "seals" else 1)]
     again.restore(2)
     assert weights(again.model) == expected
+
+
+def test_a_rank_waits_for_the_deleted_seal_of_another(tmp_path):
+    both = [seals.Seals(f"{tmp_path}/seal", types.SimpleNamespace(
+        rank=rank, size=2, local_rank=rank, local_size=2), "a") for rank in (0, 1)]
+    for each in both:
+        each.write(0, label(4), None)
+    for path in list(tmp_path.iterdir()):
+        path.unlink()
+    assert [file.rank for file in both[0].open(0).files] == [0, 1]
+
+
+def test_a_forked_process_holds_no_seal(tmp_path):
+    def holds():
+        opened = [os.path.realpath(path) for path in Path("/proc/self/fd").iterdir()]
+        return f"{tmp_path}/a-seal" in f"{opened}{Path('/proc/self/maps').read_text()}"
+
+    rig = trained(tmp_path)
+    rig.seal(1)
+    assert holds() and not killed_in(lambda: holds() and os.kill(os.getpid(), signal.SIGKILL))
 
 
 def test_a_deleted_seal_becomes_a_checkpoint_without_room_for_its_copy(tmp_path, monkeypatch):

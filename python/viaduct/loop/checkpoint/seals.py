@@ -13,6 +13,7 @@ import ctypes
 import json
 import mmap
 import os
+import shutil
 import struct
 import threading
 import time
@@ -35,6 +36,7 @@ MARK = struct.Struct("<8sQQI")      # magic, bytes of tensors, bytes of the head
 ALIGN_BYTES = 64
 SPARE_BYTES = 64 << 10              # so that a list that grows does not move the file each step
 WATCH_S = 0.5
+REWRITE_S = 60                      # for the node's other ranks to write their deleted seals again
 
 
 class SealFile(TensorFile):
@@ -63,6 +65,7 @@ class Slot:
         self._file: BinaryIO | None = None
         with contextlib.suppress(OSError, ViaductError):    # else reserve() makes it, or says why
             self._file = self._open(0)
+        _slots.add(self)
 
     def _open(self, flags: int) -> BinaryIO:
         if flags & os.O_CREAT:
@@ -91,6 +94,8 @@ class Slot:
         except OSError:
             return
         try:
+            if shutil.disk_usage(self.path).free < os.fstat(old).st_size:
+                raise OSError("a copy would take the room that other ranks need")
             at = new.seek(MARK.size)
             while count := os.sendfile(new.fileno(), old, at, 1 << 30):
                 at += count
@@ -139,6 +144,11 @@ class Slot:
         self.memory = self._file = None
 
 
+# A loader's forked process would keep the memory of a deleted seal in use.
+_slots: weakref.WeakSet[Slot] = weakref.WeakSet()
+os.register_at_fork(after_in_child=lambda: [slot.close() for slot in _slots])
+
+
 def _watch(reference: weakref.ref[Seals]) -> None:
     """For long steps and waits. It acts one look later, when the deletion is over."""
     seen = False
@@ -159,6 +169,7 @@ class Seals:
         self.frozen = frozen or Frozen()
         self._slots = [Slot(self._path(site.rank, slot)) for slot in (0, 1)]
         self._free = threading.Condition()
+        self._patient_until_s = 0.0
         threading.Thread(target=_watch, args=(weakref.ref(self),), name="viaduct-seals",
                          daemon=True).start()
 
@@ -169,7 +180,9 @@ class Seals:
     def undelete(self) -> None:
         with self._free:
             for slot in self._slots:
-                slot.undelete()
+                if slot.is_deleted:
+                    slot.undelete()
+                    self._patient_until_s = time.monotonic() + REWRITE_S
 
     def _path(self, rank: int, slot: int) -> str:
         return f"{self._prefix}-state-{rank}-{slot}"
@@ -181,6 +194,15 @@ class Seals:
         if (file.site, file.rank, file.size) != (self._site_name, rank, self._site.size):
             raise ViaductError(f"{file.path} is of a site with other ranks")
         return file
+
+    def _of_other(self, rank: int, slot: int) -> SealFile:
+        self.undelete()
+        until_s = self._patient_until_s
+        while time.monotonic() < until_s:
+            with contextlib.suppress(ViaductError):
+                return self._file(rank, slot)
+            time.sleep(WATCH_S)
+        return self._file(rank, slot)
 
     def labels(self) -> list[Any]:
         found = []
@@ -223,7 +245,7 @@ class Seals:
         first = site.rank - site.local_rank
         for rank in range(first, min(first + site.local_size, site.size)):
             if rank != site.rank:
-                files.append(self._file(rank, slot))
+                files.append(self._of_other(rank, slot))
                 if files[-1].label != files[0].label:
                     raise ViaductError(f"{files[-1].path} is of another step than {files[0].path}")
         return Source(f"the seal {files[0].path}", files, site, self._site_name)
