@@ -115,8 +115,10 @@ static bool script_cannot_begin(struct shell *s, const struct msg_exited *m)
     /* The folder of a joined site remembers how the ranks before a resume ended. */
     if (m->who.instance < s->first_incarnation)
         return false;
-    /* A run that resumes at its last step commits none, and its scripts end as they should. */
-    if (m->code == 0 && m->signal <= 0 && core_phase(s->core) == CORE_FINISHING)
+    /* Scripts end as they should at a drained site, and in a run that resumes at its last step. */
+    const struct view_gang *gang = &core_view(s->core)->gang[m->who.site];
+    bool has_left = !gang->wanted || m->who.instance < gang->incarnation;
+    if (m->code == 0 && m->signal <= 0 && (has_left || core_phase(s->core) == CORE_FINISHING))
         return false;
     for (unsigned i = 0; i < ARRAY_LEN(outside); i++)
         if (m->signal == outside[i])
