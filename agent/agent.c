@@ -7,6 +7,7 @@
 #include "slurm/slurm.h"
 #include "base/patience.h"
 
+#include <errno.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -345,6 +346,20 @@ static void keep_notice(const struct agent *a, const struct msg_notice *m)
         fclose(f);
 }
 
+/* For python/viaduct/loop/checkpoint/restore.py. Not synced, because each new link brings it. */
+static void keep_saved_step(struct agent *a, const struct msg_saved *m)
+{
+    char path[PATH_MAX], made[PATH_MAX + 8];
+    snprintf(path, sizeof path, "%s/state/saved-%s", a->run.path,
+             a->job.spec.sites[a->site_index].name);
+    snprintf(made, sizeof made, "%s.new", path);
+    FILE *f = fopen(made, "we");
+    if (f)
+        fprintf(f, "%llu\n", (unsigned long long)m->step);
+    if (!f || fclose(f) != 0 || rename(made, path) < 0)
+        log_warn(&a->log, "cannot write %s: %s", path, strerror(errno));
+}
+
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
                        const uint8_t *payload, size_t payload_size)
 {
@@ -367,6 +382,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         agent_send_piece(a, msg);
     } else if (type == MSG_MIRROR) {
         leader_heard(a, msg);
+    } else if (type == MSG_SAVED) {
+        keep_saved_step(a, msg);
     } else if (type == MSG_RENEWED) {
         renewal_heard(a, msg, (struct bytes){payload, payload_size});
     } else if (type == MSG_ACCESS) {

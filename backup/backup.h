@@ -25,6 +25,7 @@ struct backup_copy {
     enum backup_state { BACKUP_UNFINISHED, BACKUP_VERIFIED, BACKUP_DAMAGED } state;
     bool kept;
     struct store_files files; /* without marks */
+    const char *root;         /* of its store; only in struct backup_stores */
 };
 struct backup_catalog {
     char root[STORE_ADDRESS_BYTES]; /* ADDRESS */
@@ -44,6 +45,62 @@ const char *backup_address(const char *root, const struct backup_copy *copy, con
 bool backup_is_encrypted(const struct backup_copy *copy);
 /* The first verified copy of that point of the training, at any site; c->count: none. */
 uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like);
+
+/* Where a state is in one history. With lanes, the round is 0. Zeros: before all states. */
+struct backup_point {
+    uint64_t generation, round, steps;
+};
+struct backup_point backup_point_of(const struct backup_copy *copy);
+bool backup_is_before(struct backup_point a, struct backup_point b);
+#define BACKUP_ANY UINT64_MAX
+/* Reduces a sorted list to what that run has not abandoned, up to that generation. Returns the new
+ * count. branch BACKUP_ANY: the newest. */
+uint32_t backup_select_history(struct backup_copy *copy, uint32_t count, const char *job,
+                               uint64_t branch, uint64_t generation);
+/* Whether a later start has saved it than the one with this branch and generation. */
+bool backup_is_beyond(const struct backup_copy *copy, uint64_t branch, uint64_t generation);
+
+/* ---- stores.c ---- */
+struct backup_stores {
+    struct backup_catalog of[CHECKPOINT_STORES_MAX];
+    struct backup_copy *copy; /* the finished ones of all stores, newest first */
+    uint32_t count;
+    struct err unread; /* of a store whose copies are unknown; code 0: there is none */
+};
+/* hurry: nothing is known to be missing, so a silent store gets only seconds. */
+void backup_stores_open(struct backup_stores *s, const struct job_spec *spec, bool hurry);
+void backup_stores_close(struct backup_stores *s);
+/* ADDRESS/JOB[-BRANCH]. Returns out. */
+const char *backup_run_address(const struct backup_copy *copy, char out[PATH_MAX]);
+/* The first undamaged manifest of that run, from `first` on. Returns its index, or an error. */
+int backup_stores_manifest(const struct backup_stores *s, const struct backup_copy *first,
+                           struct ckpt_manifest *out, struct err *err);
+/* The caller frees *out with job_fini, also after an error. */
+int backup_load_spec(const struct ckpt_manifest *m, struct job *out, struct err *err);
+/* Counts the runs of that name. *newest: of the one with the most steps. */
+unsigned backup_stores_find_runs(struct backup_stores *s, const char *name, unsigned runs_max,
+                                 const struct backup_copy **newest);
+
+/* ---- fetch.c ---- */
+struct backup_restore {
+    const char *run_dir;
+    const struct job_spec *spec;
+    struct crypt_keys keys;
+    unsigned sites;             /* a bit for each whose folder is filled */
+    struct backup_point oldest; /* that is of use */
+    struct backup_point held;   /* some site has it, so up to here a site takes only its own copy */
+    bool (*annuls)(const char *run_dir, const struct ckpt_found *found); /* or NULL */
+    void (*tell)(void *arg, const char *kind, uint64_t steps, const char *text);
+    void *arg;
+    /* results */
+    struct backup_point newest; /* that is on the disk now; after an error, that is missing */
+    struct err damage;          /* of a copy that was passed over */
+};
+/* s: after backup_select_history. Only damage lets it take an older state than the newest. */
+int backup_restore(struct backup_stores *s, struct backup_restore *r, struct err *err);
+/* Reads only the start of each file. */
+int backup_check_key(const struct backup_copy *copy, const struct crypt_keys *keys,
+                     struct err *err);
 
 /* ---- restore.c ---- */
 int backup_manifest(const char *root, const struct backup_copy *copy, struct ckpt_manifest *out,
@@ -87,6 +144,8 @@ void backup_temporary_close(struct backup_temporary *t);
 /* `viaduct uploader --run DIR --store ADDRESS`. Once this file is there, it tries once more and
  * ends. */
 #define BACKUP_END_FILE "state/uploads-end"
+/* With `--request FILE` in place of --store, it answers one request in this folder, and ends. */
+#define BACKUP_REQUESTS_DIR "state/restore"
 int backup_uploader_main(int argc, char **argv);
 /* Where that run's copies go: a recovery run has a folder of its own. */
 int backup_root(const struct job_spec *spec, const char *address, char out[STORE_ADDRESS_BYTES],
@@ -97,6 +156,7 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
                   uint64_t *steps, struct err *err);
 
 /* ---- shelf.c ---- */
+uint64_t backup_branch(const char *run_dir);
 /* The run's numbers no longer follow those in its stores: it has lost its log, or goes back. */
 int backup_begin_branch(const char *run_dir, struct err *err);
 

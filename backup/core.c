@@ -10,11 +10,12 @@ static uint64_t leader(const struct backup_copy *c)
     return c->generation / LEADER_SPAN;
 }
 
-/* Negative: a is newer. Sites that take over know nothing of branches, so leaders come first. */
+/* Negative: a is newer. Sites that take over know nothing of branches, so leaders come first.
+ * The sites of an own loop may go back within a generation, but their sequence only grows. */
 static int state_order(const struct backup_copy *a, const struct backup_copy *b)
 {
-    const uint64_t x[] = {leader(a), a->branch, a->generation, a->steps, a->sequence},
-                   y[] = {leader(b), b->branch, b->generation, b->steps, b->sequence};
+    const uint64_t x[] = {leader(a), a->branch, a->generation, a->sequence, a->steps},
+                   y[] = {leader(b), b->branch, b->generation, b->sequence, b->steps};
     int order = strcmp(a->job, b->job);
     for (unsigned i = 0; !order && i < ARRAY_LEN(x); i++)
         order = (x[i] < y[i]) - (x[i] > y[i]);
@@ -189,4 +190,38 @@ bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i)
         if (before->state == BACKUP_VERIFIED)
             wanted = b->pruned ? before->pruned : before->site_index != other->site_index;
     return wanted;
+}
+
+struct backup_point backup_point_of(const struct backup_copy *copy)
+{
+    return (struct backup_point){copy->generation, copy->sequence / 2, copy->steps};
+}
+
+bool backup_is_before(struct backup_point a, struct backup_point b)
+{
+    if (a.generation != b.generation)
+        return a.generation < b.generation;
+    return a.round != b.round ? a.round < b.round : a.steps < b.steps;
+}
+
+/* A damaged copy still shows what the run has abandoned. */
+uint32_t backup_select_history(struct backup_copy *copy, uint32_t count, const char *job,
+                               uint64_t branch, uint64_t generation)
+{
+    uint32_t selected = 0;
+    for (const struct backup_copy *c = copy; c < copy + count; c++) {
+        const struct backup_copy *newer = selected ? &copy[selected - 1] : NULL;
+        bool is_abandoned = newer && (c->branch < newer->branch || c->steps > newer->steps);
+        if (strcmp(c->job, job) == 0 && (branch == BACKUP_ANY || c->branch == branch) &&
+            c->generation <= generation && !is_abandoned)
+            copy[selected++] = *c;
+    }
+    return selected;
+}
+
+bool backup_is_beyond(const struct backup_copy *copy, uint64_t branch, uint64_t generation)
+{
+    if (copy->branch == branch)
+        return copy->generation > generation;
+    return copy->branch > branch && leader(copy) >= generation / LEADER_SPAN;
 }

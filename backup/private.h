@@ -53,7 +53,6 @@ struct shelf {
     uint32_t count;
     struct err damage; /* of the newest, if it is left out */
 };
-uint64_t shelf_branch(const char *run_dir);
 /* Changes when a checkpoint comes or goes. It reads no file. */
 uint64_t shelf_fingerprint(const char *run_dir);
 /* run: has the job and the branch. */
@@ -62,6 +61,17 @@ int shelf_read(const char *run_dir, const struct backup_copy *run, struct shelf 
 void shelf_fini(struct shelf *s);
 /* One checkpoint. c: has the job, the branch and the site; it then owns its files. */
 int shelf_describe(const char *dir, struct backup_copy *c, struct err *err);
+
+/* ---- request.c, request_text.c ---- */
+struct request { /* as text: its members in this order, with one space between them */
+    uint64_t generation, hurry;
+    struct backup_point oldest, held; /* as in struct backup_restore */
+    char site[64];
+};
+int request_decode(const char *text, struct request *out, struct err *err);
+/* Writes PATH.answer: a line of JSON for each notice, and one with the result. */
+int request_answer(const char *run_dir, const struct job_spec *spec, const char *path,
+                   struct err *err);
 
 /* ---- send.c ---- */
 /* Uploads, verifies and marks a local checkpoint. */

@@ -95,7 +95,7 @@ static int check_writer(const char *run_dir, const struct backup_copy *copy, str
     struct promise site;
     TRY(takeover_read(run_dir, &hub, err));
     TRY(promise_read(run_dir, &site, err));
-    uint64_t branch = shelf_branch(run_dir);
+    uint64_t branch = backup_branch(run_dir);
     if (copy->branch > branch ||
         (!branch && copy->generation / LEADER_SPAN > MAX(hub.leader, site.leader)))
         return err_set(err, ERR_CONFLICT, "a later run directory wrote it; rekey that one");

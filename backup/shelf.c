@@ -15,7 +15,7 @@
 #define BRANCH_FILE "%s/state/branch"
 #define LISTED_MAX 8192
 
-uint64_t shelf_branch(const char *run_dir)
+uint64_t backup_branch(const char *run_dir)
 {
     char path[PATH_MAX + 32];
     void *text = NULL;
@@ -36,7 +36,7 @@ int backup_begin_branch(const char *run_dir, struct err *err)
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
     uint64_t now_ms = (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000,
-             next = shelf_branch(run_dir) + 1;
+             next = backup_branch(run_dir) + 1;
     (void)snprintf(path, sizeof path, BRANCH_FILE, run_dir);
     (void)snprintf(text, sizeof text, "%" PRIu64 "\n", MAX(now_ms, next));
     return fs_publish_file(&fs_real, path, text, strlen(text), err);

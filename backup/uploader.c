@@ -76,7 +76,7 @@ static int prepare(struct uploader *u, const char *run_dir, const struct job_spe
     TRY(backup_root(spec, address, s->root, err));
     TRY(rundir_look(&run, run_dir, err));
     memcpy(s->run.job, run.job, sizeof run.job);
-    s->run.branch = job_has_hub(spec) ? 0 : shelf_branch(run_dir);
+    s->run.branch = job_has_hub(spec) ? 0 : backup_branch(run_dir);
     find_site(u, run_dir, spec);
     u->index = -1;
     for (uint32_t i = 0; i < spec->checkpoint_to_count; i++)
@@ -172,13 +172,16 @@ static int follow(struct uploader *u, struct err *err)
     }
 }
 
-static int serve(struct job *job, const char *run_dir, const char *address, struct err *err)
+static int serve(struct job *job, const char *run_dir, const char *option, const char *value,
+                 struct err *err)
 {
     char path[PATH_MAX + 32];
     struct uploader u = {0};
     (void)snprintf(path, sizeof path, "%s/spec.yaml", run_dir);
     TRY(job_load(job, path, NULL, 0, false, err));
-    TRY(prepare(&u, run_dir, &job->spec, address, err));
+    if (strcmp(option, "--request") == 0)
+        return request_answer(run_dir, &job->spec, value, err);
+    TRY(prepare(&u, run_dir, &job->spec, value, err));
     u.sync.reread = REREAD_NEWEST;
     return follow(&u, err);
 }
@@ -190,7 +193,7 @@ int backup_uploader_main(int argc, char **argv)
     /* Without the run's lock, so that it outlives the processes that train. */
     janitor_close_inherited(STDERR_FILENO + 1);
     (void)signal(SIGUSR1, SIG_IGN); /* Slurm's */
-    int rc = argc == 5 ? serve(&job, argv[2], argv[4], &err)
+    int rc = argc == 5 ? serve(&job, argv[2], argv[3], argv[4], &err)
                        : err_set(&err, ERR_USAGE, "use: viaduct ckpt upload RUN");
     job_fini(&job);
     if (rc < 0)

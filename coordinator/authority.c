@@ -228,7 +228,7 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
         fprintf(out, "another machine of this site needs a new token for the recovery run\n");
     if (e.role == ACCESS_SITE && job_has_hub(spec))
         fprintf(out,
-                "if only this site has the newest checkpoint, the run waits for it\n"
+                "if no other site and no store has the newest checkpoint, the run waits for it\n"
                 "  to go on without those steps: viaduct drain RUN --site %s --give-up\n"
                 "  to admit the site again:      viaduct token RUN --site %s\n",
                 e.name, e.name);

@@ -217,8 +217,9 @@ static void name_missing(struct core *c, struct core_out *out)
             core_event(c, out, "site needed",
                        (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)i},
                        "the run waits for its checkpoint of step %llu, which no site that is here "
-                       "has. Join again with its newest token and the same --dir. To give that "
-                       "checkpoint up: viaduct drain RUN --site %s --give-up",
+                       "has. Join again with its newest token and the same --dir. To go on from "
+                       "the newest checkpoint of the other sites or of a store: viaduct drain RUN "
+                       "--site %s --give-up",
                        (unsigned long long)hub_newest_at(c, i), c->plan.site_name[i]);
     c->hub.named = sites;
 }

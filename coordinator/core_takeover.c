@@ -56,7 +56,8 @@ void takeover_name(struct core *c, struct core_out *out, unsigned site)
     core_event(c, out, "site needed",
                (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
                "the run waits for it, because it may have steps of the earlier coordinator that no "
-               "other site has. Join it with its new token and its old --dir. To go on without "
+               "other site has. Join it with its new token and its old --dir, or a new one if that "
+               "is lost. To go on without "
                "it: viaduct drain RUN --site %s --give-up",
                c->plan.site_name[site]);
 }

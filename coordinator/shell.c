@@ -400,7 +400,11 @@ static bool act(struct shell *s, const struct core_action *a)
     switch (a->kind) {
     case CORE_APPEND:
     case CORE_APPEND_SYNC: return append(s, &a->u.entry, a->kind == CORE_APPEND_SYNC);
-    case CORE_SEND_VIEW: send_view(s, a->to); break;
+    case CORE_SEND_VIEW:
+        if (a->to.role == ROLE_NONE || a->to.role == ROLE_AGENT) /* before it starts ranks */
+            shell_tell_saved(s, true);
+        send_view(s, a->to);
+        break;
     case CORE_SEND_PLAN: send_plan(s, a->to); break;
     case CORE_SEND_COMMIT:
         send_to(s, shell_member(s, a->to), MSG_COMMIT, &a->u.commit, NULL);
@@ -476,6 +480,7 @@ void shell_tick(void *arg)
     shell_fold(s);
     shell_hub_tick(s);
     shell_mirror(s);
+    shell_tell_saved(s, false);
     shell_sample(s);
     if (core_phase(s->core) != CORE_RECOVERING)
         restarts_back(s->restarts, "coordinator", loop_now_ms(s->loop));

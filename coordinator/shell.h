@@ -201,6 +201,7 @@ struct member {
     struct process_id who;
     uint16_t brings;
     struct msg_mirror mirror; /* the newest that it was sent */
+    uint64_t saved_step;      /* likewise */
     uint64_t number;
 };
 struct slot_address {
@@ -436,6 +437,8 @@ int shell_recall_base(struct shell *s, struct err *err);
 
 /* shell_mirror.c: for a takeover */
 void shell_mirror(struct shell *s);
+/* Tells agents the step below which their site must not begin without asking the stores. */
+void shell_tell_saved(struct shell *s, bool also_unchanged);
 const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m);
 /* Keeps PODS_JOINED_FILE. joined: else that member was told to end. */
 void shell_note_pods(struct shell *s, const struct member *m, bool joined);

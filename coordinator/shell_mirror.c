@@ -24,6 +24,37 @@ void shell_mirror(struct shell *s)
     }
 }
 
+/* `--give-up` gives up a site's disk, not its copies. A hub that was restored from a store is the
+ * leader of site 0. */
+static uint64_t stored_step(const struct shell *s, bool has_saved)
+{
+    const struct takeover *t = &s->config.takeover;
+    struct store_status store;
+    uint64_t step = !has_saved && t->leader % LEADER_SITES == 0 ? t->step : 0;
+    for (unsigned i = 0; i < s->job.spec.checkpoint_to_count; i++)
+        if (store_status_read(s->run.path, i, &store) && store.has_copy)
+            step = MAX(step, store.step);
+    return step;
+}
+
+void shell_tell_saved(struct shell *s, bool also_unchanged)
+{
+    if (!s->job.spec.own_loop || !s->job.spec.checkpoint_to_count)
+        return;
+    const struct own_checkpoint newest = core_own_checkpoint(s->core);
+    for (unsigned i = 0; i < s->member_end; i++) {
+        struct member *to = &s->member[i];
+        struct err err = ERR_INIT;
+        if (!to->link || !to->joined || to->who.role != ROLE_AGENT || to->who.index != 0 ||
+            (to->saved_step == newest.step && !also_unchanged))
+            continue;
+        const uint64_t stored = stored_step(s, newest.have);
+        const struct msg_saved m = {.step = MAX(newest.step, stored), .ok = true};
+        if (link_send(to->link, MSG_SAVED, 0, &m, NULL, 0, &err) == 0)
+            to->saved_step = newest.step;
+    }
+}
+
 const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m)
 {
     if (me->who.role != ROLE_AGENT)

@@ -122,14 +122,16 @@ static int check_model(const struct origin *o, const struct job_spec *spec, stru
                    : 0;
 }
 
-int origin_check_spec(const struct origin *o, const struct job_spec *spec, struct err *err)
+int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool resume,
+                      struct err *err)
 {
-    if (o->given && job_has_hub(spec))
+    if (o->given && job_has_hub(spec) &&
+        !(resume && spec->checkpoint_to_count && store_is_address(o->given)))
         return err_set(err, ERR_USAGE,
                        "--from is not possible with a hub, which cannot give a checkpoint to the "
                        "sites that join. A script can load the file that `viaduct ckpt convert` "
                        "makes of the checkpoint. To continue a lost run, use `viaduct takeover`, "
-                       "or resume with a spec without the hub");
+                       "or --resume with its store in checkpoint.to, or a spec without the hub");
     return 0;
 }
 

@@ -21,7 +21,8 @@ struct origin {
 void origin_close(struct origin *o);
 
 /* ---- origin.c: into an empty directory ---- */
-int origin_check_spec(const struct origin *o, const struct job_spec *spec, struct err *err);
+int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool resume,
+                      struct err *err);
 /* Finds and verifies it, and sees whether this kind of job can begin there. */
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err);
 /* For a new run from its weights. */

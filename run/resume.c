@@ -283,7 +283,7 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
     if (rc == 0)
         rc = from ? coordinator_can_resume(&job->spec, from, err)
                   : check_trained(dir, &job->spec, err);
-    if (rc == 0)
+    if (rc == 0 && !(job_has_hub(&job->spec) && job->spec.checkpoint_to_count))
         rc = check_checkpoints(dir, err);
     if (rc == 0)
         rc = resume_check_data(dir, &old->spec, &job->spec, err);

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "report/report.h"
 #include "run/rundirs.h"
 #include "slurm/slurm.h"
 #include "coordinator/coordinator.h"
@@ -230,6 +231,13 @@ void rundirs_print_resume(const char *dir, FILE *out)
     }
     uint64_t steps;
     int rc = coordinator_base(dir, &found, &steps, &err);
+    struct store_status store;
+    for (unsigned i = 0; store_status_read(dir, i, &store); i++)
+        if (store.has_copy && (rc < 0 || store.step > steps)) {
+            fprintf(out, "  it continues from the newest valid checkpoint here or in %s\n",
+                    store.address);
+            return;
+        }
     if (rc == 0)
         fprintf(out,
                 "  it continues after step %llu, from ckpt/%s/step-%08llu, if that checkpoint is "

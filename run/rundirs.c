@@ -17,6 +17,7 @@
 #include "report/report.h"
 #include "run/encryption.h"
 #include "run/origin.h"
+#include "run/restore.h"
 
 #define DIR_MAX 480
 
@@ -297,14 +298,32 @@ static int check_contents(const char *dir, bool resume, bool has_origin, const s
     return 0;
 }
 
+/* With `--from` the user has chosen the state. For a hub, it only names the run. */
+static int use_stores(const char *dir, const struct job *job, bool resume, struct origin *from,
+                      bool *resumed, struct err *err)
+{
+    const char *address = from->given;
+    if (!job->spec.checkpoint_to_count || (address && (*resumed || !job_has_hub(&job->spec))))
+        return 0;
+    if (*resumed)
+        return restore_checkpoint(dir, &job->spec, err);
+    if (!resume && !job->spec.recovery.teacher)
+        restore_warn_of_stored_run(&job->spec);
+    from->given = NULL;
+    *resumed = resume;
+    return resume ? restore_run(dir, job, address, err) : 0;
+}
+
 static int open_run(struct opened_run *o, const char *dir, const struct job *job, bool resume,
                     struct origin *from, struct err *err)
 {
     char real[PATH_MAX];
     struct opened_run made = {.supervisor_fd = -1, .lock_fd = -1, .me = holder_self()};
-    TRY(origin_check_spec(from, &job->spec, err));
-    TRY(check_contents(dir, resume, from->given != NULL, &made.me, &made.resumed, err));
+    TRY(origin_check_spec(from, &job->spec, resume, err));
+    const bool has_origin = from->given || (resume && job->spec.checkpoint_to_count);
+    TRY(check_contents(dir, resume, has_origin, &made.me, &made.resumed, err));
     TRY(encryption_check(dir, &job->spec, made.resumed, err));
+    TRY(use_stores(dir, job, resume, from, &made.resumed, err));
     if (from->given && !made.resumed && store_is_address(from->given))
         TRY(origin_download(from, dir, resume, err));
     if (from->given && !made.resumed)
@@ -357,7 +376,7 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
     struct origin origin = {.given = from};
     struct holder me = holder_self();
     bool resumed = false;
-    TRY(origin_check_spec(&origin, &job->spec, err));
+    TRY(origin_check_spec(&origin, &job->spec, resume, err));
     TRY(check_contents(dir, resume, true, &me, &resumed, err));
     if (resumed)
         TRY(check_changes(dir, job, err));

@@ -16,6 +16,7 @@
 #include "run/join_leader.h"
 #include "run/joining.h"
 #include "run/kubernetes.h"
+#include "run/restore.h"
 #include "run/takeover.h"
 
 #define PATH_BYTES (PATH_MAX + 200)
@@ -184,7 +185,8 @@ static int choose_terms(struct taking *t, struct err *err)
     uint32_t seen = MAX(made, t->followed.leader);
     seen = MAX(seen, mirror.generation / LEADER_SPAN);
     const uint32_t registered = takeover_registered_leader(&t->hub.spec, t->site_dir.job);
-    seen = MAX(seen, registered);
+    const uint32_t stored = restore_stored_leader(&t->hub.spec, t->site_dir.job);
+    seen = MAX(seen, MAX(registered, stored));
     t->terms = (struct takeover){
         .leader = leader_next(seen, t->site + shift), .needed = survivors, .step = mirror.step};
     if (t->terms.leader > LEADER_MAX)

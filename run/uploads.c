@@ -1,5 +1,7 @@
 #include "run/uploads.h"
 
+#include <dirent.h>
+#include <fnmatch.h>
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
@@ -47,6 +49,10 @@ void uploads_start(struct uploads *u, const char *dir, const struct job_spec *sp
     *u = (struct uploads){.dir = dir, .count = spec->checkpoint_to_count};
     (void)snprintf(path, sizeof path, "%s/" BACKUP_END_FILE, dir);
     unlink(path);
+    (void)snprintf(path, sizeof path, "%s/" BACKUP_REQUESTS_DIR, dir);
+    janitor_remove(path);
+    if (u->count && spec->own_loop && fs_mkdirs(&fs_real, path, &none) < 0)
+        (void)fprintf(stderr, "warning: sites cannot restore from a store: %s\n", none.text);
     for (unsigned i = u->count; i < CHECKPOINT_STORES_MAX; i++)
         store_status_write(dir, i, NULL);
     for (unsigned i = 0; i < u->count; i++) {
@@ -95,8 +101,43 @@ static void restart(struct uploads *u, uint64_t now_ms)
             start(u, i);
 }
 
+static bool find_request(struct uploads *u)
+{
+    bool found = false;
+    (void)snprintf(u->request, sizeof u->request, "%s/" BACKUP_REQUESTS_DIR, u->dir);
+    DIR *d = opendir(u->request);
+    for (const struct dirent *e; d && !found && (e = readdir(d));) {
+        found = fnmatch("*.request", e->d_name, 0) == 0;
+        (void)snprintf(u->request, sizeof u->request, "%s/" BACKUP_REQUESTS_DIR "/%s", u->dir,
+                       e->d_name);
+    }
+    if (d)
+        closedir(d);
+    return found;
+}
+
+/* Here and not in the ranks, because this machine has the credentials. A rank waits until its
+ * request is gone. */
+static void serve_requests(struct uploads *u)
+{
+    struct process_end end;
+    struct err none = ERR_INIT;
+    const char *argv[] = {"uploader", "--run", u->dir, "--request", u->request, NULL};
+    const struct launch what = {
+        .argv = argv, .keep_fd = -1, .own_session = true, .dies_with_us = true, .unbound = true};
+    if (u->restorer && process_look(u->restorer, &end) == PROCESS_RUNS)
+        return;
+    if (u->restorer)
+        unlink(u->request);
+    u->restorer = 0;
+    if (find_request(u) && launch_local(&what, &u->restorer, &none) < 0)
+        unlink(u->request);
+}
+
 void uploads_tend(struct uploads *u)
 {
+    if (u->count)
+        serve_requests(u);
     restart(u, clock_now_ms());
 }
 
@@ -105,7 +146,7 @@ bool uploads_is_child(const struct uploads *u, pid_t child)
     for (unsigned i = 0; i < u->count; i++)
         if (u->to[i].pid == child)
             return true;
-    return false;
+    return u->restorer == child;
 }
 
 static volatile sig_atomic_t interrupted;
@@ -154,6 +195,9 @@ int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool w
 void uploads_close(struct uploads *u)
 {
     struct process_end end;
+    if (u->restorer && kill(u->restorer, SIGKILL) == 0)
+        process_wait(u->restorer, &end);
+    u->restorer = 0;
     for (unsigned i = 0; i < u->count; i++) {
         if (u->to[i].pid && kill(u->to[i].pid, SIGKILL) == 0)
             process_wait(u->to[i].pid, &end);

@@ -15,12 +15,14 @@ struct uploads { /* zeroed: none */
         uint64_t restart_ms;
         bool done;
     } to[CHECKPOINT_STORES_MAX];
+    pid_t restorer; /* answers `request`; 0: none */
+    char request[PATH_MAX];
 };
 
 void uploads_start(struct uploads *u, const char *dir, const struct job_spec *spec);
 /* On a joined machine, which uploads only for a hub. After a takeover, a later call starts them. */
 void uploads_start_joined(struct uploads *u, const char *dir);
-/* Restarts those that died. */
+/* Restarts those that died, and starts the download that a site asks for. */
 void uploads_tend(struct uploads *u);
 bool uploads_is_child(const struct uploads *u, pid_t child);
 /* Waits for a last attempt of each, or for a signal. hurry: the machine is about to be taken.

@@ -41,6 +41,13 @@ int store_check_tool(struct err *err)
     return find_tool(path, err);
 }
 
+static uint64_t deadline_ms = DEADLINE_MS;
+
+void store_set_deadline(uint64_t limit_ms)
+{
+    deadline_ms = limit_ms ? limit_ms : DEADLINE_MS;
+}
+
 enum { NICE = 10, IO_OF_PROCESS = 1, IO_LOWEST_BEST_EFFORT = 2 << 13 | 7 };
 static char yield_path[PATH_MAX];
 
@@ -148,7 +155,7 @@ static int follow(struct rclone_call *call, struct child *c, struct err *err)
 {
     uint64_t begin_ms = clock_now_ms();
     uint64_t limit_ms =
-        DEADLINE_MS + call->moved_bytes / SLOWEST_BYTES_PER_MS + call->moved_files * FILE_MS;
+        deadline_ms + call->moved_bytes / SLOWEST_BYTES_PER_MS + call->moved_files * FILE_MS;
     while (c->out[0] >= 0 || c->log[0] >= 0) {
         struct pollfd fds[] = {{c->out[0], POLLIN, 0}, {c->log[0], POLLIN, 0}};
         if (clock_now_ms() - begin_ms > limit_ms)

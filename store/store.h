@@ -54,6 +54,8 @@ int store_files_hash(const char *dir, struct store_files *files, struct err *err
 int store_check_tool(struct err *err);
 /* The calls of this process get a low priority for as long as that file does not exist. */
 void store_yield_until(const char *path);
+/* Of each further call of this process, besides the time for its bytes. 0: the default. */
+void store_set_deadline(uint64_t limit_ms);
 
 /* ---- objects.c ---- */
 /* All files below a folder, without hashes. A folder that does not exist has none. */

@@ -24,6 +24,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
                      : "s3://b/0a/site/step-00000001-train-1-0-0-000000000000000000000000",
             &err);
     backup_catalog_fini(&c);
+    (void)request_decode(text, &(struct request){0}, &err);
     (void)rclone_cause(text);
     free(text);
     return 0;

@@ -189,10 +189,14 @@ def test_an_old_hub_that_completes_changes_neither_store_nor_registry(address, w
     refused = harness.run(job.spec, old_dir, "--resume", timeout=60)
     assert refused.returncode == 6 and "took this run over" in refused.stderr, refused.stderr
     job.release(7)
-    registry[1].rename(workspace / "away")      # so it starts
+    registry[1].rename(workspace / "away")
+    refused = harness.run(job.spec, old_dir, "--resume", timeout=60)
+    assert refused.returncode == 6 and "takeover or a restore" in refused.stderr, refused.stderr
+    (workspace / "store").rename(workspace / "hidden")      # so it starts
     (job.gates / "hold-9").touch()
     run = job.run("--resume", "sync.between.wait=1s")
     (workspace / "away").rename(registry[1])
+    shutil.copytree(workspace / "hidden", workspace / "store", dirs_exist_ok=True)
     job.release(9)
     assert run.wait(240) != 0 and "took this run over" in job.output.read_text(), job.story()
     cluster.wait(240)

@@ -82,12 +82,40 @@ static void test_a_pruned_copy_needs_the_last_trained_one(void **state)
         assert_int_equal(backup_goes_with(&c, 0, i), i == 2);
 }
 
+static void test_the_present_history_leaves_out_what_was_abandoned(void **state)
+{
+    struct backup_copy all[] = {at(9, 50), at(2, 30), at(2, 20), at(1, 10), at(3, 5)};
+    (void)state;
+    for (unsigned i = 0; i < 4; i++)
+        all[i].branch = 7;
+    all[1].sequence = 60;
+    all[2].sequence = 90; /* the sites went back within generation 2 */
+    all[2].state = BACKUP_DAMAGED;
+    qsort(all, 5, sizeof *all, copy_order);
+    assert_int_equal(backup_select_history(all, 5, "another", BACKUP_ANY, 8), 0);
+    assert_int_equal(backup_select_history(all, 5, "", 8, 8), 0);
+    assert_int_equal(backup_select_history(all, 5, "", BACKUP_ANY, 8), 2);
+    assert_true(all[0].steps == 20 && all[1].steps == 10);
+}
+
+static void test_only_a_later_start_is_beyond_a_directory(void **state)
+{
+    struct backup_copy copy = at(3, 10);
+    (void)state;
+    copy.branch = 7;
+    assert_true(backup_is_beyond(&copy, 7, 2) && backup_is_beyond(&copy, 0, 9));
+    assert_false(backup_is_beyond(&copy, 7, 3) || backup_is_beyond(&copy, 8, 1));
+    assert_false(backup_is_beyond(&copy, 0, LEADER_SPAN));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_only_own_verified_copies_replace_others),
         cmocka_unit_test(test_a_void_copy_stays_until_its_step_is_made_again),
         cmocka_unit_test(test_a_state_replaces_another_only_with_all_its_sites),
+        cmocka_unit_test(test_the_present_history_leaves_out_what_was_abandoned),
+        cmocka_unit_test(test_only_a_later_start_is_beyond_a_directory),
         cmocka_unit_test(test_a_begun_state_is_completed_first),
         cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
     cmocka_set_message_output(CM_OUTPUT_TAP);

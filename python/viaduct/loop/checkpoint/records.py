@@ -59,6 +59,7 @@ class Received(TypedDict):
 
 
 class _MeetOptions(TypedDict, total=False):
+    restores: bool                      # it may still get a newer state from a store
     borrows: bool           # the state has open steps that this site cannot commit
     inherits: list[int]     # after a takeover: the range of generations whose steps must stay
 

@@ -17,8 +17,11 @@ from . import origin, restart_policy
 from .manager import CheckpointManager, memory_prefix
 from .records import Key, Label, MeetFields, Received, SentPiece
 from .restart_policy import Agenda, key_of
+from .restore import START, Restorer
 
 PIECE_BYTES = 8 << 20
+NOT_READY: Key = (-1, -1, -1)       # not even for the script's first state, which None stands for
+OFFERS_ALL = restart_policy.LEADER_OFFERS_OWN * 3 // 2      # no hub holds such a round
 
 
 class Outcome(NamedTuple):
@@ -71,6 +74,7 @@ class StateSync:
         self._damaged: list[str] = []
         self._ready: Key | None = None
         self._has: Received | None = None      # of a checkpoint that is coming
+        self._restorer = Restorer(exchanges.link, settings.site, settings.hub)
 
     def after_start(self) -> Outcome:
         """Other sites notice nothing if the seals and the journal reach the open round."""
@@ -94,6 +98,8 @@ class StateSync:
         outcome = self._last_conclusion(journal, took_part)
         if outcome is None:
             self._answer_if_over(exchanges.stored(version - 1))
+            if self._site.rank == 0 and (exchanges.link.generation, version) != (1, 0):
+                self._restorer.begin()
             outcome = self._meet(None, Totals(meets=True))
         manager.go_on_from(manager.slot_of(key_of(outcome.label)) if outcome.label else None,
                            exchanges.version)
@@ -102,6 +108,7 @@ class StateSync:
     def welcome(self, sealed: Label, totals: Totals) -> Members:
         """At a boundary, after its seal: other sites wait to come in."""
         self._ready = key_of(sealed)
+        self._restorer.is_pending = False
         return self._meet(self._ready, totals).members or []
 
     def _last_conclusion(self, journal: set[int], took_part: bool) -> Outcome | None:
@@ -131,7 +138,8 @@ class StateSync:
     def _list_checkpoints(self) -> None:
         if self._site.rank == 0:
             checkpoints = self._manager.checkpoints
-            self._stored = {key_of(label): label for label in checkpoints.labels()}
+            self._stored = {key_of(label): label for label in checkpoints.labels()
+                            if key_of(label) not in self._restorer.damaged}
             self._foreign = set(self._stored).difference(map(
                 key_of, [*checkpoints.labels(only_own=True), *filter(None, self._manager.slots)]))
 
@@ -145,7 +153,7 @@ class StateSync:
         """
         step = restart_policy.offered(max(self._held(), default=(0, 0, 0)),
                                       self._exchanges.link.generation)
-        return int(self._site.broadcast(b"%d" % step))
+        return int(self._site.broadcast(b"%d" % (OFFERS_ALL if self._restorer.is_pending else step)))
 
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
@@ -170,6 +178,8 @@ class StateSync:
                       for key, label in self._held().items()],
             "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
             "has": self._has, "back": back, "piece": piece, "spec": self._settings.shared()}
+        if self._restorer.is_pending:
+            fields["restores"] = True
         if self._borrows():
             fields["borrows"] = True
         generation = self._exchanges.link.generation
@@ -183,6 +193,8 @@ class StateSync:
         back = origin.went_back(exchanges.link.generation)
         while True:
             exchanges.release_sums()        # no round of a meeting is repeated
+            if self._restorer.is_pending:
+                self._ready = NOT_READY
             if self._settings.hub and not running:
                 totals = totals._replace(offered=self._newest_step())
             result = exchanges.exchange(Note(self._own_fields(running, back, piece), data), totals)
@@ -204,11 +216,29 @@ class StateSync:
                 if outcome.label or not agenda.chosen:
                     return outcome
                 continue        # it was ready before a restart, and has lost that state since
-            if self._site.rank == 0:
+            is_current = self._site.rank == 0 and self._ask_stores(agenda, result)
+            if any("restores" in note for note in _fields(result).values()):
+                continue        # a hub has not checked whether a site that is away has more
+            if is_current:
                 self._take_piece(agenda, result)
                 self._verify(agenda.chosen)
             if agenda.donor == self._settings.site:
                 piece, data = self._next_piece(agenda)
+
+    def _ask_stores(self, agenda: Agenda, result: Sum) -> bool:
+        """False: the next round may choose another state. No store holds up a site that trains."""
+        notes, restorer = _fields(result).values(), self._restorer
+        if any(note["running"] for note in notes):
+            restorer.is_pending = False
+            return True
+        held = max(((k[0], k[1], k[2]) for note in notes for k, _, _ in note["holds"]),
+                   default=START)
+        if not restorer.update(agenda.chosen or START, held, self._held().keys() - self._foreign):
+            return not restorer.is_pending
+        self._list_checkpoints()
+        if restorer.answer.damage:
+            self._damaged.append(restorer.answer.damage)
+        return False
 
     def _check_nothing_lost(self, agenda: Agenda, result: Sum) -> None:
         damaged = [text for note in _fields(result).values() for text in note["damaged"]]
@@ -224,6 +254,7 @@ class StateSync:
                 self._manager.checkpoints.verify(self._stored[key])
             except (OSError, RuntimeError, ValueError) as why:
                 self._damaged.append(str(why))
+                self._restorer.found_damage(key)
                 self._exchanges.link.notice("checkpoint_damaged", self._stored.pop(key)["step"],
                                             str(why))
                 return
