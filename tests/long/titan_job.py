@@ -70,9 +70,19 @@ def watch(trainer):
     engine.forward_backward = recorded
 
 
+def uneven_all_to_all(outputs, inputs, group):
+    """Experts get unequally many tokens. Gloo allows that only in all_to_all_single."""
+    whole, sizes = torch.cat(outputs), list(map(len, outputs))
+    torch.distributed.all_to_all_single(whole, torch.cat(inputs), sizes, list(map(len, inputs)),
+                                        group=group)
+    for output, part in zip(outputs, whole.split(sizes)):
+        output.copy_(part)
+
+
 def use_experts(config):
     """Two small layers of Qwen 3, whose experts have biases."""
     from torchtitan.models.qwen3 import flavors
+    torch.distributed.all_to_all = uneven_all_to_all
     model = config.model = flavors.build_model_config(
         "debugmodel_moe", seq_len=recipe.CONTEXT_TOKENS, attn_backend="varlen",
         parallelism=config.parallelism)
@@ -125,6 +135,8 @@ else:
     if args.ema:
         weights.update({name: value.full_tensor() for name, value in
                         made.engine.optim.ema.state_dict().items() if torch.is_tensor(value)})
-    torch.save(weights, args.folder / f"weights-{site}-{rank}.pt")
+    # detach() drops the attributes of spmd_types, which torch.load would refuse.
+    torch.save({name: value.detach() for name, value in weights.items()},
+               args.folder / f"weights-{site}-{rank}.pt")
 made.close()
 torch.distributed.destroy_process_group()
