@@ -144,9 +144,14 @@ class Slot:
         self.memory = self._file = None
 
 
-# A loader's forked process would keep the memory of a deleted seal in use.
+def _close_in_child() -> None:
+    """A loader's forked process would keep the memory of a deleted seal in use."""
+    for slot in _slots:
+        slot.close()
+
+
 _slots: weakref.WeakSet[Slot] = weakref.WeakSet()
-os.register_at_fork(after_in_child=lambda: [slot.close() for slot in _slots])
+os.register_at_fork(after_in_child=_close_in_child)
 
 
 def _watch(reference: weakref.ref[Seals]) -> None:
