@@ -87,6 +87,7 @@ nav:
       - Monitor: manual/monitoring.md
       - Stop and resume: manual/resume.md
       - Backups and stores: manual/backups.md
+      - Hub, store, key and recovery: manual/disaster-recovery.md
       - Takeover: manual/takeover.md
       - Troubleshooting: manual/troubleshooting.md
   - Protect:
