@@ -1,6 +1,6 @@
 /* The audit log of a run, RUN/audit.jsonl: who did what, one JSON object per line. Each line ends
  * with a hash of itself and of the line before. RUN/state/audit-head names the last line, so that a
- * cut end shows. docs/manual/audit.md has the format. These functions allocate memory. */
+ * cut end shows. See docs/manual/file-formats.md. These functions allocate memory. */
 #ifndef VIADUCT_BASE_AUDIT_H
 #define VIADUCT_BASE_AUDIT_H
 
