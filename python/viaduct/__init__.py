@@ -18,7 +18,7 @@ import os
 from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 # A forked rank runs this file again, and finds the subpackage loaded but not bound to its name.
-from . import adapter as adapter
+from . import adapter
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 __version__ = "0.3.0"
 __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "TrainerCallback",
-           "ViaductError", "__version__", "adapt", "join", "may_read", "mesh", "torchtitan"]
+           "ViaductError", "__version__", "adapt", "adapter", "join", "may_read", "mesh",
+           "torchtitan"]
 
 if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
     _listen_for_end()

@@ -57,14 +57,18 @@ def undisturbed(old, workspace, *job, **top):
     return harness.report(folder / "run")
 
 
-def assert_went_on(folder, step, wanted):
+def assert_went_on(folder, step, wanted, log_is_new=False):
     found = harness.report(folder / "run")
     assert 0 < step < wanted["steps"]
-    assert [event["step"] for event in harness.events(folder / "run", "resumed")] == [step]
+    if log_is_new:
+        assert harness.json_lines(folder / "run/metrics.jsonl")[0]["step"] == step + 1
+    else:
+        assert [event["step"] for event in harness.events(folder / "run", "resumed")] == [step]
     for key in ("status", "steps", "samples", "ledger", "weights_sha256"):
         assert found[key] == wanted[key], key
     kinds = [{notice["kind"] for notice in each.get("notices") or []} for each in (found, wanted)]
-    assert kinds[0] <= kinds[1], found["notices"]
+    restored = {"checkpoint_restored", "partial_loss"} if log_is_new else set()
+    assert kinds[0] - kinds[1] == restored, found["notices"]
 
 
 def check_resume(old, workspace, *job, **top):
@@ -133,7 +137,7 @@ def start_hub(build, folder, *words):
                                folder / site, cwd=folder) for site in "ab")]
 
 
-@pytest.mark.parametrize("lost", [()], ids=["all disks kept"])
+@pytest.mark.parametrize("lost", [(), ("run", "a", "b")], ids=["disks kept", "disks lost"])
 def test_hub_with_a_store_and_encryption(old, workspace, tools, monkeypatch, lost):
     tools("store")
     monkeypatch.setenv("RCLONE_CONFIG_STORE_TYPE", "local")
@@ -153,6 +157,6 @@ def test_hub_with_a_store_and_encryption(old, workspace, tools, monkeypatch, los
         shutil.rmtree(folder / name)
     for process in start_hub(TODAY, folder, "--resume"):
         assert process.wait(TIMEOUT_S) == 0, harness.logs(folder / "run")
-    assert_went_on(folder, step, wanted)
+    assert_went_on(folder, step, wanted, log_is_new=bool(lost))
     assert list((workspace / "bucket").rglob(f"*step-{wanted['steps']:08}*"))
     TODAY.call("ckpt", "verify", store, cwd=folder)

@@ -24,7 +24,8 @@ def definition(body, name):
 
 def public():
     values = [Loader, *(getattr(module, name) for module in (viaduct, adapter)
-                        for name in module.__all__ if name not in {*UNIMPORTED, "__version__"})]
+                        for name in module.__all__
+                        if name not in {*UNIMPORTED, "__version__", "adapter"})]
     for module, name in [*UNIMPORTED.values(), *((v.__module__, v.__name__) for v in values)]:
         source = importlib.util.find_spec(module).loader.get_source(module)
         node = definition(ast.parse(source).body, name)
