@@ -153,7 +153,8 @@ class StateSync:
         """
         step = restart_policy.offered(max(self._held(), default=(0, 0, 0)),
                                       self._exchanges.link.generation)
-        return int(self._site.broadcast(b"%d" % (OFFERS_ALL if self._restorer.is_pending else step)))
+        offered = OFFERS_ALL if self._restorer.is_pending else step
+        return int(self._site.broadcast(b"%d" % offered))
 
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
