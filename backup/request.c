@@ -49,9 +49,11 @@ static int restore(struct backup_restore *r, const char *path, bool *is_empty, s
     r->oldest = q.oldest;
     r->held = q.held;
     backup_stores_open(&s, r->spec, q.hurry);
+    *is_empty = true;
+    for (uint32_t i = 0; i < s.count; i++)
+        *is_empty = *is_empty && strcmp(s.copy[i].job, run.job) != 0;
     const uint64_t branch = job_has_hub(r->spec) ? BACKUP_ANY : backup_branch(r->run_dir);
     s.count = backup_select_history(s.copy, s.count, run.job, branch, q.generation);
-    *is_empty = s.count == 0;
     int rc = backup_restore(&s, r, err);
     if (rc == 0 && s.unread.code) {
         *err = s.unread;

@@ -77,7 +77,9 @@ static bool can_go_on(int code)
 static void print_resume(const struct supervisor *s, int code)
 {
     bool failed = s->cause && !s->wishes.first_ms && code != err_exit_code(ERR_TEMPORARY);
-    if (!can_go_on(s->cause && !s->wishes.first_ms ? code : 0))
+    bool may_fetch = code == err_exit_code(ERR_NOT_FOUND) && s->job.spec.checkpoint_to_count &&
+                     !s->job.spec.own_loop;
+    if (!may_fetch && !can_go_on(s->cause && !s->wishes.first_ms ? code : 0))
         return;
     fprintf(stderr, "%s", failed && !rundirs_diverged(s->dir_name) ? "after you fix this, " : "");
     rundirs_print_resume(s->dir_name, stderr);

@@ -168,7 +168,8 @@ def test_another_site_continues_from_the_copy_of_a_lost_one(workspace, gives_up)
     assert job.copies(8)
 
 
-def test_a_run_without_a_hub(workspace):
+@pytest.mark.parametrize("all_ways", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_run_without_a_hub(workspace, all_ways):
     job = Stored(workspace, sync=LOCAL_STEPS)
     job.spec.write_text(json.dumps({**json.loads(job.spec.read_text()), "coordinator": {},
                                     "sites": [{"name": "a"}, {"name": "b"}]}))
@@ -181,7 +182,7 @@ def test_a_run_without_a_hub(workspace):
     job.finish(process)
     undisturbed = job.weights()
     site_b = ["run/ckpt/b", "run/ckpt/a/step-00000010"]
-    for lost in site_b, [*site_b, "run/log"], ["run"]:
+    for lost in (site_b, [*site_b, "run/log"], ["run"]) if all_ways else (site_b,):
         (job.dir / "report.json").unlink()
         job.remove("store/*/*/step-00000010-*", *lost)
         assert job.finish(start("--resume")) == 8

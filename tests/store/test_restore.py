@@ -141,6 +141,6 @@ def test_a_rollback_to_a_lost_checkpoint_fails_and_the_resume_fetches_it(job):
         for pid in servers:
             os.kill(pid, number)
     told = process.communicate(timeout=120)[1]
-    assert process.returncode == 3 and f"here or in {job.one}" in told, told
+    assert process.returncode == 4 and f"here or in {job.one}" in told, told
     assert "restored step 4" in job.train(5, sites, "--resume")
     assert job.resumed_at() == 4

@@ -47,6 +47,7 @@ class Restorer:
         self.answer = Answer()
         self.damaged: set[Key] = set()      # checkpoints on this site's disk
         self._asked_from: Key | None = None
+        self._asked_held = START
         self._answered_s = self._retry_s = 0.0
         # A hub may hold the next round for hours, while another site still uploads.
         self._asks_twice = hub
@@ -63,7 +64,7 @@ class Restorer:
         if not self._has_stores:
             return False
         age_s, saved_step = time.monotonic() - self._answered_s, self._saved_step()
-        is_first = self._asked_from is None or chosen < self._asked_from
+        is_first = self._asked_from is None or chosen < self._asked_from or held < self._asked_held
         waited = reason_to_wait(self.answer, chosen, held, saved_step)
         is_stale = self._asks_twice and not is_first and not self.answer.error and age_s > FRESH_S
         asks = is_first or is_stale or bool(waited and age_s > self._retry_s)
@@ -106,7 +107,7 @@ class Restorer:
             self._link.notice(kind, step, text)
             if kind == "checkpoint_restored":
                 self.damaged.discard(self.answer.newest)
-        self._asked_from, self._answered_s = chosen, time.monotonic()
+        self._asked_from, self._asked_held, self._answered_s = chosen, held, time.monotonic()
         self._retry_s = min(max(2 * self._retry_s, RETRY_S[0]), RETRY_S[1])
 
     def _exchange(self, text: str) -> list[str]:
