@@ -80,6 +80,12 @@ def test_a_meeting_prefers_what_all_hold_unless_that_is_old():
     assert recovery.choose({"a": meets(label(0, 1)), "b": meets()}) is None
 
 
+def test_a_meeting_does_not_go_back_to_before_a_site_that_has_lost_its_disk():
+    alone, both = {**label(100, 100), "members": [["a", 1]]}, label(200, 200)
+    assert recovery.choose({"a": meets(alone, both), "b": meets()}) == (1, 200, 200)
+    assert recovery.choose({"a": meets(alone, both), "b": meets(alone)}) == (1, 100, 100)
+
+
 def test_a_meeting_does_not_go_back_to_a_checkpoint_for_a_torn_seal():
     saved, sealed = label(200, 200), label(390, 390)
     said = {"a": meets(saved, sealed, after=[[1, 389, 389]]), "b": meets(saved)}

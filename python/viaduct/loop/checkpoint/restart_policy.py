@@ -131,6 +131,10 @@ def choose(notes: Notes) -> Key | None:
     chosen = max(whole or members, default=None)
     if chosen:
         chosen = _furthest(notes, chosen, members[chosen])
+        # A site that came in later needs the older state too, or going back would keep no bits.
+        newest = max(members)
+        if any(chosen not in held[site] for site in members[newest] if site in held):
+            chosen = _furthest(notes, newest, members[newest])
     # Before the first step, a site without a seal is no loss: it can make its own first state.
     return chosen if whole or (chosen and chosen[2]) else None
 
