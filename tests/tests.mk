@@ -93,6 +93,7 @@ FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|forking_path|forks\.path'
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.
 QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \
+    tests/sim/test_replay.py \
     $(patsubst %,tests/e2e/%.sh,bits cli codec elsewhere export kills resume scripts tuned) \
     $(patsubst %,tests/oracle/%.sh,init_torch onnx parity pytorch_binding)
 QUICK_TESTS := $(filter $(QUICK),$(TESTS))
@@ -162,12 +163,13 @@ tsan-builds:
 .PHONY: test-all test-list test-gpu quick-packages all-packages all-tools other-builds \
     tiers test-prepare test-costs lint-when-installed test-builds asan-builds tsan-builds
 
-#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without and with a hub, and 100,000 with takeovers
+#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one and with a store, and 300,000 with takeovers
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
 	@$B/tests/sim/sim --seeds 50000 --script
 	@$B/tests/sim/sim --seeds 50000 --hub
-	@$B/tests/sim/sim --seeds 100000 --takeover
+	@$B/tests/sim/sim --seeds 300000 --takeover
+	@$B/tests/sim/sim --seeds 50000 --store
 .PHONY: sim-campaign
 
 # Each script and pytest file in tests/long is a test, except for these parts of others.

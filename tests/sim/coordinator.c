@@ -333,7 +333,9 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
 {
     struct core *c = p->coordinator.core;
     uint64_t now_ms = w->now_us / 1000;
-    if (w->proc[packet->from]->kind == ROLE_AGENT && p->coordinator.owner == w->log.owner)
+    bool is_sign_of_life = packet->type == MSG_JOIN || packet->type == MSG_HEARTBEAT;
+    if (is_sign_of_life && w->proc[packet->from]->kind == ROLE_AGENT &&
+        p->coordinator.owner == w->log.owner)
         w->site[w->proc[packet->from]->site].script.heard_us = w->now_us;
     switch (packet->type) {
     case MSG_JOIN:

@@ -1,17 +1,31 @@
-/* sim [--seeds N] [--from S] [--script | --hub | --takeover] [--verbose]: one summary line; exit 1
- * at the first violation, which names the seed to replay. --script: own-loop runs; --hub: those
- * with a hub; --takeover: with a hub that is lost.
- * Without arguments: TAP, fixed seeds and fresh ones. */
+/* Runs seeds of one kind, and prints a summary with the excuses that they needed. Exit 1: a
+ * violation, whose seed is in the first line. Exit 3: too many excuses. Without arguments: TAP. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
 
+#include "base/base.h"
 #include "tests/sim/sim.h"
 
+#define USAGE                                                                                 \
+    "usage: sim [--seeds N] [--from S] [--lanes | --script | --hub | --takeover | --store]\n" \
+    "           [--verbose] [--keep-going] [--decisions FILE]\n"
+
+enum { EXIT_VIOLATED = 1, EXIT_USAGE, EXIT_EXCUSES };
+
+static const char *const kind_flags[SIM_KINDS] = {"--lanes", "--script", "--hub", "--takeover",
+                                                  "--store"};
+
+struct campaign {
+    uint64_t from, seeds;
+    enum sim_kind kind;
+    bool verbose, keep_going;
+};
+
 struct sums {
-    uint64_t seeds, events, rounds, faults, gave_up;
+    uint64_t seeds, events, rounds, faults, violated, excused[EXCUSES];
 };
 
 /* D1, in some of the seeds: a digest says all that its entries say. */
@@ -26,33 +40,6 @@ static void compare_with_whole_log(uint64_t seed, enum sim_kind kind, struct sim
     snprintf(r->text, sizeof r->text, "D1: the run goes another way without digests");
 }
 
-static bool campaign(uint64_t from, uint64_t count, enum sim_kind kind, bool verbose,
-                     struct sums *sums, const char *comment)
-{
-    for (uint64_t s = from; s < from + count; s++) {
-        struct sim_result r;
-        sim_run(s, kind, true, verbose, &r);
-        compare_with_whole_log(s, kind, &r);
-        sums->seeds++;
-        sums->events += r.events;
-        sums->rounds += r.rounds;
-        sums->faults += r.faults;
-        sums->gave_up += r.gave_up;
-        if (r.violated) {
-            printf("%sseed %" PRIu64 ": %s\n", comment, s, r.text);
-            return false;
-        }
-    }
-    return true;
-}
-
-static void say(const char *comment, const struct sums *s, double seconds)
-{
-    printf("%s%" PRIu64 " seeds, %" PRIu64 " faults, %" PRIu64 " rounds, %" PRIu64
-           " events, %" PRIu64 " gave up as they should, %.1f s\n",
-           comment, s->seeds, s->faults, s->rounds, s->events, s->gave_up, seconds);
-}
-
 static double now_s(void)
 {
     struct timespec t;
@@ -60,63 +47,96 @@ static double now_s(void)
     return (double)t.tv_sec + (double)t.tv_nsec * 1e-9;
 }
 
-static int tap(void)
+static int run_campaign(const struct campaign *c, const char *prefix)
 {
     struct sums sums = {0};
-    double start = now_s();
+    double start_s = now_s();
+    for (; sums.seeds < c->seeds && (c->keep_going || !sums.violated); sums.seeds++) {
+        uint64_t seed = c->from + sums.seeds;
+        struct sim_result r;
+        decided_seed(seed);
+        sim_run(seed, c->kind, true, c->verbose, &r);
+        compare_with_whole_log(seed, c->kind, &r);
+        sums.events += r.events;
+        sums.rounds += r.rounds;
+        sums.faults += r.faults;
+        sums.violated += r.violated;
+        for (unsigned i = 0; i < EXCUSES; i++)
+            sums.excused[i] += r.excuses >> i & 1;
+        if (r.violated)
+            printf("%sseed %" PRIu64 ": %s\n", prefix, seed, r.text);
+    }
+    printf("%s%" PRIu64 " seeds, %" PRIu64 " faults, %" PRIu64 " rounds, %" PRIu64
+           " events, %.1f s\n",
+           prefix, sums.seeds, sums.faults, sums.rounds, sums.events, now_s() - start_s);
+    bool bounded = excuses_report(c->kind, sums.excused, sums.seeds, prefix);
+    return sums.violated ? EXIT_VIOLATED : bounded ? 0 : EXIT_EXCUSES;
+}
+
+static int tap(void)
+{
     const char *seed = getenv("VIADUCT_TEST_SEED");
     uint64_t fresh = 1000 * (1 + (seed ? strtoull(seed, NULL, 10) : 1));
-    bool fixed_ok = campaign(1, 1500, SIM_LANES, false, &sums, "# ");
-    printf("1..5\n%s 1 - simulator, seeds 1 to 1500\n", fixed_ok ? "ok" : "not ok");
-    fflush(stdout);
-    bool fresh_ok = campaign(fresh, 700, SIM_LANES, false, &sums, "# ");
-    printf("%s 2 - simulator, 700 more seeds from %" PRIu64 "\n", fresh_ok ? "ok" : "not ok",
-           fresh);
-    fflush(stdout);
-    bool script_ok = campaign(fresh, 1000, SIM_SCRIPT, false, &sums, "# ");
-    printf("%s 3 - simulator, 1000 own-loop runs from %" PRIu64 "\n", script_ok ? "ok" : "not ok",
-           fresh);
-    fflush(stdout);
-    bool hub_ok = campaign(fresh, 500, SIM_HUB, false, &sums, "# ");
-    printf("%s 4 - simulator, 500 runs with a hub from %" PRIu64 "\n", hub_ok ? "ok" : "not ok",
-           fresh);
-    fflush(stdout);
-    bool takeover_ok = campaign(fresh, 300, SIM_TAKEOVER, false, &sums, "# ");
-    printf("%s 5 - simulator, 300 runs with takeovers from %" PRIu64 "\n",
-           takeover_ok ? "ok" : "not ok", fresh);
-    say("# ", &sums, now_s() - start);
-    return fixed_ok && fresh_ok && script_ok && hub_ok && takeover_ok ? 0 : 1;
+    const struct campaign all[] = {
+        {.kind = SIM_LANES, .from = 1, .seeds = 1500},
+        {.kind = SIM_LANES, .from = fresh, .seeds = 700},
+        {.kind = SIM_SCRIPT, .from = fresh, .seeds = 1000},
+        {.kind = SIM_HUB, .from = fresh, .seeds = 500},
+        {.kind = SIM_TAKEOVER, .from = fresh, .seeds = 300},
+        {.kind = SIM_STORE, .from = fresh, .seeds = 400},
+    };
+    bool all_ok = true;
+    printf("1..%zu\n", ARRAY_LEN(all));
+    for (size_t i = 0; i < ARRAY_LEN(all); i++) {
+        bool ok = run_campaign(&all[i], "# ") == 0;
+        printf("%s %zu - sim %s --seeds %" PRIu64 " --from %" PRIu64 "\n", ok ? "ok" : "not ok",
+               i + 1, kind_flags[all[i].kind], all[i].seeds, all[i].from);
+        all_ok = all_ok && ok;
+    }
+    return all_ok ? 0 : EXIT_VIOLATED;
+}
+
+static bool parse_kind(const char *flag, enum sim_kind *kind)
+{
+    for (unsigned i = 0; i < SIM_KINDS; i++)
+        if (!strcmp(flag, kind_flags[i])) {
+            *kind = (enum sim_kind)i;
+            return true;
+        }
+    return false;
 }
 
 int main(int argc, char **argv)
 {
-    uint64_t from = 1, seeds = 1000;
-    enum sim_kind kind = SIM_LANES;
-    bool verbose = false;
+    struct campaign c = {.kind = SIM_LANES, .from = 1, .seeds = 1000};
+    const char *decisions = NULL;
+    setvbuf(stdout, NULL, _IOLBF, 0);
     if (argc == 1)
         return tap();
     for (int i = 1; i < argc; i++) {
         if (!strcmp(argv[i], "--seeds") && i + 1 < argc)
-            seeds = strtoull(argv[++i], NULL, 10);
+            c.seeds = strtoull(argv[++i], NULL, 10);
         else if (!strcmp(argv[i], "--from") && i + 1 < argc)
-            from = strtoull(argv[++i], NULL, 10);
-        else if (!strcmp(argv[i], "--script"))
-            kind = SIM_SCRIPT;
-        else if (!strcmp(argv[i], "--hub"))
-            kind = SIM_HUB;
-        else if (!strcmp(argv[i], "--takeover"))
-            kind = SIM_TAKEOVER;
+            c.from = strtoull(argv[++i], NULL, 10);
+        else if (!strcmp(argv[i], "--decisions") && i + 1 < argc)
+            decisions = argv[++i];
         else if (!strcmp(argv[i], "--verbose"))
-            verbose = true;
-        else {
-            fprintf(stderr, "usage: sim [--seeds N] [--from S] [--script | --hub | --takeover] "
-                            "[--verbose]\n");
-            return 2;
+            c.verbose = true;
+        else if (!strcmp(argv[i], "--keep-going"))
+            c.keep_going = true;
+        else if (!parse_kind(argv[i], &c.kind)) {
+            fputs(USAGE, stderr);
+            return EXIT_USAGE;
         }
     }
-    struct sums sums = {0};
-    double start = now_s();
-    bool ok = campaign(from, seeds, kind, verbose, &sums, "");
-    say("", &sums, now_s() - start);
-    return ok ? 0 : 1;
+    if (decisions && !decisions_open(decisions)) {
+        perror(decisions);
+        return EXIT_USAGE;
+    }
+    int code = run_campaign(&c, "");
+    if (!decisions_close()) {
+        perror(decisions);
+        return EXIT_USAGE;
+    }
+    return code;
 }

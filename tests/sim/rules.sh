@@ -5,10 +5,11 @@
 cd "$(dirname "$0")/../.." || exit 1
 B=${B:-build/release}
 SEEDS=${SEEDS:-200000}
-sim="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
+lanes="LEVEL BACK AGAIN TURN STAB TELL EPMSG KEEP NEST GENHELD COPYSYNC COPYVER ATT ENV CKGEN CKLOG RECOV REPORT HELD SAID SUM COMPLETE ROLLRAM PHASE HIST RAMEND ASIDE SKIPALL SNAPVER SNAPGEN SNAPTWO PUBOK PUBEND LOADGEN LOADWAIT KEEPTRAIN"
 script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIRST CONCLUDED TOOLATE KEEPNAMED ENDSHERE ONEROUND WORKING OWNSTATE"    # own-loop runs
 hub="HUBWAITS HUBSAVES HUBFETCH"
 takeover="TAKEABOVE TAKEWAITS TAKEMIRROR TAKEFORK TAKESTEPS TAKEHEARD SEALAFTER HUBSEALS HUBAGAIN HUBLATE"
+store="STOREASKS STOREANY STOREWAITS LATECOMER"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -22,25 +23,32 @@ core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
 core_hub="HUBKNOWS"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
-# Seeds that show a rare violation. They only save time: where one finds nothing, all seeds are tried.
-declare -A likely=([STAB]=5609 [EPMSG]=8350 [GENHELD]=3093 [COPYSYNC]=633 [ATT]=419 [SNAPGEN]=434 [REPORT]=810 [RECOV]=329 [LOADGEN]=228 [LOADWAIT]=182 [SNAPTWO]=4627 [RUNNING]=1886 [TOOLATE]=5977 [OWNSTATE]=960 [KEEPNAMED]=431 [SEALOLDER]=225 [SEALGEN]=260 [COMMON]=260 [FIRST]=261 [ENDSHERE]=24043 [ONEROUND]=11895 [TAKEMIRROR]=229 [TAKEFORK]=867 [TAKESTEPS]=320 [TAKEHEARD]=58 [HUBSEALS]=89881 [HUBLATE]=51170 [HUBAGAIN]=84575 [SEALAFTER]=6966)
+declare -A known
+while read -r _ rule seed; do known[$rule]=$seed; done < <(grep -v '^#' tests/sim/seeds.txt)
 n=0 bad=0
 ok() { n=$((n + 1)); if [ "$1" = 0 ]; then echo "ok $n - $2"; else echo "not ok $n - $2"; bad=1; fi; }
-simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "${mode[@]}" --seeds "$2" --from "${3:-1}" 2>/dev/null; }    # 1 when it found a violation, said in its first line
+simulate() { RULE_OFF=$1 "$B/tests/sim/rules/sim" "--$kind" --seeds "$2" --from "${3:-1}" 2>/dev/null; }
+violation() { simulate "$@" | grep '^seed '; }
+guards() { simulate "" 1 "$2" >/dev/null; ok $? "with all rules seed $2, which needs $1, passes"; }
 unit_test() { RULE_OFF=$2 CMOCKA_MESSAGE_OUTPUT=TAP "$B/tests/sim/rules/$1" 2>&1; }
 report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-for kind in sim script hub takeover; do
-    if [ "$kind" = sim ]; then mode=(); else mode=("--$kind"); fi
-    if [ "$kind" = hub ] || [ "$kind" = takeover ]; then seeds=200; else seeds=1000; fi
+for kind in lanes script hub takeover store; do
+    if [ "$kind" = lanes ] || [ "$kind" = script ]; then seeds=1000; else seeds=200; fi
     simulate "" "$seeds" >/dev/null
-    ok $? "with all rules the simulator finds nothing${mode[*]:+ with ${mode[*]}}"
+    ok $? "with all rules the simulator finds nothing with --$kind"
     for rule in ${!kind}; do
-        said=$(simulate "$rule" 1 "${likely[$rule]:-1}") && said=$(simulate "$rule" "$SEEDS")
-        if [ $? -eq 1 ]; then noticed=$(head -n 1 <<<"$said" | cut -c1-120); else noticed=""; fi
-        report "without $rule" "$noticed"
+        seed=${known[$rule]:-1}
+        # A change of the protocol can move the case to another seed.
+        noticed=$(violation "$rule" 1 "$seed") || noticed=$(violation "$rule" "$SEEDS")
+        report "without $rule" "${noticed:0:120}"
+        # A rule whose code is broken fails the same seed with the rule on.
+        [ -z "${known[$rule]}" ] || guards "$rule" "$seed"
+        if [[ $noticed =~ ^seed\ ([0-9]+) && ${BASH_REMATCH[1]} != "$seed" ]]; then
+            guards "$rule" "${BASH_REMATCH[1]}"
+        fi
     done
 done
 for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end core_hub ckpt_core rank; do
@@ -60,7 +68,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $sim $script $hub $takeover $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

@@ -451,6 +451,7 @@ static void handle(struct world *w, const struct event *e)
     case EV_COORDINATOR: start_coordinator(w, e); break;
     case EV_RESET: on_reset(w, p, e); break;
     case EV_TAKEOVER: takeover_event(w, e); break;
+    case EV_STORE: store_event(w); break;
     case EV_STOP:
         p = w->proc[w->coordinator_pid];
         if (p && p->alive && p->paused_until_us <= w->now_us && e->a)
@@ -464,7 +465,7 @@ static void handle(struct world *w, const struct event *e)
 static bool needs_process(enum event_kind k)
 {
     return k != EV_PACKET && k != EV_START && k != EV_FAULT && k != EV_COORDINATOR &&
-           k != EV_STOP && k != EV_TAKEOVER;
+           k != EV_STOP && k != EV_TAKEOVER && k != EV_STORE;
 }
 
 static void finish_or_resume(struct world *w)
@@ -552,7 +553,8 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->verbose = verbose;
     w->k.script = kind != SIM_LANES;
     w->k.hub = kind >= SIM_HUB;
-    w->k.takeovers = kind == SIM_TAKEOVER;
+    w->k.takeovers = kind == SIM_TAKEOVER || (kind == SIM_STORE && seed % 2);
+    w->store.on = kind == SIM_STORE;
     w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);
@@ -578,7 +580,7 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->coordinator_fresh = true;
     at(w, 0, EV_COORDINATOR, 0, 1, 0, 0);
     loop(w);
-    if (!w->violation[0] && !w->gave_up)
+    if (!w->violation[0] && !excused(w, EXCUSE_GAVE_UP, w->gave_up))
         (w->k.script ? script_end : truth_end)(w);
     if (w->violation[0])
         procs_describe(w);
@@ -587,7 +589,7 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
                                   .faults = w->faults_done,
                                   .end_us = w->now_us,
                                   .violated = w->violation[0] != 0,
-                                  .gave_up = w->gave_up};
+                                  .excuses = w->excuses};
     if (result->violated) {
         snprintf(result->text, sizeof result->text, "%s", w->violation);
         for (unsigned i = w->trace_next > SIM_TRACE ? w->trace_next - SIM_TRACE : 0;

@@ -24,6 +24,7 @@
 #define RULE_RUNNING RULE(RUNNING)   /* in a meeting, the state of the sites that train wins */
 /* otherwise one that all its sites still hold, though some have a newer one */
 #define RULE_COMMON RULE(COMMON)
+#define RULE_LATECOMER RULE(LATECOMER) /* if the sites of the newest state hold it too */
 /* or the first state of the script, in place of a seal of step 0 that only some hold */
 #define RULE_FIRST RULE(FIRST)
 /* a site that restarts right after a meeting goes on from its conclusion */
@@ -40,6 +41,10 @@
 #define RULE_SEALAFTER RULE(SEALAFTER)
 /* what an earlier leader trained without a site does not replace later steps of that site */
 #define RULE_TAKESTEPS RULE(TAKESTEPS)
+#define RULE_STOREASKS RULE(STOREASKS) /* a site asks the store before it gets ready */
+#define RULE_STOREANY RULE(STOREANY) /* it takes another site's copy of a state that nobody holds */
+/* below the coordinator's newest checkpoint, it waits for a store that it cannot read */
+#define RULE_STOREWAITS RULE(STOREWAITS)
 
 enum {
     SCRIPT_SITES = 3,
@@ -49,6 +54,7 @@ enum {
     SCRIPT_EXCHANGES = 3, /* of one step at most */
     SCRIPT_JOURNAL = 64,
     SCRIPT_LETTERS = 8,
+    SCRIPT_STEPS = 16,
 };
 
 struct world;
@@ -73,10 +79,21 @@ struct state {
     uint8_t members;  /* sites that took part, a bit for each */
     uint8_t site;     /* whose `private_chain` it has */
     uint8_t ranks;
-    bool welcomes; /* sites wait to come in */
-    bool final;    /* the script has left its loop */
+    bool welcomes;    /* sites wait to come in */
+    bool final;       /* the script has left its loop */
+    bool other_batch; /* for W2: a step in its history lacked a site, or a site's own chain */
     uint64_t saved_step, compared_step;
     uint64_t chain, private_chain;
+};
+
+/* What a site knows of the store. */
+struct restorer {
+    bool on, pending, asks_twice; /* pending: no meeting may end */
+    bool failed, is_empty;        /* the last answer */
+    uint64_t answered_us;         /* 0: it has not asked */
+    uint64_t saved_step;          /* of the coordinator's newest checkpoint */
+    struct key asked_from, asked_held;
+    struct key last_held; /* for the checks: the newest state in the round before */
 };
 
 enum note_kind { NOTE_STEP, NOTE_COMPARE, NOTE_MEET, NOTE_LEAVE };
@@ -92,9 +109,22 @@ struct note {
     uint8_t exchange;   /* within its step */
     /* of a meeting */
     struct key running, ready;
+    bool restores;
     uint8_t hold_count;
     struct state holds[SCRIPT_HOLDS]; /* only keys and members are read */
     struct state piece;               /* a checkpoint for those who lack it */
+    /* only for the checks */
+    unsigned faults;     /* of the run until then */
+    struct key received; /* from a donor, by this process */
+    struct restorer restorer;
+};
+
+/* What follows from one round of a meeting. */
+struct agenda {
+    bool all_meet, over;
+    struct key chosen; /* generation 0: the script's first state */
+    uint8_t sites;     /* a bit for each */
+    int donor;         /* -1: none */
 };
 
 /* What survives a site's processes. */
@@ -107,6 +137,13 @@ struct script_site {
     struct state checkpoint[SCRIPT_CHECKPOINTS]; /* newest first */
     unsigned losses;                             /* of `memory` */
     uint64_t heard_us;                           /* from its agent, by the coordinator */
+};
+
+/* How a script has come to a boundary, and what it does there. */
+struct boundary {
+    bool first, restored; /* of this process; from a seal that still counts */
+    uint64_t compared_step;
+    bool compares, seals, saves, meets;
 };
 
 typedef void script_next(struct world *w, struct proc *p);
@@ -135,13 +172,15 @@ struct script {
     bool begun;     /* it has passed a boundary */
     bool leaves;    /* it has begun its last exchange */
     bool uncounted; /* no commit has the samples of the sealed step */
+    struct boundary boundary;
     struct note said;
     script_next *after_heard;
     /* a meeting */
-    struct key running, ready, chosen;
+    struct key running, ready, chosen, received;
     struct state piece;
     uint8_t met; /* the sites of the last one, a bit for each */
     script_next *after_meeting;
+    struct restorer restorer;
 };
 
 /* What the checks know. */
@@ -153,8 +192,11 @@ struct script_truth {
     uint64_t committed_step, step_before; /* step_before: that was committed before it */
     uint8_t committed_at, lost_memory; /* sites that gave to it; that have lost their seals since */
     struct key named[SCRIPT_SITES];    /* by the newest visible contribution of each site */
-    /* What may change the result: a round lacked a site; one lost its seals, or took another's. */
-    bool fewer_sites, any_lost_memory, took_others;
+    uint8_t absent;   /* sites that have missed a round, and have not trained from a seal since */
+    uint8_t left_out; /* of `committed_at`: silent for too long, or given up by the user */
+    bool stale_met;   /* since that version, a site has met after it lost its lane or its seals */
+    struct key abandoned[SCRIPT_STEPS + 1]; /* states of each step up to this key */
+    unsigned faults_healed;                 /* other than `ends`, when the run was last whole */
     bool complete;
     unsigned ends;                 /* stops and failures that were asked for */
     uint64_t logged[SCRIPT_SITES]; /* with a hub: the newest checkpoint that its log names */
@@ -180,6 +222,7 @@ void script_drop_journal(struct world *w, const struct proc *p, uint64_t below);
 
 /* script_seals.c */
 int key_order(struct key a, struct key b);
+bool seals_is_whole(const struct proc *p, const struct state *seal);
 int seals_to_resume(struct world *w, const struct proc *p, bool took_part); /* a slot, or -1 */
 bool seals_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part);
 int seals_slot_of(struct world *w, const struct proc *p, struct key key);
@@ -193,6 +236,7 @@ void seals_obey(struct world *w, struct proc *p);
 unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRIPT_HOLDS]);
 
 /* script_meeting.c */
+struct agenda meeting_agenda(const struct world *w, const struct node *sum);
 void meeting_after_start(struct world *w, struct proc *p);
 /* running: the seal of a site that trains */
 void meeting_begin(struct world *w, struct proc *p, struct key running, script_next *then);
@@ -204,13 +248,20 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from); /*
 void hub_sites(struct world *w); /* before the other knobs */
 void hub_knobs(struct world *w); /* after them */
 void hub_site_lost(struct world *w, unsigned site);
+void hub_lose_disk(struct world *w, unsigned site);
 unsigned hub_drained_site(struct world *w); /* also without a hub */
 void hub_agent_stopped(struct world *w, const struct proc *agent, uint8_t why);
 bool hub_fetches(struct world *w, struct proc *p); /* true: the core has actions */
 struct key hub_newest_held(const struct note *note);
 bool hub_act(struct world *w, const struct core_action *a); /* true: done */
 
+/* script_floor.c */
+void floor_check(struct world *w, const struct node *sum, struct key from); /* its sites go on */
+void floor_abandon(struct world *w, struct key now);       /* earlier states with more steps */
+void floor_check_deleted(struct world *w, struct key key); /* a copy has left the store */
+
 /* script_truth.c */
+uint8_t script_stale(const struct world *w); /* sites that have not trained since a loss */
 bool script_counts(const struct world *w, unsigned site); /* its checkpoints do */
 bool script_is_stranded(const struct world *w);
 void script_knobs(struct world *w);

@@ -31,6 +31,8 @@ void hub_knobs(struct world *w)
     }
     k->faults_end_us += 3000000;
     k->limit_us += 3000000;
+    if (w->store.on)
+        store_knobs(w);
     if (k->takeovers)
         takeover_knobs(w);
 }
@@ -41,10 +43,14 @@ void hub_site_lost(struct world *w, unsigned site)
 {
     struct site *s = &w->site[site];
     s->gone_for_good = s->gone_for_good && w->k.sites == 3 && !w->site[3 - site].gone_for_good;
-    if (site > 0 && odds(w, 300)) {
-        trace(w, "site %u loses its disk", site);
-        memset(s->script.checkpoint, 0, sizeof s->script.checkpoint);
-    }
+    if (site > 0 && odds(w, 300))
+        hub_lose_disk(w, site);
+}
+
+void hub_lose_disk(struct world *w, unsigned site)
+{
+    trace(w, "site %u loses its disk", site);
+    memset(w->site[site].script.checkpoint, 0, sizeof w->site[site].script.checkpoint);
 }
 
 unsigned hub_drained_site(struct world *w)
@@ -105,7 +111,7 @@ static void check_meeting(struct world *w, const struct record *r)
     uint64_t held = 0;
     for (unsigned site = 1; site < w->k.sites; site++) {
         const struct note *note = script_note(w, sum, site);
-        if (note && (note->kind != NOTE_MEET || note->running.generation))
+        if (note && (note->kind != NOTE_MEET || note->running.generation || note->restores))
             return;
         if (note && hub_newest_held(note).generation > w->leaders.hub.leader * LEADER_SPAN)
             held = MAX(held, hub_newest_held(note).step);
@@ -148,6 +154,15 @@ static void follow_entry(struct world *w, const struct log_entry *e)
     }
 }
 
+static bool has_lost_last_step(const struct world *w)
+{
+    unsigned lost = w->script.lost_memory;
+    /* Nobody can tell a site that is cut off from the hub from one that is gone. */
+    if (w->cut.on && (w->cut.a == 0 || w->cut.b == 0) && w->k.wait_ms != WAIT_FOREVER_MS)
+        lost |= 1U << (w->cut.a + w->cut.b);
+    return !(w->script.committed_at & ~lost) && !w->k.only_drains;
+}
+
 bool hub_act(struct world *w, const struct core_action *a)
 {
     if (a->kind == CORE_APPEND || a->kind == CORE_APPEND_SYNC)
@@ -157,7 +172,7 @@ bool hub_act(struct world *w, const struct core_action *a)
         follow_record(w, &a->u.record);
     }
     if (a->kind == CORE_FAIL && strstr(a->u.text, "no site saved the last step") &&
-        w->script.any_lost_memory && !w->k.only_drains) {
+        excused(w, EXCUSE_FAILED_END, has_lost_last_step(w))) {
         w->finished = true; /* its person resumes it */
         return true;
     }

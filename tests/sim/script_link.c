@@ -153,6 +153,7 @@ void script_exchange(struct world *w, struct proc *p, struct note note, script_n
         w->site[p->site].script.memory.journal[(s->round - 1) % SCRIPT_JOURNAL] = s->newest;
     note.generation = s->generation;
     note.round = s->round;
+    note.faults = w->faults_done;
     note.losses = w->site[p->site].script.losses;
     if (s->newest_slot >= 0)
         note.named = w->site[p->site].script.memory.slot[s->newest_slot].key;

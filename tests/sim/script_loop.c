@@ -1,4 +1,4 @@
-/* The script and its boundaries: the model of loop/steps.py. Each function goes on where the one
+/* The script and its boundaries: the model of loop/stepping/. Each function goes on where the one
  * before had to wait. */
 #include "base/base.h"
 #include "tests/sim/sim.h"
@@ -29,6 +29,9 @@ static void heard(struct world *w, struct proc *p)
         s->state.welcomes = s->state.welcomes || (note && note->kind == NOTE_MEET);
         if (own->kind != NOTE_COMPARE && (!note || note->kind == NOTE_MEET))
             s->state.members &= (uint8_t) ~(1U << site);
+        if (own->kind == NOTE_STEP && w->k.ranks[site] &&
+            (!note || note->kind == NOTE_MEET || note->state.other_batch))
+            s->state.other_batch = true;
     }
     s->after_heard(w, p);
 }
@@ -106,11 +109,14 @@ static bool saves(const struct world *w, const struct state *state)
 static void after_seal(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
-    if (saves(w, &s->state) && newest_seal(w, p)) {
+    s->boundary.saves = saves(w, &s->state) && newest_seal(w, p);
+    s->boundary.meets = s->state.welcomes;
+    decided_boundary(w, &s->state, &s->boundary);
+    if (s->boundary.saves) {
         seals_save(w, p, newest_seal(w, p), false);
         s->state.saved_step = s->state.key.step;
     }
-    if (s->state.welcomes)
+    if (s->boundary.meets)
         exchange(w, p, NOTE_COMPARE, welcome);
     else
         begin_step(w, p);
@@ -125,12 +131,18 @@ static void compared(struct world *w, struct proc *p)
 static void boundary(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
-    bool sealed = !s->begun && !s->met;
-    bool must_seal = !s->begun || s->state.key.step % w->k.seal_every == 0;
+    struct boundary *b = &s->boundary;
+    *b = (struct boundary){.first = !s->begun,
+                           .restored = !s->begun && !s->met,
+                           .compared_step = s->state.compared_step};
+    bool is_due = b->first || s->state.key.step % w->k.seal_every == 0;
     s->begun = true;
-    if (saves(w, &s->state) && s->state.compared_step < s->state.key.step)
+    b->compares = saves(w, &s->state) && b->compared_step < s->state.key.step;
+    b->seals =
+        b->compares || (!b->restored && (is_due || saves(w, &s->state) || s->state.welcomes));
+    if (b->compares)
         exchange(w, p, NOTE_COMPARE, compared);
-    else if (!sealed && (must_seal || saves(w, &s->state) || s->state.welcomes))
+    else if (b->seals)
         seal(w, p, after_seal);
     else
         after_seal(w, p);
@@ -168,6 +180,7 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from)
     if (s->state.site != p->site) {
         script_took_others(w, p);
         s->state.site = p->site;
+        s->state.other_batch = true;
         s->state.private_chain = hash2(s->state.private_chain, p->site);
     }
     if (s->met) {

@@ -3,12 +3,10 @@
 #include "base/base.h"
 #include "tests/sim/sim.h"
 
-struct agenda {
-    bool all_meet, over;
-    struct key chosen; /* generation 0: the script's first state */
-    uint8_t sites;     /* a bit for each */
-    int donor;         /* -1: none */
-};
+#define NOT_READY ((struct key){.generation = UINT32_MAX}) /* not even for the first state */
+#define OFFERS_ALL (LEADER_OFFERS_OWN / 2 * 3)             /* no hub holds such a round */
+
+enum { STORE_PAUSE_US = 1000000 };
 
 static bool key_eq(struct key a, struct key b)
 {
@@ -77,10 +75,14 @@ static struct key furthest(const struct note *const *said, const uint8_t *site, 
 static struct key choose(const struct note *const *said, const uint8_t *site, unsigned count)
 {
     struct key oldest = {0}, newest = {0}, common = {0};
+    uint8_t latest = 0; /* the sites of the newest */
     for (unsigned i = 0; i < count; i++) {
         if (said[i]->running.generation && RULE_RUNNING)
             return said[i]->running;
         oldest = newer(oldest, before_newest_round(said[i]));
+        newest = newer(newest, hub_newest_held(said[i]));
+        const struct state *state = find(said[i]->holds, said[i]->hold_count, newest);
+        latest = state && RULE_LATECOMER ? state->members : latest;
     }
     for (unsigned i = 0; i < count; i++)
         for (unsigned k = 0; k < said[i]->hold_count; k++) {
@@ -88,16 +90,19 @@ static struct key choose(const struct note *const *said, const uint8_t *site, un
             bool whole = key_order(state->key, oldest) >= 0;
             for (unsigned j = 0; j < count; j++)
                 whole = whole && (!(state->members >> site[j] & 1) || holds(said[j], state->key));
-            newest = newer(newest, state->key);
             common = whole ? newer(common, state->key) : common;
         }
-    if (common.generation && RULE_COMMON)
-        return furthest(said, site, count, common);
     newest = furthest(said, site, count, newest);
-    return newest.step == 0 && RULE_FIRST ? (struct key){0} : newest;
+    if (!common.generation || !RULE_COMMON)
+        return newest.step == 0 && RULE_FIRST ? (struct key){0} : newest;
+    common = furthest(said, site, count, common);
+    for (unsigned i = 0; i < count; i++)
+        if (latest >> site[i] & 1 && !holds(said[i], common))
+            return newest;
+    return common;
 }
 
-static struct agenda agenda_of(const struct world *w, const struct node *sum)
+struct agenda meeting_agenda(const struct world *w, const struct node *sum)
 {
     struct agenda a = {.donor = -1};
     const struct note *said[SCRIPT_SITES];
@@ -155,10 +160,11 @@ static void answer_if_over(struct world *w, struct proc *p)
 static void round_is_over(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
-    struct agenda a = agenda_of(w, s->sum);
+    struct agenda a = meeting_agenda(w, s->sum);
     struct state held[SCRIPT_HOLDS];
     const struct state *own = find(held, seals_held(w, p, held), a.chosen);
     const struct note *donor = a.donor < 0 ? NULL : script_note(w, s->sum, (unsigned)a.donor);
+    decided_agenda(w, s->sum, &a);
     s->kept_slot = s->newest_slot;
     s->piece = (struct state){0};
     script_drop_journal(w, p, s->round);
@@ -173,11 +179,16 @@ static void round_is_over(struct world *w, struct proc *p)
         s->after_meeting(w, p);
         return;
     }
-    if (a.all_meet && (own || !a.chosen.generation))
+    bool is_current = a.all_meet && (a.over || restore_update(w, p, a.chosen, own != NULL));
+    if (a.all_meet && restore_is_pending(w, s->sum)) {
+        script_pause(w, p, s->restorer.pending ? STORE_PAUSE_US : w->k.compute_us, next_round);
+        return;
+    }
+    if (is_current && (own || !a.chosen.generation))
         s->ready = a.chosen;
-    if (donor && !own && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
+    if (is_current && donor && !own && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
         seals_publish(w, p, &donor->piece);
-        s->ready = a.chosen;
+        s->ready = s->received = a.chosen;
         script_tell(w, p, (struct msg_saved){.step = a.chosen.step, .ok = true});
     }
     if (own && a.donor == p->site)
@@ -188,14 +199,20 @@ static void round_is_over(struct world *w, struct proc *p)
 static void next_round(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
+    if (s->restorer.pending && !s->running.generation)
+        s->ready = NOT_READY;
     struct note note = {.kind = NOTE_MEET,
                         .totals.own = {.step = s->sealed_step, .flags = OWN_MEETS},
                         .running = s->running,
                         .ready = s->ready,
+                        .restores = s->restorer.pending,
+                        .received = s->received,
+                        .restorer = s->restorer,
                         .piece = s->piece};
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     if (w->k.hub && !s->running.generation)
-        note.totals.offered = takeover_offer(s->generation, hub_newest_held(&note));
+        note.totals.offered =
+            note.restores ? OFFERS_ALL : takeover_offer(s->generation, hub_newest_held(&note));
     note.totals.own.flags |= note.totals.offered ? OWN_OFFERS : 0;
     s->needed_from = s->round; /* no round of a meeting is repeated */
     script_exchange(w, p, note, round_is_over);
@@ -227,7 +244,7 @@ static bool finds_conclusion(struct world *w, struct proc *p, bool took_part)
     uint64_t round = s->version - 1;
     for (uint64_t back = 1; back <= MIN(s->version, (uint64_t)SCRIPT_JOURNAL); back++)
         round = script_journal(w, p, s->version - back) ? s->version - back : round;
-    struct agenda a = agenda_of(w, script_stored(w, p, round));
+    struct agenda a = meeting_agenda(w, script_stored(w, p, round));
     if (!a.over || !(a.sites >> p->site & 1) || !seals_reach(w, p, round + 1, took_part) ||
         (a.chosen.generation && !find(held, seals_held(w, p, held), a.chosen)))
         return false;
@@ -244,6 +261,7 @@ void meeting_after_start(struct world *w, struct proc *p)
     const struct note *own = script_note(w, s->newest, p->site);
     bool took_part = own && own->kind != NOTE_MEET;
     int slot = seals_to_resume(w, p, took_part);
+    decided_resume(w, p, took_part, slot);
     if (slot >= 0) {
         const struct state *seal = &w->site[p->site].script.memory.slot[slot];
         seals_go_on_from(w, p, slot);
@@ -253,6 +271,7 @@ void meeting_after_start(struct world *w, struct proc *p)
         go_on_from_chosen(w, p);
     } else {
         answer_if_over(w, p);
+        restore_begin(w, p);
         meeting_begin(w, p, (struct key){0}, go_on_from_chosen);
     }
 }

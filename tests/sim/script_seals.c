@@ -11,7 +11,7 @@ static struct state *slots_of(struct world *w, const struct proc *p)
     return w->site[p->site].script.memory.slot;
 }
 
-static bool is_whole(const struct proc *p, const struct state *seal)
+bool seals_is_whole(const struct proc *p, const struct state *seal)
 {
     return seal->key.generation != 0 && seal->ranks == p->gang.ranks;
 }
@@ -31,7 +31,7 @@ static int newest_below(struct world *w, const struct proc *p, struct key limit)
     const struct state *slot = slots_of(w, p);
     int best = -1;
     for (int i = 0; i < SCRIPT_SLOTS; i++)
-        if (is_whole(p, &slot[i]) && key_order(slot[i].key, limit) < 0 &&
+        if (seals_is_whole(p, &slot[i]) && key_order(slot[i].key, limit) < 0 &&
             (best < 0 || key_order(slot[i].key, slot[best].key) > 0))
             best = i;
     return best;
@@ -40,7 +40,7 @@ static int newest_below(struct world *w, const struct proc *p, struct key limit)
 int seals_slot_of(struct world *w, const struct proc *p, struct key key)
 {
     for (int i = 0; i < SCRIPT_SLOTS; i++)
-        if (is_whole(p, &slots_of(w, p)[i]) && key_order(slots_of(w, p)[i].key, key) == 0)
+        if (seals_is_whole(p, &slots_of(w, p)[i]) && key_order(slots_of(w, p)[i].key, key) == 0)
             return i;
     return -1;
 }
@@ -50,7 +50,7 @@ unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRI
     const struct state *checkpoint = w->site[p->site].script.checkpoint;
     unsigned count = 0;
     for (int i = 0; i < SCRIPT_SLOTS; i++)
-        if (is_whole(p, &slots_of(w, p)[i]))
+        if (seals_is_whole(p, &slots_of(w, p)[i]))
             out[count++] = slots_of(w, p)[i];
     for (int i = 0; i < SCRIPT_CHECKPOINTS; i++)
         if (checkpoint[i].key.generation && seals_slot_of(w, p, checkpoint[i].key) < 0)
@@ -61,10 +61,13 @@ unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRI
 /* ---- after a start ---- */
 bool seals_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part)
 {
-    while (script_journal(w, p, round))
-        round++;
-    return round >= p->script.version ||
-           (round + 1 == p->script.version && (took_part || !RULE_TOOKPART));
+    uint64_t lacking = round;
+    while (script_journal(w, p, lacking))
+        lacking++;
+    bool reaches = lacking >= p->script.version ||
+                   (lacking + 1 == p->script.version && (took_part || !RULE_TOOKPART));
+    decided_reach(w, p, round, took_part, reaches);
+    return reaches;
 }
 
 int seals_to_resume(struct world *w, const struct proc *p, bool took_part)
@@ -85,8 +88,10 @@ void seals_go_on_from(struct world *w, struct proc *p, int slot)
     struct script *s = &p->script;
     struct key open = {s->generation, s->version, 0};
     s->newest_slot = s->kept_slot = slot;
-    if (slot >= 0 && key_order(slots_of(w, p)[slot].key, open) >= 0 && RULE_SEALOLDER)
+    if (slot >= 0 && key_order(slots_of(w, p)[slot].key, open) >= 0 && RULE_SEALOLDER) {
         s->kept_slot = newest_below(w, p, open);
+        decided_kept(w, p, s->kept_slot);
+    }
 }
 
 /* ---- seals ---- */
@@ -194,7 +199,7 @@ static int slot_to_save(struct world *w, const struct proc *p)
         return newest_below(w, p, (struct key){p->script.generation, UINT64_MAX, 0});
     for (int i = 0; i < SCRIPT_SLOTS; i++) {
         struct key key = slot[i].key;
-        if (!is_whole(p, &slot[i]) || key.step < MAX(p->keep.step, (uint64_t)1) ||
+        if (!seals_is_whole(p, &slot[i]) || key.step < MAX(p->keep.step, (uint64_t)1) ||
             (key_order(key, open) >= 0 && (!slot[i].final || p->script.leaves)))
             continue;
         if (best < 0 || key.step < slot[best].key.step ||
@@ -212,6 +217,7 @@ void seals_obey(struct world *w, struct proc *p)
         return;
     s->obeyed = true;
     int slot = slot_to_save(w, p);
+    decided_save(w, p, slot);
     if (slot >= 0 && (RULE_KEEPNAMED || slots_of(w, p)[slot].key.step == p->keep.step)) {
         seals_save(w, p, &slots_of(w, p)[slot], false);
         return;

@@ -206,6 +206,22 @@ struct node *script_sum(struct world *w, const struct record *r)
 }
 
 /* ---- what becomes visible ---- */
+uint8_t script_stale(const struct world *w)
+{
+    return (w->script.lost_memory | w->script.absent) & all_that_train(w);
+}
+
+static bool may_go_back(struct world *w, uint64_t step)
+{
+    const struct script_truth *t = &w->script;
+    uint8_t with_step = t->committed_at & (uint8_t)~t->lost_memory;
+    /* For a site that lost its lane or its seals, all may go back to the seal before, if it has
+     * that one too. */
+    return excused(w, EXCUSE_NO_SEALS, !with_step && !w->k.only_drains) ||
+           excused(w, EXCUSE_LEFT_OUT, !(with_step & ~t->left_out) && !w->k.only_drains) ||
+           excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before);
+}
+
 /* with_seals: those of `sites` that have not lost their memory since they gave to the round */
 static void check_steps(struct world *w, const struct note *note, uint8_t sites, uint8_t with_seals)
 {
@@ -213,10 +229,7 @@ static void check_steps(struct world *w, const struct note *note, uint8_t sites,
     uint64_t step = note->totals.own.step;
     if (note->kind == NOTE_LEAVE) /* its step is not sealed yet */
         return;
-    /* For a site that lost its lane or its seals, all may go back to the seal before, if it has
-     * that one too. */
-    uint64_t least = t->lost_memory || t->fewer_sites ? t->step_before : t->committed_step;
-    if (step < least && (t->committed_at & ~t->lost_memory || w->k.only_drains))
+    if (step < t->committed_step && !may_go_back(w, step))
         violate(w, "W3: round %lu goes on from step %lu, but step %lu was committed", note->round,
                 step, t->committed_step);
     if (step != t->committed_step)
@@ -224,12 +237,33 @@ static void check_steps(struct world *w, const struct note *note, uint8_t sites,
     t->committed_step = step;
     t->committed_at = sites;
     t->lost_memory &= (uint8_t)~with_seals;
+    t->left_out = 0;
+    t->stale_met = false;
+}
+
+static void follow_meeting(struct world *w, const struct node *sum)
+{
+    struct agenda a = meeting_agenda(w, sum);
+    w->script.stale_met = w->script.stale_met || a.sites & script_stale(w);
+    if (a.over)
+        floor_check(w, sum, a.chosen);
+}
+
+/* All sites train, no fault is under way, and none has struck since they gave to that round. */
+static bool is_whole(const struct world *w, const struct node *sum)
+{
+    bool whole = !script_stale(w) && !w->fuse && !w->cut.on;
+    for (unsigned site = w->k.hub; site < w->k.sites && whole; site++)
+        whole = script_note(w, sum, site)->faults == w->faults_done;
+    for (int i = 1; i <= w->proc_count && whole; i++)
+        whole = !w->proc[i]->alive || w->proc[i]->paused_until_us <= w->now_us;
+    return whole;
 }
 
 void script_published(struct world *w, struct node *n, uint32_t generation)
 {
     const struct note *first = NULL;
-    uint8_t sites = 0, with_seals = 0;
+    uint8_t sites = 0, with_seals = 0, sealed = 0;
     if (n->visible || n->record.cover_count == 0)
         return;
     for (const struct node *other = w->nodes; other; other = other->next)
@@ -238,36 +272,46 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
             violate(w, "S3/S4: version %lu of generation %u is visible with two sums", n->version,
                     generation);
     n->visible = true;
-    w->script.fewer_sites = w->script.fewer_sites || n->record.cover_count < w->k.sites - w->k.hub;
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, n, site);
         if (note)
             w->script.named[site] = note->named;
+        else
+            w->script.absent |= (uint8_t)(1U << site);
         if (!note || note->kind == NOTE_MEET)
             continue;
         first = first ? first : note;
         sites |= (uint8_t)(1U << site);
         with_seals |= note->losses == w->site[site].script.losses ? 1U << site : 0;
+        sealed |= note->named.generation ? 1U << site : 0;
         if (!script_same_place(first, note))
             violate(w, "W1: in round %lu site %u has another state than the sites before it",
                     note->round, site);
     }
-    if (!first || generation < w->script.generation)
+    if (generation < w->script.generation)
         return;
+    if (!first) {
+        follow_meeting(w, n);
+        return;
+    }
     w->script.generation = generation;
-    if (sites != all_that_train(w) && !w->script.fewer_sites && !w->script.any_lost_memory)
-        violate(w, "W7: round %lu lacks the step of a site that never lost its lane or its seals",
+    uint8_t missing = all_that_train(w) & (uint8_t)~sites;
+    if (missing && !excused(w, EXCUSE_MISSED_STEP, !(missing & ~script_stale(w))))
+        violate(w, "W7: round %lu lacks the step of a site that has its lane and its seals",
                 first->round);
-    w->script.fewer_sites = w->script.fewer_sites || sites != all_that_train(w);
+    floor_check(w, n, (struct key){.step = first->totals.own.step});
+    /* A site is whole again once a round names a seal of its own. */
+    w->script.absent = script_stale(w) & (uint8_t)~sealed;
     check_steps(w, first, sites, with_seals);
+    if (is_whole(w, n))
+        w->script.faults_healed = w->faults_done - w->script.ends;
 }
 
 void script_took_others(struct world *w, const struct proc *p)
 {
-    if (!w->script.fewer_sites && !w->script.any_lost_memory)
-        violate(w, "W7: site %u takes another's state, but no site lost its lane or its seals",
+    if (!excused(w, EXCUSE_TOOK_STATE, script_stale(w) != 0))
+        violate(w, "W7: site %u takes another's state, but all have their lanes and their seals",
                 p->site);
-    w->script.took_others = true;
 }
 
 /* ---- faults and ends ---- */
@@ -275,7 +319,6 @@ void script_lose_memory(struct world *w, unsigned site)
 {
     memset(&w->site[site].script.memory, 0, sizeof w->site[site].script.memory);
     w->script.lost_memory |= (uint8_t)(1U << site);
-    w->script.any_lost_memory = true;
     w->site[site].script.losses++;
 }
 
@@ -286,14 +329,14 @@ static void check_given_up(struct world *w, unsigned site)
     if (silent_ms < MAX(w->k.wait_ms, (uint64_t)w->k.relaunch_ms))
         violate(w, "W3: the steps of site %u are given up after %lu ms of silence", site,
                 silent_ms);
-    w->script.committed_at &= (uint8_t) ~(1U << site);
+    w->script.left_out |= (uint8_t)(1U << site);
 }
 
 /* No data passes any more between the only site with the state and the first replica of a shard,
  * and that shard has none at the site. */
 bool script_is_stranded(const struct world *w)
 {
-    uint8_t sites = w->script.committed_at;
+    uint8_t sites = w->script.committed_at & (uint8_t)~w->script.left_out;
     if (!w->k.script || __builtin_popcount(sites) != 1)
         return false;
     const struct view *v = core_view(w->proc[w->coordinator_pid]->coordinator.core);
@@ -328,6 +371,8 @@ void script_restart(struct world *w)
         if (rebooted && w->k.ranks[site] && odds(w, 300))
             w->k.ranks[site] = 1 + (unsigned)chance(w, SIM_RANKS);
     }
+    if (w->store.on && !w->calm)
+        store_restart(w);
 }
 
 bool script_raises(struct world *w, struct proc *p)
@@ -344,14 +389,15 @@ bool script_raises(struct world *w, struct proc *p)
 static void check_end(struct world *w, const struct core *core, enum stop_why why)
 {
     uint64_t step = core_step(core);
-    bool undisturbed = w->faults_done == w->script.ends && !w->k.hole.on && !w->k.loss;
+    bool undisturbed =
+        w->faults_done <= w->script.ends + w->script.faults_healed && !w->k.hole.on && !w->k.loss;
     w->script.complete = why == STOP_FINISHED;
     if (why == STOP_FINISHED && (step != w->k.rounds || !have_step(w, step)))
         violate(w, "W8: the run has finished, but no permanent site has its last step");
     bool saved = step == 0;
     for (uint64_t later = step; later <= w->k.rounds; later++)
         saved = saved || have_step(w, later);
-    if (undisturbed && !saved)
+    if (!saved && !excused(w, EXCUSE_UNSAVED_STOP, !undisturbed))
         violate(w, "W8: the run ends without a checkpoint of its committed step %lu", step);
 }
 
@@ -397,7 +443,8 @@ void script_end(struct world *w)
     uint64_t chain = undisturbed_chain(w);
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct state *last = &w->site[site].script.checkpoint[0];
-        if (last->final && last->chain != chain && !w->script.fewer_sites && !w->script.took_others)
+        if (last->final && last->chain != chain &&
+            !excused(w, EXCUSE_OTHER_BATCH, last->other_batch))
             violate(w, "W2: site %u ends with another state than in a run without faults", site);
     }
 }

@@ -22,8 +22,11 @@
 #include "coordinator/core.h"
 #include "net/msg.h"
 #include "ps/shard.h"
+#include "tests/sim/decisions.h"
 #include "tests/sim/disks.h"
+#include "tests/sim/excuses.h"
 #include "tests/sim/script.h"
+#include "tests/sim/store.h"
 #include "tests/sim/takeover.h"
 
 enum {
@@ -189,7 +192,8 @@ enum event_kind {
     EV_STOP,
     EV_VIEW,
     EV_SCRIPT,
-    EV_TAKEOVER
+    EV_TAKEOVER,
+    EV_STORE
 };
 struct event {
     uint64_t at_us, order;
@@ -297,6 +301,7 @@ struct world {
     struct node *nodes, *root;
     struct script_truth script;
     struct leaders leaders;
+    struct sim_store store;
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
     struct record told[SIM_GENERATIONS][SIM_ROUNDS + 1];
     bool was_told[SIM_GENERATIONS][SIM_ROUNDS + 1];
@@ -316,6 +321,7 @@ struct world {
     enum fault_kind fuse_kind;
     bool calm, finished, gave_up, failed;
     unsigned faults_done;
+    uint32_t excuses; /* that the checks have needed, a bit for each */
     struct shard_out *shard_out;
     struct core_out *core_out;
     struct rank_out *rank_out;
@@ -477,10 +483,10 @@ void truth_end(struct world *w);
 /* run.c */
 struct sim_result {
     uint64_t events, rounds, faults, end_us;
-    bool violated, gave_up;
+    uint32_t excuses;
+    bool violated;
     char text[400];
 };
-enum sim_kind { SIM_LANES, SIM_SCRIPT, SIM_HUB, SIM_TAKEOVER };
 /* digests: coordinators read a part of the log as a digest */
 void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
              struct sim_result *result);

@@ -3,7 +3,7 @@
 
 SIM_SRC := $(wildcard tests/sim/*.c) $(wildcard ps/shard*.c) $(wildcard client/core*.c) \
     client/offers.c client/snapshot_core.c $(wildcard coordinator/core*.c) \
-    coordinator/digest_core.c coordinator/log_entry.c $(wildcard ckpt/core*.c)
+    coordinator/digest_core.c coordinator/log_entry.c $(wildcard ckpt/core*.c) backup/core.c
 SIM_LIBS := $B/lib/plan.a $B/lib/net.a $B/lib/base.a
 
 $B/tests/sim/sim: $(SIM_SRC:%.c=$B/%.o) $(SIM_LIBS)

@@ -64,8 +64,8 @@ static uint32_t highest_followed(const struct world *w)
 /* Its user has agreed to lose what only that site has. */
 static void may_lose_steps(struct world *w, uint8_t sites)
 {
-    w->script.committed_at &= (uint8_t)~sites;
-    w->script.fewer_sites = true;
+    w->script.left_out |= sites;
+    w->script.absent |= sites;
 }
 
 /* The old hub has come back for a while, and trained that site alone from its checkpoint. */
@@ -81,10 +81,12 @@ static void train_with_old_hub(struct world *w, unsigned site)
     trace(w, "the old hub trains site %u from step %lu", site, state.key.step);
     kill_site(w, site, "the old hub resumes");
     script_lose_memory(w, site);
-    w->script.fewer_sites = true;
+    w->script.absent |= (uint8_t)(1U << (3 - site));
     /* A hub that has taken over begins without the other site only if its user gives that up. */
-    if (w->script.generation / LEADER_SPAN < l->hub.leader)
+    if (w->script.generation / LEADER_SPAN < l->hub.leader) {
         may_lose_steps(w, (uint8_t)(1U << (3 - site)));
+        floor_abandon(w, (struct key){l->generation_before + 1, 0, state.key.step});
+    }
     state.key.generation = ++l->generation_before;
     state.members = (uint8_t)(1U << site);
     state.ranks = (uint8_t)w->k.ranks[site];
@@ -92,17 +94,18 @@ static void train_with_old_hub(struct world *w, unsigned site)
     state.after = state.key;
     state.key.round++;
     state.chain = hash2(state.chain, state.private_chain);
+    state.other_batch = true;
     script_end_step(&state);
     s->memory.slot[1] = state;
     l->mirror[site] = (struct msg_mirror){state.key.generation, state.after.step};
 }
 
-static void take_over(struct world *w)
+static void choose_taker(struct world *w)
 {
     struct leaders *l = &w->leaders;
     unsigned taker = 1 + (unsigned)chance(w, w->k.sites - 1);
     taker = w->site[taker].gone_for_good ? 3 - taker : taker;
-    if (w->k.sites == 3 && hash2(w->seed, 3134) % 6 == 0)
+    if (w->k.sites == 3 && !w->store.on && hash2(w->seed, 3134) % 6 == 0)
         train_with_old_hub(w, 3 - taker);
     uint8_t own = (uint8_t)(1U << taker), others = (uint8_t)((1U << w->k.sites) - 2 - own);
     l->alone = l->mirror[taker].generation && odds(w, 400);
@@ -111,8 +114,36 @@ static void take_over(struct world *w)
                                .optional = l->alone ? others : 0,
                                .step = l->mirror[taker].step};
     l->taker = taker;
-    l->no_hub = l->has_met = false;
     l->given_up = 0;
+}
+
+/* Every disk is lost. run/restore_hub.c makes a new hub from the newest copy. */
+static void restore_hub(struct world *w, const struct state *copy)
+{
+    struct leaders *l = &w->leaders;
+    for (unsigned site = 1; site < w->k.sites; site++) {
+        kill_site(w, site, "every disk is lost");
+        script_lose_memory(w, site);
+        hub_lose_disk(w, site);
+        l->mirror[site] = (struct msg_mirror){0};
+    }
+    l->hub = (struct takeover){.leader = leader_next(highest_followed(w), 0),
+                               .needed = copy->members,
+                               .step = copy->key.step};
+    l->taker = 0;
+    l->alone = false;
+    l->given_up = (uint8_t)~copy->members;
+}
+
+static void take_over(struct world *w)
+{
+    struct leaders *l = &w->leaders;
+    if (w->store.count && !store_is_down(w) && odds(w, 400))
+        restore_hub(w, &store_newest(w, UINT32_MAX)->state);
+    else
+        choose_taker(w);
+    unsigned taker = l->taker;
+    l->no_hub = l->has_met = false;
     l->heard_step = 0;
     l->has_told_loss = l->has_trained = false;
     trace(w, "site %u takes over as leader %u at step %lu%s", taker, l->hub.leader, l->hub.step,
@@ -216,7 +247,9 @@ void takeover_heard(struct world *w, unsigned site, struct msg_mirror m)
 uint64_t takeover_offer(uint32_t generation, struct key held)
 {
     uint32_t first = generation - (generation % LEADER_SPAN);
-    return held.step + (first && first <= held.generation ? LEADER_OFFERS_OWN : 0);
+    uint64_t offered = held.step + (first && first <= held.generation ? LEADER_OFFERS_OWN : 0);
+    decided_offer(held, generation, offered);
+    return offered;
 }
 
 void takeover_given_up(struct world *w, const struct proc *p, unsigned site)
@@ -230,7 +263,9 @@ void takeover_given_up(struct world *w, const struct proc *p, unsigned site)
 void takeover_check_loss(struct world *w)
 {
     w->leaders.has_told_loss = true;
-    if (!w->script.any_lost_memory && !w->script.fewer_sites)
+    /* A mirror may come late, and name a step whose loss is already excused. */
+    bool was_lost = w->excuses && w->script.committed_step < w->leaders.hub.step;
+    if (!script_stale(w) && !was_lost)
         violate(w, "W3: a takeover loses steps, though all sites have their seals");
 }
 
@@ -243,7 +278,7 @@ void takeover_committed(struct world *w, const struct record *r)
     uint8_t absent = 0;
     if (r->generation <= l->generation_before)
         violate(w, "T1: generation %u is not above those of earlier leaders", r->generation);
-    if (!l->hub.leader || l->has_met)
+    if (!l->hub.leader || l->has_met || restore_is_pending(w, sum))
         return;
     l->has_met = true;
     for (unsigned site = 1; site < w->k.sites; site++) {

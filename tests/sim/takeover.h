@@ -27,7 +27,7 @@ bool takeover_keeps_seals(const struct world *w, const struct proc *agent); /* a
 void takeover_tick(struct world *w, struct proc *p);                        /* of a coordinator */
 void takeover_agent_joins(struct world *w, struct proc *p, unsigned site);
 void takeover_heard(struct world *w, unsigned site, struct msg_mirror m);
-uint64_t takeover_offer(uint32_t generation, struct key held); /* recovery.offered */
+uint64_t takeover_offer(uint32_t generation, struct key held); /* for the hub */
 void takeover_given_up(struct world *w, const struct proc *p, unsigned site);
 void takeover_check_loss(struct world *w); /* the hub says that steps are lost */
 void takeover_committed(struct world *w, const struct record *r);

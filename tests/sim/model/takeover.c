@@ -10,7 +10,7 @@
 
 enum { SITES = 2, LEADERS = 3, ALL_SITES = 3, TABLE_BITS = 22 };
 
-/* Ordered as in recovery.py: by leader, then by time. number 0 and time 0: none. */
+/* Ordered as in restart_policy.py: by leader, then by time. number 0 and time 0: none. */
 struct held {
     uint8_t number, time, step, history; /* history: two bits for each step */
     uint8_t members;
