@@ -15,7 +15,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Callable
+from typing import Any, Callable, cast
 
 import torch
 
@@ -31,7 +31,7 @@ VALUES, MATRIX = torch.randn(SHAPE), torch.randn(1024, 1024)
 
 def source_of(folder: Path, names: list[str]) -> Source:
     return Source("bench", [TensorFile(folder / name) for name in names],
-                  SimpleNamespace(size=1, rank=0), "a")
+                  cast(Any, SimpleNamespace(size=1, rank=0)), "a")
 
 
 def keys_of(kind: str, count: int) -> list[str]:

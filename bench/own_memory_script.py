@@ -8,7 +8,9 @@ import re
 import statistics
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -35,11 +37,12 @@ def main(kind: str, way: str, millions: int, steps: int) -> None:
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, 1e-4)
     data = torch.randn(1024, WIDTH)
+    loader: Iterable[torch.Tensor]
     if kind == "viaduct":
         run = viaduct.join(model, state={"optimizer": optimizer})
         loader, loop = run.loader(data, batch_size=8), run.steps(steps)
     else:
-        loader, loop = torch.utils.data.DataLoader(data, batch_size=8), iter(range(steps))
+        loader, loop = torch.utils.data.DataLoader(cast(Any, data), batch_size=8), iter(range(steps))
     ends, batches = [], None
     for _ in loop:
         batches = batches or iter(loader)

@@ -52,7 +52,7 @@ def main() -> None:
     box = {i: torch.zeros(near.chunks[i][1]) for i in near.own}
 
     def gradients() -> dict[str, torch.Tensor]:
-        return {name: p.grad for name, p in parameters.items()}
+        return {name: p.grad for name, p in parameters.items() if p.grad is not None}
 
     def link() -> None:
         near.collect(gradients(), 1, box.__getitem__, parameters)

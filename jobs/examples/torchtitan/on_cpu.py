@@ -52,9 +52,9 @@ class MaskedAttention(InnerAttention):
 
     def forward(self, q_THK: torch.Tensor, k_THK: torch.Tensor, v_THV: torch.Tensor, *,
                 attention_metadata: torch.Tensor, **options: Any) -> torch.Tensor:
-        heads = (each.transpose(0, 1) for each in (q_THK, k_THK, v_THV))
+        q, k, v = (each.transpose(0, 1) for each in (q_THK, k_THK, v_THV))
         return torch.nn.functional.scaled_dot_product_attention(
-            *heads, attention_metadata, **options).transpose(0, 1)
+            q, k, v, attention_metadata, **options).transpose(0, 1)
 
 
 def convert(config: Any) -> None:
