@@ -5,6 +5,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
+#include "base/leader.h"
 
 enum { AGAIN = 1 };
 
@@ -211,8 +212,12 @@ static int check_sites(const struct pass *p, struct err *err)
 {
     struct sync *s = p->s;
     const struct survey *found = &p->survey;
-    s->awaits_sites =
-        found->partial_count || (found->whole ? found->whole->steps : 0) < s->due_steps;
+    /* After a takeover, no upload of the old hub's sites becomes the newest copy. */
+    bool is_replaced =
+        found->whole && p->shelf.count &&
+        found->whole->generation / LEADER_SPAN > p->shelf.copy->generation / LEADER_SPAN;
+    s->awaits_sites = !is_replaced && (found->partial_count ||
+                                       (found->whole ? found->whole->steps : 0) < s->due_steps);
     /* While the run trains, the sites may still be uploading one step. */
     if (!s->awaits_sites || s->stage == SYNC_ENDING ||
         (s->stage == SYNC_TRAINING && found->partial_count <= 1))
