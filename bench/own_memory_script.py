@@ -42,7 +42,8 @@ def main(kind: str, way: str, millions: int, steps: int) -> None:
         run = viaduct.join(model, state={"optimizer": optimizer})
         loader, loop = run.loader(data, batch_size=8), run.steps(steps)
     else:
-        loader, loop = torch.utils.data.DataLoader(cast(Any, data), batch_size=8), iter(range(steps))
+        loader = torch.utils.data.DataLoader(cast(Any, data), batch_size=8)
+        loop = iter(range(steps))
     ends, batches = [], None
     for _ in loop:
         batches = batches or iter(loader)
