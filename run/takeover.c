@@ -132,7 +132,7 @@ static int check_not_complete(const struct taking *t, struct err *err)
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "this run is complete, so there is nothing to take over. If its result is lost, "
-                   "make it again from the last checkpoint in %s/ckpt: see \"A disk\" in "
+                   "make it again from the last checkpoint in %s/ckpt: see \"A lost disk\" in "
                    "docs/manual/backups.md",
                    dir);
 }
