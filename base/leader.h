@@ -52,7 +52,7 @@ struct mirror {
 int mirror_read(const char *dir, struct mirror *out, struct err *err);
 int mirror_write(const char *dir, const struct mirror *m, struct err *err);
 
-/* DIR/state/last-takeover: the highest number that this site has given to a hub. */
+/* DIR/state/last-takeover: the highest hub that this site has made, or that `--from` has left. */
 int leader_read_made(const char *dir, uint32_t *leader, struct err *err);
 int leader_write_made(const char *dir, uint32_t leader, struct err *err);
 

@@ -284,6 +284,10 @@ int shell_find_base(struct shell *s, struct err *err)
     if (rc == 0)
         rc = find(&f, err);
     history_free(&f.logged);
+    uint32_t leader = 0; /* see restore_outrank_hubs */
+    if (rc == 0 && s->history.own)
+        rc = leader_read_made(s->run.path, &leader, err);
+    s->config.checkpoint.generation = MAX(s->config.checkpoint.generation, leader * LEADER_SPAN);
     return rc;
 }
 

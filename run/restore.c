@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -37,6 +38,12 @@ uint32_t restore_stored_leader(const struct job_spec *spec, const char *job)
     uint32_t leader = s.count ? (uint32_t)(s.copy->generation / LEADER_SPAN) : 0;
     backup_stores_close(&s);
     return leader;
+}
+
+int restore_outrank_hubs(const struct rundir *run, const struct job_spec *spec, struct err *err)
+{
+    const uint32_t leader = spec->own_loop ? restore_stored_leader(spec, run->job) : 0;
+    return leader ? leader_write_made(run->path, MIN(leader, (uint32_t)LEADER_MAX), err) : 0;
 }
 
 static void tell(void *arg, const char *kind, uint64_t steps, const char *text)
@@ -132,6 +139,31 @@ static int check_not_continued(const struct on_disk *d, const struct job_spec *s
     return 0;
 }
 
+static bool lists_newest(const struct on_disk *d, const struct backup_stores *s, uint64_t branch)
+{
+    for (const struct backup_copy *c = s->copy; c < s->copy + s->count; c++)
+        if (strcmp(c->job, d->job) == 0 && c->branch >= branch &&
+            !backup_is_before(backup_point_of(c), d->newest) &&
+            !backup_is_before(d->newest, backup_point_of(c)))
+            return true;
+    return false;
+}
+
+/* Without a log, nothing annuls an abandoned checkpoint, so it could win against a download. */
+static int check_not_abandoned(const struct on_disk *d, const struct backup_stores *history,
+                               struct err *err)
+{
+    if (!history->count || lists_newest(d, history, 0) ||
+        (d->newest.steps <= history->copy->steps &&
+         backup_is_before(d->newest, backup_point_of(history->copy))))
+        return 0;
+    return err_set(err, ERR_CONFLICT,
+                   "the run has abandoned step %" PRIu64 " in %s, and its newest stored copy has "
+                   "step %" PRIu64 ". For that copy, resume in an empty --dir. To continue here "
+                   "anyway, add: --from %" PRIu64,
+                   d->newest.steps, d->dir, history->copy->steps, d->newest.steps);
+}
+
 static int update(struct on_disk *d, const struct job_spec *spec, struct backup_stores *s,
                   uint64_t saved_steps, struct err *err)
 {
@@ -141,10 +173,13 @@ static int update(struct on_disk *d, const struct job_spec *spec, struct backup_
         TRY(check_not_continued(d, spec, s, err));
     if (job_has_hub(spec))
         return 0;
+    const bool was_stored = lists_newest(d, s, branch);
     s->count = backup_select_history(s->copy, s->count, d->job, d->has_log ? branch : BACKUP_ANY,
                                      UINT32_MAX);
     if (s->count && s->copy->branch < branch)
         s->count = 0;
+    if (was_stored && !d->has_log)
+        TRY(check_not_abandoned(d, s, err));
     if (fetch(d->dir, spec, s, d->has_log, &d->newest, &why) == 0 &&
         (!s->unread.code || (d->has_log && d->newest.steps >= saved_steps)))
         return 0;
@@ -219,12 +254,63 @@ static int select_by_address(const char *from, struct backup_stores *s, struct e
                                from);
 }
 
+/* The lost start may have had overrides. Other keys differ because a site wrote the manifest. */
+static void tell_changes(char *changes)
+{
+    static const char *const shown[] = {"  worker.args", "  worker.env", "  private values",
+                                        "  train.", "  sync."};
+    for (const char *line; (line = strsep(&changes, "\n"));)
+        for (unsigned i = 0; i < ARRAY_LEN(shown); i++)
+            if (strncmp(line, shown[i], strlen(shown[i])) == 0)
+                (void)fprintf(stderr, "viaduct run: compared with the stored run, %s\n", line + 2);
+}
+
+/* Before the directory gets anything, so that a new run can still start there. */
+static int check_spec(const struct backup_stores *s, const struct job *job, struct err *err)
+{
+    struct ckpt_manifest m;
+    struct job was = {0};
+    char *changes = NULL;
+    TRY(backup_stores_manifest(s, s->copy, &m, err));
+    int rc = backup_load_spec(&m, &was, err);
+    rc = rc < 0 ? rc : job_resume_check(&was, job, &changes, err);
+    if (changes && job_has_hub(&job->spec)) /* any other resume compares with its download */
+        tell_changes(changes);
+    free(changes);
+    job_fini(&was);
+    ckpt_manifest_fini(&m);
+    return rc;
+}
+
+/* The latest start may have been a trial beside a run that went on. */
+static void warn_of_more_steps(const struct backup_stores *s)
+{
+    char address[PATH_MAX];
+    uint64_t steps = s->copy->steps;
+    for (const struct backup_catalog *store = s->of; store < s->of + ARRAY_LEN(s->of); store++)
+        for (uint32_t i = 0; i < store->count; i++) {
+            const struct backup_copy *c = &store->copy[i];
+            if (c->state == BACKUP_VERIFIED && !strcmp(c->job, s->copy->job) && c->steps > steps) {
+                steps = c->steps;
+                backup_address(store->root, c, "", address);
+            }
+        }
+    if (steps > s->copy->steps)
+        (void)fprintf(stderr,
+                      "viaduct run: warning: the newest copy has step %" PRIu64 ". The store also "
+                      "has step %" PRIu64 ", which a later start or a rollback abandoned: %s\n",
+                      s->copy->steps, steps, address);
+}
+
 int restore_run(const char *dir, const struct job *job, const char *from, struct err *err)
 {
     struct backup_stores s;
     const bool existed = access(dir, F_OK) == 0;
     backup_stores_open(&s, &job->spec, false);
     int rc = from ? select_by_address(from, &s, err) : select_by_name(dir, job->spec.name, &s, err);
+    rc = rc < 0 ? rc : check_spec(&s, job, err);
+    if (rc == 0)
+        warn_of_more_steps(&s);
     rc = rc < 0 ? rc : rundir_make(dir, err);
     if (rc == 0)
         rc = job_has_hub(&job->spec)

@@ -3,6 +3,7 @@
 #define VIADUCT_RUN_RESTORE_H
 
 #include "backup/backup.h"
+#include "base/base.h"
 
 /* For a new run: warns if the user may have meant to resume. */
 void restore_warn_of_stored_run(const struct job_spec *spec);
@@ -12,6 +13,9 @@ int restore_checkpoint(const char *dir, const struct job_spec *spec, struct err 
 int restore_run(const char *dir, const struct job *job, const char *from, struct err *err);
 /* The highest leader of which a store has a copy. */
 uint32_t restore_stored_leader(const struct job_spec *spec, const char *job);
+/* For `--resume --from` without a log. Stores order copies by leader first, so the run counts its
+ * generations as their highest leader. Otherwise that leader's abandoned copies stay the newest. */
+int restore_outrank_hubs(const struct rundir *run, const struct job_spec *spec, struct err *err);
 
 /* restore_hub.c. s: has the run's present history, and at least one copy. */
 int restore_hub(const char *dir, const struct job *job, const struct backup_stores *s,

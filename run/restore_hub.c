@@ -2,7 +2,6 @@
  * the site that would take over, and the sites fetch their checkpoints when they have joined. */
 #include <inttypes.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
@@ -10,17 +9,6 @@
 #include "base/leader.h"
 #include "run/restore.h"
 #include "run/takeover.h"
-
-static int check_spec(const struct ckpt_manifest *m, const struct job *job, struct err *err)
-{
-    struct job was = {0};
-    char *changes = NULL; /* not shown: the manifest has the paths of a site */
-    int rc = backup_load_spec(m, &was, err);
-    rc = rc < 0 ? rc : job_resume_check(&was, job, &changes, err);
-    free(changes);
-    job_fini(&was);
-    return rc;
-}
 
 /* A hub has no checkpoint that would show a wrong key. */
 static int check_key(const struct job_spec *spec, const struct backup_stores *s, struct err *err)
@@ -71,9 +59,7 @@ int restore_hub(const char *dir, const struct job *job, const struct backup_stor
     const struct takeover terms = {.leader = leader_next(MAX(stored, registered), 0),
                                    .needed = members_of(&m, &job->spec),
                                    .step = s->copy[at].steps};
-    int rc = check_spec(&m, job, err);
     ckpt_manifest_fini(&m);
-    TRY(rc);
     TRY(check_key(&job->spec, s, err));
     if (terms.leader > LEADER_MAX)
         return err_set(err, ERR_USAGE,

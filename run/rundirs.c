@@ -238,6 +238,8 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     TRY(make_sites(dir, &job->spec, err));
     rundirs_forget_earlier_start(dir);
     TRY(rundir_open(&o->run, dir, err));
+    if (o->resumed && !continues && from->given)
+        TRY(restore_outrank_hubs(&o->run, &job->spec, err));
     o->guests = guests_of(&job->spec);
     if (!shares_host(&o->run) && !(continues && guests_clear_others(&o->guests, o->run.job)))
         shm_remove_run(o->run.job); /* a resume starts from a checkpoint */

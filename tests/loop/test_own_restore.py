@@ -2,6 +2,7 @@
 import glob
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -106,15 +107,18 @@ def test_every_disk_is_lost(workspace, top):
     (workspace / "then").rename(workspace / "store")
 
     job.dir = workspace / "new"
-    for word, code in ((f"encryption.key={workspace}/other", 5), ("seed=7", 2),
-                       (f"--from={listed(job.addresses[0])[-1]['path']}", 2)):
+    for word, code, why in ((f"encryption.key={workspace}/other", 5, "another key"),
+                            ("train.seed=7", 2, "must keep"),
+                            (f"--from={listed(job.addresses[0])[-1]['path']}", 2, "newest copy")):
         refused = harness.run(job.spec, job.dir, "--resume", word)
         assert refused.returncode == code and not job.dir.exists(), refused.stderr
+        assert why in refused.stderr
     processes = [job.run("--resume", "sync.between.wait=1m"), job.join("a")]
     job.wait_for(lambda: job.notices("site_needed"))        # a must not begin alone
     assert job.finish(*processes, job.join("b")) == 8
     assert job.weights() == undisturbed
     assert job.told_of_stores() == {"checkpoint_restored"} and len(job.copies(8)) == 2
+    assert re.findall(r"the stored run, (\S+)", job.output.read_text()) == ["sync.between.wait"]
 
     refused = harness.run(job.spec, old, "--resume", "train.steps=10")
     assert refused.returncode == 6 and "takeover or a restore" in refused.stderr
@@ -207,6 +211,24 @@ def test_a_restored_hub_names_what_it_lacks(workspace, monkeypatch, fault, step,
         monkeypatch.delenv("RCLONE_CONFIG_DISK_TYPE")
     assert job.finish(*processes, job.join("b")) == step
     assert job.notices(kind)
+
+
+@pytest.mark.full
+def test_going_back_below_a_takeover_outlasts_the_disks(workspace):
+    job = Stored(workspace)
+    job.train("a")
+    job.power_cut("a", "run")
+    job.finish(job.take_over("a"))
+    spec = json.loads(job.spec.read_text())
+    spec["worker"]["args"][1] = 6
+    job.spec.write_text(json.dumps({**spec, "coordinator": {}, "sites": [{"name": "a"}]}))
+    step_4 = listed(job.addresses[0])[-1]["path"]
+    job.dir = workspace / "back"
+    back = job.start("run", job.spec, "--dir", job.dir, "--resume", "--from", step_4)
+    assert job.finish(back) == 4
+    job.remove("back")
+    done = harness.run(job.spec, job.dir, "--resume")
+    assert done.returncode == 0 and "restored step 6" in done.stderr, done.stderr
 
 
 @pytest.mark.full

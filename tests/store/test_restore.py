@@ -78,9 +78,27 @@ def test_what_the_user_has_abandoned_never_wins(job):
 
     job.train(6, "--resume", "--from", "5")
     job.remove("run")
-    job.train(8, "--resume")
+    assert "also has step 7" in job.train(8, "--resume")
     assert job.resumed_at() == 6
     assert 7 in [copy["step"] for copy in listed(job.one)]
+
+
+def test_a_directory_without_its_log_does_not_revive_an_abandoned_step(job, workspace):
+    job.train(4)
+    shutil.copytree(job.run / "ckpt", workspace / "old/ckpt")
+    job.train(3, "--resume", "--from", "2")
+    job.run = workspace / "old"
+    assert "add: --from 4" in job.train(5, "--resume", code=6)
+    job.train(5, "--resume", "--from", "4")
+    assert job.resumed_at() == 4
+
+
+def test_a_refused_restore_leaves_no_run_behind(job):
+    job.train(1)
+    job.remove("run")
+    assert "must keep" in job.train(2, "--resume", "train.seed=77", code=2)
+    assert not job.run.exists()
+    assert "also has step" not in job.train(2, "--resume")
 
 
 def test_a_new_run_names_the_stored_one_and_leaves_it_alone(job, workspace):
