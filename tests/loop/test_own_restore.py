@@ -213,7 +213,6 @@ def test_a_restored_hub_names_what_it_lacks(workspace, monkeypatch, fault, step,
     assert job.notices(kind)
 
 
-@pytest.mark.full
 def test_going_back_below_a_takeover_outlasts_the_disks(workspace):
     job = Stored(workspace)
     job.train("a")
