@@ -62,11 +62,35 @@ static bool same_state(const struct backup_copy *a, const struct backup_copy *b)
     return a->branch == b->branch && a->steps == b->steps;
 }
 
+/* A store may have several runs, and --run chooses one. */
+static int list_copies_of(const char *run_dir, const char *address, struct backup_catalog *c,
+                          struct err *err)
+{
+    struct rundir run;
+    TRY(rundir_look(&run, run_dir, err));
+    TRY(backup_list(address, c, err));
+    uint32_t listed = c->count;
+    bool finished = false;
+    c->count = 0;
+    for (uint32_t i = 0; i < listed; i++)
+        if (strcmp(c->copy[i].job, run.job) == 0) {
+            finished |= c->copy[i].state != BACKUP_UNFINISHED;
+            c->copy[c->count++] = c->copy[i];
+        }
+    if (finished)
+        return 0;
+    int code = listed && !c->count ? ERR_CONFLICT : ERR_NOT_FOUND;
+    backup_catalog_fini(c);
+    return err_set(err, code, "%s is no backup of %s: it contains no finished copy of job %s",
+                   address, run.path, run.job);
+}
+
 /* Several sites may upload one step. An upload that was cut counts only if none was finished. */
 static int find_in_store(struct drill *d, struct err *err)
 {
-    struct backup_catalog c;
-    TRY(backup_list_run(d->copy, &c, err));
+    struct backup_catalog c = {0};
+    const char *run = args_value(d->a, "--run");
+    TRY(run ? list_copies_of(run, d->copy, &c, err) : backup_list_run(d->copy, &c, err));
     for (uint32_t i = 0; i < c.count && d->found < DRILL_TRIALS;) {
         const struct backup_copy *chosen = &c.copy[i];
         for (; i < c.count && same_state(chosen, &c.copy[i]); i++)

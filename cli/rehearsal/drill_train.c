@@ -133,8 +133,12 @@ static bool has_all_steps(const struct training *g)
 static const char *why_runs_spec(const struct training *g)
 {
     struct metric newest;
-    if (g->job.spec.worker.lost)
+    const struct job_worker *w = &g->job.spec.worker;
+    if (w->lost)
         return "the checkpoint lacks the script's secrets";
+    /* A joined site saves the paths of its own machine. */
+    if (w->program && (access(w->program, R_OK) < 0 || (w->folder && access(w->folder, X_OK) < 0)))
+        return "this machine lacks the script or the folder that the checkpoint names";
     return has_all_steps(g) && metrics_newest(g->d->run, &newest) && newest.step > g->t->step
                ? "the run was made longer after this checkpoint"
                : NULL;
