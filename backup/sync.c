@@ -2,6 +2,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
 
 #include "backup/private.h"
 #include "base/base.h"
@@ -23,6 +24,15 @@ static uint64_t key_of(const struct shelf *shelf, uint32_t i)
     return xxh64_of(shelf->dir[i], strlen(shelf->dir[i]), ckpt_written_ns(shelf->dir[i]));
 }
 
+/* A deleted ckpt/ is no fault of the store, and the next checkpoint creates it again. */
+static bool awaits_folder(const struct sync *s)
+{
+    char path[PATH_MAX + 8];
+    struct stat st;
+    (void)snprintf(path, sizeof path, "%s/ckpt", s->run_dir);
+    return s->stage == SYNC_TRAINING && lstat(path, &st) < 0;
+}
+
 static int look(struct pass *p, struct err *err)
 {
     const struct sync *s = p->s;
@@ -30,7 +40,9 @@ static int look(struct pass *p, struct err *err)
     catalog_branch_name(&s->run, branch);
     TRY(store_join(s->root, branch, address, err));
     TRY(backup_list(address, &p->catalog, err));
-    TRY(shelf_read(s->run_dir, &s->run, &p->shelf, err));
+    int rc = shelf_read(s->run_dir, &s->run, &p->shelf, err);
+    if (rc < 0 && !(rc == ERR_NOT_FOUND && awaits_folder(s)))
+        return err_wrap(err, "on this machine's disk");
     for (uint32_t i = 0; i < p->shelf.count; i++)
         for (unsigned k = 0; k < MIN(s->damaged_count, SYNC_DAMAGED_MAX); k++)
             if (s->damaged[k] == key_of(&p->shelf, i))

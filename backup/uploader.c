@@ -22,6 +22,7 @@ struct uploader {
     struct store_status status;
     int index; /* in checkpoint.to; -1: another address */
     bool prints;
+    bool had_copy; /* at some time */
     char site[64];
 };
 
@@ -93,6 +94,12 @@ static int attempt(struct uploader *u, struct err *err)
     int rc = sync_store(&u->sync, err);
     if (rc == 0 && u->sync.stage == SYNC_ENDING && u->sync.awaits_sites)
         return 0; /* neither failed nor caught up yet */
+    /* A missing folder lists as an empty one, and a hub has no upload that would fail. */
+    if (rc == 0 && u->sync.is_hub && u->had_copy && !u->sync.newest.have)
+        rc = err_set(err, ERR_TEMPORARY,
+                     "the copies that the store had are missing or incomplete; check the store, "
+                     "then run `viaduct ckpt upload DIR` at each site");
+    u->had_copy |= u->sync.newest.have;
     (void)snprintf(u->status.error, sizeof u->status.error, "%s", rc < 0 ? err->text : "");
     const char *kind = rc < 0 ? "store failed" : "caught up";
     tell(&u->sync, failed_before == (rc < 0) ? NULL : kind, u->status.step,
