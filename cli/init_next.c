@@ -10,7 +10,9 @@
 #include "run/run.h"
 
 #define KEYGEN_MS 30000
-#define KEY_AT_SITES "/dev/shm/run.key" /* on the disk, it would lie beside what it protects */
+/* On the disk, the key would lie beside what it protects. In /dev/shm, a logout deletes it. */
+#define KEY_FOLDER "/run/viaduct-keys"
+#define KEY_AT_SITES KEY_FOLDER "/run.key"
 
 int init_key(const struct job_spec *spec, struct err *err)
 {
@@ -60,6 +62,13 @@ void init_print_next(const struct job_spec *spec, const char *file)
     fprintf(stderr, "  viaduct %s %s\n", slurm ? "submit" : "run", word);
     if (slurm && spec->coordinator_door)
         fprintf(stderr, "  viaduct relay runs/%s\n", spec->name);
+    bool joins = false;
+    for (unsigned i = 0; i < spec->site_count; i++)
+        joins |= spec->sites[i].via == VIA_JOIN;
+    if (joins && spec->encryption.key)
+        fprintf(stderr, "\nAt each site, create a folder in memory for the key:\n"
+                        "  sudo install -d -m 700 -o \"$USER\" " KEY_FOLDER "\n"
+                        "Without sudo, use /dev/shm instead, and run `loginctl enable-linger`.\n");
     for (unsigned i = 0; i < spec->site_count; i++)
         if (spec->sites[i].via == VIA_JOIN)
             print_join(spec, spec->sites[i].name);

@@ -140,9 +140,11 @@ static void say_who_joins(const struct relay *r)
     for (unsigned i = 0; i < r->job->spec.site_count; i++)
         if (r->job->spec.sites[i].via == VIA_JOIN)
             fprintf(stderr,
-                    "site %s joins with: viaduct join --token FILE   (FILE: a copy of "
+                    "site %s joins with: viaduct join --token FILE%s   (FILE: a copy of "
                     "%s/state/tokens/%s.token)\n",
-                    r->job->spec.sites[i].name, r->dir, r->job->spec.sites[i].name);
+                    r->job->spec.sites[i].name,
+                    r->job->spec.encryption.key ? " encryption.key=KEY_FILE" : "", r->dir,
+                    r->job->spec.sites[i].name);
 }
 
 /* false: the run is over for good. */

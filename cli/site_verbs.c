@@ -94,9 +94,9 @@ static int make_token(const struct args *a, const struct rundir *run, const stru
     printf("%s\n", path);
     fprintf(stderr,
             "single-use token; on the machine that joins as site %s, run: viaduct join %s --site "
-            "%s --token FILE\n",
-            job->spec.sites[site].name, enrol_address(&job->spec, run->job, address),
-            job->spec.sites[site].name);
+            "%s --token FILE%s\n",
+            job->spec.sites[site].name, enrol_address(&job->spec, run->job, address), name,
+            job->spec.encryption.key ? " encryption.key=KEY_FILE" : "");
     return 0;
 }
 

@@ -1,7 +1,10 @@
 /* A start checks the keys against all that it could read or prune, before it changes a file. */
 #include "run/encryption.h"
 
+#include <pwd.h>
 #include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -56,6 +59,23 @@ int encryption_record(const char *dir, const struct job_spec *spec, struct err *
     return crypt_keys_record(&keys, dir, err);
 }
 
+/* systemd names each login in XDG_SESSION_ID. After the last one, it deletes the user's files in
+ * these folders, unless the user lingers. It spares the shared memory of root. */
+static bool logout_may_delete(const char *key)
+{
+    char path[PATH_MAX], linger[PATH_MAX];
+    struct stat st;
+    if (!getenv("XDG_SESSION_ID") || !realpath(key, path) || stat(path, &st) < 0)
+        return false;
+    if (strncmp(path, "/run/user/", 10) != 0 && (strncmp(path, "/dev/shm/", 9) != 0 || !st.st_uid))
+        return false;
+    const struct passwd *owner = getpwuid(st.st_uid);
+    if (!owner)
+        return true;
+    (void)snprintf(linger, sizeof linger, "/var/lib/systemd/linger/%s", owner->pw_name);
+    return access(linger, F_OK) < 0;
+}
+
 static int begin(const char *dir, const struct job_spec *spec, struct crypt_keys *keys,
                  struct err *err)
 {
@@ -66,6 +86,11 @@ static int begin(const char *dir, const struct job_spec *spec, struct crypt_keys
         TRY(rekey_plain_files(dir, keys, &count, err));
     if (count)
         fprintf(stderr, "viaduct: encrypted %u plain files of earlier starts in %s\n", count, dir);
+    if (keys->encrypts && logout_may_delete(keys->path[0]))
+        fprintf(stderr,
+                "viaduct: warning: a logout may delete the key %s, and the next checkpoint would "
+                "then fail; run `loginctl enable-linger`, or keep the key in /run/viaduct-keys\n",
+                keys->path[0]);
     if (keys->count && !keys->encrypts)
         fprintf(stderr, "viaduct: warning: the spec has no encryption.key, so new checkpoints and "
                         "models are not encrypted\n");
@@ -94,7 +119,7 @@ int encryption_join(const char *dir, const struct job_spec *spec, bool first, st
     if (job_check_keys(spec, &why) < 0)
         return err_set(
             err, why.code,
-            "%s. The run sends no keys. Put them on this machine, best into /dev/shm, and "
+            "%s. The run sends no keys. Put them on this machine, best into a tmpfs, and "
             "repeat the command with encryption.key=FILE%s",
             why.text, spec->encryption.old_count ? " 'encryption.old_keys=[FILE]'" : "");
     if (!first)
@@ -104,7 +129,7 @@ int encryption_join(const char *dir, const struct job_spec *spec, bool first, st
         of_key.st_dev == of_dir.st_dev)
         fprintf(stderr,
                 "viaduct: warning: the key %s is on the same disk as the checkpoints that it "
-                "protects; on a rented machine, keep it in /dev/shm\n",
+                "protects; on a rented machine, keep it in a tmpfs\n",
                 key);
     return begin(dir, spec, &keys, err);
 }

@@ -541,6 +541,8 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     nodes_close(j.nodes);
     joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
     rundirs_end_all(&j.run);
+    if (j.code == err_exit_code(ERR_DENIED))
+        uploads_close_if_empty(&j.uploads);
     if (rc == 0 && !j.wishes.again)
         signals += !!uploads_finish(&j.uploads, &j.run, slurm_run_signalled(j.slurm), signals > 0);
     uploads_close(&j.uploads);

@@ -402,10 +402,10 @@ static int expect_visitors(struct supervisor *s, struct err *err)
             continue;
         }
         fprintf(stderr,
-                "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE   "
-                "(FILE: a copy of %s, single-use)\n",
+                "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE%s"
+                "   (FILE: a copy of %s, single-use)\n",
                 spec->sites[i].name, enrol_address(spec, s->dir.run.job, address),
-                spec->sites[i].name, path);
+                spec->sites[i].name, spec->encryption.key ? " encryption.key=KEY_FILE" : "", path);
         if (spec->sites[i].nodes > 1)
             fprintf(stderr,
                     "  its %u nodes need --dir SHARED_FOLDER and, except in a Slurm job, --node N "

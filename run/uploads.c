@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "ckpt/ckpt.h"
 #include "launch/launch.h"
 #include "report/report.h"
 
@@ -208,4 +209,20 @@ void uploads_close(struct uploads *u)
                           u->to[i].address, u->dir);
     }
     u->count = 0;
+}
+
+void uploads_close_if_empty(struct uploads *u)
+{
+    char root[PATH_MAX + 8];
+    struct ckpt_found found;
+    struct err none = ERR_INIT;
+    uint32_t count = 0;
+    if (!u->count)
+        return;
+    (void)snprintf(root, sizeof root, "%s/ckpt", u->dir);
+    if (ckpt_list(root, &found, 1, &count, &none) < 0 || count)
+        return;
+    for (unsigned i = 0; i < u->count; i++)
+        u->to[i].done = true;
+    uploads_close(u);
 }

@@ -30,5 +30,7 @@ bool uploads_is_child(const struct uploads *u, pid_t child);
 int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled);
 /* Ends them, and warns of each store that may lack a checkpoint. */
 void uploads_close(struct uploads *u);
+/* Closes without a warning if the folder has no checkpoint. */
+void uploads_close_if_empty(struct uploads *u);
 
 #endif

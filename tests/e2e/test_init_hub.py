@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tempfile
 import venv
 from collections.abc import Callable
 from pathlib import Path
@@ -30,6 +31,19 @@ def call(folder: Path, line: str, **env: str) -> "subprocess.CompletedProcess[st
                           text=True, timeout=harness.TIMEOUT_S, env=harness.environment(**env))
 
 
+def check_a_wrong_key_that_a_logout_would_delete(workspace: Path, join: str) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        key = Path(memory, "other.key")
+        subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+        if os.getuid() == 0:        # a logout spares the files of root
+            shutil.chown(key, "nobody")
+        spared = Path("/var/lib/systemd/linger", key.owner()).exists()
+        for path, warns in ((key, not spared), (shutil.copy(key, workspace), False)):
+            said = call(workspace, f"{join} encryption.key={path}", XDG_SESSION_ID="1").stderr
+            assert "does not have the key" in said and "upload" not in said
+            assert ("a logout may delete the key" in said) == warns
+
+
 @pytest.mark.usefixtures("forked")
 def test_the_printed_commands_train_and_leave_an_encrypted_copy(
         workspace: Path, tools: Callable[[str], None], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +57,7 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
     made = call(workspace, f"init --torch 'my code/train.py' --hub 127.0.0.1:{port} "
                            f"--store {store} --key run.key")
     assert made.returncode == 0 and (workspace / "run.key").stat().st_mode & 0o777 == 0o600
-    printed = made.stderr.replace("\\\n", "").replace("/dev/shm/run.key", f"{workspace}/run.key")
+    printed = made.stderr.replace("\\\n", "").replace("/run/viaduct-keys", str(workspace))
     doctor, run, *joins = re.findall(r"^  viaduct (.*)", printed, re.M)
     tokens = [workspace / path for path in re.findall(r"^Copy (\S+\.token)", printed, re.M)]
     venv.create(workspace / "bare", symlinks=True)      # the hub needs no PyTorch, as doctor says
@@ -62,6 +76,8 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
             if token == tokens[0]:
                 assert "is a hub" in call(workspace, "ckpt ls runs/train").stderr
             shutil.copy(token, workspace)
+            if token == tokens[0]:
+                check_a_wrong_key_that_a_logout_would_delete(workspace, join)
             processes.append(start(join))
         assert [process.wait(harness.TIMEOUT_S) for process in processes] == [0, 0, 0]
     finally:
@@ -78,6 +94,29 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
         screen = call(workspace, line).stdout
         assert screen and not private_words(screen) and not re.search(r"\blanes?\b", screen)
     assert "saved at 2 of 2 sites" in (workspace / "runs/train/events.jsonl").read_text()
+    check_that_the_hub_reports_a_lost_store(workspace, store)
+
+
+def check_that_the_hub_reports_a_lost_store(workspace: Path, store: str) -> None:
+    run = workspace / "runs/train"
+
+    def shows(text: str) -> bool:
+        return bool(harness.wait_for(lambda: text in call(run, "status .").stdout, every=0.2))
+
+    for name in ("state/uploads-end", "state/store-0"):
+        (run / name).unlink()
+    uploader = subprocess.Popen([harness.PROGRAM, "uploader", "--run", run, "--store", store],
+                                env=harness.environment())
+    try:
+        assert shows("step 3 verified\n")
+        (run / "ckpt").rename(workspace / "ckpt")
+        (workspace / "store").rename(workspace / "away")
+        assert shows("no verified copy; the copies that the store had are missing")
+        (workspace / "away").rename(workspace / "store")
+        assert shows("step 3 verified\n")       # a missing ckpt/ is no error of the store
+    finally:
+        uploader.kill()
+        uploader.wait()
 
 
 def test_an_existing_key_stays_and_a_named_hub_listens_everywhere(tmp_path: Path) -> None:

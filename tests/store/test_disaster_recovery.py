@@ -47,7 +47,7 @@ class Machines:
     def start(self, name, lines):
         disk = self.disks / name
         # The harness knows the processes of a test by an absolute --dir.
-        places = {"/dev/shm": disk / "home", "--dir ": f"--dir {disk}/", **self.places}
+        places = {"/run/viaduct-keys": disk / "home", "--dir ": f"--dir {disk}/", **self.places}
         for old, new in places.items():
             lines = lines.replace(old, str(new))
         path = f"{Path(harness.PROGRAM).parent}{os.pathsep}{os.environ['PATH']}"
@@ -111,8 +111,16 @@ def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, m
     repeated = range(SAVED_STEP + 1, HELD_STEP - 2)
     machines.wait_for(lambda: repeated[-1] in machines.losses() and sum(
         name.endswith("/verified") for name in s3.names(bucket)) == len(SITES), processes)
+    for site in SITES:      # a real hub cannot see the scripts of its sites
+        shutil.rmtree(machines.disks / site / f"train-{site}/script")
+    mark = next(name for name in s3.names(bucket) if name.endswith("/verified"))
+    other_run = f"{bucket}/train/{'f' * 16}/" + "/".join(mark.split("/")[-3:])
+    s3.write(other_run, b"x")
+    assert "several runs" in harness.viaduct("ckpt", "drill", f"{bucket}/train").stderr
     machines.succeeds(machines.start("hub", prove))
+    s3.rclone("deletefile", s3.remote(other_run))
     assert "\nsame: " in machines.output.read_text()
+    assert "--token FILE encryption.key=KEY_FILE" in machines.output.read_text()
     weights = [name for name in s3.names(bucket) if re.search("/(part|state)-", name)]
     assert weights and all(name.endswith(".age") for name in weights)
 
