@@ -384,7 +384,7 @@ static const struct verb other_verbs[] = {
      .exits = "0 nothing that is needed is missing|1 something is missing|2 invalid spec|4 no such "
               "file or site",
      .examples = {"viaduct doctor train.yaml",
-                  "viaduct doctor train.yaml --site cloud encryption.key=/dev/shm/run.key",
+                  "viaduct doctor train.yaml --site cloud encryption.key=run.key",
                   "viaduct doctor --json"},
      .main = verb_doctor},
 
