@@ -103,7 +103,7 @@ def test_a_checkpoint_loads_into_other_meshes_and_a_seal_into_its_own(tmp_path, 
         found = on(mesh, load, stored)
         assert joined(part[0] for part in found) == joined(part[0] for part in expected), mesh
         for name, (value, norm) in expected[0][1].items():
-            assert found[-1][1][name] == [value, pytest.approx(norm)]
+            assert found[-1][1][name] == (value, pytest.approx(norm))
         assert found[-1][2] == expected[0][2]
         assert found[-1][3] == int("one" not in (mesh, saved))
 
