@@ -1,0 +1,1 @@
+"""`parallel: torchrun`: all sites as one torch.distributed world. See README.md."""

@@ -1,0 +1,1 @@
+"""Process groups and a store that span sites."""
