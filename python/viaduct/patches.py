@@ -1,0 +1,60 @@
+"""Viaduct changes nothing in PyTorch or a framework, except for the names in this table.
+
+tests/world/test_patches.py checks that each row names a test, and that no other module patches.
+"""
+from __future__ import annotations
+
+import functools
+from types import ModuleType
+from typing import Any, Callable, NamedTuple
+
+from .imports import after_import
+
+
+class Patch(NamedTuple):
+    why: str
+    test: str       # FILE::FUNCTION under tests/
+
+
+# The key is MODULE:ATTRIBUTE.
+PATCHES: dict[str, Patch] = {
+    # ---- parallel: torchrun, groups ----
+
+    # ---- parallel: torchrun, tools that start ranks ----
+
+    # ---- parallel: torchrun, codecs and local steps ----
+
+    # ---- parallel: torchrun, the program's folder ----
+
+    # ---- parallel: script, the script's own collectives ----
+
+    # ---- parallel: script, trainers ----
+}
+
+
+def wrap(name: str, wrapper: Callable[..., Any]) -> None:
+    """Once its module is imported, calls of that function go to wrapper(original, ...)."""
+    def wrapped(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return wrapper(original, *arguments, **keywords)
+        return call
+    replace(name, wrapped)
+
+
+def replace(name: str, make: Callable[[Any], Any]) -> None:
+    """Once its module is imported, that attribute becomes make(original)."""
+    if name not in PATCHES:
+        raise KeyError(f"viaduct.patches has no row for {name}")
+    module_name, path = name.split(":")
+    *owners, attribute = path.split(".")
+
+    def apply(module: ModuleType) -> None:
+        try:
+            owner = functools.reduce(getattr, owners, module)
+            original = getattr(owner, attribute)
+        except AttributeError:
+            raise RuntimeError(f"viaduct: this version of {module_name} has no {path}. Install a "
+                               "version that the manual's page on installing names.") from None
+        setattr(owner, attribute, make(original))
+    after_import(module_name, apply)
