@@ -29,6 +29,19 @@ PATCHES: dict[str, Patch] = {
     # ---- parallel: script, the script's own collectives ----
 
     # ---- parallel: script, trainers ----
+    "transformers.trainer:Trainer.__init__": Patch(
+        "adapts the trainer of a program that does not import Viaduct",
+        "loop/test_unchanged.py::test_trainer"),
+    "transformers.trainer:Trainer.__init_subclass__": Patch(
+        "wraps the constructors of subclasses, since the outermost one must adapt",
+        "loop/test_unchanged.py::test_trainer"),
+    "lightning.pytorch:Trainer.__init__": Patch(
+        "replaces DDP with Viaduct's strategy", "loop/test_unchanged.py::test_lightning"),
+    "pytorch_lightning:Trainer.__init__": Patch(
+        "the same under Lightning's other name", "loop/test_unchanged.py::test_lightning"),
+    "torch.distributed:init_process_group": Patch(
+        "starts the site's store on loopback, as `import viaduct` would",
+        "loop/test_unchanged.py::test_trainer"),
 }
 
 

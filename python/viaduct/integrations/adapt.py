@@ -5,13 +5,15 @@ import functools
 import importlib
 import os
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from ..adapter import SourceError, launch
 
 T = TypeVar("T")
 # By the package and name of a base class: the module here whose adapt(trainer) changes it in place.
 ADAPTERS = {("transformers", "Trainer"): "huggingface.trainer"}
+# The end of each refusal, except for data.sources, which that mode refuses too.
+OR_TORCHRUN = " Or use `parallel: torchrun` in the spec, with the unchanged program."
 
 
 def in_run() -> bool:
@@ -54,7 +56,8 @@ def adapt(trainer: T, **export: object) -> T:
     if module is None:
         known = " or ".join(".".join(base) for base in ADAPTERS)
         raise TypeError(f"viaduct.adapt takes a {known}, not {kind.__name__}. For Accelerate, "
-                        "use viaduct.Accelerator. For a loop of your own, use viaduct.join.")
+                        "use viaduct.Accelerator. For a loop of your own, use viaduct.join."
+                        + OR_TORCHRUN)
     if not in_run():
         return trainer
     if any(package == "trl" for package, _ in bases):
@@ -73,6 +76,16 @@ def _subclass(kind: type[object], change: Callable[..., None], export: dict[str,
         change(self, **export)
 
     return type(kind.__name__, (kind,), {"__init__": init})
+
+
+class Later:
+    """Mixed into a trainer that an unchanged program builds after its first one has trained."""
+
+    def train(self, *_args: object, **_options: object) -> NoReturn:
+        raise RuntimeError("a run is one training, and this is the program's second. Start another "
+                           "run for it." + OR_TORCHRUN)
+
+    fit = train
 
 
 def mix_in(mixin: type, target: object) -> None:

@@ -9,6 +9,7 @@ import torch
 
 from .. import Run
 from ..adapter import launch
+from .adapt import OR_TORCHRUN
 from .torch_objects import bytes_of, tensor_of
 from .world import ranks_before
 
@@ -50,7 +51,7 @@ def reduce(run: Run, tensor: torch.Tensor, operation: str) -> torch.Tensor:
         return every.amin(0) if operation == "min" else every.amax(0)
     if operation not in ("sum", "mean", "avg", "product"):
         raise ValueError(f"cannot reduce over the sites by '{operation}'. Use sum, mean, min, max "
-                         "or product.")
+                         "or product." + OR_TORCHRUN)
     total = every.prod(0) if operation == "product" else every.sum(0)
     return (total / len(every) if operation in ("mean", "avg") else total).to(tensor.dtype)
 
@@ -63,7 +64,7 @@ def broadcast(run: Run, value: object, source: int) -> Any:
     is_tensor = mine and isinstance(value, torch.Tensor)
     if mine and not is_tensor and not _is_json(value):
         raise TypeError(f"cannot broadcast this {type(value).__name__} to other sites. Send a "
-                        "tensor, or numbers and strings in lists and dicts.")
+                        "tensor, or numbers and strings in lists and dicts." + OR_TORCHRUN)
     is_tensor, plain = run.gather([is_tensor, value if mine and not is_tensor else None])[source]
     if not is_tensor:
         return plain

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from .. import Run, join
 from ..adapter import Hooks, Launch, launch
+from .adapt import OR_TORCHRUN
 from .torch_objects import bytes_of, tensor_of
 
 
@@ -204,7 +205,8 @@ def to_json(value: object) -> str:
     def plain(item: object) -> Any:
         if not hasattr(item, "tolist"):
             raise TypeError(f"a {type(item).__name__} cannot go to other sites or into a seal, "
-                            "because Viaduct uses no pickle. Use numbers, strings, lists, dicts.")
+                            "because Viaduct uses no pickle. Use numbers, strings, lists, dicts."
+                            + OR_TORCHRUN)
         return item.tolist()
 
     return json.dumps(value, default=plain)

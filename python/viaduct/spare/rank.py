@@ -6,6 +6,7 @@ import builtins
 import contextlib
 import ctypes
 import gc
+import importlib
 import os
 import signal
 import sys
@@ -168,6 +169,8 @@ class Rank:
         # The import of the package depends on the variables of the rank.
         del sys.modules["viaduct"], sys.modules["viaduct.errors"], sys.modules["viaduct.ending"]
         atexit.register(gc.unfreeze)  # so that the last collection closes the script's files
+        if os.environ.get("VIADUCT_LOOP") and "_viaduct" in sys.modules:    # as sitecustomize does
+            importlib.import_module("_viaduct.unchanged").install()
         guard.watch(done.read_early, done.written_early, self._on_change)
         if done.compiler_is_early:
             guard.release_at_import(COMPILER)

@@ -20,7 +20,7 @@ except ImportError as why:
 
 from ... import Sources
 from ...adapter import SourceError
-from ..adapt import in_run
+from ..adapt import OR_TORCHRUN, in_run
 from ..world import world
 from .collectives import Collectives, check_accelerator
 from .prepared import Counter, Loader, Scheduler
@@ -140,7 +140,8 @@ class InRun(Collectives, Alone):
             raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned.")
         if self.looped:
             raise RuntimeError("a run is one loop over accelerator.epochs(), and this is the "
-                               "second. Write both as one, and choose by the epoch's number.")
+                               "second. Write both as one, and choose by the epoch's number."
+                               + OR_TORCHRUN)
         self._join()
         self._check_schedules()
         if isinstance(lead.dataset, Sources) and not lead.dataset.epoch_samples:
@@ -171,7 +172,7 @@ class InRun(Collectives, Alone):
         if scheduled and not self._schedulers and not any(
                 hasattr(each, "optimizer") for each in self._custom_objects):
             raise RuntimeError("the optimizer has a schedule that a restart would begin again. "
-                               "Give it to accelerator.register_for_checkpointing().")
+                               "Give it to accelerator.register_for_checkpointing()." + OR_TORCHRUN)
 
     def enumerate(self, loader: Iterable[Batch]) -> Iterator[tuple[int, Batch]]:
         training = getattr(loader, "training", None)
@@ -209,7 +210,7 @@ class InRun(Collectives, Alone):
             raise RuntimeError(
                 "the script accumulates gradients by a count of its own, which a restart would "
                 "shift. Use Accelerator(gradient_accumulation_steps=N) with accumulate(), or loop "
-                "with `for i, batch in accelerator.enumerate(loader)`.")
+                "with `for i, batch in accelerator.enumerate(loader)`." + OR_TORCHRUN)
 
     @contextlib.contextmanager
     def no_sync(self, model: torch.nn.Module) -> Iterator[None]:
@@ -224,7 +225,7 @@ class InRun(Collectives, Alone):
         """Averages where DDP has done so: before the script unscales and clips."""
         if self._reading != ["training"]:
             raise RuntimeError(f"accelerator.backward() is outside the run's loop, or inside the "
-                               f"loop over another loader. {LOOP}")
+                               f"loop over another loader. {LOOP}" + OR_TORCHRUN)
         super().backward(loss, **options)
         self._awaits_step = self.sync_gradients
         self._loss += loss.detach() / self.gradient_accumulation_steps
@@ -291,16 +292,18 @@ class InRun(Collectives, Alone):
 
     def load_state(self, *args: object, **options: object) -> None:
         raise RuntimeError("a run restores its own state, and only its first site has the files "
-                           "of save_state(). Use `viaduct run SPEC --dir RUN --resume`.")
+                           "of save_state(). Use `viaduct run SPEC --dir RUN --resume`."
+                           + OR_TORCHRUN)
 
     def skip_first_batches(self, *args: object, **options: object) -> None:
         raise RuntimeError("a run goes on at its next batch by itself. Remove "
-                           "skip_first_batches().")
+                           "skip_first_batches()." + OR_TORCHRUN)
 
     def split_between_processes(self, *args: object, **options: object) -> Any:
         if not world().left:
             raise RuntimeError("split_between_processes() would give each site all inputs. Take "
-                               "inputs[accelerator.process_index::accelerator.num_processes].")
+                               "inputs[accelerator.process_index::accelerator.num_processes]."
+                               + OR_TORCHRUN)
         self._evaluated_alone = True
         return super().split_between_processes(*args, **options)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 import transformers
 
 from ...versions import TRANSFORMERS, older, upgrade
+from ..adapt import OR_TORCHRUN
 from ..world import world
 from .collectives import check_accelerator
 
@@ -18,10 +19,10 @@ def check_trainer(trainer: transformers.Trainer) -> None:
     version, args, kind = transformers.__version__, trainer.args, type(trainer)
     if older(version, TRANSFORMERS):
         raise RuntimeError(f"viaduct.adapt needs transformers {TRANSFORMERS} or newer; this is "
-                           f"{version}. {upgrade('transformers', TRANSFORMERS)}.")
+                           f"{version}. {upgrade('transformers', TRANSFORMERS)}." + OR_TORCHRUN)
     if not all(hasattr(trainer, name) for name in OVERRIDDEN + FOR_SOURCES * world().has_sources):
         raise RuntimeError(f"viaduct.adapt does not know the Trainer of transformers {version}. "
-                           f"Install an earlier one. Or: {OWN_LOOP}")
+                           f"Install an earlier one. Or: {OWN_LOOP}" + OR_TORCHRUN)
     has_loop = any("_inner_training_loop" in vars(base) for base in kind.__mro__
                    if base is not transformers.Trainer)
     samples = any(hasattr(args, name) for name in ("num_generations", "num_ppo_epochs",
@@ -49,5 +50,5 @@ def check_trainer(trainer: transformers.Trainer) -> None:
     )
     for applies, text in refusals:
         if applies:
-            raise ValueError(text)
+            raise ValueError(text + OR_TORCHRUN)
     check_accelerator(trainer.accelerator)

@@ -7,6 +7,7 @@ import torch
 from accelerate.utils import DistributedType, recursively_apply
 
 from ...adapter import SourceError
+from ..adapt import OR_TORCHRUN
 from ..world import world
 
 if TYPE_CHECKING:
@@ -22,14 +23,15 @@ def check_accelerator(accelerator: Base) -> None:
     state, config = accelerator.state, accelerator.parallelism_config
     if accelerator.distributed_type in UNFIT or getattr(state, "deepspeed_plugin", None):
         raise ValueError("DeepSpeed, Megatron-LM and XLA keep gradients and optimizer state where "
-                         "Viaduct cannot average and save them. Use DDP, or FSDP with version 2.")
+                         "Viaduct cannot average and save them. Use DDP, or FSDP with version 2."
+                         + OR_TORCHRUN)
     if getattr(getattr(state, "fsdp_plugin", None), "fsdp_version", 2) != 2:
         raise ValueError("FSDP 1 flattens the parameters, so Viaduct cannot average and save "
-                         "them. Set the FSDP version to 2.")
+                         "them. Set the FSDP version to 2." + OR_TORCHRUN)
     if config and config.non_data_parallel_size > 1:
         raise ValueError("the adapters give each rank its own samples, so they take no tensor, "
                          "context or sequence parallelism. Write the loop with "
-                         "viaduct.join(model, data_mesh=...).")
+                         "viaduct.join(model, data_mesh=...)." + OR_TORCHRUN)
     if state.num_processes != world().site_size:
         raise ValueError(f"this site has {world().site_size} ranks, but Accelerate sees "
                          f"{state.num_processes}. Without GPUs, set Accelerator(cpu=True) or "

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import transformers
 
 from ...adapter import launch
+from ..adapt import OR_TORCHRUN
 from ..torch_objects import is_stateful
 from ..world import site_of, world
 from .batches import Training
@@ -88,7 +89,7 @@ class Flow(transformers.TrainerCallback):
             raise ValueError(
                 "resume_from_checkpoint is set, but this run is new. To go on with a run, use "
                 "`viaduct run SPEC --dir RUN --resume`. To start from the weights of a checkpoint, "
-                "load them with from_pretrained. To start anew, empty output_dir.")
+                "load them with from_pretrained. To start anew, empty output_dir." + OR_TORCHRUN)
         if world().run.world_size != world().planned_size:
             hooks.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
                          f"{world().planned_size} ranks of the spec would. Fewer ranks get through "

@@ -11,6 +11,7 @@ import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
+from ..adapt import OR_TORCHRUN
 from ..torch_objects import bytes_of, nested
 from ..world import World
 
@@ -42,7 +43,7 @@ class Order:
         batches: Any = loader.batch_sampler
         if batches is None or isinstance(loader.sampler, BatchSampler):
             raise ValueError("the training DataLoader has batch_size=None, so Viaduct cannot deal "
-                             "its batches. Give it a batch_size or a batch_sampler.")
+                             "its batches. Give it a batch_size or a batch_sampler." + OR_TORCHRUN)
         is_plain = type(batches) is BatchSampler
         sampler = getattr(batches, "sampler", None)
         if is_plain and config.use_seedable_sampler and isinstance(sampler, RandomSampler):
@@ -54,7 +55,8 @@ class Order:
             give_generator(sampler)
         if any(getattr(each, "num_replicas", 1) > 1 for each in nested(batches)):
             raise ValueError("the training DataLoader has a DistributedSampler, and prepare() "
-                             "would divide its share once more. Use shuffle=True instead.")
+                             "would divide its share once more. Use shuffle=True instead."
+                             + OR_TORCHRUN)
         self._batches: Any = batches
         self._generator = None if isinstance(sampler, SeedableRandomSampler) else getattr(
             sampler, "generator", None)
@@ -66,7 +68,7 @@ class Order:
                 world.planned_size if config.split_batches else 1)
         elif config.split_batches:
             raise ValueError("split_batches=True needs a DataLoader with batch_size, and "
-                             "even_batches=True. Or divide the batch size yourself.")
+                             "even_batches=True. Or divide the batch size yourself." + OR_TORCHRUN)
         self._shard(world.planned_size, 0, planned=True)        # it checks the batch size
         self._passes: dict[int, list[Any]] = {}
         self._begun, self._number = 0, 0
@@ -89,7 +91,7 @@ class Order:
         first, last = (len(self._shard(size, rank)) for rank in (0, size - 1))
         if first != last:
             raise ValueError("with even_batches=False some ranks would have one batch more than "
-                             "others. Set even_batches=True, or drop_last=True.")
+                             "others. Set even_batches=True, or drop_last=True." + OR_TORCHRUN)
         return first
 
     def _generators(self) -> list[Any]:

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import copyreg
+import inspect
 import itertools
 import numbers
 import os
@@ -13,7 +14,7 @@ import torch
 from transformers.trainer_utils import EvalLoopOutput, has_length
 
 from ...adapter import launch
-from ..adapt import mix_in
+from ..adapt import OR_TORCHRUN, mix_in
 from ..world import SiteLost, world
 from .batches import ENDLESS, Evaluation, Training
 from .checks import check_trainer
@@ -31,6 +32,7 @@ Base: Any = object      # mixins have the attributes of what they are mixed into
 
 def adapt(trainer: Trainer, **export: object) -> None:
     if isinstance(trainer, _Trainer):
+        trainer._viaduct.export.update(export)
         return
     check_trainer(trainer)
     world().repeats = False
@@ -96,18 +98,24 @@ class _Trainer(Base):
               **options: object) -> Any:
         if world().joined:
             raise RuntimeError("a run is one call of trainer.train(), and this is the second. "
-                               "Start another run for it.")
+                               "Start another run for it." + OR_TORCHRUN)
         check_trainer(self)
         if folder := launch().rehearsal_folder:
             self.args.output_dir, self.args.push_to_hub = folder, False
         # After a restart the script may find checkpoints in output_dir. The run's state is newer.
         self._viaduct.checkpoint = resume_from_checkpoint
-        result = super().train(None, *args, **options)
+        self.args.__class__.writes = lambda _: self._viaduct.writes     # trainers may share args
+        takes_none = not inspect.signature(super().train).parameters        # a subclass's
+        result = super().train() if takes_none else super().train(None, *args, **options)
+        if not world().joined:
+            raise RuntimeError(f"{type(self).__name__}.train() has a loop of its own, which has "
+                               "trained each site alone. Write the loop with viaduct.join."
+                               + OR_TORCHRUN)
         self._viaduct.leave()
         return result
 
     def hyperparameter_search(self, *_args: object, **_options: object) -> NoReturn:
-        raise RuntimeError("a run trains one model. Start one run for each trial.")
+        raise RuntimeError("a run trains one model. Start one run for each trial." + OR_TORCHRUN)
 
     def is_world_process_zero(self) -> bool:
         return world().is_first
@@ -122,7 +130,7 @@ class _Trainer(Base):
                 if not isinstance(batches, Training):
                     raise TypeError("get_train_dataloader() must return "
                                     "self.accelerator.prepare(DataLoader(...)), so that the ranks "
-                                    "of all sites get different samples.")
+                                    "of all sites get different samples." + OR_TORCHRUN)
                 flow.batches = batches
         finally:
             flow.makes_batches = False

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ... import Run
 from ...adapter import Hooks
+from ..adapt import OR_TORCHRUN
 from ..torch_objects import nested
 
 if TYPE_CHECKING:
@@ -25,13 +26,14 @@ class Fit:
     def __init__(self, trainer: Trainer, run: Run, data: object, planned_ranks: int) -> None:
         if not isinstance(data, DataLoader):
             raise TypeError(f"the training data is a {type(data).__name__}, whose position a "
-                            "restart cannot find. Give Lightning a torch.utils.data.DataLoader.")
+                            "restart cannot find. Give Lightning a torch.utils.data.DataLoader."
+                            + OR_TORCHRUN)
         if not isinstance(data.dataset, IterableDataset) and not any(
                 isinstance(each, DistributedSampler)
                 for each in nested(data.batch_sampler or data.sampler)):
             raise ValueError("with use_distributed_sampler=False, Viaduct cannot know whether the "
                              "ranks have the same data set. Remove that option, and give each rank "
-                             "the whole data set: the run divides it.")
+                             "the whole data set: the run divides it." + OR_TORCHRUN)
         self._data, self._trainer, self._run, self._hooks = data, trainer, run, Hooks(run)
         self._loader, self._planned_ranks = run.loader(data), planned_ranks
         self._epochs: Iterator[int] | None = None

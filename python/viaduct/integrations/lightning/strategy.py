@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 from ... import Run, join
 from ...adapter import Hooks, launch
 from .. import collectives
-from ..adapt import refuse_sources
+from ..adapt import OR_TORCHRUN, refuse_sources
 from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
@@ -67,12 +67,17 @@ def strategy(*, state: Mapping[str, object] | None = None,
     return made
 
 
+def has_fitted() -> bool:
+    """Whether a fit of this process has joined a run."""
+    return _Strategy.joined
+
+
 @functools.cache
 def _class_for(package: str) -> Any:
     pl = importlib.import_module(package)
     if not (2, 5) <= tuple(map(int, pl.__version__.split(".")[:2])) < (3, 0):
         raise RuntimeError(f"LightningStrategy needs Lightning 2.5 or a later 2.x, not "
-                           f"{pl.__version__}. Install one.")
+                           f"{pl.__version__}. Install one." + OR_TORCHRUN)
     return type("LightningStrategy", (_Strategy, pl.strategies.DDPStrategy), {"pl": pl})
 
 
@@ -91,20 +96,23 @@ def _check(trainer: Trainer) -> None:
         for kind in type(callback).__mro__:
             if kind.__name__ in CALLBACKS:
                 raise ValueError(f"LightningStrategy cannot run {kind.__name__}. "
-                                 + CALLBACKS[kind.__name__])
+                                 + CALLBACKS[kind.__name__] + OR_TORCHRUN)
     if trainer.reload_dataloaders_every_n_epochs:
         raise ValueError("LightningStrategy keeps one training DataLoader. Remove "
                          "reload_dataloaders_every_n_epochs, and give the sampler or the stream a "
-                         "method set_epoch.")
+                         "method set_epoch." + OR_TORCHRUN)
     if not isinstance(getattr(trainer, "val_check_interval", None), (int, float)):
         raise ValueError("val_check_interval is a time, so the sites would validate at different "
-                         "steps. Give it in batches.")
+                         "steps. Give it in batches." + OR_TORCHRUN)
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
         raise ValueError("LightningStrategy must fetch the batches. Write training_step(self, "
-                         "batch, batch_idx) instead of taking dataloader_iter.")
+                         "batch, batch_idx) instead of taking dataloader_iter." + OR_TORCHRUN)
+    if has_fitted() and not trainer.global_step:
+        raise RuntimeError("a run is one fit, and this is the second. Start another run for it."
+                           + OR_TORCHRUN)
     if trainer.global_step or trainer.current_epoch:
         raise ValueError("this Trainer has trained before, but a run is one fit. To go on with a "
-                         "run, raise max_epochs and use `viaduct run --resume`.")
+                         "run, raise max_epochs and use `viaduct run --resume`." + OR_TORCHRUN)
 
 
 def _default_export(module: LightningModule, pl: ModuleType) -> dict[str, Any]:
@@ -137,6 +145,7 @@ class _Strategy:
     parallel_devices: Any
     run: Run | None = None      #: during the fit
     fit: Fit | None = None
+    joined = False
     _exchanges = _averages = True
 
     @property
@@ -175,6 +184,7 @@ class _Strategy:
         """Before configure_optimizers, which may ask for the number of steps."""
         module, trainer = self.lightning_module, self.lightning_module.trainer
         _check(trainer)
+        _Strategy.joined = bool(launch().site)
         if folder := launch().rehearsal_folder:
             for callback in trainer.checkpoint_callbacks:
                 callback.dirpath = folder
@@ -183,7 +193,7 @@ class _Strategy:
         if trainer.ckpt_path and not run.resumed:
             raise ValueError("fit(ckpt_path=...) would begin in the middle of a training. Load "
                              "the weights before the fit, with load_from_checkpoint. To go on "
-                             "with a run, use `viaduct run --resume`.")
+                             "with a run, use `viaduct run --resume`." + OR_TORCHRUN)
         if trainer.ckpt_path:       # "last", which the first start did not find; the seal is newer
             trainer._checkpoint_connector.resume_end()
         run.export(**(self.export or _default_export(module, self.pl)))
@@ -219,7 +229,7 @@ class _Strategy:
             return dataloader
         if self.fit is not None:
             raise ValueError("LightningStrategy takes one training DataLoader. Join the data sets, "
-                             "as torch.utils.data.StackDataset and ConcatDataset do.")
+                             "as torch.utils.data.StackDataset and ConcatDataset do." + OR_TORCHRUN)
         self.fit = Fit(self.lightning_module.trainer, self.run, dataloader, self.world_size)
         return self.fit
 
@@ -282,7 +292,7 @@ class _Strategy:
         if trainer and trainer.training and self.world_size > self._ddp.world_size and (
                 not trainer.global_step):
             raise RuntimeError(f"{call} was called before the sites connect, and would span one "
-                               "site only. Move it from setup to on_fit_start.")
+                               "site only. Move it from setup to on_fit_start." + OR_TORCHRUN)
 
     def reduce(self, tensor: object, group: torch.distributed.ProcessGroup | None = None,
                reduce_op: torch.distributed.ReduceOp | str | None = "mean") -> Any:
@@ -314,7 +324,8 @@ class _Strategy:
             return self._ddp.all_gather(tensor, group, sync_grads)
         if sync_grads:
             raise ValueError("all_gather(sync_grads=True) cannot carry gradients between sites. "
-                             "Gather without them, or within the site: group=dist.new_group().")
+                             "Gather without them, or within the site: group=dist.new_group()."
+                             + OR_TORCHRUN)
         return torch.stack(collectives.gather_tensors(self.run, tensor))
 
     def broadcast(self, obj: object, src: int = 0) -> Any:

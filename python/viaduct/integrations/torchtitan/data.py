@@ -9,6 +9,7 @@ import ast
 import pickle
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
+from ..adapt import OR_TORCHRUN
 
 if TYPE_CHECKING:
     from torchtitan.components.data.loader import BaseDataLoader
@@ -42,7 +43,7 @@ def _scalar(value: object) -> Any:
     if value is None or type(value) in (bool, int, float, str):
         return value
     raise TypeError(f"the state of torchtitan's loader has a {type(value).__name__}. Let it have "
-                    "only numbers and strings, in lists and dicts.")
+                    "only numbers and strings, in lists and dicts." + OR_TORCHRUN)
 
 
 def cursor_of(state: Mapping[str, object]) -> str:
@@ -65,7 +66,7 @@ def assign(owners: Sequence[str], readers: Sequence[str]) -> list[str]:
     if len(readers) != len(owners):
         raise ValueError(f"the run began with {len(owners)} data ranks and has {len(readers)} now, "
                          "but torchtitan's loader cannot divide its data anew. Go on with as many "
-                         "data ranks as before, in any mesh.")
+                         "data ranks as before, in any mesh." + OR_TORCHRUN)
     return list(readers)
 
 
@@ -120,7 +121,8 @@ class Shares:
     def state_dict(self) -> Saved:
         if not self.owners:
             raise ValueError("torchtitan's checkpointer has found a training to go on with. Let it "
-                             "load only weights: initial_load_path, and an empty folder.")
+                             "load only weights: initial_load_path, and an empty folder."
+                             + OR_TORCHRUN)
         return {"owners": self.owners, "cursors": self.cursors}
 
     def load_state_dict(self, state: Saved) -> None:

@@ -15,7 +15,7 @@ from torchtitan.distributed.utils import dist_sum
 
 from ... import Run, join
 from ...adapter import Hooks, launch
-from ..adapt import refuse_sources
+from ..adapt import OR_TORCHRUN, refuse_sources
 from ..world import site_of
 from .data import Shares
 from .model import Loads, joined, place_in_site
@@ -35,11 +35,12 @@ def adapt(config: trainer.Trainer.Config) -> trainer.Trainer.Config:
     refuse_sources()
     version = metadata.version("torchtitan")
     if not version.startswith("0.4."):
-        raise RuntimeError(f"viaduct.torchtitan needs torchtitan 0.4, not {version}. Install it.")
+        raise RuntimeError(f"viaduct.torchtitan needs torchtitan 0.4, not {version}. Install it."
+                           + OR_TORCHRUN)
     if type(config) is not trainer.Trainer.Config:
         raise TypeError(f"viaduct.torchtitan takes a torchtitan.trainer.Trainer.Config, not a "
                         f"{type(config).__qualname__}. For a trainer of your own, call "
-                        "viaduct.join and run.average in its loop.")
+                        "viaduct.join and run.average in its loop." + OR_TORCHRUN)
     if config.create_seed_checkpoint:
         return config
     return Trainer.Config(**{field.name: getattr(config, field.name)
@@ -168,7 +169,8 @@ class Trainer(trainer.Trainer):
                     * self.num_pp_microbatches * len(shares.owners))
             if (self._tokens % each or not self._tokens) and not self._is_short:
                 raise ValueError(f"training.num_tokens_per_train_step is {self._tokens}, but one "
-                                 f"pass of all sites has {each} tokens. Make it a multiple.")
+                                 f"pass of all sites has {each} tokens. Make it a multiple."
+                                 + OR_TORCHRUN)
             self.gradient_accumulation_steps = max(self._tokens // each, 1)
         return True
 
@@ -185,7 +187,8 @@ class Trainer(trainer.Trainer):
 def _prepare(config: trainer.Trainer.Config) -> None:
     if config.checkpointer is not None and not config.checkpointer.load_only:
         raise ValueError("the run writes the checkpoints, with the state of all sites. Set "
-                         "checkpointer to None, or to load_only=True with an initial_load_path.")
+                         "checkpointer to None, or to load_only=True with an initial_load_path."
+                         + OR_TORCHRUN)
     config.training = dataclasses.replace(config.training, num_tokens_per_train_step=-1)
     data = config.dataloader
     config.dataloader = _SharesConfig(inner=data, max_num_documents=data.max_num_documents,
