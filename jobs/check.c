@@ -513,6 +513,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_parallel(job, root);
     read_between(job, root);
     read_own_loop(job, root);
+    read_torchrun(job, root);
     read_overlap(job, root);
     read_hub(job, root);
     check_stores(job, root);
@@ -524,7 +525,8 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     check_nodes(job, root);
     read_slurm(job, tree_at(root, "sites"));
     read_export(job, root);
-    read_residency(job, root);
+    if (!job->spec.torchrun)
+        read_residency(job, root);
     if (!worker)
         read_model(job, root);
     check_optimizer(job, root);

@@ -86,11 +86,15 @@ struct job_model {
 /* A training script of the user: it runs as every rank of every site, instead of the built-in
  * worker. */
 struct job_worker {
-    const char *program; /* whole path; NULL: the built-in worker trains `model` */
+    /* whole path, or with `parallel: torchrun` the name of a command on the PATH; NULL: the
+     * built-in worker trains `model` */
+    const char *program;
     /* working directory; NULL: that of the process that starts it */
     const char *folder;
     uint32_t arg_count, env_count;
     const char *const *args, *const *env; /* env: "NAME=value" */
+    const char *const *resume_args;       /* NULL: not given, which differs from an empty list */
+    uint32_t resume_arg_count;
     const char *lost; /* "env.NAME" or "args.N": a private value that is not at hand; or NULL */
     uint32_t grace_s; /* for the code behind the training loop */
     /* OMP_NUM_THREADS, where the environment does not say it; 0: not set. Who starts the script
@@ -233,6 +237,7 @@ struct job_spec {
     /* `parallel: script`: the script owns its loop. epochs, steps and batch are then 0 unless the
      * spec says them, and lanes is site_count. */
     bool own_loop;
+    bool torchrun;  /* `parallel: torchrun`: an unchanged program; own_loop is true too */
     double epochs;  /* passes; 0 when steps was given */
     uint64_t steps; /* 0 when epochs was given */
     uint32_t batch, lanes;
@@ -271,6 +276,7 @@ struct job_spec {
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;
     const char *checkpoint_to[CHECKPOINT_STORES_MAX];
     uint32_t checkpoint_to_count;
+    const char *checkpoint_folder; /* of torchrun, as written: from worker.folder; or NULL */
     struct {
         double sparsity, epochs;
     } prune; /* export.prune; sparsity 0: none */
@@ -454,6 +460,12 @@ bool job_exports_onnx(const struct job_spec *spec); /* of a script */
 /* The names of those that the script writes, and NULL for the others. */
 void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS]);
 double job_max_total_drop(const struct job_spec *spec);
+const char *job_codec_word(const struct job_spec *s); /* of sync.between.codec */
+/* The value of `parallel` in a spec with own_loop, for messages. */
+static inline const char *job_parallel_word(const struct job_spec *s)
+{
+    return s->torchrun ? "torchrun" : "script";
+}
 /* True in the specs of both runs. */
 static inline bool job_recovers(const struct job_spec *s)
 {

@@ -98,9 +98,14 @@ const struct key keys[] = {
             "runs it"},
     {"worker.program", KEY_PATH, .required = true, .beside = true,
      .doc = "path of the script, relative to the spec's folder: an executable, or a `.py` file, "
-            "which runs with the first `python3` on the PATH"},
+            "which runs with the first `python3` on the PATH; with `parallel: torchrun` also the "
+            "name of a command on the PATH"},
     {"worker.args", KEY_LIST, 0, 200, .doc = "arguments of the script"},
     {"worker.args[]", KEY_TEXT, .doc = "one argument"},
+    {"worker.resume_args", KEY_LIST, 0, 200,
+     .doc = "with `parallel: torchrun`: arguments that follow `args` when the program starts with "
+            "a copy of `checkpoint.folder`; `[]`: it resumes by itself"},
+    {"worker.resume_args[]", KEY_TEXT, .doc = "one argument"},
     {"worker.env", KEY_VARIABLES, 0, 200, .doc = "environment variables for the script"},
     {"worker.folder", KEY_PATH,
      .doc = "working directory of the script, default: the folder in which you start the run"},
@@ -361,8 +366,9 @@ const struct key keys[] = {
     {"sites[].slurm.gpus-per-task", KEY_WORD,
      .refused = "set `gpus` as a key of the site, beside `via`"},
 
-    {"parallel", KEY_MAP, .word = "auto", .other_word = "script",
-     .doc = "with `worker`; script: the script has its own loop, optimizers and mesh "
+    {"parallel", KEY_MAP, .word = "auto", .modes = {"torchrun", "script"},
+     .doc = "with `worker`; torchrun: an unchanged program, whose ranks at all sites form one "
+            "`torch.distributed` world; script: the script has its own loop, optimizers and mesh "
             "(`viaduct.join`); a map, for the earlier interface: how many ranks of a site hold one "
             "model together"},
     {"parallel.shard", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.shard),
@@ -405,12 +411,17 @@ const struct key keys[] = {
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
-     .doc = "with `parallel: script`: how long the other sites wait for a site that is away, "
-            "before they go on with a smaller global batch"},
+     .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
+            "is away, "
+            "before they go on with a smaller global batch; with `parallel: torchrun` the default "
+            "is forever"},
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
      .doc = "steps or time between checkpoints; the last step always gets one"},
+    {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),
+     .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "
+            "`worker.folder`; Viaduct copies it to all sites"},
     {"checkpoint.keep", KEY_INT, 1, 1000, .fallback = "3", SPEC(checkpoint_keep),
      .doc = "number of checkpoints that each site and each store keeps"},
     {"checkpoint.replicas", KEY_INT, 1, SITES_MAX, SPEC(checkpoint_replicas),

@@ -49,8 +49,8 @@ struct key {
     /* A map, an integer or a duration: the word that may stand instead of it, as if it were not
      * there. Such an integer is then KEY_UNSET. */
     const char *word;
-    const char *other_word; /* a map: a second such word, which has a meaning of its own */
-    const char *fallback;   /* default as it would be written; NULL: none, or derived */
+    const char *modes[2]; /* a map: two more such words, each with a meaning of its own */
+    const char *fallback; /* default as it would be written; NULL: none, or derived */
     /* enum: "a|b|c" that this version does, and each of them */
     const char *choices, *const *words;
     /* belongs to this choice of the first enum beside it, like momentum to sgd */

@@ -61,7 +61,8 @@ static void expand_home(struct job *job, struct tree *t, const char *path)
 struct expansion {
     const char *beside; /* the folder of the spec; "": none; NULL: it is no file of the user */
     size_t bytes;       /* of all values with variables */
-    char *value;        /* ARGUMENT_BYTES_MAX + 2 */
+    bool torchrun;
+    char *value; /* ARGUMENT_BYTES_MAX + 2 */
 };
 
 static bool is_for_script(const char *path)
@@ -168,6 +169,16 @@ static void complete_path(struct job *job, struct tree *t, const char *path)
     t->text = *below == '/' ? below : join_text(job, here[1] ? here : "", "/", below);
 }
 
+/* A file beside the spec goes before a command of that name. */
+static bool names_command(const char *written, const char *completed)
+{
+    struct stat st;
+    const char *suffix = strrchr(written, '.');
+    if (strchr(written, '/') || (suffix && (!strcmp(suffix, ".py") || !strcmp(suffix, ".sh"))))
+        return false;
+    return stat(completed, &st) < 0 || !S_ISREG(st.st_mode);
+}
+
 static void expand(struct job *job, struct expansion *e, struct tree *t, const char *path)
 {
     char below[200];
@@ -183,7 +194,10 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
         return;
     expand_home(job, t, path);
     expand_variables(job, e, t, path);
+    const char *written = t->text;
     complete_path(job, t, path);
+    if (e->torchrun && strcmp(path, "worker.program") == 0 && names_command(written, t->text))
+        t->text = written;
 }
 
 /* ---- overrides ---- */
@@ -382,7 +396,9 @@ static int load(struct job *job, const char *file, const char *text, size_t size
     if (root && root->kind == TREE_MAP) { /* a key that stands twice stops no other check */
         for (unsigned i = 0; i < override_count; i++)
             override_one(job, root, overrides[i]);
-        struct expansion e = {.beside = beside, .value = malloc(ARGUMENT_BYTES_MAX + 2)};
+        struct expansion e = {.beside = beside,
+                              .torchrun = scalar_is(tree_at(root, "parallel"), "torchrun"),
+                              .value = malloc(ARGUMENT_BYTES_MAX + 2)};
         CHECK(e.value != NULL);
         expand(job, &e, root, "");
         free(e.value);

@@ -1,5 +1,7 @@
 /* `parallel: script`: the script owns batch, length, optimizers and precision. A key that would
  * have no effect is an error, so that nobody believes that it has one. */
+#include <string.h>
+
 #include "base/base.h"
 #include "jobs/check.h"
 
@@ -44,9 +46,9 @@ static void check_variables(struct job *job, const struct tree *env, const char 
         const char *name = torchrun_variables[i];
         if (tree_at(env, name))
             problem_at(job, tree_at(env, name), job_text(job, "worker.env.%s", name), "remove it",
-                       "with `parallel: script` (%s) Viaduct sets %s for each rank, as torchrun "
+                       "with `parallel: %s` (%s) Viaduct sets %s for each rank, as torchrun "
                        "does",
-                       where, name);
+                       job_parallel_word(&job->spec), where, name);
     }
 }
 
@@ -56,7 +58,8 @@ static void read_wait(struct job *job, const struct tree *wait)
     double seconds = WAIT_S;
     if (wait && !scalar_duration(wait, &seconds))
         seconds = WAIT_S;
-    s->between.wait_s = scalar_is(wait, "forever") ? WAIT_FOREVER : (uint32_t)seconds;
+    bool forever = wait ? scalar_is(wait, "forever") : s->torchrun;
+    s->between.wait_s = forever ? WAIT_FOREVER : (uint32_t)seconds;
 }
 
 /* Each exchange passes through a parameter server, also at a single site. */
@@ -70,8 +73,8 @@ static void read_servers(struct job *job, const struct tree *root, const char *w
         list && list->kind == TREE_LIST && list->count ? tree_at(list->item[0], "ps_shards") : NULL;
     if (shards)
         problem_at(job, shards, "sites[0].ps_shards", "remove it, or set it to 1 or more",
-                   "with `parallel: script` (%s) a single site needs a parameter server too",
-                   where);
+                   "with `parallel: %s` (%s) a single site needs a parameter server too",
+                   job_parallel_word(s), where);
     s->sites[0].ps_shards = 1;
 }
 
@@ -88,7 +91,7 @@ void read_own_loop(struct job *job, const struct tree *root)
     struct job_spec *s = &job->spec;
     const struct tree *parallel = tree_at(root, "parallel"),
                       *wait = tree_at(root, "sync.between.wait");
-    if (!scalar_is(parallel, "script")) {
+    if (!scalar_is(parallel, "script") && !scalar_is(parallel, "torchrun")) {
         if (wait)
             problem_at(job, wait, "sync.between.wait", own_loop_or(job, root, "remove it"),
                        "this key is for `parallel: script`; in other runs the remaining sites "
@@ -98,14 +101,18 @@ void read_own_loop(struct job *job, const struct tree *root)
     const char *where = line_of(job, parallel);
     if (!tree_at(root, "worker")) {
         problem_at(job, parallel, "parallel", "remove it, or set worker.program to your own script",
-                   "`parallel: script` needs a training script, and the spec has no `worker`");
+                   "`parallel: %s` needs a training script, and the spec has no `worker`",
+                   parallel->text);
         return;
     }
     s->own_loop = true;
+    s->torchrun = scalar_is(parallel, "torchrun");
     for (unsigned i = 0; i < ARRAY_LEN(unused); i++)
-        if (tree_at(root, unused[i].path))
+        if (tree_at(root, unused[i].path) &&
+            !(s->torchrun && strncmp(unused[i].path, "train.", 6) == 0))
             problem_at(job, tree_at(root, unused[i].path), unused[i].path, unused[i].way_out,
-                       "not possible with `parallel: script` (%s): %s", where, unused[i].why);
+                       "not possible with `parallel: %s` (%s): %s", job_parallel_word(s), where,
+                       unused[i].why);
     if (!tree_at(root, "train.batch"))
         s->batch = 0;
     if (!tree_at(root, "train.epochs"))

@@ -36,7 +36,8 @@ static void choices(char *out, size_t size, const char *words)
 
 static void takes(char *out, size_t size, const struct key *k)
 {
-    size_t used = k->other_word ? (size_t)snprintf(out, size, "%s, ", k->other_word) : 0;
+    size_t used =
+        k->modes[0] ? (size_t)snprintf(out, size, "%s, %s, ", k->modes[0], k->modes[1]) : 0;
     used += k->word ? (size_t)snprintf(out + used, size - used, "%s or ", k->word) : 0;
     out += used;
     size -= used;

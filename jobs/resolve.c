@@ -254,6 +254,11 @@ const char *job_calibration_name(enum job_calibration c)
     return key_find("export.quantize.calibration")->words[c];
 }
 
+const char *job_codec_word(const struct job_spec *s)
+{
+    return key_find("sync.between.codec")->words[s->between.codec];
+}
+
 static void add_private(struct text *t, const struct job *job, const char *key, const char *value)
 {
     if (private_is_hidden(job, key))
@@ -273,6 +278,12 @@ static void add_worker(struct text *t, const struct job *job)
         add(t, "%s", i ? ", " : "");
         snprintf(key, sizeof key, "args.%u", i);
         add_private(t, job, key, w->args[i]);
+    }
+    if (w->resume_args)
+        add(t, "]\n  resume_args: [");
+    for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++) {
+        add(t, "%s", i ? ", " : "");
+        add_quoted(t, w->resume_args[i]);
     }
     add(t, "]\n  env: {");
     for (uint32_t i = 0; i < w->env_count; i++) {
@@ -325,11 +336,21 @@ static void add_own_train(struct text *t, const struct job_spec *s)
     }
 }
 
+static void add_train(struct text *t, const struct job_spec *s)
+{
+    add(t, "train:\n  ");
+    if (s->own_loop)
+        add_own_train(t, s);
+    else
+        add_keys(t, "train", s, "\n  ");
+    add(t, "\n");
+}
+
 static void add_own_loop(struct text *t, const struct job_spec *s)
 {
     const struct key *child[KEY_CHILDREN_MAX];
     unsigned n = key_children("sync.between", child, KEY_CHILDREN_MAX);
-    add(t, "parallel: script\nsync: {between: {");
+    add(t, "parallel: %s\nsync: {between: {", job_parallel_word(s));
     for (unsigned i = 0; i < n; i++) {
         if (!has_value(child[i], s) || strcmp(key_last(child[i]), "span_epochs") == 0)
             continue;
@@ -372,6 +393,8 @@ static struct job_spec as_written(const struct job *job)
         s.prune.sparsity = s.recovery.sparsity;
         s.prune.epochs = s.recovery.prune_epochs;
     }
+    if (s.torchrun)
+        s.checkpoint_every = s.ram_every = 0;
     return s;
 }
 
@@ -420,12 +443,9 @@ void resolve_text(struct job *job)
         add(&t, "\n");
     }
     add_mask(&t, &job->secrets);
-    add(&t, "train:\n  ");
-    if (s->own_loop)
-        add_own_train(&t, s);
-    else
-        add_keys(&t, "train", s, "\n  ");
-    add(&t, "\ncoordinator: {");
+    if (!s->torchrun)
+        add_train(&t, s);
+    add(&t, "coordinator: {");
     add_keys(&t, "coordinator", s, ", ");
     if (s->step_timeout_s == WAIT_FOREVER)
         add(&t, ", step_timeout: forever");

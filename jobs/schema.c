@@ -58,8 +58,9 @@ static void print_limits(FILE *out, const struct key *k)
 static void print_type(FILE *out, const struct key *k, unsigned indent)
 {
     char item[200];
-    if (k->other_word)
-        fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\", \"%s\"]}, {", k->other_word, k->word);
+    if (k->modes[0])
+        fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\", \"%s\", \"%s\"]}, {", k->modes[0],
+                k->modes[1], k->word);
     else if (k->word)
         fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\"]}, {", k->word);
     switch (k->type) {

@@ -429,10 +429,11 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
     bool b;
     if (!is_given(job, k, t, path))
         return;
-    if (scalar_is(t, k->word) || scalar_is(t, k->other_word))
+    if (scalar_is(t, k->word) || scalar_is(t, k->modes[0]) || scalar_is(t, k->modes[1]))
         return;
-    if (k->other_word && t->kind == TREE_SCALAR) {
-        wrong_type(job, t, path, job_text(job, "%s, %s or a map of keys", k->other_word, k->word));
+    if (k->modes[0] && t->kind == TREE_SCALAR) {
+        wrong_type(job, t, path,
+                   job_text(job, "%s, %s, %s or a map of keys", k->modes[0], k->modes[1], k->word));
         return;
     }
     switch (k->type) {

@@ -63,6 +63,8 @@ void read_worker(struct job *job, const struct tree *worker)
     w->program = program && program->kind == TREE_SCALAR ? program->text : NULL;
     w->args = read_list(job, tree_get(worker, "args"), &w->arg_count);
     w->env = read_list(job, tree_get(worker, "env"), &w->env_count);
+    if (tree_get(worker, "resume_args"))
+        w->resume_args = read_list(job, tree_get(worker, "resume_args"), &w->resume_arg_count);
     w->lost = private_lost(&job->secrets);
     check_lengths(job, tree_get(worker, "args"), "worker.args");
     check_lengths(job, tree_get(worker, "env"), "worker.env");
@@ -87,10 +89,15 @@ static bool names_python(const char *word)
     return is_python(word) || strncmp(slash ? slash + 1 : word, "python", 6) == 0;
 }
 
+static bool is_torchrun(const struct job_worker *w)
+{
+    return w->own_loop && w->own_loop->torchrun;
+}
+
 bool job_worker_is_python(const struct job_worker *w)
 {
     char head[4096];
-    if (names_python(w->program))
+    if (is_torchrun(w) || names_python(w->program))
         return true;
     for (uint32_t i = 0; i < w->arg_count; i++)
         if (names_python(w->args[i]))
@@ -112,16 +119,16 @@ const char *job_worker_variable(const struct job_worker *w, const char *name)
     return getenv(name);
 }
 
-/* The first python3 of PATH, by the path that it was found at: a virtual environment knows itself
+/* The first such command of PATH, by the path that it was found at: a virtual environment knows itself
  * by that. Malloc, or NULL. */
-static char *find_python(const struct job_worker *w)
+static char *find_command(const struct job_worker *w, const char *name)
 {
     const char *path = job_worker_variable(w, "PATH");
     for (const char *at = path ? path : ""; *at;) {
         size_t n = strcspn(at, ":");
         struct stat st;
         char *file = NULL;
-        CHECK(asprintf(&file, "%.*s/python3", (int)n, at) >= 0);
+        CHECK(asprintf(&file, "%.*s/%s", (int)n, at, name) >= 0);
         if (n && stat(file, &st) == 0 && S_ISREG(st.st_mode) && access(file, X_OK) == 0)
             return file;
         free(file);
@@ -132,8 +139,9 @@ static char *find_python(const struct job_worker *w)
 
 int job_worker_python(const struct job_worker *w, char **out, struct err *err)
 {
-    *out = is_python(w->program) ? find_python(w) : NULL;
-    return *out || !is_python(w->program)
+    bool needed = is_torchrun(w) || is_python(w->program);
+    *out = needed ? find_command(w, "python3") : NULL;
+    return *out || !needed
                ? 0
                : err_set(err, ERR_NOT_FOUND,
                          "%s needs Python, and there is no python3 on the PATH: activate a virtual "
@@ -173,6 +181,22 @@ static void check_interpreter(struct job *job, const struct tree *t, const char 
                    interpreter, strerror(errno));
 }
 
+static void check_command(struct job *job, const struct tree *t)
+{
+    const struct job_worker *w = &job->spec.worker;
+    char *file = find_command(w, w->program);
+    if (file)
+        check_interpreter(job, t, file);
+    else
+        problem_at(
+            job, t, "worker.program",
+            strchr(w->program, ' ')   ? "put its arguments into worker.args"
+            : strchr(w->program, '.') ? "for a module: program: python3, args: [-m, MODULE]"
+                                      : "activate its virtual environment, or write its full path",
+            "%.200s is no file in the spec's folder, and no command on the PATH", w->program);
+    free(file);
+}
+
 void check_worker_file(struct job *job, const struct tree *worker)
 {
     const struct job_worker *w = &job->spec.worker;
@@ -182,6 +206,10 @@ void check_worker_file(struct job *job, const struct tree *worker)
         return; /* that is told of already */
     if (job_worker_is_whole(w, &err) < 0)
         problem_at(job, worker, "worker", NULL, "%s", err.text);
+    if (job->spec.torchrun && !strchr(w->program, '/')) {
+        check_command(job, t);
+        return;
+    }
     const char *why = why_not(w->program, R_OK), *hint = NULL;
     if (why && t->relative)
         hint =

@@ -119,8 +119,12 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
         .tell = {.seed = LAUNCH_NUMBER((int64_t)w->seed), .exports = w->exports}};
     TRY(job_worker_is_whole(w, err));
     TRY(job_worker_python(w, &out->program, err));
-    out->argv = calloc(w->arg_count + 2, sizeof *out->argv);
+    out->argv = calloc(w->arg_count + 4, sizeof *out->argv);
     CHECK(out->argv != NULL);
+    if (w->own_loop && w->own_loop->torchrun) { /* the parent, which starts the program */
+        out->argv[n++] = "-m";
+        out->argv[n++] = "viaduct.world";
+    }
     if (out->program)
         out->argv[n++] = w->program;
     else

@@ -35,6 +35,27 @@ static void print_sources(FILE *f, const struct job_spec *s)
         fprintf(f, "], \"home\": \"%s\"", job_home_site(s));
 }
 
+static void print_text(FILE *f, const char *before, const char *text)
+{
+    fprintf(f, "%s%s", before, text ? "\"" : "null");
+    for (const unsigned char *c = (const unsigned char *)text; c && *c; c++)
+        fprintf(f, *c < ' ' || *c == '"' || *c == '\\' ? "\\u%04x" : "%c", *c);
+    fputs(text ? "\"" : "", f);
+}
+
+static void print_torchrun(FILE *f, const struct job_spec *s)
+{
+    const struct job_worker *w = &s->worker;
+    print_text(f, ", \"torchrun\": {\"folder\": ", s->checkpoint_folder);
+    fprintf(f, ", \"resume_args\": %s", w->resume_args ? "[" : "null");
+    for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++)
+        print_text(f, i ? ", " : "", w->resume_args[i]);
+    print_text(f, w->resume_args ? "], \"codec\": " : ", \"codec\": ", job_codec_word(s));
+    for (uint32_t i = 0; i < s->site_count; i++)
+        fprintf(f, "%s%u", i ? ", " : ", \"nodes\": [", MAX(s->sites[i].nodes, 1u));
+    fputs("]}", f);
+}
+
 char *loop_settings(const struct job_spec *s)
 {
     char *text = NULL, lr[NUMBER_TEXT_BYTES], momentum[NUMBER_TEXT_BYTES];
@@ -65,6 +86,8 @@ char *loop_settings(const struct job_spec *s)
     print_given(f, ", \"steps\": ", (double)s->steps);
     fputc('}', f);
     print_sources(f, s);
+    if (s->torchrun)
+        print_torchrun(f, s);
     fputc('}', f);
     CHECK(fclose(f) == 0);
     return text;

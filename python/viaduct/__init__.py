@@ -22,6 +22,7 @@ from . import adapter
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt
+from .loop.settings import is_torchrun as _is_torchrun
 from .loop.settings import may_read
 from .spare.guard import release as _release_guard
 
@@ -42,22 +43,24 @@ __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "Trai
            "ViaductError", "__version__", "adapt", "adapter", "join", "may_read", "mesh",
            "torchtitan"]
 
-if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE"):
+# With `parallel: torchrun` the import changes nothing: no seeds, no signal handler, no store.
+_UNCHANGED = _is_torchrun()
+if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE") and not _UNCHANGED:
     _listen_for_end()
     if os.environ.get("VIADUCT_SHRINK"):
         from .shrink.wishes import mark_phase as _mark_phase
 
         _mark_phase()
-if os.environ.get("VIADUCT_LOOP"):
+if os.environ.get("VIADUCT_LOOP") and not _UNCHANGED:
     from .loop.seeds import seed_alike
 
     seed_alike(int(os.environ.get("VIADUCT_SEED", 1)))
-elif os.environ.get("VIADUCT_RUN"):
+elif os.environ.get("VIADUCT_RUN") and not _UNCHANGED:
     from .loader import seed_all
 
     # The ranks' scripts build the model before they join, and must all get the same first weights.
     seed_all(int(os.environ.get("VIADUCT_SEED", 1)))
-if os.environ.get("VIADUCT_LOOP"):
+if os.environ.get("VIADUCT_LOOP") and not _UNCHANGED:
     from .rendezvous import prepare as _prepare_rendezvous
 
     _prepare_rendezvous()
@@ -105,6 +108,9 @@ def join(model: "torch.nn.Module", optimizer: Optional[torch.optim.Optimizer] = 
         run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule})
         ```
     """
+    if _UNCHANGED:
+        from .world.entry.start import refuse_join
+        refuse_join()
     _release_guard()
     if optimizer is None and samples is None:
         from .loop.joining import join as join_loop

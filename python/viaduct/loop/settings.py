@@ -72,6 +72,11 @@ class Settings(NamedTuple):
                            self.local, *late, *self.sources])
 
 
+def is_torchrun() -> bool:
+    """Whether this process belongs to a run with `parallel: torchrun`."""
+    return '"torchrun": {' in os.environ.get("VIADUCT_LOOP", "")
+
+
 def from_environment() -> Settings:
     """Of the run that started this process."""
     spec = json.loads(os.environ["VIADUCT_LOOP"])

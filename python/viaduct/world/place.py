@@ -5,7 +5,7 @@ import json
 import os
 from typing import NamedTuple
 
-VARIABLE = "VIADUCT_WORLD"
+VARIABLE = "VIADUCT_PLACE"
 
 
 class Site(NamedTuple):

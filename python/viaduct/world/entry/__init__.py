@@ -1,0 +1,1 @@
+"""How the program of a `parallel: torchrun` run is started. See README.md."""

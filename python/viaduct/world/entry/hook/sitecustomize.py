@@ -1,0 +1,33 @@
+"""Python runs this file at its start, in each process below a rank of `parallel: torchrun`.
+
+Its folder is on PYTHONPATH and holds nothing else.
+"""
+import importlib
+import os
+import sys
+
+_FOLDER = os.path.dirname(os.path.abspath(__file__))
+
+
+def _run_hidden_file() -> None:
+    """This file hides the sitecustomize of the system or of the user."""
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != _FOLDER]
+    own = sys.modules.pop(__name__)
+    try:
+        importlib.import_module(__name__)
+    except ImportError as why:
+        if why.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, own)
+
+
+def _hook() -> None:
+    from viaduct.world.entry.start import hook
+    hook()
+
+
+try:
+    _run_hidden_file()
+finally:
+    _hook()
