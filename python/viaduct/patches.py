@@ -19,6 +19,20 @@ class Patch(NamedTuple):
 # The key is MODULE:ATTRIBUTE.
 PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, groups ----
+    "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(
+        "a group over several sites is Viaduct's, whatever the backend's name",
+        "world/test_groups.py::test_calls"),
+    "torch.distributed.rendezvous:_rendezvous_helper": Patch(
+        "every init_method leads to rank 0's store", "world/test_groups.py::test_calls"),
+    "torch.distributed:TCPStore.__init__": Patch(
+        "MASTER_ADDR leads to rank 0 from every site", "world/test_groups.py::test_calls"),
+    "torch.distributed:ProcessGroupGloo.__init__": Patch(
+        "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass"),
+    "torch.distributed:ProcessGroupNCCL.__init__": Patch(
+        "likewise", "world/test_groups.py::test_bypass"),
+    "torch.distributed.rpc:init_rpc": Patch("likewise", "world/test_groups.py::test_bypass"),
+    "os:_exit": Patch(
+        "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
 
     # ---- parallel: torchrun, tools that start ranks ----
 

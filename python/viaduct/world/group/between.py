@@ -1,0 +1,118 @@
+"""One call between sites, as the first member at each site makes it.
+
+Data leaves at once, and is read only after the names of the calls were compared. So the check
+costs no round trip. Every site adds in the order of the sites, and gets the same bits.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from ..mail import URGENT_BYTES_MAX
+from .inside import Combine, mismatch
+from .line import Line
+from .observers import Codec
+from .parcels import EVERYONE, Parcels, as_bytes, as_type, from_bytes, pack, to_bytes, unpack
+
+PIECE_ELEMS = 3 * 65536     # whole blocks of a codec; as fp32, one message
+
+
+def _fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
+    total, *others = addends
+    for other in others:
+        combine(total, other)
+    return total
+
+
+class Between:
+    def __init__(self, line: Line, number: int, call: str, limit_s: float) -> None:
+        self._line, self._number, self._call, self._limit_s = line, number, call, limit_s
+        self._members = line.members
+        self._firsts = [there[0] for there in line.members.by_site]
+        self._sites, self._own = range(len(self._firsts)), line.members.site
+        self._others = line.members.other_sites
+        self._agreed, self._gathers = False, 0
+
+    def begin(self, fault: str) -> None:
+        """fault: why this site cannot make the call, or nothing."""
+        self._line.tell([self._firsts[site] for site in self._others], str(self._number),
+                        f"{self._call}\n{fault}".encode())
+
+    def agree(self) -> None:
+        """Waits until the other sites have made the same call."""
+        describe = self._members.describe
+        for site in () if self._agreed else self._others:
+            _, said = self._line.hear(self._firsts[site], str(self._number), self._limit_s)
+            call, _, fault = said.decode(errors="replace").partition("\n")
+            if fault or call != self._call:
+                raise RuntimeError(fault or mismatch(describe(self._members.own), self._call,
+                                                     describe(self._firsts[site]), call))
+        self._agreed = True
+
+    def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
+        self._line.send([self._firsts[site] for site in sites], f"{self._number}/{part}",
+                        as_bytes(row), bulk)
+
+    def _receive(self, site: int, part: str) -> torch.Tensor:
+        self.agree()
+        return self._line.receive(self._firsts[site], f"{self._number}/{part}", self._limit_s)
+
+    def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
+        return [own if site == self._own else as_type(self._receive(site, part), own.dtype)
+                for site in self._sites]
+
+    def gather(self, body: bytes) -> list[bytes]:
+        self._gathers += 1
+        part, own = f"g{self._gathers}", from_bytes(body)
+        self._send(self._others, part, own)
+        return [to_bytes(each) for each in self._of_all(part, own)]
+
+    def move(self, parcels: Parcels) -> Parcels:
+        """Returns all parcels for this site. Either all are for EVERYONE, or none is."""
+        if all(to == EVERYONE for _, to in parcels):
+            self._send(self._others, "m", pack(parcels))
+            arrived = dict(parcels)
+        else:
+            sorted_out: list[Parcels] = [{} for _ in self._sites]
+            for ends, data in parcels.items():
+                sorted_out[self._members.site_of[ends[1]]][ends] = data
+            for site in self._others:
+                self._send([site], "m", pack(sorted_out[site]))
+            arrived = sorted_out[self._own]
+        for site in self._others:
+            arrived.update(unpack(self._receive(site, "m")))
+        return arrived
+
+    def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
+        for site in self._others:
+            self._send([site], "r", by_site[site])
+        return _fold(self._of_all("r", by_site[self._own]), combine)
+
+    def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> None:
+        """In place."""
+        pieces, bulk = row.split(PIECE_ELEMS), row.nbytes > URGENT_BYTES_MAX
+        if len(self._sites) > 2 and bulk and codec is None:
+            self._divided(pieces, combine)
+            return
+        sent = []
+        for index, piece in enumerate(pieces):
+            sent.append(codec.encode(piece, index * PIECE_ELEMS) if codec else piece)
+            self._send(self._others, f"a{index}", sent[index], bulk)
+        for index, piece in enumerate(pieces):
+            addends = self._of_all(f"a{index}", sent[index])
+            piece.copy_(_fold((codec.decode(each, piece) if codec else each for each in addends),
+                              combine))
+
+    def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
+        """Each site adds up some of the pieces, so its bytes hardly grow with the sites."""
+        owners = [(self._number + index) % len(self._sites) for index in range(len(pieces))]
+        foreign = [index for index, owner in enumerate(owners) if owner != self._own]
+        for index in foreign:
+            self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
+        for index, piece in enumerate(pieces):
+            if owners[index] == self._own:
+                piece.copy_(_fold(self._of_all(f"a{index}", piece), combine))
+                self._send(self._others, f"s{index}", piece, bulk=True)
+        for index in foreign:
+            as_bytes(pieces[index]).copy_(self._receive(owners[index], f"s{index}"))

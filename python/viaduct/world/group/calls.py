@@ -1,0 +1,110 @@
+"""The open calls of one group: their numbers, their threads, and which waits for which."""
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Sequence
+from typing import Any, Callable, NamedTuple, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from ..mail import URGENT_BYTES_MAX, WorldLost
+from .between import Between
+from .inside import Inside
+from .line import Line
+from .tensors import Span, after_caller, overlap, spans
+from .work import Threads, Work
+
+SMALL_AT_ONCE, LARGE_AT_ONCE = 16, 4
+T = TypeVar("T")
+
+
+class Turn(NamedTuple):
+    """A call in its thread, once all members at this site have made it."""
+
+    inside: Inside
+    between: Between
+
+    def at_first(self, job: Callable[[], T], elsewhere: T) -> T:
+        """The site's first member does that, and the others wait. They get its error too."""
+        if not self.inside.is_first:
+            kind, _, fault = self.inside.announce("").partition(" ")
+            if kind:
+                raise (WorldLost if kind == WorldLost.__name__ else RuntimeError)(fault)
+            return elsewhere
+        try:
+            result = job()
+        except Exception as error:
+            self.inside.announce(f"{type(error).__name__} {error}")
+            raise
+        self.inside.announce("")
+        return result
+
+
+class Call(NamedTuple):
+    name: str       # with all that the members must agree on
+    reads: Sequence[torch.Tensor] = ()
+    writes: Sequence[torch.Tensor] = ()
+    crosses: bool = True
+    fence: bool = False     # it follows all earlier calls
+
+
+class Calls:
+    def __init__(self, line: Line, gloo: Any) -> None:
+        """gloo: of the members at this site; None if there is one."""
+        self._line, self._gloo = line, gloo
+        self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
+        self._lock = threading.RLock()
+        self._tags, self._numbers = itertools.count(), itertools.count(1)
+        self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
+
+    def before(self, call: Call) -> list[Work]:
+        """The open calls that use its memory. Programs for NCCL rely on their order."""
+        reads, writes = spans(call.reads), spans(call.writes)
+        with self._lock:
+            return [work for work, (read, written) in self._open.items()
+                    if call.fence or overlap(written, reads + writes) or overlap(read, writes)]
+
+    def start(self, call: Call, work: Work, limit_s: float, job: Callable[[Turn], object]) -> Work:
+        on_device = after_caller([*call.reads, *call.writes])
+        reads, writes = spans(call.reads), spans(call.writes)
+        size_bytes = max(sum(high - low for low, high in each) for each in (reads, writes))
+
+        def run() -> None:
+            failure: BaseException | None = None
+            try:
+                for other in earlier:
+                    other.settle()
+                with on_device, torch.no_grad():
+                    self._agree(call, turn)
+                    job(turn)
+            except WorldLost as error:
+                failure = error
+            except Exception as error:      # the caller gets it from wait()
+                failure = dist.DistBackendError(f"viaduct: {call.name.split()[0]} has failed: "
+                                                f"{str(error).removeprefix('viaduct: ')}")
+                failure.__cause__ = None if isinstance(error, RuntimeError) else error
+            with self._lock:
+                del self._open[work]
+            work.finish(failure)
+
+        with self._lock:
+            number = next(self._numbers) if call.crosses else 0
+            turn = Turn(Inside(self._gloo, self._line.members, next(self._tags), limit_s),
+                        Between(self._line, number, call.name, limit_s))
+            earlier = self.before(call) if self._open else []
+            self._open[work] = reads, writes
+            (self._small if size_bytes <= URGENT_BYTES_MAX else self._large).start(run)
+        return work
+
+    @staticmethod
+    def _agree(call: Call, turn: Turn) -> None:
+        fault = turn.inside.agree(call.name)
+        if call.crosses and turn.inside.is_first:
+            turn.between.begin(fault)
+        if fault:
+            raise RuntimeError(fault)
+
+    def drain(self, limit_s: float | None) -> bool:
+        return self._small.drain(limit_s) and self._large.drain(limit_s)

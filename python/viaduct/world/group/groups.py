@@ -1,0 +1,90 @@
+"""Makes the stores and groups of one rank in a world of several sites."""
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, Callable
+
+import torch.distributed as dist
+
+from ..mail import Mail
+from ..place import Place
+from . import registry
+from .line import Line
+from .members import Members
+from .process_group import SitesGroup
+from .tunnel import LOOPBACK, Tunnel
+
+START_LIMIT = timedelta(minutes=30)     # gloo's default
+LINGER_S = 10.0
+Helper = Callable[..., tuple[Any, Any]]     # PyTorch's _new_process_group_helper
+
+
+class Groups:
+    @registry.building()
+    def __init__(self, place: Place, mail: Mail) -> None:
+        self._place, self._mail = place, mail
+        self._site_store = dist.TCPStore(
+            place.store_host, place.store_port, None, place.rank == place.ranks_of(place.site)[0],
+            START_LIMIT, wait_for_workers=False, multi_tenant=True)
+        self._tunnel = Tunnel(place, mail) if place.site or place.rank == 0 else None
+        self._entrances: dict[int, int] = {}
+        self._made: Counter[tuple[str, tuple[int, ...]]] = Counter()
+        self._spanning: weakref.WeakSet[SitesGroup] = weakref.WeakSet()
+
+    def address_of(self, port: int) -> tuple[str, int]:
+        """Where this rank reaches that store of rank 0."""
+        if self._place.site == 0 or self._tunnel is None:
+            return self._place.store_host, port
+        if port not in self._entrances:
+            self._entrances[port] = self._tunnel.entrance(port)
+        return LOOPBACK, self._entrances[port]
+
+    @registry.building()
+    def world_store(self, timeout: timedelta) -> dist.Store:
+        return dist.TCPStore(*self.address_of(self._place.store_port), None, False, timeout,
+                             wait_for_workers=False)
+
+    @registry.building()
+    def make(self, helper: Helper, ranks: Sequence[int], backend: str, store: dist.Store,
+             name: str, **options: Any) -> tuple[Any, Any]:
+        """Does what the helper does. ranks: none for the default group."""
+        place, is_default = self._place, not ranks
+        ranks = tuple(ranks or range(place.size))
+        if place.rank not in ranks:
+            return dist.GroupMember.NON_GROUP_MEMBER, None
+        self._made[name, ranks] += 1        # names come again after destroy_process_group
+        members = Members(place, ranks, f"{name}/{self._made[name, ranks]}")
+        here = [ranks[member] for member in members.here]
+        at, site_store = here.index(place.rank), dist.PrefixStore(members.key, self._site_store)
+        native, its_store = helper(len(here), at, [] if is_default else here, backend,
+                                   site_store, name, **options)
+        if not members.other_sites or isinstance(native, SitesGroup):       # found by its tag
+            return native, its_store
+        timeout = options["timeout"]
+        gloo = None if len(here) == 1 else dist.ProcessGroupGloo(
+            dist.PrefixStore("host", site_store), at, len(here), max(timeout, START_LIMIT))
+
+        def split(ranks: Sequence[int], name: str, **changed: Any) -> Any:
+            part, _ = self.make(helper, ranks, backend, store, name,
+                                **{**options, "pg_tag": None, **changed})
+            registry.replace(part, None, store)     # split_group() registers it
+            return part
+        its_store = dist.PrefixStore(f"{name}/", store)
+        group = SitesGroup(Line(self._mail, members), native, gloo, its_store, timeout, split)
+        if group.supports_splitting:        # else a device mesh would insist on NCCL's own split
+            group.bound_device_id = native.bound_device_id
+        registry.replace(native, group, its_store)
+        self._spanning.add(group)
+        if is_default:      # programs take init_process_group for a barrier
+            group.barrier().wait()
+        return group, its_store
+
+    def close(self, failed: bool) -> None:
+        linger_s = 0 if failed else LINGER_S
+        for group in list(self._spanning):
+            group.close(linger_s)
+        if self._tunnel:
+            self._tunnel.close(linger_s)

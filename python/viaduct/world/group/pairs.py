@@ -1,0 +1,101 @@
+"""Calls between two members: send, recv, and the roll call of monitored_barrier."""
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from typing import Callable
+
+import torch
+
+from ..mail import ANYONE, URGENT_BYTES_MAX
+from .calls import Call, Calls
+from .line import Late, Line
+from .observers import OBSERVERS
+from .tensors import after_caller, plain, read, write
+from .work import Threads, Work
+
+
+class Pairs:
+    def __init__(self, line: Line, calls: Calls) -> None:
+        self._line, self._members, self._calls = line, line.members, calls
+        self._numbers, self._roll_calls = itertools.count(), itertools.count()
+        self._lock = threading.Lock()
+        # Only calls with the same direction, peer and tag wait for each other.
+        self._queues: dict[tuple[str, int, int], Threads] = {}
+
+    def _start(self, call: Call, peer: int, tag: int, work: Work, job: Callable[[], None]) -> Work:
+        tensor, = *call.reads, *call.writes
+        if self._members.site_of.get(peer) != self._members.site:
+            for observer in OBSERVERS:
+                observer.crosses(self._members.ranks, call.name, tensor.nbytes, None)
+        on_device, earlier = after_caller([tensor]), self._calls.before(call)
+
+        def run() -> None:
+            try:
+                for other in earlier:
+                    other.settle()
+                with on_device:
+                    job()
+            except Exception as error:      # the caller gets it from wait()
+                work.finish(error)
+            else:
+                work.finish()
+        with self._lock:
+            self._queues = {key: queue for key, queue in self._queues.items() if not queue.drain(0)}
+            self._queues.setdefault((call.name, peer, tag), Threads(1, idle_s=0)).start(run)
+        return work
+
+    def send(self, given: torch.Tensor, to: int, tag: int, limit_s: float) -> Work:
+        self._members.check(to, "destination")
+        tensor, subject = plain(given), f"p{next(self._numbers)}"
+
+        def job() -> None:
+            self._line.tell([to], f"t{tag}", subject.encode())
+            self._line.send([to], subject, read(tensor))
+            if tensor.nbytes > URGENT_BYTES_MAX:    # a fast sender must not fill the peer's memory
+                self._line.hear(to, f"{subject}/taken")
+        return self._start(Call("send", reads=[tensor]), to, tag, Work([given], limit_s), job)
+
+    def receive(self, given: torch.Tensor, sender: int, tag: int, limit_s: float) -> Work:
+        if sender != ANYONE:
+            self._members.check(sender, "source")
+        tensor, work = plain(given), Work([given], limit_s)
+
+        def job() -> None:
+            work.sender, subject = self._line.hear(sender, f"t{tag}")
+            data = self._line.receive(work.sender, subject.decode(), limit_s)
+            if data.numel() > URGENT_BYTES_MAX:
+                self._line.tell([work.sender], f"{subject.decode()}/taken", b"")
+            write(tensor, data, self._members.describe(work.sender))
+        return self._start(Call("recv", writes=[tensor]), sender, tag, work, job)
+
+    def roll_call(self, limit_s: float, names_all: bool, patience_s: float) -> None:
+        """Member 0 names those that are late, in the words that programs know from gloo."""
+        line, own, subject = self._line, self._members.own, f"r{next(self._roll_calls)}"
+        if own:
+            line.tell([0], subject, b"")
+            try:
+                fault = line.hear(0, subject, max(limit_s, patience_s))[1].decode()
+            except Late as error:
+                fault = str(error)
+            if fault:
+                raise Late(f"Rank {own} successfully reached monitoredBarrier, but: {fault}")
+            return
+        deadline, others, late = time.monotonic() + limit_s, range(1, len(self._members)), []
+        for member in others:
+            try:
+                line.hear(member, subject, deadline - time.monotonic())
+            except Late:
+                late.append(str(member))
+        fault = "" if limit_s > 0 else "Rank 0 timed out in monitoredBarrier after 0 ms"
+        if late and not fault:
+            who = f"Ranks {', '.join(late)}" if names_all else f"Rank {late[0]}"
+            fault = f"[Rank 0]: {who} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
+        line.tell(others, subject, fault.encode())
+        if fault:
+            raise Late(fault)
+
+    def drain(self, limit_s: float, *directions: str) -> bool:
+        return all(queue.drain(limit_s) for key, queue in list(self._queues.items())
+                   if key[0] in directions)

@@ -1,0 +1,71 @@
+"""The program's tensors: how a group's thread reads and writes them. Not run on a GPU."""
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+
+import torch
+
+from .parcels import as_bytes, as_type, joined
+
+Span = tuple[int, int]
+
+
+def plain(tensor: torch.Tensor) -> torch.Tensor:
+    """The same memory. As with PyTorch's own collectives, autograd does not see it change."""
+    if hasattr(tensor, "trigger_wait"):     # the result of a functional collective
+        tensor = tensor.trigger_wait()
+    if tensor.layout != torch.strided or (tensor.numel() and not tensor.data_ptr()):
+        raise RuntimeError(f"viaduct: this collective needs a dense tensor with memory of its own, "
+                           f"not a {type(tensor).__name__} with the layout {tensor.layout}")
+    return tensor.data
+
+
+def spans(tensors: Iterable[torch.Tensor]) -> list[Span]:
+    """The addresses that they cover."""
+    def span(tensor: torch.Tensor) -> Span:
+        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
+        return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
+    return [span(tensor) for tensor in tensors if not tensor.is_sparse and tensor.numel()]
+
+
+def overlap(these: Sequence[Span], those: Sequence[Span]) -> bool:
+    return any(low < end and begin < high for low, high in these for begin, end in those)
+
+
+def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
+    """Their elements in one row. Without `copy`, that may be their own memory."""
+    row = joined([each.resolve_conj().resolve_neg().contiguous().view(-1) for each in tensors])
+    return row.clone() if len(tensors) == 1 and (copy or row.is_inference()) else row
+
+
+def read(tensor: torch.Tensor) -> torch.Tensor:
+    return as_bytes(flat([tensor]).cpu())
+
+
+def write(tensor: torch.Tensor, data: torch.Tensor, sender: str) -> None:
+    if data.numel() != tensor.nbytes:
+        raise RuntimeError(f"viaduct: the calls do not match: {sender} sent {data.numel()} bytes "
+                           f"for a tensor of {tensor.nbytes}")
+    if data.data_ptr() != tensor.data_ptr():
+        with torch.inference_mode():        # the tensor may have been made in that mode
+            tensor.copy_(as_type(data, tensor.dtype).view(tensor.shape))
+
+
+def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
+    """For another thread: its copies follow the kernels that this thread has queued so far."""
+    device = next((tensor.device for tensor in tensors if not tensor.is_cpu), None)
+    if device is None:
+        return nullcontext()
+    module = getattr(torch, device.type)
+    queued = module.current_stream(device).record_event()
+
+    @contextmanager
+    def on_own_stream() -> Iterator[None]:
+        module.set_device(device)
+        queued.synchronize()
+        stream = module.Stream(device)
+        with module.stream(stream):
+            yield
+        stream.synchronize()
+    return on_own_stream()

@@ -1,0 +1,112 @@
+"""Carries connections to a TCPStore of rank 0 from other sites, so the store is PyTorch's own."""
+from __future__ import annotations
+
+import itertools
+import selectors
+import socket
+import struct
+import threading
+import time
+from contextlib import suppress
+
+from ..mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
+from ..place import Place
+
+KEY = b"store"
+LOOPBACK = "127.0.0.1"
+PATIENCE_S = 300.0      # for rank 0 to serve a store that another rank asks for
+# The number of a connection, and its port as an offset from the world's store or as it is.
+# The bytes follow. Without any, the connection has ended.
+_HEAD = struct.Struct("<Ii")
+NEAR_PORTS = 64         # MASTER_PORT differs between sites, and programs count from it
+
+
+class Tunnel:
+    """One end: at rank 0, or at a rank of another site."""
+
+    def __init__(self, place: Place, mail: Mail) -> None:
+        self._place, self._mail = place, mail
+        self._selector, self._numbers = selectors.EpollSelector(), itertools.count()
+        self._open: dict[tuple[int, bytes], socket.socket] = {}     # by peer and head
+        self._changed = threading.Condition()
+        for job in (self._carry_out, self._carry_in):
+            threading.Thread(target=job, name="viaduct-store", daemon=True).start()
+
+    def entrance(self, port: int) -> int:
+        """A port on loopback that leads to that port of rank 0."""
+        listener, offset = socket.create_server((LOOPBACK, 0)), port - self._place.store_port
+        self._selector.register(listener, selectors.EVENT_READ,
+                                offset if abs(offset) < NEAR_PORTS else port)
+        return int(listener.getsockname()[1])
+
+    def close(self, linger_s: float) -> None:
+        """Rank 0 serves the others for so long, because torchrun's store outlives the ranks."""
+        with self._changed, suppress(WorldLost):
+            if self._place.rank == 0:
+                self._changed.wait_for(lambda: not self._open, linger_s)
+                return
+            self._hang_up(list(self._open), socket.SHUT_RD)     # what was written still goes out
+            self._changed.wait_for(lambda: not self._open, linger_s)
+
+    def _add(self, peer: int, head: bytes, connection: socket.socket) -> socket.socket:
+        connection.settimeout(None)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._open[peer, head] = connection
+        self._selector.register(connection, selectors.EVENT_READ, (peer, head))
+        return connection
+
+    def _hang_up(self, ends: list[tuple[int, bytes]], how: int = socket.SHUT_RDWR) -> None:
+        for end in ends:
+            with suppress(KeyError, OSError):
+                self._open[end].shutdown(how)
+
+    def _carry_out(self) -> None:
+        while True:
+            for ready, _ in self._selector.select():
+                assert isinstance(ready.fileobj, socket.socket)
+                if isinstance(ready.data, int):
+                    head = _HEAD.pack(next(self._numbers), ready.data)
+                    self._add(0, head, ready.fileobj.accept()[0])
+                else:
+                    self._forward(ready.fileobj, *ready.data)
+
+    def _forward(self, connection: socket.socket, peer: int, head: bytes) -> None:
+        data = b""
+        with suppress(OSError):
+            data = connection.recv(URGENT_BYTES_MAX - _HEAD.size)
+        try:
+            self._mail.send([peer], KEY, head + data, urgent=True)
+        except WorldLost:
+            data = b""
+        if not data:
+            self._selector.unregister(connection)
+            with self._changed:
+                self._open.pop((peer, head)).close()
+                self._changed.notify_all()
+
+    def _dial(self, head: bytes) -> socket.socket:
+        port, deadline = _HEAD.unpack(head)[1], time.monotonic() + PATIENCE_S
+        port += self._place.store_port if abs(port) < NEAR_PORTS else 0
+        while time.monotonic() < deadline:
+            with suppress(ConnectionRefusedError):
+                return socket.create_connection((self._place.store_host, port))
+            time.sleep(0.05)
+        raise ConnectionRefusedError(port)
+
+    def _carry_in(self) -> None:
+        serves = self._place.rank == 0
+        with suppress(WorldLost):
+            while True:
+                if (got := self._mail.take(ANYONE if serves else 0, KEY, 3600)) is None:
+                    continue
+                end, data = (got[0], bytes(got[1][:_HEAD.size])), got[1][_HEAD.size:]
+                if not data:
+                    self._hang_up([end])
+                    continue
+                try:
+                    if serves and end not in self._open:
+                        self._add(*end, self._dial(end[1]))
+                    self._open[end].sendall(data)
+                except (KeyError, OSError):
+                    self._mail.send([end[0]], KEY, end[1], urgent=True)
+        self._hang_up(list(self._open))

@@ -1,0 +1,143 @@
+"""A call that is under way, and the threads that carry it out."""
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, Callable
+
+import torch
+import torch.distributed as dist
+
+IDLE_S = 30.0
+# Before 2.7, C++ may hold a Work and let its Python half die. So the newest are kept here.
+_KEPT: deque[Work] = deque(maxlen=0 if torch.__version__ >= "2.7" else 8192)
+
+
+class Work(dist.Work):
+    def __init__(self, outputs: Sequence[torch.Tensor], limit_s: float | None = None) -> None:
+        """limit_s: of wait(), for a call that has no time limit of its own."""
+        super().__init__()
+        self._held, self._outputs = list(outputs), [weakref.ref(each) for each in outputs]
+        self._limit_s = limit_s
+        self._done, self._lock = threading.Event(), threading.Lock()
+        self._error: BaseException | None = None
+        self._promises: list[tuple[Any, list[torch.Tensor]]] = []
+        self.sender = -1
+        _KEPT.append(self)
+
+    def finish(self, error: BaseException | None = None) -> None:
+        with self._lock:
+            self._error = error
+            self._done.set()
+            promises, self._promises = self._promises, []
+        for promise, outputs in promises:
+            promise.set_result(outputs)
+
+    def settle(self) -> None:
+        """Waits for the end, good or bad."""
+        self._done.wait()
+
+    def _release(self) -> None:
+        if _KEPT.maxlen:        # else the kept calls would keep their tensors
+            self._held = []
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        limit_s = timeout.total_seconds() if timeout else self._limit_s
+        if not self._done.wait(limit_s):
+            raise dist.DistBackendError(f"viaduct: Timed out after {limit_s:g} s, waiting for "
+                                        "a call of another rank")
+        self._release()
+        if self._error:
+            raise self._error
+        return True
+
+    def get_future(self) -> Any:
+        def checked(done: Any) -> Any:      # C++ does not see the error of set_exception()
+            if self._error:
+                raise self._error
+            return done.value()
+        outputs = self.result()
+        promise: Any = torch.futures.Future(
+            devices=list({each.device for each in outputs if each.is_cuda}))
+        future = promise.then(checked)
+        self._release()
+        with self._lock:
+            if not self._done.is_set():
+                self._promises.append((promise, outputs))
+                return future
+        promise.set_result(outputs)
+        return future
+
+    def result(self) -> list[torch.Tensor]:
+        return [tensor for each in self._outputs if (tensor := each()) is not None]
+
+    def is_completed(self) -> bool:
+        return self._done.is_set()
+
+    def is_success(self) -> bool:
+        return self._error is None
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def source_rank(self) -> int:
+        return self.sender
+
+    def block_current_stream(self) -> None:
+        self.wait()
+
+    _source_rank = source_rank
+
+
+def together(works: Sequence[Work]) -> Work:
+    """Ends when all of these have."""
+    if len(works) == 1:
+        return works[0]
+    whole = Work([tensor for work in works for tensor in work.result()])
+    torch.futures.collect_all([work.get_future() for work in works]).add_done_callback(
+        lambda _: whole.finish(next(filter(None, (work.exception() for work in works)), None)))
+    return whole
+
+
+class Threads:
+    """Jobs begin in their order, so the oldest open call is under way on every rank.
+
+    The threads of a ThreadPoolExecutor would keep a program that has failed from ending.
+    """
+
+    def __init__(self, most: int, idle_s: float = IDLE_S) -> None:
+        self._most, self._idle_s = most, idle_s
+        self._jobs: deque[Callable[[], None]] = deque()
+        self._lock = threading.Lock()
+        self._came, self._ended = threading.Condition(self._lock), threading.Condition(self._lock)
+        self._threads = self._open = 0
+
+    def start(self, job: Callable[[], None]) -> None:
+        with self._lock:
+            self._jobs.append(job)
+            self._open += 1
+            self._came.notify()
+            if self._threads < min(self._open, self._most):
+                self._threads += 1
+                threading.Thread(target=self._serve, name="viaduct-group", daemon=True).start()
+
+    def drain(self, limit_s: float | None) -> bool:
+        """Whether all jobs have ended within that time."""
+        with self._lock:
+            return self._ended.wait_for(lambda: self._open == 0, limit_s)
+
+    def _serve(self) -> None:
+        while True:
+            with self._lock:
+                if not self._came.wait_for(lambda: self._jobs, self._idle_s):
+                    self._threads -= 1
+                    return
+                job = self._jobs.popleft()
+            job()
+            del job     # freeing a tensor while the interpreter ends would abort the process
+            with self._lock:
+                self._open -= 1
+                self._ended.notify_all()

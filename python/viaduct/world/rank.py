@@ -1,0 +1,160 @@
+"""Makes the process that first asks for a process group this rank of the world."""
+from __future__ import annotations
+
+import atexit
+import inspect
+import os
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Callable
+
+import torch.distributed as dist
+
+from .. import patches
+from . import channel
+from .group import registry
+from .mail import Mail, WorldLost
+from .place import Place, from_environment
+
+if TYPE_CHECKING:
+    from .group.groups import Groups
+    from .post import Post
+
+Original = Callable[..., Any]
+PROGRAMS = 0        # the channel of a Post
+COUNT_EVERY_S = 0.5
+
+
+def _attach(place: Place) -> None:
+    """What else a rank does, once."""
+
+
+class _Rank:
+    def __init__(self, place: Place) -> None:
+        self.place = place
+        self.post: Post | None = None
+        self._groups: Groups | None = None
+        self._pid = 0       # of the process that has joined
+        self._left = threading.Event()
+
+    def _refuse(self, what: str, way_out: str) -> None:
+        channel.fail(f"the program {what}. That would bypass Viaduct, and not reach the other "
+                     f"sites. {way_out}")
+
+    def _check(self, rank: int, size: int) -> None:
+        place = self.place
+        if rank not in (-1, place.rank) or size not in (-1, place.size):
+            self._refuse(f"asks for rank {rank} of {size} in the process that is rank {place.rank} "
+                         f"of {place.size}", "Let it take RANK and WORLD_SIZE from its "
+                         "environment, as under torchrun with several nodes.")
+
+    def _join(self) -> Groups:
+        if self._pid not in (0, os.getpid()):
+            self._refuse("makes a process group in a fork of a rank", "Make it in the rank itself.")
+        if self._groups is None:
+            from .group.groups import Groups
+            from .post import Post
+            self._pid, self.post = os.getpid(), Post(self.place, PROGRAMS)
+            self._groups = Groups(self.place, self.post)
+            threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()
+            _attach(self.place)
+        return self._groups
+
+    def _count(self) -> None:
+        while self.post and not self._left.wait(COUNT_EVERY_S):
+            channel.sent(self.post.sent_bytes)
+
+    def leave(self, failed: bool = False) -> None:
+        if self._pid != os.getpid() or self._left.is_set() or not self._groups or not self.post:
+            return
+        self._left.set()
+        self._groups.close(failed or hasattr(sys, "last_value"))
+        channel.sent(self.post.sent_bytes)
+        with suppress(WorldLost):
+            self.post.close()
+
+    # ---- what the patches call ----
+    def exit(self, original: Original, status: int) -> None:
+        try:
+            self.leave(failed=status != 0)
+        finally:
+            original(status)
+
+    def rendezvous(self, original: Original, url: str, rank: int, size: int | None,
+                   **options: Any) -> Iterator[tuple[dist.Store, int, int]]:
+        self._check(rank, size or -1)
+        store = self._join().world_store(options.get("timeout") or dist.default_pg_timeout)
+        yield store, self.place.rank, self.place.size
+
+    def new_group(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
+        options = inspect.signature(original).bind(*arguments, **keywords).arguments
+        size, rank, ranks, backend, store, name = (options.pop(key) for key in list(options)[:6])
+        if backend == "fake":       # it sends nothing, by design
+            return original(*arguments, **keywords)
+        if len(self.place.sites) == 1:
+            if not self._pid:
+                self._pid = os.getpid()
+                _attach(self.place)
+            return original(*arguments, **keywords)
+        if "mpi" in backend:
+            self._refuse("asks for the backend mpi", "Use nccl or gloo.")
+        if not ranks:
+            self._check(rank, size)
+        return self._join().make(original, ranks, backend, store, name, **options)
+
+    def new_store(self, original: Original, store: dist.Store, *arguments: Any,
+                  **keywords: Any) -> None:
+        place = self.place
+        given = {**dict(zip(("host_name", "port", "world_size", "is_master", "timeout",
+                             "wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
+                            arguments)), **keywords}
+        is_worlds = given.get("port") == place.store_port
+        of_rank_0 = is_worlds or (given.get("world_size") == place.size and given.get("host_name")
+                                  in (place.store_host, "localhost", "127.0.0.1"))
+        if of_rank_0 and not registry.is_building():
+            groups = self._join()
+            if is_worlds or not given.get("is_master"):
+                given["host_name"], given["port"] = groups.address_of(given["port"])
+                given["is_master"] = False
+        original(store, **given)
+
+    def new_backend(self, original: Original, backend: object, *arguments: Any,
+                    **keywords: Any) -> None:
+        size: Sequence[int] = arguments[2:3] or [keywords.get("size", 1)]
+        if size[0] > 1 and not registry.is_building():
+            self._refuse(f"builds a {type(backend).__name__} of {size[0]} ranks by itself",
+                         "Use torch.distributed.new_group.")
+        original(backend, *arguments, **keywords)
+
+    def init_rpc(self, original: Original, *arguments: Any, **keywords: Any) -> None:
+        self._refuse("starts torch.distributed.rpc", "Run it at one site.")
+
+
+_rank: _Rank | None = None
+
+
+def mail() -> Mail:
+    """Of a rank that has joined a world of several sites; open until its last exit handler."""
+    assert _rank and _rank.post
+    return _rank.post
+
+
+def install() -> None:
+    """In each Python process of the program, once it has imported torch."""
+    global _rank
+    if _rank or not dist.is_available():
+        return
+    _rank = _Rank(from_environment())
+    patches.wrap("torch.distributed.distributed_c10d:_new_process_group_helper", _rank.new_group)
+    if len(_rank.place.sites) == 1:
+        return
+    atexit.register(_rank.leave)        # early, so that it follows the program's own handlers
+    patches.wrap("os:_exit", _rank.exit)
+    patches.wrap("torch.distributed.rendezvous:_rendezvous_helper", _rank.rendezvous)
+    patches.wrap("torch.distributed:TCPStore.__init__", _rank.new_store)
+    patches.wrap("torch.distributed:ProcessGroupGloo.__init__", _rank.new_backend)
+    if dist.is_nccl_available():
+        patches.wrap("torch.distributed:ProcessGroupNCCL.__init__", _rank.new_backend)
+    patches.wrap("torch.distributed.rpc:init_rpc", _rank.init_rpc)

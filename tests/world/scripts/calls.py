@@ -1,0 +1,177 @@
+"""Uses torch.distributed in many ways, and prints a line for each. It knows nothing of Viaduct.
+
+For sites of 2 + 2 ranks. Each check compares with what one process computes.
+"""
+import copy
+import os
+import sys
+import traceback
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing import assert_close
+
+RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+ALL, TOTAL = list(range(SIZE)), sum(range(SIZE))
+IS_NEW = torch.__version__ >= "2.9"
+
+
+def own(count=1):
+    return torch.full((count,), float(RANK))
+
+
+def summed(group=None):
+    value = own()
+    dist.all_reduce(value, group=group)
+    return value.item()
+
+
+def check_identity():
+    assert (dist.get_rank(), dist.get_world_size(), dist.get_backend()) == (RANK, SIZE, "gloo")
+    assert dist.get_process_group_ranks(dist.group.WORLD) == ALL
+    assert dist.group.WORLD.name() == "gloo"
+
+
+def check_objects():
+    gathered, told = [None] * SIZE, [{"from": RANK}]
+    dist.all_gather_object(gathered, "x" * RANK)
+    dist.broadcast_object_list(told, src=3)
+    assert (list(map(len, gathered)), told) == (ALL, [{"from": 3}])
+    dist.scatter_object_list(told, ALL, src=1)
+    assert told == [RANK]
+
+
+def check_subgroups():
+    groups = {ranks: dist.new_group(ranks) for ranks in [(0, 1), (2, 3), (0, 2), (1, 2, 3)]}
+    mine = [(ranks, own()) for ranks in groups if RANK in ranks]
+    works = [dist.all_reduce(value, group=groups[ranks], async_op=True)
+             for ranks, value in mine[::1 if RANK < 2 else -1]]     # groups need no common order
+    assert all(work.wait() for work in works)
+    assert all(value.item() == sum(ranks) for ranks, value in mine)
+    assert type(groups[mine[0][0]]) is dist.ProcessGroup
+    for group in groups.values():
+        dist.destroy_process_group(group)
+    if IS_NEW:
+        assert summed(dist.split_group(split_ranks=[[0, 3], [1, 2]])) == 3
+        assert summed(dist.split_group(split_ranks=[[0, 1], [2, 3]])) == (1, 5)[RANK // 2]
+
+
+def check_pairs():
+    got = torch.empty(300_000)
+    works = dist.batch_isend_irecv([dist.P2POp(dist.isend, own(len(got)), (RANK + 1) % SIZE),
+                                    dist.P2POp(dist.irecv, got, (RANK - 1) % SIZE)])
+    assert all(work.wait() for work in works) and got.eq((RANK - 1) % SIZE).all()
+    if RANK:
+        dist.send(own(), 0, tag=7)
+    else:
+        assert {dist.recv(got[:1], tag=7): got[0].item() for _ in ALL[1:]} == {1: 1, 2: 2, 3: 3}
+    dist.monitored_barrier()
+
+
+def check_stores():
+    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    for store in (dist.distributed_c10d._get_default_store(), dist.TCPStore(host, port)):
+        store.add("count", RANK)
+        winner = store.compare_set("first", "", str(RANK))
+        store.set(f"of{RANK}", winner * 100_000)
+        assert {store.get(f"of{rank}") for rank in ALL} == {winner * 100_000}
+        assert store.add("count", 0) == TOTAL
+
+
+def check_coalesced_and_futures():
+    values = [own(), own(2)]
+    with dist._coalescing_manager():
+        for value in values:
+            dist.all_reduce(value)
+    assert torch.cat(values).tolist() == [TOTAL] * 3
+    future = dist.all_reduce(own(), async_op=True).get_future()
+    assert future.then(lambda done: done.value()[0] + 1).wait().item() == TOTAL + 1
+
+
+def check_kinds_of_tensors():
+    with torch.inference_mode():
+        assert summed() == TOTAL
+    leaf = own().requires_grad_()
+    square = leaf * leaf
+    dist.all_reduce(leaf)
+    square.backward()
+    sparse = torch.sparse_coo_tensor([[0, RANK]], [1.0, 2.0], (SIZE,))
+    dist.all_reduce(sparse)
+    assert sparse.to_dense().tolist() == [6, 2, 2, 2]
+    for dtype in (torch.bool, torch.complex64):
+        scalar = torch.tensor(RANK).to(dtype)
+        dist.all_reduce(scalar)
+        assert scalar == torch.tensor(TOTAL).to(dtype)
+
+
+def check_compiled():
+    group = dist.group.WORLD
+
+    def traced(value):
+        value = functional.all_gather_tensor(value + 1, 0, group)
+        dist.all_reduce(value)
+        return functional.reduce_scatter_tensor(value, "sum", 0, group) * 2
+
+    def broken(value):
+        dist.barrier()
+        dist.all_reduce(value, async_op=True).wait()
+        return value + 1
+    for function in (traced, torch.compile(traced, backend="aot_eager", fullgraph=True)):
+        assert function(own()).tolist() == [(RANK + 1) * SIZE * SIZE * 2]
+    assert torch.compile(broken, backend="eager")(own()).item() == TOTAL + 1
+
+
+def trains_as_one_process(wrap):
+    torch.manual_seed(1)
+    alone = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Linear(32, 4))
+    data = torch.randn(3, SIZE, 2, 8)
+    models = {alone: data, wrap(copy.deepcopy(alone)): data[:, RANK]}
+    for model, batches in models.items():
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+        for batch in batches:
+            model(batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    with torch.no_grad():
+        assert_close(*(model(data[0, 0]) for model in models))
+
+
+def check_ddp():
+    trains_as_one_process(lambda model: DistributedDataParallel(model, bucket_cap_mb=0.0001))
+    trains_as_one_process(lambda model: DistributedDataParallel(model, find_unused_parameters=True))
+
+
+def check_meshes():
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
+    assert summed(mesh.get_group("outer")) == 2 * (RANK % 2) + 2
+    assert copy.deepcopy(mesh) == mesh
+    if IS_NEW:
+        from torch.distributed.fsdp import fully_shard
+        trains_as_one_process(lambda model: fully_shard(model, mesh=mesh))
+        trains_as_one_process(lambda model: fully_shard(model, mesh=mesh._flatten()))
+
+
+def check_second_world():
+    dist.barrier()
+    dist.destroy_process_group()
+    device = torch.device("cpu:0") if IS_NEW else None
+    dist.init_process_group("cpu:gloo", f"file://{os.getcwd()}/meet", rank=RANK, world_size=SIZE,
+                            device_id=device)
+    assert (dist.get_backend(), dist.group.WORLD.bound_device_id) == ("cpu:gloo", device)
+    assert summed(dist.new_subgroups(2)[0]) + summed(dist.new_group()) == (7, 11)[RANK // 2]
+
+
+dist.init_process_group("gloo", timeout=timedelta(minutes=2))
+with open(os.path.join(sys.argv[1], f"rank{RANK}"), "w", buffering=1) as results:
+    for name in [name for name in globals() if name.startswith("check_")]:
+        try:
+            globals()[name]()
+            print(name, "passed", file=results)
+        except Exception:
+            print(name, traceback.format_exc(), file=results)
+dist.barrier()
+dist.destroy_process_group()

@@ -1,0 +1,165 @@
+"""The collectives of a group over sites against their definitions, with ranks as threads."""
+import functools
+import random
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+from fake import World
+
+from viaduct.world.group import collectives, parcels
+from viaduct.world.group.line import Line
+from viaduct.world.group.members import Members
+from viaduct.world.group.process_group import SitesGroup
+from viaduct.world.mail import WorldLost
+
+OPS = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum,
+       "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
+DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int8, torch.uint8,
+          torch.int32, torch.int64]
+LARGE = 2**18       # as fp32, exactly one full message
+
+
+@pytest.fixture(autouse=True)
+def loopback(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.set_num_threads(1)
+
+
+def in_group(world, function, order=None, limit_s=120):
+    store = dist.HashStore()
+
+    def rank(place, mail):
+        members = Members(place, order or range(place.size), "test")
+        native, host = (dist.ProcessGroupGloo(dist.PrefixStore(f"{name}{place.site}", store),
+                                              members.here.index(members.own), len(members.here))
+                        if len(members.here) > 1 else None for name in "nh")
+        group = SitesGroup(Line(mail, members), native, host, store, timedelta(seconds=limit_s),
+                           None)
+        try:
+            return function(group)
+        finally:
+            group.close(0)
+    return world.run(rank)
+
+
+def drawn_call(group, draw):
+    """Starts a call. Returns its work, and this rank's outputs with their right values."""
+    own, size = group.rank(), group.size()
+    dtype, root = draw.choice(DTYPES), draw.randrange(size)
+    count = draw.choice([0, 1, 1, 3, 7, 100, 100, 20000, LARGE if size < 5 else 5])
+    name = draw.choice(list(OPS)[:4 if dtype.is_floating_point else None])
+    op, seed = getattr(dist.ReduceOp, name), draw.randrange(10**6)
+
+    def value(sender, to=0):        # small powers of two, so that no order of a sum rounds
+        generator = torch.Generator().manual_seed(seed + sender * size + to)
+        return (2 ** torch.randint(3, (97,), generator=generator)).to(dtype).repeat(
+            count // 97 + 1)[:count]
+
+    def total(to=0):
+        return functools.reduce(OPS[name], (value(sender, to) for sender in range(size)))
+    one = torch.empty(count, draw.choice([1, 2]), dtype=dtype)[:, 0].copy_(value(own))
+    many = [torch.zeros(count, dtype=dtype) for _ in range(size)]
+    for_each = [value(own, to) for to in range(size)]
+    of_each = [value(sender) for sender in range(size)]
+    return draw.choice([
+        lambda: (group.allreduce([one], op), [one], [total()]),
+        lambda: (group.allreduce_coalesced(for_each, op), for_each, list(map(total, range(size)))),
+        lambda: (group.reduce(one, root, op), [one], [total() if own == root else value(own)]),
+        lambda: (group.reduce_scatter([one], [for_each], op), [one], [total(own)]),
+        lambda: (group.broadcast([one], root), [one], [value(root)]),
+        lambda: (group.allgather([many], [one]), many, of_each),
+        lambda: (group.gather([many], [one], root), many, of_each if own == root else []),
+        lambda: (group.scatter([one], [for_each], root), [one], [value(root, own)]),
+        lambda: (group.alltoall(many, for_each), many, [value(each, own) for each in range(size)]),
+        lambda: (group.barrier(), [], []),
+    ])()
+
+
+@pytest.mark.parametrize("sites, as_on_gpu", [
+    ((1, 1), False), ((2, 1), True), ((1, 1, 2), False), ((6, 1), False), ((3, 2), True)])
+def test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch):
+    monkeypatch.setattr(collectives, "sums_on_device", lambda tensor: as_on_gpu)
+
+    def rank(group):
+        draw = random.Random(repr(sites))
+        calls = [drawn_call(group, draw) for _ in range(60)]
+        for work, outputs, right in reversed(calls):
+            work.wait()
+            assert all(map(torch.equal, outputs, right))
+    in_group(World(*sites), rank, order=random.Random(1).sample(range(sum(sites)), sum(sites)))
+
+
+@pytest.mark.parametrize("sites, factor", [((2, 2), 1), ((1, 2, 1), 4 / 3)])
+def test_a_sum_crosses_once_and_has_the_same_bits_everywhere(sites, factor):
+    values = torch.randn(4, 9 * 65536, generator=torch.Generator().manual_seed(1))
+    right, world = values.mean(0), World(*sites)
+    in_group(world, lambda group: group.allreduce(values[group.rank()], dist.ReduceOp.AVG).wait())
+    assert all(torch.equal(each, values[0]) for each in values)
+    torch.testing.assert_close(values[0], right)
+    assert max(world.sent_bytes.values()) == pytest.approx(factor * right.nbytes, rel=0.001)
+
+
+def test_a_small_call_passes_large_ones_unless_it_uses_their_memory():
+    world = World(2, 1)
+    world.bulk_flows.clear()
+
+    def rank(group):
+        large, small = torch.ones(8, LARGE), torch.ones(1)
+        works = [*map(group.allreduce, large), group.allreduce(large[7, :1])]
+        group.allreduce(small).wait()
+        ended = [work.is_completed() for work in works]
+        group.allreduce(small).wait()
+        world.bulk_flows.set()
+        group.barrier().wait()
+        return any(ended), small.item(), large[7, :2].tolist()
+    assert in_group(world, rank) == [(False, 9, [9, 3])] * 3
+
+
+@pytest.mark.parametrize("odd_rank", [1, 2])
+@pytest.mark.parametrize("odd_call", [
+    lambda group: group.allreduce(torch.ones(LARGE)),
+    lambda group: group.allreduce(torch.ones(2, dtype=torch.int32)),
+    lambda group: group.allreduce(torch.ones(2), dist.ReduceOp.MAX),
+    lambda group: group.broadcast(torch.ones(2)),
+    lambda group: group.barrier()], ids=["size", "dtype", "op", "kind", "barrier"])
+def test_calls_that_do_not_match_fail_on_all_ranks(odd_rank, odd_call):
+    def rank(group):
+        work = odd_call(group) if group.rank() == odd_rank else group.allreduce(torch.ones(2))
+        for wait in (work.wait, work.get_future().wait):
+            with pytest.raises(RuntimeError, match=f"do not match: .*rank {odd_rank} \\(site"):
+                wait()
+    in_group(World(2, 1), rank)
+
+
+def test_a_lost_site_fails_the_open_calls():
+    def rank(group):
+        if group.rank() < 2:
+            for work in (group.allreduce(torch.ones(2)), group.recv(torch.ones(2), 2)):
+                with pytest.raises(WorldLost):
+                    work.wait()
+    in_group(World(2, 1), rank)
+
+
+def test_the_time_limit_names_the_rank_that_is_late():
+    def rank(group):
+        if group.rank() == 1:
+            return group.recv(torch.ones(1), 0).wait(timedelta(minutes=2))
+        with pytest.raises(dist.DistBackendError, match=r"Timed out .* rank 1 \(site b\)"):
+            group.barrier().wait()
+        return group.send(torch.ones(1), 1).wait(timedelta(minutes=2))
+    in_group(World(1, 1), rank, limit_s=0.1)
+
+
+def test_fuzz_packed_parcels():
+    draw, refused = random.Random(1), 0
+    sound = parcels.to_bytes(parcels.pack({(k, -1): parcels.from_bytes(b"x" * k) for k in (0, 5)}))
+    for _ in range(3000):
+        body = bytearray(sound[:draw.choice([len(sound), draw.randrange(1, len(sound))])])
+        body[draw.randrange(len(body))] = draw.choice([0, 1, 127, 255])
+        try:
+            assert parcels.to_bytes(parcels.pack(parcels.unpack(parcels.from_bytes(body)))) == body
+        except ValueError:
+            refused += 1
+    assert 0 < refused < 3000
