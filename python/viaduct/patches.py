@@ -16,6 +16,16 @@ class Patch(NamedTuple):
     test: str       # FILE::FUNCTION under tests/
 
 
+# Lightning is published under two names.
+_FABRICS = ("lightning.fabric", "lightning_fabric")
+LIGHTNING_DEVICES = tuple(f"{owner}._set_parallel_devices_and_init_accelerator" for owner in (
+    *(f"{package}.connector:_Connector" for package in _FABRICS),
+    *(f"{package}.trainer.connectors.accelerator_connector:_AcceleratorConnector"
+      for package in ("lightning.pytorch", "pytorch_lightning"))))
+LIGHTNING_CHECKS = tuple(
+    f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment.validate_settings"
+    for package in _FABRICS)
+
 # The key is MODULE:ATTRIBUTE.
 PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, groups ----
@@ -35,6 +45,26 @@ PATCHES: dict[str, Patch] = {
         "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
 
     # ---- parallel: torchrun, tools that start ranks ----
+    "torch.distributed.launcher.api:launch_agent": Patch(
+        "torchrun starts only this rank",
+        "world/test_entry_tools.py::test_torchrun_starts_one_rank"),
+    **dict.fromkeys(("accelerate.utils.launch:prepare_simple_launcher_cmd_env",
+                     "accelerate.utils.launch:prepare_multi_gpu_env",
+                     "accelerate.utils.launch:prepare_deepspeed_cmd_env"), Patch(
+        "`accelerate launch` keeps this rank's variables, and calls no other machine",
+        "world/test_entry_tools.py::test_accelerate_keeps_its_settings")),
+    "accelerate.accelerator:Accelerator.prepare_model": Patch(
+        "tells when Accelerate ignores the other ranks",
+        "world/test_entry_tools.py::test_accelerate_that_counts_one_process_gets_a_notice"),
+    "deepspeed.launcher.runner:main": Patch(
+        "`deepspeed` starts only this rank",
+        "world/test_entry_tools.py::test_deepspeed_starts_one_rank"),
+    **dict.fromkeys(LIGHTNING_DEVICES, Patch(
+        "`devices` counts the GPUs of all sites",
+        "world/test_entry_tools.py::test_lightning_counts_the_devices_of_all_sites")),
+    **dict.fromkeys(LIGHTNING_CHECKS, Patch(
+        "names the right `devices` and `num_nodes`, and ends the run without a restart",
+        "world/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
 
     # ---- parallel: torchrun, codecs and local steps ----
 

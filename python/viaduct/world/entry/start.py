@@ -3,20 +3,54 @@ from __future__ import annotations
 
 import os
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from ...imports import after_import
-from ..place import VARIABLE
+from .. import channel, place
+from . import frameworks, launchers, watch
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
+_until_grouped: list[RemovableHandle] = []
+
+
+def _notice_lone_steps(size: int) -> None:
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+    text = watch.no_group_text(size)
+    _until_grouped.append(
+        register_optimizer_step_post_hook(lambda *_: channel.notice(watch.NO_GROUP, text)))
 
 
 def _install(_torch: ModuleType) -> None:
     from .. import rank
+    if os.environ.get("VIADUCT_HOST_INDEX"):
+        from ...hosts import choose_interface
+        choose_interface()
     rank.install()
+    size = place.from_environment().size
+    if size > 1 and not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
+        _notice_lone_steps(size)
+
+
+def attach() -> None:
+    """This process has become the rank."""
+    while _until_grouped:
+        _until_grouped.pop().remove()
+    if folder := os.environ.get(channel.VARIABLE):
+        watch.mark_grouped(folder)
 
 
 def refuse_join() -> None:
-    raise RuntimeError("The program calls viaduct.join. Set `parallel: script` in the spec.")
+    channel.fail("the program calls viaduct.join, but `parallel: torchrun` is for programs that "
+                 "do not. Set `parallel: script` in the spec")
 
 
 def hook() -> None:
-    if VARIABLE in os.environ:
-        after_import("torch", _install)
+    if place.VARIABLE not in os.environ:
+        return
+    launchers.install()
+    frameworks.install()
+    after_import("torch", _install)
+    if folder := os.environ.get(channel.VARIABLE):
+        watch.mark_hooked(folder)

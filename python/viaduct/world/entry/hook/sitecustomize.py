@@ -11,6 +11,7 @@ _FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 def _run_hidden_file() -> None:
     """This file hides the sitecustomize of the system or of the user."""
+    at = [os.path.abspath(entry) for entry in sys.path].index(_FOLDER)
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != _FOLDER]
     own = sys.modules.pop(__name__)
     try:
@@ -20,6 +21,7 @@ def _run_hidden_file() -> None:
             raise
     finally:
         sys.modules.setdefault(__name__, own)
+        sys.path.insert(at, _FOLDER)    # some programs make their children's PYTHONPATH of it
 
 
 def _hook() -> None:

@@ -1,0 +1,82 @@
+"""Frameworks that count ranks by their own arguments, and not by WORLD_SIZE.
+
+Lightning takes devices x num_nodes for the size of the world, also in its samplers. Unequal sites
+have no such product, so it gets a list of as many devices as one large node would have. A rank
+only uses the entry LOCAL_RANK. Not run on a GPU.
+"""
+from __future__ import annotations
+
+import functools
+import os
+from types import ModuleType
+from typing import Any, Callable
+
+from ... import patches
+from ...imports import after_import
+from .. import channel
+
+_ALL_DEVICES = ("auto", "-1")
+
+
+def _sizes() -> tuple[int, int]:
+    return int(os.environ.get("WORLD_SIZE", 1)), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+
+
+def _device_count(devices: object, of_all: int) -> int:
+    """`devices` is 4, "4", "0,1,2,3", [0, 1, 2, 3] or a word for all."""
+    text = str(devices).strip()
+    if text in _ALL_DEVICES:
+        return of_all
+    return int(text) if text.isdigit() else len(text.strip("[](),").split(","))
+
+
+def _choose_devices(original: Callable[[Any], None], connector: Any) -> None:
+    size, here = _sizes()
+    accelerator, nodes = connector._accelerator_flag, connector._num_nodes_flag
+    on_cpu = accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
+    count = _device_count(connector._devices_flag, size // nodes)
+    if on_cpu or connector._parallel_devices or count * nodes != size or count <= here:
+        original(connector)
+        return
+    connector._devices_flag = here
+    original(connector)
+    connector._parallel_devices = [connector._parallel_devices[i % here] for i in range(count)]
+
+
+def _check_devices(original: Callable[..., None], environment: object, num_devices: int,
+                   num_nodes: int) -> None:
+    """They are not corrected, because programs compute their batch from the same numbers."""
+    size, here = _sizes()
+    if num_devices * num_nodes != size or num_devices < here:
+        channel.fail(f"Lightning has devices={num_devices} and num_nodes={num_nodes}, but the run "
+                     f"has {size} ranks, {here} of them on this node. Set devices={size} and "
+                     "num_nodes=1, however the ranks are spread over the sites")
+    original(environment, num_devices, num_nodes)
+
+
+def _prepare_model(original: Callable[..., Any], accelerator: Any, *arguments: Any,
+                   **keywords: Any) -> Any:
+    """Without a GPU, Accelerate makes the process group and then ignores it."""
+    size, _ = _sizes()
+    if accelerator.num_processes < size:
+        channel.notice("separate_models", (
+            f"each of the {size} ranks trains a model of its own, because Accelerate finds no GPU "
+            'and counts one process. To train one model on CPUs, set ACCELERATE_USE_CPU: "true" '
+            "in worker.env, or give a Trainer --use_cpu"))
+    return original(accelerator, *arguments, **keywords)
+
+
+def _wrap_if_there(name: str, wrapper: Callable[..., Any], module: ModuleType) -> None:
+    """A version without that method runs as it does under torchrun on several nodes."""
+    owner, method = name.partition(":")[2].split(".")
+    if hasattr(getattr(module, owner, None), method):
+        patches.wrap(name, wrapper)
+
+
+def install() -> None:
+    wrappers: dict[str, Callable[..., Any]] = {
+        **dict.fromkeys(patches.LIGHTNING_DEVICES, _choose_devices),
+        **dict.fromkeys(patches.LIGHTNING_CHECKS, _check_devices),
+        "accelerate.accelerator:Accelerator.prepare_model": _prepare_model}
+    for name, wrapper in wrappers.items():
+        after_import(name.partition(":")[0], functools.partial(_wrap_if_there, name, wrapper))
