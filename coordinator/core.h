@@ -170,6 +170,8 @@ struct core_config {
     uint8_t source_sites[SITES_LIMIT];
     uint64_t wait_ms;         /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
+    bool torchrun;            /* own loop: see core_torchrun.c */
+    const char *resume_lacks; /* torchrun: the keys without which no restart is made; or NULL */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
     /* the newest verified checkpoint at this start, for rollbacks and resume; have = false: none */

@@ -29,6 +29,11 @@ struct own {
     uint8_t with_state;            /* they have the committed steps; 0: not known */
     uint8_t named;                 /* an event has said that they are away */
 
+    /* core_torchrun.c: deaths without progress; the step at the last tick, if a world ran then */
+    uint32_t deaths;
+    uint64_t saved_at_death, timed_step, stepped_ms;
+    bool timed;
+
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */
     uint8_t copies_count;
     bool short_of_copies; /* the newest durable one was, when it became durable */
@@ -89,5 +94,11 @@ bool own_needs_servers(const struct core *c);
 bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code, const char *text);
 void own_end_progress(struct core *c, struct core_out *out);
 uint64_t own_export_step(const struct core *c);
+
+/* core_torchrun.c */
+bool torchrun_is_running(const struct core *c);             /* no site can enter now */
+void torchrun_settle(struct core *c, struct core_out *out); /* before a new view */
+void torchrun_death(struct core *c, struct core_out *out, unsigned site, const char *why);
+void torchrun_tick(struct core *c, struct core_out *out);
 
 #endif

@@ -241,6 +241,7 @@ bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code,
     if (own->keeps && !hub_pauses(c))
         return true;
     if (code == ERR_DIVERGED || !own->trained || own->step == 0 || !RULE_OWNSAVE ||
+        c->config.torchrun || /* only its program can save */
         !(e.sites & ~(have_step(c) | own->answered))) {
         settle_copies(c, out, true);
         return false;

@@ -79,7 +79,8 @@ void own_first_view(struct core *c)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
         if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
-            (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i))
+            (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i) ||
+            c->config.torchrun)
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
 }
 
@@ -106,7 +107,7 @@ static bool alone_has_state(const struct core *c, unsigned site)
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};
-    if (!own_has_lane(c, site) || own_closed(c))
+    if (!own_has_lane(c, site) || own_closed(c) || c->config.torchrun) /* its ranks say so */
         return;
     core_event(c, out, "lane lost", who,
                "%s; the other sites go on without it, with a smaller global batch", why);
@@ -185,6 +186,7 @@ void own_wait(struct core *c, struct core_out *out)
     struct own *own = &c->own;
     uint64_t passed_ms = MIN(c->now_ms - own->counted_ms, (uint64_t)ASLEEP_MS);
     own->counted_ms = c->now_ms;
+    torchrun_tick(c, out);
     for (unsigned i = 0; i < c->next.site_count && !own_closed(c); i++) {
         if (own_is_there(c, i))
             own->starting &= (uint8_t) ~(1U << i);

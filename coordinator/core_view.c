@@ -72,7 +72,7 @@ void gang_unpark(struct core *c, unsigned site)
                    (c->committed_ms == c->now_ms || c->now_ms - g->ready_ms >= LANES_WAIT_MS) &&
                    (!a->on || c->now_ms >= a->until_ms);
     if (gang_place(c, site) != GANG_PARKED || !gang_whole(c, site) || own_closed(c) ||
-        ((visiting(c, site) || a->on) && !reaches))
+        ((visiting(c, site) || a->on) && !reaches) || torchrun_is_running(c))
         return;
     gang_enter(c, site, GANG_PLACED);
     if (a->on)
@@ -405,7 +405,9 @@ void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts,
             copy_enter(&c->next.shard[s], 0, COPY_NONE);
         c->wants_ram_base = true;
     }
-    if (relaunches > RELAUNCH_LIMIT && counts)
+    if (counts && c->config.torchrun && !parked)
+        torchrun_death(c, out, site, why);
+    else if (relaunches > RELAUNCH_LIMIT && counts)
         deaths_too_many(c, out, site, why);
 }
 
@@ -567,6 +569,7 @@ bool view_copies_lost(const struct core *c)
 
 void view_settle(struct core *c, struct core_out *out)
 {
+    torchrun_settle(c, out);
     if (!c->started || core_over(c))
         return;
     bool nothing_to_lose = c->plan.own

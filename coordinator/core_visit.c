@@ -131,7 +131,8 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     stop->to = agent;
     stop->u.stop.why = (uint8_t)how;
     c->agent[site].sent_away = true;
-    (how == STOP_DRAINED && !own_holds_source(c, site) ? site_left : site_gone)(c, out, site, why);
+    bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun;
+    (is_awaited ? site_gone : site_left)(c, out, site, why);
     hub_lost_state(c, site); /* its agent removes the seals */
 }
 

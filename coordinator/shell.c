@@ -295,9 +295,10 @@ static void on_own_committed(struct shell *s, const struct record *r)
         shell_report_committed(s, r);
     if (moved >= 0 || was_asked_back(s, r->totals.own.step))
         return;
-    shell_event(s, "went back", "coordinator", 0,
-                "the sites repeat %" PRId64 " steps, because none of them has a newer state",
-                -moved);
+    if (!s->job.spec.torchrun) /* there a notice says more */
+        shell_event(s, "went back", "coordinator", 0,
+                    "the sites repeat %" PRId64 " steps, because none of them has a newer state",
+                    -moved);
     shell_scrape_lost(s, (uint64_t)-moved);
     if (restarts_added(s->restarts))
         restarts_lost(s->restarts, (uint64_t)-moved);

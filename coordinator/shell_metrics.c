@@ -14,6 +14,7 @@
 #define WAIT_MAX_MS 5000
 #define LEAD_MS 1000                  /* between two looks whether this coordinator still leads */
 #define PLANNED_STEPS "viaduct.steps" /* a value of an own loop that is no metric */
+#define LOST_SECONDS "viaduct.lost_seconds" /* likewise: what the newest restart repeats */
 
 struct shell_metrics {
     FILE *file;       /* metrics.jsonl */
@@ -196,6 +197,10 @@ static void write_own(struct shell *s, bool all)
             break;
         struct metric m = due->metric;
         m.seconds = MAX(m.seconds, st->written.seconds); /* one from the log has none */
+        if (s->job.spec.torchrun) {
+            m.epoch = 0;
+            m.lr = NAN;
+        }
         values_close_all(&to->values, m.step - 1, &values);
         report_metric(to->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
@@ -253,7 +258,10 @@ uint64_t shell_planned_steps(const struct shell *s)
 
 static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
 {
-    if (strcmp(v->name, PLANNED_STEPS) != 0) {
+    if (strcmp(v->name, LOST_SECONDS) == 0) {
+        if (restarts_added(s->restarts))
+            restarts_lost_seconds(s->restarts, v->value);
+    } else if (strcmp(v->name, PLANNED_STEPS) != 0) {
         values_take(&s->metrics->values, who, v);
     } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS) {
         s->metrics->planned_steps = (uint64_t)v->value;

@@ -6,12 +6,19 @@
 #include "base/security/audit.h"
 #include "coordinator/shell.h"
 
-/* ---- data.sources ---- */
+/* ---- what the run waits for ---- */
 void shell_set_waits(struct shell *s)
 {
     const struct job_spec *spec = &s->job.spec;
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
+    s->config.torchrun = spec->torchrun;
+    if (spec->torchrun && !spec->checkpoint_folder)
+        s->config.resume_lacks = spec->worker.resume_args
+                                     ? "checkpoint.folder"
+                                     : "checkpoint.folder and no worker.resume_args";
+    else if (spec->torchrun && !spec->worker.resume_args)
+        s->config.resume_lacks = "worker.resume_args";
     _Static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");
     for (uint32_t i = 0; i < spec->source_count; i++)
         if (spec->sources[i].residency.count && spec->sources[i].away == AWAY_WAIT)
@@ -162,7 +169,7 @@ void shell_own_checkpoint(struct shell *s)
         s->saved.path[0] = '\0';
     else if (newest.have)
         find_path(s);
-    if (s->saved.have && !elsewhere)
+    if (s->saved.have && !elsewhere && !s->job.spec.torchrun)
         read_summary(s);
     shell_report_soon(s);
 }

@@ -60,6 +60,7 @@ void shell_report_open(struct shell *s)
     r->name = s->job.spec.name;
     r->site_count = s->job.spec.site_count;
     r->own = s->job.spec.own_loop;
+    r->torchrun = s->job.spec.torchrun;
     r->lanes = s->job.spec.lanes;
     for (uint32_t i = 0; i < s->job.spec.site_count; i++) {
         r->site[i].name = s->job.spec.sites[i].name;
@@ -353,12 +354,13 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     uint64_t step = core_step(s->core), steps = shell_planned_steps(s);
     char lr[NUMBER_TEXT_BYTES];
     bool timed = step > r->first_step && r->last_commit_ms > r->first_commit_ms && steps >= step;
+    bool known = m->step && !s->job.spec.torchrun;
     add(t, "\"own_loop\":true,");
-    add_number(t, "epoch", m->step ? (double)m->epoch : NAN);
+    add_number(t, "epoch", known ? (double)m->epoch : NAN);
     add_number(t, "epochs", s->job.spec.epochs > 0 ? s->job.spec.epochs : NAN);
     add_number(t, "loss", m->step ? m->loss : NAN);
     number_text_float(lr, (float)m->lr);
-    add(t, "\"lr\":%s,", m->step && isfinite(m->lr) ? lr : "null");
+    add(t, "\"lr\":%s,", known && isfinite(m->lr) ? lr : "null");
     add_number(t, "samples_per_second", r->samples_here ? rate : NAN);
     add_number(t, "eta_seconds",
                timed ? (double)(steps - step) * (double)(r->last_commit_ms - r->first_commit_ms) /

@@ -39,14 +39,15 @@ void report_metric(FILE *f, const struct metric *m, const struct metric_values *
     char rate[NUMBER_TEXT_BYTES]; /* a float's digits: 0.01 */
     if (!f)
         return;
-    fprintf(f, "{\"step\":%llu,\"epoch\":%llu", (unsigned long long)m->step,
-            (unsigned long long)m->epoch);
+    const bool counted = m->epoch || m->samples;
+    fprintf(f, "{\"step\":%llu", (unsigned long long)m->step);
+    add_number(f, "epoch", "", "%.0f", counted ? (double)m->epoch : NAN);
     if (m->round)
         fprintf(f, ",\"round\":%llu", (unsigned long long)m->round);
     add_number(f, "loss", "", "%.9g", m->loss);
     number_text_float(rate, (float)m->lr);
     fprintf(f, ",\"lr\":%s", isfinite(m->lr) ? rate : "null");
-    fprintf(f, ",\"samples\":%llu", (unsigned long long)m->samples);
+    add_number(f, "samples", "", "%.0f", counted ? (double)m->samples : NAN);
     add_number(f, "seconds", "", "%.3f", m->seconds);
     add_number(f, "accuracy", "", "%.6g", m->accuracy);
     for (unsigned k = 0; k < METRIC_PARTS; k++)
@@ -101,6 +102,8 @@ bool metric_read(const char *line, struct metric *m)
     double step = number_at(line, "step", ""), epoch = number_at(line, "epoch", ""),
            samples = number_at(line, "samples", ""), round = number_at(line, "round", "");
     const char *values = strstr(line, VALUES_KEY), *own = strstr(line, "\"round\":");
+    if (strstr(line, "\"epoch\":null") && isnan(samples)) /* of `parallel: torchrun` */
+        epoch = samples = 0;
     if (!strchr(line, '}') || !(step >= 1 && step < 9e15) || !(epoch >= 0 && epoch < 9e15) ||
         !(samples >= 0 && samples < 9e15))
         /* the last line of a process that was killed may be cut */

@@ -190,6 +190,12 @@ void restarts_lost(struct restarts *b, uint64_t steps)
                             json_integer((json_int_t)steps));
 }
 
+void restarts_lost_seconds(struct restarts *b, double seconds)
+{
+    json_object_set_new(json_array_get(b->list, json_array_size(b->list) - 1), "lost_seconds",
+                        number_or_null(seconds));
+}
+
 void restarts_unmended(struct restarts *b, uint64_t steps)
 {
     const json_t *newest = json_array_get(b->list, json_array_size(b->list) - 1);
@@ -399,7 +405,8 @@ static json_t *export_of(json_t *result)
 static json_t *wan_of(const struct report *r)
 {
     json_t *bytes = r->have_wan ? json_integer((json_int_t)r->wan_bytes_sent) : json_null();
-    return json_pack("{s:o, s:I}", "bytes_sent", bytes, "rounds", (json_int_t)r->wan_rounds);
+    json_t *rounds = r->torchrun ? json_null() : json_integer((json_int_t)r->wan_rounds);
+    return json_pack("{s:o, s:o}", "bytes_sent", bytes, "rounds", rounds);
 }
 
 /* code: NULL when it is not known, as of a coordinator that was killed. */
@@ -422,7 +429,9 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
         set_error(all, r->error, r->error_code);
     if (r->discarded_steps)
         json_object_set_new(all, "discarded_steps", json_integer(r->discarded_steps));
-    if (r->own && r->steps && !r->samples)
+    if (r->torchrun)
+        json_object_set_new(all, "samples_counted", json_false());
+    if (r->torchrun || (r->own && r->steps && !r->samples))
         json_object_set_new(all, "samples", json_null());
     if (r->own)
         json_object_set_new(all, "batch",

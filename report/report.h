@@ -40,6 +40,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     char spec_sha256[65], data_sha256[65];      /* "": null */
     /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
     bool own;
+    bool torchrun; /* then its samples and its exchanges are not counted */
     uint64_t batch;               /* own: global; 0: null */
     const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */
@@ -79,6 +80,7 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
 void restarts_back(struct restarts *b, const char *who, uint64_t now_ms);
 /* a rollback: belongs to the newest entry */
 void restarts_lost(struct restarts *b, uint64_t steps);
+void restarts_lost_seconds(struct restarts *b, double seconds); /* which those steps took */
 
 uint64_t report_restart_count(const void *report_json); /* a json_t; with omitted ones */
 

@@ -227,9 +227,8 @@ void live_clear(struct live *l)
 
 static void print_plain(struct live *l)
 {
-    if (!l->last[0] || strcmp(l->last, l->printed) == 0)
-        return;
-    fprintf(stderr, "%s\n", l->last);
+    if (l->last[0] && strcmp(l->last, l->printed) != 0)
+        fprintf(stderr, "%s\n", l->last);
     snprintf(l->printed, sizeof l->printed, "%s", l->last);
 }
 
@@ -470,6 +469,8 @@ static bool data_differ(const json_t *r)
 static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
 {
     double passes = number(ledger, "passes"), epochs = number(r, "epochs");
+    if (json_is_false(json_object_get(r, "samples_counted")))
+        fprintf(out, "  %-18s none: Viaduct did not count the samples\n", "ledger");
     if (!json_is_object(ledger))
         return;
     if (epochs < passes)
@@ -594,7 +595,6 @@ void live_summary(const char *run_dir, FILE *out)
     if (*string(r, "weights_sha256"))
         fprintf(out, "  %-18s %s\n", "weights_sha256", string(r, "weights_sha256"));
     snprintf(path, sizeof path, "%s/report.html", run_dir);
-    if (access(path, R_OK) == 0)
-        fprintf(out, "  %-18s %s\n", "HTML report", path);
+    print_file(out, "HTML report", run_dir, access(path, R_OK) == 0 ? "report.html" : "");
     json_decref(r);
 }

@@ -39,7 +39,8 @@ static void print_output(const char *path, const struct script_end *e, FILE *out
     }
     unsigned from = count > SHOWN_LINES ? count - SHOWN_LINES : 0;
     for (first = from; first < count; first++)
-        if (strncmp(line[first % SHOWN_LINES], "Traceback (most recent", 22) == 0)
+        if (strncmp(line[first % SHOWN_LINES], "Traceback (most recent", 22) == 0 ||
+            strstr(line[first % SHOWN_LINES], "]: Traceback (most recent")) /* "[rank3]: " */
             break;
     for (unsigned i = first < count ? first : from; i < count; i++)
         fprintf(out, "  %s\n", text_plain(line[i % SHOWN_LINES]));

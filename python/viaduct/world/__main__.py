@@ -1,0 +1,9 @@
+"""`python3 -m viaduct.world PROGRAM ARGS...`: what an agent starts for each rank."""
+import os
+import sys
+
+from .parent.life import main
+
+if len(sys.argv) < 2 or "VIADUCT_LOOP" not in os.environ:
+    sys.exit("viaduct: `viaduct run` starts this module for a spec with `parallel: torchrun`")
+main(sys.argv[1:])

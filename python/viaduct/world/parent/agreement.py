@@ -1,0 +1,103 @@
+"""What the sites tell each other in each round, and what all conclude from it. Pure."""
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ..place import Site
+
+NOTE_BYTES = 512
+COUNT_MAX = 1 << 40
+RANKS_MAX = 1 << 16
+# A start has begun with the first round in which no site meets.
+MEETS, RESTORES, RUNS, DONE = range(4)
+
+
+class Past(NamedTuple):
+    """The newest start of the program that a site knows of."""
+
+    starts: int = 0
+    step: int = 0
+    first_step: int = 0
+    duration_ms: int = 0
+
+
+class Note(NamedTuple):
+    launch: int     # the incarnation of the site's ranks
+    nonce: int
+    ranks: int
+    nodes: int
+    stage: int = MEETS
+    copy: int = 0           # when DONE: the step of the last copy
+    before: Past = Past()   # stays as it is during a start
+    now: Past = Past()
+
+
+Notes = Mapping[int, Note]  # by the site's index in the spec
+
+
+class Start(NamedTuple):
+    number: int
+    sites: tuple[Site, ...]
+    before: Past
+
+
+def encode(note: Note) -> bytes:
+    return json.dumps(note).encode().ljust(NOTE_BYTES)
+
+
+def _counts(values: object, length: int) -> list[int]:
+    if not (isinstance(values, list) and len(values) == length
+            and all(type(each) is int and 0 <= each < COUNT_MAX for each in values)):
+        raise ValueError(f"{length} counts were expected")
+    return values
+
+
+def past_of(values: object) -> Past:
+    return Past(*_counts(values, len(Past._fields)))
+
+
+def decode(data: bytes) -> Note:
+    """Raises ValueError."""
+    values = json.loads(data[:NOTE_BYTES])
+    if not isinstance(values, list):
+        raise ValueError("a site's note is no list")
+    launch, nonce, ranks, nodes, stage, copy = _counts(values[:-2], 6)
+    if not 0 < nodes <= ranks <= RANKS_MAX or stage > DONE:
+        raise ValueError("a site's note is out of range")
+    return Note(launch, nonce, ranks, nodes, stage, copy, past_of(values[-2]), past_of(values[-1]))
+
+
+def stage_of(notes: Notes) -> int:
+    """That of the slowest site."""
+    return min((note.stage for note in notes.values()), default=MEETS)
+
+
+def last_copy(notes: Notes) -> int | None:
+    """None: the run goes on. One site's word suffices, because it speaks for all ranks."""
+    return max((note.copy for note in notes.values() if note.stage == DONE), default=None)
+
+
+def answer(mine: Note, site: int, notes: Notes) -> Note:
+    """The next note of a site that has no start yet.
+
+    A round may hold the note of a launch that has died since. So the sites meet until all of them
+    do, and confirm that in one more round.
+    """
+    past = max([mine.now, *(note.now for note in notes.values())])
+    met = notes.get(site) == mine and all(note.stage == MEETS for note in notes.values())
+    return mine._replace(stage=RESTORES if met else MEETS, before=past, now=past)
+
+
+def start_of(notes: Notes, names: Sequence[str], site: int, launch: int) -> Start | None:
+    """The start in which this launch of a site takes part; the same in each of its rounds."""
+    if stage_of(notes) == MEETS or site not in notes or notes[site].launch != launch:
+        return None
+    ordered = sorted(notes.items())
+    launches = [(number, note.launch, note.nonce) for number, note in ordered]
+    digest = hashlib.sha256(json.dumps(launches).encode()).digest()
+    return Start(int.from_bytes(digest[:8], "little") >> 1,
+                 tuple(Site(names[n], n, note.ranks, note.nodes) for n, note in ordered),
+                 max(note.before for note in notes.values()))

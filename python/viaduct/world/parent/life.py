@@ -1,0 +1,268 @@
+"""One start of one rank. Its threads only wait; the first that has an outcome ends the process."""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import queue
+import resource
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Sequence
+from typing import Any, Callable, NoReturn
+
+from ... import ending
+from ...errors import EXIT_AGAIN, GANG_OVER, MAY_PASS, ViaductError
+from ...loop.native.link import Stopped
+from .. import channel
+from ..entry.command import program_command
+from ..folder.copies import Copies, newest_key
+from ..mail import Mail, WorldLost
+from ..place import Place
+from ..post import Post
+from . import agreement, verdicts
+from .agreement import DONE, RESTORES, RUNS, Past, Start
+from .program import Program
+from .requests import Requests
+from .rounds import Rounds, remember
+
+ROUND_S = 1.0
+REMEMBER_S = 30.0
+RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
+STOP_GRACE_S = 30.0     # as torchrun's
+PARENTS = 1             # the channel of the post
+LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
+
+
+class Finished(Exception):
+    """All programs have ended with code 0, and the coordinator knows the last copy."""
+
+
+class Died(Exception):
+    """The program has ended with this code, or with a signal if it is negative."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(code)
+        self.code = code
+
+
+def _take(post: Mail, sender: int, key: bytes) -> int:
+    while not (message := post.take(sender, key, 3600)):
+        pass
+    return int(message[1])
+
+
+def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
+    """Of all ranks, when all have called this."""
+    if not post:
+        return value
+    if place.rank:
+        post.send([0], key, b"%d" % value, urgent=True)
+        return _take(post, 0, key)
+    others = range(1, place.size)
+    value = max(value, *(_take(post, rank, key) for rank in others))
+    post.send(others, key, b"%d" % value, urgent=True)
+    return value
+
+
+def _exit_like(code: int) -> NoReturn:
+    """The agent then describes the program's end as it does a script's."""
+    if code < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        with contextlib.suppress(OSError):  # SIGKILL has no handler
+            signal.signal(-code, signal.SIG_DFL)
+        signal.raise_signal(-code)
+    ending.exit_now(code if code >= 0 else 128 - code)
+
+
+def _exit_after_link(why: Exception) -> NoReturn:
+    """A rank that the run has ended is not to blame, so its code is 0."""
+    if isinstance(why, ViaductError) and why.code != GANG_OVER:
+        print(f"viaduct: worker: {why}", file=sys.stderr)
+        ending.exit_now(EXIT_AGAIN if why.code == MAY_PASS else 1)
+    ending.exit_now(0)
+
+
+class Parent:
+    def __init__(self, argv: Sequence[str], settings: dict[str, Any], rounds: Rounds) -> None:
+        self._argv, self._settings = argv, settings
+        self._rounds, self._link = rounds, rounds.link
+        self._requests = Requests()
+        self._program = Program(self._requests.folder)
+        self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
+        self._link_over, self._all_restored = threading.Event(), threading.Event()
+        self._changed = threading.Event()   # the next round is due
+        self._remembering = threading.Lock()
+        self._post: Post | None = None
+        self._copies: Copies | None = None
+        # Written by _work() alone, the stage last.
+        self._stage, self._first, self._began, self._last_copy = RESTORES, Past(), 0.0, 0
+
+    def _spawn(self, function: Callable[..., None], *arguments: object) -> None:
+        def guarded() -> None:
+            try:
+                function(*arguments)
+            except Exception as outcome:
+                self._outcomes.put(outcome)
+        threading.Thread(target=guarded, daemon=True).start()
+
+    # ---- the run ----
+    def _watch(self) -> None:
+        while self._link.order():
+            pass
+        try:
+            self._link.finish()
+            self._link_end: Exception = Finished()
+        except (Stopped, ViaductError) as why:
+            self._link_end = why
+        self._link_over.set()
+        raise self._link_end
+
+    def _now(self) -> Past:
+        if not self._began:
+            return self._first
+        return self._first._replace(step=self._requests.counts[channel.STEPS],
+                                    duration_ms=int(1000 * (time.monotonic() - self._began)))
+
+    def _remember(self) -> None:
+        with self._remembering:
+            if self._rounds.leads and self._began:
+                remember(self._now())
+
+    def _count_bytes(self) -> None:
+        self._link.sent(self._requests.counts[channel.SENT_BYTES]
+                        + (self._post.sent_bytes() if self._post else 0))
+
+    def _take_part(self) -> None:
+        rounds = self._rounds
+        newest = newest_key(os.environ["VIADUCT_SITE"])
+        start = rounds.meet(newest)
+        if start:
+            self._first = start.before._replace(step=max(start.before.step, newest[2]))
+            self._spawn(self._work, start)
+        while rounds.leads and agreement.last_copy(rounds.notes) is None:
+            if self._stage == agreement.stage_of(rounds.notes):
+                self._changed.wait(ROUND_S)
+            self._changed.clear()
+            rounds.report(self._stage, self._now(), self._last_copy)
+            if agreement.stage_of(rounds.notes) >= RUNS:
+                self._all_restored.set()
+        if rounds.leads:
+            self._link.saved(agreement.last_copy(rounds.notes) or 0, True)
+        self._link.finish()
+        raise Finished
+
+    def _enter(self, stage: int) -> None:
+        self._stage = stage
+        self._changed.set()
+
+    # ---- the program ----
+    def _notice(self, kind: str, text: str) -> None:
+        """With the same step on all ranks, so that the run shows it once."""
+        self._link.notice(kind, self._first.step, text)
+
+    def _announce(self, start: Start, copy_step: int | None) -> None:
+        if text := verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"]):
+            self._notice("smaller_world", text)
+        if repeated := verdicts.repeated(start.before, copy_step):
+            self._notice("restarted", repeated.text)
+            if repeated.seconds is not None:
+                self._link.value(LOST_SECONDS, repeated.seconds, 0)
+
+    def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
+        """Returns the arguments for a resume."""
+        spec, restored = self._settings["torchrun"], copies.restore()
+        copy_step = restored.step if restored else None
+        if text := verdicts.refusal(start.before, copy_step, spec["folder"] is not None,
+                                    spec["resume_args"] is not None):
+            raise channel.Refused(text)
+        step = self._requests.counts[channel.STEPS] = copy_step or 0
+        self._first = Past(start.before.starts + 1, step, step)
+        self._enter(RUNS)
+        if self._rounds.leads:  # the coordinator goes back before it hears of new copies
+            self._all_restored.wait()
+        if place.rank == 0:
+            self._announce(start, copy_step)
+        return restored.args if restored else []
+
+    def _work(self, start: Start) -> None:
+        first = sum(site.ranks for site in start.sites if site.number < self._link.site)
+        place = Place(start.number, start.sites, first + int(os.environ["RANK"]),
+                      os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]),
+                      self._link.servers())
+        post = self._post = Post(place, PARENTS) if place.size > 1 else None
+        copies = self._copies = Copies(place, self._link, post, self._settings)
+        more = self._restore(copies, start, place)
+        self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
+        argv, env = program_command(place, [*self._argv, *more], os.environ, start.before.starts)
+        self._began = time.monotonic()
+        self._remember()
+        if code := self._program.run(argv, {**env, channel.VARIABLE: self._requests.folder}):
+            raise Died(code)
+        counts = self._requests.counts
+        counts[channel.STEPS] = _highest(post, place, b"life/ended", counts[channel.STEPS])
+        self._last_copy = _highest(post, place, b"life/copied",
+                                   copies.finish(counts[channel.STEPS]))
+        self._count_bytes()
+        self._enter(DONE)
+
+    # ---- the end ----
+    def _outcome(self) -> Exception:
+        remembered = time.monotonic()
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return self._outcomes.get(timeout=ROUND_S)
+            self._count_bytes()
+            if time.monotonic() - remembered > REMEMBER_S:
+                remembered = time.monotonic()
+                self._remember()
+
+    def _judged(self, outcome: Exception) -> Exception:
+        """The end of the link instead, if the run has found another cause meanwhile."""
+        if isinstance(outcome, Died):
+            self._link_over.wait(
+                verdicts.wait_before_blame_s(outcome.code, self._program.last_output()))
+        elif isinstance(outcome, WorldLost):
+            with contextlib.suppress(queue.Empty):  # at the end, parents leave one by one
+                return self._judged(self._outcomes.get(timeout=verdicts.VICTIM_WAIT_S))
+        elif not isinstance(outcome, (Finished, Stopped)) and not self._link_over.wait(0.1):
+            if not isinstance(outcome, (channel.Refused, ViaductError, OSError)):
+                traceback.print_exception(type(outcome), outcome, outcome.__traceback__)
+            self._link.fail(str(outcome) or repr(outcome))
+            self._link_over.wait(ROUND_S)
+        return self._link_end if self._link_over.is_set() else outcome
+
+    def run(self) -> NoReturn:
+        self._spawn(self._watch)
+        self._spawn(self._take_part)
+        outcome = self._outcome()
+        self._remember()
+        outcome = self._judged(outcome)
+        stops = isinstance(outcome, Stopped) and outcome.why != "failed"
+        self._program.end(STOP_GRACE_S if stops else RESTART_GRACE_S)
+        self._requests.close()
+        if self._copies:
+            self._copies.close()
+        self._count_bytes()
+        self._link.leave()
+        if isinstance(outcome, Died):
+            _exit_like(outcome.code)
+        if isinstance(outcome, (Finished, Stopped, ViaductError)):
+            _exit_after_link(outcome)
+        print(f"viaduct: worker: {outcome}", file=sys.stderr)
+        ending.exit_now(EXIT_AGAIN)
+
+
+def main(argv: Sequence[str]) -> NoReturn:
+    # Ctrl-C reaches every process of a terminal; `viaduct run` decides what it means.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    settings = json.loads(os.environ["VIADUCT_LOOP"])
+    try:
+        rounds = Rounds(settings["sites"])
+    except (Stopped, ViaductError) as why:
+        _exit_after_link(why)
+    ending.begin(0)     # so the agent leaves it to this process to end the program
+    Parent(argv, settings, rounds).run()

@@ -1,0 +1,85 @@
+"""A rank's program and all that it starts: one process group, which does not outlive the parent."""
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import signal
+import threading
+import time
+from collections.abc import Mapping, Sequence
+
+TAIL_BYTES = 1 << 15
+OUTPUT_WAIT_S = 0.5     # a process that the program has left behind may hold the pipe open
+KILL_WAIT_S = 1.0
+# Leads the group. Its input ends with the parent, however that dies.
+KEEPER = "trap '' TERM INT HUP USR1 USR2; read line; rm -rf -- \"$1\"; kill -KILL 0"
+RESET_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT)
+
+
+class Program:
+    def __init__(self, scratch: str) -> None:
+        """scratch: a folder that is removed when the parent ends."""
+        watched, self._lifeline = os.pipe()
+        self._group = os.posix_spawn(
+            "/bin/sh", ["viaduct-keeper", "-c", KEEPER, "viaduct-keeper", scratch],
+            {"PATH": os.defpath}, file_actions=[(os.POSIX_SPAWN_DUP2, watched, 0)], setpgroup=0)
+        os.close(watched)
+        self._starting = threading.Lock()
+        self._exited = threading.Event()
+        self._copier: threading.Thread | None = None
+        self._pid, self._ends = 0, False
+        self._tail = b""
+
+    def run(self, argv: Sequence[str], env: Mapping[str, str]) -> int:
+        """Returns the exit code, or the negative number of a signal."""
+        path = argv[0] if os.sep in argv[0] else shutil.which(argv[0], path=env.get("PATH"))
+        if not path:
+            raise FileNotFoundError(errno.ENOENT, "No such command on the PATH", argv[0])
+        with self._starting:
+            if self._ends:
+                return -signal.SIGTERM
+            output, its_end = os.pipe()
+            pid = os.posix_spawn(
+                path, list(argv), env, setpgroup=self._group, setsigdef=RESET_SIGNALS,
+                file_actions=[(os.POSIX_SPAWN_DUP2, its_end, fd) for fd in (1, 2)])
+            os.close(its_end)
+            self._pid = pid
+            self._copier = threading.Thread(target=self._copy, args=[output], daemon=True)
+            self._copier.start()
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        self._exited.set()
+        self._copier.join(OUTPUT_WAIT_S)
+        return code
+
+    def _copy(self, output: int) -> None:
+        while data := os.read(output, TAIL_BYTES):
+            self._tail = (self._tail + data)[-TAIL_BYTES:]
+            with contextlib.suppress(OSError):  # a full disk must not stop the program
+                while data:
+                    data = data[os.write(1, data):]
+
+    def last_output(self) -> str:
+        return self._tail.decode(errors="replace")
+
+    def _signal(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._group, number)
+        with contextlib.suppress(ProcessLookupError):
+            # Such as `timeout`, which makes a group of its own.
+            if not self._exited.is_set() and os.getpgid(self._pid) == self._pid:
+                os.killpg(self._pid, number)
+
+    def end(self, grace_s: float) -> None:
+        """SIGTERM, then SIGKILL. The output shows whether the child of a shell script lives."""
+        with self._starting:
+            self._ends = True
+        if not self._copier:
+            return
+        deadline = time.monotonic() + grace_s
+        self._signal(signal.SIGTERM)
+        self._exited.wait(grace_s)
+        self._copier.join(max(deadline - time.monotonic(), 0))
+        self._signal(signal.SIGKILL)
+        self._exited.wait(KILL_WAIT_S)

@@ -1,0 +1,75 @@
+"""Whose fault the end of a program is, and what the user is told of a start. Pure."""
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from .agreement import Past, Start
+
+# Longer than the coordinator needs to find a site silent.
+VICTIM_WAIT_S = 12.0
+# A scheduler signals all processes of a job at once, and the run then stops.
+SIGNAL_WAIT_S = 2.0
+_ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_TRACEBACK = "Traceback (most recent call last)"
+_LAST_LINES = 40
+_LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by peer|Broken pipe)"
+                        r"|DistNetworkError|ncclRemoteError")
+
+
+def wait_before_blame_s(code: int, output: str) -> float:
+    """The run names the first death that it hears of, so a rank that only lost a peer waits."""
+    if -code in _ASKING or code - 128 in _ASKING:
+        return SIGNAL_WAIT_S
+    last_words = output.rpartition(_TRACEBACK)[2].splitlines()[-_LAST_LINES:]
+    lost = code != -signal.SIGKILL and any(map(_LOST_PEER.search, last_words))
+    return VICTIM_WAIT_S if lost else 0.0
+
+
+def refusal(before: Past, copy_step: int | None, has_folder: bool, has_args: bool) -> str:
+    """Why a resumed run must not start its program; or nothing."""
+    if copy_step is not None and not has_args:
+        return (f"the program has saved step {copy_step}, but would start from the beginning, "
+                "because the spec has no worker.resume_args. Name the arguments with which it "
+                "resumes, or [] if it needs none, and resume again")
+    if before.step and not has_folder:
+        return (f"the program has made {before.step} steps, but would start from the beginning, "
+                "because the spec has no checkpoint.folder. Start a new run")
+    return ""
+
+
+class Repeated(NamedTuple):
+    steps: int
+    seconds: float | None   # None: not known
+    text: str
+
+
+def repeated(before: Past, copy_step: int | None) -> Repeated | None:
+    """None: the program has never run. The seconds go by the mean step of its last start."""
+    if not before.starts:
+        return None
+    steps, made = max(before.step - (copy_step or 0), 0), before.step - before.first_step
+    duration_s = before.duration_ms / 1000
+    origin = ("from the beginning, because it had saved nothing yet" if copy_step is None
+              else f"from its save of step {copy_step}")
+    if made > 0:
+        seconds = duration_s * steps / made
+        cost = f"it repeats {steps} step{'s' * (steps != 1)}, about {seconds:.0f} s"
+    else:
+        seconds = None
+        cost = f"its last start ran for {duration_s:.0f} s, in which no optimizer step was seen"
+    return Repeated(steps, seconds, f"restart {before.starts}: the program starts {origin}; "
+                                    f"{cost}. Viaduct did not count the samples")
+
+
+def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int]) -> str:
+    """A notice, or nothing. names, ranks: of the sites of the spec."""
+    there = {site.number for site in start.sites}
+    away = [name for number, name in enumerate(names) if ranks[number] and number not in there]
+    if not away:
+        return ""
+    return (f"the program starts without site {', '.join(away)}: WORLD_SIZE is "
+            f"{sum(site.ranks for site in start.sites)} instead of {sum(ranks)}, which may change "
+            "its batch and its learning rate. A site that returns enters at the next restart")
