@@ -23,6 +23,7 @@ function tiles() {
   if (is(f.eval_loss)) tile('Evaluation loss', number(f.eval_loss), null, is(f.train_loss) ? `training ${number(f.train_loss)}, last pass` : null);
   else if (is(f.train_loss)) tile('Training loss', number(f.train_loss), null, 'mean of the last pass');
   if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', is(R.samples) ? `${grouped(R.samples)} samples` : null);
+  if (R.samples_counted === false) tile('Sample ledger', 'none', null, 'Viaduct did not count the samples');
   if (R.ledger) {
     const wrong = R.ledger.missing + R.ledger.duplicated;
     // The ledger counts indices, not what they stand for.
@@ -32,7 +33,7 @@ function tiles() {
       : `${plural(R.ledger.passes, 'pass', 'passes')}, each sample once`);
   }
   if (world.sites.length > 1 && is(w.bytes_sent)) tile('Between sites', ...bytes(w.bytes_sent).split(' '),
-    w.rounds && R.steps ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
+    (w.rounds || R.samples_counted === false) && R.steps ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
   if (w.rounds && w.rounds < R.steps) {
     const open = R.discarded_steps ? `; a resume repeats ${grouped(R.discarded_steps)}` : '';
     tile('Rounds', grouped(w.rounds), null,
@@ -253,7 +254,8 @@ function events() {
   /* Changes of the protocol's view are for developers, who have events.jsonl. */
   const list = D.events.filter((e) => e.event !== 'view').map(named), restarts = R.restarts || [], out = [];
   if (restarts.length) {
-    const rows = restarts.map((r) => [h('span', { class: 'keep' }, r.who), grouped(r.at_step), r.cause, grouped(r.lost_steps || 0),
+    const rows = restarts.map((r) => [h('span', { class: 'keep' }, r.who), grouped(r.at_step), r.cause,
+      grouped(r.lost_steps || 0) + (r.lost_seconds ? ` (about ${span(r.lost_seconds)})` : ''),
       is(r.seconds) ? span(r.seconds) : 'not yet']);
     out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, plural(anyRestart, 'restart'))), table([keep('Who'), right('At step'),
       wide('Cause'), right('Steps lost'), right('Back after')], rows, 'Restarts', 'scroll rows tall'),

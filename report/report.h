@@ -40,7 +40,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     char spec_sha256[65], data_sha256[65];      /* "": null */
     /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
     bool own;
-    bool torchrun; /* then its samples and its exchanges are not counted */
+    bool torchrun;                /* then its samples and its exchanges are not counted */
     uint64_t batch;               /* own: global; 0: null */
     const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */

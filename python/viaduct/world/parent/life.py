@@ -20,7 +20,7 @@ from ...loop.native.link import Stopped
 from .. import channel
 from ..entry.command import program_command
 from ..folder.copies import Copies, newest_key
-from ..mail import Mail, WorldLost
+from ..mail import ANYONE, Mail, WorldLost
 from ..place import Place
 from ..post import Post
 from . import agreement, verdicts
@@ -95,13 +95,14 @@ class Parent:
         self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
+        self._link_end: Exception = Finished()
         self._remembering = threading.Lock()
         self._post: Post | None = None
         self._copies: Copies | None = None
         # Written by _work() alone, the stage last.
         self._stage, self._first, self._began, self._last_copy = RESTORES, Past(), 0.0, 0
 
-    def _spawn(self, function: Callable[..., None], *arguments: object) -> None:
+    def _spawn(self, function: Callable[..., object], *arguments: object) -> None:
         def guarded() -> None:
             try:
                 function(*arguments)
@@ -110,16 +111,19 @@ class Parent:
         threading.Thread(target=guarded, daemon=True).start()
 
     # ---- the run ----
-    def _watch(self) -> None:
-        while self._link.order():
-            pass
+    def _finish(self) -> NoReturn:
+        """Waits for the end of this rank's part in the run, and raises it."""
         try:
             self._link.finish()
-            self._link_end: Exception = Finished()
         except (Stopped, ViaductError) as why:
             self._link_end = why
         self._link_over.set()
         raise self._link_end
+
+    def _watch(self) -> None:
+        while self._link.order():
+            pass
+        self._finish()
 
     def _now(self) -> Past:
         if not self._began:
@@ -134,7 +138,7 @@ class Parent:
 
     def _count_bytes(self) -> None:
         self._link.sent(self._requests.counts[channel.SENT_BYTES]
-                        + (self._post.sent_bytes() if self._post else 0))
+                        + (self._post.sent_bytes if self._post else 0))
 
     def _take_part(self) -> None:
         rounds = self._rounds
@@ -152,8 +156,7 @@ class Parent:
                 self._all_restored.set()
         if rounds.leads:
             self._link.saved(agreement.last_copy(rounds.notes) or 0, True)
-        self._link.finish()
-        raise Finished
+        self._finish()
 
     def _enter(self, stage: int) -> None:
         self._stage = stage
@@ -194,6 +197,8 @@ class Parent:
                       os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]),
                       self._link.servers())
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
+        if post:    # nobody sends this, so only a death ends the wait
+            self._spawn(_take, post, ANYONE, b"life/lost")
         copies = self._copies = Copies(place, self._link, post, self._settings)
         more = self._restore(copies, start, place)
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
@@ -226,8 +231,8 @@ class Parent:
             self._link_over.wait(
                 verdicts.wait_before_blame_s(outcome.code, self._program.last_output()))
         elif isinstance(outcome, WorldLost):
-            with contextlib.suppress(queue.Empty):  # at the end, parents leave one by one
-                return self._judged(self._outcomes.get(timeout=verdicts.VICTIM_WAIT_S))
+            self._program.end(RESTART_GRACE_S)
+            self._link_over.wait(verdicts.VICTIM_WAIT_S)
         elif not isinstance(outcome, (Finished, Stopped)) and not self._link_over.wait(0.1):
             if not isinstance(outcome, (channel.Refused, ViaductError, OSError)):
                 traceback.print_exception(type(outcome), outcome, outcome.__traceback__)

@@ -74,8 +74,8 @@ class Program:
     def end(self, grace_s: float) -> None:
         """SIGTERM, then SIGKILL. The output shows whether the child of a shell script lives."""
         with self._starting:
-            self._ends = True
-        if not self._copier:
+            has_ended, self._ends = self._ends, True
+        if has_ended or not self._copier:
             return
         deadline = time.monotonic() + grace_s
         self._signal(signal.SIGTERM)
