@@ -1,0 +1,1 @@
+"""Copies and delivers checkpoint.folder, in which the program saves. See README.md."""

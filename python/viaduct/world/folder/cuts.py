@@ -1,0 +1,58 @@
+"""Finds the steps at which no save was under way. No I/O.
+
+Before each step, each rank notes what it sees in the folder. The first rank that comes to a step
+sees nothing that was written after it, and the last sees all that was written before it. So if all
+ranks of a disk have seen the same, that is exactly what was written before the step: a cut.
+"""
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Span(NamedTuple):
+    """The steps after which the folder had this digest."""
+
+    first: int
+    last: int
+    digest: str
+    is_over: bool   # a rank has seen a change since
+
+
+def spans_of(marks: Sequence[tuple[int, str]], step: int) -> list[Span]:
+    """Of a rank at this step. marks: from which step it saw which digest; empty: it is unsure."""
+    ends = [first - 1 for first, _ in marks[1:]]
+    return [Span(first, min(last, step), digest, i < len(ends))
+            for i, ((first, digest), last) in enumerate(zip(marks, [*ends, step]))
+            if digest and first <= step]
+
+
+def agreed(observers: Sequence[list[Span]]) -> list[Span]:
+    """What all have seen alike."""
+    def both(ours: list[Span], theirs: list[Span]) -> list[Span]:
+        return [Span(max(a.first, b.first), min(a.last, b.last), a.digest, a.is_over or b.is_over)
+                for a in ours for b in theirs
+                if a.digest == b.digest and a.first <= b.last and b.first <= a.last]
+    return functools.reduce(both, observers)
+
+
+def cuts(sites: Sequence[list[Span]], disks: Sequence[int]) -> list[int]:
+    """One step for each finished state, the newest first. disks: by site."""
+    by_disk = [agreed([spans for spans, its in zip(sites, disks) if its == disk])
+               for disk in set(disks)]
+    found = []
+    for step in sorted({span.first for spans in by_disk for span in spans}, reverse=True):
+        around = [span for spans in by_disk for span in spans if span.first <= step <= span.last]
+        if len(around) == len(by_disk) and not _is_split(around, step):
+            found.append(step)
+    return found
+
+
+def _is_split(around: list[Span], step: int) -> bool:
+    """Whether one disk changed at this step and another after it, which may be a single save.
+
+    Ranks with uneven inputs count different steps.
+    """
+    last = max(span.last for span in around if span.first == step)
+    return any(span.first < step and span.is_over and span.last < last for span in around)

@@ -1,0 +1,165 @@
+"""What the ranks and the first parent of a site know of the folder, as files that outlast a kill.
+
+They are in RUN/state/folder/SITE, which the site's nodes share. Each start has a folder there.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from . import cuts, disk, entries
+from .entries import Listing
+
+MARKS_KEPT = 16
+
+
+class Start(NamedTuple):
+    number: int         # Place.start
+    generation: int
+    root: str
+    sites: list[str]
+    disks: list[int]    # for each site, the first one that sees the same folder
+    ranks: list[int]    # of this site
+    nodes: int
+    step: int
+    origin: str         # the id of the copy that was restored, if any
+    resumed: str        # its path, if it holds a save
+    boot: list[str]     # the host, and the id of its boot
+
+
+class Base(NamedTuple):
+    """The site's folder after the last delivery."""
+
+    id: str             # equal at sites that have nothing to give each other
+    listing: Listing
+    contested: list[str]    # logs that several sites write; each keeps its own until the end
+
+
+def home_of(site: str) -> Path:
+    return Path(os.environ["VIADUCT_RUN"], "state", "folder", site).absolute()
+
+
+def _load(path: Path, default: Any = None) -> Any:
+    try:
+        return entries.loads(path.read_bytes())
+    except (FileNotFoundError, entries.Malformed):      # a crash of the machine may empty it
+        return default
+
+
+def _store(path: Path, value: object) -> None:
+    made = path.with_name(f".{secrets.token_hex(8)}")
+    made.write_text(json.dumps(value))
+    made.replace(path)
+
+
+class Journal:
+    def __init__(self, home: Path, start: Start) -> None:
+        self.start, self.root = start, Path(start.root)
+        self.folder = home / f"start-{start.number}"
+
+    @classmethod
+    def latest(cls, home: Path) -> Journal | None:
+        fields = _load(home / "latest")
+        return cls(home, Start(*fields)) if fields else None
+
+    @staticmethod
+    def has_begun(home: Path) -> bool:
+        """Whether a program of this run may have written into the site's folder."""
+        return (home / "latest").exists()
+
+    def begin(self, base: Base, logs: Iterable[str]) -> None:
+        (self.folder / "logs").mkdir(parents=True, exist_ok=True)
+        self.set_base(base)
+        self.add_logs(logs)
+        _store(self.folder.parent / "latest", self.start)
+        for other in self.folder.parent.glob("start-*"):
+            if other != self.folder:
+                shutil.rmtree(other, ignore_errors=True)
+
+    def scan(self) -> Listing:
+        return disk.scan(self.root, self.logs(), self.is_shared)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether another node may write into the folder."""
+        return self.start.nodes > 1 or len(set(self.start.disks)) < len(self.start.disks)
+
+    def base(self) -> Base:
+        name, rows, contested = _load(self.folder / "base", ["", {}, []])
+        return Base(name, {path: entries.Entry(*row) for path, row in rows.items()}, contested)
+
+    def set_base(self, base: Base) -> None:
+        _store(self.folder / "base", base)
+
+    def logs(self) -> set[str]:
+        """Files that have behaved like logs."""
+        return {path for file in (self.folder / "logs").glob("[!.]*") for path in _load(file, [])}
+
+    def add_logs(self, paths: Iterable[str]) -> None:
+        if new := sorted(set(paths) - self.logs()):
+            _store(self.folder / "logs" / entries.hash_of(new), new)
+
+    # ---- what the ranks have seen ----
+    def counter(self, rank: int) -> Path:
+        """The last step for which the rank's marks hold, as 8 bytes."""
+        return self.folder / f"step-{rank}"
+
+    def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
+        _store(self.folder / f"marks-{rank}", [marks, doubt])
+
+    def spans(self) -> list[cuts.Span]:
+        """On which the site's ranks agree."""
+        found = []
+        for rank in self.start.ranks:
+            try:
+                counted = self.counter(rank).read_bytes()      # the rank writes this last
+            except FileNotFoundError:
+                return []
+            marks = _load(self.folder / f"marks-{rank}", [[]])[0]
+            found.append(cuts.spans_of(marks, int.from_bytes(counted, "little")))
+        return cuts.agreed(found)
+
+    def doubt(self) -> str:
+        """Why a rank cannot tell whether a save is finished."""
+        for rank in self.start.ranks:
+            doubt = _load(self.folder / f"marks-{rank}", [[], "no torch.optim.Optimizer steps"])[1]
+            if doubt:
+                return f"{doubt} at rank {rank}"
+        return ""
+
+    def _listed_steps(self) -> list[int]:
+        return sorted(int(path.suffix[1:]) for path in self.folder.glob("listing.*"))
+
+    def add_listing(self, step: int, listing: Listing) -> None:
+        _store(self.folder / f"listing.{step}", listing)
+        for old in self._listed_steps()[:-MARKS_KEPT]:
+            (self.folder / f"listing.{old}").unlink()
+
+    def listing_at(self, step: float) -> Listing | None:
+        """As the site's first rank saw it."""
+        steps = [each for each in self._listed_steps() if each <= step]
+        rows = _load(self.folder / f"listing.{steps[-1]}") if steps else None
+        return None if rows is None else {path: entries.Entry(*row) for path, row in rows.items()}
+
+    # ---- ranks that see a new save wait for as long as the hold stays the same ----
+    def hold(self) -> str:
+        return str(_load(self.folder / "hold", ""))
+
+    def renew_hold(self) -> None:
+        _store(self.folder / "hold", secrets.token_hex(8))
+
+    def end_hold(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            (self.folder / "hold").unlink()
+
+    # ---- state of Viaduct's own that belongs to a save ----
+    def extras(self) -> list[tuple[int, str, Path]]:
+        """Step, name and file; the oldest first."""
+        return sorted((int(path.name.split(".")[1]), path.name.split(".")[2], path)
+                      for path in self.folder.glob("extra.*"))

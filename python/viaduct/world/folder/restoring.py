@@ -1,0 +1,194 @@
+"""Before the program starts: all sites choose one copy, and make their folders equal to it."""
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+import socket
+from pathlib import Path
+from typing import Any
+
+from ...errors import ViaductError
+from ...loop.checkpoint.directory import label_of
+from ...loop.checkpoint.restore import START, Restorer
+from ...loop.native import hdf5
+from ...loop.native.link import Link
+from . import cuts, disk, entries, names
+from .delivery import Delivery
+from .entries import ABSENT, DIR, LOG, ROOT, Listing
+from .journal import Base, Journal, home_of
+from .placing import INCOMING, Aside
+from .shelf import Overwritten, Shelf
+from .sites import Sites
+from .stored import Copy
+
+
+def key_of(label: Any) -> tuple[int, int, int]:
+    return (label["generation"], label["round"], label["step"]) if label else START
+
+
+def labels_in(folder: Path) -> dict[Path, Any]:
+    return {path: label for path in sorted(folder.glob("step-*")) if (label := label_of(path))}
+
+
+def boot() -> list[str]:
+    with contextlib.suppress(OSError):
+        return [socket.gethostname(), Path("/proc/sys/kernel/random/boot_id").read_text()]
+    return ["", ""]
+
+
+def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
+    """For each site, the first that sees the same folder. It may not exist yet."""
+    if len(sites.names) == 1:
+        return [0]
+    folder = disk.nearest_existing(root)
+    stem = f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
+    probes = [f"{stem}{start}-{site}" for site in range(len(sites.names))]
+    (folder / probes[sites.own]).touch()
+    try:
+        sites.share()
+        there = os.listdir(folder)
+        return sites.share(next(site for site, probe in enumerate(probes) if probe in there))
+    finally:
+        for probe in folder.glob(f"{stem}*-{sites.own}"):
+            probe.unlink(missing_ok=True)
+
+
+def went_back(sites: Sites, generation: int) -> list[int]:
+    """The last generation before `--resume --from`, and the key of its checkpoint."""
+    path = Path(os.environ["VIADUCT_RUN"], "state", "went-back")
+    numbers = list(map(int, path.read_text().split())) if path.exists() else [0]
+    return list(max(sites.share(numbers if numbers[0] < generation else [0])))
+
+
+def choose(shelf: Shelf, sites: Sites, link: Link, back: list[int]) -> None:
+    """Gives every site the newest undamaged copy of any site or store."""
+    restorer, damage = Restorer(link, sites.names[sites.own], False), ""
+    if any(sites.share(link.generation > 1 or _has_saved(sites.names[sites.own]))):
+        restorer.begin()
+    while True:
+        own = {path: label for path, label in labels_in(shelf.directory.folder).items()
+               if label["generation"] > back[0] or list(key_of(label)) <= back[1:]}
+        labels = [label for each in sites.share(list(own.values())) for label in each]
+        shelf.round = max([shelf.round, *(label["round"] for label in labels)])
+        chosen = max(labels, key=key_of, default=None)
+        # All sites have the same files, so no site needs the store for a copy that another has.
+        has_asked = restorer.update(key_of(chosen), key_of(chosen), set(map(key_of, labels)))
+        damage = damage or restorer.answer.damage
+        if any(sites.share(has_asked or restorer.is_pending)):
+            continue
+        path = next((path for path, label in own.items() if label == chosen), None)
+        if found := _damage_of(path):
+            damage = found
+            link.notice("checkpoint_damaged", key_of(chosen)[2], found)
+            restorer.found_damage(key_of(chosen))
+        if not any(sites.share(found)):
+            break
+    if chosen:
+        older = None
+        with contextlib.suppress(OSError, ViaductError):
+            older = Copy(max(own)) if own and not path else None
+        shelf.spread(chosen, Copy(path) if path else None, older)
+        return
+    for manifest in shelf.directory.folder.glob(f"*step-*/{hdf5.MANIFEST}"):
+        damage = damage or f"{manifest.parent} is damaged"
+    if damage := max(sites.share(damage)):
+        raise ViaductError(f"no site has a checkpoint that can be read: {damage}")
+    _take_origin(shelf, sites)
+
+
+def _has_saved(site: str) -> bool:
+    """Whether the run may have a copy. A new run does not wait for a silent store."""
+    heard = Path(os.environ["VIADUCT_RUN"], "state", f"saved-{site}")
+    return Journal.has_begun(home_of(site)) or (heard.exists() and heard.read_text().strip() != "0")
+
+
+def _damage_of(path: Path | None) -> str:
+    """A damaged copy gets another name, or pruning would count it."""
+    if path:
+        try:
+            hdf5.verify(path)
+        except ViaductError as why:
+            path.rename(path.with_name(f"damaged-{path.name}-{secrets.token_hex(3)}"))
+            return str(why)
+    return ""
+
+
+def _take_origin(shelf: Shelf, sites: Sites) -> None:
+    """The copy of another run, which `viaduct run --from` has left in the run directory."""
+    path = Path(os.environ["VIADUCT_RUN"], "from")
+    held = Copy(path) if (path / hdf5.MANIFEST).exists() else None
+    if label := next(filter(None, sites.share(held and held.label)), None):
+        shelf.spread(shelf.label(label["step"]), held, None)
+
+
+def salvage(shelf: Shelf, sites: Sites, earlier: Journal | None) -> None:
+    """Copies a save that the start before had finished, if all its sites still have their files."""
+    label = shelf.newest.label if shelf.newest else {}
+    number, copied = label.get("cut", (0, 0))
+    offer = None
+    if earlier and earlier.start.sites == sites.names and (
+            earlier.start.origin == label.get("id", "") or earlier.start.number == number):
+        host, boot_id = earlier.start.boot
+        if host != boot()[0] or boot_id == boot()[1]:   # a crash loses what was not synced
+            offer = [earlier.start.number, earlier.spans()]
+    offers = sites.share(offer)
+    if not earlier or not all(each and each[0] == offers[0][0] for each in offers):
+        return
+    spans = [[cuts.Span(*span) for span in each[1]] for each in offers]
+    for cut in cuts.cuts(spans, earlier.start.disks):
+        with contextlib.suppress(Overwritten):
+            if (earlier.start.number == number and cut <= copied) or shelf.copy_cut(
+                    earlier, cut, lambda: True):
+                return
+
+
+def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
+    """Makes the folder equal to the copy, but logs keep their later lines. Returns its listing."""
+    for left in root.glob(INCOMING + "*"):
+        shutil.rmtree(left, ignore_errors=True)
+    wanted, found = copy.entries if copy else {}, disk.scan(root, logs, True)
+    with_logs, with_state = (
+        {folder for path, entry in found.items() if test(path, entry)
+         for folder in entries.ancestors(path)}
+        for test in (lambda _, entry: entry.kind == LOG,
+                     lambda path, entry: entry.kind == entries.FILE
+                     and not names.is_description(path)))
+    # In the working folder, the user may have mended the program before a resume.
+    sources = {path for path, entry in found.items() if entry.has_bytes and names.is_source(path)
+               and not wanted.get(path, ABSENT).step} if Path.cwd().is_relative_to(root) else set()
+    kept = {ROOT} & found.keys()
+    for path, entry in sorted(found.items()):
+        other = wanted.get(path, ABSENT)
+        if path == ROOT or entries.parent_of(path) not in kept:
+            continue
+        if entry.kind == LOG:
+            stays = other is ABSENT or (other.has_bytes and entry.size_bytes >= other.size_bytes)
+        elif entry.kind == DIR and other is ABSENT:
+            stays = path in with_logs and path not in with_state and not names.holds_state(path)
+        elif entry.has_bytes:
+            stays = (other.has_bytes and other.size_bytes == entry.size_bytes
+                     and other.content == disk.sha256_of(disk.read(root, path, entry)))
+        else:
+            stays = entry.equals(other)
+        if stays:
+            sources.discard(path)
+        if stays or path in sources:
+            kept.add(path)
+        else:
+            aside.take(path)
+    if copy:
+        copy.unpack(root, lambda path: path not in kept or wanted[path].kind == DIR)
+    # Of the sites' logs with one name, the longest counts.
+    return {path: entry._replace(version=1 + entry.size_bytes) if entry.kind == LOG else
+            entry._replace(version=1) if path in sources else
+            entry._replace(content=wanted.get(path, entry).content,
+                           step=wanted.get(path, entry).step)
+            for path, entry in disk.scan(root, logs).items()}
+
+
+def level(root: Path, sites: Sites, disks: list[int], listing: Listing, aside: Aside) -> Base:
+    """Gives all sites the union of these listings. Nothing is overwritten."""
+    base = Delivery(root, sites, disks, Base("", {}, list(listing)), aside).run(listing)
+    return base._replace(contested=[])

@@ -1,0 +1,137 @@
+"""Runs in each rank before each step, and notes what the folder holds (see cuts.py). No torch."""
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Mapping
+from typing import Callable
+
+from . import disk, entries, names, stored, union, writers
+from .changes import Changes
+from .entries import ABSENT, FILE, Listing
+from .journal import MARKS_KEPT, Journal
+
+SHARE = 0.003           # of the time, for reading the folder after changes; a third of it without
+BURST_S = 0.25
+THREAD_PATIENCE_S = 60  # a thread that changes nothing for so long is not inside a save
+HOLD_MAX_S = 300        # half of NCCL's timeout
+FLUSH_S = 0.5
+HEAD_BYTES = 4096
+EXTRAS_KEPT = 2
+
+Chunks = Callable[[], Iterable[bytes]]
+
+
+class Watcher:
+    def __init__(self, journal: Journal, rank: int, extras: Mapping[str, Chunks]) -> None:
+        self._journal, self._rank, self._extras = journal, rank, extras
+        self._changes, self._logs = Changes(journal.root), journal.logs()
+        self._counter = os.open(journal.counter(rank), os.O_WRONLY | os.O_CREAT, 0o600)
+        self._listing = journal.base().listing
+        self._marks: list[tuple[int, str]] = []
+        self._digest, self._doubt = "", ""      # of the last reading; a doubt asks for another
+        self._heads: dict[str, bytes] = {}
+        self._open: set[str] = set()
+        self._credit_s, self._stride = BURST_S, 1
+        self._read_step = journal.start.step
+        self._read_s = self._flushed_s = self._active_s = time.monotonic()
+
+    def before_step(self, step: int) -> None:
+        """step: how many the run has made."""
+        now_s, thread = time.monotonic(), writers.saving_thread()
+        has_changed = self._changes.any(self._logs)
+        if not thread or (has_changed and not self._changes.is_blind):
+            self._active_s = now_s
+        elif now_s - self._active_s > THREAD_PATIENCE_S:
+            thread = None
+        is_unsure = has_changed or bool(self._doubt) or not self._marks
+        # Strides are powers of two, so that ranks which must save time read at the same steps.
+        if step % self._stride == 0 or (is_unsure and self._credit(now_s) > 0 and not thread):
+            self._read_in_budget(step, now_s, learns=not thread)
+        elif has_changed:
+            self._doubt = "the folder changes in each step"
+        doubt = f"a thread is in {thread.co_name}()" if thread else self._doubt
+        digest = "" if doubt else self._digest
+        is_new = not self._marks or self._marks[-1][1] != digest
+        if is_new:
+            self._marks = [*self._marks, (step, digest)][-MARKS_KEPT:]
+            self._journal.set_marks(self._rank, self._marks, doubt)
+        os.pwrite(self._counter, step.to_bytes(8, "little"), 0)
+        if self._journal.start.nodes > 1 and (is_new or now_s - self._flushed_s > FLUSH_S):
+            os.close(os.dup(self._counter))     # NFS sends it now
+            self._flushed_s = now_s
+        if is_new and digest and (hold := self._journal.hold()):
+            while self._journal.hold() == hold and time.monotonic() - now_s < HOLD_MAX_S:
+                time.sleep(0.01)
+
+    def _credit(self, now_s: float) -> float:
+        return min(BURST_S, self._credit_s + SHARE * (now_s - self._read_s))
+
+    def _read_in_budget(self, step: int, now_s: float, learns: bool) -> None:
+        before, began_s = self._listing, time.thread_time()
+        self._read(step, learns)
+        # Waits for a file server count, but a busy machine must not use up the credit.
+        cost_s = min(time.monotonic() - now_s, 4 * (time.thread_time() - began_s))
+        step_s = max((now_s - self._read_s) / max(step - self._read_step, 1), 1e-6)
+        self._stride = 1 << int(3 * cost_s / SHARE / step_s).bit_length()
+        self._credit_s, self._read_s, self._read_step = self._credit(now_s) - cost_s, now_s, step
+        if self._extras and entries.saves(self._listing).items() - before.items():
+            self.write_extras(step)
+
+    def _read(self, step: int, learns: bool) -> None:
+        journal = self._journal
+        self._logs = journal.logs()
+        self._changes.await_root()
+        found = disk.scan(journal.root, self._logs, journal.is_shared, self._changes.watch)
+        if entries.digest(found) == self._digest and not self._doubt:
+            return
+        changed = {path: entry for path, entry in found.items() if entry.kind == FILE
+                   and entry.stamp != self._listing.get(path, ABSENT).stamp}
+        opened = {path for path in writers.open_files(journal.root, writers.family())
+                  if found.get(path, ABSENT).kind == FILE}
+        if learns and (logs := self._find_logs(changed, opened)):
+            journal.add_logs(logs)
+            self._logs |= logs
+            found.update({path: found[path]._replace(kind=entries.LOG) for path in logs})
+        self._open = opened - self._logs
+        disk.await_tick(changed.values())
+        self._doubt = f"{min(self._open)} is open for writing" if self._open else ""
+        digest = entries.digest(found)
+        # A writer may have closed its file between the two looks.
+        if self._changes.any(self._logs) and digest != entries.digest(
+                disk.scan(journal.root, self._logs, journal.is_shared, self._changes.watch)):
+            self._doubt = "the folder changes during the steps"
+        self._listing = union.advance(self._listing, journal.base().listing, found, step)
+        if digest != self._digest and self._rank == journal.start.ranks[0]:
+            journal.add_listing(step, self._listing)
+        self._digest = digest
+
+    def _find_logs(self, changed: Listing, opened: set[str]) -> set[str]:
+        """Text that gets further lines, or that stays open from step to step."""
+        logs = set()
+        for path in {*changed, *opened}:
+            if names.holds_state(path):
+                continue
+            try:
+                with open(self._journal.root / path, "rb") as file:
+                    head = file.read(HEAD_BYTES)
+            except disk.VANISHED:
+                continue
+            old = self._heads.pop(path, b"")
+            if b"\0" in head:
+                continue
+            if path in opened & self._open and (head or path.endswith((".txt", ".json"))):
+                logs.add(path)
+            elif old and head != old and head.startswith(old):
+                logs.add(path)
+            elif head.endswith(b"\n"):
+                self._heads[path] = head
+        return logs
+
+    def write_extras(self, step: int) -> None:
+        for name, chunks in self._extras.items():
+            made = stored.write_file(self._journal.folder / f".extra-{self._rank}", chunks())
+            made.replace(made.with_name(f"extra.{step}.{name}{made.suffix}"))
+            for old in [path for _, its, path in self._journal.extras()
+                        if its == name][:-EXTRAS_KEPT]:
+                old.unlink(missing_ok=True)
