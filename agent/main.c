@@ -138,7 +138,8 @@ static int open_spare(struct agent *a, struct err *err)
     struct children *c = &a->children;
     struct rank_place first = {0};
     if (!c->worker || !c->ranks || c->mpirun || a->external_gang ||
-        a->worker.argv[0] != a->script.program)
+        a->worker.argv[0] != a->script.program ||
+        (a->script.own_loop && !strchr(a->script.program, '/')))
         return 0;
     const char *wish = getenv("VIADUCT_SPARE");
     if (wish && strcmp(wish, "off") == 0)

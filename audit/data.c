@@ -74,7 +74,10 @@ void audit_check_data(struct audit *a)
                         "that may. It can see what that site's script prints.",
                         site, source->name);
     }
-    if (spec->worker.program)
+    if (spec->torchrun)
+        finding_add(a, FINDING_UNCHECKED,
+                    "The program opens its data by itself, and can send samples to any site.");
+    else if (spec->worker.program)
         finding_add(
             a, FINDING_UNCHECKED, "%s",
             spec->source_count

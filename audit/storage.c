@@ -123,6 +123,12 @@ void audit_check_storage(struct audit *a)
         finding_add(a, FINDING_ATTENTION,
                     "The settings have no key (encryption.key), so new checkpoints and models are "
                     "stored in plain.");
+    if (spec->torchrun)
+        finding_add(
+            a, FINDING_ATTENTION,
+            "The program's own folder (%s) is not encrypted, at any site. A key protects only "
+            "Viaduct's copies of it.",
+            spec->checkpoint_folder ? spec->checkpoint_folder : "not named in the settings");
     if (spec->registry && !a->is_joined)
         check_registry(a);
     for (unsigned i = 0; i < spec->checkpoint_to_count; i++)

@@ -64,7 +64,7 @@ static void check_files(struct checkup *c, const struct role *r, const struct ar
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     text_shorten(f->found, sizeof f->found, path);
-    if (access(path, R_OK) < 0) {
+    if ((!script || strchr(script, '/')) && access(path, R_OK) < 0) { /* not for a command */
         err_errno(&err, errno, "cannot open %s", path);
         lacks(f, err.text, fix);
     } else if (job_load(job, a->positional[0], a->override, a->override_count, true, &err) < 0) {
@@ -105,7 +105,7 @@ static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
     struct err err = ERR_INIT;
     char said[8192];
     if (!end || strcmp(end, ".py") != 0) {
-        if (job_worker_is_python(w))
+        if (r->spec->torchrun || job_worker_is_python(w))
             lacks(doctor_add(c, "Python", false, "the training script"),
                   "not checked, because worker.program is not a .py file",
                   "add worker.program=SCRIPT.py to this command");

@@ -66,7 +66,8 @@ int plan_model_read(const struct args *a, const struct job_spec *spec, struct pl
     if (!model)
         return 0;
     if (!spec->own_loop)
-        return err_set(err, ERR_USAGE, "--model needs a spec with `parallel: script`");
+        return err_set(err, ERR_USAGE,
+                       "--model needs a spec with `parallel: script` or `torchrun`");
     if (args_value(a, "--gpu-memory"))
         return err_set(err, ERR_USAGE, "--gpu-memory has to measure the script; remove --model");
     if (args_value(a, "--link") && !args_value(a, "--step-time"))

@@ -42,6 +42,21 @@ static void warn_of_missing_gpus(const struct job_spec *spec)
     }
 }
 
+static void tell_of_torchrun(const struct job_spec *spec)
+{
+    if (job_training_sites(spec) > 1)
+        fprintf(stderr,
+                "viaduct validate: note: with `parallel: torchrun` each site can run code at the "
+                "others, because objects and checkpoints are pickles. A hub never unpickles\n");
+    fprintf(stderr, "viaduct validate: note: the program's own folder is not encrypted%s\n",
+            spec->encryption.key ? "; encryption.key protects only Viaduct's copies of it" : "");
+    if (!spec->worker.resume_args)
+        fprintf(stderr,
+                "viaduct validate: note: without %sworker.resume_args, the program cannot resume "
+                "after a failure\n",
+                spec->checkpoint_folder ? "" : "checkpoint.folder and ");
+}
+
 int verb_validate(int argc, char **argv)
 {
     struct args a;
@@ -68,6 +83,8 @@ int verb_validate(int argc, char **argv)
             fprintf(stderr, "viaduct validate: warning: cannot read serve.labels, %s\n",
                     job->spec.serve_labels);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
+        if (job->spec.torchrun)
+            tell_of_torchrun(&job->spec);
     }
     if (rc == 0 && !args_value(&a, "--json"))
         printf("%s: valid\n", a.positional[0]);

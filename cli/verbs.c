@@ -274,7 +274,8 @@ static const struct verb verbs_of_runs[] = {
      .takes = TAKES_DIR, .overrides = true,
      .more = "DIR is the --dir of that site. The command starts a new hub on this machine and "
              "stays until the run ends. The other sites join it with new tokens and their old "
-             "--dir. It needs `parallel: script`. The same command continues a hub that has ended.",
+             "--dir. It needs `parallel: script` or `torchrun`. The same command continues a hub "
+             "that has ended.",
      .options = {{"--door", "HOST:PORT", "where the new hub listens", TAKES_TEXT},
                  {"--door-address", "HOST:PORT", "what all sites connect to, default: --door",
                   TAKES_TEXT},

@@ -225,6 +225,16 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     char *kept;
     size_t size, changed_size;
     *changes = NULL;
+    if (was->spec.torchrun != now->spec.torchrun)
+        return err_set(err, ERR_USAGE,
+                       "the run began %s `parallel: torchrun`, whose checkpoints are the program's "
+                       "own files; resume it as it was, or start the changed run in another --dir",
+                       was->spec.torchrun ? "with" : "without");
+    if (was->spec.torchrun && was->spec.checkpoint_folder && !now->spec.checkpoint_folder)
+        return err_set(
+            err, ERR_USAGE,
+            "the run has copies of checkpoint.folder, and without that key the program would start "
+            "from the beginning; keep it, or start a new run in another --dir");
     if (was->spec.own_loop != now->spec.own_loop)
         return err_set(err, ERR_USAGE,
                        "the run began %s `parallel: script`, and the checkpoints of one interface "

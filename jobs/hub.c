@@ -54,7 +54,8 @@ void read_hub(struct job *job, const struct tree *root)
             continue;
         if (!s->own_loop)
             problem_at(job, ranks, path, own_loop_or(job, root, "set it to 1 or more"),
-                       "a site without ranks is a hub, which needs `parallel: script`; a run with "
+                       "a site without ranks is a hub, which needs `parallel: script` or "
+                       "`torchrun`; a run with "
                        "lanes needs ranks at a site that does not join");
         else if (i > 0)
             problem_at(job, ranks, path, "set it to 1 or more, or list this site first",

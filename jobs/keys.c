@@ -98,7 +98,8 @@ const struct key keys[] = {
             "runs it"},
     {"worker.program", KEY_PATH, .required = true, .beside = true,
      .doc = "path of the script, relative to the spec's folder: an executable, or a `.py` file, "
-            "which runs with the first `python3` on the PATH; with `parallel: torchrun` also the "
+            "which runs with the first `python3` on the PATH; with `parallel: script` or "
+            "`torchrun` also the "
             "name of a command on the PATH"},
     {"worker.args", KEY_LIST, 0, 200, .doc = "arguments of the script"},
     {"worker.args[]", KEY_TEXT, .doc = "one argument"},
@@ -207,7 +208,7 @@ const struct key keys[] = {
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
     {"sites[].ranks", KEY_INT, 0, SITE_RANKS_MAX, .fallback = "1", SITE(ranks),
      .doc = "number of training processes of the site, over all its nodes; 0: the site is a hub. "
-            "At most 64 per node, and 64 in all without `parallel: script`"},
+            "At most 64 per node, and 64 in all without `parallel: script` or `torchrun`"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
      .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
     {"sites[].gpus", KEY_INT, 0, NODE_GPUS_MAX, .word = "auto", SITE(gpus),
@@ -216,9 +217,10 @@ const struct key keys[] = {
     {"sites[].ps_shards", KEY_INT, 0, SERVERS_MAX, SITE(ps_shards),
      .doc = "number of parameter-server processes, default: 1 per site, or 0 if the run has one "
             "site. With 2 or more at the only site, each part has a replica. At most 16 without "
-            "`parallel: script`"},
+            "`parallel: script` or `torchrun`"},
     {"sites[].ps_nodes", KEY_INT, 1, SERVERS_MAX, SITE(ps_nodes),
-     .doc = "with `parallel: script`: number of nodes that share the parameter servers, and then "
+     .doc = "with `parallel: script` or `torchrun`: number of nodes that share the parameter "
+            "servers, and then "
             "the default of `ps_shards`; default: all servers run on the first node"},
     {"sites[].door", KEY_ADDRESS, SITE(door),
      .doc = "HOST:PORT of the site's gateway: one TLS port for all its processes; port 0: any free "
@@ -228,7 +230,7 @@ const struct key keys[] = {
             "port; for a Slurm site: the login node, where `viaduct relay` runs; default: `door`"},
     {"sites[].nodes", KEY_INT, 1, SITE_NODES_MAX, .fallback = "1", SITE(nodes),
      .doc = "slurm, join, kubernetes: number of nodes; ranks are spread evenly; at most 64 without "
-            "`parallel: script`"},
+            "`parallel: script` or `torchrun`"},
     {"sites[].kubernetes", KEY_MAP, SITE(kubernetes.on),
      .doc = "the pods of a site with `via: kubernetes`, one per node"},
     {"sites[].kubernetes.image", KEY_TEXT, .required = true, SITE(kubernetes.image),

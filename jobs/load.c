@@ -61,8 +61,8 @@ static void expand_home(struct job *job, struct tree *t, const char *path)
 struct expansion {
     const char *beside; /* the folder of the spec; "": none; NULL: it is no file of the user */
     size_t bytes;       /* of all values with variables */
-    bool torchrun;
-    char *value; /* ARGUMENT_BYTES_MAX + 2 */
+    bool has_commands;  /* worker.program may be one */
+    char *value;        /* ARGUMENT_BYTES_MAX + 2 */
 };
 
 static bool is_for_script(const char *path)
@@ -196,7 +196,7 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
     expand_variables(job, e, t, path);
     const char *written = t->text;
     complete_path(job, t, path);
-    if (e->torchrun && strcmp(path, "worker.program") == 0 && names_command(written, t->text))
+    if (e->has_commands && strcmp(path, "worker.program") == 0 && names_command(written, t->text))
         t->text = written;
 }
 
@@ -397,7 +397,8 @@ static int load(struct job *job, const char *file, const char *text, size_t size
         for (unsigned i = 0; i < override_count; i++)
             override_one(job, root, overrides[i]);
         struct expansion e = {.beside = beside,
-                              .torchrun = scalar_is(tree_at(root, "parallel"), "torchrun"),
+                              .has_commands = scalar_is(tree_at(root, "parallel"), "torchrun") ||
+                                              scalar_is(tree_at(root, "parallel"), "script"),
                               .value = malloc(ARGUMENT_BYTES_MAX + 2)};
         CHECK(e.value != NULL);
         expand(job, &e, root, "");

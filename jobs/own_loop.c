@@ -94,7 +94,8 @@ void read_own_loop(struct job *job, const struct tree *root)
     if (!scalar_is(parallel, "script") && !scalar_is(parallel, "torchrun")) {
         if (wait)
             problem_at(job, wait, "sync.between.wait", own_loop_or(job, root, "remove it"),
-                       "this key is for `parallel: script`; in other runs the remaining sites "
+                       "this key is for `parallel: script` or `torchrun`; in other runs the "
+                       "remaining sites "
                        "take over the lanes of a site that is away");
         return;
     }

@@ -10,6 +10,7 @@
 #include "jobs/jobs.h"
 
 #define MARK "viaduct-script-1"
+#define NO_FILES "viaduct-command-1" /* the whole image of a command that each site installs */
 #define FILES_MAX 1000
 #define ENTRIES_MAX 20000 /* that are looked at: a home directory is no project */
 #define DEPTH_MAX 8
@@ -94,20 +95,29 @@ static int pack_folder(struct packing *p, const char *folder, unsigned depth, st
     return rc;
 }
 
+/* A copy of a virtual environment's command would lose its packages. */
+static bool is_installed(const char *program, const char *folder, bool is_python)
+{
+    return !strchr(program, '/') ||
+           (!is_python && is_there(folder, "../pyvenv.cfg") && is_there(folder, "activate"));
+}
+
 int worker_pack(const char *program, void **out, size_t *size, struct err *err)
 {
     const char *slash = strrchr(program, '/');
-    size_t n = strlen(program);
+    size_t n = strlen(program), folder_bytes = slash ? (size_t)(slash - program) : 0;
     char folder[PATH_MAX];
     uint8_t *image = malloc(WORKER_PACK_BYTES);
-    CHECK(image != NULL && slash != NULL);
+    CHECK(image != NULL);
     struct packing p = {.to = writer_over(image, WORKER_PACK_BYTES),
-                        .folder = (size_t)(slash - program) + 1,
+                        .folder = folder_bytes + 1,
                         .program = program};
-    snprintf(folder, sizeof folder, "%.*s", (int)(slash - program), program);
-    put_str(&p.to, MARK);
-    int rc = pack_file(&p, program, err);
-    if (rc == 0 && n > 3 && strcmp(program + n - 3, ".py") == 0)
+    snprintf(folder, sizeof folder, "%.*s", (int)folder_bytes, program);
+    bool is_python = n > 3 && strcmp(program + n - 3, ".py") == 0,
+         installed = is_installed(program, folder, is_python);
+    put_str(&p.to, installed ? NO_FILES : MARK);
+    int rc = installed ? 0 : pack_file(&p, program, err);
+    if (rc == 0 && is_python && !installed)
         rc = pack_folder(&p, folder, 0, err);
     if (rc < 0) {
         free(image);
@@ -158,6 +168,9 @@ int worker_unpack(const void *image, size_t size, const char *folder, char *prog
     char mark[40], path[PATH_MAX];
     struct reader r = reader_over(image, size);
     get_str(&r, mark, sizeof mark);
+    *program = '\0';
+    if (reader_done(&r) && strcmp(mark, NO_FILES) == 0)
+        return 0;
     if (r.bad || strcmp(mark, MARK) != 0)
         return err_set(err, ERR_CORRUPT,
                        "the run sent its script in another form; install one release everywhere");

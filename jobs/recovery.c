@@ -61,6 +61,13 @@ void check_recovery(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
     struct job_recovery *r = &s->recovery;
+    if (s->torchrun && (r->given || job_recovers(s) || s->prune.sparsity > 0)) {
+        problem_at(job, tree_at(root, "export"), "export",
+                   "remove export.shrink, prune, recover and quantize.aware",
+                   "a recovery run needs `parallel: script`; Viaduct cannot train the model of an "
+                   "unchanged program again");
+        return;
+    }
     if (!s->own_loop) {
         check_own_loop(job, root);
         return;

@@ -21,11 +21,12 @@ static void check_with_lanes(struct job *job, const struct tree *root, uint32_t 
                   {"ps_nodes", site->ps_nodes, 1}};
     for (unsigned k = 0; k < ARRAY_LEN(limits); k++)
         if (limits[k].value > limits[k].most)
-            problem_at(job, site_key(root, i, limits[k].key),
-                       job_text(job, "sites[%u].%s", i, limits[k].key),
-                       "a script with its own loop can have more: set `parallel: script`",
-                       "%u is too large; the maximum is %u in a run with lanes", limits[k].value,
-                       limits[k].most);
+            problem_at(
+                job, site_key(root, i, limits[k].key),
+                job_text(job, "sites[%u].%s", i, limits[k].key),
+                "a script with its own loop can have more: set `parallel: script` or `torchrun`",
+                "%u is too large; the maximum is %u in a run with lanes", limits[k].value,
+                limits[k].most);
     if (site->ranks > RANKS_MAX) /* so that the rules of lanes add no error of their own */
         site->ranks = site->nodes = 1;
 }

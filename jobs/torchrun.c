@@ -1,21 +1,27 @@
 /* `parallel: torchrun`: an unchanged program. The rules of own_loop.c hold too. */
+#include <limits.h>
 #include <string.h>
 
 #include "base/base.h"
 #include "jobs/check.h"
 
+#define RESUME_BYTES_MAX 16000
 #define FOLDER "checkpoint.folder"
 #define RESUME_ARGS "worker.resume_args"
-#define IN_ARGUMENTS "remove it, and use the program's own option in worker.args"
+#define CODEC "sync.between.codec"
 
 static const struct {
     const char *path, *why, *way_out;
 } unused[] = {
     {"train", "the program decides how it trains",
      "remove it, and use the program's own options in worker.args"},
-    {"checkpoint.every", "the program decides when it saves", IN_ARGUMENTS},
+    {"checkpoint.every", "the program decides when it saves",
+     "remove it, and use the program's own option in worker.args"},
     {"checkpoint.ram_every", "a restart continues from the program's last save",
      "remove it; `parallel: script` restarts from memory"},
+    {"sync.between.overlap",
+     "the program may save at any step, and its save cannot hold a change that is under way",
+     "remove it, or port the program to `parallel: script`"},
     {"data", "the program's collectives can carry samples to each site",
      "remove it; data residency needs `parallel: script`"},
 };
@@ -27,6 +33,37 @@ static void refuse_elsewhere(struct job *job, const struct tree *root, const cha
                    "remove it, or set `parallel: torchrun` if the program does not call Viaduct",
                    "this key is for `parallel: torchrun`; in other runs Viaduct saves and restores "
                    "the state itself");
+}
+
+static void check_folder(struct job *job, const struct tree *root)
+{
+    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to"};
+    const char *folder = job->spec.checkpoint_folder;
+    for (unsigned i = 0; !tree_at(root, FOLDER) && i < ARRAY_LEN(needing); i++)
+        if (tree_at(root, needing[i]))
+            problem_at(
+                job, tree_at(root, needing[i]), needing[i],
+                "set " FOLDER " to the folder in which the program saves",
+                "this key needs copies of the program's files, and the spec names no folder");
+    if (folder && path_is_url(folder))
+        problem_at(job, tree_at(root, FOLDER), FOLDER, "put the store into checkpoint.to",
+                   "this must be a folder on the site's disk");
+    else if (folder && (!*folder || strlen(folder) >= PATH_MAX))
+        problem_at(job, tree_at(root, FOLDER), FOLDER, NULL, "a path has 1 to %d bytes",
+                   PATH_MAX - 1);
+}
+
+/* The ranks get them in one variable, where a byte may take six. */
+static void check_resume_args(struct job *job, const struct tree *root)
+{
+    const struct job_worker *w = &job->spec.worker;
+    size_t bytes = 0;
+    for (uint32_t i = 0; i < w->resume_arg_count; i++)
+        bytes += strlen(w->resume_args[i]);
+    if (bytes > RESUME_BYTES_MAX)
+        problem_at(job, tree_at(root, RESUME_ARGS), RESUME_ARGS,
+                   "put the values into a file, and pass its path",
+                   "they have %zu bytes, and the limit is %d", bytes, RESUME_BYTES_MAX);
 }
 
 void read_torchrun(struct job *job, const struct tree *root)
@@ -41,8 +78,12 @@ void read_torchrun(struct job *job, const struct tree *root)
         if (tree_at(root, unused[i].path))
             problem_at(job, tree_at(root, unused[i].path), unused[i].path, unused[i].way_out,
                        "not possible with `parallel: torchrun` (%s): %s", where, unused[i].why);
-    if (tree_at(root, RESUME_ARGS) && !tree_at(root, FOLDER))
-        problem_at(job, tree_at(root, RESUME_ARGS), RESUME_ARGS,
-                   "set " FOLDER " to the folder in which the program saves",
-                   "a resume needs the program's files at each site");
+    if (job->spec.between.codec == CODEC_TOP_K)
+        problem_at(job, tree_at(root, CODEC), CODEC,
+                   "use int4, or port the program to `parallel: script`",
+                   "top-k is not possible with `parallel: torchrun` (%s): the program's save "
+                   "cannot hold what a round has not sent",
+                   where);
+    check_folder(job, root);
+    check_resume_args(job, root);
 }

@@ -63,7 +63,7 @@ void read_worker(struct job *job, const struct tree *worker)
     w->program = program && program->kind == TREE_SCALAR ? program->text : NULL;
     w->args = read_list(job, tree_get(worker, "args"), &w->arg_count);
     w->env = read_list(job, tree_get(worker, "env"), &w->env_count);
-    if (tree_get(worker, "resume_args"))
+    if (tree_at(worker, "resume_args"))
         w->resume_args = read_list(job, tree_get(worker, "resume_args"), &w->resume_arg_count);
     w->lost = private_lost(&job->secrets);
     check_lengths(job, tree_get(worker, "args"), "worker.args");
@@ -89,36 +89,6 @@ static bool names_python(const char *word)
     return is_python(word) || strncmp(slash ? slash + 1 : word, "python", 6) == 0;
 }
 
-static bool is_torchrun(const struct job_worker *w)
-{
-    return w->own_loop && w->own_loop->torchrun;
-}
-
-bool job_worker_is_python(const struct job_worker *w)
-{
-    char head[4096];
-    if (is_torchrun(w) || names_python(w->program))
-        return true;
-    for (uint32_t i = 0; i < w->arg_count; i++)
-        if (names_python(w->args[i]))
-            return true;
-    FILE *f = fopen(w->program, "re");
-    if (!f)
-        return false;
-    head[fread(head, 1, sizeof head - 1, f)] = '\0';
-    fclose(f);
-    return strncmp(head, "#!", 2) == 0 && (strstr(head, "python") || strstr(head, ".py"));
-}
-
-const char *job_worker_variable(const struct job_worker *w, const char *name)
-{
-    size_t n = strlen(name);
-    for (uint32_t i = 0; i < w->env_count; i++)
-        if (strncmp(w->env[i], name, n) == 0 && w->env[i][n] == '=')
-            return w->env[i] + n + 1;
-    return getenv(name);
-}
-
 /* The first such command of PATH, by the path that it was found at: a virtual environment knows itself
  * by that. Malloc, or NULL. */
 static char *find_command(const struct job_worker *w, const char *name)
@@ -135,6 +105,38 @@ static char *find_command(const struct job_worker *w, const char *name)
         at += n + (at[n] == ':');
     }
     return NULL;
+}
+
+static bool is_torchrun(const struct job_worker *w)
+{
+    return w->own_loop && w->own_loop->torchrun;
+}
+
+bool job_worker_is_python(const struct job_worker *w)
+{
+    char head[4096];
+    if (is_torchrun(w) || names_python(w->program))
+        return true;
+    for (uint32_t i = 0; i < w->arg_count; i++)
+        if (names_python(w->args[i]))
+            return true;
+    char *command = strchr(w->program, '/') ? NULL : find_command(w, w->program);
+    FILE *f = fopen(command ? command : w->program, "re");
+    free(command);
+    if (!f)
+        return false;
+    head[fread(head, 1, sizeof head - 1, f)] = '\0';
+    fclose(f);
+    return strncmp(head, "#!", 2) == 0 && (strstr(head, "python") || strstr(head, ".py"));
+}
+
+const char *job_worker_variable(const struct job_worker *w, const char *name)
+{
+    size_t n = strlen(name);
+    for (uint32_t i = 0; i < w->env_count; i++)
+        if (strncmp(w->env[i], name, n) == 0 && w->env[i][n] == '=')
+            return w->env[i] + n + 1;
+    return getenv(name);
 }
 
 int job_worker_python(const struct job_worker *w, char **out, struct err *err)
@@ -197,6 +199,16 @@ static void check_command(struct job *job, const struct tree *t)
     free(file);
 }
 
+static void check_parent(struct job *job, const struct tree *t)
+{
+    char *python = find_command(&job->spec.worker, "python3");
+    if (!python)
+        problem_at(job, t, "worker.program",
+                   "activate a virtual environment, or apt-get install python3",
+                   "`parallel: torchrun` needs python3 on the PATH, whatever the program is");
+    free(python);
+}
+
 void check_worker_file(struct job *job, const struct tree *worker)
 {
     const struct job_worker *w = &job->spec.worker;
@@ -206,7 +218,9 @@ void check_worker_file(struct job *job, const struct tree *worker)
         return; /* that is told of already */
     if (job_worker_is_whole(w, &err) < 0)
         problem_at(job, worker, "worker", NULL, "%s", err.text);
-    if (job->spec.torchrun && !strchr(w->program, '/')) {
+    if (job->spec.torchrun && !is_python(w->program))
+        check_parent(job, t);
+    if (job->spec.own_loop && !strchr(w->program, '/')) {
         check_command(job, t);
         return;
     }

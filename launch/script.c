@@ -119,6 +119,8 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
         .tell = {.seed = LAUNCH_NUMBER((int64_t)w->seed), .exports = w->exports}};
     TRY(job_worker_is_whole(w, err));
     TRY(job_worker_python(w, &out->program, err));
+    if (!out->program && w->own_loop && !strchr(w->program, '/'))
+        out->program = text_of("/usr/bin/env"); /* it searches the script's own PATH */
     out->argv = calloc(w->arg_count + 4, sizeof *out->argv);
     CHECK(out->argv != NULL);
     if (w->own_loop && w->own_loop->torchrun) { /* the parent, which starts the program */

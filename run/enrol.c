@@ -202,7 +202,7 @@ static int take_script(const struct joining *j, struct own_places *o, struct err
     int rc = worker_unpack(bytes, size, folder, program, err);
     free(bytes);
     TRY(rc);
-    add_own(o, "worker.program", program);
+    add_own(o, "worker.program", *program ? program : NULL); /* none came for a command */
     add_own(o, "worker.folder", getcwd(here, sizeof here) ? here : "/");
     return 0;
 }

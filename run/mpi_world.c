@@ -56,11 +56,12 @@ static int set_up_visit(struct world *w, struct err *err)
     if (!w->run->site)
         return err_set(err, ERR_USAGE, "choose the site of this MPI job with --site NAME");
     if (spec->own_loop && w->mpi.ranks != spec->sites[w->site_index].ranks)
-        return err_set(err, ERR_USAGE,
-                       "site '%s' has %u ranks in the spec, and this MPI job has %u. With "
-                       "`parallel: script` all sites count on the spec: use mpirun -n %u",
-                       w->site, spec->sites[w->site_index].ranks, w->mpi.ranks,
-                       spec->sites[w->site_index].ranks);
+        return err_set(
+            err, ERR_USAGE,
+            "site '%s' has %u ranks in the spec, and this MPI job has %u. With "
+            "`parallel: script` or `torchrun` all sites count on the spec: use mpirun -n %u",
+            w->site, spec->sites[w->site_index].ranks, w->mpi.ranks,
+            spec->sites[w->site_index].ranks);
     if (!spec->own_loop && ranks > spec->lanes)
         return err_set(err, ERR_USAGE,
                        "%u ranks over all sites (%u in this MPI job) need at least as many lanes, "

@@ -135,11 +135,24 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool 
     return 0;
 }
 
+static int check_torchrun(const struct origin *o, const struct job_spec *spec, struct err *err)
+{
+    const char *text = o->manifest.meta.spec_yaml; /* resolved, so the line has this form */
+    if (!text || spec->torchrun == (strstr(text, "\nparallel: torchrun\n") != NULL))
+        return 0;
+    return err_set(
+        err, ERR_USAGE,
+        "--from: only %s has `parallel: torchrun`, whose checkpoints are the program's own files",
+        spec->torchrun ? "this spec, not that of the checkpoint,"
+                       : "the checkpoint's spec, not this one,");
+}
+
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
 {
     TRY(check_order_of_sites(spec, err));
     TRY(find(o, err));
     TRY(encryption_check_origin(o->dir, &o->manifest, spec, err));
+    TRY(check_torchrun(o, spec, err));
     if (spec->own_loop == (o->manifest.meta.script_json != NULL))
         return check_model(o, spec, err);
     return err_set(err, ERR_USAGE,

@@ -404,6 +404,12 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     const struct job_spec *s = &g->job.spec;
     struct trial *t = g->t;
     TRY(load_spec(g, err));
+    if (s->torchrun)
+        return err_set(
+            err, ERR_USAGE,
+            "the files of %s are valid, but a drill cannot end a program of `parallel: torchrun` "
+            "after a few steps. To try the copy, start a run with --from and another worker.folder",
+            t->source);
     t->extended = !s->worker.program && has_all_steps(g);
     TRY(place_as_new_job(g, err));
     t->inexact = why_inexact(g);
