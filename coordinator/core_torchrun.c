@@ -37,13 +37,15 @@ bool torchrun_is_running(const struct core *c)
 }
 
 /* ---- restarts ---- */
-/* Ranks dial no server of a site that visits, or that waits for the next start. */
-static bool lost_server(const struct core *c)
+/* The mail of a world goes through the servers of its sites, and of a hub. */
+static bool lost_server(const struct core *c, uint8_t sites)
 {
-    for (unsigned s = 0; s < c->view.slot_count; s++)
-        if (c->view.slot[s].up && c->view.slot[s].instance != c->next.slot[s].instance &&
-            !visiting(c, c->view.slot[s].site) && !c->gang[c->view.slot[s].site].parked)
+    for (unsigned s = 0; s < c->view.slot_count; s++) {
+        const struct view_slot *slot = &c->view.slot[s];
+        if (slot->up && slot->instance != c->next.slot[s].instance &&
+            (sites >> slot->site & 1 || c->view.gang[slot->site].ranks == 0))
             return true;
+    }
     return view_copies_lost(c);
 }
 
@@ -77,7 +79,7 @@ void torchrun_settle(struct core *c, struct core_out *out)
 {
     const struct members now = members_in(c, &c->next), was = members_in(c, &c->view);
     const uint8_t lost = (uint8_t)(now.all & ~(now.living & working_sites(c)));
-    if (!c->started || core_over(c) || !was.living || !(lost || lost_server(c)))
+    if (!c->started || core_over(c) || !was.living || !(lost || lost_server(c, now.all)))
         return;
     const struct core_action *cause = was.living == was.all ? cause_of(c, out, lost) : NULL;
     if (cause && c->config.resume_lacks)

@@ -205,6 +205,8 @@ static void fill_progress(struct shell *s, struct scrape *out)
     out->loss = m.loss;
     out->lr = known ? shorter((float)m.lr) : NAN;
     out->accuracy = m.accuracy;
+    if (s->job.spec.torchrun) /* only its program knows them */
+        out->round = out->epoch = out->epochs_planned = out->lr = out->samples = NAN;
     for (unsigned i = 0; i < SCRAPE_PHASES; i++)
         out->phase[i] = i == (unsigned)core_phase(s->core);
     for (unsigned i = 0; i < SCRAPE_TRAINING; i++)

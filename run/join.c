@@ -103,8 +103,9 @@ static void end_by_signal(int signo)
 
 static const char *what_others_do(const struct joining *j)
 {
-    return j->own_loop ? "the other sites go on with a smaller global batch"
-                       : "the other sites take over its lanes and replicas";
+    return j->torchrun   ? "all ranks restart when it is back, or after sync.between.wait"
+           : j->own_loop ? "the other sites go on with a smaller global batch"
+                         : "the other sites take over its lanes and replicas";
 }
 
 /* Its signals come to everyone and more than once: the first makes the site leave, and what takes
@@ -405,7 +406,7 @@ static int open_nodes(struct joining *j, const struct job_spec *spec, struct err
     if (j->q->node >= count)
         return err_set(err, ERR_USAGE, "--node %u: site '%s' has `nodes: %u`, and the first is 0",
                        j->q->node, j->site, count);
-    j->own_loop = spec->own_loop;
+    j->own_loop = spec->own_loop, j->torchrun = spec->torchrun;
     j->nodes = nodes_open(j->dir, j->q, count, patience_of(&j->patience));
     return 0;
 }

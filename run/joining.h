@@ -33,7 +33,7 @@ struct joining {
     /* It changes over to a new hub, with the `worker` that it has. */
     bool keeps_spec;
     char job_name[128];
-    bool own_loop; /* of the run's spec */
+    bool own_loop, torchrun; /* of the run's spec */
     struct err err;
     /* the agent */
     struct opened_run run;

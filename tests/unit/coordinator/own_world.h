@@ -127,7 +127,8 @@ static inline bool shards_hold(uint64_t sites, bool covers, struct totals totals
     m.totals.own.flags |= OWN_PRESENT;
     for (uint16_t i = 0; i < 2; i++)
         if (sites >> i & 1)
-            m.name[m.name_count++] = (struct name){{i, (uint16_t)(i + 1)}, i};
+            m.name[m.name_count++] = (struct name){
+                {i, (uint16_t)(i + 1)}, name_attempt((uint8_t)i, rank_of((uint8_t)i).instance, 1)};
     m.cover_count = covers ? m.name_count : 0;
     memcpy(m.cover, m.name, sizeof m.cover);
     for (m.shard = 0; m.shard < core_view(core)->shard_count; m.shard++) {

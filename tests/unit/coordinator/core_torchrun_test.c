@@ -1,0 +1,181 @@
+/* `parallel: torchrun`: all sites start and die together. */
+#include "tests/unit/coordinator/own_world.h"
+
+static int torchrun_setup(void **state)
+{
+    int rc = own_setup(state);
+    config.torchrun = true;
+    return rc;
+}
+#define TORCHRUN_TEST(name) cmocka_unit_test_setup_teardown(name, torchrun_setup, teardown)
+
+static void assert_launches(uint32_t a, uint32_t b)
+{
+    assert_int_equal(rank_of(0).instance, a);
+    assert_int_equal(rank_of(1).instance, b);
+}
+
+static void starts_again(uint64_t step)
+{
+    for (uint8_t i = 0; i < 2; i++)
+        if (has_lane(i))
+            rank_joins(i);
+    assert_true(exchange(0, OWN_MEETS));
+    assert_true(exchange(step, 0));
+}
+
+static void test_one_death_restarts_all_sites_and_only_the_first_is_named(void **state)
+{
+    (void)state;
+    trains(5);
+    rank_dies(1);
+    dies(core, now, ROLE_WORKER, 0, 0, 1);
+    note_events();
+    assert_launches(2, 2);
+    assert_string_equal(events, "[dead]");
+    rank_dies(1); /* before the next start */
+    assert_launches(2, 3);
+}
+
+static void test_so_does_a_server_but_not_the_coordinator(void **state)
+{
+    (void)state;
+    trains(5);
+    restart(false);
+    site_joins(0);
+    site_joins(1);
+    pass(5 * LEASE_MS);
+    assert_launches(1, 1);
+    dies(core, now, ROLE_PS, 1, 1, core_view(core)->slot[1].instance);
+    assert_launches(2, 2);
+}
+
+static void test_a_death_after_the_last_round_restarts_one_site(void **state)
+{
+    (void)state;
+    config.resume_lacks = "worker.resume_args";
+    trains(5);
+    assert_true(exchange(6, OWN_LAST));
+    rank_dies(1);
+    assert_launches(1, 2);
+    assert_int_equal(core_phase(core), CORE_FINISHING);
+}
+
+static void test_a_program_that_cannot_resume_fails_at_its_first_death(void **state)
+{
+    (void)state;
+    config.resume_lacks = "worker.resume_args";
+    trains(5);
+    rank_dies(1);
+    assert_ended(STOP_FAILED, "site b: ");
+    assert_ended(STOP_FAILED, "the spec has no worker.resume_args");
+}
+
+static void test_only_saves_are_progress_and_the_deaths_of_all_sites_add_up(void **state)
+{
+    uint64_t saved = 0;
+    (void)state;
+    b_visits();
+    trains(5);
+    for (unsigned i = 0; i < 10; i++) {
+        starts_again(100 + i);
+        saved += i < 7 ? 10 : 1;
+        saves(0, saved, false, true);
+        saves(1, saved, false, true);
+        rank_dies(i % 2);
+    }
+    assert_ended(STOP_FAILED, "died 4 times without a new save");
+    assert_null(strstr(events, "site failed"));
+}
+
+static void test_a_refusal_at_a_joined_site_ends_the_run(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(5);
+    struct msg_failed m = {.who = rank_of(1), .code = ERR_JOB, .text = "refused"};
+    core_on_failed(core, now, &m, out);
+    took();
+    assert_ended(STOP_FAILED, "refused");
+}
+
+static void test_the_first_start_waits_for_a_joined_site(void **state)
+{
+    (void)state;
+    b_visits();
+    silent = 2;
+    core = start();
+    site_joins(0);
+    pass(WAIT_MS - LEASE_MS);
+    assert_true(has_lane(1));
+    pass(2 * LEASE_MS);
+    assert_false(has_lane(1));
+}
+
+static void test_a_drained_site_is_awaited_and_enters_again_at_a_restart(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(5);
+    core_on_drain(core, now, 1, out);
+    took();
+    assert_true(has_lane(1) && rank_of(0).instance == 2 && strstr(events, "[dead]"));
+    silent = 2;
+    rank_joins(0);
+    pass(WAIT_MS + 2 * LEASE_MS);
+    starts_again(5);
+    silent = 0;
+    site_joins(1);
+    pass(WAIT_MS);
+    assert_true(exchange(6, 0));
+    assert_true(!has_lane(1) && rank_of(0).instance == 2);
+    rank_dies(0);
+    assert_true(has_lane(1));
+}
+
+static void test_a_stop_asks_for_no_save(void **state)
+{
+    (void)state;
+    trains(5);
+    core_on_stop(core, now, out);
+    took();
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void stays_at(uint64_t step, uint64_t leases)
+{
+    for (uint64_t i = 0; i < leases && !*events; i++) {
+        assert_true(exchange(step, 0));
+        pass(LEASE_MS);
+    }
+}
+
+static void test_step_timeout_counts_from_the_first_step_of_a_start(void **state)
+{
+    (void)state;
+    config.step_ms = 5 * LEASE_MS;
+    trains(5);
+    stays_at(5, 10);
+    stays_at(6, 4);
+    stays_at(7, 4);
+    assert_launches(1, 1);
+    stays_at(7, 2);
+    assert_launches(2, 2);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        TORCHRUN_TEST(test_one_death_restarts_all_sites_and_only_the_first_is_named),
+        TORCHRUN_TEST(test_so_does_a_server_but_not_the_coordinator),
+        TORCHRUN_TEST(test_a_death_after_the_last_round_restarts_one_site),
+        TORCHRUN_TEST(test_a_program_that_cannot_resume_fails_at_its_first_death),
+        TORCHRUN_TEST(test_only_saves_are_progress_and_the_deaths_of_all_sites_add_up),
+        TORCHRUN_TEST(test_a_refusal_at_a_joined_site_ends_the_run),
+        TORCHRUN_TEST(test_the_first_start_waits_for_a_joined_site),
+        TORCHRUN_TEST(test_a_drained_site_is_awaited_and_enters_again_at_a_restart),
+        TORCHRUN_TEST(test_a_stop_asks_for_no_save),
+        TORCHRUN_TEST(test_step_timeout_counts_from_the_first_step_of_a_start),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
