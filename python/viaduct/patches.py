@@ -32,6 +32,9 @@ PATCHES: dict[str, Patch] = {
     "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(
         "a group over several sites is Viaduct's, whatever the backend's name",
         "world/test_groups.py::test_calls"),
+    "torch.distributed.distributed_c10d:_maybe_attach_flight_recorder": Patch(
+        "it records only PyTorch's own groups, with ranks of the world",
+        "world/test_groups.py::test_calls"),
     "torch.distributed.rendezvous:_rendezvous_helper": Patch(
         "every init_method leads to rank 0's store", "world/test_groups.py::test_calls"),
     "torch.distributed:TCPStore.__init__": Patch(

@@ -128,6 +128,11 @@ class _Rank:
                          "Use torch.distributed.new_group.")
         original(backend, *arguments, **keywords)
 
+    def record(self, original: Original, group: object, config: object, ranks: list[int]) -> None:
+        if type(group) is dist.ProcessGroup:
+            site = list(self.place.ranks_of(self.place.site))
+            original(group, config, ranks if dist.is_initialized() else site)
+
     def init_rpc(self, original: Original, *arguments: Any, **keywords: Any) -> None:
         self._refuse("starts torch.distributed.rpc", "Run it at one site.")
 
@@ -157,4 +162,7 @@ def install() -> None:
     patches.wrap("torch.distributed:ProcessGroupGloo.__init__", _rank.new_backend)
     if dist.is_nccl_available():
         patches.wrap("torch.distributed:ProcessGroupNCCL.__init__", _rank.new_backend)
+    if hasattr(registry.c10d, "_maybe_attach_flight_recorder"):
+        patches.wrap("torch.distributed.distributed_c10d:_maybe_attach_flight_recorder",
+                     _rank.record)
     patches.wrap("torch.distributed.rpc:init_rpc", _rank.init_rpc)

@@ -75,12 +75,12 @@ class SitesGroup(dist.ProcessGroup):
         self._pairs = Pairs(line, self._calls)
         self._coalesced: list[Work] | None = None
         self._count = 0
-        self.options = SimpleNamespace(_timeout=timeout)
+        self._timeout = timeout
 
     # ---- arguments ----
     def _limit_s(self, opts: Options = None) -> float:
         own_s = getattr(opts, "timeout", timedelta()).total_seconds()
-        return float(own_s if own_s > 0 else self.options._timeout.total_seconds())
+        return float(own_s if own_s > 0 else self._timeout.total_seconds())
 
     def _root(self, opts: Options, root: int) -> int:
         member = root if opts is None else int(getattr(opts, "rootRank", opts))
@@ -252,7 +252,7 @@ class SitesGroup(dist.ProcessGroup):
         if self.rank() not in members:
             return None
         return self._split([self._members.ranks[member] for member in members], group_name,
-                           timeout=timeout or self.options._timeout, backend_options=opts,
+                           timeout=timeout or self._timeout, backend_options=opts,
                            group_desc=group_desc)
 
     def close(self, limit_s: float) -> None:
@@ -272,7 +272,7 @@ class SitesGroup(dist.ProcessGroup):
         self._native.abort()
 
     def set_timeout(self, timeout: timedelta) -> None:
-        self.options._timeout = timeout
+        self._timeout = timeout
 
     def getBackendName(self) -> str:        # noqa: N802
         return "viaduct"        # for the program's word, DDP's logger would cast to its C++ class
@@ -303,6 +303,7 @@ class SitesGroup(dist.ProcessGroup):
         return False
 
     group_name, group_desc = property(getGroupName), property(getGroupDesc)
+    options = property(lambda self: SimpleNamespace(_timeout=self._timeout))
     _device_types = property(lambda self: self._native._device_types)
     _get_backend_name, _set_default_timeout, get_backend = name, set_timeout, _get_backend
     start_coalescing, end_coalescing = _start_coalescing, _end_coalescing
