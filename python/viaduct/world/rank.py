@@ -29,6 +29,8 @@ COUNT_EVERY_S = 0.5
 
 def _attach(place: Place) -> None:
     """What else a rank does, once."""
+    from .folder import attach as folder
+    folder.attach(place)
 
 
 class _Rank:

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Callable, NamedTuple
+from typing import Any, Callable, NamedTuple, cast
 
 from ...errors import ViaductError
 from ...loop.native.link import Link, Stopped
@@ -44,8 +44,10 @@ def _check(root: Path) -> None:
 
 
 class Copies:
-    def __init__(self, place: Place, link: Link, post: Mail, settings: Mapping[str, Any]) -> None:
+    def __init__(self, place: Place, link: Link, mail: Mail | None,
+                 settings: Mapping[str, Any]) -> None:
         """settings: those of VIADUCT_LOOP."""
+        post = cast(Mail, mail)     # a single rank has none, and nobody to write to
         self._place, self._link, self._post = place, link, post
         folder = settings["torchrun"]["folder"]
         self._root = Path(folder).resolve() if folder else None
