@@ -296,6 +296,26 @@ int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
     return result(membership_notice(l->member, kind, step, text, &err), &err, error);
 }
 
+bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_link_server *out)
+{
+    _Static_assert(sizeof out->address >= ADDRESS_LIMIT, "any address fits");
+    const struct standing *is = l->is;
+    if (slot >= is->plan.slot_count)
+        return false;
+    membership_lock(l->member);
+    out->site = is->plan.slot_site[slot];
+    const struct view_gang *gang = &is->view.gang[out->site];
+    bool takes_part = gang->ranks == 0 || gang->lanes.lo < gang->lanes.hi;
+    out->instance = is->view.slot[slot].instance;
+    out->is_public = slot < is->plan.shard_count; /* those of joined sites come last */
+    out->is_expected = goes_on(l) && (out->site == is->who.site || (out->is_public && takes_part));
+    snprintf(out->site_name, sizeof out->site_name, "%s", is->plan.site_name[out->site]);
+    snprintf(out->address, sizeof out->address, "%s",
+             ps_peers_address(membership_peers(l->member), (uint8_t)slot));
+    membership_unlock(l->member);
+    return true;
+}
+
 void viaduct_link_progress(struct viaduct_link *l)
 {
     membership_progress(l->member);

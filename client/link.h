@@ -35,6 +35,12 @@ struct viaduct_link_used {
     uint64_t tensor, elems;
 };
 
+struct viaduct_link_server {
+    char address[512], site_name[64];
+    uint32_t site, instance;
+    bool is_public, is_expected; /* other sites can dial it; this rank should have its address */
+};
+
 /* The rank gives and takes tensors [own_first, own_first + own_count). */
 VIADUCT_API int viaduct_link_open(const struct viaduct_link_tensor *tensor, uint32_t tensor_count,
                                   uint32_t own_first, uint32_t own_count, struct viaduct_link **out,
@@ -61,6 +67,9 @@ VIADUCT_API int viaduct_link_value(struct viaduct_link *l, const char *name, dou
                                    uint64_t step, struct viaduct_error *error);
 VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
                                     const char *text, struct viaduct_error *error);
+/* False: the run has no such slot. */
+VIADUCT_API bool viaduct_link_server(struct viaduct_link *l, uint32_t slot,
+                                     struct viaduct_link_server *out);
 VIADUCT_API void viaduct_link_progress(struct viaduct_link *l);
 VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char *text);
 

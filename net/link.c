@@ -413,6 +413,11 @@ void link_own_host(const struct link *link, char *out, size_t size)
     wire_own_host(&link->wire, out, size);
 }
 
+int link_descriptor(const struct link *link)
+{
+    return link->wire.fd;
+}
+
 bool link_is_tls(const struct link *link)
 {
     return !link->local;

@@ -11,6 +11,7 @@
 #include "base/host.h"
 #include "base/lanes.h"
 #include "net/decision.h"
+#include "net/mail.h"
 
 enum {
     NAMES_LIMIT = 2 * LANES_MAX, /* names held side by side by one shard in one round */
@@ -102,6 +103,7 @@ enum msg_type {
     MSG_ACCESS,
     MSG_COMMAND,
     MSG_OUTPUT,
+    MSG_MAIL,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -556,6 +558,8 @@ enum feature {
     FEATURE_ACCESS = 65536,
     /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
     FEATURE_NODE_KEY = 1048576,
+    FEATURE_RELAY = 2097152, /* of a server: it takes links with FEATURE_MAIL */
+    FEATURE_MAIL = 4194304,  /* this link carries only MSG_MAIL */
     FEATURE_MIRROR = 1024
 };
 /* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */

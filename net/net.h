@@ -184,6 +184,7 @@ const struct msg_hello *link_peer(const struct link *link);
 /* Bytes written and read on the wire, TLS and headers included. */
 void link_traffic(const struct link *link, uint64_t *sent, uint64_t *received);
 bool link_is_tls(const struct link *link);
+int link_descriptor(const struct link *link); /* of an open link, for a forked child to close */
 /* The address of this host as that link uses it: where processes beyond it reach us; empty on a
  * local link. */
 void link_own_host(const struct link *link, char *out, size_t size);

@@ -8,6 +8,7 @@
 #include "base/base.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
+#include "ps/relay_links.h"
 
 #define TICK_MS 100
 #define GUESTS_MAX (1024 + SITES_LIMIT * RANKS_LIMIT)
@@ -31,6 +32,7 @@ struct ps {
     struct work_thread *disk;
     struct ps_member *member;
     struct ps_peers *peers;
+    struct relay_links *relay;
     struct listener *listen_unix, *listen_tls;
     bool other_host;             /* than the first of its site */
     char at_door[ADDRESS_LIMIT]; /* of such a one: where the site's gateway forwards from; or "" */
@@ -163,14 +165,14 @@ static void fill_join(void *arg, struct msg_join *join, struct bytes *payload)
         snprintf(join->address_tls, ADDRESS_LIMIT, "%s", *p->at_door ? p->at_door : own);
 }
 
-/* They dial at the same moment. */
+/* They dial at the same moment: as members, and twice to have messages relayed. */
 static void expect_ranks(struct ps *p)
 {
     unsigned ranks = 0;
     for (unsigned i = 0; i < p->view.view.site_count; i++)
         ranks += p->view.view.gang[i].ranks;
     if (p->listen_tls)
-        listener_expect(p->listen_tls, ranks);
+        listener_expect(p->listen_tls, 3 * ranks);
 }
 
 static void on_linked(void *arg)
@@ -224,7 +226,8 @@ static void heartbeat(void *arg, struct msg_heartbeat *m)
 {
     struct ps *p = arg;
     m->version = p->host[0] ? ps_host_version(p->host[0]) : 0;
-    m->wan_sent_bytes = ps_peers_wan_bytes(p->peers) + p->guest_wan;
+    m->wan_sent_bytes =
+        ps_peers_wan_bytes(p->peers) + p->guest_wan + relay_links_wan_bytes(p->relay);
     for (unsigned s = 0; s < SHARDS_LIMIT; s++)
         m->progress += p->host[s] ? ps_host_saved(p->host[s]) : 0;
     for (unsigned i = 0; i < p->guest_end; i++)
@@ -338,6 +341,10 @@ static void guest_opened(void *arg, struct link *link, const struct msg_hello *p
         link_close(link);
         return;
     }
+    if (peer->features & FEATURE_MAIL) {
+        relay_links_adopt(p->relay, link);
+        return;
+    }
     for (unsigned i = 0; i < GUESTS_MAX; i++)
         if (!p->guest[i].link) {
             p->guest_end = MAX(p->guest_end, i + 1);
@@ -432,6 +439,7 @@ static void on_tick(void *arg)
         if (p->host[s])
             ps_host_tick(p->host[s]);
     }
+    relay_links_tick(p->relay);
     tell_times(p);
 }
 
@@ -474,7 +482,8 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
     loop_use_rdma(p->loop, p->site, p->run.path, &p->log);
     p->hello =
         hello_from((struct process_id){ROLE_PS, site_index, p->slot, p->instance}, p->run.job);
-    p->hello.features = FEATURE_WARM;
+    p->hello.features = FEATURE_WARM | FEATURE_RELAY;
+    TRY(relay_links_open(p->loop, &p->log, p->hello.who, &p->relay, err));
     TRY(node_key_load(launch_variables_read().node_key, p->run.path, p->site, ROLE_PS, &p->identity,
                       err));
     snprintf(path, sizeof path, "unix:%s/ps-%u-%u", p->run.sockets, p->slot, p->instance);
@@ -537,6 +546,7 @@ static void tear_down(struct ps *p)
         loop_free(p->loop);
     ps_member_close(p->member);
     ps_peers_close(p->peers);
+    relay_links_close(p->relay);
     for (unsigned s = 0; s < SHARDS_LIMIT; s++)
         ps_host_close(p->host[s]);
     identity_free(p->identity);

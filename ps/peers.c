@@ -293,6 +293,11 @@ bool ps_peers_send(struct ps_peers *p, uint8_t slot, enum msg_type type, uint32_
     return false;
 }
 
+const char *ps_peers_address(const struct ps_peers *p, uint8_t slot)
+{
+    return slot < SLOTS_LIMIT && p->peer[slot].known ? p->peer[slot].address : "";
+}
+
 bool ps_peers_linked(const struct ps_peers *p, uint8_t slot)
 {
     return slot < SLOTS_LIMIT && p->peer[slot].open;

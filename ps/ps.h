@@ -11,6 +11,7 @@
 #include "device/device.h"
 #include "net/net.h"
 #include "ps/shard.h"
+#include "ps/spool.h"
 
 /* Of a message that carries many: 4 MiB. Both ends of each link keep memory for a few of them. */
 #define PS_BLOCKS_AT_ONCE 16
@@ -178,6 +179,8 @@ bool ps_peers_send(struct ps_peers *p, uint8_t slot, enum msg_type type, uint32_
  * that link, too. For the link's `closed`: the other one. */
 void ps_peers_adopt(struct ps_peers *p, uint8_t slot, uint32_t instance, struct link *link);
 void ps_peers_closed(struct ps_peers *p, const struct link *link);
+/* For routes_to_site; "": the slot is down, or cannot be dialled from here. */
+const char *ps_peers_address(const struct ps_peers *p, uint8_t slot);
 bool ps_peers_linked(const struct ps_peers *p, uint8_t slot);
 /* bytes, over the present link */
 uint64_t ps_peers_received(const struct ps_peers *p, uint8_t slot);

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import ctypes as c
 import functools
+import json
 import os
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Callable, NamedTuple
@@ -17,6 +19,7 @@ from ... import library
 from ...errors import JOB_FAILED, ViaductError
 
 WRONG_USE = -2
+SERVERS_WAIT_S = 30
 STOP_REASONS = ("finished", "requested", "failed", "drained")   # enum stop_why
 
 
@@ -56,6 +59,11 @@ class _Totals(c.Structure):
                 ("meets", c.c_bool), ("last", c.c_bool), ("offered", c.c_uint64)]
 
 
+class _Server(c.Structure):
+    _fields_ = [("address", c.c_char * 512), ("site_name", c.c_char * 64), ("site", c.c_uint32),
+                ("instance", c.c_uint32), ("public", c.c_bool), ("expected", c.c_bool)]
+
+
 _LINK, _ERROR, _OUT = c.c_void_p, c.POINTER(library.Error), c.POINTER(c.c_uint64)
 _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "open": (c.c_int, [c.POINTER(_Tensor), c.c_uint32, c.c_uint32, c.c_uint32,
@@ -70,6 +78,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "finish": (c.c_int, [_LINK, _ERROR]),
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
+    "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
     "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
@@ -232,6 +241,32 @@ class Link:
     def notice(self, kind: str, step: int, text: str) -> None:
         """For the user's terminal and the report. kind: 1 to 31 letters, digits and _./-"""
         self._tell(self._lib.viaduct_link_notice, _text(kind), step, _text(text))
+
+    def _servers(self) -> list[_Server]:
+        found: list[_Server] = []
+        with self._held() as is_open:
+            if not is_open:
+                raise ViaductError("this process has left the run", WRONG_USE)
+            while self._lib.viaduct_link_server(self._handle, len(found), server := _Server()):
+                found.append(server)
+        return found
+
+    def servers(self) -> str:
+        """For world.Place: how a process on this node reaches the present parameter servers.
+
+        Call it when the sites of a start are known. It waits for servers that are starting.
+        """
+        deadline = time.monotonic() + SERVERS_WAIT_S
+        found = self._servers()
+        while any(s.expected and not s.address for s in found) and time.monotonic() < deadline:
+            time.sleep(0.05)
+            found = self._servers()
+        servers = [{"slot": slot, "site": s.site, "site_name": s.site_name.decode(),
+                    "instance": s.instance, "address": os.fsdecode(s.address), "public": s.public}
+                   for slot, s in enumerate(found)]
+        return json.dumps({"run": os.path.abspath(os.environ["VIADUCT_RUN"]),
+                           "site": os.environ["VIADUCT_SITE"],
+                           "node_key": os.environ.get("VIADUCT_NODE_KEY", ""), "servers": servers})
 
     def progress(self) -> None:
         """The script gets on, although no round ends."""

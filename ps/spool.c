@@ -1,0 +1,94 @@
+/* Messages that wait for their acknowledgement. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/base.h"
+#include "ps/spool.h"
+
+#define RESET_GRACE_MS 5000 /* packets pass, so a process that lives is back at once */
+#define SILENCE_GRACE_MS 60000
+
+struct spool_entry {
+    struct spool_entry *next;
+    struct mail_item *item;
+};
+
+struct mail_item *mail_item_new(const struct msg_mail *m, const void *payload, size_t size)
+{
+    struct mail_item *item = malloc(sizeof *item + size);
+    if (!item)
+        return NULL;
+    *item = (struct mail_item){.size = (uint32_t)size,
+                               .rank = m->rank,
+                               .to_count = m->to_count,
+                               .kind = m->kind,
+                               .key = m->key};
+    if (payload)
+        memcpy(item->payload, payload, size);
+    return item;
+}
+
+bool spool_add(struct spool *s, struct mail_item *item)
+{
+    struct spool_entry *e = malloc(sizeof *e);
+    if (!e)
+        return false;
+    *e = (struct spool_entry){.item = item};
+    item->spools++;
+    *(s->first ? &s->last->next : &s->first) = e;
+    s->last = e;
+    if (!s->unsent)
+        s->unsent = e;
+    return true;
+}
+
+bool spool_is_plausible(const struct spool *s, uint64_t received)
+{
+    return received >= s->acknowledged && received <= s->sent;
+}
+
+struct mail_item *spool_pop(struct spool *s, uint64_t received)
+{
+    struct spool_entry *e = s->first;
+    if (!e || s->acknowledged >= received)
+        return NULL;
+    struct mail_item *item = e->item;
+    s->first = e->next;
+    if (s->unsent == e)
+        s->unsent = e->next;
+    s->acknowledged++;
+    item->spools--;
+    free(e);
+    return item;
+}
+
+void spool_rewind(struct spool *s)
+{
+    s->unsent = s->first;
+    s->sent = s->acknowledged;
+}
+
+bool spool_next(struct spool *s, struct msg_mail *m, const struct mail_item **item)
+{
+    bool owed = s->told != s->received;
+    *m = (struct msg_mail){.kind = MAIL_ACK, .received = s->received};
+    *item = NULL;
+    s->told = s->received;
+    if (!s->unsent)
+        return owed;
+    *item = s->unsent->item;
+    s->unsent = s->unsent->next;
+    s->sent++;
+    m->kind = (*item)->kind;
+    m->rank = (*item)->rank;
+    m->key = (*item)->key;
+    m->to_count = (*item)->to_count;
+    return true;
+}
+
+uint64_t spool_grace_ms(bool is_tls, bool fell_silent, int code, uint64_t patience_ms)
+{
+    if (!is_tls || code == ERR_DENIED || code == ERR_NONE)
+        return 0;
+    return fell_silent ? MAX(patience_ms, SILENCE_GRACE_MS) : RESET_GRACE_MS;
+}

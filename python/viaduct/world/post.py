@@ -1,0 +1,205 @@
+"""mail.Mail through the parameter servers: client/post.h by ctypes. No torch."""
+from __future__ import annotations
+
+import atexit
+import ctypes as c
+import functools
+import json
+import math
+import os
+import struct
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any, Callable
+
+from .. import library
+from .mail import ANYONE, BODY_BYTES_MAX, KEY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
+from .place import Place
+from .relays import Relays, Server
+
+_DONE, _AGAIN, _LOST, _CLOSED, _DIED = range(5)     # enum viaduct_post_result
+_SLICE_MS = 100         # Python runs signal handlers only between two calls
+_HEADER_BYTES = 120     # of a message's frame and its first TLS record, without the key
+
+
+class _Line(c.Structure):
+    _fields_ = [("address", c.c_char_p), ("site", c.c_uint32), ("slot", c.c_uint32),
+                ("instance", c.c_uint32), ("urgent", c.c_bool)]
+
+
+class _Config(c.Structure):
+    _fields_ = [("run_dir", c.c_char_p), ("site", c.c_char_p), ("node_key", c.c_char_p),
+                ("start", c.c_uint64), ("nonce", c.c_uint64), ("channel", c.c_uint32),
+                ("rank", c.c_uint32), ("site_rank", c.c_uint32), ("site_count", c.c_uint32),
+                ("line_count", c.c_uint32), ("site_index", c.POINTER(c.c_uint32)),
+                ("site_ranks", c.POINTER(c.c_uint32)), ("line", c.POINTER(_Line)),
+                ("lines_from", c.POINTER(c.c_uint64))]
+
+
+class _Taken(c.Structure):
+    _fields_ = [("item", c.c_void_p), ("body", c.c_void_p), ("size", c.c_uint32),
+                ("sender", c.c_uint32)]
+
+
+_POST, _ERROR, _BYTES = c.c_void_p, c.POINTER(library.Error), (c.c_void_p, c.c_uint32)
+_FUNCTIONS: dict[str, Any] = {
+    "open": c.CFUNCTYPE(c.c_int, c.POINTER(_Config), c.POINTER(_POST), _ERROR),
+    "connect": c.CFUNCTYPE(c.c_int, _POST, c.c_uint32),
+    "send": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, *_BYTES, *_BYTES, c.c_uint32),
+    "take": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, c.POINTER(_Taken), c.c_uint32),
+    # It keeps the GIL, which takes milliseconds to get back from a busy thread.
+    "release": c.PYFUNCTYPE(None, c.c_void_p),
+    "loss": c.CFUNCTYPE(c.c_int, _POST, _ERROR),
+    "close": c.CFUNCTYPE(c.c_int, _POST, c.c_uint32),
+    "disown": c.CFUNCTYPE(None, _POST),
+    "free": c.CFUNCTYPE(None, _POST),
+}
+_Body = c.c_char * BODY_BYTES_MAX
+_open: set[Post] = set()
+
+
+@functools.cache
+def _load() -> dict[str, Callable[..., int]]:
+    loaded = library.load()
+    return {name: kind(("viaduct_post_" + name, loaded)) for name, kind in _FUNCTIONS.items()}
+
+
+def _array(kind: Any, values: Sequence[object]) -> Any:
+    return (kind * len(values))(*values)
+
+
+def _config(place: Place, channel: int, told: dict[str, Any], relays: Relays) -> _Config:
+    lines = [_Line(os.fsencode(server.address), server.site, server.slot, server.instance, urgent)
+             for server, urgent in relays.lines]
+    return _Config(
+        run_dir=os.fsencode(told["run"]), site=told["site"].encode(),
+        node_key=os.fsencode(told["node_key"]), start=place.start,
+        nonce=int.from_bytes(os.urandom(8), "little"), channel=channel, rank=place.rank,
+        site_rank=place.rank - place.ranks_of(place.site).start, site_count=len(place.sites),
+        site_index=_array(c.c_uint32, [site.number for site in place.sites]),
+        site_ranks=_array(c.c_uint32, [site.ranks for site in place.sites]),
+        line_count=len(lines), line=_array(_Line, lines),
+        lines_from=_array(c.c_uint64, [sum(1 << i for i in each) for each in relays.lines_from]))
+
+
+def _pointer(body: bytes | memoryview) -> tuple[object, int]:
+    """What ctypes takes as an address, and the size in bytes."""
+    if isinstance(body, bytes):
+        return body, len(body)
+    view = memoryview(body)
+    if view.readonly or not view.c_contiguous or not view.nbytes:
+        return view.tobytes(), view.nbytes
+    return c.byref(c.c_char.from_buffer(view)), view.nbytes
+
+
+def _check_key(key: bytes) -> None:
+    if not isinstance(key, bytes) or len(key) > KEY_BYTES_MAX:
+        raise ValueError(f"a key has at most {KEY_BYTES_MAX} bytes, unlike {key!r}")
+
+
+def _free(handle: c.c_void_p, pid: int) -> None:
+    if os.getpid() == pid:
+        _load()["free"](handle)
+
+
+class Post:
+    """A rank's n-th Post of a channel talks to the n-th Posts of the other ranks."""
+
+    def __init__(self, place: Place, channel: int) -> None:
+        """Waits for the servers, but for no other rank."""
+        told = json.loads(place.servers)
+        self.sent_bytes = 0     # that have left this site
+        self._place, self._lib, self._pid = place, _load(), os.getpid()
+        self._relays = Relays(place, [Server(**server) for server in told["servers"]])
+        self._counting = threading.RLock()
+        self._handle, error = c.c_void_p(), library.Error()
+        for server, _ in self._relays.lines:
+            if not server.address:
+                raise self._without(server, "it is not running")
+        if self._lib["open"](_config(place, channel, told, self._relays), self._handle, error) < 0:
+            raise WorldLost(f"{place.describe(place.rank)}: {error.text.decode(errors='replace')}")
+        # Not in close(), because other threads may still be in a call then.
+        weakref.finalize(self, _free, self._handle, self._pid).atexit = False
+        self._finish("connect")
+        _open.add(self)
+
+    def _without(self, server: Server, cause: str) -> WorldLost:
+        return WorldLost(f"{self._place.describe(self._place.rank)} has lost parameter server "
+                         f"{server.slot} (site {server.site_name}): {cause}")
+
+    def _call(self, name: str, *arguments: object) -> int:
+        if os.getpid() != self._pid:
+            raise WorldLost("a forked process cannot use the connections of its rank")
+        result = self._lib[name](self._handle, *arguments)
+        if result != _LOST:
+            return result
+        error = library.Error()
+        line = self._lib["loss"](self._handle, error)
+        cause = error.text.decode(errors="replace") or "it has closed its connections"
+        if line >= 0:
+            raise self._without(self._relays.lines[line].server, cause)
+        raise WorldLost(f"{self._place.describe(self._place.rank)}: {cause}")
+
+    def _finish(self, name: str, *arguments: object) -> None:
+        while self._call(name, *arguments, _SLICE_MS) == _AGAIN:
+            pass
+
+    def send(self, to: Sequence[int], key: bytes, body: bytes | memoryview,
+             urgent: bool = False) -> None:
+        """See Mail. A message for a rank that has gone is dropped."""
+        _check_key(key)
+        pointer, size = _pointer(body)
+        limit = URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX
+        if size > limit:
+            raise ValueError(f"such a message has at most {limit} bytes, not {size}")
+        for line, ranks in self._relays.split(to, key, urgent).items():
+            self._finish("send", line, struct.pack(f"<{len(ranks)}H", *ranks), len(ranks),
+                         key, len(key), pointer, size)
+            sent = self._relays.crossings(line, ranks) * (_HEADER_BYTES + len(key) + size)
+            with self._counting:
+                self.sent_bytes += sent
+
+    def take(self, sender: int, key: bytes, timeout_s: float) -> tuple[int, bytearray] | None:
+        """See Mail. With ANYONE, the death of any rank is a loss, but its close() is not."""
+        _check_key(key)
+        if sender != ANYONE:
+            self._relays.check(sender)
+        taken, deadline = _Taken(), time.monotonic() + timeout_s
+        while True:
+            wait_ms = math.ceil(max(0, min((deadline - time.monotonic()) * 1000, _SLICE_MS)))
+            result = self._call("take", sender, key, len(key), taken, wait_ms)
+            if result == _DONE:
+                body = bytearray(memoryview(_Body.from_address(taken.body))[:taken.size])
+                self._lib["release"](taken.item)
+                return taken.sender, body
+            if result != _AGAIN:
+                how = "has ended" if result == _CLOSED else "has died or lost its connection"
+                raise WorldLost(f"{self._place.describe(taken.sender)} {how}")
+            if not wait_ms:
+                return None
+
+    def close(self) -> None:
+        """Returns when the servers hold all that was sent. After a loss, the receivers raise."""
+        if os.getpid() == self._pid:
+            self._finish("close")
+        _open.discard(self)
+
+    def disown(self) -> None:
+        """In a forked child, whose sockets would hide the death of the rank."""
+        self._lib["disown"](self._handle)
+
+
+@atexit.register
+def _close_all() -> None:
+    for post in list(_open):
+        post.close()
+
+
+def _disown_all() -> None:
+    while _open:
+        _open.pop().disown()
+
+
+os.register_at_fork(after_in_child=_disown_all)
