@@ -316,6 +316,13 @@ bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_l
     return true;
 }
 
+void viaduct_link_sent(struct viaduct_link *l, uint64_t size_bytes)
+{
+    membership_lock(l->member);
+    l->posted_bytes = MAX(l->posted_bytes, size_bytes);
+    membership_unlock(l->member);
+}
+
 void viaduct_link_progress(struct viaduct_link *l)
 {
     membership_progress(l->member);

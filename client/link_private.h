@@ -26,6 +26,7 @@ struct viaduct_link {
         uint32_t sent[SHARDS_LIMIT]; /* blocks */
     } owed[SLOTS_LIMIT];
     struct parcel parcel;
+    uint64_t posted_bytes; /* to other sites, beside the rounds */
 
     struct msg_keep keep; /* the newest order; generation 0: none */
     bool keep_taken;

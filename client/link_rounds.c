@@ -198,6 +198,7 @@ static uint32_t heartbeat(void *arg, struct msg_heartbeat *m)
 {
     const struct viaduct_link *l = arg;
     m->version = l->finished ? l->is->plan.rounds : l->version;
+    m->wan_sent_bytes += l->posted_bytes;
     return rank_other_lanes(&l->core) ? 0 : rank_needs(&l->core);
 }
 

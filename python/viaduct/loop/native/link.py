@@ -79,6 +79,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
     "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
+    "sent": (None, [_LINK, c.c_uint64]),
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
     "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
@@ -266,7 +267,13 @@ class Link:
                    for slot, s in enumerate(found)]
         return json.dumps({"run": os.path.abspath(os.environ["VIADUCT_RUN"]),
                            "site": os.environ["VIADUCT_SITE"],
-                           "node_key": os.environ.get("VIADUCT_NODE_KEY", ""), "servers": servers})
+                           "node_key": os.environ.get("VIADUCT_NODE_FILES", ""), "servers": servers})
+
+    def sent(self, size_bytes: int) -> None:
+        """All that this rank's Posts have sent to other sites so far, for the run's count."""
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_sent(self._handle, size_bytes)
 
     def progress(self) -> None:
         """The script gets on, although no round ends."""
