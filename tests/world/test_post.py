@@ -1,0 +1,256 @@
+"""Post against the servers of a real run. The ranks are objects in the test's process."""
+import contextlib
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import harness
+import pytest
+from viaduct.world.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
+from viaduct.world.place import VARIABLE, Place, Site
+from viaduct.world.post import Post
+
+WAIT_S = 60
+STARTS = itertools.count(1)
+
+
+class Run:
+    """Each start has the ranks 0 and 1 at site a, and 2 and 3 at site b."""
+
+    def __init__(self, folder, hub):
+        self.folder, self.dir, self.hub, self.processes = folder, folder / "run", hub, []
+        self.start, self.posts = next(STARTS), []
+
+    def __enter__(self):
+        sites = [{"name": name, "via": "join" if self.hub else "local", "ranks": 1, "threads": 1,
+                  "ps_shards": 0 if self.hub else shards} for name, shards in (("a", 1), ("b", 2))]
+        spec = {"viaduct": "v1", "name": "post", "parallel": "script", "export": None,
+                "worker": {"program": str(Path(__file__).with_name("post_worker.py")),
+                           "args": [str(self.folder)]},
+                "coordinator": {"listen": "127.0.0.1:0"}, "sites": sites}
+        if self.hub:
+            door = f"127.0.0.1:{harness.free_ports(1)[0]}"
+            spec.update(sites=[{"name": "hub", "ranks": 0, "door": door}, *sites],
+                        coordinator={"door": "hub"})
+        (self.folder / "spec.yaml").write_text(json.dumps(spec))
+        self.viaduct("run", self.folder / "spec.yaml", "--dir", self.dir)
+        for site in "ab" if self.hub else "":
+            token = self.wait_for(f"run/state/tokens/{site}.token")
+            self.wait_for("run/state/coordinator.addr")
+            self.viaduct("join", "--token", token, "--dir", self.folder / f"join-{site}")
+        return self
+
+    def __exit__(self, *_):
+        self.next_start()
+        harness.kill_together([process.pid for process in self.processes if process.poll() is None])
+        for process in self.processes:
+            process.wait()
+
+    def viaduct(self, *words):
+        with (self.folder / "terminal").open("a") as terminal:
+            self.processes.append(subprocess.Popen(
+                [harness.PROGRAM, *map(str, words)], stdout=terminal, stderr=terminal,
+                env=harness.environment(VIADUCT_SPARE="off")))
+        return self.processes[-1]
+
+    def wait_for(self, name):
+        assert harness.wait_for((self.folder / name).exists), (self.folder / "terminal").read_text()
+        return self.folder / name
+
+    def next_start(self):
+        while self.posts:
+            self.posts.pop().close()
+        self.start = next(STARTS)
+
+    def place(self, rank):
+        sites = (Site("a", int(self.hub), 2), Site("b", 1 + self.hub, 2))
+        servers = self.wait_for(f"{sites[rank // 2].name}.json").read_text()
+        return Place(self.start, sites, rank, "", 0, servers)
+
+    def post(self, rank, channel=0, **changes):
+        self.posts.append(Post(self.place(rank)._replace(**changes), channel))
+        return self.posts[-1]
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with harness.workspace() as folder, Run(Path(folder), hub=False) as run:
+        yield run
+
+
+@pytest.fixture
+def run(shared):
+    shared.next_start()
+    return shared
+
+
+def all_talk_to_all(posts):
+    keys = [b"", b"\0", b"k" * 96, b"one", b"two"]
+    for turn, key, urgent, rank in itertools.product(range(3), keys, (0, 1), range(4)):
+        posts[rank].send(range(4), key, bytes([urgent, turn, rank]) + key, bool(urgent))
+    for post, key, rank in itertools.product(posts, reversed(keys), range(4)):
+        got = [post.take(rank, key, WAIT_S) for _ in range(6)]
+        assert sorted(got, key=lambda each: each[1][0]) == [
+            (rank, bytes([urgent, turn, rank]) + key) for urgent in (0, 1) for turn in range(3)]
+        assert post.take(rank, key, 0) is None
+
+
+def test_messages_keep_their_order_and_their_keys(run):
+    all_talk_to_all([run.post(rank) for rank in range(4)])
+
+
+def test_bodies_and_what_crosses(run):
+    a, near, b, c = (run.post(rank) for rank in range(4))
+    large = os.urandom(BODY_BYTES_MAX)
+    for body in (b"", large, memoryview(large)[5:], memoryview(bytearray(large)).cast("f"),
+                 memoryview(bytearray(large))[::2], memoryview(bytearray())):
+        a.send([0, 1], b"k", body)
+        assert near.take(ANYONE, b"k", WAIT_S) == a.take(0, b"k", 0) == (0, bytes(body))
+    assert a.sent_bytes == 0
+    a.send([2, 3], b"k", large)
+    assert b.take(0, b"k", WAIT_S) == c.take(0, b"k", float("inf")) == (0, large)
+    assert len(large) < a.sent_bytes < len(large) + 200
+    for wrong in (([4], b"", b""), ([-1], b"", b""), ([1], b"k" * 97, b""), ([1], "text", b""),
+                  ([1], b"", large + b"x"), ([1], b"", bytes(URGENT_BYTES_MAX + 1), True)):
+        with pytest.raises(ValueError, match=r"at most|has no rank"):
+            a.send(*wrong)
+
+
+def test_starts_channels_and_programs_stay_apart(run):
+    parent = run.post(0, channel=1)
+    parent.send([2], b"k", b"parent")
+    run.post(0, start=1 << 62).send([2], b"k", b"another start")
+    for body in b"first", b"second":
+        post = run.post(0)
+        post.send([2], b"k", body)
+        post.close()
+    for body in b"first", b"second":
+        post = run.post(2)
+        assert post.take(0, b"k", WAIT_S) == (0, body)
+        with pytest.raises(WorldLost, match=r"rank 0 \(site a\) has ended"):
+            post.take(0, b"k", WAIT_S)
+        post.send([0], b"k", b"too late")
+        assert post.take(ANYONE, b"k", 0.01) is None
+        post.close()
+    assert run.post(2, channel=1).take(0, b"k", WAIT_S) == (0, b"parent")
+
+
+def test_a_full_window_holds_up_bulk_only_and_opens_without_a_take(run):
+    a, b, body = run.post(0), run.post(2), bytes(BODY_BYTES_MAX)
+    for _ in range(128):
+        a.send([3], b"k", body)
+    with ThreadPoolExecutor() as pool:
+        more = pool.submit(a.send, [3], b"k", body)
+        a.send([2], b"k", b"quick", urgent=True)
+        came = b.take(0, b"k", WAIT_S), b.take(0, b"k", 0.2), more.done()
+        late = run.post(3)
+        more.result(WAIT_S)
+    assert came == ((0, b"quick"), None, False)
+    assert all(late.take(0, b"k", WAIT_S) == (0, body) for _ in range(129))
+
+
+def test_a_signal_handler_and_a_close_end_a_wait(run):
+    post = run.post(0)
+    before = signal.signal(signal.SIGUSR1, lambda *_: post.close())
+    threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+    with pytest.raises(WorldLost, match="has closed"):
+        post.take(2, b"k", WAIT_S)
+    signal.signal(signal.SIGUSR1, before)
+    with pytest.raises(WorldLost, match="has closed"):
+        post.send([2], b"k", b"")
+
+
+FORKS = """
+import os, sys
+from viaduct.world import place, post
+mail = post.Post(place.from_environment(), 0)
+if not os.fork():
+    sys.exit()
+os.wait()
+if not os.fork():
+    sys.exit(len(sys.stdin.read()))
+mail.send([0], b"k", b"alive")
+sys.stdin.read()
+"""
+
+
+def test_forked_children_neither_close_a_post_nor_hide_a_death(run):
+    post = run.post(0)
+    env = {**os.environ, VARIABLE: run.place(1).encode(), "PYTHONPATH": harness.ROOT / "python"}
+    with subprocess.Popen([sys.executable, "-c", FORKS], stdin=subprocess.PIPE, env=env) as rank:
+        assert post.take(1, b"k", WAIT_S) == (1, b"alive")
+        rank.kill()
+        for sender in ANYONE, 1:
+            with pytest.raises(WorldLost, match=r"rank 1 \(site a\) has died"):
+                post.take(sender, b"k", WAIT_S)
+
+
+def test_a_rank_must_be_at_the_site_of_its_certificate(run):
+    with pytest.raises(WorldLost, match="rank 2 is not at the site of this certificate"):
+        run.post(2, servers=run.place(0).servers)
+
+
+class Breaking:
+    """Forwards to a port of the run, and breaks each connection after 700 kB in one direction."""
+
+    def __init__(self, port):
+        self.listener, self.breaks = socket.create_server(("127.0.0.1", 0)), 0
+        threading.Thread(target=self.accept, args=(port,), daemon=True).start()
+
+    def accept(self, port):
+        with contextlib.suppress(OSError), self.listener:
+            while True:
+                ends = self.listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+                for pair in ends, ends[::-1]:
+                    threading.Thread(target=self.copy, args=pair, daemon=True).start()
+
+    def copy(self, source, to):
+        left = 700_000
+        with source, contextlib.suppress(OSError):
+            try:
+                while left and (data := source.recv(min(left, 65536))):
+                    to.sendall(data)
+                    left -= len(data)
+                self.breaks += not left
+            finally:
+                to.shutdown(socket.SHUT_RDWR)
+
+
+def test_through_a_hub_with_broken_connections_and_a_revocation(workspace):
+    with Run(workspace, hub=True) as run:
+        all_talk_to_all([run.post(rank) for rank in range(4)])
+
+        run.next_start()
+        port = int(re.search(r"tls:127\.0\.0\.1:(\d+)", run.place(0).servers)[1])
+        way = Breaking(port)
+        a, b = (run.post(rank, servers=run.place(rank).servers.replace(
+            f":{port}", f":{way.listener.getsockname()[1]}")) for rank in (0, 2))
+        bodies = [os.urandom(50_000) for _ in range(100)]
+        for body in bodies:
+            a.send([2], b"k", body)
+        a.close()
+        assert [b.take(0, b"k", WAIT_S)[1] for _ in bodies] == bodies
+        with pytest.raises(WorldLost, match="has ended"):
+            b.take(0, b"k", WAIT_S)
+        assert way.breaks >= 10
+
+        run.next_start()
+        way.listener.shutdown(socket.SHUT_RDWR)
+        a, b = run.post(0), run.post(2)
+        assert run.viaduct("revoke", run.dir, "--site", "b").wait(WAIT_S) == 0
+        with pytest.raises(WorldLost, match=r"rank 2 \(site b\) has died or lost"):
+            a.take(2, b"k", WAIT_S)
+        with pytest.raises(WorldLost, match="revoked"):
+            b.take(0, b"k", WAIT_S)
+
+        harness.kill_together([pid for pid, _ in harness.processes(run.dir, "ps")])
+        with pytest.raises(WorldLost, match=r"has lost parameter server 0 \(site hub\)"):
+            a.take(1, b"k", WAIT_S)
