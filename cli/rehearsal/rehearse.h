@@ -3,7 +3,9 @@
 #ifndef VIADUCT_CLI_REHEARSE_H
 #define VIADUCT_CLI_REHEARSE_H
 
+#include <signal.h>
 #include <stdbool.h>
+#include <stdint.h>
 #include <stdio.h>
 
 #include "cli/json_fields.h"
@@ -43,7 +45,27 @@ json_t *trace_difference(const json_t *calm, const json_t *other, enum life firs
 json_t *trace_hints(const json_t *calm, const json_t *other, enum life life, bool lasting,
                     const json_t *noise);
 
+/* ---- rehearse_torchrun.c ---- */
+struct err;
+struct job_spec;
+struct torchrun_trial {
+    const struct job_spec *spec;
+    const struct rehearsal_sites *sites;
+    const char *folder; /* has the updates of the sites' ranks */
+    const char *output; /* for a framework's files */
+    unsigned threads;
+    bool uses_gpus;
+    uint64_t patience_ms;
+    const volatile sig_atomic_t *interrupted;
+};
+/* *result: {verdict: "same", steps}, {verdict: "unknown", why}, or
+ * {verdict: "differs", difference: {step, rank, kind, name, found, torchrun}}. */
+int torchrun_compare(const struct torchrun_trial *t, json_t **result, struct err *err);
+json_t *torchrun_without_result(const char *verdict, const char *why);
+
 /* ---- rehearse_verdict.c ---- */
+/* Whether neither a restart nor torchrun has given other values. */
+bool verdict_passes(const json_t *result);
 /* Adds "way_out" to a result that is not "same". */
 void verdict_advise(json_t *result);
 void verdict_print(const json_t *result, FILE *out);

@@ -21,7 +21,8 @@
 #define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */
 #define STEPS_MAX 100000
 #define FEW_RANKS 2
-#define MESH_RANKS_MAX 8 /* of a site, without an override of `sites` */
+#define MESH_RANKS_MAX 8   /* of a site, without an override of `sites` */
+#define TORCHRUN_MS 120000 /* and ten times the undisturbed run */
 #define PATH_BYTES (PATH_MAX + 200)
 
 struct rehearsal {
@@ -33,6 +34,7 @@ struct rehearsal {
     char folder[PATH_MAX];
     json_t *calm, *noise, *result;
     bool ran_again;
+    uint64_t calm_ms;
 };
 
 /* One `viaduct run`, in FOLDER/NAME/run, with its traces in FOLDER/NAME. */
@@ -40,6 +42,7 @@ struct leg {
     const char *name;
     enum life life;
     unsigned kill, halt;
+    bool compared; /* no codec, no local steps; its ranks also write into FOLDER/torchrun */
 };
 
 static volatile sig_atomic_t interrupted;
@@ -131,6 +134,13 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     snprintf(output, sizeof output, "%s/output", r->folder);
     if (leg->life == LIFE_FIRST)
         scratch_remove(output);
+    char updates[PATH_BYTES];
+    snprintf(updates, sizeof updates, "%s/torchrun", r->folder);
+    if (leg->compared) {
+        scratch_remove(updates);
+        if (mkdir(updates, 0700) < 0)
+            return err_errno(err, errno, "cannot create %s", updates);
+    }
     char *sources = job_sources_override(r->spec, r->sites.name, r->sites.count);
     if (!sources)
         return err_set(err, ERR_USAGE,
@@ -138,22 +148,24 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
                        job_home_site(r->spec));
     char *sites = assignment("sites", sites_of(r)),
          *orders = assignment("VIADUCT_REHEARSAL",
-                              json_pack("{sssssisisi}", "folder", traces, "output", output, "life",
-                                        leg->life, "kill", leg->kill, "halt", leg->halt));
+                              json_pack("{sssssisisiss?}", "folder", traces, "output", output,
+                                        "life", leg->life, "kill", leg->kill, "halt", leg->halt,
+                                        "compare", leg->compared ? updates : NULL));
     /* With rare snapshots, a restart would go back to the first step and show nothing. */
-    const char *argv[] = {"run",
-                          spec,
-                          "--dir",
-                          run,
-                          sites,
-                          sources,
-                          "export=null",
-                          "coordinator=null",
-                          "train.batch=null",
-                          "checkpoint={ram_every: 1}",
-                          "sync.between.wait=forever",
-                          leg->life == LIFE_AFTER_RESUME ? "--resume" : NULL,
-                          NULL};
+    const char *argv[] = {
+        "run",
+        spec,
+        "--dir",
+        run,
+        sites,
+        sources,
+        "export=null",
+        "coordinator=null",
+        "train.batch=null",
+        "checkpoint={ram_every: 1}",
+        leg->compared ? "sync.between={wait: forever}" : "sync.between.wait=forever",
+        leg->life == LIFE_AFTER_RESUME ? "--resume" : NULL,
+        NULL};
     int rc = launch_local(&(struct launch){.argv = argv,
                                            .env = (const char *const[]){orders, NULL},
                                            .output_path = said,
@@ -230,10 +242,26 @@ static void add_notices(const struct rehearsal *r, const struct leg *leg)
     json_decref(report);
 }
 
+static const char *why_not_torchrun(const struct job_spec *spec)
+{
+    if (job_training_sites(spec) < 2)
+        return "one site is one torchrun job";
+    return spec->source_count
+               ? "torchrun knows neither the shares nor the residency of data.sources"
+               : NULL;
+}
+
+static bool sums_exactly(const struct job_spec *spec)
+{
+    return spec->between.mode != BETWEEN_LOCAL && !spec->between.codec;
+}
+
 static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
 {
     char run[PATH_BYTES];
-    struct leg leg = {"undisturbed", .halt = r->steps};
+    struct leg leg = {"undisturbed", .halt = r->steps,
+                      .compared = !why_not_torchrun(r->spec) && sums_exactly(r->spec)};
+    uint64_t began_ms = clock_now_ms();
     bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
     fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
             all_ranks(r) == 1 ? "" : "s");
@@ -252,6 +280,7 @@ static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
             whole ? "" : " (if it needs more ranks, add 'sites=[{name: a, ranks: N}]')");
     }
     TRY(rc);
+    r->calm_ms = clock_now_ms() - began_ms;
     r->calm = read_leg(r, &leg);
     add_notices(r, &leg);
     return 0;
@@ -371,6 +400,49 @@ static int rehearse(struct rehearsal *r, bool sites_given, struct err *err)
     return 0;
 }
 
+/* ---- plain torchrun ---- */
+static int run_torchrun(struct rehearsal *r, json_t **result, struct err *err)
+{
+    char folder[PATH_BYTES], output[PATH_BYTES];
+    snprintf(folder, sizeof folder, "%s/torchrun", r->folder);
+    snprintf(output, sizeof output, "%s/torchrun/output", r->folder);
+    if (!sums_exactly(r->spec)) {
+        fprintf(stderr, "training without codec and local steps\n");
+        int rc = run_leg(r, &(struct leg){"exact", .halt = r->steps, .compared = true}, err);
+        if (rc == ERR_JOB) {
+            err_wrap(err, "the script fails without codec and local steps");
+            *result = torchrun_without_result("unknown", err->text);
+            return 0;
+        }
+        TRY(rc);
+    }
+    fprintf(stderr, "training under plain torchrun, with %u ranks\n", all_ranks(r));
+    const json_t *first = json_array_get(json_object_get(r->result, "sites"), 0);
+    return torchrun_compare(
+        &(struct torchrun_trial){.spec = r->spec,
+                                 .sites = &r->sites,
+                                 .folder = folder,
+                                 .output = output,
+                                 .threads = (unsigned)number_at(first, "threads"),
+                                 .uses_gpus = r->site[0]->gpus && r->site[1]->gpus,
+                                 .patience_ms = TORCHRUN_MS + 10 * r->calm_ms,
+                                 .interrupted = &interrupted},
+        result, err);
+}
+
+static int add_torchrun(struct rehearsal *r, struct err *err)
+{
+    const char *why = strcmp(text_at(r->result, "verdict"), "unrepeatable") == 0
+                          ? "two undisturbed runs differ"
+                          : why_not_torchrun(r->spec);
+    json_t *result = why ? torchrun_without_result("skipped", why) : NULL;
+    if (!why)
+        TRY(run_torchrun(r, &result, err));
+    json_object_set_new(result, "ranks", json_integer(all_ranks(r)));
+    json_object_set_new(r->result, "torchrun", result);
+    return 0;
+}
+
 /* ---- the folder ---- */
 static int make_folder(struct rehearsal *r, const struct job *job, struct err *err)
 {
@@ -385,7 +457,7 @@ static int make_folder(struct rehearsal *r, const struct job *job, struct err *e
 
 static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
 {
-    bool keeps = rc == 0 ? !is_same(r) : rc != ERR_USAGE && !interrupted;
+    bool keeps = rc == 0 ? !verdict_passes(r->result) : rc != ERR_USAGE && !interrupted;
     if (!keeps && *r->folder)
         scratch_remove(r->folder);
     if (rc < 0) {
@@ -410,12 +482,19 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
     CHECK(fclose(out) == 0);
     fputs(secrets_mask_text(r->secrets, text), stdout); /* it shows the script's variables */
     free(text);
-    return !is_same(r);
+    return !verdict_passes(r->result);
 }
 
 static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
 {
     struct err err = ERR_INIT;
+    if (job->spec.torchrun) {
+        err_set(&err, ERR_USAGE,
+                "this command checks a port for `parallel: script`. With `parallel: torchrun`, the "
+                "program resumes from its own files. To try that, start `viaduct run SPEC --dir "
+                "RUN`, press Ctrl-C after the first save, and repeat the command with --resume");
+        return err_print("rehearse", &err);
+    }
     if (!job->spec.own_loop) {
         err_set(&err, ERR_USAGE, "%s",
                 job->spec.worker.program
@@ -444,6 +523,8 @@ static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
         rc = make_folder(&r, job, &err);
     if (rc == 0)
         rc = rehearse(&r, sites_given, &err);
+    if (rc == 0)
+        rc = add_torchrun(&r, &err);
     scratch_close(&scratch);
     int code = conclude(&r, rc, args_value(a, "--json") != NULL, &err);
     json_decref(r.calm);

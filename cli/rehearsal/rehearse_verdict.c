@@ -23,6 +23,10 @@
 #define FAILS                                                                                  \
     "A restarted script runs from its first line, and then goes on inside its loop. Set each " \
     "variable before the loop, and name in state= what the loop carries from step to step."
+#define ONE_SITE                                                                                  \
+    "With `parallel: script`, RANK, WORLD_SIZE and torch.distributed span one site, also inside " \
+    "libraries. Use viaduct.rank(), viaduct.world_size(), run.mean and run.gather, or run the "   \
+    "unchanged script with `parallel: torchrun`."
 
 static const struct kind {
     const char *kind, *words, *way_out;
@@ -60,8 +64,16 @@ static const struct kind *kind_of(const json_t *difference)
     return &kinds[i];
 }
 
+bool verdict_passes(const json_t *result)
+{
+    return is(result, "same") && !is(json_object_get(result, "torchrun"), "differs");
+}
+
 void verdict_advise(json_t *result)
 {
+    json_t *torchrun = json_object_get(result, "torchrun");
+    if (is(torchrun, "differs"))
+        json_object_set_new(torchrun, "way_out", json_string(ONE_SITE));
     const json_t *difference = json_object_get(result, "difference");
     if (!is(result, "same"))
         json_object_set_new(result, "way_out",
@@ -105,6 +117,23 @@ static void print_hints(const json_t *result, FILE *out)
     }
 }
 
+static void print_torchrun(const json_t *t, FILE *out)
+{
+    const json_t *d = json_object_get(t, "difference");
+    if (is(t, "same"))
+        fprintf(out, "same as torchrun: %lld step%s with %lld ranks, up to rounding\n",
+                number_at(t, "steps"), number_at(t, "steps") == 1 ? "" : "s",
+                number_at(t, "ranks"));
+    else if (d)
+        fprintf(out,
+                "differs from torchrun: in step %lld, %s, at rank %s\n"
+                "  under torchrun with %lld ranks: %s\n  over the sites: %s\n%s\n",
+                number_at(d, "step"), text_at(d, "name"), text_at(d, "rank"), number_at(t, "ranks"),
+                text_at(d, "torchrun"), text_at(d, "found"), text_at(t, "way_out"));
+    else
+        fprintf(out, "not compared with torchrun: %s\n", text_at(t, "why"));
+}
+
 void verdict_print(const json_t *result, FILE *out)
 {
     const json_t *difference = json_object_get(result, "difference"), *note;
@@ -124,6 +153,8 @@ void verdict_print(const json_t *result, FILE *out)
     json_array_foreach(json_object_get(result, "notes"), i, note)
         fprintf(out, "note: %s\n", json_string_value(note));
     if (!is(result, "same"))
-        fprintf(out, "%s\nThe runs and their logs are in %s\n", text_or(result, "way_out", ""),
-                text_or(result, "folder", ""));
+        fprintf(out, "%s\n", text_at(result, "way_out"));
+    print_torchrun(json_object_get(result, "torchrun"), out);
+    if (!verdict_passes(result))
+        fprintf(out, "The runs and their logs are in %s\n", text_at(result, "folder"));
 }

@@ -22,6 +22,7 @@ from . import adapter
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt
+from .loop.planned import rank, world_size
 from .loop.settings import is_torchrun as _is_torchrun
 from .loop.settings import may_read
 from .spare.guard import release as _release_guard
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 __version__ = "0.3.0"
 __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "TrainerCallback",
            "ViaductError", "__version__", "adapt", "adapter", "join", "may_read", "mesh",
-           "torchtitan"]
+           "rank", "torchtitan", "world_size"]
 
 # With `parallel: torchrun` the import changes nothing: no seeds, no signal handler, no store.
 _UNCHANGED = _is_torchrun()
@@ -64,6 +65,14 @@ if os.environ.get("VIADUCT_LOOP") and not _UNCHANGED:
     from .rendezvous import prepare as _prepare_rendezvous
 
     _prepare_rendezvous()
+    if not os.environ.get("VIADUCT_PHASE") and sum(map(bool, adapter.launch().ranks.values())) > 1:
+        from .loop.checks.site_only import watch as _watch_site_only
+
+        _watch_site_only()
+if os.environ.get("VIADUCT_REHEARSAL") and not _UNCHANGED:
+    from .loop.checks.torchrun_trace import trace as _trace_updates
+
+    _trace_updates()
 
 
 @overload

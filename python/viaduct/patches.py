@@ -25,6 +25,15 @@ LIGHTNING_DEVICES = tuple(f"{owner}._set_parallel_devices_and_init_accelerator" 
 LIGHTNING_CHECKS = tuple(
     f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment.validate_settings"
     for package in _FABRICS)
+GROUP_METHODS = (
+    "allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "gather_single",
+    "scatter", "allgather", "allgather_coalesced", "_allgather_base", "all_gather_single",
+    "allgather_into_tensor_coalesced", "all_gather_single_coalesced", "reduce_scatter",
+    "_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_tensor_coalesced",
+    "reduce_scatter_single_coalesced", "alltoall", "alltoall_base", "all_to_all_single", "send")
+_OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
+_OF_LOOP = "loop/test_rehearse_torchrun.py::test_a_short_port_is_found"
+_OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
 # The key is MODULE:ATTRIBUTE.
 PATCHES: dict[str, Patch] = {
@@ -74,6 +83,23 @@ PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, the program's folder ----
 
     # ---- parallel: script, the script's own collectives ----
+    # With several sites. They only watch.
+    **{f"torch.distributed:ProcessGroup.{name}": Patch("sees a collective", _OF_SITE)
+       for name in GROUP_METHODS},
+    "torch.distributed._functional_collectives:_maybe_wrap_tensor": Patch(
+        "sees a functional collective", _OF_SITE),
+    "torch._dynamo.variables.functions:CollectiveFunctionRewriteVariable.call_function": Patch(
+        "sees a collective in compiled code", _OF_SITE),
+    "torch.distributed.distributed_c10d:_World.default_pg": Patch(
+        "sees a collective that is skipped because a site has one rank", _OF_SITE),
+    "torch.distributed.distributed_c10d:_get_group_size": Patch("sees get_world_size()", _OF_SITE),
+    "os:_Environ.__getitem__": Patch("sees who reads WORLD_SIZE", _OF_SITE),
+    # Only under `viaduct rehearse`.
+    "torch:Tensor.backward": Patch("records the loss, and counts the passes", _OF_LOOP),
+    "torch:autocast.__enter__": Patch("allows the rounding of 16-bit types", _OF_LOOP),
+    "accelerate.accelerator:Accelerator.prepare": Patch("finds the model", _OF_TRAINER),
+    "transformers.trainer:Trainer.train": Patch(
+        "keeps a Trainer under torchrun from its real files and from uploads", _OF_TRAINER),
 
     # ---- parallel: script, trainers ----
     "transformers.trainer:Trainer.__init__": Patch(

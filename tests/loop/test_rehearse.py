@@ -18,6 +18,7 @@ def test_a_right_script_is_the_same_whatever_its_spec_would_start(workspace):
     assert (said["steps"], said["kill_step"], said["stop_step"]) == (16, 6, 10)
     assert [(site["name"], site["ranks"]) for site in said["sites"]] == [("a", 1), ("b", 1)]
     assert (hints(said), said["notes"]) == (["it"], [])
+    assert said["torchrun"] == {"verdict": "same", "steps": 16, "ranks": 2}
     assert not (workspace / "models").exists()
 
 
@@ -32,7 +33,8 @@ def test_a_counter_that_is_not_named_is_found(workspace):
 
 
 @pytest.mark.parametrize(("args", "top", "words"), [
-    ((), {"parallel": None}, "lacks `parallel: script`"), (("--steps", 2), {}, "at least 3")])
+    ((), {"parallel": None}, "lacks `parallel: script`"), (("--steps", 2), {}, "at least 3"),
+    ((), {"parallel": "torchrun"}, "resumes from its own files")])
 def test_what_cannot_be_rehearsed_is_refused(workspace, args, top, words):
     result = rehearse(workspace, "", *args, **top)
     assert (result.returncode, words in result.stderr) == (2, True), result.stderr

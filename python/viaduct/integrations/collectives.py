@@ -7,11 +7,10 @@ from typing import Any
 
 import torch
 
-from .. import Run
+from .. import Run, rank
 from ..adapter import launch
 from .adapt import OR_TORCHRUN
 from .torch_objects import bytes_of, tensor_of
-from .world import ranks_before
 
 PIECE_CHARS = 8 << 20       # of all ranks in one exchange, so that it fits into a site's note
 DTYPE_NAMES = {each: str(each).removeprefix("torch.") for each in vars(torch).values()
@@ -24,8 +23,7 @@ def planned_ranks() -> tuple[int, int] | None:
     started = launch()
     if not started.site:
         return None
-    # A plan or an export speaks for the whole run, and does not start all ranks.
-    return 0 if started.phase else ranks_before(started), sum(started.ranks.values())
+    return rank() - int(os.environ.get("RANK") or 0), sum(started.ranks.values())
 
 
 def gather_tensors(run: Run, tensor: torch.Tensor) -> list[torch.Tensor]:

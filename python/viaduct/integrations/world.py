@@ -11,8 +11,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .. import Run, join
-from ..adapter import Hooks, Launch, launch
+from .. import Run, join, rank
+from ..adapter import Hooks, launch
 from .adapt import OR_TORCHRUN
 from .torch_objects import bytes_of, tensor_of
 
@@ -20,11 +20,6 @@ from .torch_objects import bytes_of, tensor_of
 def site_of(rank: str) -> str:
     """rank: one of Hooks.ranks."""
     return rank.rpartition("/")[0]
-
-
-def ranks_before(started: Launch) -> int:
-    """Of the sites that precede this one in the spec."""
-    return sum(list(started.ranks.values())[:list(started.ranks).index(started.site)])
 
 
 class SiteLost(RuntimeError):
@@ -40,7 +35,7 @@ class World:
         self.site_size = int(os.environ.get("WORLD_SIZE", "1"))
         self.planned_size = max(sum(started.ranks.values()), 1)
         self.local_steps, self.has_sources = started.local_steps, bool(started.sources)
-        self._planned_rank = ranks_before(started) + self.site_rank
+        self._planned_rank = rank()
         self.in_site = False        # collectives stay inside the site
         self.left = False
         self.in_phase = bool(started.phase)       # for an export or a plan

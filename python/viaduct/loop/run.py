@@ -17,6 +17,8 @@ from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
 from .checks.agreement import Agreement
 from .checks.egress import Egress
+from .checks.site_only import SiteOnly
+from .checks.torchrun_trace import trace
 from .data.loader import Loader
 from .data.options import UNSET
 from .errors import SourceError
@@ -69,7 +71,11 @@ class Run:
         if not isinstance(state, (Mapping, type(None))):
             raise TypeError('viaduct.join: state= needs names: state={"optimizer": optimizer}.')
         self.state: dict[str, Any] = dict(state or {})
-        self._settings = settings or Settings()
+        self._trace = trace()
+        # Under the torchrun of a rehearsal, a script without seeds gets those of the run.
+        self._as_in_run = bool(self._trace and self._trace.under_torchrun)
+        self._settings = settings or Settings(
+            seed=int(os.environ["VIADUCT_SEED"]) if self._as_in_run else 0)
         if self._settings.across:
             _check_stays_in_site([model, *self.state.values()])
         shares = shares_by_default(model) if broadcast_buffers is None else broadcast_buffers
@@ -80,6 +86,7 @@ class Run:
         self._egress: Egress | None = None
         self._rehearsal: Rehearsal | None = None
         self._agreement: Agreement | None = None
+        self._site_only: SiteOnly | None = None
         self._mixture: Mixture | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
@@ -94,8 +101,11 @@ class Run:
         self._parts = Parts(prepared, self._progress, exchanges,
                             self._egress.check_state if self._egress else None)
         self._steps = self._parts.steps
-        if self._link:
+        if self._link or self._as_in_run:
             seeds.seed_apart(self.rank)
+        if self._trace:
+            self._trace.joined(self, model, prepared.state)
+        if self._link:
             self._start_checks(self._link, prepared)
         self._feeds = self._new_feeds(Feeds)
 
@@ -104,6 +114,10 @@ class Run:
         self._agreement = Agreement(
             link, state=prepared.state, named=self.state, loaders=parts.loaders,
             seed=self._settings.seed, resumed=self.resumed)
+        if self._settings.across:
+            self._site_only = SiteOnly(
+                link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group)
+            self._steps.observe(self._site_only.boundary)
         if orders := os.environ.get("VIADUCT_REHEARSAL"):
             from .checks.drill import Drill
             from .checks.rehearsal import Rehearsal
@@ -401,6 +415,8 @@ class Run:
 
     def _loop(self, kind: str, count: int | None) -> Iterator[int]:
         indices, rehearsal = self._indices(kind, count), self._rehearsal
+        if self._trace:
+            indices = self._trace.loop(indices, kind, count)
         return rehearsal.watch(indices) if rehearsal else indices
 
     def _indices(self, kind: str, count: int | None) -> Iterator[int]:
@@ -441,6 +457,8 @@ class Run:
                 raise
         steps.end_round()
         position.end(max(at, count or 0))
+        if self._site_only:
+            self._site_only.loop_ends()
 
     def average(self, only: Parameters | None = None, *, loss: Number | None = None,
                 count: Number | None = None) -> None:
@@ -486,6 +504,8 @@ class Run:
         self._progress.note_average(self._present_epoch())
         if self._agreement:
             self._agreement.averaged(self.step)
+        if self._trace:
+            self._trace.averaged()
         if self._rehearsal:
             self._rehearsal.averaged()
 
@@ -629,6 +649,10 @@ class Run:
         self._parts.start.arrive()
         if self._agreement:
             self._agreement.leave()
+        if self._site_only:
+            self._site_only.loop_ends()
+        if self._trace and self._as_in_run:
+            self._trace.halt()
         if self._rehearsal:
             self._rehearsal.end()
         self._steps.leave()
@@ -667,4 +691,5 @@ def _check_stays_in_site(objects: Iterable[object]) -> None:
         for name, module in model.named_modules() if isinstance(model, torch.nn.Module) else ():
             if isinstance(module, torch.nn.SyncBatchNorm):
                 raise ValueError(f"viaduct.join: '{name}' is a SyncBatchNorm, whose statistics "
-                                 "would span one site only. Use BatchNorm or GroupNorm.")
+                                 "would span one site only. Use BatchNorm or GroupNorm, or run the "
+                                 "unchanged script with `parallel: torchrun`.")

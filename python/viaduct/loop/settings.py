@@ -4,7 +4,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class LocalSteps(NamedTuple):
@@ -122,10 +122,14 @@ def may_read(source: str) -> bool:
     return False
 
 
+def rehearsal_orders() -> dict[str, Any]:
+    """Of `viaduct rehearse` or a drill; else empty."""
+    return dict(json.loads(os.environ.get("VIADUCT_REHEARSAL") or "{}"))
+
+
 def rehearsal_folder() -> str | None:
     """Under `viaduct rehearse`: for a framework's checkpoints, which must not replace real ones."""
-    orders = os.environ.get("VIADUCT_REHEARSAL")
-    return str(json.loads(orders)["output"]) if orders else None
+    return rehearsal_orders().get("output")
 
 
 def check_agrees(key: str, of_spec: int | None, of_script: int | None, script: str) -> None:

@@ -1,6 +1,7 @@
 """An Accelerator's process count and collectives over all sites, and the settings it refuses."""
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -65,6 +66,25 @@ class Collectives(Base):
     @property
     def is_last_process(self) -> bool:
         return world().rank == world().size - 1
+
+    def on_main_process(self, function: Any = None) -> Any:
+        return self.on_process(function, 0)
+
+    def on_last_process(self, function: Any) -> Any:
+        return self.on_process(function, -1)
+
+    def on_process(self, function: Any = None, process_index: int | None = None) -> Any:
+        """Accelerate's own decorators ask its state, which knows one site."""
+        if function is None:
+            return functools.partial(self.on_process, process_index=process_index)
+
+        @functools.wraps(function)
+        def guarded(*args: object, **options: object) -> Any:
+            chosen = self.is_main_process if process_index == 0 else (
+                process_index in (self.process_index, self.process_index - self.num_processes))
+            return function(*args, **options) if chosen else None
+
+        return guarded
 
     def gather(self, tensor: object) -> Any:
         def one(mine: torch.Tensor) -> torch.Tensor:

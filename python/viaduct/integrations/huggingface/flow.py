@@ -73,6 +73,8 @@ class Flow(transformers.TrainerCallback):
         if guard := world().hooks.guard:
             guard.allow_words(LOGGED_WORDS)
             check_best_model(trainer)
+        if not world().in_phase:        # callbacks open their files now
+            self.choose_writer()
         self.batches.attach()
         world().run.export(**self.export)
         state.is_world_process_zero = world().is_first and not world().in_phase

@@ -142,7 +142,8 @@ class Progress:
         state.log_history[:] = map(json.loads, self._history)
         self._attributes.load_state_dict(saved["attributes"])
         self.max_steps, self.ended = saved["max_steps"], saved["ended"]
-        self.writes = saved["writes"]
+        if self.ended:      # else this start has chosen, and the state may be another site's
+            self.writes = saved["writes"]
 
 
 def named_callbacks(trainer: Trainer) -> dict[str, Any]:

@@ -147,6 +147,7 @@ class _Strategy:
     fit: Fit | None = None
     joined = False
     _exchanges = _averages = True
+    _is_zero: bool | None = None        # from the join on
 
     @property
     def _ddp(self) -> Any:
@@ -157,6 +158,15 @@ class _Strategy:
     def global_rank(self) -> int:
         """By the spec, as world_size: what a script derives from them outlasts any change."""
         return int((collectives.planned_ranks() or (0, 0))[0] + self._ddp.global_rank)
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Of the sites that train, because the spec's first may be away."""
+        return self.global_rank == 0 if self._is_zero is None else self._is_zero
+
+    def _set_zero(self, is_zero: bool) -> None:
+        self._is_zero = is_zero
+        self.pl.utilities.rank_zero_only.rank = 0 if is_zero else self.global_rank or 1
 
     @property
     def world_size(self) -> int:
@@ -178,6 +188,8 @@ class _Strategy:
                 for i in range(count)]
             self.num_nodes = int(os.environ["WORLD_SIZE"]) // count
         self._ddp.set_world_ranks()
+        if self._is_zero is not None:
+            self._set_zero(self._is_zero)
 
     # ---- a fit ----
     def configure_ddp(self) -> None:
@@ -198,6 +210,7 @@ class _Strategy:
             trainer._checkpoint_connector.resume_end()
         run.export(**(self.export or _default_export(module, self.pl)))
         self.run, self._sigterm = run, signal.getsignal(signal.SIGTERM)
+        self._set_zero(run.rank == 0)
         for callback in trainer.checkpoint_callbacks if _is_trial() else ():
             callback.save_last = None       # a link is made without the strategy
             callback.dirpath = launch().rehearsal_folder or getattr(callback, "dirpath", None)
@@ -262,6 +275,9 @@ class _Strategy:
             self.run.log(loss=closure_loss.detach().mean() * module.trainer.accumulate_grad_batches)
             if self._averages:
                 self.run.average()
+            # No rank becomes the first inside the fit: its callbacks have not opened their files.
+            if self._is_zero and self.run.rank:
+                self._set_zero(False)
         return precision.post_backward(scaled, module)
 
     def on_train_end(self) -> None:
@@ -275,6 +291,7 @@ class _Strategy:
             for metric in self._synced:
                 metric.dist_sync_fn = None
             run.leave()
+            self._set_zero(run.rank == 0)
         self._ddp.teardown()
 
     # ---- values ----

@@ -5,7 +5,6 @@ A trace has one JSON line for each group of values. cli/rehearsal/rehearse_trace
 from __future__ import annotations
 
 import collections
-import dis
 import json
 import os
 import signal
@@ -108,7 +107,7 @@ class Rehearsal:
         try:
             yield from loop
         except GeneratorExit:
-            if _breaks() and (self._step or self._progress.averaged):
+            if rehearsal_values.breaks() and (self._step or self._progress.averaged):
                 self.end()
             raise
         if self._step is not None:
@@ -134,10 +133,3 @@ class Rehearsal:
 
 def _generators() -> dict[str, str]:
     return {name: rehearsal_values.digest(state) for name, state in generators.get().items()}
-
-
-def _breaks() -> bool:
-    """Whether `break` closes the loop. An exception closes it too, and must take its course."""
-    frame = next(rehearsal_values.script_frames(), None)
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in (
-        "POP_TOP", "POP_ITER")

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import collections
+import dis
 import itertools
 import os
 import sys
@@ -105,6 +106,13 @@ def script_frames() -> Iterator[FrameType]:
         if not _is_library(frame.f_code.co_filename):
             yield frame
         frame = frame.f_back
+
+
+def breaks() -> bool:
+    """Whether `break` closes the loop. An exception closes it too, and must take its course."""
+    frame = next(script_frames(), None)
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in (
+        "POP_TOP", "POP_ITER")
 
 
 def _is_scripts(kind: type) -> bool:

@@ -89,6 +89,7 @@ class Site:
         found = self.share(lambda: self._describe(data_mesh))
         _check_ignored(found)
         self.data_rank, self.data_size = _data_place(found, self.rank)
+        self.data_ranks = [each["data"][0] if each["data"] else i for i, each in enumerate(found)]
 
     def _describe(self, data_mesh: DeviceMesh | dist.ProcessGroup | None) -> Description:
         models.reshard(self.model)

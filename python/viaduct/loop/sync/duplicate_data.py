@@ -20,12 +20,12 @@ class FirstBatch(TypedDict):
     norms: list[float]      # of some gradients
 
 
-def _tensors(value: object) -> Iterator[torch.Tensor]:
+def tensors_in(value: object) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, (list, tuple, Mapping)):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors(item)
+            yield from tensors_in(item)
 
 
 class DuplicateCheck:
@@ -56,7 +56,7 @@ class DuplicateCheck:
         """Only the first counts."""
         if self._input or not self.is_open:
             return
-        data = [bytes_of(local(each)) for each in _tensors(batch) if each.layout == torch.strided]
+        data = [bytes_of(local(each)) for each in tensors_in(batch) if each.layout == torch.strided]
         if any(data):
             self._input = hashlib.sha256(b"".join(data)).hexdigest()
 
@@ -80,4 +80,5 @@ def check(described: Mapping[str, FirstBatch | None]) -> None:
             raise RuntimeError(
                 f"sites {one} and {other} train on the same first batch. torch.distributed spans "
                 "one site, so its rank gives each site the same samples. Use run.loader(...), or "
-                "choose samples and seeds by run.rank and run.world_size.")
+                "choose samples and seeds by run.rank and run.world_size. Or run the unchanged "
+                "script with `parallel: torchrun`.")

@@ -1,0 +1,204 @@
+"""Names the places where a script counts or reaches one site, and would reach all under torchrun.
+
+The patches lie below PyTorch's public functions. So they also see `from torch.distributed import
+all_reduce`, and torch.compile still knows those functions. They change no result.
+"""
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Sequence
+from types import CodeType, FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from ... import patches
+from .. import planned
+from . import callers
+
+if TYPE_CHECKING:
+    from ..native.link import Link
+    from ..sync.group import Group
+
+PLACES_SHOWN, NOTICES_MAX = 3, 5
+CALLERS_SEARCHED = 2        # the function with the collective, or its helper is_distributed()
+C10D = "torch.distributed.distributed_c10d"
+WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
+Tell = Callable[[str, str], None]
+
+
+class Watch:
+    """Collects places from `import viaduct` on, and tells them at the next boundary."""
+
+    def __init__(self) -> None:
+        self._alone = os.environ.get("WORLD_SIZE", "1") == "1"
+        self._data_ranks: Sequence[int] = ()        # of the site's ranks, while the loop runs
+        self._seen: set[tuple[str, CodeType, int]] = set()
+        self._sizes: list[str] = []
+        self._collectives: dict[str, str] = {}      # their names by place
+        self._told: set[str] = set()
+        self._notices = 0
+
+    def boundary(self, data_ranks: Sequence[int], tell: Tell) -> None:
+        """data_ranks: empty when the loop is over."""
+        self._data_ranks = data_ranks
+        sizes, self._sizes = self._sizes, []
+        found, self._collectives = self._collectives, {}
+        calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
+        self._told.update(found)
+        if calls and self._notices < NOTICES_MAX:
+            self._notices += 1
+            tell("collective_spans_site", (
+                f"the script's own collective spans one site, not all ranks: {_listed(calls)}. Use "
+                f"run.mean or run.gather, {WAY_OUT}"))
+        # A script that asks for the run's size knows the difference.
+        if sizes and "world_size" not in planned.asked and self._notices < NOTICES_MAX:
+            self._notices += 1
+            tell("size_counts_site", (
+                f"the world size at {_listed(sizes)} counts one site. If a batch, a rate or a "
+                f"length follows from it, use viaduct.world_size(), {WAY_OUT}"))
+
+    def _is_new(self, kind: str, frame: FrameType) -> bool:
+        count = len(self._seen)
+        self._seen.add((kind, frame.f_code, frame.f_lineno))
+        return len(self._seen) > count
+
+    def _would_span_sites(self, group: Any) -> bool:
+        """Not a group that divides the model, or that the script has made of some ranks."""
+        every = self._data_ranks
+        if not every or group is None:      # unknown: it may be the one of tensor parallelism
+            return bool(every) and len(set(every)) == len(every)
+        if len(set(every)) == 1:
+            return bool(group.size() == 1)
+        try:
+            return {every[rank] for rank in dist.get_process_group_ranks(group)} == set(every)
+        except (KeyError, ValueError):      # torch.distributed has not made it
+            return False
+
+    def collective(self, name: str, group: object) -> None:
+        if not self._data_ranks:
+            return
+        inner = sys._getframe()
+        frame, indirect = callers.own_caller(inner)
+        # A framework's barrier guards files, and each site has its own.
+        if not frame or (indirect and name == "barrier") or not self._would_span_sites(group):
+            return
+        if self._is_new("collective", frame):
+            while inner.f_back and inner is not frame:      # by the name that the script knows
+                if callers.module_of(inner).startswith("torch.distributed") and hasattr(
+                        dist, inner.f_code.co_name):
+                    name = inner.f_code.co_name
+                inner = inner.f_back
+            self._collectives.setdefault(_place(frame), name)
+
+    def compiles(self, name: str, tracer: Any) -> None:
+        if self._would_span_sites(None) and (
+                callers.role_of(str(tracer.f_globals.get("__name__"))) == callers.OWN):
+            self._collectives[callers.place_of(tracer.f_code, tracer.lineno,
+                                               tracer.f_globals)] = name
+
+    def finds_no_group(self) -> None:
+        """A site of one rank needs no process group, and libraries then skip their collectives."""
+        frame, indirect = callers.own_caller(sys._getframe()) if self._data_ranks else (None, False)
+        for _ in range(CALLERS_SEARCHED):
+            if not frame or indirect:
+                return
+            if name := callers.collective_in(frame.f_code):
+                self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
+                return
+            frame, indirect = callers.own_caller(frame.f_back)
+
+    def reads_size(self) -> None:
+        frame, _ = callers.own_caller(sys._getframe())
+        if frame and self._is_new("size", frame) and callers.size_counts(
+                callers.source_of(frame), frame.f_lineno, self._alone):
+            self._sizes.append(_place(frame))
+
+
+def _place(frame: FrameType) -> str:
+    return callers.place_of(frame.f_code, frame.f_lineno, frame.f_globals)
+
+
+def _listed(places: Sequence[str]) -> str:
+    more = len(places) - PLACES_SHOWN
+    return ", ".join(places[:PLACES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+@functools.cache
+def watch() -> Watch:
+    """The one of this process. The first call applies the patches."""
+    made, traces = Watch(), torch.compiler.is_dynamo_compiling
+
+    def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
+        made.collective(name, group)
+        return original(group, *given, **options)
+
+    def functional(original: Any, tensor: object) -> Any:
+        if not traces():
+            made.collective("a functional collective", None)
+        return original(tensor)
+
+    def compiled(original: Any, variable: Any, tracer: object, *given: object,
+                 **options: object) -> Any:
+        made.compiles(variable.fn.__name__, tracer)
+        return original(variable, tracer, *given, **options)
+
+    def size(original: Any, group: object) -> Any:
+        if not traces() and (group is None or group is dist.group.WORLD):
+            made.reads_size()
+        return original(group)
+
+    def variable(original: Any, environment: object, name: object) -> Any:
+        if isinstance(name, str) and name == "WORLD_SIZE" and not traces():
+            made.reads_size()
+        return original(environment, name)
+
+    def default_group(original: Any) -> Any:
+        def get(world: object) -> Any:
+            group = original.fget(world)
+            if group is None and not traces():
+                made.finds_no_group()
+            return group
+        return original.getter(get)
+
+    patches.wrap("os:_Environ.__getitem__", variable)
+    if not dist.is_available():
+        return made
+    for name in patches.GROUP_METHODS:
+        if hasattr(dist.ProcessGroup, name):        # versions of PyTorch differ
+            patches.wrap(f"torch.distributed:ProcessGroup.{name}", functools.partial(method, name))
+    patches.wrap("torch.distributed._functional_collectives:_maybe_wrap_tensor", functional)
+    patches.wrap("torch._dynamo.variables.functions:CollectiveFunctionRewriteVariable."
+                 "call_function", compiled)
+    patches.wrap(f"{C10D}:_get_group_size", size)
+    patches.replace(f"{C10D}:_World.default_pg", default_group)
+    return made
+
+
+class SiteOnly:
+    """The notices of one Run with several sites."""
+
+    def __init__(self, link: Link, data_ranks: Sequence[int], first_site: str,
+                 group: Group) -> None:
+        self._link, self._data_ranks = link, data_ranks
+        self._first_site, self._group = first_site, group
+        self._told_of_rank_0 = False
+
+    def _tell(self, kind: str, text: str) -> None:
+        self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
+
+    def boundary(self) -> None:
+        watch().boundary(self._data_ranks, self._tell)
+        if "rank" in planned.asked and not self._told_of_rank_0 and (
+                self._first_site not in dict(self._group.members)):
+            self._told_of_rank_0 = True
+            self._tell("rank_0_away", (
+                f"site {self._first_site} is away, and has rank 0 of the spec. What only that rank "
+                "does or has set up, such as a logger, is missing meanwhile. run.rank is 0 at a "
+                "site that trains. With `parallel: torchrun`, the run waits for all sites"))
+
+    def loop_ends(self) -> None:
+        watch().boundary((), self._tell)

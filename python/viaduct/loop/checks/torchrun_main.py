@@ -1,0 +1,64 @@
+"""Runs a script under PyTorch's torchrun, and compares it with the run that went before.
+
+usage: python3 -m viaduct.loop.checks.torchrun_main ORDERS COMMAND...
+
+ORDERS becomes VIADUCT_REHEARSAL of the ranks. cli/rehearsal/rehearse_torchrun.c reads result.json.
+"""
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from torch.distributed import run as torchrun
+from torch.distributed.elastic.multiprocessing.api import SignalException
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+
+from ... import rendezvous
+from .torchrun_compare import compare, read_updates
+
+ERROR_LINE = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception)\b.*)", re.MULTILINE)
+ASKS_FOR_SITE = re.compile(rb"\.site\b|VIADUCT_SITE")
+ERROR_CHARS = 300
+
+
+def _start(folder: Path, ranks: int, command: Sequence[str]) -> str:
+    """Returns why the script did not get through, or nothing."""
+    # torchrun shares this store. Its own would listen on all addresses.
+    os.environ.update(RANK="0", MASTER_ADDR=rendezvous.LOOPBACK, MASTER_PORT="0")
+    rendezvous.prepare()
+    if not torch.cuda.is_available():       # else Accelerate lets each rank train alone
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")
+    try:
+        torchrun.main([f"--nproc-per-node={ranks}", f"--master-addr={rendezvous.LOOPBACK}",
+                       f"--master-port={os.environ['MASTER_PORT']}", f"--log-dir={folder}",
+                       "--no-python", "--", *command])
+    except SignalException:
+        return "the script did not get through its steps in time"
+    except ChildFailedError as why:
+        error = ERROR_LINE.search((folder / "terminal.txt").read_text(errors="replace"))
+        return "the script fails: " + (
+            error[1][:ERROR_CHARS] if error else f"exit code {why.get_first_failure()[1].exitcode}")
+    return ""
+
+
+def main(text: str, *command: str) -> None:
+    orders = json.loads(text)
+    folder, names = Path(orders["compare"]), orders["ranks"]
+    os.environ["VIADUCT_REHEARSAL"] = text
+    failure = _start(folder, len(names), command)
+    for path in folder.glob("*.gradients"):
+        path.unlink()
+    by_site = any(word.endswith(".py") and os.path.isfile(word)
+                  and ASKS_FOR_SITE.search(Path(word).read_bytes()) for word in command)
+    updates = {name: (read_updates(folder / f"{i}.sites"), read_updates(folder / f"{i}.torchrun"))
+               for i, name in enumerate(names)}
+    (folder / "result.json").write_text(json.dumps(compare(updates, failure, by_site)))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

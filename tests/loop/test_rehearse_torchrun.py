@@ -1,0 +1,61 @@
+"""`viaduct rehearse` against plain torchrun. More is in tests/long/test_rehearse_torchrun_runs.py."""
+import math
+
+import pytest
+import torch
+from loop.rehearsals import against_torchrun
+
+from viaduct.loop.checks.torchrun_compare import compare
+from viaduct.loop.checks.torchrun_trace import PIECE, sketch
+
+VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
+
+
+def test_a_short_port_is_found(workspace):
+    said = against_torchrun(workspace, "ported_script.py", "passes bf16")["torchrun"]
+    assert said["difference"] == {"step": 1, "rank": "a/0", "kind": "setting", "found": "4",
+                                  "name": "the number of backward passes", "torchrun": "2"}
+    assert "`parallel: torchrun`" in said["way_out"]
+    assert '"coarse": true' in next(workspace.glob("*/torchrun/0.sites")).read_text()
+
+
+def update(gradient=VALUES, noise=1e-9, **changes):
+    return {"step": 1, "joined": True, "place": [0, 2], "devices": ["cpu"], "coarse": False,
+            "names": ["w", "b"], "shapes": [[1000], [1000]], "settings": {"lr": 0.1},
+            "inputs": {"x": "1"}, "losses": [2.0], "weights": [sketch(VALUES)] * 2,
+            "gradients": [sketch(gradient), sketch(noise * VALUES)], **changes}
+
+
+@pytest.mark.parametrize(("changes", "wanted"), [
+    ({"gradient": VALUES * 1.000001, "noise": -1e-9}, "same"),
+    ({"gradient": VALUES * 1.005, "coarse": True}, "same"),
+    ({"losses": [1.0], "inputs": {"x": "2"}}, "same"),
+    ({"gradient": VALUES * 1.005}, "the gradient of w"),
+    ({"gradient": VALUES.flip(0), "coarse": True}, "the gradient of w"),
+    ({"gradient": VALUES * math.nan}, "the gradient of w"),
+    ({"gradient": -VALUES, "losses": [1.0]}, "the loss"),
+    ({"gradient": -VALUES, "losses": [1.0], "inputs": {"x": "2"}}, "x"),
+    ({"gradient": -VALUES, "inputs": {"x": "2"}, "joined": False}, "unknown"),
+    ({"gradient": -VALUES, "inputs": {"x": "2"}, "joined": False, "settings": {"lr": 0.2}}, "lr"),
+    ({"weights": [sketch(VALUES), sketch(-VALUES)]}, "the weight b"),
+    ({"place": [0, 1]}, "unknown"), ({"shapes": [[500], [500]]}, "unknown")])
+def test_rounding_passes_and_the_cause_is_named(changes, wanted):
+    said = compare({"a/0": ([update()], [update(**changes)])})
+    assert said.get("difference", {"name": said["verdict"]})["name"] == wanted
+
+
+def test_what_was_not_compared_is_never_the_same():
+    shorter = {"a/0": ([update(), update(step=2)], [update()])}
+    assert compare(shorter)["difference"]["name"] == "the number of updates"
+    assert compare(shorter, "it fails") == {"verdict": "unknown", "why": "under torchrun, it fails"}
+    assert compare({"a/0": ([], [])})["verdict"] == "unknown"
+    large = [update(), update(step=2, gradients=[], weights=[])]
+    assert compare({"a/0": (large, large)}) == {"verdict": "same", "steps": 1}
+
+
+def test_a_sketch_sees_each_element_of_any_tensor():
+    one = torch.zeros(PIECE + 5)
+    one[-1] = 3
+    assert math.hypot(*sketch(one)[1:]) == 3
+    assert sketch(one.to_sparse()) == sketch(one)
+    assert [sketch(each)[0] for each in (torch.zeros(0), torch.tensor(3 + 4j))] == [0, 5]

@@ -1,0 +1,50 @@
+"""With `parallel: script`, what spans one site is named, and the run's rank is known early."""
+import json
+import re
+
+import pytest
+from loop import own_runs
+
+import viaduct
+from viaduct.loop.checks import callers
+
+
+def test_each_way_to_reach_one_site_is_named(workspace):
+    script = own_runs.HERE / "site_only_job.py"
+    report = own_runs.completed(own_runs.write_spec(workspace, script))
+    text = "\n".join(notice["text"] for notice in report["notices"])
+    wanted = {str(number): line.partition("# notice: ")[2] for number, line
+              in enumerate(script.read_text().splitlines(), 1) if "# notice: " in line}
+    assert sorted(re.findall(r"\.py:(\d+)", text)) == sorted(wanted), text
+    for number, name in wanted.items():
+        assert f"{name} at {script.name}:{number}" in text
+    assert text.count("`parallel: torchrun`") == len(report["notices"]) == 4
+
+
+@pytest.mark.parametrize(("source", "alone", "wanted"), [
+    ("n = int(os.environ['WORLD_SIZE'])\nsteps //= n", False, True),
+    ("rank, n = dist.get_rank(), dist.get_world_size()\nmine = files[rank::n]", False, True),
+    ("args.world_size = dist.get_world_size()", False, True),
+    ("def size(): return dist.get_world_size()", False, True),
+    ("batch = 64 // fabric.world_size", False, True),
+    ("if dist.get_world_size() > 1:\n    dist.all_reduce(x)", True, True),
+    ("if dist.get_world_size() > 1:\n    dist.all_reduce(x)", False, False),
+    ("if int(os.getenv('WORLD_SIZE', 1)) > 1:\n    model = DDP(model)", True, False),
+    ("r, n = 0, dist.get_world_size()\ninit_device_mesh('cpu', (n // 2, 2)); print(n)", True, False),
+    ("accelerator = Accelerator()", True, False), ("(", True, False)])
+def test_only_a_size_that_may_change_the_training_counts(source, alone, wanted):
+    assert callers.size_counts(source, 1, alone) is wanted
+
+
+def test_rank_and_size_are_those_of_torchrun_with_all_ranks(monkeypatch):
+    assert (viaduct.rank(), viaduct.world_size()) == (0, 1)
+    for name, value in {"RANK": "1", "WORLD_SIZE": "2", "VIADUCT_SITE": "b"}.items():
+        monkeypatch.setenv(name, value)
+    assert (viaduct.rank(), viaduct.world_size()) == (1, 2)
+    monkeypatch.setenv("VIADUCT_RUN", "with lanes")
+    with pytest.raises(ValueError, match="parallel: script"):
+        viaduct.rank()
+    monkeypatch.setenv("VIADUCT_LOOP", json.dumps({"sites": ["hub", "a", "b"], "ranks": [0, 3, 2]}))
+    assert (viaduct.rank(), viaduct.world_size()) == (4, 5)
+    monkeypatch.setenv("VIADUCT_PHASE", "probe")
+    assert (viaduct.rank(), viaduct.world_size()) == (1, 5)
