@@ -25,6 +25,7 @@ LIGHTNING_DEVICES = tuple(f"{owner}._set_parallel_devices_and_init_accelerator" 
 LIGHTNING_CHECKS = tuple(
     f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment.validate_settings"
     for package in _FABRICS)
+
 GROUP_METHODS = (
     "allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "gather_single",
     "scatter", "allgather", "allgather_coalesced", "_allgather_base", "all_gather_single",
@@ -32,7 +33,7 @@ GROUP_METHODS = (
     "_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_tensor_coalesced",
     "reduce_scatter_single_coalesced", "alltoall", "alltoall_base", "all_to_all_single", "send")
 _OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
-_OF_LOOP = "loop/test_rehearse_torchrun.py::test_a_short_port_is_found"
+_OF_LOOP = "long/test_rehearse_torchrun_runs.py::test_a_short_port_is_found"
 _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
 # The key is MODULE:ATTRIBUTE.

@@ -5,7 +5,7 @@ from loop.rehearsals import against_torchrun
 LOCAL_STEPS = {"sync": {"between": {"mode": "local", "every": 4, "growth": 0, "codec": "top-k"}}}
 HUB = {"coordinator": {"door": "hub"}, "sync": {"between": {"codec": "int8"}},
        "sites": [{"name": "hub", "ranks": 0, "door": "127.0.0.1:7070"},
-                 {"name": "a", "via": "join", "ranks": 1}, {"name": "b", "via": "join", "ranks": 1}]}
+                 {"name": "a", "via": "join"}, {"name": "b", "via": "join"}]}
 
 
 def first_difference(said):
@@ -27,6 +27,14 @@ def test_a_right_script_gets_no_alarm(workspace, words, ranks, top):
     ("rate", (1, "lr of AdamW, group 1")), ("rate by_hand", (2, "the weight module.0.weight"))])
 def test_a_rate_by_the_size_of_one_site(workspace, words, wanted):
     assert first_difference(against_torchrun(workspace, "ported_script.py", words)) == wanted
+
+
+def test_a_short_port_is_found(workspace):
+    said = against_torchrun(workspace, "ported_script.py", "passes bf16")["torchrun"]
+    assert said["difference"] == {"step": 1, "rank": "a/0", "kind": "setting", "found": "4",
+                                  "name": "the number of backward passes", "torchrun": "2"}
+    assert "`parallel: torchrun`" in said["way_out"]
+    assert '"coarse": true' in next(workspace.glob("*/torchrun/0.sites")).read_text()
 
 
 def test_a_mesh_that_fits_one_site_only_is_not_blamed(workspace):

@@ -1,22 +1,13 @@
-"""`viaduct rehearse` against plain torchrun. More is in tests/long/test_rehearse_torchrun_runs.py."""
+"""How `viaduct rehearse` compares with torchrun. tests/long has the same with real runs."""
 import math
 
 import pytest
 import torch
-from loop.rehearsals import against_torchrun
 
 from viaduct.loop.checks.torchrun_compare import compare
 from viaduct.loop.checks.torchrun_trace import PIECE, sketch
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
-
-
-def test_a_short_port_is_found(workspace):
-    said = against_torchrun(workspace, "ported_script.py", "passes bf16")["torchrun"]
-    assert said["difference"] == {"step": 1, "rank": "a/0", "kind": "setting", "found": "4",
-                                  "name": "the number of backward passes", "torchrun": "2"}
-    assert "`parallel: torchrun`" in said["way_out"]
-    assert '"coarse": true' in next(workspace.glob("*/torchrun/0.sites")).read_text()
 
 
 def update(gradient=VALUES, noise=1e-9, **changes):

@@ -102,14 +102,16 @@ class Watch:
 
     def finds_no_group(self) -> None:
         """A site of one rank needs no process group, and libraries then skip their collectives."""
-        frame, indirect = callers.own_caller(sys._getframe()) if self._data_ranks else (None, False)
+        frame = sys._getframe() if self._data_ranks else None
+        while frame and frame.f_code.co_name != "is_initialized":
+            frame = frame.f_back
         for _ in range(CALLERS_SEARCHED):
-            if not frame or indirect:
+            frame = frame.f_back if frame else None
+            if not frame or callers.role_of(callers.module_of(frame)) != callers.OWN:
                 return
             if name := callers.collective_in(frame.f_code):
                 self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
                 return
-            frame, indirect = callers.own_caller(frame.f_back)
 
     def reads_size(self) -> None:
         frame, _ = callers.own_caller(sys._getframe())
