@@ -49,13 +49,6 @@ static char *read_tail(const char *path, uint64_t from, uint64_t size)
     return text;
 }
 
-/* torch.distributed puts "[rank3]: " before each line of a traceback. */
-static char *without_rank(char *line)
-{
-    size_t n = strncmp(line, "[rank", 5) == 0 ? 5 + strspn(line + 5, "0123456789") : 0;
-    return n && strncmp(line + n, "]: ", 3) == 0 ? line + n + 3 : line;
-}
-
 /* "Traceback (most recent call last):", frames that are indented, then the error. A syntax error
  * has no first line, and stands at the end. */
 static const char *error_line(char *text)
@@ -64,7 +57,6 @@ static const char *error_line(char *text)
     bool frames = false, boxed = false;
     for (char *line; (line = strsep(&text, "\n"));) {
         line[strcspn(line, "\r")] = '\0';
-        line = without_rank(line);
         /* mpirun adds its own words between two rules */
         bool rule = strncmp(line, "----------", 10) == 0, was_boxed = boxed;
         if (rule)

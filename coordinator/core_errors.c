@@ -72,10 +72,10 @@ void errors_reported(struct core *c, struct core_out *out, const struct msg_fail
         return;
     if (may_pass && c->stopping) /* the signal that stops the run may have caused it */
         core_event(c, out, "error at stop", m->who, "%s", m->text);
+    else if (may_pass && (c->config.torchrun || gets_another_try(c, site, m->code)))
+        try_again(c, out, m);
     else if (worker && torchrun_is_running(c) && own_has_lane(c, site))
         core_give_up(c, out, "%s", m->text); /* a visitor too speaks for the whole world */
-    else if (may_pass && gets_another_try(c, site, m->code))
-        try_again(c, out, m);
     else if ((worker || launcher) && m->code != ERR_DIVERGED && !visiting(c, site))
         errors_of_workers(c, out, m->text);
     else

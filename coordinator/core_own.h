@@ -33,6 +33,7 @@ struct own {
     uint32_t deaths;
     uint64_t saved_at_death, timed_step, stepped_ms;
     bool timed;
+    uint8_t returned; /* an event has said that they wait for a restart */
 
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */
     uint8_t copies_count;

@@ -64,12 +64,17 @@ static const struct core_action *cause_of(struct core *c, struct core_out *out, 
     return a;
 }
 
+static bool has_returned(const struct core *c, unsigned site)
+{
+    return gang_place(c, site) == GANG_PARKED && own_is_there(c, site);
+}
+
 static void restart(struct core *c, struct core_out *out, uint8_t living)
 {
     for (unsigned i = 0; i < c->next.site_count; i++) {
         if (living >> i & 1)
             gang_died(c, out, i, false, "all ranks start again");
-        else if (gang_place(c, i) == GANG_PARKED && own_is_there(c, i) && !c->aside[i].on)
+        else if (has_returned(c, i) && !c->aside[i].on)
             gang_enter(c, i, GANG_PLACED);
     }
     c->own.starting = UINT8_MAX;
@@ -106,9 +111,22 @@ void torchrun_death(struct core *c, struct core_out *out, unsigned site, const c
                      c->own.deaths, c->plan.site_name[site], why);
 }
 
-/* ---- hangs ---- */
+/* ---- every tick ---- */
+static void name_waiting(struct core *c, struct core_out *out)
+{
+    const uint8_t named = c->own.returned;
+    c->own.returned = 0;
+    for (uint8_t i = 0; i < c->next.site_count && torchrun_is_running(c); i++) {
+        c->own.returned |= (uint8_t)(has_returned(c, i) << i);
+        if ((c->own.returned & ~named) >> i & 1)
+            core_event(c, out, "site waits", (struct process_id){.role = ROLE_AGENT, .site = i},
+                       "it is here, and enters at the program's next restart. To let it in now, "
+                       "stop the run and resume it");
+    }
+}
+
 /* Rounds go on whatever the program does, so only the user can say how long a step may take. */
-void torchrun_tick(struct core *c, struct core_out *out)
+static void time_steps(struct core *c, struct core_out *out)
 {
     char why[200];
     const uint8_t living = members_in(c, &c->next).living;
@@ -126,4 +144,10 @@ void torchrun_tick(struct core *c, struct core_out *out)
              "that time, raise coordinator.step_timeout",
              (unsigned long long)(c->now_ms - own->stepped_ms) / 1000);
     gang_died(c, out, (unsigned)__builtin_ctz(living), true, why);
+}
+
+void torchrun_tick(struct core *c, struct core_out *out)
+{
+    name_waiting(c, out);
+    time_steps(c, out);
 }

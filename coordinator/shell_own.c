@@ -93,7 +93,7 @@ void shell_own_event(struct shell *s, const struct core_action *a)
 {
     static const char *const kinds[] = {"lane lost",         "steps lost", "few copies",
                                         "checkpoint failed", "not saved",  "site failed",
-                                        "site needed",       "given up"};
+                                        "site needed",       "given up",   "site waits"};
     struct process_id who = a->u.event.who;
     struct msg_notice m = {.step = core_step(s->core)};
     if (strcmp(a->u.event.kind, "waiting") == 0 && strstr(a->u.event.text, "(data.sources")) {

@@ -65,6 +65,15 @@ def test_only_a_victim_holds_its_death_back(code, output, wait_s):
     assert verdicts.wait_before_blame_s(code, output) == wait_s
 
 
+@pytest.mark.parametrize(("code", "output", "words"), [
+    (1, TRACEBACK + "ValueError: bad\na warning at exit\n", "ValueError: bad"),
+    (2, TRACEBACK + "OSError: caught\n" + "step\n" * 50, "code 2; its last line: step"),
+    (3, "", "ended with code 3"),
+    (-signal.SIGSEGV, "step", "signal 11 (Segmentation fault)")])
+def test_a_cause_is_one_line(code, output, words):
+    assert verdicts.cause(code, output).endswith(words)
+
+
 def test_no_start_from_the_beginning_is_silent():
     for before, copy, folder, args in itertools.product([Past(1, 0), Past(1, 9)], [None, 5],
                                                         [False, True], [False, True]):

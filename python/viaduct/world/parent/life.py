@@ -5,7 +5,6 @@ import contextlib
 import json
 import os
 import queue
-import resource
 import signal
 import sys
 import threading
@@ -15,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Callable, NoReturn
 
 from ... import ending
-from ...errors import EXIT_AGAIN, GANG_OVER, MAY_PASS, ViaductError
+from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from ...loop.native.link import Stopped
 from .. import channel
 from ..entry.command import program_command
@@ -30,6 +29,7 @@ from .requests import Requests
 from .rounds import Rounds, remember
 
 ROUND_S = 1.0
+LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has ended
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 STOP_GRACE_S = 30.0     # as torchrun's
@@ -68,14 +68,9 @@ def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
     return value
 
 
-def _exit_like(code: int) -> NoReturn:
-    """The agent then describes the program's end as it does a script's."""
-    if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        with contextlib.suppress(OSError):  # SIGKILL has no handler
-            signal.signal(-code, signal.SIG_DFL)
-        signal.raise_signal(-code)
-    ending.exit_now(code if code >= 0 else 128 - code)
+def _is_for_the_agent(code: int) -> bool:
+    """An agent knows when the kernel has killed for lack of memory. mpirun would end its job."""
+    return code == -signal.SIGKILL and os.environ.get("VIADUCT_TRANSPORT") != "mpi"
 
 
 def _exit_after_link(why: Exception) -> NoReturn:
@@ -225,40 +220,46 @@ class Parent:
                 remembered = time.monotonic()
                 self._remember()
 
-    def _judged(self, outcome: Exception) -> Exception:
-        """The end of the link instead, if the run has found another cause meanwhile."""
+    def _report(self, outcome: Exception) -> int | None:
+        """Tells the run of this rank's fault, and returns the exit code. None: it is not at fault."""
+        kind, code, text, wait_s = MAY_PASS, 1, str(outcome), LINK_WAIT_S
         if isinstance(outcome, Died):
-            self._link_over.wait(
-                verdicts.wait_before_blame_s(outcome.code, self._program.last_output()))
+            code, output = outcome.code, self._program.last_output()
+            text, wait_s = verdicts.cause(code, output), verdicts.wait_before_blame_s(code, output)
         elif isinstance(outcome, WorldLost):
             self._program.end(RESTART_GRACE_S)
-            self._link_over.wait(verdicts.VICTIM_WAIT_S)
-        elif not isinstance(outcome, (Finished, Stopped)) and not self._link_over.wait(0.1):
-            if not isinstance(outcome, (channel.Refused, ViaductError, OSError)):
-                traceback.print_exception(type(outcome), outcome, outcome.__traceback__)
-            self._link.fail(str(outcome) or repr(outcome))
-            self._link_over.wait(ROUND_S)
-        return self._link_end if self._link_over.is_set() else outcome
+            wait_s = verdicts.VICTIM_WAIT_S
+        else:
+            kind = JOB_FAILED
+        if self._link_over.wait(wait_s) or isinstance(outcome, Stopped):
+            return None
+        if not isinstance(outcome, (Died, WorldLost, channel.Refused, ViaductError, OSError)):
+            traceback.print_exception(type(outcome), outcome, outcome.__traceback__)
+            text = repr(outcome)
+        elif not isinstance(outcome, Died) or code < 0:
+            print(f"viaduct: worker: {text}", file=sys.stderr, flush=True)
+        if not _is_for_the_agent(code):
+            self._link.fail(text, kind)
+        return code
 
     def run(self) -> NoReturn:
         self._spawn(self._watch)
         self._spawn(self._take_part)
         outcome = self._outcome()
         self._remember()
-        outcome = self._judged(outcome)
-        stops = isinstance(outcome, Stopped) and outcome.why != "failed"
+        code, link_end = self._report(outcome), self._link_end
+        stops = isinstance(link_end, Stopped) and link_end.why != "failed"
         self._program.end(STOP_GRACE_S if stops else RESTART_GRACE_S)
         self._requests.close()
         if self._copies:
             self._copies.close()
         self._count_bytes()
         self._link.leave()
-        if isinstance(outcome, Died):
-            _exit_like(outcome.code)
-        if isinstance(outcome, (Finished, Stopped, ViaductError)):
-            _exit_after_link(outcome)
-        print(f"viaduct: worker: {outcome}", file=sys.stderr)
-        ending.exit_now(EXIT_AGAIN)
+        if code is None:
+            _exit_after_link(link_end)
+        if _is_for_the_agent(code):
+            signal.raise_signal(signal.SIGKILL)
+        ending.exit_now(code if code > 0 else 128 - code)
 
 
 def main(argv: Sequence[str]) -> NoReturn:

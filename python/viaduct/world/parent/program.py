@@ -51,7 +51,7 @@ class Program:
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         self._exited.set()
         self._copier.join(OUTPUT_WAIT_S)
-        return code
+        return -signal.SIGTERM if self._ends else code     # Lightning answers SIGTERM with code 0
 
     def _copy(self, output: int) -> None:
         while data := os.read(output, TAIL_BYTES):

@@ -1,6 +1,7 @@
 """Whose fault the end of a program is, and what the user is told of a start. Pure."""
 from __future__ import annotations
 
+import itertools
 import re
 import signal
 from collections.abc import Sequence
@@ -14,9 +15,24 @@ VICTIM_WAIT_S = 12.0
 SIGNAL_WAIT_S = 2.0
 _ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _TRACEBACK = "Traceback (most recent call last)"
+_RANK = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
+_WORDS_MAX = 2000   # the link masks secrets, and then cuts further
 _LAST_LINES = 40
 _LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by peer|Broken pipe)"
                         r"|DistNetworkError|ncclRemoteError")
+
+
+def cause(code: int, output: str) -> str:
+    """One line for the end of a program. code: negative for a signal."""
+    if code < 0:
+        return f"the program was killed by signal {-code} ({signal.strsignal(-code)})"
+    _, traced, end = _RANK.sub("", output).rpartition(_TRACEBACK)
+    lines = [line for line in end.splitlines() if line.strip()]
+    behind = list(itertools.dropwhile(lambda line: line.startswith(" "), lines[1:]))
+    if traced and 0 < len(behind) <= _LAST_LINES:   # else the program went on after that error
+        return behind[0][:_WORDS_MAX]
+    words = f"; its last line: {lines[-1].strip()[:_WORDS_MAX]}" if lines else ""
+    return f"the program ended with code {code}{words}"
 
 
 def wait_before_blame_s(code: int, output: str) -> float:
