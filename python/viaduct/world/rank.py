@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from .. import patches
 from . import channel
+from .entry import start
 from .group import registry
 from .mail import Mail, WorldLost
 from .place import Place, from_environment
@@ -29,6 +30,7 @@ COUNT_EVERY_S = 0.5
 
 def _attach(place: Place) -> None:
     """What else a rank does, once."""
+    start.attach()
     from .folder import attach as folder
     folder.attach(place)
 

@@ -17,6 +17,7 @@ from ... import ending
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from ...loop.native.link import Stopped
 from .. import channel
+from ..entry import watch
 from ..entry.command import program_command
 from ..folder.copies import Copies, newest_key
 from ..mail import ANYONE, Mail, WorldLost
@@ -197,11 +198,16 @@ class Parent:
         copies = self._copies = Copies(place, self._link, post, self._settings)
         more = self._restore(copies, start, place)
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
-        argv, env = program_command(place, [*self._argv, *more], os.environ, start.before.starts)
+        folder = self._requests.folder
+        argv, env = program_command(place, [*self._argv, *more],
+                                    {**os.environ, channel.VARIABLE: folder}, start.before.starts)
+        self._spawn(watch.refuse_unhooked, folder)
         self._began = time.monotonic()
         self._remember()
-        if code := self._program.run(argv, {**env, channel.VARIABLE: self._requests.folder}):
+        if code := self._program.run(argv, env):
             raise Died(code)
+        if place.size > 1 and not watch.is_grouped(folder):
+            self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
         counts = self._requests.counts
         counts[channel.STEPS] = _highest(post, place, b"life/ended", counts[channel.STEPS])
         self._last_copy = _highest(post, place, b"life/copied",
