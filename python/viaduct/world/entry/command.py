@@ -60,6 +60,8 @@ def program_command(place: Place, argv: Sequence[str], environ: Mapping[str, str
            if not name.startswith(_OF_MPI) or name.startswith(_SETTINGS_OF_MPI)}
     env.update(_world_variables(place, int(environ.get("GROUP_RANK", 0)), restarts))
     env.update({name: env[ours] for name, ours in _SYNONYMS.items() if name in env})
+    if "SLURM_NTASKS" in env:   # Lightning refuses several tasks without it
+        env["SLURM_NTASKS_PER_NODE"] = env["LOCAL_WORLD_SIZE"]
     if channel.VARIABLE in env:
         env["TORCHELASTIC_ERROR_FILE"] = os.path.join(env[channel.VARIABLE], "error.json")
     env[COPY] = json.dumps(fixed_variables(env))

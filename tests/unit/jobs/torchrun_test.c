@@ -1,0 +1,103 @@
+/* The rules of a spec with `parallel: torchrun`. */
+#include <limits.h>
+
+#include "tests/unit/jobs/specs.h"
+
+static const char bare[] = "viaduct: v1\nname: job\nworker: {program: sh}\nparallel: torchrun\n";
+static struct job a, b;
+
+static void keys_without_effect_are_refused(void **state)
+{
+    (void)state;
+    static const char *const cases[][3] = {
+        {"train.steps=5", "train", "`parallel: torchrun` (line 4)"},
+        {"train.lanes=4", "train", "the program decides"},
+        {"checkpoint.every=5", "checkpoint.every", "when it saves"},
+        {"checkpoint.ram_every=5", "checkpoint.ram_every", "last save"},
+        {"data.sources=[{name: x, residency: [local]}]", "data", "carry samples"},
+        {"sync.inside=allreduce", "sync.inside", "`parallel: torchrun`"},
+        {"sync.between={mode: local, overlap: 2}", "sync.between.overlap", "under way"},
+        {"sync.between={mode: local, codec: top-k}", "sync.between.codec", "has not sent"},
+        {"worker.env.RANK=0", "worker.env.RANK", "`parallel: torchrun`"},
+        {"worker.resume_args=[]", "worker.resume_args", "names no folder"},
+        {"checkpoint.to=['s3://b/x']", "checkpoint.to", "names no folder"},
+        {"checkpoint.folder='s3://b/x'", "checkpoint.folder", "site's disk"},
+        {"checkpoint.folder=''", "checkpoint.folder", "1 to"},
+        {"export={to: [safetensors], prune: {sparsity: 0.5}}", "export", "recovery run"},
+        {"worker.program=no-such-command", "worker.program", "no command on the PATH"},
+        {"worker.program=./sh", "worker.program", "cannot open"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        if (job_load_text(&a, "spec.yaml", bare, strlen(bare), cases[i], 1, true, &e) != ERR_USAGE)
+            fail_msg("%s is accepted", cases[i][0]);
+        const struct problem *p = &a.problems.item[0];
+        if (a.problems.errors != 1 || strcmp(p->path, cases[i][1]) != 0 ||
+            !strstr(p->text, cases[i][2]))
+            fail_msg("%s: %u errors, first %s: %s", cases[i][0], a.problems.errors, p->path,
+                     p->text);
+        job_fini(&a);
+    }
+}
+
+static void the_resolved_spec_reads_again(void **state)
+{
+    (void)state;
+    static const char *const resumes[] = {"worker.resume_args=null", "worker.resume_args=[]",
+                                          "worker.resume_args=['--from=\"$$x\"', 'out/*']"};
+    for (unsigned i = 0; i < ARRAY_LEN(resumes); i++) {
+        load(&a, bare, "checkpoint.folder=out", resumes[i]);
+        load(&b, a.resolved_yaml, NULL, NULL);
+        assert_string_equal(a.resolved_yaml, b.resolved_yaml);
+        assert_true(b.spec.torchrun && b.spec.own_loop);
+        assert_string_equal(b.spec.worker.program, "sh");
+        assert_string_equal(b.spec.checkpoint_folder, "out");
+        assert_int_equal(b.spec.worker.resume_args != NULL, i > 0);
+        assert_int_equal(b.spec.between.wait_s, WAIT_FOREVER);
+        job_fini(&a);
+        job_fini(&b);
+    }
+}
+
+static void a_resume_keeps_the_mode_and_a_folder(void **state)
+{
+    (void)state;
+    static const char *const cases[][3] = {
+        {"parallel=script", NULL, "began with"},
+        {NULL, NULL, "from the beginning"},
+        {"checkpoint.folder=out", "worker.resume_args=[]", NULL}};
+    load(&a, bare, "checkpoint.folder=out", NULL);
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        char *changes;
+        load(&b, bare, cases[i][0], cases[i][1]);
+        assert_int_equal(job_resume_check(&a, &b, &changes, &e), cases[i][2] ? ERR_USAGE : 0);
+        assert_true(!cases[i][2] || strstr(e.text, cases[i][2]));
+        free(changes);
+        job_fini(&b);
+    }
+    job_fini(&a);
+}
+
+static void a_site_that_joins_gets_no_file_for_a_command(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    char program[PATH_MAX] = "x";
+    void *image = NULL;
+    size_t size = 0;
+    assert_ok(worker_pack("sh", &image, &size, &e));
+    assert_ok(worker_unpack(image, size, "/nonexistent", program, &e));
+    assert_string_equal(program, "");
+    assert_int_equal(worker_unpack(image, size - 1, "/nonexistent", program, &e), ERR_CORRUPT);
+    free(image);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(keys_without_effect_are_refused),
+        cmocka_unit_test(the_resolved_spec_reads_again),
+        cmocka_unit_test(a_resume_keeps_the_mode_and_a_folder),
+        cmocka_unit_test(a_site_that_joins_gets_no_file_for_a_command)};
+    return cmocka_run_group_tests_name("specs of unchanged programs", tests, NULL, NULL);
+}
