@@ -323,6 +323,21 @@ static void test_golden_access(void **state)
     assert_golden(MSG_COMMAND, &command, "07010004007761726e04006564676502003166");
 }
 
+static void test_golden_mail(void **state)
+{
+    (void)state;
+    struct msg_mail m = {MAIL_OPEN, 1,        2, 3, {{4, 1, {5}, {6}}, 7, true, false, 8},
+                         9,         {1, "k"}, 10};
+#define COMMON "010002000000000000000300000000000000"
+    assert_golden(MSG_MAIL, &m, "00" COMMON "0400000000000000010506000701000800000000000000");
+    m.kind = MAIL_WELCOME;
+    assert_golden(MSG_MAIL, &m, "01" COMMON "09000000");
+    m.kind = MAIL_DATA;
+    assert_golden(MSG_MAIL, &m, "03" COMMON "016b0a00");
+    m.kind = MAIL_DIED;
+    assert_golden(MSG_MAIL, &m, "06" COMMON);
+}
+
 /* What a trainer with an optimizer of its own adds, and only then. */
 static void test_own_optimizer(void **state)
 {
@@ -426,6 +441,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_round_trip),       cmocka_unit_test(test_limits),
         cmocka_unit_test(test_own_optimizer),    cmocka_unit_test(test_equality_sees_each_field),
-        cmocka_unit_test(test_golden_version_7), cmocka_unit_test(test_golden_access)};
+        cmocka_unit_test(test_golden_version_7), cmocka_unit_test(test_golden_access),
+        cmocka_unit_test(test_golden_mail)};
     return cmocka_run_group_tests_name("net messages", tests, NULL, NULL);
 }
