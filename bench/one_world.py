@@ -52,8 +52,9 @@ class Job(contextlib.ExitStack):
                 process.wait(0 if error else PATIENCE_S)
             process.terminate()
         codes = [process.wait() for process in self.processes]
-        if any(codes):
-            print((self.folder / "log").read_text()[-3000:], file=sys.stderr)
+        if any(codes) or error:
+            for path in self.folder / "log", *self.folder.glob("*/log/worker-*.out"):
+                print(path.read_text()[-2000:], file=sys.stderr)
         if any(codes) and not error:
             raise RuntimeError(f"a job has ended with the codes {codes}")
 
