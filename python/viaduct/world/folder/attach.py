@@ -98,8 +98,9 @@ def attach(place: Place) -> None:
         OBSERVERS.append(Deliverer(place, journal))
     steps = Steps(watcher)
     # torch.compiler.disable would import the compiler, which takes seconds.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(steps.before))
-    register_optimizer_step_post_hook(torch._disable_dynamo(steps.after))
+    # It sets an attribute, which a method cannot have.
+    register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))
+    register_optimizer_step_post_hook(torch._disable_dynamo(lambda *given: steps.after(*given)))
     atexit.register(steps.at_exit)
     if len(place.sites) > 1:
         missing.install()
