@@ -14,7 +14,7 @@ static void keys_without_effect_are_refused(void **state)
         {"train.lanes=4", "train", "the program decides"},
         {"checkpoint.every=5", "checkpoint.every", "when it saves"},
         {"checkpoint.ram_every=5", "checkpoint.ram_every", "last save"},
-        {"data.sources=[{name: x, residency: [local]}]", "data", "carry samples"},
+        {"data.sources=[{name: x, share: 1, residency: [local]}]", "data", "carry samples"},
         {"sync.inside=allreduce", "sync.inside", "`parallel: torchrun`"},
         {"sync.between={mode: local, overlap: 2}", "sync.between.overlap", "under way"},
         {"sync.between={mode: local, codec: top-k}", "sync.between.codec", "has not sent"},
