@@ -22,8 +22,9 @@ ROLES = {
         "collections.abc", "typing_extensions", "warnings"), PASSES),
     # These divide a model inside the site, or an adapter or the loader completes their work.
     **dict.fromkeys((
-        "viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers", "peft",
-        "datasets", "webdataset", "lightning.pytorch.loops", "pytorch_lightning.loops"), MANAGED),
+        "viaduct", "_viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers",
+        "peft", "datasets", "webdataset", "lightning.pytorch.loops", "pytorch_lightning.loops"),
+        MANAGED),
     **dict.fromkeys(("transformers.models", "transformers.loss"), OWN),
 }
 COLLECTIVE = re.compile(r"all_reduce|all_gather|reduce_scatter|all_to_all")
