@@ -14,9 +14,7 @@ void shell_set_waits(struct shell *s)
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.torchrun = spec->torchrun;
     if (spec->torchrun && !spec->checkpoint_folder)
-        s->config.resume_lacks = spec->worker.resume_args
-                                     ? "checkpoint.folder"
-                                     : "checkpoint.folder and no worker.resume_args";
+        s->config.resume_lacks = "checkpoint.folder and no worker.resume_args";
     else if (spec->torchrun && !spec->worker.resume_args)
         s->config.resume_lacks = "worker.resume_args";
     _Static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");

@@ -71,7 +71,7 @@ def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
 
 def _is_for_the_agent(code: int) -> bool:
     """An agent knows when the kernel has killed for lack of memory. mpirun would end its job."""
-    return code == -signal.SIGKILL and os.environ.get("VIADUCT_TRANSPORT") != "mpi"
+    return code == -signal.SIGKILL and os.environ.get("VIADUCT_COLLECTIVES") != "mpi"
 
 
 def _exit_after_link(why: Exception) -> NoReturn:
