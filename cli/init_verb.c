@@ -6,11 +6,13 @@
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "base/security/crypt.h"
 #include "cli/cli.h"
+#include "cli/init_mode.h"
 #include "cli/init_next.h"
 #include "cli/init_script.h"
 #include "data/data.h"
@@ -250,13 +252,33 @@ static void name_after(const char *word, char out[64])
 struct torch_files {
     char script[PATH_MAX + 16], spec[PATH_MAX + 16], name[64];
     const char *file; /* the script's, without its folder */
+    bool is_command;
 };
+
+/* An executable file, or a Python command of the PATH. Its spec goes into the working folder. */
+static bool place_command(const char *given, struct torch_files *f)
+{
+    struct stat st;
+    bool there = stat(given, &st) == 0;
+    if (there ? !S_ISREG(st.st_mode) || access(given, X_OK) < 0
+              : !init_find_command(given, f->script))
+        return false;
+    if (there)
+        snprintf(f->script, sizeof f->script, "%s", given);
+    f->file = given;
+    name_after(strrchr(given, '/') ? strrchr(given, '/') + 1 : given, f->name);
+    snprintf(f->spec, sizeof f->spec, "%s.yaml", f->name);
+    return true;
+}
 
 static int place_files(const char *given, struct torch_files *f, struct err *err)
 {
     size_t n = strlen(given);
     bool script = n > 3 && n < PATH_MAX && strcmp(given + n - 3, ".py") == 0;
     char whole[PATH_MAX];
+    f->is_command = !script && place_command(given, f);
+    if (f->is_command)
+        return 0;
     if (script && access(given, R_OK) < 0)
         return err_errno(err, errno, "cannot open %s", given);
     if (script) {
@@ -306,7 +328,9 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
     TRY(place_files(a->positional_count ? a->positional[0] : ".", &f, err));
     what->name = f.name;
     what->script = f.file;
-    what->own_loop = !uses_earlier_interface(f.script);
+    struct init_mode mode = init_mode_of(f.script, f.is_command);
+    what->torchrun = mode.torchrun;
+    what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);
     if (what->hub && !what->own_loop)
         return err_set(err, ERR_USAGE,
                        "a hub needs a script with its own loop, but %s does not call run.average()",
@@ -317,8 +341,9 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
     if (rc == 0 && (rc = write_spec(f.spec, d, "folder", err)) < 0 && !own)
         unlink(f.script);
     if (rc == 0 && own)
-        fprintf(stderr, "wrote %s for %s, which must call viaduct.join or use an adapter\n", f.spec,
-                f.script);
+        fprintf(stderr, "wrote %s for %s\n", f.spec, f.script);
+    if (rc == 0 && own && what->own_loop)
+        init_print_mode(&mode);
     if (rc == 0 && !what->own_loop)
         fprintf(stderr,
                 "%s seems to use the earlier interface, without run.average(); if it does "

@@ -92,6 +92,28 @@ static void print_script(FILE *out, const struct job_init *w)
     fprintf(out, "export: {to: [safetensors]}    # or onnx, triton, with more Python packages\n");
 }
 
+/* A guessed folder or option would fail only at the first restart, so both are comments. Only a
+ * store needs the folder at once. */
+static void print_torchrun(FILE *out, const struct job_init *w)
+{
+    fprintf(out,
+            "viaduct: v1\nname: %s\n"
+            "parallel: torchrun    # the unchanged program; its ranks span all sites\n"
+            "worker:\n  program: ",
+            w->name);
+    print_path(out, w->script);
+    fprintf(out, "\n  args: []\n"
+                 "  # resume_args: [--resume, out/last.pt]    # added once it has saved; [] if it "
+                 "resumes by itself\n");
+    if (w->store) {
+        fprintf(out, "checkpoint:\n  to: [");
+        print_path(out, w->store);
+        fprintf(out, "]\n");
+    }
+    fprintf(out, "%s    # where the program saves; all sites get a copy\n",
+            w->store ? "  folder: out" : "# checkpoint: {folder: out}");
+}
+
 static void print_model(FILE *out, const struct job_init *w)
 {
     bool cnn = strcmp(w->family, "cnn") == 0;
@@ -132,7 +154,7 @@ static void print_hub(FILE *out, const char *address)
 
 static void print_store_and_key(FILE *out, const struct job_init *w)
 {
-    if (w->store) {
+    if (w->store && !w->torchrun) {
         fprintf(out, "checkpoint: {every: 30m, to: [");
         print_path(out, w->store);
         fprintf(out, "]}\n");
@@ -152,7 +174,9 @@ void job_init_print(FILE *out, const struct job_init *w)
         [VIA_SLURM] = "viaduct submit SPEC; partition, account, slurm: {mem: 8G, ...} may be added",
         [VIA_JOIN] = "viaduct run SPEC says how a machine joins",
     };
-    if (w->script)
+    if (w->torchrun)
+        print_torchrun(out, w);
+    else if (w->script)
         print_script(out, w);
     else
         print_model(out, w);

@@ -289,8 +289,9 @@ struct job_spec {
         uint32_t shard, tensor;
     } parallel;
     bool has_export;
-    unsigned export_to;     /* enum job_export bits */
-    uint32_t export_script; /* enum job_export_script */
+    unsigned export_to;      /* enum job_export bits */
+    uint32_t export_script;  /* enum job_export_script */
+    const char *export_file; /* export.script, if it names a file; relative to worker.folder */
     struct job_quantize quantize;
     struct job_recovery recovery;
     const char *registry;       /* folder, or NULL: what is exported is not registered */
@@ -398,6 +399,7 @@ void job_schema_print(FILE *out);
 struct job_init {
     const char *script; /* a file beside the spec; NULL: a model of ours, with all that follows */
     bool own_loop;      /* of the script; false: it uses the earlier interface */
+    bool torchrun;      /* then `script` may be a command too */
     const char *name, *family;
     const char *train[2], *eval[2]; /* images, labels; eval[0] NULL: no held-out set */
     unsigned classes, channels, height, width, sites, ranks; /* ranks: of each site */

@@ -1,0 +1,211 @@
+#include "cli/init_mode.h"
+
+#include <limits.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/base.h"
+
+#define FILES_MAX 200
+#define SOURCE_BYTES (4u << 20)
+#define NAME_LETTERS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_"
+
+static const char *const frameworks[] = {
+    "transformers",      "trl", "sentence_transformers", "llamafactory", "lightning",
+    "pytorch_lightning", NULL};
+static const char *const trainers[] = {"Trainer(",      "Trainer)", "trainer.fit(",
+                                       "LightningCLI(", "run_exp(", NULL};
+/* An adapter refuses these, or they would count one site only. */
+static const char *const unfit[] = {"deepspeed",
+                                    "fsdp",
+                                    "GRPO",
+                                    "RLOOTrainer",
+                                    "PPOTrainer",
+                                    "OnlineDPO",
+                                    "sync_batchnorm",
+                                    "sync_grads",
+                                    "gather_across_devices",
+                                    "world_size",
+                                    "all_reduce(",
+                                    "dist.all_gather",
+                                    "Tuner(",
+                                    "ModelParallel",
+                                    "auto_find_batch_size",
+                                    NULL};
+static const char *const distributed[] = {"torch.distributed",
+                                          "DistributedDataParallel",
+                                          "init_process_group",
+                                          "init_distributed",
+                                          "deepspeed",
+                                          "Accelerator(",
+                                          "Fabric(",
+                                          "torchtitan",
+                                          NULL};
+
+struct reading {
+    char *file[FILES_MAX]; /* real paths, the program first */
+    unsigned count;
+    bool viaduct, own_trainer;
+    const char *framework, *trainer, *unfit, *distributed; /* the first word that was found */
+};
+
+static void add_file(struct reading *r, const char *path)
+{
+    char *real = r->count < FILES_MAX ? realpath(path, NULL) : NULL;
+    for (unsigned i = 0; real && i < r->count; i++)
+        if (strcmp(r->file[i], real) == 0) {
+            free(real);
+            return;
+        }
+    if (real)
+        r->file[r->count++] = real;
+}
+
+static bool is_of(const char *module, const char *package)
+{
+    size_t n = strlen(package);
+    return strncmp(module, package, n) == 0 && (!module[n] || module[n] == '.');
+}
+
+static void note_import(struct reading *r, const char *importer, const char *module)
+{
+    char stem[2 * PATH_MAX], path[2 * PATH_MAX + 16];
+    const char *beside = *module == '.' ? importer : r->file[0];
+    int folder = (int)(strrchr(beside, '/') - beside);
+    r->viaduct |= is_of(module, "viaduct");
+    for (const char *const *name = frameworks; *name && !r->framework; name++)
+        r->framework = is_of(module, *name) ? *name : NULL;
+    snprintf(stem, sizeof stem, "%.*s/%s.", folder, beside, module);
+    for (char *dot = strchr(stem + folder, '.'); dot; dot = strchr(dot, '.')) {
+        *dot = '\0';
+        snprintf(path, sizeof path, "%s.py", stem);
+        add_file(r, path);
+        snprintf(path, sizeof path, "%s/__init__.py", stem);
+        add_file(r, path);
+        *dot = '/';
+    }
+}
+
+/* `import a, b.c` or `from a import b, c`. A word that names no module finds no file. */
+static void note_imports(struct reading *r, const char *file, char *line)
+{
+    static const char between[] = " \t\r,;()";
+    char module[512], *rest = NULL;
+    const char *word = strtok_r(line, between, &rest), *package = "";
+    if (word && strcmp(word, "from") == 0) {
+        package = strtok_r(NULL, between, &rest);
+        word = strtok_r(NULL, between, &rest);
+    }
+    if (!word || !package || strcmp(word, "import") != 0)
+        return;
+    for (; word; word = strtok_r(NULL, between, &rest)) {
+        snprintf(module, sizeof module, "%.250s%s%.250s", package, *package ? "." : "", word);
+        note_import(r, file, module);
+    }
+}
+
+static void note_first(const char *line, const char *const *words, const char **found)
+{
+    for (; *words && !*found; words++)
+        *found = strcasestr(line, *words) ? *words : NULL;
+}
+
+static void read_source(struct reading *r, const char *file, struct init_mode *mode)
+{
+    void *text;
+    size_t size;
+    char *rest = NULL;
+    if (fs_read_file(&fs_real, file, SOURCE_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
+        return;
+    for (char *line = strtok_r(text, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
+        line[strcspn(line, "#")] = '\0';
+        const char *option = strstr(line, "--resume");
+        if (option && !*mode->resume_option)
+            snprintf(mode->resume_option, sizeof mode->resume_option, "%.*s",
+                     (int)strspn(option, NAME_LETTERS "-"), option);
+        r->viaduct |= strstr(line, "viaduct.join(") != NULL;
+        r->own_trainer |= strncmp(line, "class ", 6) == 0 &&
+                          (strstr(line, "Trainer:") || strstr(line, "Trainer(object)"));
+        note_first(line, trainers, &r->trainer);
+        note_first(line, unfit, &r->unfit);
+        note_first(line, distributed, &r->distributed);
+        note_imports(r, file, line);
+    }
+    free(text);
+}
+
+static void decide(const struct reading *r, bool is_command, struct init_mode *m)
+{
+    bool trainer = r->framework && r->trainer && !r->own_trainer;
+    m->calls_viaduct = r->viaduct;
+    m->torchrun = !r->viaduct && (trainer ? r->unfit != NULL : r->distributed || is_command);
+    if (r->viaduct)
+        snprintf(m->why, sizeof m->why, "it imports Viaduct");
+    else if (trainer && r->unfit)
+        snprintf(m->why, sizeof m->why,
+                 "it builds a trainer, but also has `%.*s`, which needs one torch.distributed "
+                 "world over all sites",
+                 (int)strcspn(r->unfit, "("), r->unfit);
+    else if (trainer)
+        snprintf(m->why, sizeof m->why,
+                 "it builds a trainer of %s. Viaduct adapts that without a changed line, and "
+                 "restarts it exactly. For DeepSpeed or FSDP 1, set `parallel: torchrun`",
+                 r->framework);
+    else if (r->distributed)
+        snprintf(m->why, sizeof m->why,
+                 "it has `%.*s` and does not import Viaduct. It runs unchanged, as under torchrun",
+                 (int)strcspn(r->distributed, "("), r->distributed);
+    else if (is_command)
+        snprintf(m->why, sizeof m->why,
+                 "it is a command, whose settings init cannot see. If it builds a trainer of "
+                 "Hugging Face or Lightning with DDP, `parallel: script` restarts it exactly");
+    else
+        snprintf(m->why, sizeof m->why,
+                 "it shows neither torch.distributed nor a trainer, so it must call viaduct.join. "
+                 "If it does run under torchrun, set `parallel: torchrun` instead");
+}
+
+struct init_mode init_mode_of(const char *program, bool is_command)
+{
+    struct reading r = {0};
+    struct init_mode mode = {0};
+    add_file(&r, program);
+    for (unsigned i = 0; i < r.count; i++)
+        read_source(&r, r.file[i], &mode);
+    decide(&r, is_command, &mode);
+    for (unsigned i = 0; i < r.count; i++)
+        free(r.file[i]);
+    return mode;
+}
+
+void init_print_mode(const struct init_mode *mode)
+{
+    fprintf(stderr, "chose `parallel: %s` for the program, because %s.\n",
+            mode->torchrun ? "torchrun" : "script", mode->why);
+    if (mode->torchrun)
+        fprintf(stderr,
+                "\nA restart continues from the program's own last save. Complete the spec:\n"
+                "  worker.args         its arguments, as under torchrun\n"
+                "  checkpoint.folder   the folder in which it saves\n"
+                "  worker.resume_args  the arguments that make it resume%s%s\n",
+                *mode->resume_option ? "; it has the option " : "", mode->resume_option);
+}
+
+bool init_find_command(const char *name, char *path)
+{
+    for (const char *at = getenv("PATH"); at && *at && !strchr(name, '/');) {
+        char head[512] = "";
+        size_t n = strcspn(at, ":");
+        bool fits = snprintf(path, PATH_MAX, "%.*s/%s", (int)n, at, name) < PATH_MAX;
+        FILE *file = fits && access(path, X_OK) == 0 ? fopen(path, "re") : NULL;
+        if (file) {
+            head[fread(head, 1, sizeof head - 1, file)] = '\0';
+            fclose(file);
+            return strncmp(head, "#!", 2) == 0 && strstr(head, "python");
+        }
+        at += n + (at[n] == ':');
+    }
+    return false;
+}
