@@ -108,7 +108,7 @@ static bool read_verdict(const json_t *o, struct verdict *v)
            ONE_OF(o, "format", v->format, "onnx", "safetensors", "huggingface", "gguf",
                   "compressed-tensors") &&
            ONE_OF(o, "file", v->file, "model.onnx", "model.safetensors", "model.gguf",
-                  "config.json");
+                  "config.json", "adapter_model.safetensors");
 }
 
 /* The report has the ways to quantize the ONNX file as the rungs of its `gate`, too. */
@@ -157,6 +157,22 @@ static int read_verdicts(const json_t *o, struct stage *s, struct err *err)
     return 0;
 }
 
+/* A copy has no tensors of its own, so the saved file's hash stands for the weights. */
+static int read_saved(const json_t *o, struct stage *s, struct err *err)
+{
+    uint8_t digest[SHA256_BYTES];
+    const json_t *saved = json_object_get(o, "saved");
+    struct saved_file *out = &s->verdicts.saved;
+    if (hex_read(string(saved, "sha256"), digest, sizeof digest) < 0)
+        return err_set(err, ERR_CORRUPT, "the answer of the export names no saved model");
+    hex_of(digest, sizeof digest, s->weights_sha256);
+    memcpy(s->exported_sha256, s->weights_sha256, SHA256_HEX);
+    text_shorten(out->path, sizeof out->path, string(saved, "path"));
+    s->trained_steps = out->step = (uint64_t)count(saved, "step");
+    out->on_generated_text = truth(o, "on_generated_text");
+    return 0;
+}
+
 static int read_answer(const json_t *o, struct stage *s, struct err *err)
 {
     char error[520]; /* with the words before it, it fits the text of an event */
@@ -169,6 +185,8 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
                        "the script did not make a recovery run, so nothing is published; use the "
                        "Python package of this version of viaduct");
     const json_t *eval = json_object_get(o, "eval"), *trained = json_object_get(o, "trained");
+    if (s->job.spec.torchrun)
+        TRY(read_saved(o, s, err));
     TRY(read_verdicts(o, s, err));
     s->evaluated = json_is_object(eval);
     s->eval = scores_of(eval);

@@ -125,6 +125,19 @@ static void add_decided(const struct stage *s, struct page *p)
              s->generation, s->exported_sha256, s->spec_sha256, eval);
 }
 
+static void add_missing(const struct stage *s, struct page *p)
+{
+    page_add(p, "{\"float\":null,\"gate\":null,\"quantized\":null,\"missing\":");
+    page_quote(p, s->script.missing);
+    page_add(p, "}");
+}
+
+static void add_hash(struct page *p, const char *key, const char *hash, const char *after)
+{
+    const char *quote = *hash ? "\"" : "";
+    page_add(p, "\"%s\":%s%s%s%s", key, quote, *hash ? hash : "null", quote, after);
+}
+
 int result_publish(const struct stage *s, struct err *err)
 {
     struct page p = {0};
@@ -137,6 +150,8 @@ int result_publish(const struct stage *s, struct err *err)
     page_add(&p, ",\"export\":");
     if (s->verdicts.count)
         result_export(s, &p);
+    else if (s->script.missing[0])
+        add_missing(s, &p);
     else
         page_add(&p, "null");
     page_add(&p, ",");
@@ -144,8 +159,8 @@ int result_publish(const struct stage *s, struct err *err)
         add_decided(s, &p);
         page_add(&p, ",");
     }
-    page_add(&p, "\"state_sha256\":\"%s\",\"weights_sha256\":\"%s\"}\n", s->state_sha256,
-             s->weights_sha256);
+    add_hash(&p, "state_sha256", s->state_sha256, ",");
+    add_hash(&p, "weights_sha256", s->weights_sha256, "}\n");
     return page_publish(&p, s->export_dir, "result.json", err);
 }
 

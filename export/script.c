@@ -89,13 +89,15 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
     TRY(path_in(s->attempt_dir, last ? LAST : TRAINED, file, err));
     TRY(ckpt_verify(&fs_real, dir, m, err));
     TRY(fs_mkdirs_shared(s->attempt_dir, err));
-    if (s->job.spec.has_export)
+    if (s->job.spec.has_export && !s->job.spec.torchrun)
         TRY(checkpoint_convert(dir, m, &how, &done, err));
     s->script.on = true;
     if (last)
         snprintf(s->script.checkpoint, sizeof s->script.checkpoint, "%s", dir);
-    s->script.python = m->meta.model_json && script_framework(m->meta.model_json);
-    return hash(s, dir, m, last ? &s->script.last : &s->script.trained, err);
+    s->script.python =
+        s->job.spec.torchrun || (m->meta.model_json && script_framework(m->meta.model_json));
+    return s->job.spec.torchrun ? 0
+                                : hash(s, dir, m, last ? &s->script.last : &s->script.trained, err);
 }
 
 /* ---- the script ---- */
@@ -161,6 +163,11 @@ static int ask(const struct stage *s, const char *request, const char *answer, s
         page_quote(&p, realpath(s->script.checkpoint, path) ? path : s->script.checkpoint);
         page_add(&p, ",");
     }
+    if (spec->export_file) {
+        page_add(&p, "\"script\":");
+        page_quote(&p, spec->export_file);
+        page_add(&p, ",");
+    }
     add_wishes(spec, &p);
     page_add(&p, ",\"max_drop\":%.17g,\"seed\":%llu,\"step\":%llu,\"batch\":%u}\n",
              spec->quantize.max_drop, (unsigned long long)spec->seed,
@@ -194,6 +201,24 @@ static void become(const struct worker_command *c, pid_t stage)
     _exit(127);
 }
 
+/* In the program's Python and environment, but not the program. A hub may lack its folder. */
+static int command_for_saved(struct job_worker w, struct worker_command *c, struct err *err)
+{
+    static const char *args[] = {"-c",
+                                 "import sys; sys.path[:] = filter(None, sys.path); "
+                                 "from viaduct.world.export.stage import main; sys.exit(main())"};
+    char *python;
+    TRY(job_worker_python(&w, &python, err));
+    w.program = python;
+    w.args = args;
+    w.arg_count = ARRAY_LEN(args);
+    w.own_loop = NULL;
+    w.folder = w.folder && access(w.folder, X_OK) == 0 ? w.folder : NULL;
+    int rc = worker_command(&w, c, err);
+    free(python);
+    return rc;
+}
+
 static int run(struct stage *s, const char *request, struct process_end *end, struct err *err)
 {
     struct job_worker w;
@@ -202,15 +227,16 @@ static int run(struct stage *s, const char *request, struct process_end *end, st
         return err_set(err, ERR_USAGE,
                        "a PyTorch script trained this model, but the spec of the run does not name "
                        "the script; add worker.program=train.py");
-    TRY(worker_command(&w, &c, err));
-    c.tell.run = s->run;
+    bool saved = s->job.spec.torchrun;
+    TRY(saved ? command_for_saved(w, &c, err) : worker_command(&w, &c, err));
+    c.tell.run = saved ? "" : s->run; /* in a run, the package imports torch */
     c.tell.site = s->site;
     c.tell.rank = LAUNCH_NUMBER(0);
     c.tell.ranks = LAUNCH_NUMBER(1);
     c.tell.parallel = "";
     c.tell.phase = "export";
     c.tell.export_request = request;
-    log_info(&s->log, "starts %s for the export", w.program);
+    log_info(&s->log, "starts %s for the export", saved ? c.program : w.program);
     pid_t stage = getpid(), pid = process_fork();
     if (pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
         secrets_mask_output(&s->job.secrets);
@@ -230,15 +256,17 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     void *text;
     size_t size;
     if (fs_read_file(&fs_real, path, ANSWER_MAX, &text, &size, &none) < 0)
-        return end->signo
-                   ? err_set(err, ERR_TEMPORARY,
-                             "the script was killed by signal %d%s during the export", end->signo,
-                             process_signal_words(end->signo))
-                   : err_set(err, ERR_JOB,
-                             "the script ended with exit code %d before %s, which "
-                             "writes the export; RUN/log/export-%s-0.out has its output",
-                             end->code, s->job.spec.own_loop ? "its first step" : "run.leave()",
-                             s->site);
+        return end->signo ? err_set(err, ERR_TEMPORARY,
+                                    "the script was killed by signal %d%s during the export",
+                                    end->signo, process_signal_words(end->signo))
+                          : err_set(err, ERR_JOB,
+                                    "the script ended with exit code %d before %s, which "
+                                    "writes the export; RUN/log/export-%s-0.out has its output",
+                                    end->code,
+                                    s->job.spec.torchrun   ? "its last part"
+                                    : s->job.spec.own_loop ? "its first step"
+                                                           : "run.leave()",
+                                    s->site);
     int rc = script_answer_decode(text, size, s, err);
     secrets_mask_of_run(s->run, s->verdicts.failure);
     secrets_mask_of_run(s->run, s->verdicts.base_model);
@@ -297,6 +325,8 @@ int script_files(struct stage *s, const char *name, struct published *out, struc
     TRY(sync_files(dir, err));
     TRY(path_in(dir, "model.onnx", file, err));
     out->file = is_there(file) ? "model.onnx" : "model.safetensors";
+    if (s->job.spec.torchrun && out == &s->floats)
+        out->file = s->verdicts.at[0].file; /* an adapter has another name */
     TRY(path_in(dir, out->file, file, err));
     TRY(file_sha256(file, out->sha256, &out->bytes, err));
     out->done = true;
@@ -343,11 +373,27 @@ int script_copy_onnx(const struct stage *s, const char *name, const char *dir, s
     return 0;
 }
 
+/* Most programs save only pickles. That fails no run whose spec has just the default export. */
+static int without_model(struct stage *s, struct err *err)
+{
+    if (s->always || job_export_needs_script(&s->job.spec))
+        return err->code;
+    text_shorten(s->script.missing, sizeof s->script.missing, err->text);
+    log_warn(&s->log, "no model is exported: %s", err->text);
+    *err = (struct err)ERR_INIT;
+    s->job.spec.export_to = 0;
+    return 0;
+}
+
 int script_run(struct stage *s, struct err *err)
 {
     char request[PATH_MAX], answer[PATH_MAX];
     struct process_end end = {0};
-    if (!job_export_starts_script(&s->job.spec)) {
+    if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
+        err_set(err, ERR_JOB, "the spec has no checkpoint.folder, so the run has no saved model");
+        return without_model(s, err);
+    }
+    if (!s->job.spec.torchrun && !job_export_starts_script(&s->job.spec)) {
         log_info(&s->log, "writes only the joined model, without an evaluation; "
                           "export.script=start lets the script export the rest");
         return 0;
@@ -360,6 +406,8 @@ int script_run(struct stage *s, struct err *err)
         rc = read_answer(s, answer, &end, err);
     if (rc == 0 || job_export_needs_script(&s->job.spec))
         return rc;
+    if (s->job.spec.torchrun)
+        return without_model(s, err);
     /* the tensors are there already: a run is not lost because its script cannot run twice */
     log_warn(&s->log, "wrote model.safetensors, but could not evaluate it%s: %s",
              s->job.spec.own_loop ? " or export the other modules" : "", err->text);

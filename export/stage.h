@@ -29,6 +29,7 @@ struct script_model {
     bool python; /* a PyTorch script: it is started once more and writes the other formats */
     struct script_tensors last, trained;
     char checkpoint[PATH_MAX]; /* the folder of `last` */
+    char missing[520];         /* `parallel: torchrun`: why no model is exported; "": one is */
     /* from its answer */
     bool pretrained;                        /* it wrote model.safetensors, as transformers does */
     bool trained_pretrained;                /* likewise in the folder `trained` */

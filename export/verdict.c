@@ -172,6 +172,8 @@ static const char *remark(const struct verdicts *all)
 {
     if (verdicts_unjudged(all))
         return "The gate could not judge the compressed model, so it cannot be registered. ";
+    if (all->saved.on_generated_text)
+        return "Without evaluation data, the gate used text that the saved model wrote. ";
     return all->on_training_samples ? "Without evaluation data, the gate used training samples. "
                                     : "";
 }
@@ -288,7 +290,10 @@ static void add_verdict(const struct verdicts *all, const struct verdict *v, str
     bool judged = v->metric[0];
     verdict_text(v, text);
     page_add(p, "{\"bytes\":%lld,\"passed\":%s,\"quantized\":%s", (long long)v->bytes,
-             v->passed ? "true" : "false", v->quantized ? "true" : "false");
+             !judged && all->saved.path[0] ? "null"
+             : v->passed                   ? "true"
+                                           : "false",
+             v->quantized ? "true" : "false");
     add_text(p, "folder", v->folder);
     add_text(p, "format", v->format);
     add_text(p, "file", v->file);
@@ -334,6 +339,13 @@ void verdicts_json(const struct verdicts *all, struct page *p)
     else
         page_add(p, "\"evaluation\":null");
     page_add(p, ",\"on_training_samples\":%s", all->on_training_samples ? "true" : "false");
+    if (all->saved.path[0]) {
+        page_add(p, ",\"on_generated_text\":%s,\"saved\":{\"step\":%llu",
+                 all->saved.on_generated_text ? "true" : "false",
+                 (unsigned long long)all->saved.step);
+        add_text(p, "path", all->saved.path);
+        page_add(p, "}");
+    }
     add_number(p, "trained_bytes", all->trained_bytes > 0, (double)all->trained_bytes);
     add_speed(p, "trained_speed", &all->trained_speed);
     add_list(all, "models", true, p);

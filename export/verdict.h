@@ -26,7 +26,7 @@ struct in_server {
 };
 
 struct verdict {
-    char folder[24], format[24], file[24]; /* in RUN/export; the folder's main file */
+    char folder[24], format[24], file[32]; /* in RUN/export; the folder's main file */
     char method[256];                      /* "float", "pruned", "Q8_0" */
     char metric[16]; /* accuracy, perplexity, loss or custom; "": not judged */
     bool quantized, passed, published;
@@ -39,7 +39,15 @@ struct verdict {
     struct in_server server;
 };
 
+/* With `parallel: torchrun`: what was exported of the program's folder. */
+struct saved_file {
+    char path[512]; /* "": another kind of run */
+    uint64_t step;
+    bool on_generated_text; /* the gate had only what the model wrote */
+};
+
 struct verdicts {
+    struct saved_file saved;
     unsigned count;
     struct verdict at[VERDICTS_MAX]; /* the float model first */
     char base_model[256];

@@ -93,6 +93,8 @@ static void read_key(const struct key *k, const struct tree *t, void *into)
         v = t != NULL;
     else if (k->type == KEY_BOOL)
         v = t && scalar_bool(t, &truth) ? truth : k->fallback && strcmp(k->fallback, "true") == 0;
+    if (scalar_names_file(k, t))
+        *(const char **)((char *)into + k->file_at) = t->text;
     switch (k->field) {
     case FIELD_U32: *(uint32_t *)to = (uint32_t)v; break;
     case FIELD_U64: *(uint64_t *)to = (uint64_t)v; break;

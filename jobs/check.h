@@ -47,6 +47,8 @@ void check_joined_sites(struct job *job, const struct tree *root);
 bool residency_of_script(struct job *job, const struct tree *data);
 void read_residency(struct job *job, const struct tree *root); /* after sites and export */
 void warn_residency(struct job *job, const struct tree *root);
+struct key;
+bool scalar_names_file(const struct key *k, const struct tree *t);    /* see file_at */
 void read_keys(const struct tree *map, const char *path, void *into); /* check.c */
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);

@@ -20,7 +20,8 @@ void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS
 
 bool job_export_needs_script(const struct job_spec *s)
 {
-    return s->export_to != EXPORT_SAFETENSORS || s->quantize.on || s->recovery.teacher;
+    return s->export_to != EXPORT_SAFETENSORS || s->quantize.on || s->recovery.teacher ||
+           s->export_file;
 }
 
 /* The model of a large site may not fit in one process. */
@@ -87,6 +88,18 @@ void check_formats(struct job *job, const struct tree *root)
     struct job_quantize *q = &job->spec.quantize;
     if (!tree_at(root, "export.gate.max_total_drop"))
         q->max_total_drop = TOTAL_DROP_UNSET;
+    if (job->spec.export_file && !job->spec.torchrun)
+        refuse(job, root, "export.script",
+               "a file needs `parallel: torchrun`; other scripts call run.export themselves");
+    if (job->spec.export_script == EXPORT_SCRIPT_START && job->spec.torchrun)
+        refuse(job, root, "export.script",
+               "with `parallel: torchrun` the export never starts the program; remove this key, or "
+               "name a file FILE.py that gives model and samples");
+    if (job->spec.torchrun && job->spec.has_export && job_export_needs_script(&job->spec) &&
+        !tree_at(root, "checkpoint.folder"))
+        refuse(job, root, "export",
+               "the export takes the model from checkpoint.folder; set that key to the folder in "
+               "which the program saves");
     if (q->bits > 4 && q->bits < 8)
         refuse(job, root, "export.quantize.bits", "allowed: 4 or 8");
     if (job->spec.worker.program)

@@ -522,9 +522,11 @@ const struct key keys[] = {
      .doc = "format; triton: a model repository for Triton with the best published model; the last "
             "three are for scripts with a model of transformers"},
     {"export.script", KEY_ENUM, CHOICES("auto", "start", "skip"), SPEC(export_script),
+     .file_at = offsetof(struct job_spec, export_file),
      .doc = "whether the export starts the script, as one process with the whole model. With "
             "skip, it writes only the joined model, as safetensors. The default, auto, skips if "
-            "that is the only format and a site has more than 64 ranks"},
+            "that is the only format and a site has more than 64 ranks. With `parallel: torchrun`, "
+            "the program never starts again, and FILE.py in worker.folder gives model and samples"},
     {"export.registry", KEY_PATH, SPEC(registry),
      .doc = "folder of the model registry, at the first site; the exported model becomes a new "
             "version there; default: none"},

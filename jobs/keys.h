@@ -57,6 +57,7 @@ struct key {
     const char *of;
     enum key_field field;
     uint16_t at, count_at; /* offsets of the member, of the number of FIELD_INTS or _TEXTS */
+    uint16_t file_at;      /* an enum that may name a .py file instead: offset of that text */
     const char *refused;   /* the whole key, for ever: why */
     /* choices of the contract that are not in this version; "*": the whole key */
     const char *later;

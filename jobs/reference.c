@@ -50,7 +50,11 @@ static void takes(char *out, size_t size, const struct key *k)
     case KEY_INT: limits(out, size, "an integer", k); break;
     case KEY_NUMBER: limits(out, size, "a number", k); break;
     case KEY_BOOL: snprintf(out, size, "true or false"); break;
-    case KEY_ENUM: choices(out, size, k->choices ? k->choices : ""); break;
+    case KEY_ENUM:
+        choices(out, size, k->choices ? k->choices : "");
+        if (k->file_at)
+            snprintf(out + strlen(out), size - strlen(out), ", or FILE.py");
+        break;
     case KEY_STEPS: limits(out, size, "a duration like 30m, or steps like `200 steps`", k); break;
     case KEY_INTS:
         snprintf(out, size,

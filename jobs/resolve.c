@@ -106,9 +106,16 @@ static double number_of(const struct key *k, const void *from)
                                       : *(const bool *)p;
 }
 
+static const char *file_of(const struct key *k, const void *from)
+{
+    return k->file_at ? *(const char *const *)((const char *)from + k->file_at) : NULL;
+}
+
 /* Whether the spec has a value for it: a number that is outside of its limits is none. */
 static bool has_value(const struct key *k, const void *from)
 {
+    if (file_of(k, from))
+        return true;
     double v;
     if (k->of &&
         strcmp(key_chooser(k)->words[(unsigned)number_of(key_chooser(k), from)], k->of) != 0)
@@ -159,6 +166,8 @@ static void add_value(struct text *t, const struct key *k, const void *from)
     char number[NUMBER_TEXT_BYTES];
     if (k->field == FIELD_SHOWN) {
         add(t, "%s", k->fallback);
+    } else if (file_of(k, from)) {
+        add_quoted(t, file_of(k, from));
     } else if (k->field == FIELD_TEXT) {
         const char *s = *(const char *const *)member(k, from);
         /* the door has always been in quotes, and a finished run is known by its spec's hash */

@@ -90,7 +90,12 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
         print_limits(out, k);
         break;
     case KEY_BOOL: fprintf(out, "\"type\": \"boolean\""); break;
-    case KEY_ENUM: print_choices(out, k->choices); break;
+    case KEY_ENUM:
+        fputs(k->file_at ? "\"anyOf\": [{\"type\": \"string\", \"pattern\": \"[.]py$\"}, {" : "",
+              out);
+        print_choices(out, k->choices);
+        fputs(k->file_at ? "}]" : "", out);
+        break;
     case KEY_STEPS:
         fprintf(out,
                 "\"anyOf\": [{\"type\": \"integer\", \"minimum\": %.0f, \"maximum\": %.0f}, "

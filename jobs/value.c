@@ -206,6 +206,12 @@ static void check_ints(struct job *job, const struct key *k, const struct tree *
     }
 }
 
+bool scalar_names_file(const struct key *k, const struct tree *t)
+{
+    const char *end = k->file_at && t && t->kind == TREE_SCALAR ? strrchr(t->text, '.') : NULL;
+    return end && strcmp(end, ".py") == 0;
+}
+
 static void check_enum(struct job *job, const struct key *k, const struct tree *t, const char *path)
 {
     if (t->kind != TREE_SCALAR) {
@@ -215,9 +221,10 @@ static void check_enum(struct job *job, const struct key *k, const struct tree *
     } else if (in_choices(k->later, t->text)) {
         problem_at(job, t, path, NULL, "this version does not support '%s', only %s", t->text,
                    k->choices);
-    } else if (!in_choices(k->choices, t->text)) {
+    } else if (!in_choices(k->choices, t->text) && !scalar_names_file(k, t)) {
         problem_at(job, t, path, nearest_choice(job, k->choices, t->text),
-                   "unknown value '%.60s'; allowed: %s", t->text, k->choices);
+                   "unknown value '%.60s'; allowed: %s%s", t->text, k->choices,
+                   k->file_at ? "|FILE.py" : "");
     }
 }
 

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "run/live_saved.h"
 #include "report/report.h"
 #include "run/export_progress.h"
 
@@ -512,7 +513,7 @@ static void print_gate(FILE *out, const char *run_dir, const json_t *export)
     for (unsigned k = 0; k < ARRAY_LEN(lists); k++)
         json_array_foreach(json_object_get(export, lists[k]), i, m)
         {
-            bool passed = json_is_true(json_object_get(m, "passed"));
+            bool passed = !json_is_false(json_object_get(m, "passed"));
             const char *server = string(json_object_get(m, "server"), "text");
             if (*server)
                 fprintf(out, "  %-18s %s (%s), %s\n", "serve.limits", string(m, "format"),
@@ -584,6 +585,7 @@ void live_summary(const char *run_dir, FILE *out)
         fprintf(out, "  %-18s %zu, see report.json\n", "notices",
                 json_array_size(json_object_get(r, "notices")));
     print_checkpoint(out, run_dir, ckpt);
+    live_print_saved(out, export);
     print_file(out, "exported", run_dir, string(floats, "path"));
     print_number(out, "float accuracy", number(floats, "accuracy"), "%.4f");
     print_gate(out, run_dir, export);

@@ -1,0 +1,67 @@
+"""Turns the unpacked files of a model into a folder with one safetensors file. No torch."""
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from pathlib import Path
+
+from ... import safetensors_header
+from ...compress.needs import ExportError
+from .choice import ADAPTER, INDEX, Saved
+
+BLOCK_BYTES = 8 << 20
+
+
+def _header(path: Path) -> safetensors_header.Header:
+    with path.open("rb") as file:
+        header = safetensors_header.decode(file.read)
+    if max((each.offset + each.size_bytes for each in header.tensors.values()),
+           default=0) != path.stat().st_size:
+        raise ValueError(f"{path.name} is empty, or does not end with its last tensor")
+    return header
+
+
+def _join_shards(index: Path, into: Path) -> None:
+    places = json.loads(index.read_bytes())["weight_map"]
+    shards = {name: index.with_name(name) for name in places.values()}
+    headers = {name: _header(path) for name, path in shards.items()}
+    entries = {name: headers[shard].tensors[name] for name, shard in places.items()}
+    rows = sorted(entries.items(),      # the widest types first, which aligns all
+                  key=lambda row: -row[1].size_bytes // max(math.prod(row[1].shape), 1))
+    with into.open("wb") as out:
+        out.write(safetensors_header.encode(
+            ((name, each.dtype, each.shape, each.size_bytes) for name, each in rows),
+            {"format": "pt"}))
+        for name, each in rows:
+            with shards[places[name]].open("rb") as file:
+                file.seek(each.offset)
+                for left in range(each.size_bytes, 0, -BLOCK_BYTES):
+                    out.write(file.read(min(left, BLOCK_BYTES)))
+    for path in (index, *index.parent.glob("*-of-*.safetensors")):
+        path.unlink()
+
+
+def as_one_file(saved: Saved, top: Path) -> Path:
+    """In place. Returns the file, which has the name that a published folder gives it."""
+    path = top / saved.path
+    weights = path.with_name(ADAPTER if saved.kind == "adapter" else "model.safetensors")
+    try:
+        if saved.path.endswith(INDEX):
+            _join_shards(path, weights)
+        else:
+            _header(path)
+            path.rename(weights)
+    except (ValueError, KeyError, TypeError, AttributeError, FileNotFoundError) as why:
+        raise ExportError(f"{saved.path} in checkpoint.folder is incomplete or damaged "
+                          f"({type(why).__name__}: {why}). For another save, let export.script "
+                          'return {"weights": PATH}') from None
+    return weights
+
+
+def sha256_of(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(BLOCK_BYTES):
+            digest.update(block)
+    return digest.hexdigest()

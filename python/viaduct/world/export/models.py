@@ -1,0 +1,109 @@
+"""Makes a module with the saved weights. Each weight must come from a file."""
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ...compress import pretrained
+from ...compress.needs import ExportError
+from ...compress.tensor_file import load_file
+
+GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
+              "run `viaduct export RUN export.script=FILE.py`")
+TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
+         "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
+         "TOKEN_CLS": "AutoModelForTokenClassification",
+         "QUESTION_ANS": "AutoModelForQuestionAnswering"}
+
+
+def _fill(model: torch.nn.Module, weights: Path) -> None:
+    """The program may have saved the model in DDP or compiled, and tied weights only once."""
+    own = model.state_dict(keep_vars=True)
+    saved = {name if name in own else name.replace("_orig_mod.", "").removeprefix("module."): tensor
+             for name, tensor in load_file(str(weights)).items()}
+    tied = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
+    try:
+        model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
+                                  if id(each) in tied}, **saved})
+    except RuntimeError as why:
+        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
+
+
+def base_name(folder: Path) -> str | None:
+    path = folder / "adapter_config.json"
+    return json.loads(path.read_bytes()).get("base_model_name_or_path") if path.exists() else None
+
+
+def _base(folder: Path, saved: dict[str, torch.Tensor]) -> Any:
+    import transformers
+    name = base_name(folder)
+    if not name:
+        raise ExportError(f"the adapter does not name its base model. {GIVE_MODEL}")
+    task = json.loads((folder / "adapter_config.json").read_bytes()).get("task_type")
+    try:
+        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        for key, tensor in saved.items():
+            if key.endswith((".classifier.weight", ".classifier.out_proj.weight", ".score.weight")):
+                config.num_labels = len(tensor)
+        kind = getattr(transformers, TASKS.get(task) or (config.architectures or [""])[0])
+        model, told = kind.from_pretrained(name, config=config, use_safetensors=True,
+                                           trust_remote_code=False, output_loading_info=True)
+    except (OSError, ValueError, AttributeError) as why:
+        raise ExportError(f"the adapter needs its base model '{name}' on this machine, as "
+                          f"safetensors and without code of its own: {why}") from None
+    for key in sorted(told["missing_keys"]):
+        if f"base_model.model.{key}" not in saved:
+            raise ExportError(f"neither the adapter nor '{name}' has the weight {key}. Let the "
+                              "program save the merged model")
+    return model
+
+
+def _with_adapter(base: Any, weights: Path) -> torch.nn.Module:
+    import peft
+    saved = load_file(str(weights))
+    model = peft.PeftModel.from_pretrained(_base(weights.parent, saved) if base is None else base,
+                                           str(weights.parent), torch_device="cpu")
+    # PEFT only warns of a mismatch.
+    needed = peft.get_peft_model_state_dict(model, save_embedding_layers=False).keys()
+    odd = (needed - saved.keys()) | (saved.keys() - needed - model.state_dict().keys())
+    if odd:
+        raise ExportError(f"the adapter does not fit its base model: only one has {min(odd)}")
+    return model
+
+
+def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
+    """given: by export.script. For an adapter, it is the base model."""
+    if kind == "adapter":
+        return _with_adapter(given, weights)
+    if given is not None:
+        _fill(given, weights)
+        return given
+    if kind == "bare":
+        raise ExportError(f"the program has saved weights without a config.json. {GIVE_MODEL}")
+    if weights.with_name("modules.json").exists():
+        raise ExportError("the model of sentence-transformers has further modules, such as its "
+                          f"pooling, which the export would lose. {GIVE_MODEL}")
+    import transformers
+    names = json.loads(weights.with_name("config.json").read_bytes()).get("architectures") or [""]
+    if not hasattr(transformers, names[0]):
+        raise ExportError(f"config.json names no class of transformers. {GIVE_MODEL}")
+    return pretrained.load(weights.parent, "auto")      # type: ignore[no-any-return]
+
+
+def tokenizer_of(folder: Path) -> Any:
+    """The saved one, or else that of an adapter's base model. None if there is none."""
+    has_own, base = (folder / "tokenizer_config.json").exists(), base_name(folder)
+    if not has_own and not base:
+        return None
+    from transformers import AutoTokenizer
+    if has_own:
+        return AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        found = AutoTokenizer.from_pretrained(base, trust_remote_code=False)
+        if len(found) > len(found.all_special_ids):     # without files it makes an empty one
+            return found
+    return None

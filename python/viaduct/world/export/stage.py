@@ -1,0 +1,80 @@
+"""Answers the request of export/script.c from the run's last copy."""
+from __future__ import annotations
+
+import ast
+import json
+import os
+import runpy
+import shutil
+import sys
+import traceback
+from pathlib import Path
+from typing import Any
+
+from ...compress.needs import ExportError, check_packages, without_nan
+from ..folder import stored
+from . import choice, files
+
+OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
+
+
+def _options(script: str | None) -> dict[str, Any]:
+    """The file is read before it runs, because it could be the training program."""
+    if script is None:
+        return {}
+    path = Path(script).absolute()
+    if not path.is_file():
+        raise ExportError(f"export.script: {path} is no file on this machine")
+    if not any(isinstance(node, ast.FunctionDef) and node.name == "export"
+               for node in ast.parse(path.read_bytes(), script).body):
+        raise ExportError(f"export.script: {script} must define a function export()")
+    sys.path.insert(0, str(path.parent))
+    options = runpy.run_path(str(path))["export"]()
+    if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
+        raise ExportError(f"export() of {script} must return a dict with some of the keys "
+                          f"{', '.join(OPTIONS)}")
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def _export(request: dict[str, Any]) -> dict[str, Any]:
+    check_packages(",".join(request["formats"]))
+    options, top = _options(request.get("script")), Path(request["dir"])
+    copy = stored.Copy(Path(request["folder"]))
+    found = {path: choice.Written(entry.step, entry.mtime_ns)
+             for path, entry in copy.entries.items() if entry.kind in ("file", "log")}
+    saved = choice.choose(found, options.get("weights"), request["step"] > 0)
+    (top / "saved").mkdir()
+    copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
+    weights = files.as_one_file(saved, top / "saved")
+    answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
+                                          "method": "float", "passed": True, "published": True}]}
+    if request["formats"] or options.keys() & {"model", "eval"}:
+        from .work import export
+        answer = export(request, options, saved.kind, weights, answer)
+    answer.update(pretrained=True, saved={"path": saved.path, "step": saved.written.step,
+                                          "sha256": files.sha256_of(weights)})
+    if answer["models"][0]["format"] == "safetensors":
+        answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
+    if request["safetensors"]:
+        (top / "float").mkdir(exist_ok=True)
+        for path in weights.parent.iterdir():
+            if path.is_file() and path.name != "modules.json":      # it names other folders
+                shutil.copyfile(path, top / "float" / path.name)
+    shutil.rmtree(top / "saved")
+    return answer
+
+
+def main() -> int:
+    request = json.loads(Path(os.environ["VIADUCT_EXPORT_REQUEST"]).read_bytes())
+    try:
+        answer = _export(request)
+    except ExportError as why:
+        answer = {"error": str(why)}
+    except Exception as why:        # of a library, or of the user's functions
+        traceback.print_exc()
+        answer = {"error": f"{type(why).__name__}: {why}"}
+    for key in answer.keys() & {"error", "failure"}:
+        answer[key] = " ".join(answer[key].split()).replace("run.leave(",
+                                                            "let export.script return dict(")
+    Path(request["answer"]).write_text(json.dumps(without_nan(answer)))
+    return 1 if "error" in answer else 0

@@ -1,0 +1,135 @@
+"""Gives a saved model and its samples to the pipeline of all exports."""
+from __future__ import annotations
+
+import shutil
+import types
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ...compress import pretrained
+from ...compress.batches import Data, Inputs, forward_names, is_indexed, values_of
+from ...compress.needs import ExportError
+from ...compress.progress import say
+from ...compress.search import Gate
+from ...export import Work
+from . import models
+
+BATCHES, BATCH_SIZE, TOKENS = 16, 8, 128
+
+
+class OwnText:
+    """Batches that a language model draws from its own distribution.
+
+    On these, the rise of another model's loss estimates its KL divergence from this one.
+    """
+
+    def __init__(self, model: Any, seed: int) -> None:
+        self._model, self._seed = model, seed
+        self._drawn: list[torch.Tensor] = []
+
+    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
+        for index in range(BATCHES):
+            if index == len(self._drawn):
+                self._drawn.append(self._draw(self._seed * BATCHES + index))
+            tokens = self._drawn[index]
+            yield {"input_ids": tokens, "attention_mask": torch.ones_like(tokens)}
+
+    def _draw(self, seed: int) -> torch.Tensor:
+        """Not by generate(), whose saved settings would narrow the distribution."""
+        config, generator = self._model.config, torch.Generator().manual_seed(seed % 2**63)
+        starts = [getattr(config, name, None) for name in ("bos_token_id", "eos_token_id")]
+        start = next((each for each in starts if isinstance(each, int)
+                      and 0 <= each < len(self._model.get_input_embeddings().weight)), 0)
+        tokens, cache = torch.full((BATCH_SIZE, 1), start), None
+        for _ in range(min(TOKENS, getattr(config, "max_position_embeddings", TOKENS)) - 1):
+            with torch.no_grad():
+                out = self._model(input_ids=tokens if cache is None else tokens[:, -1:],
+                                  attention_mask=torch.ones_like(tokens), use_cache=True,
+                                  **({} if cache is None else {"past_key_values": cache}))
+            cache, shares = out.get("past_key_values"), out.logits[:, -1].float().softmax(-1)
+            if not shares.isfinite().all():
+                raise ExportError("the saved model returns NaN or infinity; train again with a "
+                                  "smaller learning rate")
+            tokens = torch.cat([tokens, torch.multinomial(shares, 1, generator=generator)], 1)
+        return tokens
+
+
+class SavedWork(Work):
+    """The model has its weights already, and stage.py publishes the saved files."""
+
+    def __init__(self, request: dict[str, Any], model: torch.nn.Module,
+                 options: dict[str, Any]) -> None:
+        run = types.SimpleNamespace(request=request, model=model, batch_size=1, collate=None)
+        super().__init__(run, options["eval"], options.get("metric"), options.get("inputs"), None,
+                         options["tokenizer"])
+        data = options.get("calibration", options["eval"])
+        if is_indexed(data):        # it may be sorted by class
+            generator = torch.Generator().manual_seed(request["seed"])
+            order = torch.randperm(len(data), generator=generator).tolist()
+            data = torch.utils.data.Subset(data, order)
+        self._calibration = Data(self.eval if data is options["eval"] else data)
+        if next(iter(self._calibration), None) is None:
+            raise ExportError("the data of export.script has no sample")
+        if "use_cache" in forward_names(model):
+            self.constants = {"use_cache": False}
+
+    def load(self, path: str) -> None:
+        pass
+
+    def save_pretrained(self, name: str = "float") -> bool:
+        return True
+
+    def training_data(self, seed: int) -> Data:
+        return self._calibration
+
+    def example(self) -> Inputs:
+        given = super().example()
+        if any(tensor.shape[:1] != (1,) for tensor in values_of(given)):
+            return given
+        # The exporter takes a dimension of 1 for a constant.
+        doubled = [torch.cat([tensor, tensor]) for tensor in values_of(given)]
+        return dict(zip(given, doubled)) if isinstance(given, dict) else tuple(doubled)
+
+
+def _unjudged(request: dict[str, Any], model: torch.nn.Module, tokenizer: Any) -> list[Any]:
+    """Without samples, only a folder with the same weights can be written."""
+    if not request["formats"]:
+        return []
+    inner, folder = pretrained.find(model), Path(request["dir"], "huggingface")
+    is_whole = inner is model or (inner is not None and hasattr(model, "peft_config")
+                                  and pretrained.merge_adapters(model))
+    if request["formats"] != ["huggingface"] or not is_whole:
+        raise ExportError(f"the export needs samples for a {type(model).__name__}. Write a file "
+                          'whose function export() returns {"eval": DATA}, and run `viaduct export '
+                          "RUN export.script=FILE.py`")
+    pretrained.save(inner, tokenizer, inner.dtype, folder)
+    pretrained.load(folder, "auto")     # as a server must
+    return [{**Gate(0, 0, 0).judge(folder, "huggingface", "float", None, None), "published": True}]
+
+
+def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights: Path,
+           plain: dict[str, Any]) -> dict[str, Any]:
+    """plain: the answer for the saved files alone."""
+    model = models.load(kind, weights, options.get("model")).cpu().eval()
+    if "tokenizer" not in options:
+        options["tokenizer"] = models.tokenizer_of(weights.parent)
+    writes_text = hasattr(model, "save_pretrained") and type(
+        pretrained.find(model)).__name__.endswith(("LMHeadModel", "ForCausalLM"))
+    if "eval" in options:
+        answer = SavedWork(request, model, options).run_all()
+    elif writes_text:
+        say("without samples from export.script, the gate uses text that the saved model writes")
+        texts = {"eval": OwnText(pretrained.find(model), request["seed"]),
+                 "calibration": OwnText(pretrained.find(model), request["seed"] + 1)}
+        answer = SavedWork(request, model, {**texts, **options}).run_all()
+        # These samples say nothing about the training, and would be unfair to a later version.
+        answer.update(eval=None, trained=None, evaluation=None, on_generated_text=True)
+    else:
+        answer = {"models": plain["models"] + _unjudged(request, model, options["tokenizer"])}
+    folder = Path(request["dir"], "huggingface")
+    for path in weights.parent.glob("*processor_config.json") if folder.is_dir() else ():
+        shutil.copyfile(path, folder / path.name)
+    return {**answer, "base_model": models.base_name(weights.parent)}

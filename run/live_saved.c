@@ -1,0 +1,16 @@
+#include "run/live_saved.h"
+
+void live_print_saved(FILE *out, const json_t *export)
+{
+    const json_t *saved = json_object_get(export, "saved");
+    const char *missing = json_string_value(json_object_get(export, "missing")),
+               *path = json_string_value(json_object_get(saved, "path"));
+    if (missing)
+        fprintf(out, "  %-18s %s\n", "not exported", missing);
+    if (path)
+        fprintf(out, "  %-18s %s, of step %.0f\n", "saved model", path,
+                json_number_value(json_object_get(saved, "step")));
+    if (json_is_true(json_object_get(export, "on_generated_text")))
+        fprintf(out, "  %-18s text that this model wrote; export.script can give your samples\n",
+                "judged on");
+}
