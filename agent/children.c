@@ -214,9 +214,11 @@ static void last_words_of_script(const struct child *k, const char *output, int 
                                  size_t size)
 {
     if (code == 0)
-        snprintf(out, size,
-                 "its script ended with code 0 before the run was over; the script must call "
-                 "viaduct.join and train until its loop ends by itself");
+        snprintf(
+            out, size,
+            "its script ended with code 0 before the run was over; the script must call "
+            "viaduct.join and train until its loop ends by itself. A program that neither does so "
+            "nor builds a trainer needs `parallel: torchrun`");
     else if (k->owner->withholds_output)
         snprintf(out, size, "its script ended with code %d; " SCRIPT_WITHHELD, code);
     else

@@ -63,9 +63,12 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
          *package = find_beside(own, packages, "/viaduct/__init__.py");
     const char *path = job_worker_variable(w, "PYTHONPATH");
     c->tell.library = c->text[LIBRARY] = library;
+    /* The hook adapts trainers. With `parallel: torchrun`, the parent adds it for the program. */
+    bool hook = w->own_loop && !w->own_loop->torchrun;
     if (package)
-        c->text[PYTHONPATH] =
-            text_of("PYTHONPATH=%s%s%s", package, path && *path ? ":" : "", path ? path : "");
+        c->text[PYTHONPATH] = text_of("PYTHONPATH=%s%s%s%s%s", hook ? package : "",
+                                      hook ? "/viaduct/world/entry/hook:" : "", package,
+                                      path && *path ? ":" : "", path ? path : "");
     free(package);
 }
 

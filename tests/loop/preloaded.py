@@ -37,6 +37,9 @@ def run_script(words, folder, environment):
     sys.modules["torch"].default_generator.seed()   # no two interpreters have the same seeds
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
+    if environment.get("TEST_SITECUSTOMIZE"):       # as a fresh interpreter does
+        sys.modules.pop("sitecustomize", None)
+        importlib.import_module("sitecustomize")
     code = 0
     try:
         runpy.run_path(words[0], run_name="__main__")

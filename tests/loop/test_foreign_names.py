@@ -55,6 +55,9 @@ FOREIGN = {
         _current_fx _first_loop_iter""",
     f"{CONNECTOR}/result.py": "_Metadata _Sync _ResultMetric _should",
     "torchmetrics/metric.py": "_update_count _computed",
+    # To keep the settings of a program's own DDPStrategy.
+    "lightning/pytorch/strategies/ddp.py": "_ddp_comm_hook _ddp_kwargs _timeout",
+    "lightning/pytorch/strategies/strategy.py": "_checkpoint_io _precision_plugin",
 }
 LISTED = {name for names in FOREIGN.values() for name in names.split()}
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor"}

@@ -293,7 +293,8 @@ class Hooks:
             raise ValueError(
                 f"a gather of {len(data)} bytes comes before the first batch of an epoch. A "
                 f"restart repeats that part of the script, so the limit there is {RECORDED_BYTES} "
-                "bytes. Gather sums instead of predictions, or evaluate after the epoch's batches.")
+                "bytes. Gather sums instead of predictions, or evaluate after the epoch's batches. "
+                "Or use `parallel: torchrun` in the spec, with the unchanged program.")
         return list(map(base64.b64decode, self._run._gather(base64.b64encode(data).decode())))
 
     def gather_in_site(self, data: bytes) -> list[bytes]:

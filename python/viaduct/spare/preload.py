@@ -15,6 +15,7 @@ from .script import COMPILER, Imports, Unfit
 # OpenMP's
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
+OWN_HOOK = "/viaduct/world/entry/hook/sitecustomize.py"     # rank.py does its work in each fork
 # Those of torchrun's variables that differ between the forks of one spare.
 TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
                      "TORCHELASTIC_RESTART_COUNT"}
@@ -124,7 +125,8 @@ def check_interpreter() -> None:
     """Raises Unfit if the way in which Python was started rules out forks."""
     for name in ("sitecustomize", "usercustomize"):
         file = getattr(sys.modules.get(name), "__file__", None)
-        if file and os.path.dirname(file) != os.path.dirname(os.__file__):
+        if file and os.path.dirname(file) != os.path.dirname(os.__file__) and (
+                not file.endswith(OWN_HOOK)):
             raise Unfit(f"{file} runs when Python starts")
     if "torch" in sys.modules:
         raise Unfit("torch is imported when Python starts")

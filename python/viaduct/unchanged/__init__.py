@@ -19,12 +19,16 @@ _under_construction: set[int] = set()
 
 def install() -> None:
     """Before the program's first line, in a fresh interpreter or a fork of the spare process."""
-    if _is_off() or sources.import_viaduct(sys.argv[:1]):
+    scripts = [*sys.argv[:1], *(each for each in sys.argv[1:] if each.endswith(".py"))]
+    if _is_off() or sources.import_viaduct(scripts):
         _leave_to_program()
         return
     after_import("viaduct", _leave_to_program)
     seeds.seed_with(("transformers", *LIGHTNING), unless=_is_off)
-    patches.wrap("torch.distributed:init_process_group", _init_process_group)
+    if os.environ.get("VIADUCT_LOOP"):      # else a rehearsal has started the real torchrun
+        from ..world.entry import launchers
+        launchers.install()
+        patches.wrap("torch.distributed:init_process_group", _init_process_group)
     patches.replace("transformers.trainer:Trainer.__init__", _adapting)
     patches.replace("transformers.trainer:Trainer.__init_subclass__", _watch_subclasses)
     for package in LIGHTNING:

@@ -4,13 +4,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..adapt import Later, adapt, mix_in
+from ..adapt import Later, adapt, in_run, mix_in
 from ..world import world
 
 
 def build(trainer: Any, construct: Callable[[], None]) -> None:
     """A trainer that is built during or after the training only evaluates, at its own site."""
-    if world().joined:
+    if in_run() and world().joined:
         with world().inside_site():
             construct()
         mix_in(Later, trainer)

@@ -1,10 +1,11 @@
-"""Python runs this file at its start, in each process below a rank of `parallel: torchrun`.
+"""Python runs this file at its start, in each process below a rank of an own-loop run.
 
 Its folder is on PYTHONPATH and holds nothing else.
 """
 import importlib
 import os
 import sys
+import types
 
 _FOLDER = os.path.dirname(os.path.abspath(__file__))
 
@@ -25,8 +26,15 @@ def _run_hidden_file() -> None:
 
 
 def _hook() -> None:
-    from viaduct.world.entry.start import hook
-    hook()
+    if "VIADUCT_PLACE" in os.environ:
+        from viaduct.world.entry.start import hook
+        hook()
+        return
+    # `parallel: script`: viaduct/unchanged/README.md explains the second name.
+    package = sys.modules["_viaduct"] = types.ModuleType("_viaduct")
+    package.__path__ = [os.path.normpath(f"{_FOLDER}/../../..")]
+    if os.environ.get("VIADUCT_LOOP") or os.environ.get("VIADUCT_REHEARSAL"):
+        importlib.import_module("_viaduct.unchanged").install()
 
 
 try:

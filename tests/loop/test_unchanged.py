@@ -1,0 +1,121 @@
+"""`parallel: script` with programs that do not import Viaduct.
+
+tests/long/test_unchanged_starts.py has real interpreters, the spare process and commands.
+"""
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import harness
+import own_runs
+import pytest
+from hf_runs import assert_close
+from loop import forks
+
+from viaduct.unchanged import sources
+
+TRAINER, LIGHTNING = (own_runs.HERE / f"unchanged_{name}.py" for name in ("trainer", "lightning"))
+FORKED = {"VIADUCT_SPARE": "off", "TEST_SITECUSTOMIZE": "1"}
+LATE = """
+import sys, torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x): return {"loss": super().forward(x).square().mean()}
+def build(steps):
+    return transformers.Trainer(model, transformers.TrainingArguments(
+        sys.argv[1], use_cpu=True, report_to=[], max_steps=steps, save_strategy="no"),
+        train_dataset=[{"x": x} for x in torch.arange(64.0).view(32, 2)])
+torch.manual_seed(1)
+model = Model(2, 1)
+warm_up, trainer = build(1), build(3)
+warm_up.train()
+assert type(trainer) is transformers.Trainer
+import port
+port.viaduct.adapt(trainer).train()
+"""
+
+
+@pytest.fixture(scope="module")
+def socket(frameworks: None) -> Iterator[str]:
+    with forks.server("transformers.trainer", "transformers.models.llama.modeling_llama",
+                      "lightning.pytorch", "pytorch_lightning") as path:
+        yield path
+
+
+def spec_of(socket: str, folder: Path, script: Path, *words: object, **top: object) -> Path:
+    return own_runs.write_spec(folder, forks.PRELOADED, socket, script, folder, *words, **top)
+
+
+def result(folder: Path) -> object:
+    return json.loads((folder / "result.json").read_text())
+
+
+def test_trainer(socket: str, workspace: Path) -> None:
+    own_runs.torchrun(3, forks.PRELOADED, socket, TRAINER, workspace)
+    folder = workspace / "sites"
+    report = own_runs.completed(spec_of(socket, folder, TRAINER, 4, ranks=(2, 1),
+                                        export={"to": ["huggingface"]}), **FORKED)
+    assert_close(result(folder), result(workspace))
+    assert (folder / "killed").exists() and (report["steps"], report["notices"]) == (12, [])
+    assert report["export"]["served"]["format"] == "huggingface"
+    assert json.loads((folder / "store.json").read_text()) == ["0100007F"]
+
+
+def test_lightning(socket: str, workspace: Path) -> None:
+    own_runs.torchrun(2, forks.PRELOADED, socket, LIGHTNING, workspace, "lightning.pytorch", "ddp",
+                      "seeded")
+    runs = {"seeded": ("lightning.pytorch", "object"), "whole": ("lightning.pytorch", "auto"),
+            "killed": ("pytorch_lightning", "ddp_spawn")}
+    for name, words in runs.items():
+        spec = spec_of(socket, workspace / name, LIGHTNING, *words, name)
+        assert own_runs.completed(spec, **FORKED)["notices"] == []
+    assert_close(result(workspace / "seeded"), result(workspace))
+    assert (workspace / "killed/killed").exists()
+    assert result(workspace / "killed") == result(workspace / "whole") != result(workspace)
+
+
+@pytest.mark.parametrize(("words", "reason"), [(["fsdp"], "the strategy fsdp"),
+                                               (["ddp", "twice"], "the program's second")])
+def test_refusals_name_the_other_mode(socket: str, workspace: Path, words: list[str],
+                                      reason: str) -> None:
+    said = own_runs.failed(spec_of(socket, workspace, LIGHTNING, "lightning.pytorch", *words,
+                                   ranks=(1,)), **FORKED)
+    assert reason in said and "`parallel: torchrun`" in said
+
+
+def test_a_program_that_imports_viaduct_late_is_left_alone(socket: str, workspace: Path) -> None:
+    (workspace / "late.py").write_text(LATE)
+    (workspace / "port.py").write_text("import viaduct\n")
+    spec = spec_of(socket, workspace, workspace / "late.py")
+    assert own_runs.completed(spec, **FORKED)["steps"] == 3
+
+
+@pytest.mark.parametrize(("source", "imports"), [
+    ("def main():\n    from viaduct.adapter import launch", True),
+    ("importlib.import_module('viaduct')", True), ("from own import first", True),
+    ("'''import viaduct'''\nimport viaducts, own, main", False), ("import viaduct (", False)])
+def test_imports_are_followed(tmp_path: Path, source: str, imports: bool) -> None:
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own/first.py").write_text("from . import second")
+    (tmp_path / "own/second.py").write_text("import os, viaduct as v")
+    (tmp_path / "main.py").write_text(source)
+    assert sources.import_viaduct([str(tmp_path / "main.py")]) == imports
+
+
+def test_the_hook_keeps_own_seeds_and_those_of_children(tmp_path: Path) -> None:
+    """An empty module stands for the framework, whose import only sets the moment."""
+    (tmp_path / "transformers.py").touch()
+    draw = "import random, transformers; print(random.random(), flush=True)"
+
+    def printed(code: str) -> list[str]:
+        return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=tmp_path, env={
+            **os.environ, "VIADUCT_LOOP": "{}",
+            "PYTHONPATH": str(harness.ROOT / "python/viaduct/world/entry/hook")}).split()
+
+    first, child = printed(f"{draw}; import subprocess, sys; subprocess.run([sys.executable, "
+                           f"'-c', {draw!r}]); assert not {{'viaduct', 'torch'}} & {{*sys.modules}}")
+    assert printed(f"import random; random.random(); {draw}") == [first] != [child]
+    assert printed(f"import random; random.seed(5); {draw}") == printed(
+        "import random; print(random.Random(5).random())")
