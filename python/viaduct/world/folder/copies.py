@@ -20,6 +20,7 @@ from .placing import Aside
 from .shelf import Overwritten, Shelf, folder_of
 
 PROGRESS_S = 1.0
+SIGNAL_S = 120.0
 
 
 class Restored(NamedTuple):
@@ -182,7 +183,8 @@ class Copies:
                 self._error = WorldLost(str(error))
             except Exception as error:
                 self._error = error
-                if not copier.ending.is_set():
+                # A scheduler's signal to all processes also ends the program: that is no failure.
+                if not copier.ending.wait(SIGNAL_S if isinstance(error, InterruptedError) else 0):
                     self._link.fail(f"site {self._name} cannot copy checkpoint.folder: {error}")
             finally:
                 journal.end_hold()

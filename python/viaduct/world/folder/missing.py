@@ -33,7 +33,9 @@ def named_paths(error: BaseException | None) -> list[str]:
             found.append(os.fspath(error.filename))
         elif isinstance(error, FileNotFoundError) or _SAYS_MISSING.search(str(error)):
             words = re.findall(r"""[^\s'"`,;:()\[\]]+""", str(error)[:4096])
-            found += sorted((word.rstrip(".") for word in words), key=lambda word: "/" not in word)
+            found += [word.rstrip(".") for word in words if re.search(r"/|\.\w", word)]
+            found += re.findall(r"""(?:^|['"]|: |directory | at | in )([\w-]+)"""
+                                r"""(?=['"]| does | is |\.?$)""", str(error)[:4096])
         error = error.__cause__
     return [os.path.abspath(path) for path in dict.fromkeys(found)
             if 0 < len(path) <= PATH_CHARS_MAX and not os.path.exists(path)][:PATHS_MAX]

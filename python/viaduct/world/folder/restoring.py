@@ -22,6 +22,7 @@ from .placing import INCOMING, Aside
 from .shelf import Overwritten, Shelf
 from .sites import Sites
 from .stored import Copy
+from .union import Conflict
 
 
 def key_of(label: Any) -> tuple[int, int, int]:
@@ -138,7 +139,7 @@ def salvage(shelf: Shelf, sites: Sites, earlier: Journal | None) -> None:
         return
     spans = [[cuts.Span(*span) for span in each[1]] for each in offers]
     for cut in cuts.cuts(spans, earlier.start.disks):
-        with contextlib.suppress(Overwritten):
+        with contextlib.suppress(Overwritten, Conflict):
             if (earlier.start.number == number and cut <= copied) or shelf.copy_cut(
                     earlier, cut, lambda: True):
                 return

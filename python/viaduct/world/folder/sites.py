@@ -6,10 +6,10 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Callable
 
-from ..mail import BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail
+from ..mail import URGENT_BYTES_MAX, Mail
 from . import disk, entries
 
-PIECE_BYTES = 16 << 20
+PIECE_BYTES, MESSAGE_BYTES = 16 << 20, 1 << 18
 # Gives bytes to the sites with these indices, and perhaps to others. Returns what each has given.
 Exchange = Callable[[bytes, Collection[int]], list[bytes]]
 
@@ -20,8 +20,8 @@ def send(mail: Mail, to: Sequence[int], key: bytes, data: bytes) -> None:
         return
     head = URGENT_BYTES_MAX - 8
     mail.send(to, key, len(data).to_bytes(8, "little") + data[:head], True)
-    for at in range(head, len(data), BODY_BYTES_MAX):
-        mail.send(to, key + b"+", data[at:at + BODY_BYTES_MAX])
+    for at in range(head, len(data), MESSAGE_BYTES):
+        mail.send(to, key + b"+", data[at:at + MESSAGE_BYTES])
 
 
 def take(mail: Mail, sender: int, key: bytes) -> bytes:

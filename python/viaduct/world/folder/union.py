@@ -10,6 +10,10 @@ from .entries import ABSENT, DIR, FILE, GONE, LOG, Entry, Listing, ancestors
 Claims = dict[str, dict[int, Entry]]    # by path and site
 
 
+class Conflict(ViaductError):
+    """All sites raise it."""
+
+
 def advance(before: Listing, base: Listing, found: Listing, step: int) -> Listing:
     """Gives what was `found` versions and steps, and adds what is gone.
 
@@ -62,8 +66,8 @@ def claims(listings: Sequence[Listing]) -> Claims:
             if entry.kind == GONE:      # a site has written into it later
                 found[folder] = {0: Entry(DIR, mode=0o755, version=entry.version + 1)}
             elif entry.kind != DIR:
-                raise ViaductError(f"{folder} in checkpoint.folder is a folder at one site, and "
-                                   "a file at another. Give them different names.")
+                raise Conflict(f"{folder} in checkpoint.folder is a folder at one site, and "
+                               "a file at another. Give them different names.")
     return found
 
 
@@ -88,7 +92,7 @@ def resolve(found: Claims, sites: Sequence[str]) -> Listing:
             is_harmless = DIR not in kinds and (
                 LOG in kinds or names.is_log(path) or (kinds == {FILE} and names.may_differ(path)))
             if not entry.equals(first) and not is_harmless:
-                raise ViaductError(
+                raise Conflict(
                     f"sites {sites[min(by_site)]} and {sites[site]} have different files {path} "
                     "in checkpoint.folder, and a copy can hold only one. Let one rank write it, "
                     "or put the rank into its name. If it is older than the run, remove one.")

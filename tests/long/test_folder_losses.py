@@ -1,0 +1,98 @@
+"""checkpoint.folder with lost disks, a store, encryption and a hub."""
+import os
+import shutil
+import subprocess
+import sys
+
+import harness
+
+sys.path.insert(0, str(harness.ROOT / "tests/world"))
+import runs
+from folder_runs import Saving
+from folder_sites import files_in
+
+from viaduct.world.folder import stored
+
+
+def cut_power(world, process):
+    process.kill()
+    harness.kill_all(world.dir)
+    process.wait()
+    (world.gates / "wait-13").unlink()
+
+
+def test_a_kill_in_the_first_save_and_the_loss_of_the_first_site(workspace):
+    world = Saving(workspace, "kill-5", "wait-13", ranks=(2, 1))
+    process = world.start()
+    world.await_copies(10)
+    cut_power(world, process)
+    for path in world.site("a") / "out", world.dir / "ckpt/a", world.dir / "state/folder/a":
+        shutil.rmtree(path)
+    world.completed("--resume")
+    world.check_end()
+    assert world.beginnings() == [0, 0, 10]
+
+
+def test_an_encrypted_copy_in_a_store_outlasts_all_disks(workspace, tools, monkeypatch):
+    tools("store")
+    monkeypatch.setenv("RCLONE_CONFIG", os.devnull)
+    monkeypatch.setenv("RCLONE_CONFIG_DISK_TYPE", "local")
+    keys = workspace / "old.key", workspace / "new.key"
+    for key in keys:
+        subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    world = Saving(workspace, "wait-13", encryption={"key": str(keys[0])},
+                   checkpoint={"to": f"rclone://disk/{workspace}/store"})
+    process = world.start()
+    world.wait_for(lambda: len(list(workspace.glob("store/*/*/step-00000010-*/verified"))) == 2)
+    cut_power(world, process)
+    for folder in workspace / "store", world.dir / "ckpt":
+        assert not any(word in data for data in files_in(folder).values()
+                       for word in (b"a secret loss", b"data.pkl", b"rank0.pt"))
+    for path in world.dir, world.site("a") / "out", world.site("b") / "out":
+        shutil.rmtree(path)
+    world.completed("--resume")
+    world.check_end()
+    assert world.beginnings() == [10]
+    last = world.dir / "ckpt/b/step-00000020"
+    for words in ("rekey", world.dir, keys[1]), ("ckpt", "verify", last), ("ckpt", "show", last):
+        assert world.viaduct(*words).wait() == 0, world.terminal()
+    stored.Copy(last).unpack(workspace / "unpacked")
+    assert files_in(workspace / "unpacked") == files_in(world.site("a") / "out")
+
+
+def test_a_hub_gets_the_last_copy(workspace):
+    world = Saving(workspace, hub=True)
+    process = world.start()
+    sites = [world.join(name) for name in "ab"]
+    world.ends(process)
+    assert [site.wait() for site in sites] == [0, 0]
+    world.check_end()
+    stored.Copy(world.dir / "ckpt/hub/step-00000020").unpack(workspace / "unpacked")
+    assert files_in(workspace / "unpacked") == files_in(world.site("a") / "out")
+
+
+def test_a_file_of_another_site_is_named(workspace):
+    assert "needs vocabulary.txt, which only site a has" in Saving(workspace, "read").failed()
+
+
+def test_one_site_goes_back_and_begins_another_run(workspace):
+    world = Saving(workspace, "wait-13", ranks=(1,), checkpoint={"keep": 5})
+    process = world.start()
+    world.await_copies(10)
+    (world.gates / "wait-13").unlink()
+    world.ends(process)
+    copy = world.dir / "ckpt/a/step-00000010"
+    world.completed("--resume", "--from", copy)
+    assert world.beginnings() == [0, 10]
+    (workspace / "other").mkdir()
+    other = Saving(workspace / "other", ranks=(1,))
+    other.completed("--from", copy)
+    assert other.beginnings() == [10]
+    other.check_end()
+
+
+def test_compiled_steps_and_an_asynchronous_distributed_checkpoint(workspace):
+    world = runs.World(workspace, harness.ROOT / "tests/world/scripts/saves_async.py",
+                       workspace / "run/ckpt", saves="out", resume_args=["out/step-*"])
+    world.completed()
+    assert "resumes from out/step-3 with [-3.0, -3.0]" in world.output("b")

@@ -1,0 +1,421 @@
+"""Which saves count, and what barriers and restarts leave in checkpoint.folder. No torch."""
+import json
+import os
+import queue
+import random
+import shutil
+import threading
+import time
+import tracemalloc
+
+import harness
+import pytest
+from folder_sites import Run, files_in
+
+from viaduct.errors import ViaductError
+from viaduct.world.folder import copier, disk, entries, missing, resume, stored
+
+LARGE = random.Random(1).randbytes(3 << 20)
+
+
+@pytest.fixture
+def make(tmp_path, monkeypatch):
+    (tmp_path / "run/state").mkdir(parents=True)
+    (tmp_path / "run/spec.yaml").write_text("{}")
+    (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
+    monkeypatch.setattr(copier, "POLL_S", 0.01)
+    runs = []
+
+    def made(*arguments, **options):
+        runs.append(Run(tmp_path, *arguments, **options))
+        return runs[-1]
+    yield made
+    for run in runs:
+        run.kill()
+
+
+def saved_once(run):
+    run.start()
+    run.step(times=2)
+    files = {f"rank{place.rank}.pt": b"old%d" % place.rank for place in run.places}
+    for place, name in zip(run.places, files):
+        run.write(place.site, name, files[name])
+    run.step()
+    run.await_copy(2)
+    return files
+
+
+def lose(run, site):
+    run.kill()
+    for path in f"{site}/out", f"run/ckpt/{site}", f"run/state/folder/{site}":
+        shutil.rmtree(run.folder / path)
+
+
+@pytest.mark.parametrize(("ranks", "disks"), [((2, 1), "ab"), ((1, 1), "aa"), ((2,), "a"),
+                                              ((1, 1, 1), "abb")])
+def test_a_save_counts_when_all_ranks_have_gone_on(make, ranks, disks):
+    run = make(ranks, disks)
+    old = saved_once(run)
+    assert not run.link.notices
+    run.write(0, "rank0.pt", b"new0")
+    run.barrier()
+    run.step(0, times=3)    # as with local steps
+    assert run.start().step == 2
+    assert run.files() == old
+    assert run.aside(0) == {"rank0.pt": b"new0"}
+    assert "rank0.pt" in run.link.notices["folder_set_aside"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_order_of_ranks_and_kills_mixes_two_saves(make, seed):
+    rng, run = random.Random(seed), make((2, 1), ["ab", "aa"][seed % 2])
+
+    def program(place):
+        while True:
+            while run.steps[place.rank] > min(run.steps) + 1:
+                yield
+            run.watchers[place.rank]._journal.hold = str    # one thread cannot wait for itself
+            yield run.step(place.rank)
+            if (step := run.steps[place.rank]) % 4 == 0:
+                yield run.write(place.site, f"{place.rank}.pt", b"step ")
+                yield run.write(place.site, f"{place.rank}.pt", b"%d" % step, "ab")
+
+    found = []
+    for _ in range(5):
+        if run.start():
+            assert len(run.files()) == 3
+            (data,) = set(run.files().values())
+            found.append(int(data.split()[1]))
+        else:
+            assert not found and not run.files()
+        programs = list(map(program, run.places))
+        for _ in range(rng.randrange(40, 120)):
+            next(rng.choice(programs))
+            if rng.random() < 0.15:
+                run.await_polls()
+    assert found and found == sorted(found)
+
+
+def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
+    run = make(resume_args=["--from=OUT/checkpoint-*", "{OUT/checkpoint-*}"])
+    run.start()
+    run.stop_copying()
+    for step in 5, 10, 15:
+        run.step(times=5)
+        run.write(0, f"checkpoint-{step}/model.bin", b"%d" % step)
+        run.write(1, f"checkpoint-{step}/rng.pth", b"r%d" % step)
+        run.write(0, "train.log", b"line\n", "ab")
+    assert run.start() == (10, [f"--from={run.roots[0]}/checkpoint-10", "10"])
+    assert sorted(os.listdir(run.roots[1])) == ["checkpoint-10", "checkpoint-5", "train.log"]
+    assert run.files()["train.log"] == b"line\n" * 3
+    assert run.aside(1) == {"checkpoint-15/rng.pth": b"r15"}
+    assert "folder_no_match" not in run.link.notices
+    run.resume_args = ["OUT/step_*"]
+    assert run.start() is None and "step_*" in run.link.notices["folder_no_match"]
+
+
+def test_ranks_that_count_different_steps(make):
+    run = make()
+    old = saved_once(run)
+    run.stop_copying()
+    run.step(0, times=2)
+    run.write(0, "rank0.pt", b"new0")
+    run.write(1, "rank1.pt", b"new1")
+    run.step()
+    run.start()
+    assert run.files() == old
+
+
+def test_a_lost_site_gets_everything_and_nothing_crosses_twice(make):
+    run = make()
+    run.extras["outer"] = lambda: [b"momentum of %d" % min(run.steps)]
+    run.start()
+    run.step()
+    files = {f"many/{i}.pt": b"%d" % i for i in range(300)}
+    files.update({"/".join(["n" * 255] * 6): b"", os.fsdecode(b"\xff \n"): b"x", "last.pt": LARGE})
+    for path, data in files.items():
+        run.write(0, path, data)
+    run.step()
+    run.await_copy(1)
+    os.link(run.roots[0] / "last.pt", run.roots[0] / "best.pt")
+    (run.roots[0] / "latest").symlink_to(run.roots[0] / "best.pt")
+    run.step(times=3)
+    run.await_copy(2)
+    assert len(LARGE) < run.world.sent_bytes[0] < 2 * len(LARGE)
+    mtime_ns = (run.roots[0] / "last.pt").stat().st_mtime_ns
+    lose(run, "a")
+    assert run.start().step == 2
+    assert run.files() == {**files, "best.pt": LARGE, "latest": LARGE}
+    assert os.readlink(run.roots[1] / "latest") == "best.pt"
+    assert (run.roots[0] / "last.pt").stat().st_mtime_ns == mtime_ns
+    copy = run.copy(2)
+    assert b"".join(copy.read(copy.extras["outer"])) == b"momentum of 2"
+    assert not run.link.notices
+
+
+def test_files_of_the_user_are_delivered_and_survive(make):
+    run = make()
+    run.write(0, "ckpt.pt", b"pretrained")
+    run.write(1, "notes/vocabulary", b"words")
+    before = {"ckpt.pt": b"pretrained", "notes/vocabulary": b"words"}
+    assert run.start() is None and run.files() == before
+    run.step()
+    run.write(0, "ckpt.pt", b"ha")
+    assert run.start() is None and run.files() == before
+    assert run.aside(0) == {"ckpt.pt": b"ha"}
+
+
+def test_a_resume_keeps_a_mended_program_in_the_working_folder(make, monkeypatch):
+    run = make()
+    run.write(0, "main.py", b"wrong")
+    monkeypatch.chdir(run.roots[0])
+    saved_once(run)
+    run.write(0, "main.py", b"mended")
+    assert run.start().step == 2 and run.files()["main.py"] == b"mended"
+
+
+def test_logs_neither_resume_nor_hold_up_a_copy(make):
+    run = make()
+    run.start()
+    run.write(0, "meta.pkl", b"before the first step")
+    with open(run.roots[0] / "open.txt", "w") as kept_open:
+        for _ in range(4):
+            run.step()
+            print("loss", file=kept_open, flush=True)
+            for name in "tb/events.out.tfevents.1", "curve", "metrics.csv":
+                run.write(0, name, b"1\n", "ab")
+            run.write(0, "sample.png", b"picture")
+        run.step()
+        assert run.start() is None
+        assert run.files()["curve"] == b"1\n" * 4
+        run.step(times=7)
+        run.write(0, "ckpt.pt", b"saved")
+        run.step()
+        assert run.await_copy(7).entries["open.txt"].kind == entries.LOG
+
+
+def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
+    run = make()
+    old = saved_once(run)
+    run.stop_copying()
+    for _ in range(2):
+        run.copies[0]._running[1]._check_starved()
+    assert not run.link.notices
+    run.start()
+    run.step()
+    with open(run.roots[0] / "rank0.pt", "wb", buffering=0) as file:
+        file.write(b"half")
+        run.step(times=4)
+        monkeypatch.setattr(copier, "STARVED_S", 0)
+        assert harness.wait_for(lambda: run.link.notices, 60, 0.01)
+        assert "rank0.pt is open for writing at rank 0" in run.link.notices["folder_not_copied"]
+    run.start()
+    assert run.files() == old
+
+
+def test_a_save_in_a_thread_counts_when_it_is_over(make):
+    run, jobs, between = make(), queue.Queue(), threading.Barrier(2)
+
+    def save_in_background():
+        while jobs.get():
+            run.write(0, "rank0.pt", b"new")
+            between.wait(), between.wait()
+            run.write(0, "optimizer.pt", b"new")
+
+    saved_once(run)
+    threading.Thread(target=save_in_background, daemon=True).start()
+    jobs.put(True)
+    between.wait()
+    run.step(times=3)
+    last = run.journals[0].spans()[-1].last
+    between.wait()
+    assert last == 2
+    assert harness.wait_for(lambda: run.step() or run.copies[1].step > 2, 60, 0.02)
+    jobs.put(False)
+    run.start()
+    assert run.files() == {"rank0.pt": b"new", "optimizer.pt": b"new", "rank1.pt": b"old1"}
+
+
+def test_a_distributed_checkpoint_needs_its_metadata(make):
+    run = make()
+    old = saved_once(run)
+    run.write(1, "dcp/__1_0.distcp", b"shard")
+    run.step(times=2)
+    run.start()
+    assert run.files() == old
+
+
+def test_a_program_that_overwrites_faster_than_the_copy_is_held(make, monkeypatch):
+    run, read = make((1,)), disk.read
+    monkeypatch.setattr(disk, "read", lambda *arguments: time.sleep(0.2) or read(*arguments))
+    run.start()
+
+    def trained():
+        run.step()
+        run.write(0, "ckpt.pt", b"%d" % run.steps[0])
+        return run.link.steps
+    assert harness.wait_for(trained, 60, 0.005)
+    step = run.start().step
+    assert run.files() == {"ckpt.pt": b"%d" % step}
+
+
+def test_without_inotify(make):
+    run = make()
+    run.start()
+    for watcher in run.watchers:
+        changes = watcher._changes
+        changes._ready.unregister(changes._fd)
+        changes.is_blind = True
+    run.step(times=3)
+    run.write(1, "ckpt.pt", b"saved")
+    run.step()
+    assert "ckpt.pt" in run.await_copy(3).entries
+
+
+def test_barriers_deliver_files_renames_and_deletions(make):
+    run = make((1, 1, 1))
+    run.start()
+    (run.roots[0] / "tmp").mkdir(parents=True)
+    run.barrier()
+    (run.roots[1] / "tmp/shard.pt").write_bytes(LARGE)
+    assert run.barrier(0, 1) < 1.1 * len(LARGE)
+    assert not files_in(run.roots[2])
+    assert run.barrier() < 1.1 * len(LARGE)
+    (run.roots[0] / "tmp").rename(run.roots[0] / "done")
+    assert run.barrier() < 20_000
+    assert run.files() == {"done/shard.pt": LARGE} and os.listdir(run.roots[2]) == ["done"]
+    assert run.barrier() < 300
+    shutil.rmtree(run.roots[2] / "done")
+    run.write(2, "done", b"now a file")
+    for site in range(3):
+        run.write(site, "turns.jsonl", b"%d" % site, "ab")
+        run.barrier()
+    assert run.files() == {"done": b"now a file", "turns.jsonl": b"012"}
+    shutil.rmtree(run.roots[1])
+    run.barrier()
+    assert not any(root.exists() for root in run.roots)
+
+
+def test_a_folder_takes_the_files_of_other_sites_along(make):
+    run = make()
+    run.start()
+    for name in "deleted", "renamed":
+        run.step()
+        for site in 0, 1:
+            run.write(site, f"{name}/{site}.pt", name.encode())
+    run.step()
+    shutil.rmtree(run.roots[0] / "deleted")
+    (run.roots[0] / "renamed").rename(run.roots[0] / "best")
+    run.step()
+    run.write(1, "final.pt", b"end")
+    assert run.finish() == 4
+    assert run.files() == {"best/0.pt": b"renamed", "best/1.pt": b"renamed", "final.pt": b"end"}
+    run.copy(4, "b").unpack(run.folder / "unpacked")
+    assert files_in(run.folder / "unpacked") == run.files()
+    assert not run.link.notices
+
+
+def test_only_different_state_is_a_conflict(make):
+    run = make()
+    run.start()
+    run.step()
+    for site in 0, 1:
+        run.write(site, "ckpt.pt", b"equal")
+        for name in "train.log", "metrics.csv", "hparams.yaml":
+            run.write(site, name, b"%d" % site)
+    run.barrier()
+    run.finish()
+    assert set(run.files().values()) == {b"equal", b"0"}
+    assert run.aside(1) == {"train.log": b"1", "metrics.csv": b"1"}
+    run.start()
+    run.step()
+    for site in 0, 1:
+        run.write(site, "ckpt.pt", b"%d" % site)
+    with pytest.raises(ViaductError, match=r"sites a and b have different files ckpt\.pt"):
+        run.barrier()
+    run.step()
+    assert "different files ckpt.pt" in harness.wait_for(lambda: run.link.failures, 60, 0.01)[0]
+    assert run.start().step == 1 and run.files()["ckpt.pt"] == b"equal"
+
+
+def test_a_damaged_copy_is_replaced_or_named(make):
+    run = make()
+    old = saved_once(run)
+
+    def damage(site):
+        for path in run.copy(2, site).folder.glob("pack-*"):
+            path.write_bytes(path.read_bytes().upper())
+    damage("a")
+    assert run.start().step == 2 and run.files() == old
+    assert "pack-" in run.link.notices["checkpoint_damaged"]
+    damage("a"), damage("b")
+    for _ in range(2):
+        with pytest.raises(ViaductError, match="no site has a checkpoint that can be read"):
+            run.start()
+    assert run.files() == old
+
+
+def test_a_folder_that_holds_the_run_directory_is_refused(make):
+    run = make((1,))
+    run.roots = [run.folder]
+    with pytest.raises(ViaductError, match="holds the run directory"):
+        run.start()
+
+
+def test_a_file_is_never_in_memory(make, monkeypatch):
+    monkeypatch.setattr("viaduct.world.folder.sites.PIECE_BYTES", 1 << 20)
+    run = make()
+    run.start()
+    run.write(0, "large.pt", b"")
+    os.truncate(run.roots[0] / "large.pt", 48 << 20)
+    tracemalloc.start()
+    run.finish()
+    peak_bytes = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak_bytes < 24 << 20 and (run.roots[1] / "large.pt").stat().st_size == 48 << 20
+
+
+def test_other_arguments_stay(tmp_path):
+    arguments = ["--targets=.*proj", "data/*.bin", '{"a": "*"}', "--resume"]
+    assert resume.expand(arguments, tmp_path, {}) == arguments
+
+
+def test_paths_in_exceptions(tmp_path):
+    path = str(tmp_path / "out")
+    for error in (FileNotFoundError(2, "gone", path), OSError(f"Can't load the model of '{path}'."),
+                  RuntimeError(f"Parent directory {path} does not exist.")):
+        assert missing.named_paths(error)[0] == path
+    assert not missing.named_paths(ValueError(f"{path} has the wrong shape"))
+    assert not missing.named_paths(RuntimeError("out of memory, and no free block was found"))
+    assert not missing.named_paths(RuntimeError("the output of a kernel was not found"))
+
+
+def test_fuzzed_indices_are_refused_or_stay_inside(make, tmp_path):
+    (tmp_path / "in/d").mkdir(parents=True)
+    (tmp_path / "in/d/f").write_text("x")
+    (tmp_path / "in/l").symlink_to("..")
+    stored.pack(tmp_path / "in", tmp_path / "copy", 1)
+    text, rng, accepted = (tmp_path / "copy/index.json").read_bytes(), random.Random(1), 0
+    odd = ["../f", "/f", "l/f", "d/../../f", "d//f", "", ".", "\0", "\ud800", "n" * 256, "link",
+           "gone", "d/g", -1, 1 << 70, 1.5, None, True, [], {}]
+    for _ in range(4000):
+        value = json.loads(text)
+        table = rng.choice(value[::2])
+        key = rng.choice(sorted(table))
+        if rng.random() < 0.5:
+            table[str(rng.choice(odd))] = table.pop(key)
+        else:
+            table[key][rng.randrange(len(table[key]))] = rng.choice(odd)
+        data = bytearray(json.dumps(value).encode())
+        if rng.random() < 0.3:
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        try:
+            index = stored.decode_index(entries.loads(data))
+        except entries.Malformed:
+            continue
+        accepted += 1
+        for path in entries.present(index.entries).keys() - {"."}:
+            assert (tmp_path / "in" / path).parent.resolve().is_relative_to(tmp_path / "in")
+        assert not any("/" in location.blob for location in index.locations.values())
+    assert 100 < accepted < 2000
