@@ -69,6 +69,8 @@ static void heard_progress(struct core *c, const struct msg_heartbeat *m)
         return;
     *progress = m->progress;
     c->silence.idle_ms = c->gang[m->who.site].owes_ms = c->now_ms;
+    if (c->own.stepped_ms && !shard) /* the last copy of a program's folder is no hang */
+        c->own.stepped_ms = c->now_ms;
     if (shard || c->plan.embedded || own_awaits(c, m->who.site))
         c->silence.moved_ms = c->now_ms;
 }

@@ -395,6 +395,11 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
                MB(p->checkpoint_memory_bytes));
     } else if (why)
         reason(p, "limit: could not measure %s: %s", p->script, why);
+    else if (spec->torchrun)
+        reason(p, "the program starts when all sites are there; %s",
+               spec->worker.resume_args ? "after a failure it starts again from its newest save"
+                                        : "any failure ends the run, because a restart needs "
+                                          "checkpoint.folder and worker.resume_args");
     else if (!job_worker_is_python(&spec->worker))
         reason(p, "the program's memory, transfer and time per step are unknown, because Viaduct "
                   "measures only Python scripts");

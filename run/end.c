@@ -81,6 +81,10 @@ static void print_resume(const struct supervisor *s, int code)
                      !s->job.spec.own_loop;
     if (!may_fetch && !can_go_on(s->cause && !s->wishes.first_ms ? code : 0))
         return;
+    if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
+        fprintf(stderr, "start a new run; a resume needs checkpoint.folder in the spec\n");
+        return;
+    }
     fprintf(stderr, "%s", failed && !rundirs_diverged(s->dir_name) ? "after you fix this, " : "");
     rundirs_print_resume(s->dir_name, stderr);
 }

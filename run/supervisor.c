@@ -297,13 +297,15 @@ static void on_interrupt(void *arg, int signo)
 {
     struct supervisor *s = arg;
     char note[120];
+    const char *does = s->job.spec.torchrun ? "stopping the program, whose newest save is kept"
+                                            : "saving a checkpoint and stopping";
     /* Slurm's signals come to everyone and more than once; what takes too long it kills itself */
     if (s->slurm) {
         bool first = !slurm_run_signalled(s->slurm);
         const char *text = slurm_run_signal(s->slurm, signo);
         s->signo = signo;
         if (first) {
-            snprintf(note, sizeof note, "%s: saving a checkpoint and stopping", text);
+            snprintf(note, sizeof note, "%s: %s", text, does);
             live_note(s->live, note);
             live_want_stop(s->live, text);
         }
@@ -316,7 +318,8 @@ static void on_interrupt(void *arg, int signo)
         give_up(s);
     } else if (wish == WISH_FIRST) {
         s->signo = signo;
-        live_note(s->live, "saving a checkpoint and stopping; press Ctrl-C again to end at once");
+        snprintf(note, sizeof note, "%s; press Ctrl-C again to end at once", does);
+        live_note(s->live, note);
         live_want_stop(s->live, signal_text(signo)); /* syncs a file */
         process_wish_handled(&s->wishes, clock_now_ms());
     } else if (wish == WISH_AGAIN) {

@@ -158,6 +158,8 @@ static void test_step_timeout_counts_from_the_first_step_of_a_start(void **state
     stays_at(5, 10);
     stays_at(6, 4);
     stays_at(7, 4);
+    core_on_heartbeat(core, now, &(struct msg_heartbeat){.who = rank_of(0), .progress = 1}, out);
+    stays_at(7, 4);
     assert_launches(1, 1);
     stays_at(7, 2);
     assert_launches(2, 2);

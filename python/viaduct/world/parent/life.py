@@ -227,7 +227,7 @@ class Parent:
                 self._remember()
 
     def _report(self, outcome: Exception) -> int | None:
-        """Tells the run of this rank's fault, and returns the exit code. None: it is not at fault."""
+        """Tells the run of this rank's fault, and returns the exit code. None: it has none."""
         kind, code, text, wait_s = MAY_PASS, 1, str(outcome), LINK_WAIT_S
         if isinstance(outcome, Died):
             code, output = outcome.code, self._program.last_output()
@@ -242,9 +242,9 @@ class Parent:
         if not isinstance(outcome, (Died, WorldLost, channel.Refused, ViaductError, OSError)):
             traceback.print_exception(type(outcome), outcome, outcome.__traceback__)
             text = repr(outcome)
-        elif not isinstance(outcome, Died) or code < 0:
+        if _is_for_the_agent(code):
             print(f"viaduct: worker: {text}", file=sys.stderr, flush=True)
-        if not _is_for_the_agent(code):
+        else:
             self._link.fail(text, kind)
         return code
 

@@ -68,7 +68,7 @@ def repeated(before: Past, copy_step: int | None) -> Repeated | None:
         return None
     steps, made = max(before.step - (copy_step or 0), 0), before.step - before.first_step
     duration_s = before.duration_ms / 1000
-    origin = ("from the beginning, because it had saved nothing yet" if copy_step is None
+    origin = ("from the beginning, because it has no save to resume from" if copy_step is None
               else f"from its save of step {copy_step}")
     if made > 0:
         seconds = duration_s * steps / made
