@@ -35,10 +35,11 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
 /* The coordinator needs most: it has links to all. At a joined site, its agent or a server does. */
 static unsigned files_needed(const struct job_spec *spec, const char *joined)
 {
-    unsigned processes = 0;
+    /* A server that relays has five links to each rank: three of its parent, two of its program. */
+    unsigned processes = 0, per_rank = spec->torchrun ? 3 : 1;
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
         if (!joined || strcmp(s->name, joined) == 0)
-            processes += s->ranks + s->ps_shards + MAX(s->nodes, 1U);
+            processes += per_rank * s->ranks + s->ps_shards + MAX(s->nodes, 1U);
     return OWN_FILES + FILES_PER_PROCESS * processes;
 }
 

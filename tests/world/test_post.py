@@ -14,6 +14,7 @@ from pathlib import Path
 
 import harness
 import pytest
+
 from viaduct.world.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
 from viaduct.world.place import VARIABLE, Place, Site
 from viaduct.world.post import Post
@@ -105,6 +106,18 @@ def all_talk_to_all(posts):
 
 def test_messages_keep_their_order_and_their_keys(run):
     all_talk_to_all([run.post(rank) for rank in range(4)])
+
+
+def test_a_world_of_thousands_gets_on_with_its_small_first_windows(run):
+    sites, body = (Site("a", 0, 4096), Site("b", 1, 4096)), os.urandom(BODY_BYTES_MAX)
+    a = run.post(0, sites=sites)
+    far = [Post(run.place(2)._replace(sites=sites, rank=rank), 0) for rank in (4096, 8191)]
+    run.posts += far
+    for _ in range(8):
+        a.send([4096, 8191], b"k", body)
+    assert all(post.take(0, b"k", WAIT_S) == (0, body) for post in far * 8)
+    a.send(range(8192), b"all", body)
+    assert far[1].take(0, b"all", WAIT_S) == (0, body)
 
 
 def test_bodies_and_what_crosses(run):

@@ -2,6 +2,7 @@
 import itertools
 
 import pytest
+
 from viaduct.world.place import Place, Site
 from viaduct.world.relays import Relays, Server
 
@@ -14,7 +15,7 @@ KEYS = [f"piece/{number}".encode() for number in range(20)]
     ([0, 0], [2], [2, 1], [[2, 0], [0, 0]]),                        # a hub
     ([0, 1], [], [2, 3, 1], [[1, 1, 1], [1, 1, 1], [1, 1, 1]]),     # site 0 is away
 ])
-def test_a_message_takes_the_shortest_way_to_a_line_of_its_receiver(public, joined, present, through):
+def test_a_message_takes_the_shortest_way_to_its_receiver(public, joined, present, through):
     servers = [Server(slot, site, "", 1, "address", site in public)
                for slot, site in enumerate(public + joined)]
     sites = tuple(Site("", number, 2) for number in present)

@@ -266,8 +266,8 @@ class Link:
                     "instance": s.instance, "address": os.fsdecode(s.address), "public": s.public}
                    for slot, s in enumerate(found)]
         return json.dumps({"run": os.path.abspath(os.environ["VIADUCT_RUN"]),
-                           "site": os.environ["VIADUCT_SITE"],
-                           "node_key": os.environ.get("VIADUCT_NODE_FILES", ""), "servers": servers})
+                           "site": os.environ["VIADUCT_SITE"], "servers": servers,
+                           "node_key": os.environ.get("VIADUCT_NODE_FILES", "")})
 
     def sent(self, size_bytes: int) -> None:
         """All that this rank's Posts have sent to other sites so far, for the run's count."""
