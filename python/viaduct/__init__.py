@@ -162,6 +162,9 @@ def join(model: "torch.nn.Module", optimizer: Optional[torch.optim.Optimizer] = 
 def mesh() -> DeviceMesh:
     """Gives the ranks that hold this rank's model together, in a run with lanes.
 
+    With `parallel: torchrun` it gives all ranks instead, for `fully_shard(model, mesh=...)`. The
+    dimension "replicate" counts the sites, which must be equal, and "shard" a site's ranks.
+
     Returns:
         A mesh with the dimensions "shard" and "tensor". `parallel` in the spec sets their sizes.
             Alone, both have size 1.
@@ -171,6 +174,9 @@ def mesh() -> DeviceMesh:
         fully_shard(model, mesh=viaduct.mesh()["shard"])
         ```
     """
+    if _UNCHANGED:
+        from .world.gradients.mesh import over_sites
+        return over_sites()
     from .parallel import mesh as made
     return made()
 

@@ -80,6 +80,32 @@ PATCHES: dict[str, Patch] = {
         "world/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
 
     # ---- parallel: torchrun, codecs and local steps ----
+    "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(
+        "gives DDP a hook that announces its buckets", "world/test_gradients.py::test_codec"),
+    "torch.distributed:_register_comm_hook": Patch(
+        "that hook calls the program's", "world/test_gradients.py::test_codec"),
+    "torch.nn.parallel.distributed:DistributedDataParallel._register_builtin_comm_hook": Patch(
+        "likewise", "world/test_gradients.py::test_codec"),
+    "torch.nn.parallel.distributed:DistributedDataParallel._pre_forward": Patch(
+        "ends a round that is due", "world/test_gradients.py::test_local_steps"),
+    "torch.nn.parallel.distributed:DistributedDataParallel.__init__": Patch(
+        "merges a model that is wrapped again", "world/test_gradients.py::test_local_steps"),
+    "torch.nn.parallel.distributed:DistributedDataParallel._distributed_broadcast_coalesced": Patch(
+        "buffers cross once in a round", "world/test_gradients.py::test_local_steps"),
+    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_pre_forward": Patch(
+        "finds the replicas, and ends a round", "world/test_gradients.py::test_fsdp"),
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.post_backward": Patch(
+        "announces the sum over the replicas", "world/test_gradients.py::test_fsdp"),
+    "torch.nn.modules.module:Module.state_dict": Patch(
+        "a save gets merged weights", "world/test_gradients.py::test_local_steps"),
+    "torch.nn.modules.module:Module.named_parameters": Patch(
+        "so does code behind the training loop", "world/test_gradients.py::test_local_steps"),
+    "torch.nn.parameter:Parameter.__deepcopy__": Patch(
+        "so does a copy of the model", "world/test_gradients.py::test_local_steps"),
+    "torch.distributed.distributed_c10d:_update_default_pg": Patch(
+        "so does code behind destroy_process_group", "world/test_gradients.py::test_fsdp"),
+    "torch.nn.modules.module:Module.load_state_dict": Patch(
+        "loaded weights give no outer momentum", "world/test_gradients.py::test_local_steps"),
 
     # ---- parallel: torchrun, the program's folder ----
 

@@ -32,7 +32,9 @@ def _attach(place: Place) -> None:
     """What else a rank does, once."""
     start.attach()
     from .folder import attach as folder
+    from .gradients import attach as gradients
     folder.attach(place)
+    gradients.attach(place, mail)
 
 
 class _Rank:

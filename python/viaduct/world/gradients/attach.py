@@ -1,0 +1,28 @@
+"""Gives a rank the meter, and the codec or the local steps of its spec."""
+from __future__ import annotations
+
+import atexit
+import json
+import os
+from typing import Callable
+
+from ...loop import settings
+from ..group.observers import OBSERVERS
+from ..mail import Mail
+from ..place import Place
+from .meter import Meter
+
+
+def attach(place: Place, mail: Callable[[], Mail]) -> None:
+    """Once. With one site nothing crosses, and all ranks make each step together."""
+    if len(place.sites) == 1:
+        return
+    local = settings.from_environment().local
+    codec = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]["codec"]
+    meter = Meter(place, local is not None)
+    OBSERVERS.append(meter)
+    atexit.register(meter.conclude)
+    if local or codec != "none":
+        from .models import Models
+        from .slow_link import SlowLink
+        SlowLink(Models(place, mail(), local, codec), meter)

@@ -1,0 +1,35 @@
+"""Who has made the call that is under way."""
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterator
+from types import FrameType
+
+import torch
+
+from ... import patches
+
+_LIBRARIES = tuple(os.path.dirname(str(each.__file__)) + os.sep for each in (torch, patches))
+
+
+def frames() -> Iterator[FrameType]:
+    frame = inspect.currentframe()
+    while frame:
+        yield frame
+        frame = frame.f_back
+
+
+def line() -> str:
+    """FILE:LINE of the nearest frame outside PyTorch and Viaduct, or else of the outermost."""
+    for frame in frames():
+        if not frame.f_code.co_filename.startswith(_LIBRARIES):
+            break
+    path = frame.f_code.co_filename
+    _, installed, name = path.rpartition("-packages" + os.sep)
+    return f"{name if installed else os.path.basename(path)}:{frame.f_lineno}"
+
+
+def stack() -> int:
+    """Equal for calls that came the same way."""
+    return hash(tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames()))

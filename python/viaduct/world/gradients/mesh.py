@@ -1,0 +1,35 @@
+"""The mesh with the sites as its outer dimension."""
+from __future__ import annotations
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from ..place import Place, from_environment
+
+
+def _shape(place: Place) -> tuple[int, int] | None:
+    sizes = {site.ranks for site in place.sites}
+    return (len(place.sites), sizes.pop()) if len(sizes) == 1 else None
+
+
+def advice(place: Place) -> str:
+    """The change that keeps a model's shards inside the sites; a sentence without its stop."""
+    shape = _shape(place)
+    if not shape:
+        return "Use DDP, or equal sites and FSDP2 with one replica per site"
+    return (f"Use DDP, or FSDP2 on a mesh of {shape[0]} replicas by {shape[1]} shards "
+            "(viaduct.mesh(), or your framework's replicate and shard sizes)")
+
+
+def over_sites() -> DeviceMesh:
+    """viaduct.mesh(). Collective."""
+    place = from_environment()
+    shape = _shape(place)
+    if not shape:
+        sizes = ", ".join(f"{site.name} has {site.ranks}" for site in place.sites)
+        raise ValueError(f"viaduct.mesh() needs sites with equally many ranks, but {sizes}.")
+    on_cpu = not torch.cuda.is_available() or (dist.is_initialized()
+                                               and dist.get_backend() == "gloo")
+    return init_device_mesh("cpu" if on_cpu else "cuda", shape,
+                            mesh_dim_names=("replicate", "shard"))

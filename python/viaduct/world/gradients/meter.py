@@ -1,0 +1,156 @@
+"""Measures what crosses the link in a program's first steps, and says what could stay at home."""
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from ...loop.tensors.local_shards import local
+from .. import channel
+from ..group.observers import Observer, Treatment
+from ..mail import WorldLost
+from ..place import Place
+from . import callers
+from .mesh import advice
+
+WATCHED_STEPS = 100
+IN_A_ROW = 3                # steps; an evaluation or a save lies in fewer
+PATIENCE_S = 30.0           # for a whole step of a program that shards
+MUCH_BYTES = 1 << 20        # gathered in each step, whatever the model
+LITTLE_BYTES = 256          # losses and counts
+LINES_MAX = 4
+GATHERS = ("gather", "scatter", "all_to_all")
+# By a part of the path of their files: the name, and the calls with which they shard.
+SHARDERS = {"/torch/distributed/fsdp/": ("FSDP", GATHERS),
+            "/deepspeed/runtime/zero/": ("ZeRO", GATHERS),
+            "/zero_redundancy_optimizer.py": ("ZeroRedundancyOptimizer", ("broadcast",))}
+
+
+@dataclass
+class _Step:
+    size_bytes: int = 0
+    gathered_bytes: int = 0
+    calls: set[str] = field(default_factory=set)    # with their lines
+
+
+def _size(size_bytes: float) -> str:
+    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size_bytes >= factor:
+            return f"{size_bytes / factor:.1f} {unit}"
+    return f"{size_bytes:.0f} bytes"
+
+
+def _sharder(call: str) -> str:
+    return next((name for frame in callers.frames() for path, (name, calls) in SHARDERS.items()
+                 if path in frame.f_code.co_filename and any(each in call for each in calls)), "")
+
+
+def _sets_up_ddp(call: str) -> bool:
+    """It broadcasts weights, buffers and the order of its buckets in a model's first steps."""
+    return call == "broadcast" and any(
+        frame.f_code.co_filename.endswith("/nn/parallel/distributed.py")
+        and frame.f_code.co_name in ("__init__", "_pre_forward") for frame in callers.frames())
+
+
+class Meter(Observer):
+    """Only rank 0 gives notices: the others would say the same."""
+
+    def __init__(self, place: Place, has_local_steps: bool) -> None:
+        self._place, self._has_local_steps = place, has_local_steps
+        self._deadline = time.monotonic() + PATIENCE_S
+        self._open = _Step()
+        self._recent: deque[_Step] = deque(maxlen=IN_A_ROW)
+        self._steps = 0
+        self._stepping: set[int] = set()        # ids of optimizers
+        self._weights_bytes: dict[int, int] = {}    # of those that have stepped in this step
+        self.sharder = ""
+        self._largest_gather = (0, "")
+        self.summed_bytes = 0       # in sums and messages that nobody has announced
+        self.largest_sum = (0, "")
+        register_optimizer_step_pre_hook(self._before_step)
+        register_optimizer_step_post_hook(self._after_step)
+
+    def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,
+                treatment: Treatment | None) -> None:
+        if self._steps > WATCHED_STEPS:
+            return
+        self._open.size_bytes += size_bytes
+        if treatment:
+            return
+        where = f"{call} at {callers.line()}"
+        if not _sets_up_ddp(call):
+            self._open.calls.add(where)
+        if "reduce" in call or call in ("send", "recv"):
+            self.summed_bytes += size_bytes
+            self.largest_sum = max(self.largest_sum, (size_bytes, where))
+        sharder = _sharder(call) if call != "all_reduce" else ""
+        if sharder or any(each in call for each in GATHERS):
+            self._open.gathered_bytes += size_bytes
+            self._largest_gather = max(self._largest_gather, (size_bytes, where))
+        if sharder and not self.sharder:
+            self.sharder = sharder
+            timer = threading.Timer(max(self._deadline - time.monotonic(), PATIENCE_S / 3),
+                                    self.conclude)
+            timer.daemon = True
+            timer.start()
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._stepping.add(id(optimizer))
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """A step ends when an optimizer comes again. Its base class may call the hooks too."""
+        if (torch.compiler.is_compiling() or self._steps > WATCHED_STEPS
+                or id(optimizer) not in self._stepping):
+            return
+        self._stepping.remove(id(optimizer))
+        if id(optimizer) in self._weights_bytes or not self._steps:
+            self._steps += 1
+            self._recent.append(self._open)
+            self._open = _Step()
+            self._judge(sum(self._weights_bytes.values()))
+            self._weights_bytes = {}
+        self._weights_bytes[id(optimizer)] = sum(
+            local(each).numel() * each.element_size()
+            for group in optimizer.param_groups for each in group["params"])
+
+    def _judge(self, weights_bytes: int) -> None:
+        if self.sharder and self._steps > 1 and self._recent[-1].gathered_bytes:
+            self.conclude()
+        if self._place.rank or len(self._recent) < IN_A_ROW:
+            return
+        least = min(self._recent, key=lambda step: step.gathered_bytes)
+        if least.gathered_bytes >= max(min(weights_bytes / 2, MUCH_BYTES), LITTLE_BYTES):
+            channel.notice("sharded", f"the program gathers across sites "
+                           f"({self._largest_gather[1]}): {_size(least.size_bytes)} cross the "
+                           "link in each step, each way. Gather in a group of one site's ranks. If "
+                           f"these are weights: {advice(self._place)}.")
+        calls = sorted(set.intersection(*(step.calls for step in self._recent)))
+        if self._has_local_steps and calls:
+            more = f" and {len(calls) - LINES_MAX} more" if len(calls) > LINES_MAX else ""
+            channel.notice("local-steps/calls", "in spite of local steps, each step waits for the "
+                           f"link: {', '.join(calls[:LINES_MAX])}{more}. Make such calls less "
+                           "often, or in a group of one site's ranks.")
+
+    def conclude(self) -> None:
+        """Also if the steps are slow, or the run is short."""
+        if not self.sharder or self._place.rank:
+            return
+        if self._steps > 1:
+            amount = f"{_size(self._recent[-1].size_bytes)} cross the link in each step"
+        else:
+            total = sum(step.size_bytes for step in [*self._recent, self._open])
+            amount = f"{_size(total)} have crossed the link before the second step has ended"
+        with contextlib.suppress(WorldLost):
+            channel.notice("sharded", f"{self.sharder} shards across sites: {amount}, each way. "
+                           f"{advice(self._place)}. Then only gradients cross, and a codec or "
+                           "local steps can shrink them.")

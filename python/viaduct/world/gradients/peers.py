@@ -1,0 +1,169 @@
+"""Gets the open changes of the other sites without their programs, which may do anything meanwhile.
+
+The first replica at each site answers in a thread, once it has made the step that was asked for.
+A request is a Position as JSON. An answer is a line of JSON, [position, {name: bytes}], and those
+bytes, in as many messages as they need and an empty one. It goes to all replicas of a site.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Callable, NamedTuple
+
+import torch
+
+from ..mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
+from .replicas import Replicas
+
+POLL_S = 5.0
+SKIPPED_AFTER_S = 10.0      # a step that has not begun so long after its sum was skipped
+
+
+class Position(NamedTuple):
+    """Of a model's training at one site."""
+
+    sums: float = 0
+    steps: float = 0    # of optimizers since that sum; infinite if no more will come
+
+
+END = Position(math.inf, math.inf)
+Codes = dict[str, torch.Tensor]
+
+
+def _pieces(data: torch.Tensor) -> Iterator[memoryview]:
+    for at in range(0, data.numel(), BODY_BYTES_MAX):
+        piece = data[at:at + BODY_BYTES_MAX]
+        body = bytearray(piece.numel())
+        torch.frombuffer(body, dtype=torch.uint8).copy_(piece)
+        yield memoryview(body)
+
+
+class Peers:
+    """`encode` gives this site's change. Hold `lock` to alter what it reads."""
+
+    def __init__(self, mail: Mail, name: str, replicas: Replicas,
+                 encode: Callable[[], Codes]) -> None:
+        self._mail, self._replicas, self._encode = mail, replicas, encode
+        self._requests, self._answers = f"outer/{name}/?".encode(), f"outer/{name}/!".encode()
+        self._others = [site for site in replicas.sites if site != replicas.place.site]
+        self.lock = threading.Condition()
+        self.position = Position()
+        self.is_stepping = False
+        self._sending = threading.Lock()
+        self._sent = dict.fromkeys(self._others, Position())
+        self._arrived = threading.Condition()
+        self._received: dict[int, tuple[Position, Codes]] = {}
+        self._errors: dict[int, Exception] = {}
+        self._is_closed = False
+        for site in self._others:
+            threading.Thread(target=self._receive, args=(site,), daemon=True).start()
+        if replicas.leads:
+            threading.Thread(target=self._serve, daemon=True).start()
+
+    def advance(self, position: Position) -> None:
+        with self.lock:
+            self.position, self.is_stepping = position, False
+            self.lock.notify_all()
+
+    def fetch(self, wanted: Position) -> dict[int, Codes]:
+        """Of each other site, at that position or later in the same round."""
+        def lacking() -> list[int]:
+            return [site for site in self._others
+                    if site not in self._received or self._received[site][0] < wanted]
+
+        for site in lacking():
+            with contextlib.suppress(WorldLost):    # it may have ended, and sent all before
+                self._mail.send(self._replicas.sites[site][:1], self._requests,
+                                json.dumps(wanted).encode(), urgent=True)
+        with self._arrived:
+            self._arrived.wait_for(lambda: all(site in self._errors for site in lacking()))
+            for site in lacking():
+                raise WorldLost(f"viaduct: site {self._replicas.place.sites[site].name} is gone, "
+                                "and its last local steps with it") from self._errors[site]
+            return {site: codes for site, (_, codes) in self._received.items()}
+
+    def forget(self) -> None:
+        """Before a merge, which outdates all answers."""
+        with self._arrived:
+            self._received.clear()
+
+    def close(self) -> None:
+        """Sends the change unasked: others may save when this process has ended."""
+        last = self.position
+        self.advance(END)
+        if self._replicas.leads:
+            with contextlib.suppress(WorldLost):
+                self._answer(self._others, END, last)
+        self._is_closed = True
+        self.forget()
+
+    def _serve(self) -> None:
+        with contextlib.suppress(WorldLost):
+            while not self._is_closed:
+                if found := self._mail.take(ANYONE, self._requests, POLL_S):
+                    wanted = Position(*json.loads(found[1]))
+                    self._reach(wanted)
+                    self._answer([self._replicas.place.site_of(found[0])], wanted)
+
+    def _reach(self, wanted: Position) -> None:
+        with self.lock:
+            while self.position < wanted:
+                moved = self.lock.wait(SKIPPED_AFTER_S)
+                if not moved and self.position.sums == wanted.sums and not self.is_stepping:
+                    return
+
+    def _answer(self, sites: Iterable[int], wanted: Position, same: Position = END) -> None:
+        """same: a site that has this position needs only the new label."""
+        with self._sending:
+            sites = [site for site in sites if self._sent[site] < wanted]
+            behind = [site for site in sites if self._sent[site] < same]
+            with self.lock:
+                position, codes = max(self.position, wanted), self._encode() if behind else {}
+            self._send(behind, position, codes)
+            self._send([site for site in sites if site not in behind], position, {})
+
+    def _send(self, sites: list[int], position: Position, codes: Codes) -> None:
+        if not sites:
+            return
+        to = [rank for site in sites for rank in self._replicas.sites[site]]
+        head = json.dumps([position, {name: code.numel() for name, code in codes.items()}]) + "\n"
+        for data in (torch.frombuffer(bytearray(head.encode()), dtype=torch.uint8),
+                     *codes.values()):
+            for piece in _pieces(data):
+                self._mail.send(to, self._answers, piece)
+        self._mail.send(to, self._answers, b"")
+        self._sent.update(dict.fromkeys(sites, position))
+
+    def _receive(self, site: int) -> None:
+        answer = bytearray()
+        try:
+            while True:
+                found = self._mail.take(self._replicas.sites[site][0], self._answers, POLL_S)
+                if self._is_closed:     # a thread that is inside torch at the exit would abort
+                    if not found:
+                        return
+                elif found and found[1]:
+                    answer += found[1]
+                elif found:
+                    self._keep(site, answer)
+                    answer = bytearray()
+        except Exception as error:
+            with self._arrived:
+                self._errors[site] = error
+                self._arrived.notify_all()
+
+    def _keep(self, site: int, answer: bytearray) -> None:
+        begin = answer.index(b"\n") + 1
+        position, sizes = json.loads(answer[:begin])
+        with self._arrived:
+            if self._is_closed:
+                return
+            if sizes:
+                parts = torch.frombuffer(answer, dtype=torch.uint8)[begin:].split([*sizes.values()])
+                self._received[site] = Position(*position), dict(zip(sizes, parts))
+            elif site in self._received:
+                self._received[site] = Position(*position), self._received[site][1]
+            self._arrived.notify_all()

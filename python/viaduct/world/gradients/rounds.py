@@ -1,0 +1,218 @@
+"""The local steps of one model.
+
+A round ends at the forward pass after its last gradient sum. All ranks get there, whichever steps
+a loss scaler has skipped. Before that, one rank alone can show its program the merged weights, and
+take them back when training goes on.
+"""
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Collection, Iterable, Mapping
+
+import torch
+
+from ...loop.mesh.models import reshard
+from ...loop.settings import LocalSteps
+from ...loop.sync.outer import Outer
+from ...loop.tensors.local_shards import local
+from .. import channel
+from ..mail import Mail
+from .codec import rounding
+from .peers import Codes, Peers, Position
+from .replicas import Replicas, reals
+
+Tensors = dict[str, torch.Tensor]
+
+
+def memory(parameter: torch.Tensor) -> torch.Tensor:
+    """Autograd does not see writes to it, so a graph that is still alive stays valid."""
+    return local(parameter).data
+
+
+def _holds(parameter: torch.Tensor, values: torch.Tensor) -> bool:
+    """Also after model.cpu() or model.half()."""
+    now = memory(parameter)
+    return not now.is_meta and torch.equal(now, values.to(now))
+
+
+class Rounds:
+    """Only merge() is collective."""
+
+    def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
+                 settings: LocalSteps, codec: str) -> None:
+        self.module, self.replicas = module, replicas
+        self._settings, self._codec = settings, codec
+        self.parameters: Tensors = {}
+        # As their optimizer left them. The program may put other weights into the model at any
+        # time, and a thread reads these.
+        self.stepped: Tensors = {}
+        self._outer = Outer(settings, self.stepped)
+        self._sums = 0                  # of the run, over all its starts
+        self._resumed: Tensors = {}     # momentum that waits for its parameter
+        self._merged: Tensors = {}      # what show() has put into the model
+        self._shown_state: tuple[int, Tensors] | None = None
+        self._saved_state: tuple[int, Tensors] | None = None
+        self.was_loaded = False         # by load_state_dict(), since the last step
+        self._is_replaced = False       # the round's change is not the work of its steps
+        self.peers = Peers(mail, name, replicas, self._encode)
+
+    @property
+    def is_due(self) -> bool:
+        return self._outer.is_due(self._sums)
+
+    @property
+    def is_shown(self) -> bool:
+        return bool(self._merged)
+
+    def count_sum(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        """parameters: those with a part in it."""
+        with self.peers.lock:
+            for name, parameter in parameters.items():
+                if name not in self.parameters:
+                    self._track(name, parameter)
+                self.stepped[name].requires_grad_(True)
+            self._outer.count_step()
+            self._sums += 1
+            self.peers.advance(Position(self.peers.position.sums + 1))
+
+    def _track(self, name: str, parameter: torch.Tensor) -> None:
+        self.parameters[name], self.stepped[name] = parameter, memory(parameter).clone()
+        self._outer.track([name])
+        momentum, kept = self._momentum()[name], self._resumed.pop(name, None)
+        if kept is not None and kept.shape == momentum.shape:
+            momentum.copy_(kept)
+
+    def _momentum(self) -> Tensors:
+        return self._outer.state_dict()["momentum"]
+
+    def count_step(self, names: Iterable[str]) -> None:
+        """An optimizer has changed these."""
+        with self.peers.lock:
+            self._read(names)
+            sums, steps = self.peers.position
+            self.peers.advance(Position(sums, steps + 1))
+
+    def _read(self, names: Iterable[str]) -> None:
+        for name in names:
+            self.stepped[name].data.copy_(memory(self.parameters[name]))
+
+    def altered(self, names: Iterable[str]) -> list[str]:
+        """Those that are not as their optimizer left them."""
+        return [name for name in names if not _holds(self.parameters[name], self.stepped[name])]
+
+    @torch.no_grad()
+    def merge(self) -> None:
+        """Ends the round. Call hide() first."""
+        self.peers.advance(Position(self.peers.position.sums, math.inf))
+        self.peers.forget()
+        changes = {name: common - memory(self.parameters[name])
+                   for name, common in self._outer.common.items()}
+        is_replaced = torch.tensor([self._is_replaced], dtype=torch.float32)
+        self.replicas.average([*changes.values(), is_replaced], self._codec)
+        with self.peers.lock:
+            _step(self._outer, changes, bool(is_replaced))
+        self._is_replaced = False
+        self._write(self.stepped)
+        for stepped in self.stepped.values():
+            stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
+
+    def _write(self, values: Tensors) -> None:
+        reshard(self.module)
+        for name, value in values.items():
+            memory(self.parameters[name]).copy_(value.data)
+
+    @torch.no_grad()
+    def show(self, saves: bool, only: Collection[str] | None = None) -> list[str]:
+        """Gives the model the weights that it would have if the round ended now.
+
+        Returns the parameters that stay, because the program has given them other values.
+        only: look at no others, if they were shown before.
+        """
+        if not self._outer.is_open:
+            return []
+        names = only if only and self._merged else self.parameters
+        altered = set(self.altered(names))
+        if len(altered) < len(names):
+            if not self._merged:
+                self._preview()
+            self._write({name: self._merged[name] for name in names if name not in altered})
+        if saves:
+            self._saved_state = self._shown_state
+        return [name for name in names if name in altered
+                and not (self._merged and _holds(self.parameters[name], self._merged[name]))]
+
+    @torch.no_grad()
+    def hide(self) -> None:
+        """Takes back what show() did, so that a save does not change the training."""
+        if self._merged:
+            self._write({name: self.stepped[name] for name, merged in self._merged.items()
+                         if _holds(self.parameters[name], merged)})
+        self._merged, self._shown_state = {}, None
+        if self.was_loaded and self.altered(self.parameters):
+            self._is_replaced = True
+            with self.peers.lock:
+                self._read(self.parameters)
+        self.was_loaded = False
+
+    @torch.no_grad()
+    def _encode(self) -> Codes:
+        codec, codes = rounding(self._codec), {}
+        for name, common in self._outer.common.items():
+            if common.is_cuda:      # the optimizer may have another stream than this thread
+                torch.cuda.synchronize(common.device)
+            change = reals(common - self.stepped[name]).flatten().cpu()
+            if change.numel():
+                codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)
+        return codes
+
+    def _preview(self) -> None:
+        """On the CPU, and in the order of the sites: all ranks get the same bits."""
+        codes = {**self.peers.fetch(self.peers.position), self.replicas.place.site: self._encode()}
+        codec, merged, momenta = rounding(self._codec), {}, {}
+        for name, common in self._outer.common.items():
+            mean = torch.zeros(common.shape, dtype=common.dtype, device="cpu")
+            flat = reals(mean).view(-1)
+            for site, ranks in self.replicas.sites.items():
+                if (code := codes[site].get(name)) is not None:
+                    flat.add_(codec.decode(code, flat) if codec else code.clone().view(flat.dtype),
+                              alpha=len(ranks))
+            stepped = self.stepped[name]
+            merged[name] = torch.empty_like(stepped, device="cpu",
+                                            requires_grad=stepped.requires_grad)
+            momenta[name] = self._momentum()[name].to("cpu", copy=True)
+            outer = Outer(self._settings, merged)
+            outer.load_state_dict({"steps": self._outer.steps, "momentum": {name: momenta[name]},
+                                   "common": {name: common.to("cpu", copy=True)}})
+            _step(outer, {name: mean.div_(len(self.replicas.ranks))}, self._is_replaced)
+        self._merged, self._shown_state = merged, (self._sums, momenta)
+
+    def state(self) -> list[bytes]:
+        """What belongs to the weights of the newest save."""
+        sums, momentum = self._saved_state or (self._sums, self._momentum())
+        file = io.BytesIO()
+        torch.save({"version": 1, "sums": sums, "momentum": {**self._resumed, **momentum}}, file)
+        return [file.getvalue()]
+
+    def resume(self, state: bytes) -> None:
+        """Before the first sum."""
+        found = torch.load(io.BytesIO(state), map_location="cpu", weights_only=True)
+        if found["version"] != 1:
+            channel.fail("a newer Viaduct has saved the outer momentum of this copy. Upgrade it.")
+        self._sums, self._resumed = found["sums"], found["momentum"]
+
+    def close(self) -> None:
+        """The model keeps its weights. Only state() may follow."""
+        self.peers.close()
+        self._saved_state = self._shown_state or self._saved_state or (self._sums, self._momentum())
+        with self.peers.lock:
+            self.parameters, self.stepped, self._merged = {}, {}, {}
+            self.module, self._outer = torch.nn.Module(), Outer(self._settings, {})
+
+
+def _step(outer: Outer, mean: Tensors, is_replaced: bool) -> None:
+    """A jump to weights that the program has loaded is taken whole, and gives no momentum."""
+    outer.apply(mean, last=is_replaced)
+    if is_replaced:
+        for momentum in outer.state_dict()["momentum"].values():
+            momentum.zero_()

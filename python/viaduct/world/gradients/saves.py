@@ -1,0 +1,162 @@
+"""Sees that the program reads its weights, and shows it the merged ones.
+
+Hooks on the model would be pickled with it, so methods of the class are wrapped instead. To show
+in vain costs one exchange, and does not change the training.
+"""
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import weakref
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import torch
+
+from ... import patches
+from ...loop.tensors.local_shards import unwrap
+from .. import channel
+from ..group.observers import Observer, Treatment
+from . import callers
+from .ddp import Function
+from .models import Model, Models
+from .rounds import memory
+
+MODULE = "torch.nn.modules.module:Module"
+TAGGER_PRIORITY = -39       # before PyTorch's own; no two may be equal
+LOOP_STEPS = 2              # a call that comes by then belongs to each step
+REPEATS = 4                 # saves in so many steps in a row get a notice
+
+
+def _address(parameter: torch.Tensor) -> int:
+    """Of its storage; 0 if it has none of its own."""
+    held = memory(parameter)
+    is_plain = type(held) is torch.Tensor and held.layout == torch.strided
+    return held.untyped_storage().data_ptr() if is_plain else 0
+
+
+class Saves(Observer):
+    def __init__(self, models: Models) -> None:
+        self._models, self._pid = models, os.getpid()
+        self._thread = threading.local()
+        self._stacks: set[int] = set()
+        self._streaks: dict[str, tuple[float, int]] = {}    # by line: newest sum, and in a row
+        self._copies: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+        patches.wrap(f"{MODULE}.state_dict", self._state_dict)
+        patches.wrap(f"{MODULE}.load_state_dict", self._load_state_dict)
+        patches.wrap(f"{MODULE}.named_parameters", self._named_parameters)
+        patches.wrap("torch.nn.parameter:Parameter.__deepcopy__", self._deepcopy)
+        torch.serialization.register_package(TAGGER_PRIORITY, self._tag, lambda *_: None)
+
+    def _is_idle(self) -> bool:
+        return (torch.compiler.is_compiling() or not self._models.open
+                or getattr(self._thread, "is_inside", False) or os.getpid() != self._pid)
+
+    @contextlib.contextmanager
+    def _outermost(self) -> Iterator[None]:
+        self._thread.is_inside = True
+        try:
+            yield
+        finally:
+            self._thread.is_inside = False
+
+    def _state_dict(self, original: Function, module: torch.nn.Module, *arguments: Any,
+                    **keywords: Any) -> Any:
+        if self._is_idle():
+            return original(module, *arguments, **keywords)
+        with self._outermost():
+            for model in self._models.holding(module):
+                self._save(model)
+            self._look_for_average(module)
+            return original(module, *arguments, **keywords)
+
+    def _load_state_dict(self, original: Function, module: torch.nn.Module, *arguments: Any,
+                         **keywords: Any) -> Any:
+        for model in self._models.holding(module):
+            self._models.open[model].was_loaded = True
+        return original(module, *arguments, **keywords)
+
+    def _tag(self, storage: Any) -> None:
+        """torch.save and pickle ask where each storage lies, before they read it."""
+        self._save_storage(storage.data_ptr())
+
+    def _deepcopy(self, original: Function, parameter: torch.Tensor, memo: Any) -> Any:
+        is_trained = self._save_storage(_address(parameter))
+        copy = original(parameter, memo)
+        if is_trained:
+            self._copies[id(copy)] = copy
+        return copy
+
+    def _save_storage(self, address: int) -> bool:
+        found = False
+        for model, rounds in [] if self._is_idle() or not address else [*self._models.open.items()]:
+            names = [name for name, each in rounds.parameters.items() if _address(each) == address]
+            if names:
+                self._save(model, names)
+                found = True
+        return found
+
+    def _save(self, model: Model, only: Collection[str] | None = None) -> None:
+        rounds, line = self._models.open[model], callers.line()
+        if threading.get_ident() != model.thread:
+            if not rounds.is_shown:
+                channel.notice("local-steps/thread", f"{line} reads the weights in another thread "
+                               "than the one that trains, and gets only this site's newest local "
+                               "steps. Copy state_dict() in the thread that trains.")
+            return
+        altered = rounds.show(saves=True, only=only)
+        if altered and not rounds.was_loaded:
+            channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
+                           f"its optimizer's step, as by a mask or a moving average. {line} gets "
+                           "such tensors as they are, without the other sites' newest local steps.")
+        sums = rounds.peers.position.sums
+        newest, count = self._streaks.get(line, (0, 0))
+        if sums != newest:
+            self._streaks[line] = sums, count + 1 if sums == newest + 1 else 1
+        if self._streaks.get(line) == (sums, REPEATS):
+            channel.notice("local-steps/reads", f"{line} reads the model's state in each step, so "
+                           "the weights cross the link in each step. Save less often; for a moving "
+                           "average, read parameters() instead of state_dict().")
+
+    def _look_for_average(self, saved: torch.nn.Module) -> None:
+        """A twin of a model that is no copy of merged weights."""
+        for model in self._models.open:
+            trained = unwrap(model.module)
+            for twin in saved.modules():
+                if (type(twin) is type(trained) and not self._models.holding(twin)
+                        and not any(id(p) in self._copies for p in twin.parameters())
+                        and [p.shape for p in twin.parameters()]
+                        == [p.shape for p in trained.parameters()]):
+                    channel.notice("local-steps/average", f"{callers.line()} reads a second "
+                                   f"{type(twin).__name__}, which is not merged. If it is a moving "
+                                   "average, it follows this site's weights, and differs a little "
+                                   "between the sites.")
+
+    def _named_parameters(self, original: Function, module: torch.nn.Module, *arguments: Any,
+                          **keywords: Any) -> Any:
+        if not torch.compiler.is_compiling() and keywords.get("recurse", True):
+            self._guess(module)
+        return original(module, *arguments, **keywords)
+
+    def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,
+                treatment: Treatment | None) -> None:
+        if "barrier" in call:
+            self._guess(None)
+
+    def _guess(self, module: torch.nn.Module | None) -> None:
+        """A line that runs for the first time may lie behind the training loop."""
+        if self._is_idle():
+            return
+        models = [model for model in (self._models.open if module is None
+                                      else self._models.holding(module))
+                  if not model.is_in_step and model.thread == threading.get_ident()]
+        if not models or (stack := callers.stack()) in self._stacks:
+            return
+        self._stacks.add(stack)
+        # In a forward pass, FSDP2 must keep what it has gathered.
+        if any(frame.f_code.co_name == "_call_impl" for frame in callers.frames()):
+            return
+        for model in models:
+            if model.steps > LOOP_STEPS:
+                self._models.open[model].show(saves=False)

@@ -1,0 +1,46 @@
+"""Codecs and local steps of `parallel: torchrun`: compiled, larger, refused and restarted."""
+import harness
+import pytest
+from world import test_gradients as quick
+from world.test_gradients import LOCAL, line_of, world_of
+
+
+def test_codec_compiled_at_unequal_sites(workspace):
+    quick.test_codec(workspace, ["compile"], (2, 1))
+
+
+def test_local_steps_compiled(workspace):
+    quick.test_local_steps(workspace, ["compile"])
+
+
+def test_fsdp_with_two_shards_at_each_site(workspace):
+    quick.test_fsdp(workspace, (2, 2))
+
+
+def test_a_restart_has_the_outer_momentum_of_its_save(workspace):
+    world = world_of(workspace, "resumes.py", workspace / "die", between=LOCAL, saves="out",
+                     resume_args=["--resume"])
+    run = world.start()
+    world.wait_for(lambda: run.poll() is not None or harness.events(world.dir, "checkpoint"))
+    (workspace / "die").touch()
+    world.ends(run)
+    assert "resumed" in world.output("a") and "resumed" in world.output("b")
+
+
+def test_plain_ddp_gets_no_notice(workspace):
+    world = world_of(workspace, "plain.py", "ddp")
+    world.completed()
+    assert world.notices() == []
+
+
+@pytest.mark.parametrize(("way", "words"), [
+    ("zero", "ZeroRedundancyOptimizer divides"), ("join", "under DDP's join()")])
+def test_refused_with_local_steps(workspace, way, words):
+    assert words in world_of(workspace, "plain.py", "ddp", way, between=LOCAL).failed()
+
+
+def test_own_sums_of_gradients_are_refused_at_the_first_step(workspace):
+    world = world_of(workspace, "plain.py", "own", between={"codec": "int4"})
+    where = line_of("plain.py", "dist.all_reduce")
+    assert f"bypass DDP and FSDP2 (all_reduce at {where})" in world.failed()
+    assert "stepped" not in world.output("a")

@@ -1,0 +1,82 @@
+"""Codecs, local steps and the meter of `parallel: torchrun`. The programs check their values."""
+import math
+import random
+from pathlib import Path
+
+import pytest
+import torch
+from world.runs import World
+
+from viaduct.world.gradients.codec import Rounding
+
+PROGRAMS = Path(__file__).parent / "slow_links"
+LOCAL = {"mode": "local", "every": 3, "growth": 0}
+
+
+def world_of(workspace, program, *args, between=None, **options):
+    sync = {"sync": {"between": between}} if between else {}
+    return World(workspace, PROGRAMS / program, *args, **sync, **options)
+
+
+def line_of(program, words):
+    lines = (PROGRAMS / program).read_text().splitlines()
+    return f"{program}:{next(n for n, line in enumerate(lines, 1) if words in line)}"
+
+
+@pytest.mark.parametrize(("name", "levels", "bits"), [("int8", 127, 8.5), ("int4", 7, 4.5)])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+def test_each_tensor_has_its_own_scales_and_keeps_infinities(name, levels, bits, dtype):
+    torch.manual_seed(0)
+    parts = [torch.randn(9001), torch.randn(5) * 1e-9, torch.zeros(0),
+             torch.tensor([math.inf, 1.0, -math.inf, math.nan])]
+    codec, piece = Rounding(name, [1000 + 9001, 5, 0, 4]), torch.cat(parts).to(dtype)
+    code = codec.encode(piece, 1000)
+    assert 8 * code.numel() < bits * piece.numel()
+    for got, part in zip(codec.decode(code, piece).split([*map(len, parts)]), parts):
+        largest = float(part.abs().max()) if len(part) > 4 else 0
+        torch.testing.assert_close(got, part.to(dtype).to(got.dtype), rtol=0, equal_nan=True,
+                                   atol=0.51 * largest / levels)
+
+
+def test_a_damaged_code_is_refused_or_has_the_right_length():
+    codec, piece = Rounding("int4", [3, 2, 70]), torch.tensor([math.inf, *range(74)])
+    code, chance, refused = codec.encode(piece, 0), random.Random(0), 0
+    for length in range(len(code)):
+        with pytest.raises(ValueError, match="no int4 code of 75"):
+            codec.decode(code[:length], piece)
+    for _ in range(2000):
+        damaged = code.clone()
+        damaged[chance.randrange(len(code))] = chance.randrange(256)
+        try:
+            assert codec.decode(damaged, piece).shape == piece.shape
+        except ValueError:
+            refused += 1
+    assert refused
+
+
+def test_codec(workspace, args=(), ranks=(1, 1)):
+    world = world_of(workspace, "codec.py", *args, between={"codec": "int8"}, ranks=ranks)
+    world.completed()
+    assert not world.notices(), "\n".join(world.notices())
+
+
+def test_local_steps(workspace, args=()):
+    world = world_of(workspace, "local_steps.py", *args, between=LOCAL, ranks=(2, 1))
+    world.completed()
+    assert not world.notices(), "\n".join(world.notices())
+
+
+def test_fsdp(workspace, ranks=(1, 1)):
+    world = world_of(workspace, "fsdp.py", between={**LOCAL, "codec": "int8"}, ranks=ranks)
+    world.completed()
+    (notice,) = world.notices()
+    assert f"all_reduce at {line_of('fsdp.py', '# in each step')}." in notice
+
+
+def test_a_program_that_shards_across_sites_is_told(workspace):
+    world = world_of(workspace, "plain.py", "fsdp")
+    world.completed()
+    (notice,) = world.notices()
+    # 104 elements in a padded shard, gathered once and scattered once
+    assert "FSDP shards across sites: 832 bytes cross the link in each step" in notice
+    assert "2 replicas by 1 shards" in notice
