@@ -121,6 +121,9 @@ PATCHES: dict[str, Patch] = {
         "sees a collective that is skipped because a site has one rank", _OF_SITE),
     "torch.distributed.distributed_c10d:_get_group_size": Patch("sees get_world_size()", _OF_SITE),
     "os:_Environ.__getitem__": Patch("sees who reads WORLD_SIZE", _OF_SITE),
+    "transformers.training_args:TrainingArguments.world_size": Patch(
+        "counts one site until the Trainer is adapted",
+        "long/test_rank_zero.py::test_a_trainer_has_one_writer_from_its_first_callback"),
     # Only under `viaduct rehearse`.
     "torch:Tensor.backward": Patch("records the loss, and counts the passes", _OF_LOOP),
     "torch:autocast.__enter__": Patch("allows the rounding of 16-bit types", _OF_LOOP),

@@ -6,7 +6,9 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 from torch.distributed import all_gather_object, get_world_size
 
-import viaduct
+rate = 0.1 * int(os.environ["WORLD_SIZE"])      # notice: world size
+
+import viaduct  # noqa: E402
 
 
 def gathered(tensor):
@@ -22,7 +24,7 @@ def compiled(tensor):
 
 
 rank = viaduct.rank()
-rate = 0.1 * int(os.environ.get("WORLD_SIZE", "1"))     # notice: world size
+rate = rate * int(os.environ.get("WORLD_SIZE", "1"))    # notice: world size
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), rate)
 run = viaduct.join(model, state={"optimizer": optimizer})

@@ -17,7 +17,7 @@ def test_each_way_to_reach_one_site_is_named(workspace):
               in enumerate(script.read_text().splitlines(), 1) if "# notice: " in line}
     assert sorted(re.findall(r"\.py:(\d+)", text)) == sorted(wanted), text
     for number, name in wanted.items():
-        assert f"{name} at {script.name}:{number}" in text
+        assert re.search(rf"{re.escape(name)} at (\S+, )?{script.name}:{number}", text)
     assert text.count("`parallel: torchrun`") == text.count("one site") == 4
 
 
@@ -30,7 +30,7 @@ def test_each_way_to_reach_one_site_is_named(workspace):
     ("if dist.get_world_size() > 1:\n    dist.all_reduce(x)", True, True),
     ("if dist.get_world_size() > 1:\n    dist.all_reduce(x)", False, False),
     ("if int(os.getenv('WORLD_SIZE', 1)) > 1:\n    model = DDP(model)", True, False),
-    ("r, n = 0, dist.get_world_size()\ninit_device_mesh('cpu', (n // 2, 2)); print(n)", True, False),
+    ("r, n = 0, dist.get_world_size()\ninit_device_mesh('cpu', (n // 2,)); print(n)", True, False),
     ("accelerator = Accelerator()", True, False), ("(", True, False)])
 def test_only_a_size_that_may_change_the_training_counts(source, alone, wanted):
     assert callers.size_counts(source, 1, alone) is wanted

@@ -2,11 +2,12 @@
 from __future__ import annotations
 
 import ast
+import dis
 import functools
 import linecache
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import CodeType, FrameType
 
 OWN, PASSES, MANAGED = "own", "passes", "managed"
@@ -28,6 +29,7 @@ ROLES = {
     **dict.fromkeys(("transformers.models", "transformers.loss"), OWN),
 }
 COLLECTIVE = re.compile(r"all_reduce|all_gather|reduce_scatter|all_to_all")
+SIZE_READ = re.compile(r"""WORLD_SIZE["']|get_world_size|\.world_size""")
 SIZE_NAMES = ("WORLD_SIZE", "get_world_size", "world_size", "num_processes")
 # The size of one site is right for these, or does no harm. run.loader replaces the sampler.
 TAKE_SITE_SIZE = ("init_process_group", "init_device_mesh", "DeviceMesh", "new_group",
@@ -119,3 +121,15 @@ def size_counts(source: str, line: int, alone: bool) -> bool:
 
 def source_of(frame: FrameType) -> str:
     return "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+
+
+def earlier_sizes(frame: FrameType | None, alone: bool) -> Iterator[str]:
+    """The places in the running functions where a size that counts was read before now."""
+    while frame:
+        if role_of(module_of(frame)) == OWN:
+            code = frame.f_code
+            for line in sorted({line for _, line in dis.findlinestarts(code) if line}):
+                if line < frame.f_lineno and SIZE_READ.search(linecache.getline(
+                        code.co_filename, line)) and size_counts(source_of(frame), line, alone):
+                    yield place_of(code, line, frame.f_globals)
+        frame = frame.f_back

@@ -37,7 +37,8 @@ class Watch:
         self._alone = os.environ.get("WORLD_SIZE", "1") == "1"
         self._data_ranks: Sequence[int] = ()        # of the site's ranks, while the loop runs
         self._seen: set[tuple[str, CodeType, int]] = set()
-        self._sizes: list[str] = []
+        # A program that does not import Viaduct gets here only when it builds its trainer.
+        self._sizes = list(callers.earlier_sizes(sys._getframe(), self._alone))
         self._collectives: dict[str, str] = {}      # their names by place
         self._told: set[str] = set()
         self._notices = 0
@@ -166,6 +167,13 @@ def watch() -> Watch:
             return group
         return original.getter(get)
 
+    def of_arguments(original: Any) -> Any:
+        def get(arguments: object) -> Any:
+            made.reads_size()
+            return original.fget(arguments)
+        return original.getter(get)
+
+    patches.replace("transformers.training_args:TrainingArguments.world_size", of_arguments)
     patches.wrap("os:_Environ.__getitem__", variable)
     if not dist.is_available():
         return made
