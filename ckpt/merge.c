@@ -71,6 +71,11 @@ static int check_contained(const struct ckpt_source *a, const struct ckpt_source
 static int check_pair(const struct ckpt_source *a, const struct ckpt_source *b, struct err *err)
 {
     const struct ckpt_meta *first = &a->manifest->meta, *other = &b->manifest->meta;
+    const struct layout *tensors = &a->manifest->layout;
+    if (tensors->tensor_count == 1 && strcmp(tensors->tensors[0].name, "viaduct.folder") == 0)
+        return err_set(err, ERR_USAGE,
+                       "%s is a copy of checkpoint.folder, whose files only the program can read",
+                       a->dir);
     if (!first->script_json != !other->script_json)
         return err_set(err, ERR_USAGE,
                        "only one of %s and %s was made with `parallel: script`; " SAME_MODEL,

@@ -2,14 +2,11 @@
 import os
 import shutil
 import subprocess
-import sys
 
 import harness
-
-sys.path.insert(0, str(harness.ROOT / "tests/world"))
-import runs
-from folder_runs import Saving
-from folder_sites import files_in
+from world import runs
+from world.folder_runs import Saving
+from world.folder_sites import files_in
 
 from viaduct.world.folder import stored
 

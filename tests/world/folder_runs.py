@@ -2,8 +2,8 @@
 import re
 from pathlib import Path
 
-import runs
-from folder_sites import files_in
+from world import runs
+from world.folder_sites import files_in
 
 
 class Saving(runs.World):

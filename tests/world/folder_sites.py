@@ -2,8 +2,8 @@
 import os
 from concurrent.futures import ThreadPoolExecutor
 
-import fake
 import harness
+from world import fake
 
 from viaduct.world.folder import delivery, sites, stored
 from viaduct.world.folder.copies import Copies

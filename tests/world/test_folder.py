@@ -4,6 +4,7 @@ import os
 import queue
 import random
 import shutil
+import subprocess
 import threading
 import time
 import tracemalloc
@@ -13,7 +14,8 @@ import pytest
 from folder_sites import Run, files_in
 
 from viaduct.errors import ViaductError
-from viaduct.world.folder import copier, disk, entries, missing, resume, stored
+from viaduct.world import channel
+from viaduct.world.folder import attach, copier, disk, entries, missing, resume, stored
 
 LARGE = random.Random(1).randbytes(3 << 20)
 
@@ -374,6 +376,30 @@ def test_a_file_is_never_in_memory(make, monkeypatch):
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < 24 << 20 and (run.roots[1] / "large.pt").stat().st_size == 48 << 20
+
+
+def test_several_calls_of_optimizers_make_one_step():
+    class Optimizer:
+        param_groups = ({"params": []},)
+
+    steps, outer, inner, first = attach.Steps(None), Optimizer(), Optimizer(), channel.steps()
+    for _ in range(3):
+        steps.before(outer)
+        for parameter in "ab":      # as DeepSpeed does
+            inner.param_groups = [{"params": [parameter]}]
+            steps.before(inner)
+            steps.after(inner)
+        steps.after(outer)
+    assert channel.steps() == first + 3
+
+
+def test_copies_cannot_be_merged(make):
+    run = make()
+    saved_once(run)
+    result = subprocess.run([harness.PROGRAM, "ckpt", "merge", run.copy(2).folder,
+                             run.copy(2, "b").folder, "--out", run.folder / "merged"],
+                            capture_output=True, text=True, check=False)
+    assert result.returncode and "checkpoint.folder" in result.stderr
 
 
 def test_other_arguments_stay(tmp_path):

@@ -4,7 +4,8 @@ from __future__ import annotations
 import atexit
 import os
 import weakref
-from collections.abc import Sequence
+from collections.abc import MutableMapping, Sequence
+from typing import Any
 
 from ...errors import ViaductError
 from .. import channel
@@ -14,6 +15,8 @@ from . import delivery, missing, stored
 from .journal import Journal, home_of
 from .sites import Sites
 from .watcher import Chunks, Watcher
+
+PARTS_MAX = 1024     # of one step
 
 _extras: dict[str, Chunks] = {}
 _journals: list[Journal] = []
@@ -37,16 +40,24 @@ def kept(name: str) -> bytes | None:
     return b"".join(copy.read(copy.extras[name])) if name in copy.extras else None
 
 
+def _part(optimizer: Any) -> tuple[int, int]:
+    """DeepSpeed calls one optimizer several times in a step, each time with other parameters."""
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            return id(optimizer), id(parameter)
+    return id(optimizer), 0
+
+
 class Steps:
     """Several optimizers that step in turn, or inside each other, make one step."""
 
     def __init__(self, watcher: Watcher | None) -> None:
         self._watcher, self._pid = watcher, os.getpid()
-        self._done: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
+        self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
         self._is_open = False
 
     def before(self, optimizer: object, *_: object) -> None:
-        if self._is_open or (self._done and id(optimizer) not in self._done):
+        if self._is_open or (0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done):
             return
         self._done.clear()
         self._is_open = os.getpid() == self._pid
@@ -54,7 +65,7 @@ class Steps:
             self._watcher.before_step(channel.steps())
 
     def after(self, optimizer: object, *_: object) -> None:
-        self._done[id(optimizer)] = optimizer
+        self._done[_part(optimizer)] = optimizer
         if self._is_open:
             self._is_open = False
             channel.stepped()
