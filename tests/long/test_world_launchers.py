@@ -62,7 +62,7 @@ def test_mpirun_starts_the_run(workspace):
     job.check_result(2)
 
 
-def test_an_mpi_job_joins(workspace):
+def test_an_mpi_job_that_joins_outlives_a_death_at_another_site(workspace):
     job = unchanged(Job.with_edge(workspace, {}, {"ranks": 2, "ps_shards": 0}, (3,)))
     join = "run", job.spec, "--coordinator", *job.way_in(), f"worker.folder={workspace}"
     run = job.run()
@@ -70,9 +70,6 @@ def test_an_mpi_job_joins(workspace):
     world = job.start(*join, before=("mpirun", "-n", "2"))
     first = saved_ranks(job, 3)
     os.kill(first[0]["pid"], signal.SIGKILL)
-    job.ends(world, code=75)
-    job.wait_for(lambda: not harness.processes(workspace / "edge"))
-    world = job.start(*join, before=("mpirun", "-n", "2"))
     resumed(job, first)
     job.release(3)
     job.ends(run)

@@ -1,0 +1,62 @@
+"""Whole runs of programs that start or count their ranks by themselves."""
+import re
+
+import pytest
+from world.runs import World
+from world.test_entry import SUM, executable
+
+# With x = 1 .. 6, one step of all ranks together on all samples gives the weight -3.5.
+MODEL = """import os, torch
+layer = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(layer.weight)
+optimizer = torch.optim.SGD(layer.parameters(), lr=1)
+loader = torch.utils.data.DataLoader(torch.arange(1.0, 7).view(6, 1),
+                                     batch_size=6 // int(os.environ["WORLD_SIZE"]))
+{}
+print("weight", round(layer.weight.item(), 4))
+"""
+LIGHTNING = """import lightning
+class Model(lightning.LightningModule):
+    def training_step(self, x):
+        return self.layer(x).mean()
+    def configure_optimizers(self):
+        return optimizer
+model = Model()
+model.layer = layer
+lightning.Trainer(devices=3, max_epochs=1, barebones=True).fit(model, loader)"""
+ACCELERATE = """import accelerate
+accelerator = accelerate.Accelerator()
+model, optimizer, loader = accelerator.prepare(layer, optimizer, loader)
+assert accelerator.mixed_precision == "bf16"
+for x in loader:
+    accelerator.backward(model(x).sum() / 4)
+    layer.weight.grad *= 4 / len(x)
+    optimizer.step()"""
+SPAWN = """import torch
+def work(rank):
+    torch.distributed.init_process_group("gloo", rank=rank, world_size=2)
+    torch.distributed.barrier()
+torch.multiprocessing.start_processes(work, nprocs=2, start_method="fork")"""
+
+
+@pytest.mark.parametrize(("code", "launcher", "ranks"), [
+    pytest.param(LIGHTNING, "python3", (2, 1), id="lightning"),
+    pytest.param(ACCELERATE, "accelerate launch --mixed_precision bf16", (1, 1), id="accelerate")])
+def test_all_ranks_train_one_model(workspace, frameworks, code, launcher, ranks):
+    (workspace / "train.py").write_text(MODEL.format(code))
+    world = World(workspace, *launcher.split(), workspace / "train.py", ranks=ranks)
+    world.completed()
+    assert [re.findall(r"^weight (.*)", world.output(site), re.M) for site in "ab"] == [["-3.5"]] * 2
+    assert world.notices() == []
+
+
+def test_a_shell_script_runs_two_programs_in_turn(workspace):
+    (workspace / "total.py").write_text(SUM)
+    world = World(workspace, executable(workspace / "both.sh", "#!/bin/sh -e\n"
+                                        + f"python3 {workspace}/total.py\n" * 2))
+    world.completed()
+    assert [world.output(site).count("sum 3") for site in "ab"] == [2, 2]
+
+
+def test_a_program_that_spawns_its_ranks_is_refused(workspace):
+    assert "take RANK and WORLD_SIZE" in World(workspace, "python3", "-c", SPAWN).failed()
