@@ -147,12 +147,15 @@ def one_site(turns: int) -> Json:
     with contextlib.ExitStack() as stack:
         jobs = start(stack, ["viaduct", "torchrun"], None)
         seconds: dict[str, list[float]] = {name: [] for name in jobs}
+        before = {name: sum(job.ask("cpu_s")) for name, job in jobs.items()}
         for _ in range(turns):
             for name, job in jobs.items():
                 # The first step of a turn finds the caches full of the other job.
                 seconds[name].append(mean(job.seconds("steps", 3)[1:]))
+        ours, theirs = (sum(job.ask("cpu_s")) - before[name] for name, job in jobs.items())
         hashes = {each for job in jobs.values() for each in job.ask("weights")}
-    return {"turns": turns, "same_bits": len(hashes) == 1, **compared(seconds)}
+    return {"turns": turns, "same_bits": len(hashes) == 1, **compared(seconds),
+            "programs_cpu_ratio": round(ours / theirs, 3)}
 
 
 def round_trips(seconds: Sequence[float], rtt_ms: float) -> Json:

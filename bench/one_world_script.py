@@ -57,6 +57,9 @@ class Rank:
         large.wait()
         return seconds[:-1]
 
+    def cpu_s(self) -> float:
+        return time.process_time()
+
     def weights(self) -> str:
         flat = torch.nn.utils.parameters_to_vector(self.model.parameters())
         return hashlib.sha256(flat.detach().numpy().tobytes()).hexdigest()
