@@ -71,7 +71,7 @@ PATCHES: dict[str, Patch] = {
         "world/test_entry_tools.py::test_accelerate_that_counts_one_process_gets_a_notice"),
     "deepspeed.launcher.runner:main": Patch(
         "`deepspeed` starts only this rank",
-        "world/test_entry_tools.py::test_deepspeed_starts_one_rank"),
+        "long/test_world_tools.py::test_deepspeed_starts_one_rank"),
     **dict.fromkeys(LIGHTNING_DEVICES, Patch(
         "`devices` counts the GPUs of all sites",
         "world/test_entry_tools.py::test_lightning_counts_the_devices_of_all_sites")),

@@ -1,9 +1,12 @@
 """Whole runs of programs that start or count their ranks by themselves."""
-import re
+import subprocess
+import sys
 
+import harness
 import pytest
 from world.runs import World
 from world.test_entry import SUM, executable
+from world.test_entry_tools import Tools
 
 # With x = 1 .. 6, one step of all ranks together on all samples gives the weight -3.5.
 MODEL = """import os, torch
@@ -46,8 +49,23 @@ def test_all_ranks_train_one_model(workspace, frameworks, code, launcher, ranks)
     (workspace / "train.py").write_text(MODEL.format(code))
     world = World(workspace, *launcher.split(), workspace / "train.py", ranks=ranks)
     world.completed()
-    assert [re.findall(r"^weight (.*)", world.output(site), re.M) for site in "ab"] == [["-3.5"]] * 2
+    assert all("weight -3.5\n" in world.output(site) for site in "ab"), world.story()
     assert world.notices() == []
+
+
+def test_deepspeed_starts_one_rank(tmp_path, frameworks):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "deepspeed"], cwd=harness.ROOT, check=True)
+    tools = Tools(tmp_path, "deepspeed", "accelerate", DS_ACCELERATOR="cpu",
+                  PYTHONPATH=f"{harness.ROOT}/python:{sys.prefix}/deepspeed")
+    with tools.process:
+        args, env = tools.rank("from deepspeed.launcher.runner import main; "
+                               "main('--num_nodes 2 --num_gpus 2 --module show -x'.split())")
+        assert args == ["--local_rank=0", "-x"] and "viaduct:" not in tools.said
+        assert (env["LOCAL_SIZE"], env["CROSS_RANK"], env["CROSS_SIZE"]) == ("1", "2", "3")
+        _, env = tools.launch("accelerate launch --use_deepspeed --zero_stage 3 --num_machines 2 "
+                              "--num_processes 4 show.py")
+        assert env["ACCELERATE_DEEPSPEED_ZERO_STAGE"] == "3"
+        assert "ACCELERATE_USE_CPU" not in env
 
 
 def test_a_shell_script_runs_two_programs_in_turn(workspace):

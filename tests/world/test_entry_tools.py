@@ -1,8 +1,7 @@
-"""Launchers and frameworks in rank 3 of the sites a (1 rank) and b (2 + 1), inside Slurm and MPI."""
+"""Tools in rank 3 of the sites a (1 rank) and b (2 + 1), inside Slurm and MPI."""
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import harness
@@ -30,7 +29,8 @@ class Tools:
         (folder / "show.py").write_text(SHOW)
         argv, env = program_command(
             PLACE, [str(Path(__file__).parent / "scripts/tools.py"), *modules],
-            {**os.environ, **OF_SITE, "HF_HOME": str(folder), "TMPDIR": str(folder), **variables}, 0)
+            {**os.environ, **OF_SITE, "HF_HOME": str(folder), "TMPDIR": str(folder), **variables},
+            restarts=0)
         self.process = subprocess.Popen(argv, env=env, cwd=folder, text=True,
                                         stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
@@ -53,7 +53,8 @@ class Tools:
 
 @pytest.fixture(scope="module")
 def forks(tmp_path_factory, frameworks):
-    made = Tools(tmp_path_factory.mktemp("tools"), "accelerate.commands.accelerate_cli", "lightning")
+    made = Tools(tmp_path_factory.mktemp("tools"), "accelerate.commands.accelerate_cli",
+                 "lightning")
     with made.process:
         yield made
 
@@ -96,6 +97,11 @@ torch.distributed.init_process_group("fake", rank=3, world_size=4, store=FakeSto
 accelerate.Accelerator(cpu={}).prepare_model(torch.nn.Linear(1, 1), evaluation_mode=True)"""
     assert "trains a model of its own" in forks.run(code.format(False))
     assert "viaduct:" not in forks.run(code.format(True))
+
+
+def test_a_step_without_a_process_group_gets_a_notice(forks):
+    said = forks.run("import torch; torch.optim.SGD([torch.zeros(1)], lr=1).step()")
+    assert "each of its 4 ranks works alone" in said
 
 
 def test_fabric_run_takes_the_ranks_of_the_spec(forks):
