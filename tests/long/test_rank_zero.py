@@ -1,4 +1,9 @@
 """In each framework, one process of the sites that train is rank 0."""
+import sys
+
+import harness
+
+sys.path.append(str(harness.ROOT / "tests/loop"))
 import own_runs
 from hub_runs import Hub
 

@@ -1,6 +1,11 @@
 """How `viaduct rehearse` compares with torchrun. tests/long has the same with real runs."""
+import json
 import math
+import subprocess
+import sys
+from pathlib import Path
 
+import harness
 import pytest
 import torch
 
@@ -50,3 +55,21 @@ def test_a_sketch_sees_each_element_of_any_tensor():
     assert math.hypot(*sketch(one)[1:]) == 3
     assert sketch(one.to_sparse()) == sketch(one)
     assert [sketch(each)[0] for each in (torch.zeros(0), torch.tensor(3 + 4j))] == [0, 5]
+
+
+def test_torchrun_listens_on_loopback_and_ends_its_ranks_at_the_limit(tmp_path):
+    (tmp_path / "0.sites").write_text(json.dumps(update()) + "\n")
+    told = tmp_path / "told"
+    with subprocess.Popen(
+            [sys.executable, "-m", "viaduct.loop.checks.torchrun_main",
+             json.dumps({"compare": str(tmp_path), "ranks": ["a/0"]}), "sh", "-c",
+             "echo $$ $MASTER_PORT >told; exec sleep 300"], cwd=tmp_path,
+            env=harness.environment(PYTHONPATH=str(harness.ROOT / "python"))) as process:
+        pid, port = harness.wait_for(lambda: told.exists() and told.read_text(), 240).split()
+        rows = [line.split() for table in Path("/proc/net").glob("tcp*")
+                for line in table.read_text().splitlines()]
+        process.terminate()
+    end = f":{int(port):04X}"
+    assert [row[1] for row in rows if row[1].endswith(end) and row[3] == "0A"] == ["0100007F" + end]
+    assert not Path("/proc", pid).exists()
+    assert "in time" in json.loads((tmp_path / "result.json").read_text())["why"]

@@ -207,8 +207,8 @@ class SiteOnly:
             self._told_of_rank_0 = True
             self._tell("rank_0_away", (
                 f"site {self._first_site} is away, and has rank 0 of the spec. What only that rank "
-                "does or has set up, such as a logger, is missing meanwhile. run.rank is 0 at a "
-                "site that trains. With `parallel: torchrun`, the run waits for all sites"))
+                "does, such as logging, may be missing meanwhile. run.rank is 0 at a site that "
+                "trains. With `parallel: torchrun`, the run waits for all sites"))
 
     def loop_ends(self) -> None:
         watch().boundary((), self._tell)
