@@ -60,6 +60,7 @@ FOREIGN = {
     "lightning/pytorch/strategies/strategy.py": "_checkpoint_io _precision_plugin",
 }
 LISTED = {name for names in FOREIGN.values() for name in names.split()}
+MODULES = {"_contextlib", "_functional_collectives"}        # only compared with those of callers
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor"}
 PARTS = {"_runtime", "_per_second", "_time", "_degree", "_read_"}      # of longer names
 
@@ -87,7 +88,7 @@ def texts(found):
 
 def unlisted(names):
     return {name for name in names if re.fullmatch(r"_[A-Za-z]\w*", name)} - (
-        LISTED | OF_PYTHON | PARTS)
+        LISTED | MODULES | OF_PYTHON | PARTS)
 
 
 def test_each_listed_name_exists(frameworks):
