@@ -4,6 +4,7 @@ import io
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 import torch.distributed as dist
@@ -140,6 +141,23 @@ def costly_habits_are_named():
             model.state_dict()
 
 
+def saves_of_single_parameters():
+    def save_weights():
+        return [each.detach().clone() for each in model.parameters()]
+
+    model = trained(3)
+    for step in (3, 5):
+        train(model, [sgd(model)], [step, step + 1])
+        same(save_weights(), diloco(*rounds(step + 2)))
+        meet()
+    train(model, [sgd(model)], [7])
+    with noticed("local-steps/thread"), ThreadPoolExecutor() as pool:
+        pool.submit(model.state_dict).result()
+    del model.module[0]
+    with noticed("local-steps/folded"):
+        model.state_dict()
+
+
 class OwnSGD(torch.optim.Optimizer):
     def __init__(self, model, keeps_master):
         super().__init__(model.parameters(), {})
@@ -185,6 +203,7 @@ def rank_0_saves_after_the_end_of_the_others():
 FIRST = net().state_dict()
 for case in (only_merges_cross, costly_habits_are_named, one_rank_reads_while_the_others_wait,
              rank_0_saves_while_the_others_train_on, one_site_skips_steps,
+             saves_of_single_parameters,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):

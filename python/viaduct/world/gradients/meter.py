@@ -9,10 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...loop.tensors.local_shards import local
 from .. import channel
@@ -23,6 +20,7 @@ from . import callers
 from .mesh import advice
 
 WATCHED_STEPS = 100
+WATCHED_CALLS = 100_000
 IN_A_ROW = 3                # steps; an evaluation or a save lies in fewer
 PATIENCE_S = 30.0           # for a whole step of a program that shards
 MUCH_BYTES = 1 << 20        # gathered in each step, whatever the model
@@ -69,19 +67,20 @@ class Meter(Observer):
         self._deadline = time.monotonic() + PATIENCE_S
         self._open = _Step()
         self._recent: deque[_Step] = deque(maxlen=IN_A_ROW)
-        self._steps = 0
-        self._stepping: set[int] = set()        # ids of optimizers
-        self._weights_bytes: dict[int, int] = {}    # of those that have stepped in this step
+        self._steps, self._first_step = 0, channel.steps()
+        self._weights_bytes: dict[int, int] = {}    # by the id of a parameter of this step
+        self._calls = 0
         self.sharder = ""
         self._largest_gather = (0, "")
         self.summed_bytes = 0       # in sums and messages that nobody has announced
         self.largest_sum = (0, "")
-        register_optimizer_step_pre_hook(self._before_step)
         register_optimizer_step_post_hook(self._after_step)
 
     def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,
                 treatment: Treatment | None) -> None:
-        if self._steps > WATCHED_STEPS:
+        # Steps are not counted if the program has no optimizer.
+        self._calls += 1
+        if self._steps > WATCHED_STEPS or self._calls > WATCHED_CALLS:
             return
         self._open.size_bytes += size_bytes
         if treatment:
@@ -103,25 +102,19 @@ class Meter(Observer):
             timer.daemon = True
             timer.start()
 
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if not torch.compiler.is_compiling():
-            self._stepping.add(id(optimizer))
-
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """A step ends when an optimizer comes again. Its base class may call the hooks too."""
-        if (torch.compiler.is_compiling() or self._steps > WATCHED_STEPS
-                or id(optimizer) not in self._stepping):
+        """An earlier hook counts the steps, each of which may have several such calls."""
+        if torch.compiler.is_compiling() or self._steps > WATCHED_STEPS:
             return
-        self._stepping.remove(id(optimizer))
-        if id(optimizer) in self._weights_bytes or not self._steps:
+        if channel.steps() > self._first_step + self._steps:
             self._steps += 1
             self._recent.append(self._open)
             self._open = _Step()
             self._judge(sum(self._weights_bytes.values()))
             self._weights_bytes = {}
-        self._weights_bytes[id(optimizer)] = sum(
-            local(each).numel() * each.element_size()
-            for group in optimizer.param_groups for each in group["params"])
+        self._weights_bytes.update({id(each): local(each).numel() * each.element_size()
+                                    for group in optimizer.param_groups
+                                    for each in group["params"]})
 
     def _judge(self, weights_bytes: int) -> None:
         if self.sharder and self._steps > 1 and self._recent[-1].gathered_bytes:

@@ -15,6 +15,7 @@ from typing import Callable, NamedTuple
 
 import torch
 
+from .. import channel
 from ..mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .replicas import Replicas
 
@@ -101,12 +102,16 @@ class Peers:
         self.forget()
 
     def _serve(self) -> None:
-        with contextlib.suppress(WorldLost):
+        try:
             while not self._is_closed:
                 if found := self._mail.take(ANYONE, self._requests, POLL_S):
                     wanted = Position(*json.loads(found[1]))
                     self._reach(wanted)
                     self._answer([self._replicas.place.site_of(found[0])], wanted)
+        except WorldLost:
+            pass
+        except Exception as error:      # the rank that saves would wait for ever
+            channel.fail(f"this site cannot send its local steps for a save: {error}")
 
     def _reach(self, wanted: Position) -> None:
         with self.lock:

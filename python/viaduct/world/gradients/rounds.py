@@ -15,7 +15,7 @@ import torch
 from ...loop.mesh.models import reshard
 from ...loop.settings import LocalSteps
 from ...loop.sync.outer import Outer
-from ...loop.tensors.local_shards import local
+from ...loop.tensors.local_shards import is_distributed, local
 from .. import channel
 from ..mail import Mail
 from .codec import rounding
@@ -136,11 +136,20 @@ class Rounds:
         if len(altered) < len(names):
             if not self._merged:
                 self._preview()
+                self._look_for_folded()
             self._write({name: self._merged[name] for name in names if name not in altered})
         if saves:
             self._saved_state = self._shown_state
         return [name for name in names if name in altered
                 and not (self._merged and _holds(self.parameters[name], self._merged[name]))]
+
+    def _look_for_folded(self) -> None:
+        held = {id(each) for inner in self.module.modules() for each in inner._parameters.values()}
+        for name, parameter in self.parameters.items():
+            if id(parameter) not in held and not is_distributed(parameter):
+                channel.notice("local-steps/folded", f"'{name}' has left the model before it was "
+                               "merged. What the program made of it, as by merge_and_unload(), "
+                               "lacks the other sites' last local steps. Call state_dict() first.")
 
     @torch.no_grad()
     def hide(self) -> None:

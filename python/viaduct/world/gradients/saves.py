@@ -145,18 +145,23 @@ class Saves(Observer):
             self._guess(None)
 
     def _guess(self, module: torch.nn.Module | None) -> None:
-        """A line that runs for the first time may lie behind the training loop."""
+        """A line that runs for the first time may lie behind the training loop, and a function
+        `save...` may copy the parameters one by one."""
         if self._is_idle():
             return
         models = [model for model in (self._models.open if module is None
                                       else self._models.holding(module))
                   if not model.is_in_step and model.thread == threading.get_ident()]
-        if not models or (stack := callers.stack()) in self._stacks:
+        if not models:
+            return
+        stack, functions = callers.stack(), {frame.f_code.co_name for frame in callers.frames()}
+        saves = module is not None and any(f.lstrip("_").startswith("save") for f in functions)
+        # In a forward pass, FSDP2 must keep what it has gathered.
+        if (stack in self._stacks and not saves) or "_call_impl" in functions:
             return
         self._stacks.add(stack)
-        # In a forward pass, FSDP2 must keep what it has gathered.
-        if any(frame.f_code.co_name == "_call_impl" for frame in callers.frames()):
-            return
         for model in models:
-            if model.steps > LOOP_STEPS:
+            if saves:
+                self._save(model)
+            elif model.steps > LOOP_STEPS:
                 self._models.open[model].show(saves=False)
