@@ -406,6 +406,7 @@ int checkpoint_convert(const char *dir, const struct ckpt_manifest *m, const str
     struct plan p;
     struct ckpt_reader *r = NULL;
     uint32_t id = 0;
+    TRY(checkpoint_has_model(m, err));
     while (id == 0)
         random_bytes(&id, sizeof id);
     int rc = make_plan(m, how, &p, err);

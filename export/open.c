@@ -73,10 +73,20 @@ static int load(const char *dir, const struct ckpt_manifest *manifest, struct ex
     return read_weights(dir, manifest, m->layout.block_count, m->weights, err);
 }
 
+int checkpoint_has_model(const struct ckpt_manifest *m, struct err *err)
+{
+    if (m->layout.tensor_count != 1 || strcmp(m->layout.tensors[0].name, "viaduct.folder") != 0)
+        return 0;
+    return err_set(err, ERR_USAGE,
+                   "with `parallel: torchrun`, a checkpoint holds the program's own files; "
+                   "`viaduct export RUN`, without --out, takes the model from them");
+}
+
 int checkpoint_load(const char *dir, const struct ckpt_manifest *manifest,
                     struct exported_model *out, struct err *err)
 {
     struct exported_model m = {0};
+    TRY(checkpoint_has_model(manifest, err));
     if (load(dir, manifest, &m, err) < 0) {
         exported_model_close(&m);
         return err_wrap(err, "%s", dir);

@@ -8,7 +8,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "run/live_saved.h"
+#include "run/live_export.h"
 #include "report/report.h"
 #include "run/export_progress.h"
 
@@ -562,7 +562,6 @@ void live_summary(const char *run_dir, FILE *out)
     const json_t *wan = json_object_get(r, "wan"), *export = json_object_get(r, "export"),
                  *floats = json_object_get(export, "float");
     const json_t *quantized = json_object_get(export, "quantized");
-    const json_t *registered = json_object_get(export, "registered");
     const char *status = string(r, "status");
     fprintf(out, "%s: %s\n", string(r, "name"),
             strcmp(status, "running") == 0 ? "interrupted" : status);
@@ -591,9 +590,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_gate(out, run_dir, export);
     print_file(out, "quantized", run_dir, string(quantized, "path"));
     print_number(out, "quantized accuracy", number(quantized, "accuracy"), "%.4f");
-    if (*string(registered, "model"))
-        fprintf(out, "  %-18s %s version %.0f in %s\n", "registered", string(registered, "model"),
-                number(registered, "version"), string(registered, "registry"));
+    live_print_registered(out, export);
     if (*string(r, "weights_sha256"))
         fprintf(out, "  %-18s %s\n", "weights_sha256", string(r, "weights_sha256"));
     snprintf(path, sizeof path, "%s/report.html", run_dir);

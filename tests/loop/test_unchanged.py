@@ -115,7 +115,8 @@ def test_the_hook_keeps_own_seeds_and_those_of_children(tmp_path: Path) -> None:
             "PYTHONPATH": str(harness.ROOT / "python/viaduct/world/entry/hook")}).split()
 
     first, child = printed(f"{draw}; import subprocess, sys; subprocess.run([sys.executable, "
-                           f"'-c', {draw!r}]); assert not {{'viaduct', 'torch'}} & {{*sys.modules}}")
+                           f"'-c', {draw!r}]); "
+                           "assert not {'viaduct', 'torch'} & {*sys.modules}")
     assert printed(f"import random; random.random(); {draw}") == [first] != [child]
     assert printed(f"import random; random.seed(5); {draw}") == printed(
         "import random; print(random.Random(5).random())")

@@ -51,7 +51,8 @@ def main() -> None:
     port = f":{int(os.environ['MASTER_PORT']):04X}"
     rows = [line.split() for table in Path("/proc/net").glob("tcp*")
             for line in table.read_text().splitlines()]
-    listens = [row[1].removesuffix(port) for row in rows if row[1].endswith(port) and row[3] == "0A"]
+    listens = [row[1].removesuffix(port) for row in rows
+               if row[1].endswith(port) and row[3] == "0A"]
     trainer = Outer(model, arguments, train_dataset=data, callbacks=[Kill()])
     assert trainer.built_as is Outer
     found = {"batches": len(trainer.get_train_dataloader()), "ranks": arguments.world_size}

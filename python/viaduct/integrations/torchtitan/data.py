@@ -9,6 +9,7 @@ import ast
 import pickle
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
+
 from ..adapt import OR_TORCHRUN
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from ...compress.batches import TARGETS, Inputs, forward_names, target_of, to_cp
 from ...compress.needs import ExportError
 
 SAY_HOW = "Say how, before the loop: run.export(inputs=lambda batch: (batch[0].flatten(1),))"
-ONLY_FOR_THE_LOSS = (*TARGETS, "shift_labels", "num_items_in_batch")
+ONLY_FOR_THE_LOSS = (*TARGETS, "shift_labels", "num_items_in_batch", "fused_lm_head")
 CONSTANTS = (type(None), bool, int, float, str)
 
 

@@ -43,13 +43,16 @@ class OwnText:
         starts = [getattr(config, name, None) for name in ("bos_token_id", "eos_token_id")]
         start = next((each for each in starts if isinstance(each, int)
                       and 0 <= each < len(self._model.get_input_embeddings().weight)), 0)
-        tokens, cache = torch.full((BATCH_SIZE, 1), start), None
+        tokens = torch.full((BATCH_SIZE, 1), start)
+        cache: dict[str, object] = {}
         for _ in range(min(TOKENS, getattr(config, "max_position_embeddings", TOKENS)) - 1):
             with torch.no_grad():
-                out = self._model(input_ids=tokens if cache is None else tokens[:, -1:],
-                                  attention_mask=torch.ones_like(tokens), use_cache=True,
-                                  **({} if cache is None else {"past_key_values": cache}))
-            cache, shares = out.get("past_key_values"), out.logits[:, -1].float().softmax(-1)
+                out = self._model(input_ids=tokens[:, -1:] if cache else tokens,
+                                  attention_mask=torch.ones_like(tokens), use_cache=True, **cache)
+            # Its name depends on the version of transformers.
+            cache = next(({name: value} for name, value in out.items()
+                          if name in ("cache", "past_key_values")), {})
+            shares = out.logits[:, -1].float().softmax(-1)
             if not shares.isfinite().all():
                 raise ExportError("the saved model returns NaN or infinity; train again with a "
                                   "smaller learning rate")

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Callable, NoReturn
 
 from ... import ending
+from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from ...loop.native.link import Stopped
 from .. import channel
@@ -173,6 +174,10 @@ class Parent:
 
     def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
         """Returns the arguments for a resume."""
+        try:
+            check_packages()    # of the export, which would miss them only after the training
+        except ExportError as why:
+            raise channel.Refused(str(why)) from None
         spec, restored = self._settings["torchrun"], copies.restore()
         copy_step = restored.step if restored else None
         if text := verdicts.refusal(start.before, copy_step, spec["folder"] is not None,

@@ -1,4 +1,4 @@
-#include "run/live_saved.h"
+#include "run/live_export.h"
 
 void live_print_saved(FILE *out, const json_t *export)
 {
@@ -13,4 +13,14 @@ void live_print_saved(FILE *out, const json_t *export)
     if (json_is_true(json_object_get(export, "on_generated_text")))
         fprintf(out, "  %-18s text that this model wrote; export.script can give your samples\n",
                 "judged on");
+}
+
+void live_print_registered(FILE *out, const json_t *export)
+{
+    const json_t *registered = json_object_get(export, "registered");
+    const char *model = json_string_value(json_object_get(registered, "model")),
+               *registry = json_string_value(json_object_get(registered, "registry"));
+    if (model && registry)
+        fprintf(out, "  %-18s %s version %.0f in %s\n", "registered", model,
+                json_number_value(json_object_get(registered, "version")), registry);
 }

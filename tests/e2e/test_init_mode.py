@@ -1,0 +1,47 @@
+"""`viaduct init --torch PROGRAM` chooses `parallel`, and says why."""
+import os
+from pathlib import Path
+
+import pytest
+from test_init_hub import call
+
+DDP = "import torch.distributed as dist\nparser.add_argument('--resume-from')\n"
+
+
+@pytest.mark.parametrize(("source", "mode", "why"), [
+    (DDP + "# import viaduct", "torchrun", "it has the option --resume-from"),
+    (DDP + "from own import (\n    loop)", "script", "it imports Viaduct"),
+    (DDP + "from os.path import join", "torchrun", "`torch.distributed`"),
+    (DDP + "import transformers\nclass Trainer:\n    pass\nTrainer()", "torchrun", "unchanged"),
+    ("from trl import SFTTrainer\nSFTTrainer(model)", "script", "a trainer of trl"),
+    ("from trl import GRPOTrainer\nGRPOTrainer(model)", "torchrun", "`GRPO`"),
+    ("import os, lightning as L\nL.Trainer()", "script", "a trainer of lightning"),
+    ("import lightning as L\nL.Fabric()", "torchrun", "`Fabric`"),
+    ("import torch\nfrom\nimport", "script", "must call viaduct.join")])
+def test_scripts(tmp_path: Path, source: str, mode: str, why: str) -> None:
+    (tmp_path / "train.py").write_text(source)
+    (tmp_path / "own.py").write_text("import train, viaduct\n")
+    said = call(tmp_path, "init --torch train.py --sites 2").stderr
+    assert why in said and f"\nparallel: {mode} " in (tmp_path / "train.yaml").read_text(), said
+    assert ("viaduct rehearse" in said) == (mode == "script") != ("checkpoint.folder" in said)
+    assert call(tmp_path, "validate train.yaml").returncode == 0
+
+
+@pytest.mark.parametrize("options", ["", "--hub 127.0.0.1:7443 --store rclone://disk/store"])
+def test_a_command(tmp_path: Path, options: str) -> None:
+    command, spec = tmp_path / "bin/tune-cli", tmp_path / "tune-cli.yaml"
+    command.parent.mkdir()
+    command.write_text("#!/usr/bin/env python3\nfrom tune import main\nmain()\n")
+    command.chmod(0o755)
+    path = f"{command.parent}:{os.environ['PATH']}"
+    said = call(tmp_path, f"init --torch tune-cli {options}", PATH=path).stderr
+    assert "`parallel: torchrun` for the program, because it is a command" in said
+    spec.write_text(spec.read_text().replace("# resume_args", "resume_args")
+                    .replace("# checkpoint", "checkpoint"))
+    done = call(tmp_path, "validate tune-cli.yaml", PATH=path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_name_of_another_command_is_a_new_folder(tmp_path: Path) -> None:
+    assert call(tmp_path, "init --torch test").returncode == 0
+    assert (tmp_path / "test/train.py").exists()

@@ -1,0 +1,125 @@
+"""The export of what a `parallel: torchrun` program has saved.
+
+tests/long/test_saved_models.py has models of transformers, a hub, a key and a server.
+"""
+import hashlib
+import json
+from pathlib import Path
+from typing import Optional
+
+import harness
+import pytest
+from world.runs import World
+
+from viaduct.compress.needs import ExportError
+from viaduct.world.export import choice, files
+
+SAVES = """
+import json, os, pathlib, struct, sys
+def save(name, key, shape, *values):
+    head = json.dumps({key: {"dtype": "F32", "shape": shape,
+                             "data_offsets": [0, 4 * len(values)]}}).encode()
+    pathlib.Path("out", name).write_bytes(
+        struct.pack("<Q", len(head)) + head + struct.pack(f"<{len(values)}f", *values))
+    return {key: name}
+with open("starts", "a") as file:
+    file.write("x")
+os.makedirs("out", exist_ok=True)
+pathlib.Path("out/state.pt").write_text("a pickle")
+if sys.argv[1:]:
+    pathlib.Path("out/net.safetensors.index.json").write_text(json.dumps({"weight_map": {
+        **save("net-1-of-2.safetensors", "module.weight", [2, 1], -1, 1),
+        **save("net-2-of-2.safetensors", "module.bias", [2], 1.5, -1.5)}}))
+"""
+GIVES = """
+import torch
+def export():
+    return {"model": torch.nn.Linear(1, 2),
+            "eval": [(torch.tensor([x]), int(x > 0)) for x in (-1.0, 1.0, 2.0, 3.0)]}
+"""
+
+
+def world_of(folder: Path, *args: str) -> World:
+    (folder / "train.py").write_text(SAVES)
+    return World(folder, folder / "train.py", *args, ranks=(1,), saves="out", export={})
+
+
+def test_bare_weights_are_published_and_later_judged(workspace: Path) -> None:
+    world = world_of(workspace, "safetensors")
+    report = world.completed()
+    (weights,) = (world.dir / "export/float").iterdir()
+    assert report["weights_sha256"] == hashlib.sha256(weights.read_bytes()).hexdigest()
+    assert report["export"]["saved"]["path"] == "net.safetensors.index.json"
+    assert [each["passed"] for each in report["export"]["models"]] == [None]
+
+    for script, code, words in ((workspace / "train.py", 3, "must define a function export()"),
+                                ("none.py", 3, "is no file"), ("start", 2, "never starts")):
+        done = harness.viaduct("export", world.dir, f"export.script={script}")
+        assert (done.returncode, words in done.stderr) == (code, True), done.stderr
+    for words in (("export", world.dir, "--out", workspace / "files"),
+                  ("ckpt", "convert", world.dir, workspace / "model.safetensors")):
+        done = harness.viaduct(*words)
+        assert done.returncode == 2 and "torchrun" in done.stderr, done.stderr
+
+    (workspace / "work/gives.py").write_text(GIVES)
+    assert world.viaduct("export", world.dir, "export.script=gives.py").wait() == 0, world.story()
+    (judged,) = harness.report(world.dir)["export"]["models"]
+    assert (judged["metric"], judged["score"], judged["passed"]) == ("accuracy", 0.75, True)
+    assert [path.read_text() for path in workspace.rglob("starts")] == ["x"]
+
+
+def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None:
+    world = world_of(workspace)
+    report = world.completed()
+    assert report["weights_sha256"] is None and "it has state.pt" in report["export"]["missing"]
+    assert "not exported" in world.terminal() and not (world.dir / "export/float").exists()
+    done = harness.viaduct("export", world.dir)
+    assert done.returncode == 3 and "opens no pickles" in done.stderr
+
+
+def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:
+    world = world_of(workspace, "safetensors")
+    (workspace / "work/a b.py").write_text("def export(): return {'weights': 'other'}")
+    assert "no model at 'other'" in world.failed("export.script=a b.py")
+    done = harness.viaduct("validate", world.spec, "export.to=[gguf]", "checkpoint={}")
+    assert done.returncode == 2 and "takes the model from checkpoint.folder" in done.stderr
+
+
+def test_a_missing_tool_is_named_before_the_training(workspace: Path) -> None:
+    said = world_of(workspace).failed("export={to: [compressed-tensors], quantize: {bits: 8}}",
+                                      VIADUCT_LLMCOMPRESSOR_PYTHON=str(workspace / "none"))
+    assert "needs llmcompressor" in said and not list(workspace.rglob("starts"))
+
+
+def listing(text: str) -> dict[str, choice.Written]:
+    """Of words PATH:STEP, the oldest first."""
+    pairs = (word.split(":") for word in text.split())
+    return {f"{path}.safetensors": choice.Written(int(step), age)
+            for age, (path, step) in enumerate(pairs)}
+
+
+@pytest.mark.parametrize(("text", "named", "chosen"), [
+    ("model:9 checkpoint-9/model:9 ref/model:9", None, "model"),
+    ("final/model:9 checkpoint-9/model:9", None, "final/model"),
+    ("model:4 checkpoint-8/model:8", None, "checkpoint-8/model"),
+    ("step_9:10 step_10:10 optimizer:10", None, "step_10"),
+    ("unet/model:9 ema/model:9", "ema/", "ema/model")])
+def test_the_newest_save_is_chosen(text: str, named: Optional[str], chosen: str) -> None:
+    assert choice.choose(listing(text), named, True).path == f"{chosen}.safetensors"
+
+
+@pytest.mark.parametrize(("text", "words"), [
+    ("unet/model:9 ema/model:9", "several models"), ("step9/rank0:9 step9/rank1:9", "several"),
+    ("base/model:0", "that this training has saved")])
+def test_no_model_is_guessed(text: str, words: str) -> None:
+    with pytest.raises(ExportError, match=words):
+        choice.choose(listing(text), None, True)
+
+
+@pytest.mark.parametrize("shard", ["../other.safetensors", "absent", "short", 3])
+def test_a_damaged_save_is_refused(tmp_path: Path, shard: object) -> None:
+    head = json.dumps({"w": {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}}).encode()
+    (tmp_path / "short").write_bytes(len(head).to_bytes(8, "little") + head)
+    (tmp_path / f"m{choice.INDEX}").write_text(json.dumps({"weight_map": {"w": shard}}))
+    with pytest.raises(ExportError, match="incomplete or damaged"):
+        files.as_one_file(choice.Saved(f"m{choice.INDEX}", "bare", choice.Written(1, 1)), tmp_path)
