@@ -38,7 +38,7 @@ def test_an_encrypted_copy_in_a_store_outlasts_all_disks(workspace, tools, monke
     for key in keys:
         subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
     world = Saving(workspace, "wait-13", encryption={"key": str(keys[0])},
-                   checkpoint={"to": f"rclone://disk/{workspace}/store"})
+                   checkpoint={"to": [f"rclone://disk/{workspace}/store"]})
     process = world.start()
     world.wait_for(lambda: len(list(workspace.glob("store/*/*/step-00000010-*/verified"))) == 2)
     cut_power(world, process)

@@ -23,7 +23,9 @@ LARGE = random.Random(1).randbytes(3 << 20)
 @pytest.fixture
 def make(tmp_path, monkeypatch):
     (tmp_path / "run/state").mkdir(parents=True)
-    (tmp_path / "run/spec.yaml").write_text("{}")
+    (tmp_path / "run/spec.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "world", "parallel": "torchrun", "worker": {"program": "true"},
+        "sites": [{"name": "a"}]}))
     (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
     monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
     monkeypatch.setattr(copier, "POLL_S", 0.01)
@@ -273,6 +275,18 @@ def test_without_inotify(make):
     run.write(1, "ckpt.pt", b"saved")
     run.step()
     assert "ckpt.pt" in run.await_copy(3).entries
+
+
+def test_a_rank_hears_of_a_save_on_another_node(make, monkeypatch):
+    monkeypatch.setattr("viaduct.world.folder.watcher.FLUSH_S", 0)
+    run = make((2,))
+    run.start()
+    run.journals[0].start = run.journals[0].start._replace(nodes=2)
+    run.watchers[0]._changes.any = lambda logs: False
+    run.step(times=3)
+    run.write(0, "rank1.pt", b"saved")
+    run.step(1, 0)
+    assert "rank1.pt" in run.await_copy(3).entries
 
 
 def test_barriers_deliver_files_renames_and_deletions(make):

@@ -57,7 +57,8 @@ class Steps:
         self._is_open = False
 
     def before(self, optimizer: object, *_: object) -> None:
-        if self._is_open or (0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done):
+        is_further = 0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done
+        if self._is_open or is_further:
             return
         self._done.clear()
         self._is_open = os.getpid() == self._pid

@@ -12,8 +12,6 @@ from .sites import Sites
 
 POLL_S = 0.2
 HOLD_POLLS = 5          # then ranks that wait at different steps try again
-HOLD_SHARE = 0.01       # of the time
-HOLD_BURST_S = 5.0
 STARVED_S = 300.0
 
 
@@ -25,8 +23,7 @@ class Copier:
         self._overwritten = ""
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
-        self._began_s = self._checked_s = time.monotonic()
-        self._held_s = 0.0
+        self._checked_s = time.monotonic()
         self._was_behind = self._has_told = False
 
     def run(self) -> None:
@@ -39,12 +36,8 @@ class Copier:
             if found and found[0] > self._tried:
                 self._copy(found[0])
             self._polls += 1
-            allowed_s = HOLD_BURST_S + HOLD_SHARE * (time.monotonic() - self._began_s)
-            if self._overwritten and self._held_s < allowed_s:
-                if self._polls % HOLD_POLLS == 0 or not self._journal.hold():
-                    self._journal.renew_hold()
-            elif self._overwritten:
-                self._journal.end_hold()
+            if self._overwritten and (self._polls % HOLD_POLLS == 0 or not self._journal.hold()):
+                self._journal.renew_hold()
             if time.monotonic() - self._checked_s > STARVED_S and not self._has_told:
                 self._check_starved()
 
@@ -57,21 +50,20 @@ class Copier:
         return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
 
     def _copy(self, cut: int) -> None:
-        self._tried, began_s = cut, time.monotonic()
+        self._tried, self._overwritten = cut, ""
 
         def staged() -> bool:
             """A second look may show that another site's part of this save came later."""
+            self._journal.end_hold()
             found = self._poll()[0]
             is_forgotten = any(not spans or spans[0].first > cut for spans in self._spans)
-            if self._journal.hold():
-                self._held_s += POLL_S + time.monotonic() - began_s
-                self._journal.end_hold()
             return cut in found or is_forgotten
 
         try:
             if self._shelf.copy_cut(self._journal, cut, staged):
                 self._link.saved(self._shelf.step, False)
-                self._copied, self._was_behind, self._overwritten = cut, False, ""
+                self._copied, self._was_behind = cut, False
+            self._journal.end_hold()
         except Overwritten as what:
             self._overwritten = f"the program overwrites {what} before it is copied"
 

@@ -112,6 +112,12 @@ class Journal:
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
         _store(self.folder / f"marks-{rank}", [marks, doubt])
+        if self.start.nodes > 1 and not doubt:
+            _store(self.folder / "rumor", marks[-1][1])
+
+    def rumor(self) -> str:
+        """The digest that a rank has seen last. inotify does not show the writes of other nodes."""
+        return str(_load(self.folder / "rumor", ""))
 
     def spans(self) -> list[cuts.Span]:
         """On which the site's ranks agree."""

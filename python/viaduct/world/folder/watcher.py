@@ -15,6 +15,7 @@ SHARE = 0.003           # of the time, for reading the folder after changes; a t
 BURST_S = 0.25
 THREAD_PATIENCE_S = 60  # a thread that changes nothing for so long is not inside a save
 HOLD_MAX_S = 300        # half of NCCL's timeout
+HOLD_SHARE, HOLD_BURST_S = 0.01, 5.0
 FLUSH_S = 0.5
 HEAD_BYTES = 4096
 EXTRAS_KEPT = 2
@@ -34,7 +35,8 @@ class Watcher:
         self._open: set[str] = set()
         self._credit_s, self._stride = BURST_S, 1
         self._read_step = journal.start.step
-        self._read_s = self._flushed_s = self._active_s = time.monotonic()
+        self._read_s = self._flushed_s = self._active_s = self._began_s = time.monotonic()
+        self._held_s = 0.0
 
     def before_step(self, step: int) -> None:
         """step: how many the run has made."""
@@ -44,7 +46,9 @@ class Watcher:
             self._active_s = now_s
         elif now_s - self._active_s > THREAD_PATIENCE_S:
             thread = None
-        is_unsure = has_changed or bool(self._doubt) or not self._marks
+        flushes = self._journal.start.nodes > 1 and now_s - self._flushed_s >= FLUSH_S
+        is_unsure = has_changed or bool(self._doubt) or not self._marks or (
+            flushes and self._journal.rumor() != self._digest)
         # Strides are powers of two, so that ranks which must save time read at the same steps.
         if step % self._stride == 0 or (is_unsure and self._credit(now_s) > 0 and not thread):
             self._read_in_budget(step, now_s, learns=not thread)
@@ -57,12 +61,19 @@ class Watcher:
             self._marks = [*self._marks, (step, digest)][-MARKS_KEPT:]
             self._journal.set_marks(self._rank, self._marks, doubt)
         os.pwrite(self._counter, step.to_bytes(8, "little"), 0)
-        if self._journal.start.nodes > 1 and (is_new or now_s - self._flushed_s > FLUSH_S):
+        if flushes or is_new:
             os.close(os.dup(self._counter))     # NFS sends it now
             self._flushed_s = now_s
-        if is_new and digest and (hold := self._journal.hold()):
+        if is_new and digest:
+            self._obey_hold(now_s)
+
+    def _obey_hold(self, now_s: float) -> None:
+        """The parent asks for it when a save was overwritten before it could copy it."""
+        hold = self._journal.hold()
+        if hold and self._held_s < HOLD_BURST_S + HOLD_SHARE * (now_s - self._began_s):
             while self._journal.hold() == hold and time.monotonic() - now_s < HOLD_MAX_S:
                 time.sleep(0.01)
+            self._held_s += time.monotonic() - now_s
 
     def _credit(self, now_s: float) -> float:
         return min(BURST_S, self._credit_s + SHARE * (now_s - self._read_s))
