@@ -44,14 +44,16 @@ def test_an_encrypted_copy_in_a_store_outlasts_all_disks(workspace, tools, monke
     cut_power(world, process)
     for folder in workspace / "store", world.dir / "ckpt":
         assert not any(word in data for data in files_in(folder).values()
-                       for word in (b"a secret loss", b"data.pkl", b"rank0.pt"))
+                       for word in (b"a secret", b"rank0.pt"))
     for path in world.dir, world.site("a") / "out", world.site("b") / "out":
         shutil.rmtree(path)
     world.completed("--resume")
     world.check_end()
     assert world.beginnings() == [10]
     last = world.dir / "ckpt/b/step-00000020"
-    for words in ("rekey", world.dir, keys[1]), ("ckpt", "verify", last), ("ckpt", "show", last):
+    assert world.viaduct("rekey", world.dir, keys[1]).wait() == 6     # the store keeps the old key
+    keys[0].unlink()
+    for words in ("ckpt", "verify", last), ("ckpt", "show", last):
         assert world.viaduct(*words).wait() == 0, world.terminal()
     stored.Copy(last).unpack(workspace / "unpacked")
     assert files_in(workspace / "unpacked") == files_in(world.site("a") / "out")
@@ -69,7 +71,9 @@ def test_a_hub_gets_the_last_copy(workspace):
 
 
 def test_a_file_of_another_site_is_named(workspace):
-    assert "needs vocabulary.txt, which only site a has" in Saving(workspace, "read").failed()
+    world = Saving(workspace, "read")
+    (world.site("a") / "vocabulary.txt").touch()
+    assert "needs vocabulary.txt, which only site a has" in world.failed()
 
 
 def test_one_site_goes_back_and_begins_another_run(workspace):

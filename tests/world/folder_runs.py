@@ -1,4 +1,4 @@
-"""Real runs of scripts/saves.py, with each site's folder hidden from the others."""
+"""Real runs of scripts/saves*.py, with each site's folder hidden from the others."""
 import re
 from pathlib import Path
 
@@ -7,12 +7,12 @@ from world.folder_sites import files_in
 
 
 class Saving(runs.World):
-    def __init__(self, folder, *gates, ranks=(1, 1), **top):
+    def __init__(self, folder, *gates, ranks=(1, 1), script="saves_plain.py", **top):
         self.gates, self.ranks = folder / "gates", ranks
         self.gates.mkdir()
         for gate in gates:
             (self.gates / gate).touch()
-        super().__init__(folder, Path(__file__).parent / "scripts/saves.py", self.gates,
+        super().__init__(folder, Path(__file__).parent / "scripts" / script, self.gates,
                          ranks=ranks, saves="out", resume_args=["--resume"], **top)
 
     def beginnings(self):
@@ -21,6 +21,7 @@ class Saving(runs.World):
     def await_copies(self, step):
         self.wait_for(lambda: len(list(self.folder.glob(f"*/ckpt/*/step-{step:08}")))
                       == len(self.ranks) or (self.dir / "report.json").exists())
+        assert not (self.dir / "report.json").exists(), self.story()
 
     def check_end(self):
         files = files_in(self.site("a") / "out")

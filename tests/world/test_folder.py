@@ -360,7 +360,7 @@ def test_a_damaged_copy_is_replaced_or_named(make):
     old = saved_once(run)
 
     def damage(site):
-        for path in run.copy(2, site).folder.glob("pack-*"):
+        for path in run.copy(2, site).folder.glob("state-pack-*"):
             path.write_bytes(path.read_bytes().upper())
     damage("a")
     assert run.start().step == 2 and run.files() == old
@@ -436,7 +436,8 @@ def test_fuzzed_indices_are_refused_or_stay_inside(make, tmp_path):
     (tmp_path / "in/d/f").write_text("x")
     (tmp_path / "in/l").symlink_to("..")
     stored.pack(tmp_path / "in", tmp_path / "copy", 1)
-    text, rng, accepted = (tmp_path / "copy/index.json").read_bytes(), random.Random(1), 0
+    text = (tmp_path / "copy" / stored.INDEX).read_bytes()
+    rng, accepted = random.Random(1), 0
     odd = ["../f", "/f", "l/f", "d/../../f", "d//f", "", ".", "\0", "\ud800", "n" * 256, "link",
            "gone", "d/g", -1, 1 << 70, 1.5, None, True, [], {}]
     for _ in range(4000):

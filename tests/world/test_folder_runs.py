@@ -3,7 +3,7 @@ from folder_runs import Saving
 
 
 def test_a_kill_inside_a_save(workspace):
-    world = Saving(workspace, "wait-13", "kill-15")
+    world = Saving(workspace, "wait-13", "kill-15", script="saves.py")
     process = world.start()
     world.await_copies(10)
     (world.gates / "wait-13").unlink()

@@ -1,6 +1,6 @@
 """Each rank overwrites its own file every 5 steps, with a barrier inside the save.
 
-saves.py GATES [--resume]. A file in GATES orders a fault, once: kill-STEP, wait-STEP or read.
+saves.py GATES [--resume]. A file in GATES orders a fault, once: kill-STEP or wait-STEP.
 """
 import os
 import signal
@@ -17,10 +17,7 @@ weights = [torch.nn.Parameter(torch.zeros(300_000)) for _ in range(2)]
 optimizers, first = [torch.optim.SGD([each], lr=1) for each in weights], 0
 if rank == 0:
     out.mkdir(exist_ok=True)
-    Path("vocabulary.txt").write_text("words")
 dist.barrier()
-if (gates / "read").exists():
-    Path("vocabulary.txt").read_text()
 if "--resume" in sys.argv:
     states = [torch.load(out / f"rank{each}.pt") for each in range(dist.get_world_size())]
     (first,) = {state["step"] for state in states}

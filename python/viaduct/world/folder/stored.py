@@ -17,10 +17,11 @@ from . import disk, entries, placing
 from .entries import Listing, Malformed
 
 VERSION = 1
-INDEX = "index.json"
+# `viaduct rekey` knows the secret files of a checkpoint by "state-".
+INDEX, PACK, LARGE = "state-index.json", "state-pack-", "state-file-"
 SMALL_BYTES, PACK_BYTES = 1 << 20, 32 << 20
 EXTRA_NAME = re.compile(r"[a-z0-9-]{1,64}")
-_BLOB = re.compile(r"pack-[0-9]{1,9}|file-[0-9a-f]{64}")
+_BLOB = re.compile(PACK + "[0-9]{1,9}|" + LARGE + "[0-9a-f]{64}")
 
 
 class Location(NamedTuple):
@@ -110,7 +111,7 @@ class Blobs:
 
     def read(self, sha256: str) -> Iterator[bytes]:
         blob, offset, size_bytes = self.locations[sha256]
-        chunks = ([self._whole(blob)[offset:offset + size_bytes]] if blob.startswith("pack-")
+        chunks = ([self._whole(blob)[offset:offset + size_bytes]] if blob.startswith(PACK)
                   else read_file(self._file(blob)))
         return disk.checked(chunks, sha256, ViaductError(f"{self.folder / blob} is damaged"))
 
@@ -164,7 +165,7 @@ class Draft(Blobs):
         if sha256 not in self.locations:
             if len(self._pack) + len(data) > PACK_BYTES:
                 self.flush()
-            self.locations[sha256] = Location(f"pack-{self._packs}", len(self._pack), len(data))
+            self.locations[sha256] = Location(f"{PACK}{self._packs}", len(self._pack), len(data))
             self._pack += data
         return sha256
 
@@ -179,7 +180,7 @@ class Draft(Blobs):
                 yield chunk
 
         made = write_file(self.folder / "new", counted())
-        blob = f"file-{hasher.hexdigest()}"
+        blob = f"{LARGE}{hasher.hexdigest()}"
         self.files[blob] = made.replace(self.folder / (blob + made.suffix))
         self.locations[hasher.hexdigest()] = Location(blob, 0, size_bytes)
         return hasher.hexdigest()
@@ -190,7 +191,7 @@ class Draft(Blobs):
         for sha256 in earlier.ordered(set(wanted) - self.locations.keys()):
             blob, _, size_bytes = location = earlier.locations[sha256]
             with contextlib.suppress(OSError, ViaductError):
-                if blob.startswith("pack-"):
+                if blob.startswith(PACK):
                     self.add(earlier.read(sha256), size_bytes)
                 elif earlier.files[blob].suffix == suffix:
                     if disk.sha256_of(read_file(earlier.files[blob])) == sha256:
@@ -200,7 +201,7 @@ class Draft(Blobs):
 
     def flush(self) -> None:
         """Makes all that was added readable."""
-        blob = f"pack-{self._packs}"
+        blob = f"{PACK}{self._packs}"
         self.files[blob] = write_file(self.folder / blob, [bytes(self._pack)])
         self._pack, self._packs = bytearray(), self._packs + 1
 
