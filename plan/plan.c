@@ -457,6 +457,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     if (s->script)
         p->moments = moments_of(s->script);
     p->own.on = spec->own_loop;
+    p->own.torchrun = spec->torchrun;
     p->own.wait_s = spec->between.wait_s;
     p->pace.every = s->script ? s->script->every : job_every(spec);
     if (p->own.on)

@@ -117,6 +117,7 @@ struct run_plan {
     bool measured;      /* else model, memory, bytes and times are not known */
     struct {
         bool on; /* the script has its own loop; then steps and batch are 0 where not known */
+        bool torchrun;
         uint32_t measured_steps, exchanges;
         uint64_t trained_parameters;
         double seal_ms; /* per step, on average */

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 from viaduct.world import channel, place
+from viaduct.world.entry.watch import GROUPED
 from viaduct.world.folder.journal import Journal, home_of
 from viaduct.world.folder.watcher import Watcher
 from viaduct.world.post import Post
@@ -37,6 +38,7 @@ def pass_gates(step):
 
 
 signal.signal(signal.SIGTERM, on_term)
+Path(os.environ[channel.VARIABLE], GROUPED).touch()
 here = place.from_environment()
 post, journal = Post(here, 0), Journal.latest(home_of(here.sites[here.site].name))
 watcher = journal and Watcher(journal, RANK, {})

@@ -82,7 +82,8 @@ class World:
         return self.viaduct("run", self.spec, "--dir", self.dir, *words, **environment)
 
     def join(self, site, *words, **environment):
-        address, token = self.dir / "state/coordinator.addr", self.dir / f"state/tokens/{site}.token"
+        address = self.dir / "state/coordinator.addr"
+        token = self.dir / f"state/tokens/{site}.token"
         self.wait_for(lambda: token.exists() and address.exists() and "tls:" in address.read_text())
         return self.viaduct("join", *words, "--token", token, "--dir", self.folder / f"join-{site}",
                             **environment)

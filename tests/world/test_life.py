@@ -88,6 +88,7 @@ def test_unequal_sites_outlive_the_coordinator_and_show_no_false_figure(workspac
     world.wait_for(lambda: harness.step_of(world.dir) == 7)
     status = json.loads(harness.viaduct("status", world.dir, "--json").stdout)
     assert [status[key] for key in ("step", "loss", "lr", "epoch")] == [7, None, None, None]
+    assert "step 7" in harness.viaduct("top", world.dir, "--once").stdout
     harness.kill_together([world.pid("coordinator"), world.pid("agent", "b")])
     world.wait_for(lambda: harness.report(world.dir)["restarts"])
     world.release(7)
@@ -132,6 +133,8 @@ def test_each_kind_of_death_restarts_all_ranks_and_leaves_no_orphan(workspace):
     assert "signal 9" in restarts[0]["cause"] and restarts[0]["lost_seconds"] > 0
     assert [each["who"] for each in restarts if "worker" in each["who"]] == ["worker b/0",
                                                                              "worker a/0"]
+    page = (world.dir / "report.html").read_text()
+    assert '"samples_counted":false' in page and '"lost_seconds":' in page
     notices = world.notices("restarted")
     assert "from the beginning" in notices[0] and "save of step 15" in notices[3]
     assert all("repeats 3 steps" in text and text in world.terminal() for text in notices)
@@ -243,7 +246,6 @@ def test_ranks_that_lose_a_peer_inside_ddp_are_not_blamed(workspace):
     (restart,) = world.completed()["restarts"]
     assert (restart["who"], restart["cause"]) == ("worker a/1", "KeyError: 'the cause'")
     assert "finished from step 5" in world.output("b")
-    print(world.story())
 
 
 @pytest.mark.parametrize("by_user", [False, True])

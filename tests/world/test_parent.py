@@ -5,6 +5,7 @@ import random
 import signal
 
 import pytest
+
 from viaduct.world import channel
 from viaduct.world.mail import WorldLost
 from viaduct.world.parent import agreement, verdicts
