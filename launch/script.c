@@ -52,6 +52,10 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
                                             "../lib64/libviaduct.so.1",
                                             NULL};
     static const char *const packages[] = {"python", "../lib/viaduct/python", NULL};
+    static const char *const hooks[] = {"python/viaduct/world/entry/hook",
+                                        "../lib/viaduct/python/viaduct/world/entry/hook",
+                                        "../../world/entry/hook", /* in a wheel */
+                                        NULL};
     char own[PATH_MAX];
     ssize_t n = readlink("/proc/self/exe", own, sizeof own - 1);
     own[MAX(n, (ssize_t)0)] = '\0';
@@ -64,11 +68,12 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
     const char *path = job_worker_variable(w, "PYTHONPATH");
     c->tell.library = c->text[LIBRARY] = library;
     /* The hook adapts trainers. With `parallel: torchrun`, the parent adds it for the program. */
-    bool hook = w->own_loop && !w->own_loop->torchrun;
-    if (package)
-        c->text[PYTHONPATH] = text_of("PYTHONPATH=%s%s%s%s%s", hook ? package : "",
-                                      hook ? "/viaduct/world/entry/hook:" : "", package,
-                                      path && *path ? ":" : "", path ? path : "");
+    char *hook = w->own_loop && !w->own_loop->torchrun ? find_beside(own, hooks, "") : NULL;
+    if (package || hook)
+        c->text[PYTHONPATH] =
+            text_of("PYTHONPATH=%s%s%s%s%s", hook ? hook : "", hook && package ? ":" : "",
+                    package ? package : "", path && *path ? ":" : "", path ? path : "");
+    free(hook);
     free(package);
 }
 

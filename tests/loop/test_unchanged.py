@@ -4,6 +4,7 @@ tests/long/test_unchanged_starts.py has real interpreters, the spare process and
 """
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -120,3 +121,15 @@ def test_the_hook_keeps_own_seeds_and_those_of_children(tmp_path: Path) -> None:
     assert printed(f"import random; random.random(); {draw}") == [first] != [child]
     assert printed(f"import random; random.seed(5); {draw}") == printed(
         "import random; print(random.Random(5).random())")
+
+
+def test_the_program_of_a_wheel_finds_the_hook(workspace: Path) -> None:
+    package, script = workspace / "viaduct", workspace / "tells.py"
+    shutil.copytree(harness.ROOT / "python/viaduct", package)
+    (package / "bundle/bin").mkdir(parents=True)
+    program = shutil.copy(harness.PROGRAM, package / "bundle/bin")
+    script.write_text("import sys\nopen(sys.argv[1], 'w').write(sys.modules['_viaduct.unchanged']"
+                      ".__file__)")
+    subprocess.run([program, "plan", own_runs.write_spec(workspace, script, workspace / "told")],
+                   env=harness.environment(), check=False, timeout=own_runs.TIMEOUT_S)
+    assert (package / "unchanged/__init__.py").samefile((workspace / "told").read_text())
