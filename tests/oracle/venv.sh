@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Python packages of the tests into build/venv-oracle, in the versions of
 # tests/constraints.txt. A package that cannot be installed or imported is an error.
-# usage: venv.sh [lint|docs|pytest|torch|models|frameworks|shrink|presidio|rare_frameworks|tools]...
+# usage: venv.sh [GROUP]..., where group_GROUP is a function below.
 # Default: pytest, torch, models.
 set -eu
 cd "$(dirname "$0")/../.."
@@ -93,6 +93,41 @@ group_rare_frameworks() {
     install --no-deps torchtitan spmd-types attn-gym torch-remat torch-checkpointing \
         pytorch-lightning
     imports 'torchtitan.trainer, pytorch_lightning'
+}
+
+# The programs of tests/public have folders, so that no other test imports them.
+install_into() { install --no-warn-conflicts --upgrade --target "$venv/$1" "${@:2}"; }
+imports_from() { PYTHONDONTWRITEBYTECODE='' PYTHONPATH=$venv/$1 "$venv/bin/python" -c "import $2"; }
+
+group_deepspeed() {
+    need models
+    install_into deepspeed einops hjson msgpack py-cpuinfo pydantic
+    DS_ACCELERATOR=cpu DS_BUILD_OPS=0 install_into deepspeed --no-deps deepspeed
+    DS_ACCELERATOR=cpu imports_from deepspeed deepspeed
+}
+
+group_sentence_transformers() {
+    need frameworks
+    install_into sentence_transformers --no-deps sentence-transformers scikit-learn scipy joblib \
+        threadpoolctl narwhals cloudpickle
+    imports_from sentence_transformers sentence_transformers
+}
+
+group_litgpt() {
+    need frameworks
+    install_into litgpt --no-deps litgpt jsonargparse docstring-parser typeshed-client \
+        importlib-resources
+    imports_from litgpt litgpt.pretrain
+}
+
+# It refuses our versions of Hugging Face's libraries, so its pins stand here.
+group_llama_factory() {
+    need rare_frameworks
+    PIP_CONSTRAINT='' install_into llama_factory --no-deps llamafactory==0.9.5 accelerate==1.11.0 \
+        antlr4-python3-runtime==4.9.3 av==16.0.0 datasets==4.0.0 huggingface_hub==1.33.0 \
+        kernels==0.12.3 omegaconf==2.3.1 peft==0.18.1 tokenizers==0.22.2 torchaudio==2.11.1 \
+        transformers==5.6.0 trl==0.24.0
+    imports_from llama_factory llamafactory.train.tuner
 }
 
 # Other programs that read what Viaduct writes.

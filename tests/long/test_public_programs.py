@@ -1,0 +1,18 @@
+"""All programs of tests/public against torchrun, over unequal sites and through faults."""
+import importlib
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "public"))
+check = importlib.import_module("public_check").check
+pytestmark = pytest.mark.parametrize("name", importlib.import_module("public_programs").PROGRAMS)
+
+
+def test_unequal_sites(workspace, name):
+    check(name, workspace, ranks=3)
+
+
+def test_a_kill_and_then_the_loss_of_the_first_site(workspace, name):
+    check(name, workspace, faults=2)

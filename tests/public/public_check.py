@@ -1,0 +1,27 @@
+"""Installs a public program, runs it under torchrun and over sites, and compares the two."""
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import harness
+from public_compare import compare_files, compare_losses
+from public_inputs import write_inputs
+from public_programs import PROGRAMS
+from public_sites import run_over_sites
+from public_trial import Trial, run_oracle
+
+
+def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> Trial:
+    program, inputs = PROGRAMS[name], folder / "inputs"
+    subprocess.run(["bash", "tests/oracle/venv.sh", program.packages or "frameworks"],
+                   cwd=harness.ROOT, check=True)
+    write_inputs(inputs)
+    oracle = Trial(program, inputs, folder / "torchrun", ranks,
+                   0 if program.resumes_exactly else faults)
+    trial = Trial(program, inputs, folder / "viaduct", ranks, faults)
+    run_oracle(oracle)
+    run_over_sites(trial)
+    compare_losses(trial, oracle)
+    compare_files(trial, oracle)
+    return trial

@@ -1,0 +1,101 @@
+"""One run of a public program with the probe, and its oracle: plain torchrun."""
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from public_programs import HERE, Program, words
+
+PACKAGES = Path(sys.prefix)
+DEADLINE_SECONDS = 900
+PASSES_BEFORE_FAULT = 7    # between two saves
+
+
+@dataclass(frozen=True)
+class Trial:
+    program: Program
+    inputs: Path
+    folder: Path
+    ranks: int
+    faults: int = 0
+
+    def prepare(self) -> None:
+        (self.folder / "probe").mkdir(parents=True)
+        for start in range(self.faults):
+            (self.folder / f"probe/hold-{start}").write_text(str(PASSES_BEFORE_FAULT))
+
+    def environment(self) -> dict[str, str]:
+        packages = [PACKAGES / self.program.packages] if self.program.packages else []
+        commands = [*(path / "bin" for path in packages), Path(sys.executable).parent]
+        return {
+            "PYTHONPATH": ":".join(map(str, [HERE / "probe", HERE / "programs", *packages])),
+            "PATH": ":".join([*map(str, commands), os.environ["PATH"]]),
+            "PROBE_FOLDER": str(self.folder / "probe"), "HF_HOME": str(self.inputs / "cache"),
+            "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1",
+            "AWS_EC2_METADATA_DISABLED": "true", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0",
+            "TORCHDYNAMO_DISABLE": "1", "PYTHONDONTWRITEBYTECODE": "",
+            **self.program.environment}
+
+    def held(self, start: int, launcher: subprocess.Popen[bytes]) -> list[int]:
+        """Waits until the probe holds all ranks of a start, and returns their process ids."""
+        marks = [self.folder / f"probe/held-{start}-{rank}" for rank in range(self.ranks)]
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not all(mark.is_symlink() for mark in marks):
+            assert launcher.poll() is None and time.monotonic() < deadline, self.log()
+            time.sleep(0.1)
+        return [int(os.readlink(mark)) for mark in marks]
+
+    def losses(self, start: int, rank: int) -> list[float]:
+        text = (self.folder / f"probe/losses-{start}-{rank}").read_text()
+        return [float(line) for line in text.split()]
+
+    def log(self) -> str:
+        paths = [self.folder / "log", self.folder / "terminal",
+                 *self.folder.glob("*/log/worker-*.out")]
+        return "\n".join(path.read_text(errors="replace")[-3000:]
+                         for path in paths if path.exists())
+
+
+def by_hand(word: str, work: Path) -> str:
+    """What a user would type for a word of resume_args."""
+    if "*" not in word:
+        return word
+    step, newest = max((int(re.findall(r"\d+", path.name)[-1]), path)
+                       for path in work.glob(word.strip("{}")))
+    return str(step if word.startswith("{") else newest.relative_to(work))
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def run_oracle(trial: Trial) -> None:
+    """After each fault, torchrun is started again with the program's arguments for a resume."""
+    trial.prepare()
+    work, program = trial.folder / "work", trial.program
+    work.mkdir(exist_ok=True)
+    for start in range(trial.faults + 1):
+        command = [sys.executable, "-m", "torch.distributed.run", f"--master-port={free_port()}",
+                   f"--nproc-per-node={trial.ranks}", "--no-python", "--",
+                   *words(program.oracle_command or program.command, trial.inputs, trial.ranks)]
+        if start:
+            command += [by_hand(word, work) for word in program.resume_args.split()]
+        with (trial.folder / "log").open("a") as log, subprocess.Popen(
+                command, cwd=work, env={**os.environ, **trial.environment()}, stdout=log,
+                stderr=log) as torchrun:
+            try:
+                if start < trial.faults:
+                    for pid in trial.held(start, torchrun):
+                        os.kill(pid, signal.SIGKILL)
+                else:
+                    assert torchrun.wait(DEADLINE_SECONDS) == 0, trial.log()
+            finally:
+                torchrun.terminate()
