@@ -69,6 +69,9 @@ PATCHES: dict[str, Patch] = {
     "accelerate.accelerator:Accelerator.prepare_model": Patch(
         "tells when Accelerate ignores the other ranks",
         "world/test_entry_tools.py::test_accelerate_that_counts_one_process_gets_a_notice"),
+    "accelerate.state:PartialState.__init__": Patch(
+        "`trl` makes no process group before it starts its script",
+        "public/test_public.py::test_the_command_of_trl_through_a_kill"),
     "deepspeed.launcher.runner:main": Patch(
         "`deepspeed` starts only this rank",
         "long/test_world_tools.py::test_deepspeed_starts_one_rank"),

@@ -35,7 +35,7 @@ FACTORY = (f"llamafactory-cli train {TRAINER} --stage sft --do_train --finetunin
            "--dataset_dir @INPUTS --dataset pairs --template empty")
 
 
-def trl(method: str, options: str, launcher_options: str = "") -> Program:
+def trl(method: str, options: str, launcher_options: str) -> Program:
     return Program(f"trl {method} {launcher_options} {TRAINER} {options}", NEWEST_CHECKPOINT,
                    oracle_command=f"python3 -m trl.scripts.{method} {TRAINER} {options}")
 
@@ -48,11 +48,13 @@ def zero(stage: int) -> Program:
 PROGRAMS = {
     "zero3": zero(3),
     "zero2": zero(2),
-    # By these options, `trl` starts torchrun, `accelerate launch`, or plain Python.
+    # By these options, `trl` starts torchrun or `accelerate launch`.
     "trl-sft": trl("sft", "--dataset_name @INPUTS/texts", "--nproc_per_node @RANKS"),
     "trl-dpo": trl("dpo", "--dataset_name @INPUTS/pairs", "--num_processes @RANKS"),
-    "trl-grpo": trl("grpo", "--dataset_name @INPUTS/pairs --reward_funcs rewards.ones "
-                            "--num_generations @RANKS --max_completion_length 4"),
+    # The completions of one prompt lie at all ranks.
+    "trl-grpo": Program(
+        f"python3 -m trl.scripts.grpo {TRAINER} --dataset_name @INPUTS/pairs --reward_funcs "
+        "rewards.ones --num_generations @RANKS --max_completion_length 4", NEWEST_CHECKPOINT),
     "sentence-transformers": Program(
         "python3 @PROGRAMS/embed.py @INPUTS", "--resume", "sentence_transformers"),
     # It starts torchrun, as it does with several GPUs, and finds its newest checkpoint itself.

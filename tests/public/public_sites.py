@@ -13,7 +13,7 @@ from typing import Any
 import harness
 import psutil
 from public_programs import HERE, STEPS_BETWEEN_SAVES, words
-from public_trial import DEADLINE_SECONDS, Trial
+from public_trial import Trial
 
 sys.path.append(str(HERE.parent / "world"))
 runs = importlib.import_module("runs")
@@ -67,7 +67,7 @@ def run_over_sites(trial: Trial) -> None:
             trial.held(1, run)
             lose_first_site(world)
             world.join("a", **environment)
-        run.wait(DEADLINE_SECONDS)
+        trial.wait(trial.faults, lambda: run.poll() is not None)
         world.ends(run)
     finally:
         kill_below(trial.folder)

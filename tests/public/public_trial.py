@@ -10,6 +10,7 @@ import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Callable
 
 from public_programs import HERE, Program, words
 
@@ -43,13 +44,19 @@ class Trial:
             "TORCHDYNAMO_DISABLE": "1", "PYTHONDONTWRITEBYTECODE": "",
             **self.program.environment}
 
+    def wait(self, start: int, condition: Callable[[], bool]) -> None:
+        """A restart after `start` that no fault has caused fails at once."""
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not condition():
+            log = self.log()
+            assert time.monotonic() < deadline and f"restart {start + 1}:" not in log, log
+            time.sleep(0.2)
+
     def held(self, start: int, launcher: subprocess.Popen[bytes]) -> list[int]:
         """Waits until the probe holds all ranks of a start, and returns their process ids."""
         marks = [self.folder / f"probe/held-{start}-{rank}" for rank in range(self.ranks)]
-        deadline = time.monotonic() + DEADLINE_SECONDS
-        while not all(mark.is_symlink() for mark in marks):
-            assert launcher.poll() is None and time.monotonic() < deadline, self.log()
-            time.sleep(0.1)
+        self.wait(start, lambda: launcher.poll() is not None or all(map(Path.is_symlink, marks)))
+        assert launcher.poll() is None, self.log()
         return [int(os.readlink(mark)) for mark in marks]
 
     def losses(self, start: int, rank: int) -> list[float]:

@@ -87,6 +87,16 @@ def _accelerate(original: Callable[[Namespace], Any], args: Namespace) -> Any:
     return made
 
 
+def _as_no_rank(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+    """`trl` builds TrainingArguments to check them. That would make it the rank, not its script."""
+    hidden = {name: os.environ.pop(name) for name in ("LOCAL_RANK", "WORLD_SIZE")
+              if name in os.environ}
+    try:
+        original(*arguments, **keywords)
+    finally:
+        os.environ.update(hidden)
+
+
 def _deepspeed(_original: object, args: Sequence[str] | None = None) -> None:
     given = sys.modules["deepspeed.launcher.runner"].parse_args(args)
     if given.autotuning:
@@ -108,3 +118,5 @@ def install() -> None:
     patches.wrap("accelerate.utils.launch:prepare_multi_gpu_env", _accelerate)
     patches.wrap("accelerate.utils.launch:prepare_deepspeed_cmd_env", _accelerate)
     patches.wrap("deepspeed.launcher.runner:main", _deepspeed)
+    if os.path.basename(sys.argv[0]) == "trl":
+        patches.wrap("accelerate.state:PartialState.__init__", _as_no_rank)
