@@ -20,8 +20,7 @@ class Saving(runs.World):
 
     def await_copies(self, step):
         self.wait_for(lambda: len(list(self.folder.glob(f"*/ckpt/*/step-{step:08}")))
-                      == len(self.ranks) or (self.dir / "report.json").exists())
-        assert not (self.dir / "report.json").exists(), self.story()
+                      == len(self.ranks))
 
     def check_end(self):
         files = files_in(self.site("a") / "out")

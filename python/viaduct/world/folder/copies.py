@@ -210,6 +210,8 @@ class Copies:
                                         aside).run(listing).listing
         self._tell(aside, "another site has written other files of these names")
         self._copy_whole(journal, listing, self._shelf.label(step, final=True))
+        for _, _, path in journal.extras():     # a change of the key would not reach them
+            path.unlink()
         return step
 
     def _copy_whole(self, journal: Journal, listing: entries.Listing,
