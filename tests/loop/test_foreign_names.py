@@ -17,20 +17,28 @@ CONNECTOR = "lightning/pytorch/trainer/connectors/logger_connector"
 # By the file that defines them.
 FOREIGN = {
     # To capture and restore state, and to see which tensors have changed.
-    "torch/_C/__init__.pyi": "_version _indices _values",
-    "torch/nn/modules/module.py": "_parameters _buffers _modules _non_persistent_buffers_set",
+    "torch/_C/__init__.pyi": "_current_graph_task_id _version _indices _values",
+    "torch/nn/modules/module.py": """_parameters _buffers _modules _non_persistent_buffers_set
+        _call_impl""",
     "torch/amp/grad_scaler.py": "_growth_tracker",
     "torch/optim/lr_scheduler.py": "_step_count",
     # To see through wrappers and kinds of parallelism.
-    "torch/__init__.py": "_dynamo",
+    "torch/__init__.py": "_C _dynamo",
     "torch/_dynamo/eval_frame.py": "_orig_mod",
-    "torch/nn/parallel/distributed.py": "_ddp_params_and_buffers_to_ignore",
+    "torch/nn/parallel/distributed.py": """_ddp_params_and_buffers_to_ignore _ddp_init_helper
+        _pre_forward _distributed_broadcast_coalesced _register_builtin_comm_hook
+        _use_python_reducer _delay_all_reduce_params _divide_by_initial_world_size""",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "torch/distributed/distributed_c10d.py": "_get_default_store",
     "torch/distributed/fsdp/_common_utils.py": "_fsdp_wrapped_module _fsdp_flattened",
     "torch/distributed/fsdp/_flat_param.py": "_is_flat_param",
     "torch/distributed/tensor/parallel/ddp.py": "_st_info",
     "torch/distributed/tensor/placement_types.py": "_StridedShard",
+    # To know which sums of an unchanged program carry gradients.
+    "torch/_C/_distributed_c10d.pyi": "_register_comm_hook _get_local_used_map",
+    "torch/distributed/algorithms/join.py": "_join_config",
+    "torch/distributed/fsdp/_fully_shard/_fsdp_state.py": """_root_pre_forward _lazy_init _is_root
+        _state_ctx _fsdp_param_group _fsdp_param_groups _param_fqn""",
     # To know whether a stream can be divided by shards.
     "datasets/iterable_dataset.py": "_distributed _ex_iterable " + " ".join(sorted(BY_SHARD)),
     "webdataset/filters.py": "_shuffle",
@@ -62,7 +70,8 @@ FOREIGN = {
 LISTED = {name for names in FOREIGN.values() for name in names.split()}
 MODULES = {"_contextlib", "_functional_collectives"}        # only compared with those of callers
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor"}
-PARTS = {"_runtime", "_per_second", "_time", "_degree", "_read_"}      # of longer names
+# Of longer names.
+PARTS = {"_runtime", "_per_second", "_time", "_degree", "_read_", "_hook", "_fully_shard"}
 
 
 def nodes(*folders):
@@ -102,7 +111,7 @@ def test_each_listed_name_exists(frameworks):
 
 
 def test_the_list_has_the_names_that_are_used_and_no_others():
-    found = nodes("loop", "integrations", "adapter")
+    found = nodes("loop", "integrations", "adapter", "world/gradients")
     used = {*texts(found), *".".join(OF_TRAINER).split("."), *BY_SHARD,
             *(node.attr for node in found if isinstance(node, ast.Attribute)),
             *(node.arg for node in found if isinstance(node, ast.keyword) and node.arg)}
