@@ -21,10 +21,10 @@ static int plan_of_script(struct job *job, bool in_place, struct run_plan **out,
     struct scratch scratch = {0};
     struct err why = ERR_INIT;
     if (spec->torchrun)
-        return run_plan_make_script(spec, NULL,
-                                    "an unchanged program cannot be ended after a few steps, so it "
-                                    "was not started; for an estimate, add --model",
-                                    out, err);
+        return run_plan_make_script(
+            spec, NULL,
+            "an unchanged program cannot be ended after a few steps, so it was not started", out,
+            err);
     if (!job_worker_is_python(&spec->worker))
         return run_plan_make_script(spec, NULL, NULL, out, err);
     fprintf(stderr, "starting %s %s to measure it\n", spec->worker.program,

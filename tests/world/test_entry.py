@@ -76,6 +76,21 @@ def test_a_program_that_calls_join_is_refused(workspace):
     assert "Set `parallel: script`" in World(workspace, "python3", "-c", code).failed()
 
 
+def test_one_process_at_a_time_is_the_rank(workspace):
+    code = """import os
+from viaduct.world.entry.start import claim
+def child():
+    if not os.fork():
+        claim()
+        print("claimed")
+        os._exit(0)
+    os.wait()
+child(), child(), claim(), child()"""
+    world = World(workspace, "python3", "-c", code, ranks=(1,))
+    assert "a second process of this rank" in world.failed()
+    assert world.output("a").count("claimed\n") == 2
+
+
 def test_only_a_run_starts_the_program(workspace):
     starts = workspace / "starts"
     world = World(workspace, "python3", "-c", f"""import os
@@ -96,6 +111,7 @@ open("out/model", "w").write("1")""", saves="out", resume_args=[])
     assert "note:" not in said(0, "validate", world.spec, "checkpoint=null",
                                "worker.resume_args=null", "parallel=script")
     assert "it was not started" in said(0, "plan", world.spec)
+    assert "the program decides" in said(2, "plan", world.spec, "--model", "1B")
     said(0, "doctor", world.spec)
     assert not starts.exists()
     world.completed()

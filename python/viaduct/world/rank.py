@@ -62,6 +62,7 @@ class _Rank:
         if self._groups is None:
             from .group.groups import Groups
             from .post import Post
+            start.claim()
             self._pid, self.post = os.getpid(), Post(self.place, PROGRAMS)
             self._groups = Groups(self.place, self.post)
             threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()

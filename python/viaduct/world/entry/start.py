@@ -1,6 +1,7 @@
 """What hook/sitecustomize.py does in each Python process of the program. No torch."""
 from __future__ import annotations
 
+import fcntl
 import os
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -31,6 +32,18 @@ def _install(_torch: ModuleType) -> None:
     size = place.from_environment().size
     if size > 1 and not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
         _notice_lone_steps(size)
+
+
+def claim() -> None:
+    """One process at a time is the rank. The lock ends with it, and no fork inherits it."""
+    if folder := os.environ.get(channel.VARIABLE):
+        lock = os.open(os.path.join(folder, "claim"), os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            channel.fail("a second process of this rank asks for a process group, while the first "
+                         "still runs. If the first only launches the training script, name that "
+                         "script in worker.program")
 
 
 def attach() -> None:
