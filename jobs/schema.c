@@ -55,14 +55,20 @@ static void print_limits(FILE *out, const struct key *k)
     "^.+:(0|[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|" \
     "6553[0-5])$"
 
-static void print_type(FILE *out, const struct key *k, unsigned indent)
+/* Opens an anyOf, which print_type closes. */
+static void print_words(FILE *out, const struct key *k)
 {
-    char item[200];
     if (k->modes[0])
         fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\", \"%s\", \"%s\"]}, {", k->modes[0],
                 k->modes[1], k->word);
     else if (k->word)
         fprintf(out, "\"anyOf\": [{\"enum\": [\"%s\"]}, {", k->word);
+}
+
+static void print_type(FILE *out, const struct key *k, unsigned indent)
+{
+    char item[200];
+    print_words(out, k);
     switch (k->type) {
     case KEY_MAP: print_children(out, k->path, indent); break;
     case KEY_LIST:
@@ -131,7 +137,7 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
 
 static void print_key(FILE *out, const struct key *k, unsigned indent)
 {
-    char doc[300];
+    char doc[600];
     json_quote(doc, sizeof doc, k->doc);
     fprintf(out, "{\"description\": %s, ", doc);
     /* null puts a key back to its default */

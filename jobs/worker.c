@@ -89,8 +89,8 @@ static bool names_python(const char *word)
     return is_python(word) || strncmp(slash ? slash + 1 : word, "python", 6) == 0;
 }
 
-/* The first such command of PATH, by the path that it was found at: a virtual environment knows itself
- * by that. Malloc, or NULL. */
+/* The first such command of PATH, by the path that it was found at: a virtual environment knows
+ * itself by that. Malloc, or NULL. */
 static char *find_command(const struct job_worker *w, const char *name)
 {
     const char *path = job_worker_variable(w, "PATH");
