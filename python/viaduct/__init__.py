@@ -62,10 +62,11 @@ elif os.environ.get("VIADUCT_RUN") and not _UNCHANGED:
     # The ranks' scripts build the model before they join, and must all get the same first weights.
     seed_all(int(os.environ.get("VIADUCT_SEED", 1)))
 if os.environ.get("VIADUCT_LOOP") and not _UNCHANGED:
+    from .loop.planned import trains_across as _trains_across
     from .rendezvous import prepare as _prepare_rendezvous
 
     _prepare_rendezvous()
-    if not os.environ.get("VIADUCT_PHASE") and sum(map(bool, adapter.launch().ranks.values())) > 1:
+    if _trains_across():
         from .loop.checks.site_only import watch as _watch_site_only
 
         _watch_site_only()

@@ -14,6 +14,12 @@ def _sites() -> dict[str, int]:
     return dict(zip(spec["sites"], spec["ranks"]))
 
 
+def trains_across() -> bool:
+    """Whether this process trains in a run in which several sites have ranks."""
+    ranks = json.loads(os.environ["VIADUCT_LOOP"]).get("ranks", ())
+    return sum(map(bool, ranks)) > 1 and not os.environ.get("VIADUCT_PHASE")
+
+
 def _is_in_site() -> bool:
     """Whether torchrun's variables describe one site of a run."""
     loop = os.environ.get("VIADUCT_LOOP")
