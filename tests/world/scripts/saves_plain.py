@@ -23,6 +23,9 @@ if "--resume" in sys.argv:
 print("begins at", first, flush=True)
 with open(out / f"progress{here.rank}.txt", "a") as log:
     for step in range(first + 1, 21):
+        (gates / f"at-{here.start}-{step}-{here.rank}").touch()     # in place of a sum
+        while len(list(gates.glob(f"at-{here.start}-{step}-*"))) < here.size:
+            time.sleep(0.01)
         watcher.before_step(channel.steps())
         weight -= here.size
         channel.stepped()
