@@ -24,6 +24,7 @@ import sys, torch, torch.distributed as dist, transformers
 sys.path.append(sys.argv[2])
 import tiny_llama
 dist.init_process_group("gloo")
+torch.manual_seed(1)
 words = transformers.AutoTokenizer.from_pretrained(sys.argv[1])
 model = tiny_llama.with_adapters(transformers.AutoModelForCausalLM.from_pretrained(sys.argv[1]))
 ddp = torch.nn.parallel.DistributedDataParallel(model)
@@ -73,10 +74,13 @@ def test_an_adapter_at_an_encrypted_hub_is_served(workspace: Path, tools: Callab
     monkeypatch.setenv("VIADUCT_KEY", str(key))
     registry = Models(workspace / "models", "world")
     registry("promote", "world", 1)
+    prompt = words("<s>The fox finds a river. The fox", add_special_tokens=False)["input_ids"]
     with Served(registry, workspace / "server") as served:
-        _, _, text = served.request("/completion", {"prompt": "The fox", "n_predict": 3,
+        _, _, text = served.request("/completion", {"prompt": prompt, "n_predict": 3,
                                                     "temperature": 0})
-    assert json.loads(text)["content"] == " finds a river"
+    saved = transformers.AutoModelForCausalLM.from_pretrained(world.site("a") / "out/checkpoint-30")
+    wanted = saved.generate(torch.tensor([prompt]), max_new_tokens=3, do_sample=False)[0, -3:]
+    assert json.loads(text)["content"].strip() == words.decode(wanted).strip()
 
 
 def test_a_classifier_needs_samples_for_its_gate(workspace: Path) -> None:

@@ -9,8 +9,6 @@ import pytest
 from loop import forks, own_runs
 
 sys.path.append(str(harness.ROOT / "tests/compress"))
-import tiny_llama  # noqa: E402
-
 pytestmark = pytest.mark.usefixtures("frameworks")
 TRAINER = own_runs.HERE / "unchanged_trainer.py"
 
@@ -28,12 +26,12 @@ def test_the_spare_process_and_a_fresh_interpreter_agree(workspace: Path) -> Non
 def test_plan_and_rehearse(workspace: Path) -> None:
     env = harness.environment(VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1", TMPDIR=str(workspace))
     programs = {"trainer": [], "lightning": ["lightning.pytorch", "ddp"]}
-    with forks.server("transformers.trainer", "transformers.models.llama.modeling_llama",
-                      "lightning.pytorch") as socket:
+    with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama",
+                    "lightning.pytorch") as env["PATH"]:
         for name, words in programs.items():
             folder = workspace / name
-            spec = own_runs.write_spec(folder, forks.PRELOADED, socket,
-                                       own_runs.HERE / f"unchanged_{name}.py", folder, *words)
+            spec = own_runs.write_spec(folder, own_runs.HERE / f"unchanged_{name}.py", folder,
+                                       *words)
             plan = harness.viaduct("plan", spec, env=env, timeout=own_runs.TIMEOUT_S)
             assert plan.returncode == 0 and " parameters" in plan.stdout, plan.stdout + plan.stderr
             done = harness.viaduct("rehearse", spec, "--json", "--steps", 3, "--in-place", env=env,
@@ -45,6 +43,7 @@ def test_plan_and_rehearse(workspace: Path) -> None:
 
 
 def test_the_command_of_trl(workspace: Path) -> None:
+    import tiny_llama
     words, base, data = tiny_llama.tokenizer(), workspace / "base", workspace / "data"
     tiny_llama.new_model(words).save_pretrained(base)
     words.save_pretrained(base)
