@@ -453,9 +453,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->measured = s->graph || s->script;
     p->optimizer_slots =
         s->script ? s->script->optimizer_slots : optim_slots(&spec->optimizer.config);
-    p->moments = p->optimizer_slots;
-    if (s->script)
-        p->moments = moments_of(s->script);
+    p->moments = s->script ? moments_of(s->script) : p->optimizer_slots;
     p->own.on = spec->own_loop;
     p->own.torchrun = spec->torchrun;
     p->own.wait_s = spec->between.wait_s;
