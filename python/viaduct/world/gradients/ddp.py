@@ -40,12 +40,13 @@ class _Hook:
 
     def __init__(self, models: Models, model: Model, group: dist.ProcessGroup) -> None:
         self._models, self.model, self._group = models, model, group
-        self.of_program: tuple[Function, object] | None = None
+        self.of_program: tuple[Function, Any] | None = None
         self.used_map: torch.Tensor | None = None
 
     def __call__(self, _: object, bucket: dist.GradBucket) -> Any:
         hook, state = self.of_program or (default_hooks.allreduce_hook, self._group)
-        gradients, found = bucket.buffer(), []
+        gradients = bucket.buffer()
+        found: list[bool] = []
         if gradients.is_sparse:     # they cross as they are
             return hook(state, bucket)
 

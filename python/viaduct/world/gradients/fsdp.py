@@ -71,7 +71,8 @@ class FsdpSums:
     def _reduce(self, original: Function, group: Any, *arguments: Any) -> Any:
         if not hasattr(group, "viaduct_model"):
             return original(group, *arguments)
-        model, found = group.viaduct_model, []
+        model = group.viaduct_model
+        found: list[bool] = []
 
         def choose(ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
             """Only the first: the program's hooks come after it."""
