@@ -13,6 +13,8 @@ from . import seeds, sources
 
 SWITCH = "VIADUCT_ADAPT"
 LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
+GROUPS = "VIADUCT_GROUP_PIDS"       # processes of this rank that have made a process group
+_GROUPS_ABOVE = len({*os.environ.get(GROUPS, "").split()} - {str(os.getpid())})
 _adapts = False
 _under_construction: set[int] = set()
 
@@ -62,9 +64,18 @@ def _takes(trainer: object) -> bool:
 
 def _init_process_group(original: Callable[..., Any], /, *args: object, **options: object) -> Any:
     """TrainingArguments gets here before there is a trainer."""
-    if not _is_off():
+    by_variables = len(args) < 2 and options.get("store") is None and (
+        options.get("init_method") in (None, "env://"))
+    if _GROUPS_ABOVE and by_variables and (_adapts or not _is_off()):
+        # `trl` makes a group while it reads its arguments, and then trains in a child.
+        import torch.distributed as dist
+        store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        options.update(store=dist.PrefixStore(f"child-{_GROUPS_ABOVE}", store), init_method=None,
+                       rank=int(os.environ["RANK"]), world_size=int(os.environ["WORLD_SIZE"]))
+    elif not _is_off():
         from ..rendezvous import prepare
         prepare()
+    os.environ[GROUPS] = f"{os.environ.get(GROUPS, '')} {os.getpid()}"
     return original(*args, **options)
 
 
