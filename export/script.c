@@ -204,9 +204,9 @@ static void become(const struct worker_command *c, pid_t stage)
 /* In the program's Python and environment, but not the program. A hub may lack its folder. */
 static int command_for_saved(struct job_worker w, struct worker_command *c, struct err *err)
 {
-    static const char *args[] = {"-c",
-                                 "import sys; sys.path[:] = filter(None, sys.path); "
-                                 "from viaduct.world.export.stage import main; sys.exit(main())"};
+    static const char *args[] = {"-c", "import sys; sys.path[:] = filter(None, sys.path); "
+                                       "from viaduct.world.export.stage import main; "
+                                       "raise SystemExit(main())"};
     char *python;
     TRY(job_worker_python(&w, &python, err));
     w.program = python;

@@ -1,6 +1,5 @@
 #include "run/live.h"
 
-#include <jansson.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>

@@ -130,6 +130,7 @@ def test_the_program_of_a_wheel_finds_the_hook(workspace: Path) -> None:
     program = shutil.copy(harness.PROGRAM, package / "bundle/bin")
     script.write_text("import sys\nopen(sys.argv[1], 'w').write(sys.modules['_viaduct.unchanged']"
                       ".__file__)")
-    subprocess.run([program, "plan", own_runs.write_spec(workspace, script, workspace / "told")],
+    spec = own_runs.write_spec(workspace, script, workspace / "told", ranks=(1,))
+    subprocess.run([program, "run", spec, "--dir", workspace / "run"],
                    env=harness.environment(), check=False, timeout=own_runs.TIMEOUT_S)
     assert (package / "unchanged/__init__.py").samefile((workspace / "told").read_text())
