@@ -12,7 +12,7 @@ from public_sites import run_over_sites
 from public_trial import Trial, run_oracle
 
 
-def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> Trial:
+def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> None:
     program, inputs = PROGRAMS[name], folder / "inputs"
     subprocess.run(["bash", "tests/oracle/venv.sh", program.packages or "frameworks"],
                    cwd=harness.ROOT, check=True)
@@ -24,4 +24,3 @@ def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> Trial:
     run_over_sites(trial)
     compare_losses(trial, oracle)
     compare_files(trial, oracle)
-    return trial

@@ -1,4 +1,4 @@
-"""Programs from PyPI. Each makes 12 steps and saves after every fourth."""
+"""Programs from PyPI. With two ranks, each makes 12 steps and saves after every fourth."""
 from __future__ import annotations
 
 import shlex
