@@ -1,5 +1,6 @@
 """Viaduct changes nothing in PyTorch or a framework, except for the names in this table.
 
+Only the earlier interface has hooks of its own, in listen.py and checks/.
 tests/world/test_patches.py checks that each row names a test, and that no other module patches.
 """
 from __future__ import annotations
@@ -109,8 +110,6 @@ PATCHES: dict[str, Patch] = {
         "so does code behind destroy_process_group", "world/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.load_state_dict": Patch(
         "loaded weights give no outer momentum", "world/test_gradients.py::test_local_steps"),
-
-    # ---- parallel: torchrun, the program's folder ----
 
     # ---- parallel: script, the script's own collectives ----
     # With several sites. They only watch.
