@@ -58,6 +58,7 @@ nav:
       - When to choose Viaduct: manual/when-to-choose.md
       - Install: manual/install.md
       - First run: manual/first-run.md
+      - First port: manual/first-port.md
       - Concepts and glossary: concepts.md
       - Walk-throughs:
           - To a chat server: manual/walk-chat.md
@@ -65,7 +66,8 @@ nav:
           - Slurm and a cloud machine: manual/cluster-and-cloud.md
           - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
   - Train:
-      - Your script: manual/pytorch.md
+      - An unchanged program: manual/torchrun.md
+      - Port your script: manual/pytorch.md
       - Rehearse: manual/rehearse.md
       - Start, errors and end: manual/scripts.md
       - Data: manual/data.md

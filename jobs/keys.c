@@ -98,9 +98,8 @@ const struct key keys[] = {
             "runs it"},
     {"worker.program", KEY_PATH, .required = true, .beside = true,
      .doc = "path of the script, relative to the spec's folder: an executable, or a `.py` file, "
-            "which runs with the first `python3` on the PATH; with `parallel: script` or "
-            "`torchrun` also the "
-            "name of a command on the PATH"},
+            "which runs with the first `python3` on the PATH. With `parallel: script` or "
+            "`torchrun`, it may be the name of a command on the PATH"},
     {"worker.args", KEY_LIST, 0, 200, .doc = "arguments of the script"},
     {"worker.args[]", KEY_TEXT, .doc = "one argument"},
     {"worker.resume_args", KEY_LIST, 0, 200,
@@ -220,8 +219,8 @@ const struct key keys[] = {
             "`parallel: script` or `torchrun`"},
     {"sites[].ps_nodes", KEY_INT, 1, SERVERS_MAX, SITE(ps_nodes),
      .doc = "with `parallel: script` or `torchrun`: number of nodes that share the parameter "
-            "servers, and then "
-            "the default of `ps_shards`; default: all servers run on the first node"},
+            "servers, and then the default of `ps_shards`; default: all servers run on the first "
+            "node"},
     {"sites[].door", KEY_ADDRESS, SITE(door),
      .doc = "HOST:PORT of the site's gateway: one TLS port for all its processes; port 0: any free "
             "port; default: none"},
@@ -369,10 +368,10 @@ const struct key keys[] = {
      .refused = "set `gpus` as a key of the site, beside `via`"},
 
     {"parallel", KEY_MAP, .word = "auto", .modes = {"torchrun", "script"},
-     .doc = "with `worker`; torchrun: an unchanged program, whose ranks at all sites form one "
-            "`torch.distributed` world; script: the script has its own loop, optimizers and mesh "
-            "(`viaduct.join`); a map, for the earlier interface: how many ranks of a site hold one "
-            "model together"},
+     .doc = "with `worker`. With torchrun, an unchanged program runs, and `torch.distributed` "
+            "spans all sites. With script, the script has its own loop, optimizers and mesh "
+            "(`viaduct.join`). A map is for the earlier interface: how many ranks of a site hold "
+            "one model together"},
     {"parallel.shard", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.shard),
      .doc = "number of ranks that shard parameters and gradients (FSDP)"},
     {"parallel.tensor", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.tensor),
@@ -414,9 +413,8 @@ const struct key keys[] = {
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
-            "is away, "
-            "before they go on with a smaller global batch; with `parallel: torchrun` the default "
-            "is forever"},
+            "is away, before they go on with a smaller global batch. With `parallel: torchrun`, "
+            "the default is forever"},
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),

@@ -19,7 +19,7 @@ from harness import PROGRAM, ROOT, finish, skip, test, viaduct, workspace
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
-# tests/packaging/test_install.py follows first-run.md, from a wheel.
+# tests/packaging/test_install.py follows first-run.md and first-port.md, from a wheel.
 RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
 

@@ -91,22 +91,31 @@ def test_pip_installs_the_wheel(workspace, wheel):
         assert f"=> {venv.resolve()}/" in line
 
 
-def test_the_first_page_of_the_manual_runs_from_the_wheel(workspace, wheel):
-    venv = install(workspace, wheel, PIP_NO_INDEX=1)
-    page = (ROOT / "docs/manual/first-run.md").read_text()
-    script, commands, shown = ("".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.S | re.M))
-                               for kind in ("python", "sh", "text"))
-    folder = workspace / "empty"
+def follow(name, venv, folder):
+    """Does what a page of the manual says, in an empty folder. Returns what was printed."""
+    page = (ROOT / "docs/manual" / name).read_text()
+    script, spec, commands, shown = (
+        "".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.S | re.M))
+        for kind in ("python", "yaml", "sh", "text"))
     folder.mkdir()
     (folder / "train.py").write_text(script)
+    if spec:
+        (folder / "train.yaml").write_text(spec)
     printed = call("bash", "-eo", "pipefail", "-c", commands, cwd=folder, timeout=600,
                    PATH=f"{venv}/bin:/usr/bin:/bin").stdout
-    assert shown in printed and re.search("^same", printed, re.M), printed
-    assert "notice" not in printed, printed
+    assert shown in printed and "notice" not in printed, printed
     onprem, cloud = re.findall(r"accuracy: ([\d.]+)", printed)
     assert float(onprem) == float(cloud) > 0.9
     listed = re.findall("`(.*?)`", "".join(re.findall(r"^\| (`.*?) \|", page, re.M)))
     assert listed and not [name for name in listed if not (folder / "runs/first" / name).exists()]
+    return printed
+
+
+def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, wheel):
+    venv = install(workspace, wheel, PIP_NO_INDEX=1)
+    assert "rank 1 of 2" in follow("first-run.md", venv, workspace / "unchanged")
+    printed = follow("first-port.md", venv, workspace / "ported")
+    assert re.search("^same", printed, re.M), printed
 
 
 def test_wheel_has_every_module_the_licences_and_not_mpi(wheel):

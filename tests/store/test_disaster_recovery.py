@@ -22,7 +22,7 @@ def blocks(page, language):
 def script_that_waits(hold):
     """The script of the first run, which stays at HELD_STEP while that file exists."""
     loop = "    for x, y in loader:\n"
-    before, after = blocks("first-run.md", "python")[0].split(loop)
+    before, after = blocks("first-port.md", "python")[0].split(loop)
     return (f"import os, time\n{before}{loop}"
             f"        while run.step == {HELD_STEP} and os.path.exists({str(hold)!r}):\n"
             f"            time.sleep(0.05)\n{after}")
