@@ -2,12 +2,13 @@
 
 Its folder is on PYTHONPATH and holds nothing else.
 """
-import importlib
+import importlib.util
 import os
 import sys
 import types
 
 _FOLDER = os.path.dirname(os.path.abspath(__file__))
+_PACKAGE = os.path.normpath(f"{_FOLDER}/../../..")
 
 
 def _run_hidden_file() -> None:
@@ -25,14 +26,23 @@ def _run_hidden_file() -> None:
         sys.path.insert(at, _FOLDER)    # some programs make their children's PYTHONPATH of it
 
 
+def _import_own_package() -> None:
+    """The program may have a Python of its own, with another Viaduct or with none."""
+    spec = importlib.util.spec_from_file_location("viaduct", f"{_PACKAGE}/__init__.py")
+    if spec and spec.loader and spec.name not in sys.modules:
+        package = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(package)
+
+
 def _hook() -> None:
     if "VIADUCT_PLACE" in os.environ:
+        _import_own_package()
         from viaduct.world.entry.start import hook
         hook()
         return
     # `parallel: script`: viaduct/unchanged/README.md explains the second name.
     package = sys.modules["_viaduct"] = types.ModuleType("_viaduct")
-    package.__path__ = [os.path.normpath(f"{_FOLDER}/../../..")]
+    package.__path__ = [_PACKAGE]
     if os.environ.get("VIADUCT_LOOP") or os.environ.get("VIADUCT_REHEARSAL"):
         importlib.import_module("_viaduct.unchanged").install()
 
