@@ -76,5 +76,16 @@ def test_a_shell_script_runs_two_programs_in_turn(workspace):
     assert [world.output(site).count("sum 3") for site in "ab"] == [2, 2]
 
 
+def test_a_program_for_one_node_takes_its_local_rank(workspace):
+    code = SUM.replace('dist.init_process_group("gloo")', """os.mkdir(os.environ["LOCAL_RANK"])
+os.chdir(os.environ["LOCAL_RANK"])
+dist.init_process_group("gloo", rank=int(os.environ["LOCAL_RANK"]), world_size=2)""")
+    world = World(workspace, "python3", "-c", code)
+    world.completed()
+    assert [world.output(site).count("sum 3") for site in "ab"] == [1, 1]
+    assert (world.site("b") / "1").is_dir()
+    assert len(world.notices()) == len(world.notices("local_rank_as_rank")) == 1
+
+
 def test_a_program_that_spawns_its_ranks_is_refused(workspace):
     assert "take RANK and WORLD_SIZE" in World(workspace, "python3", "-c", SPAWN).failed()

@@ -2,6 +2,7 @@
 import json
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import harness
@@ -102,6 +103,20 @@ accelerate.Accelerator(cpu={}).prepare_model(torch.nn.Linear(1, 1), evaluation_m
 def test_a_step_without_a_process_group_gets_a_notice(forks):
     said = forks.run("import torch; torch.optim.SGD([torch.zeros(1)], lr=1).step()")
     assert "each of its 4 ranks works alone" in said
+
+
+def test_a_sampler_for_the_local_rank_gets_a_notice(forks):
+    code = "import torch; torch.utils.data.DistributedSampler(range(8), {}, {})".format
+    assert "read the same samples" in forks.run(code(4, 0))
+    assert "viaduct:" not in forks.run(code(4, 3)) + forks.run(code(2, 0))
+
+
+def test_a_python_without_viaduct_gets_the_hook():
+    """A wheel puts no folder with the package on PYTHONPATH."""
+    code = "import sys; assert 'viaduct.world.entry.start' in sys.modules"
+    argv, env = program_command(PLACE, [sys.executable, "-c", code],
+                                {**os.environ, **OF_SITE, "PYTHONPATH": ""}, restarts=0)
+    subprocess.run(argv, env=env, check=True)
 
 
 def test_fabric_run_takes_the_ranks_of_the_spec(forks):

@@ -10,11 +10,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable
 
+import torch
 import torch.distributed as dist
 
 from .. import patches
 from . import channel
-from .entry import start
+from .entry import one_node, start
 from .group import registry
 from .mail import Mail, WorldLost
 from .place import Place, from_environment
@@ -52,6 +53,8 @@ class _Rank:
     def _check(self, rank: int, size: int) -> None:
         place = self.place
         if rank not in (-1, place.rank) or size not in (-1, place.size):
+            if not self._pid:
+                one_node.begin_again_if_local(rank, size, torch.cuda.device_count())
             self._refuse(f"asks for rank {rank} of {size} in the process that is rank {place.rank} "
                          f"of {place.size}", "Let it take RANK and WORLD_SIZE from its "
                          "environment, as under torchrun with several nodes.")

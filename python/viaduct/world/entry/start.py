@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...imports import after_import
 from .. import channel, place
-from . import frameworks, launchers, watch
+from . import frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -64,6 +64,7 @@ def hook() -> None:
         return
     launchers.install()
     frameworks.install()
+    one_node.install()
     after_import("torch", _install)
     if folder := os.environ.get(channel.VARIABLE):
         watch.mark_hooked(folder)
