@@ -33,6 +33,11 @@ GROUP_METHODS = (
     "allgather_into_tensor_coalesced", "all_gather_single_coalesced", "reduce_scatter",
     "_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_tensor_coalesced",
     "reduce_scatter_single_coalesced", "alltoall", "alltoall_base", "all_to_all_single", "send")
+SIZES_OF_FRAMEWORKS = (
+    "transformers.training_args:TrainingArguments.world_size",
+    "accelerate.accelerator:Accelerator.num_processes",
+    *(f"{package}:Trainer.{name}" for package in ("lightning.pytorch", "pytorch_lightning")
+      for name in ("num_devices", "num_nodes")))
 _OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
 _OF_LOOP = "long/test_rehearse_torchrun_runs.py::test_a_short_port_is_found"
 _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
@@ -113,6 +118,10 @@ PATCHES: dict[str, Patch] = {
         "so does code behind destroy_process_group", "world/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.load_state_dict": Patch(
         "loaded weights give no outer momentum", "world/test_gradients.py::test_local_steps"),
+    "torch.nn.modules.module:Module.train": Patch(
+        "an evaluation gets merged weights", "world/test_gradients.py::test_local_steps"),
+    "safetensors.torch:storage_ptr": Patch(
+        "so does a save of single tensors", "world/test_gradients.py::test_local_steps"),
 
     # ---- parallel: script, the script's own collectives ----
     # With several sites. They only watch.
@@ -126,9 +135,9 @@ PATCHES: dict[str, Patch] = {
         "sees a collective that is skipped because a site has one rank", _OF_SITE),
     "torch.distributed.distributed_c10d:_get_group_size": Patch("sees get_world_size()", _OF_SITE),
     "os:_Environ.__getitem__": Patch("sees who reads WORLD_SIZE", _OF_SITE),
-    "transformers.training_args:TrainingArguments.world_size": Patch(
-        "counts one site until the Trainer is adapted",
-        "long/test_rank_zero.py::test_a_trainer_has_one_writer_from_its_first_callback"),
+    **dict.fromkeys(SIZES_OF_FRAMEWORKS, Patch(
+        "sees who reads a framework's count of one site",
+        "loop/test_unchanged.py::test_a_size_of_one_site_is_named_from_the_first_line")),
     # Only under `viaduct rehearse`.
     "torch:Tensor.backward": Patch("records the loss, and counts the passes", _OF_LOOP),
     "torch:autocast.__enter__": Patch("allows the rounding of 16-bit types", _OF_LOOP),
@@ -153,18 +162,21 @@ PATCHES: dict[str, Patch] = {
 }
 
 
-def wrap(name: str, wrapper: Callable[..., Any]) -> None:
+def wrap(name: str, wrapper: Callable[..., Any], optional: bool = False) -> None:
     """Once its module is imported, calls of that function go to wrapper(original, ...)."""
     def wrapped(original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
         def call(*arguments: Any, **keywords: Any) -> Any:
             return wrapper(original, *arguments, **keywords)
         return call
-    replace(name, wrapped)
+    replace(name, wrapped, optional)
 
 
-def replace(name: str, make: Callable[[Any], Any]) -> None:
-    """Once its module is imported, that attribute becomes make(original)."""
+def replace(name: str, make: Callable[[Any], Any], optional: bool = False) -> None:
+    """Once its module is imported, that attribute becomes make(original).
+
+    optional: the patch only watches, so a version without that attribute is no error.
+    """
     if name not in PATCHES:
         raise KeyError(f"viaduct.patches has no row for {name}")
     module_name, path = name.split(":")
@@ -175,6 +187,8 @@ def replace(name: str, make: Callable[[Any], Any]) -> None:
             owner = functools.reduce(getattr, owners, module)
             original = getattr(owner, attribute)
         except AttributeError:
+            if optional:
+                return
             raise RuntimeError(f"viaduct: this version of {module_name} has no {path}. Install a "
                                "version that the manual's page on installing names.") from None
         setattr(owner, attribute, make(original))
