@@ -6,7 +6,12 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 from torch.distributed import all_gather_object, get_world_size
 
-rate = 0.1 * int(os.environ["WORLD_SIZE"])      # notice: world size
+
+def scaled(rate):
+    return rate * int(os.environ["WORLD_SIZE"])     # notice: world size
+
+
+rate = scaled(0.1)
 
 import viaduct  # noqa: E402
 

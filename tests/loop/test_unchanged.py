@@ -4,6 +4,7 @@ tests/long/test_unchanged_starts.py has real interpreters, the spare process and
 """
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from hf_runs import assert_close
 from loop import forks
 
 from viaduct.unchanged import sources
+from viaduct.unchanged.sources import Use
 
 TRAINER, LIGHTNING = (own_runs.HERE / f"unchanged_{name}.py" for name in ("trainer", "lightning"))
 FORKED = {"VIADUCT_SPARE": "off", "TEST_SITECUSTOMIZE": "1"}
@@ -41,7 +43,7 @@ port.viaduct.adapt(trainer).train()
 @pytest.fixture(scope="module")
 def socket(frameworks: None) -> Iterator[str]:
     with forks.server("transformers.trainer", "transformers.models.llama.modeling_llama",
-                      "lightning.pytorch", "pytorch_lightning") as path:
+                      "lightning.pytorch") as path:
         yield path
 
 
@@ -51,6 +53,12 @@ def spec_of(socket: str, folder: Path, script: Path, *words: object, **top: obje
 
 def result(folder: Path) -> object:
     return json.loads((folder / "result.json").read_text())
+
+
+def printed_with_hook(folder: Path, *command: str) -> list[str]:
+    return subprocess.check_output(command, text=True, cwd=folder, env={
+        **os.environ, "VIADUCT_LOOP": "{}",
+        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/world/entry/hook:{folder}"}).split()
 
 
 def test_trainer(socket: str, workspace: Path) -> None:
@@ -68,7 +76,7 @@ def test_lightning(socket: str, workspace: Path) -> None:
     own_runs.torchrun(2, forks.PRELOADED, socket, LIGHTNING, workspace, "lightning.pytorch", "ddp",
                       "seeded")
     runs = {"seeded": ("lightning.pytorch", "object"), "whole": ("lightning.pytorch", "auto"),
-            "killed": ("pytorch_lightning", "ddp_spawn")}
+            "killed": ("lightning.pytorch", "ddp_spawn")}
     for name, words in runs.items():
         spec = spec_of(socket, workspace / name, LIGHTNING, *words, name)
         assert own_runs.completed(spec, **FORKED)["notices"] == []
@@ -77,12 +85,21 @@ def test_lightning(socket: str, workspace: Path) -> None:
     assert result(workspace / "killed") == result(workspace / "whole") != result(workspace)
 
 
-@pytest.mark.parametrize(("words", "reason"), [(["fsdp"], "the strategy fsdp"),
-                                               (["ddp", "twice"], "the program's second")])
+def test_a_size_of_one_site_is_named_from_the_first_line(socket: str, workspace: Path) -> None:
+    script = own_runs.HERE / "unchanged_sizes.py"
+    report = own_runs.completed(spec_of(socket, workspace, script), **FORKED)
+    named = re.findall(r"\.py:(\d+)", " ".join(notice["text"] for notice in report["notices"]))
+    assert sorted(map(int, named)) == [number for number, line in enumerate(
+        script.read_text().splitlines(), 1) if line.endswith("# notice")]
+
+
+@pytest.mark.parametrize(("words", "reason"), [
+    (["fsdp"], "the strategy fsdp"), (["ddp", "twice"], "the program's second"),
+    (["ddp", "double"], "double precision")])
 def test_refusals_name_the_other_mode(socket: str, workspace: Path, words: list[str],
                                       reason: str) -> None:
     said = own_runs.failed(spec_of(socket, workspace, LIGHTNING, "lightning.pytorch", *words,
-                                   ranks=(1,)), **FORKED)
+                                   ranks=(1, 1) if "double" in words else (1,)), **FORKED)
     assert reason in said and "`parallel: torchrun`" in said
 
 
@@ -93,16 +110,38 @@ def test_a_program_that_imports_viaduct_late_is_left_alone(socket: str, workspac
     assert own_runs.completed(spec, **FORKED)["steps"] == 3
 
 
-@pytest.mark.parametrize(("source", "imports"), [
-    ("def main():\n    from viaduct.adapter import launch", True),
-    ("importlib.import_module('viaduct')", True), ("from own import first", True),
-    ("'''import viaduct'''\nimport viaducts, own, main", False), ("import viaduct (", False)])
-def test_imports_are_followed(tmp_path: Path, source: str, imports: bool) -> None:
+@pytest.mark.parametrize(("source", "use"), [
+    ("def main():\n    from viaduct.adapter import launch", Use.CALLS),
+    ("importlib.import_module('viaduct')", Use.CALLS), ("from own import first", Use.CALLS),
+    ("import subprocess\nsubprocess.run(['python3', 'own/second.py'])", Use.CALLS),
+    ("import viaduct\nviaduct.rank()\nviaduct.adapt(trainer)", Use.CALLS),
+    ("import viaduct\nviaduct.rank()\nimport own.second", Use.CALLS),
+    ("import viaduct\nrate *= viaduct.world_size()", Use.ASKS),
+    ("from viaduct import rank", Use.ASKS), ("print('see own/second.py')", Use.NONE),
+    ("'''import viaduct'''\nimport viaducts, own, main", Use.NONE),
+    ("import viaduct (", Use.NONE)])
+def test_imports_are_followed(tmp_path: Path, source: str, use: Use) -> None:
     (tmp_path / "own").mkdir()
     (tmp_path / "own/first.py").write_text("from . import second")
     (tmp_path / "own/second.py").write_text("import os, viaduct as v")
     (tmp_path / "main.py").write_text(source)
-    assert sources.import_viaduct([str(tmp_path / "main.py")]) == imports
+    assert sources.use_of_viaduct([str(tmp_path / "main.py")]) == use
+
+
+@pytest.mark.parametrize(("then", "switch"), [("true || python3 \"$PWD/port.py\";", "off"),
+                                              ("true # port.py", "None")])
+def test_a_shell_script_that_also_starts_a_port_is_left_alone(tmp_path: Path, then: str,
+                                                              switch: str) -> None:
+    (tmp_path / "first.py").write_text("import os\nprint(os.environ.get('VIADUCT_ADAPT'))")
+    (tmp_path / "port.py").write_text("import viaduct")
+    (tmp_path / "both.sh").write_text(f"'{sys.executable}' first.py\n{then}\n")
+    assert printed_with_hook(tmp_path, "sh", "both.sh") == [switch]
+
+
+def test_the_hook_runs_the_users_own_sitecustomize(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("print('own')\nMARK = 'kept'")
+    assert printed_with_hook(tmp_path, sys.executable, "-c",
+                             "import sitecustomize; print(sitecustomize.MARK)") == ["own", "kept"]
 
 
 def test_the_hook_keeps_own_seeds_and_those_of_children(tmp_path: Path) -> None:
@@ -111,9 +150,7 @@ def test_the_hook_keeps_own_seeds_and_those_of_children(tmp_path: Path) -> None:
     draw = "import random, transformers; print(random.random(), flush=True)"
 
     def printed(code: str) -> list[str]:
-        return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=tmp_path, env={
-            **os.environ, "VIADUCT_LOOP": "{}",
-            "PYTHONPATH": str(harness.ROOT / "python/viaduct/world/entry/hook")}).split()
+        return printed_with_hook(tmp_path, sys.executable, "-c", code)
 
     first, child = printed(f"{draw}; import subprocess, sys; subprocess.run([sys.executable, "
                            f"'-c', {draw!r}]); "

@@ -1,6 +1,6 @@
 """A Lightning program without a line for Viaduct.
 
-usage: unchanged_lightning.py OUT PACKAGE STRATEGY [seeded] [killed] [twice]
+usage: unchanged_lightning.py OUT PACKAGE STRATEGY [seeded] [killed] [twice] [double]
 """
 import importlib
 import json
@@ -45,7 +45,8 @@ def build(**options: object) -> object:
 
 data = torch.randn(24, 3) + random.random() - numpy.random.rand()
 model, loader = Model(), torch.utils.data.DataLoader(data, batch_size=4, shuffle=True)
-trainer = build(devices=2, strategy=pl.strategies.DDPStrategy(find_unused_parameters=True)
+trainer = build(devices=2, precision=64 if "double" in sys.argv else 32,
+                strategy=pl.strategies.DDPStrategy(find_unused_parameters=True)
                 if sys.argv[3] == "object" else sys.argv[3])
 trainer.fit(model, loader)
 if "twice" in sys.argv:

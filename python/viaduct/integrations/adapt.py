@@ -1,6 +1,7 @@
 """viaduct.adapt: finds the adapter for a framework's trainer."""
 from __future__ import annotations
 
+import dis
 import functools
 import importlib
 import os
@@ -14,6 +15,9 @@ T = TypeVar("T")
 ADAPTERS = {("transformers", "Trainer"): "huggingface.trainer"}
 # The end of each refusal, except for data.sources, which that mode refuses too.
 OR_TORCHRUN = " Or use `parallel: torchrun` in the spec, with the unchanged program."
+# What these refuse is a limit of `parallel: script`. Their words are for a script's own loop.
+REFUSERS = tuple(f"viaduct.loop.{name}" for name in (
+    "data.", "mesh.", "state.capture", "state.tree", "state.optimizer_state", "sync.grad_hooks"))
 
 
 def in_run() -> bool:
@@ -33,6 +37,18 @@ def refuse_sources() -> None:
                           "Trainer of transformers, or Accelerate. This framework opens its data "
                           "at every site, and may keep samples in its state. See "
                           "docs/manual/residency.md.")
+
+
+def name_torchrun(why: BaseException) -> None:
+    """Adds the other mode to a refusal that reaches a framework from the run below its adapter."""
+    last = why.__traceback__
+    while last and last.tb_next:
+        last = last.tb_next
+    if not last or len(why.args) != 1 or "torchrun" in str(why) or launch().sources:
+        return
+    is_raised = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
+    if is_raised and last.tb_frame.f_globals.get("__name__", "").startswith(REFUSERS):
+        why.args = (f"{str(why).rstrip('.')}.{OR_TORCHRUN}",)
 
 
 def adapt(trainer: T, **export: object) -> T:

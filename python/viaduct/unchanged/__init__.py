@@ -1,15 +1,16 @@
-"""Adapts the trainers of a program that does not import Viaduct. See README.md."""
+"""Adapts the trainers of a program that does not call Viaduct. See README.md."""
 from __future__ import annotations
 
 import functools
 import importlib
 import os
-import sys
 from typing import Any, Callable
 
 from .. import patches
 from ..imports import after_import
+from ..loop import planned
 from . import seeds, sources
+from .sources import Use
 
 SWITCH = "VIADUCT_ADAPT"
 LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
@@ -21,11 +22,13 @@ _under_construction: set[int] = set()
 
 def install() -> None:
     """Before the program's first line, in a fresh interpreter or a fork of the spare process."""
-    scripts = [*sys.argv[:1], *(each for each in sys.argv[1:] if each.endswith(".py"))]
-    if _is_off() or sources.import_viaduct(scripts):
+    if os.environ.get("VIADUCT_LOOP") and planned.trains_across():
+        from ..loop.checks import site_size
+        site_size.watch()
+    if _is_off() or sources.use_of_viaduct(sources.files_at_start()) == Use.CALLS:
         _leave_to_program()
         return
-    after_import("viaduct", _leave_to_program)
+    after_import("viaduct", _on_import)
     seeds.seed_with(("transformers", *LIGHTNING), unless=_is_off)
     if os.environ.get("VIADUCT_LOOP"):      # else a rehearsal has started the real torchrun
         from ..world.entry import launchers
@@ -41,10 +44,14 @@ def _is_off() -> bool:
     return os.environ.get(SWITCH) == "off"
 
 
-def _leave_to_program(*_: object) -> None:
+def _leave_to_program() -> None:
     """Also in the processes that the program starts."""
-    if not _adapts:
-        os.environ[SWITCH] = "off"
+    os.environ[SWITCH] = "off"
+
+
+def _on_import(_package: object) -> None:
+    if not _is_off() and sources.use_of_viaduct(sources.files_around(None)) != Use.ASKS:
+        _leave_to_program()
 
 
 def _takes(trainer: object) -> bool:
@@ -52,7 +59,7 @@ def _takes(trainer: object) -> bool:
     global _adapts
     if _adapts or _is_off():
         return _adapts
-    if sources.import_viaduct(sources.files_around(trainer)):
+    if sources.use_of_viaduct(sources.files_around(trainer)) == Use.CALLS:
         _leave_to_program()
         return False
     _adapts = True

@@ -14,7 +14,7 @@ import torch
 from transformers.trainer_utils import EvalLoopOutput, has_length
 
 from ...adapter import launch
-from ..adapt import OR_TORCHRUN, mix_in
+from ..adapt import OR_TORCHRUN, mix_in, name_torchrun
 from ..world import SiteLost, world
 from .batches import ENDLESS, Evaluation, Training
 from .checks import check_trainer
@@ -106,7 +106,11 @@ class _Trainer(Base):
         self._viaduct.checkpoint = resume_from_checkpoint
         self.args.__class__.writes = lambda _: self._viaduct.writes     # trainers may share args
         takes_none = not inspect.signature(super().train).parameters        # a subclass's
-        result = super().train() if takes_none else super().train(None, *args, **options)
+        try:
+            result = super().train() if takes_none else super().train(None, *args, **options)
+        except Exception as why:
+            name_torchrun(why)
+            raise
         if not world().joined:
             raise RuntimeError(f"{type(self).__name__}.train() has a loop of its own, which has "
                                "trained each site alone. Write the loop with viaduct.join."

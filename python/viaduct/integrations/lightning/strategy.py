@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 from ... import Run, join
 from ...adapter import Hooks, launch
 from .. import collectives
-from ..adapt import OR_TORCHRUN, refuse_sources
+from ..adapt import OR_TORCHRUN, name_torchrun, refuse_sources
 from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
@@ -283,6 +283,10 @@ class _Strategy:
     def on_train_end(self) -> None:
         assert self.fit is not None
         self.fit.end()
+
+    def on_exception(self, exception: BaseException) -> None:
+        name_torchrun(exception)
+        self._ddp.on_exception(exception)
 
     def teardown(self) -> None:
         run, self.run, self.fit = self.run, None, None

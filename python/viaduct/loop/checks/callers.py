@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import ast
-import dis
 import functools
 import linecache
 import os
 import re
-from collections.abc import Iterator, Mapping
+import warnings
+from collections.abc import Mapping
 from types import CodeType, FrameType
+from typing import Any
 
 OWN, PASSES, MANAGED = "own", "passes", "managed"
 # By the longest prefix of a module's name. All other code is the script's own, also in a library.
@@ -19,18 +20,19 @@ ROLES = {
         "torch.distributed.nn", "torch.distributed._functional_collectives", "torch.autograd",
         "torch.utils._contextlib", "accelerate", "lightning", "lightning_fabric",
         "lightning_utilities", "pytorch_lightning", "torchmetrics", "transformers.training_args",
-        "viaduct.patches", "viaduct.loop.checks.site_only", "contextlib", "functools", "os",
-        "collections.abc", "typing_extensions", "warnings"), PASSES),
+        "viaduct.patches", "viaduct.loop.checks.site_only", "viaduct.loop.checks.site_size",
+        "contextlib", "functools", "os", "collections.abc", "typing_extensions", "warnings"),
+        PASSES),
     # These divide a model inside the site, or an adapter or the loader completes their work.
     **dict.fromkeys((
-        "viaduct", "_viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers",
+        "viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers",
         "peft", "datasets", "webdataset", "lightning.pytorch.loops", "pytorch_lightning.loops"),
         MANAGED),
     **dict.fromkeys(("transformers.models", "transformers.loss"), OWN),
 }
 COLLECTIVE = re.compile(r"all_reduce|all_gather|reduce_scatter|all_to_all")
-SIZE_READ = re.compile(r"""WORLD_SIZE["']|get_world_size|\.world_size""")
-SIZE_NAMES = ("WORLD_SIZE", "get_world_size", "world_size", "num_processes")
+SIZE_NAMES = ("WORLD_SIZE", "get_world_size", "world_size", "num_processes", "num_devices",
+              "num_nodes")
 # The size of one site is right for these, or does no harm. run.loader replaces the sampler.
 TAKE_SITE_SIZE = ("init_process_group", "init_device_mesh", "DeviceMesh", "new_group",
                   "DistributedSampler", "print", "info", "debug", "warning")
@@ -39,7 +41,9 @@ SITE_KEYWORDS = ("devices", "num_nodes")
 
 @functools.cache
 def role_of(module: str) -> str:
-    return ROLES.get(module) or (role_of(module.rpartition(".")[0]) if module else OWN)
+    """unchanged/README.md explains the package's second name."""
+    known = ROLES.get(re.sub(r"^_viaduct\b", "viaduct", module))
+    return known or (role_of(module.rpartition(".")[0]) if module else OWN)
 
 
 def module_of(frame: FrameType) -> str:
@@ -77,7 +81,9 @@ def size_counts(source: str, line: int, alone: bool) -> bool:
     alone: the site has one rank, so a comparison may skip the collectives of this file.
     """
     try:
-        nodes = list(ast.walk(ast.parse(source)))
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")     # Python has shown them when it ran the file
+            nodes = list(ast.walk(ast.parse(source)))
     except (SyntaxError, ValueError):
         return False
     parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
@@ -113,23 +119,16 @@ def size_counts(source: str, line: int, alone: bool) -> bool:
                        for node in ast.walk(parents[target]))
         return any(map(counts, uses))
 
-    reads = [node for node in nodes if getattr(node, "lineno", 0) == line
-             and _name_of(node) in SIZE_NAMES
+    def is_at_line(node: Any) -> bool:
+        """A variable's name may stand below the call that reads it."""
+        call: Any = parents[node] if isinstance(node, ast.Constant) else node
+        return bool(getattr(call, "lineno", node.lineno) <= line <= node.end_lineno)
+
+    reads = [node for node in nodes if isinstance(node, ast.expr)
+             and _name_of(node) in SIZE_NAMES and is_at_line(node)
              and not isinstance(getattr(node, "ctx", None), ast.Store)]
     return any(map(counts, reads))
 
 
 def source_of(frame: FrameType) -> str:
     return "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
-
-
-def earlier_sizes(frame: FrameType | None, alone: bool) -> Iterator[str]:
-    """The places in the running functions where a size that counts was read before now."""
-    while frame:
-        if role_of(module_of(frame)) == OWN:
-            code = frame.f_code
-            for line in sorted({line for _, line in dis.findlinestarts(code) if line}):
-                if line < frame.f_lineno and SIZE_READ.search(linecache.getline(
-                        code.co_filename, line)) and size_counts(source_of(frame), line, alone):
-                    yield place_of(code, line, frame.f_globals)
-        frame = frame.f_back

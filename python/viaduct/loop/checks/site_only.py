@@ -6,7 +6,6 @@ all_reduce`, and torch.compile still knows those functions. They change no resul
 from __future__ import annotations
 
 import functools
-import os
 import sys
 from collections.abc import Callable, Sequence
 from types import CodeType, FrameType
@@ -17,7 +16,7 @@ import torch.distributed as dist
 
 from ... import patches
 from .. import planned
-from . import callers
+from . import callers, site_size
 
 if TYPE_CHECKING:
     from ..native.link import Link
@@ -25,20 +24,17 @@ if TYPE_CHECKING:
 
 PLACES_SHOWN, NOTICES_MAX = 3, 5
 CALLERS_SEARCHED = 2        # the function with the collective, or its helper is_distributed()
-C10D = "torch.distributed.distributed_c10d"
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
 
 
 class Watch:
-    """Collects places from `import viaduct` on, and tells them at the next boundary."""
+    """Collects places, and tells them at the next boundary."""
 
     def __init__(self) -> None:
-        self._alone = os.environ.get("WORLD_SIZE", "1") == "1"
         self._data_ranks: Sequence[int] = ()        # of the site's ranks, while the loop runs
-        self._seen: set[tuple[str, CodeType, int]] = set()
-        # A program that does not import Viaduct gets here only when it builds its trainer.
-        self._sizes = list(callers.earlier_sizes(sys._getframe(), self._alone))
+        self._seen: set[tuple[CodeType, int]] = set()
+        self._sizes = site_size.watch()
         self._collectives: dict[str, str] = {}      # their names by place
         self._told: set[str] = set()
         self._notices = 0
@@ -46,7 +42,7 @@ class Watch:
     def boundary(self, data_ranks: Sequence[int], tell: Tell) -> None:
         """data_ranks: empty when the loop is over."""
         self._data_ranks = data_ranks
-        sizes, self._sizes = self._sizes, []
+        sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
         self._told.update(found)
@@ -62,9 +58,9 @@ class Watch:
                 f"the world size at {_listed(sizes)} counts one site. If a batch, a rate or a "
                 f"length follows from it, use viaduct.world_size(), {WAY_OUT}"))
 
-    def _is_new(self, kind: str, frame: FrameType) -> bool:
+    def _is_new(self, frame: FrameType) -> bool:
         count = len(self._seen)
-        self._seen.add((kind, frame.f_code, frame.f_lineno))
+        self._seen.add((frame.f_code, frame.f_lineno))
         return len(self._seen) > count
 
     def _would_span_sites(self, group: Any) -> bool:
@@ -87,7 +83,7 @@ class Watch:
         # A framework's barrier guards files, and each site has its own.
         if not frame or (indirect and name == "barrier") or not self._would_span_sites(group):
             return
-        if self._is_new("collective", frame):
+        if self._is_new(frame):
             while inner.f_back and inner is not frame:      # by the name that the script knows
                 if callers.module_of(inner).startswith("torch.distributed") and hasattr(
                         dist, inner.f_code.co_name):
@@ -113,12 +109,6 @@ class Watch:
             if name := callers.collective_in(frame.f_code):
                 self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
                 return
-
-    def reads_size(self) -> None:
-        frame, _ = callers.own_caller(sys._getframe())
-        if frame and self._is_new("size", frame) and callers.size_counts(
-                callers.source_of(frame), frame.f_lineno, self._alone):
-            self._sizes.append(_place(frame))
 
 
 def _place(frame: FrameType) -> str:
@@ -149,16 +139,6 @@ def watch() -> Watch:
         made.compiles(variable.fn.__name__, tracer)
         return original(variable, tracer, *given, **options)
 
-    def size(original: Any, group: object) -> Any:
-        if not traces() and (group is None or group is dist.group.WORLD):
-            made.reads_size()
-        return original(group)
-
-    def variable(original: Any, environment: object, name: object) -> Any:
-        if isinstance(name, str) and name == "WORLD_SIZE" and not traces():
-            made.reads_size()
-        return original(environment, name)
-
     def default_group(original: Any) -> Any:
         def get(world: object) -> Any:
             group = original.fget(world)
@@ -167,24 +147,16 @@ def watch() -> Watch:
             return group
         return original.getter(get)
 
-    def of_arguments(original: Any) -> Any:
-        def get(arguments: object) -> Any:
-            made.reads_size()
-            return original.fget(arguments)
-        return original.getter(get)
-
-    patches.replace("transformers.training_args:TrainingArguments.world_size", of_arguments)
-    patches.wrap("os:_Environ.__getitem__", variable)
     if not dist.is_available():
         return made
     for name in patches.GROUP_METHODS:
-        if hasattr(dist.ProcessGroup, name):        # versions of PyTorch differ
-            patches.wrap(f"torch.distributed:ProcessGroup.{name}", functools.partial(method, name))
-    patches.wrap("torch.distributed._functional_collectives:_maybe_wrap_tensor", functional)
+        patches.wrap(f"torch.distributed:ProcessGroup.{name}", functools.partial(method, name),
+                     optional=True)
+    patches.wrap("torch.distributed._functional_collectives:_maybe_wrap_tensor", functional,
+                 optional=True)
     patches.wrap("torch._dynamo.variables.functions:CollectiveFunctionRewriteVariable."
-                 "call_function", compiled)
-    patches.wrap(f"{C10D}:_get_group_size", size)
-    patches.replace(f"{C10D}:_World.default_pg", default_group)
+                 "call_function", compiled, optional=True)
+    patches.replace(f"{site_size.C10D}:_World.default_pg", default_group, optional=True)
     return made
 
 
