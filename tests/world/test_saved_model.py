@@ -116,6 +116,16 @@ def test_no_model_is_guessed(text: str, words: str) -> None:
         choice.choose(listing(text), None, True)
 
 
+@pytest.mark.parametrize(("text", "beside", "words"), [
+    ("unet/weights:9 text_encoder/model:9", "text_encoder/config.json", "several models"),
+    ("model:9 2_Dense/model:9", "modules.json", "weights in 2_Dense")])
+def test_no_part_passes_for_the_model(text: str, beside: str, words: str) -> None:
+    described = {beside: choice.Written(9, 0), "config.json": choice.Written(9, 0)}
+    with pytest.raises(ExportError, match=words):
+        choice.choose({**listing(text), **described}, None, True)
+    assert choice.choose({**listing("model:9 head:9"), **described}, None, True).kind != "bare"
+
+
 @pytest.mark.parametrize("shard", ["../other.safetensors", "absent", "short", 3])
 def test_a_damaged_save_is_refused(tmp_path: Path, shard: object) -> None:
     head = json.dumps({"w": {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}}).encode()

@@ -59,15 +59,25 @@ def _newest(found: list[Saved]) -> list[Saved]:
     """A final save lies above the numbered ones, or beside them under a name without a number."""
     def rank(each: Saved) -> tuple[object, ...]:
         numbered = bool(re.search(r"(checkpoint|ckpt|step|epoch|iter)\D?\d", each.path))
-        return each.written.step, not numbered, -each.path.count("/"), each.kind != "bare"
+        return each.written.step, not numbered, -each.path.count("/")
 
     best = max(map(rank, found))
     found = [each for each in found if rank(each) == best]
+    # Only in one folder: the text encoder of a diffusion pipeline is not the trained model.
+    whole = {each.folder for each in found if each.kind != "bare"}
+    found = [each for each in found if each.kind != "bare" or each.folder not in whole]
     # Saves of one series can share a copy. Other numbers may be those of ranks or of models.
     if not best[1] and len({re.sub(r"((?:checkpoint|ckpt|step|epoch|iter)\D?)\d+", r"\1", each.path)
                             for each in found}) == 1:
         return [max(found, key=lambda each: each.written)]
     return found
+
+
+def _further_modules(saved: Saved, files: Mapping[str, Written]) -> list[str]:
+    if posixpath.join(saved.folder, "modules.json") not in files:
+        return []
+    module = re.escape(posixpath.join(saved.folder, "")) + r"\d+_\w+/[^/]+\.(safetensors|bin)"
+    return [path for path in files if re.fullmatch(module, path)]
 
 
 def choose(files: Mapping[str, Written], named: str | None, has_steps: bool) -> Saved:
@@ -94,4 +104,7 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool) -> 
     if len(found) > 1:
         raise ExportError("the program's last save has several models: "
                           f"{_listed([each.path for each in found])}. {how}")
+    if named is None and (parts := _further_modules(found[0], files)):
+        raise ExportError(f"the model of sentence-transformers also has weights in {min(parts)}, "
+                          f"which the export would lose. To export one part: {how}")
     return found[0]
