@@ -91,6 +91,11 @@ PATCHES: dict[str, Patch] = {
         "names the right `devices` and `num_nodes`, and ends the run without a restart",
         "world/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
 
+    # ---- parallel: torchrun, the program's folder ----
+    "torch.autograd:backward": Patch(
+        "finds the steps of a program that has no optimizer",
+        "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
+
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(
         "gives DDP a hook that announces its buckets", "world/test_gradients.py::test_codec"),

@@ -90,9 +90,9 @@ class Run:
             if watcher._changes._fd >= 0:
                 os.close(watcher._changes._fd)
 
-    def step(self, *ranks, times=1):
+    def step(self, *ranks, times=1, calls=0):
         for rank in [*(ranks or range(len(self.places)))] * times:
-            self.watchers[rank].before_step(self.steps[rank])
+            self.watchers[rank].before_step(self.steps[rank], calls)
             self.steps[rank] += 1
 
     def write(self, site, path, data, mode="wb"):
@@ -109,9 +109,9 @@ class Run:
             journal = self.journals[members[place.rank]]
             group = sites.Sites([journal.start.sites[site] for site in members], place.rank,
                                 sites.by_mail(mail, range(len(members)), place.rank))
-            delivery.at_barrier(journal, group, [journal.start.disks[site] for site in members],
-                                self.steps[0])
-        world.run(deliver)
+            return delivery.at_barrier(
+                journal, group, [journal.start.disks[site] for site in members], self.steps[0])
+        self.differing = world.run(deliver)[0]
         return sum(world.sent_bytes.values())
 
     def finish(self):

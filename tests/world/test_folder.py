@@ -12,10 +12,12 @@ import tracemalloc
 import harness
 import pytest
 from folder_sites import Run, files_in
+from world import fake
 
 from viaduct.errors import ViaductError
 from viaduct.world import channel
-from viaduct.world.folder import attach, copier, disk, entries, missing, resume, stored
+from viaduct.world.folder import attach, copier, disk, entries, missing, restoring, resume, stored
+from viaduct.world.place import Place, Site
 
 LARGE = random.Random(1).randbytes(3 << 20)
 
@@ -119,16 +121,96 @@ def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
     assert run.start() is None and "step_*" in run.link.notices["folder_no_match"]
 
 
-def test_ranks_that_count_different_steps(make):
+@pytest.mark.parametrize("last", [(), (0,), (1,), (0, 1)])
+@pytest.mark.parametrize("ahead", [0, 1])
+def test_ranks_that_count_different_steps(make, ahead, last):
+    run = make()
+    run.start()
+    run.stop_copying()
+    for save in 1, 2, 3:
+        run.step(calls=10 * save)
+        run.step(ahead, calls=10 * save + 1)    # the other's input has ended
+        run.step(ahead, times=5, calls=10 * save + 1)   # an optimizer that only this rank has
+        for site in 0, 1:
+            run.write(site, f"{save}/{site}.pt", b"saved")
+    for rank in last:
+        run.step(rank, calls=40)
+    run.start()
+    saves = "123" if len(last) == 2 else "12"
+    assert set(run.files()) == {f"{save}/{site}.pt" for save in saves for site in (0, 1)}
+
+
+def test_a_file_that_was_only_passed_on_is_in_no_copy(make):
     run = make()
     old = saved_once(run)
-    run.stop_copying()
-    run.step(0, times=2)
-    run.write(0, "rank0.pt", b"new0")
-    run.write(1, "rank1.pt", b"new1")
+    run.write(0, "shard.pt", b"for the other site")
+    run.barrier()
+    (run.roots[0] / "shard.pt").unlink()
     run.step()
+    assert run.start().step == 2 and run.files() == old
+
+
+def test_files_that_change_between_the_saves_do_not_date_them(make):
+    run = make((1,))
     run.start()
-    assert run.files() == old
+    run.stop_copying()
+    run.write(0, "output", b"a long header\n" * 1000)
+    for step in range(1, 7):
+        run.step()
+        run.write(0, "output", b"loss\n", "ab")
+        if step == 3:
+            run.write(0, "ckpt.pt", b"saved")
+        if step >= 3:
+            run.write(0, "progress.json", b"%d" % step)
+    run.step()
+    assert run.start().step == 3
+
+
+def test_a_restart_sees_no_half_of_a_rewritten_log(make):
+    run = make((1,))
+    run.start()
+    whole = {"log.json": b"[1, 2]", "history.csv": b"a\n1\n", "ckpt.pt": b"saved"}
+    run.step()
+    for path, data in whole.items():
+        run.write(0, path, data)
+    run.step()
+    run.await_copy(1)
+    run.write(0, "log.json", b"[1, 2, 3, ")
+    run.write(0, "history.csv", b"a,b\n1,\n2")
+    run.start()
+    assert run.files() == whole
+
+
+def test_the_lines_that_all_sites_append_are_joined(make):
+    run = make((1, 1, 1))
+    run.start()
+    for turn in b"x", b"y":
+        for site in 2, 1, 0:
+            if not (run.roots[site] / "table.csv").exists():
+                run.write(site, "table.csv", b"header\n")
+            for name in "table.csv", "answers.jsonl", "train.log":
+                run.write(site, name, b"%s%d\n" % (turn, site), "ab")
+        run.barrier()
+        assert not run.differing
+    lines = b"x0\nx1\nx2\ny0\ny1\ny2\n"
+    assert {(root / "answers.jsonl").read_bytes() for root in run.roots} == {lines}
+    run.finish()
+    assert run.files() == {"table.csv": b"header\n" + lines, "answers.jsonl": lines,
+                           "train.log": b"x0\ny0\nx1\ny1\nx2\ny2\n"}
+    assert not run.link.notices
+
+
+def test_nodes_that_do_not_share_the_folder_are_refused(make):
+    run = make((2,))
+    place = Place(1, (Site("a", 0, 2, 2),), 0, "", 0)
+
+    def check(roots):
+        fake.World(2).run(lambda own, mail: restoring.check_nodes(
+            roots[own.rank], place._replace(rank=own.rank), mail))
+    check(run.roots * 2)
+    with pytest.raises(ViaductError, match=r"rank 1 .* does not see the checkpoint\.folder"):
+        check([run.roots[0], run.folder / "out"])
+    assert not list(run.folder.rglob(".viaduct-*"))
 
 
 def test_a_lost_site_gets_everything_and_nothing_crosses_twice(make):
@@ -341,6 +423,7 @@ def test_only_different_state_is_a_conflict(make):
         for name in "train.log", "metrics.csv", "hparams.yaml":
             run.write(site, name, b"%d" % site)
     run.barrier()
+    assert run.differing == ["hparams.yaml", "metrics.csv"]
     run.finish()
     assert set(run.files().values()) == {b"equal", b"0"}
     assert run.aside(1) == {"train.log": b"1", "metrics.csv": b"1"}
@@ -396,7 +479,7 @@ def test_several_calls_of_optimizers_make_one_step():
     class Optimizer:
         param_groups = ({"params": []},)
 
-    steps, outer, inner, first = attach.Steps(None), Optimizer(), Optimizer(), channel.steps()
+    steps, outer, inner, first = attach.Steps(), Optimizer(), Optimizer(), channel.steps()
     for _ in range(3):
         steps.before(outer)
         for parameter in "ab":      # as DeepSpeed does

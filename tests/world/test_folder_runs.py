@@ -1,5 +1,8 @@
 """checkpoint.folder through `viaduct run`. tests/long/test_folder_losses.py has more faults."""
+from pathlib import Path
+
 from folder_runs import Saving
+from world.runs import World
 
 
 def test_a_kill_inside_a_save(workspace):
@@ -12,3 +15,12 @@ def test_a_kill_inside_a_save(workspace):
     assert world.beginnings() == [0, 10]
     (torn,) = world.site("b").glob("out.set-aside/*/rank1.pt")
     assert torn.stat().st_size == 1000
+
+
+def test_a_lone_program_without_group_and_optimizer(workspace):
+    world = World(workspace, Path(__file__).parent / "scripts/saves_by_hand.py", ranks=[1],
+                  saves="out", resume_args=["--resume"])
+    assert world.completed()["steps"] == 10
+    assert world.output("a").endswith("from 5 to -10.0\n")
+    (notice,) = world.notices()
+    assert "save of step 5; it repeats 2 steps" in notice

@@ -30,7 +30,10 @@ def _install(_torch: ModuleType) -> None:
         choose_interface()
     rank.install()
     size = place.from_environment().size
-    if size > 1 and not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
+    if size == 1:
+        from ..folder.attach import attach as attach_folder
+        attach_folder(place.from_environment())
+    elif not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
         _notice_lone_steps(size)
 
 

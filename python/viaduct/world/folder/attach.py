@@ -2,14 +2,17 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import os
+import threading
 import weakref
 from collections.abc import MutableMapping, Sequence
-from typing import Any
+from typing import Any, Callable
 
+from ... import patches
 from ...errors import ViaductError
 from .. import channel
-from ..group.observers import OBSERVERS, Gather, Observer
+from ..group.observers import OBSERVERS, Gather, Observer, Treatment
 from ..place import Place
 from . import delivery, missing, stored
 from .journal import Journal, home_of
@@ -20,6 +23,7 @@ PARTS_MAX = 1024     # of one step
 
 _extras: dict[str, Chunks] = {}
 _journals: list[Journal] = []
+_attached: list[Place] = []
 
 
 def keep(name: str, chunks: Chunks) -> None:
@@ -51,19 +55,38 @@ def _part(optimizer: Any) -> tuple[int, int]:
 class Steps:
     """Several optimizers that step in turn, or inside each other, make one step."""
 
-    def __init__(self, watcher: Watcher | None) -> None:
-        self._watcher, self._pid = watcher, os.getpid()
+    def __init__(self, watch: Callable[[], Watcher | None] = lambda: None,
+                 calls: Callable[[], int] = int) -> None:
+        """watch: is called at the first step, so a process that only launches has no watcher."""
+        self._watch, self._calls, self._pid = watch, calls, 0
+        self._watcher: Watcher | None = None
+        self.has_optimizer: bool | None = None
         self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
         self._is_open = False
 
     def before(self, optimizer: object, *_: object) -> None:
+        self.has_optimizer = True
         is_further = 0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done
         if self._is_open or is_further:
             return
         self._done.clear()
-        self._is_open = os.getpid() == self._pid
-        if self._is_open and self._watcher:
-            self._watcher.before_step(channel.steps())
+        self._is_open = self._look()
+
+    def _look(self) -> bool:
+        """False: this is a fork of the process that trains."""
+        if not self._pid:
+            self._pid, self._watcher = os.getpid(), self._watch()
+        if os.getpid() == self._pid and self._watcher:
+            self._watcher.before_step(channel.steps(), self._calls())
+        return os.getpid() == self._pid
+
+    def before_backward(self, optimizer_class: type) -> None:
+        """A program that updates its weights by hand makes a step with each backward pass."""
+        if self.has_optimizer is None:
+            self.has_optimizer = any(issubclass(type(each), optimizer_class)
+                                     for each in gc.get_objects())
+        if not self.has_optimizer and self._look():
+            channel.stepped()
 
     def after(self, optimizer: object, *_: object) -> None:
         self._done[_part(optimizer)] = optimizer
@@ -79,6 +102,14 @@ class Steps:
 class Deliverer(Observer):
     def __init__(self, place: Place, journal: Journal) -> None:
         self._place, self._journal = place, journal
+        self._counting = threading.Lock()
+        self.calls = 0      # of the whole world
+
+    def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,
+                treatment: Treatment | None) -> None:
+        if len(ranks) == self._place.size and not call.startswith(("send", "recv")):
+            with self._counting:
+                self.calls += 1
 
     def barrier(self, ranks: Sequence[int], gather: Gather) -> None:
         start = self._journal.start
@@ -89,30 +120,45 @@ class Deliverer(Observer):
         sites = Sites([start.sites[site] for site in members], members.index(self._place.site),
                       lambda data, _: gather(data))
         try:
-            delivery.at_barrier(self._journal, sites, disks, channel.steps())
+            for path in delivery.at_barrier(self._journal, sites, disks, channel.steps()):
+                channel.notice("folder_differs", (
+                    f"ranks at several sites write {path} in checkpoint.folder, and it does not "
+                    "get what all have written. If the program reads it, put the rank into its "
+                    "name."))
         except (ViaductError, OSError) as error:
             channel.fail(f"a barrier cannot deliver checkpoint.folder: {error}")
 
 
 def attach(place: Place) -> None:
+    """Once per process. A world of one rank may never make a process group."""
     import torch
     from torch.optim.optimizer import (
+        Optimizer,
         register_optimizer_step_post_hook,
         register_optimizer_step_pre_hook,
     )
 
-    if channel.VARIABLE not in os.environ:
+    if channel.VARIABLE not in os.environ or _attached:
         return
-    journal, watcher = Journal.latest(home_of(place.sites[place.site].name)), None
+    _attached.append(place)
+    journal, steps = Journal.latest(home_of(place.sites[place.site].name)), Steps()
     if journal and journal.start.number == place.start:
         _journals.append(journal)
-        watcher = Watcher(journal, place.rank, _extras)
-        OBSERVERS.append(Deliverer(place, journal))
-    steps = Steps(watcher)
+        deliverer = Deliverer(place, journal)
+        OBSERVERS.append(deliverer)
+        steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: deliverer.calls)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))
     register_optimizer_step_post_hook(torch._disable_dynamo(lambda *given: steps.after(*given)))
+    count_pass = torch._disable_dynamo(lambda: steps.before_backward(Optimizer))
+
+    def backward(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        if not steps.has_optimizer:
+            count_pass()
+        original(*arguments, **keywords)
+
+    patches.wrap("torch.autograd:backward", backward)
     atexit.register(steps.at_exit)
     if len(place.sites) > 1:
         missing.install()

@@ -19,7 +19,7 @@ class Copier:
     def __init__(self, journal: Journal, shelf: Shelf, sites: Sites, link: Link) -> None:
         self._journal, self._shelf, self._sites, self._link = journal, shelf, sites, link
         self.ending = threading.Event()
-        self._tried = self._copied = -1     # cuts
+        self._tried = -1    # a cut
         self._overwritten = ""
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
@@ -62,18 +62,17 @@ class Copier:
         try:
             if self._shelf.copy_cut(self._journal, cut, staged):
                 self._link.saved(self._shelf.step, False)
-                self._copied, self._was_behind = cut, False
+                self._was_behind = False
             self._journal.end_hold()
         except Overwritten as what:
             self._overwritten = f"the program overwrites {what} before it is copied"
 
     def _check_starved(self) -> None:
         """Tells of a file that two checks in a row have found without a copy."""
-        journal, copied = self._journal, max(self._copied, self._journal.start.step)
-        waiting = [path for path, entry in
-                   delivery.current(journal, journal.base(), copied + 1).items()
-                   if entry.kind == entries.FILE and entry.step > copied
-                   and not names.is_description(path)]
+        journal, copied = self._journal, self._shelf.step
+        saves = entries.saves(delivery.current(journal, journal.base(), copied + 1))
+        waiting = [path for path, entry in saves.items()
+                   if entry.step > copied and not (copied and names.is_pulse(path))]
         if waiting and self._was_behind:
             reason = self._overwritten or journal.doubt() or (
                 "the ranks of all sites have not begun a step after a finished save")

@@ -61,8 +61,10 @@ class Copies:
                             settings["checkpoint"]["keep"] or 0)
         self._running: tuple[Journal, Copier, threading.Thread] | None = None
         self._error: Exception | None = None
-        self.handlers: dict[str, Callable[..., Any]] = {
-            "missing": lambda paths: missing.cause(place, post, str(self._root or ""), paths)}
+        self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing}
+
+    def cause_of_missing(self, paths: list[str]) -> str:
+        return missing.cause(self._place, self._post, str(self._root or ""), paths)
 
     @property
     def step(self) -> int:
@@ -71,6 +73,8 @@ class Copies:
 
     def restore(self) -> Restored | None:
         """Collective. None: there is no save to resume from."""
+        if self._root and self._place.sites[self._place.site].nodes > 1:
+            restoring.check_nodes(self._root, self._place, self._post)
         found = self._by_first_parent(self._restore)
         is_first = self._place.rank == self._place.ranks_of(self._place.site)[0]
         if self._root and is_first and (journal := Journal.latest(home_of(self._name))):
@@ -210,7 +214,7 @@ class Copies:
                                         aside).run(listing).listing
         self._tell(aside, "another site has written other files of these names")
         self._copy_whole(journal, listing, self._shelf.label(step, final=True))
-        for _, _, path in journal.extras():     # a change of the key would not reach them
+        for *_, path in journal.extras():     # a change of the key would not reach them
             path.unlink()
         return step
 

@@ -3,12 +3,29 @@
 Before each step, each rank notes what it sees in the folder. The first rank that comes to a step
 sees nothing that was written after it, and the last sees all that was written before it. So if all
 ranks of a disk have seen the same, that is exactly what was written before the step: a cut.
+
+Ranks may make different numbers of steps, as with uneven inputs, but they make the same calls of
+the whole world. So a step's number here is its moment: see Clock.
 """
 from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
 from typing import NamedTuple
+
+_STEP_BITS = 27
+
+
+class Clock:
+    """Numbers a rank's steps by its calls of the whole world, and its steps since the last one."""
+
+    def __init__(self) -> None:
+        self._calls = self._step = 0
+
+    def moment(self, step: int, calls: int) -> int:
+        if calls != self._calls:
+            self._calls, self._step = calls, step
+        return (calls << _STEP_BITS) + step - self._step
 
 
 class Span(NamedTuple):
@@ -52,7 +69,7 @@ def cuts(sites: Sequence[list[Span]], disks: Sequence[int]) -> list[int]:
 def _is_split(around: list[Span], step: int) -> bool:
     """Whether one disk changed at this step and another after it, which may be a single save.
 
-    Ranks with uneven inputs count different steps.
+    Without calls of the whole world, ranks with uneven inputs have different moments.
     """
     last = max(span.last for span in around if span.first == step)
     return any(span.first < step and span.is_over and span.last < last for span in around)

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from . import disk, entries, names, union, writers
+from . import disk, entries, joining, names, union, writers
 from .entries import ABSENT, DIR, GONE, LOG, ROOT, Entry, Listing
 from .journal import Base, Journal
 from .placing import Aside, Incoming
@@ -16,8 +16,11 @@ def current(journal: Journal, base: Base, step: int) -> Listing:
     return union.advance(journal.listing_at(float("inf")) or {}, base.listing, journal.scan(), step)
 
 
-def at_barrier(journal: Journal, sites: Sites, disks: Sequence[int], step: int) -> None:
-    """Without a change it costs a reading of the folder's names, and one short message."""
+def at_barrier(journal: Journal, sites: Sites, disks: Sequence[int], step: int) -> list[str]:
+    """Without a change it costs a reading of the folder's names, and one short message.
+
+    Returns the paths that several sites have written, and of which a site now sees only one.
+    """
     base = journal.base()
     listing = current(journal, base, step)
     changed = {path for path, entry in listing.items()
@@ -27,11 +30,14 @@ def at_barrier(journal: Journal, sites: Sites, disks: Sequence[int], step: int) 
     if changed - busy:
         busy |= writers.open_files(journal.root, writers.everyone())
     if all(each == [base.id, False] for each in sites.share([base.id, bool(changed - busy)])):
-        return
+        return []
     if not changed - busy:
         busy |= writers.open_files(journal.root, writers.everyone())
     disk.await_tick(listing[path] for path in changed - busy)
-    journal.set_base(Delivery(journal.root, sites, disks, base).run(listing, busy))
+    after = Delivery(journal.root, sites, disks, base).run(listing, busy)
+    journal.set_base(after)
+    return [path for path in after.contested
+            if path not in base.contested and not names.is_diagnostic(path)]
 
 
 class Delivery:
@@ -49,7 +55,10 @@ class Delivery:
         writer = self._disks.index(self._disks[sites.own])     # one for each disk
         if writer == sites.own:
             self._hash({path: entry for path, entry in listing.items() if path not in busy})
-        claims = union.claims(list(map(entries.decode, sites.share(self._own))))
+        claims = self._claims()
+        if self._base.id and (logs := joining.candidates(claims)):      # no id: before a start
+            self._join({path: sorted(claims[path]) for path in logs})
+            claims = self._claims()
         whole = union.resolve(claims, sites.names)
         contested = {path for path, by_site in claims.items()
                      if not all(map(whole[path].equals, by_site.values()))}
@@ -74,6 +83,27 @@ class Delivery:
         if writer == sites.own:
             return base
         return Base(told[0], {path: Entry(*row) for path, row in told[1].items()}, told[2])
+
+    def _claims(self) -> union.Claims:
+        return union.claims(list(map(entries.decode, self._sites.share(self._own))))
+
+    def _join(self, writers: dict[str, list[int]]) -> None:
+        """The first writer of each log gets all lines, which makes its file the newest."""
+        own = self._sites.own
+        offers = self._sites.share({
+            path: joining.offer(self._root, path, self._own[path],
+                                self._base.listing.get(path, ABSENT),
+                                joining.BYTES_MAX // len(writers))
+            for path, sites in writers.items() if own in sites})
+        for path, sites in writers.items():
+            lines = joining.further_lines(path, [offers[site][path] for site in sites])
+            if sites[0] == own and lines is not None:
+                with open(self._root / path, "ab") as log:
+                    log.write(lines)
+                old, now = self._own[path], disk.look(self._root, path)
+                disk.await_tick([now])
+                self._hash({path: now._replace(kind=old.kind, version=old.version + 1,
+                                               step=old.step)})
 
     def _hash(self, listing: Listing) -> None:
         known = {entry.stamp: entry.content for entry in self._base.listing.values()}

@@ -102,6 +102,15 @@ def sha256_of(chunks: Iterable[bytes]) -> str:
     return hasher.hexdigest()
 
 
+def begins_with(root: Path, path: str, earlier: Entry) -> bool:
+    """Whether the file has only grown. earlier: with its hash."""
+    try:
+        return not earlier.size_bytes or earlier.content == sha256_of(
+            read(root, path, earlier._replace(kind=LOG)))
+    except Changed:
+        return False
+
+
 def checked(chunks: Iterable[bytes], sha256: str, error: Exception) -> Iterator[bytes]:
     hasher = hashlib.sha256()
     for chunk in chunks:

@@ -71,8 +71,9 @@ def present(listing: Listing) -> Listing:
 
 def saves(listing: Listing) -> Listing:
     """The files from which the program may resume."""
-    return {path: entry for path, entry in listing.items()
-            if entry.kind == FILE and entry.step and not names.is_description(path)}
+    found = {path: entry for path, entry in listing.items()
+             if entry.kind == FILE and entry.step and not names.is_description(path)}
+    return {path: entry for path, entry in found.items() if not names.is_pulse(path)} or found
 
 
 def digest(listing: Listing) -> str:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from . import cuts, disk, entries
 from .entries import Listing
 
-MARKS_KEPT = 16
+MARKS_KEPT = 32
 
 
 class Start(NamedTuple):
@@ -90,6 +90,10 @@ class Journal:
         """Whether another node may write into the folder."""
         return self.start.nodes > 1 or len(set(self.start.disks)) < len(self.start.disks)
 
+    def base_stamp(self) -> tuple[object, ...]:
+        """Changes with each delivery."""
+        return disk.look(self.folder, "base").stamp
+
     def base(self) -> Base:
         name, rows, contested = _load(self.folder / "base", ["", {}, []])
         return Base(name, {path: entries.Entry(*row) for path, row in rows.items()}, contested)
@@ -107,7 +111,7 @@ class Journal:
 
     # ---- what the ranks have seen ----
     def counter(self, rank: int) -> Path:
-        """The last step for which the rank's marks hold, as 8 bytes."""
+        """The last moment for which the rank's marks hold, as 8 bytes."""
         return self.folder / f"step-{rank}"
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
@@ -134,7 +138,7 @@ class Journal:
     def doubt(self) -> str:
         """Why a rank cannot tell whether a save is finished."""
         for rank in self.start.ranks:
-            doubt = _load(self.folder / f"marks-{rank}", [[], "no torch.optim.Optimizer steps"])[1]
+            doubt = _load(self.folder / f"marks-{rank}", [[], "no step was seen"])[1]
             if doubt:
                 return f"{doubt} at rank {rank}"
         return ""
@@ -165,7 +169,7 @@ class Journal:
             (self.folder / "hold").unlink()
 
     # ---- state of Viaduct's own that belongs to a save ----
-    def extras(self) -> list[tuple[int, str, Path]]:
-        """Step, name and file; the oldest first."""
-        return sorted((int(path.name.split(".")[1]), path.name.split(".")[2], path)
-                      for path in self.folder.glob("extra.*"))
+    def extras(self) -> list[tuple[int, int, str, Path]]:
+        """Step, moment, name and file; the oldest first."""
+        return sorted((int(words[1]), int(words[2]), words[3], path)
+                      for path in self.folder.glob("extra.*") if (words := path.name.split(".")))

@@ -11,10 +11,11 @@ _STATE = re.compile(r"(ckpt|checkpoint|state|snapshot|latest)[^/]*$")
 _DIAGNOSTIC = re.compile(r"\.(log(\.\d+)?|err|lock|wandb)$|\.tfevents\.[^/]*$"
                          r"|(^|/)mlflow\.db[^/]*$")
 _LOG = re.compile(r"\.(out|csv|tsv|jsonl|ndjson)$|(^|/)(wandb|mlruns|swanlog|\.aim)/"
-                  r"|(^|[/_.-])(logs?|stdout|stderr)([\d_-][^/.]*)?(\.txt|\.json)?$")
+                  r"|(^|[/_.-])(logs?|stdout|stderr)([\d_-][^/.]*)?(\.txt)?$")
+_PULSE = re.compile(r"(progress|status|heartbeat|alive|timing|throughput)[^/]*$")
 _DESCRIPTION = re.compile(r"\.(ya?ml|toml|ini|cfg|md|html|py|sh|png|jpe?g|gif|svg|pdf|mp4|wav)$")
-_REPORT = re.compile(r"(config|args|hparams|metric|result|loss|eval|samples|history|trace|stats)"
-                     r"[^/]*\.(json|txt)$|(^|/)training_args\.bin$")
+_REPORT = re.compile(r"(config|args|hparams|metric|result|loss|eval|samples|history|trace|stats"
+                     r"|status|heartbeat|(^|[/_.-])log)[^/]*\.(json|txt)$|(^|/)training_args\.bin$")
 
 
 def is_ignored(name: str) -> bool:
@@ -39,6 +40,11 @@ def is_log(path: str) -> bool:
 def is_description(path: str) -> bool:
     """Settings, results and pictures: no program resumes from these alone."""
     return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not _STATE.search(path)
+
+
+def is_pulse(path: str) -> bool:
+    """Programs rewrite such a file between their saves."""
+    return bool(_PULSE.search(path)) and not holds_state(path)
 
 
 def is_source(path: str) -> bool:

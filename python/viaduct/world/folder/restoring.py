@@ -14,13 +14,15 @@ from ...loop.checkpoint.directory import label_of
 from ...loop.checkpoint.restore import START, Restorer
 from ...loop.native import hdf5
 from ...loop.native.link import Link
+from ..mail import Mail
+from ..place import Place
 from . import cuts, disk, entries, names
 from .delivery import Delivery
 from .entries import ABSENT, DIR, LOG, ROOT, Listing
 from .journal import Base, Journal, home_of
 from .placing import INCOMING, Aside
 from .shelf import Overwritten, Shelf
-from .sites import Sites
+from .sites import Sites, send, take
 from .stored import Copy
 from .union import Conflict
 
@@ -39,12 +41,38 @@ def boot() -> list[str]:
     return ["", ""]
 
 
+def _probe_stem(root: Path) -> tuple[Path, str]:
+    """A folder in which to leave a probe, and how its name begins. root may not exist yet."""
+    folder = disk.nearest_existing(root)
+    return folder, f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
+
+
+def check_nodes(root: Path, place: Place, mail: Mail) -> None:
+    """All parents of a site. Only the first copies the folder, and restores it."""
+    first, *others = place.ranks_of(place.site)
+    folder, stem = _probe_stem(root)
+    probe = f"{stem}{place.start}-nodes{place.site}"
+    if place.rank != first:
+        take(mail, first, b"folder-probe")
+        send(mail, [first], b"folder-probe", bytes([probe in os.listdir(folder)]))
+        return
+    (folder / probe).touch()
+    try:
+        send(mail, others, b"folder-probe", b"")
+        apart = [rank for rank in others if take(mail, rank, b"folder-probe") != b"\1"]
+    finally:
+        (folder / probe).unlink(missing_ok=True)
+    if apart:
+        raise ViaductError(f"{place.describe(apart[0])} does not see the checkpoint.folder of rank "
+                           f"{first}, {root}, so its files would have no copy. Put that folder on "
+                           "a file system that all nodes of the site share.")
+
+
 def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
-    """For each site, the first that sees the same folder. It may not exist yet."""
+    """For each site, the first that sees the same folder."""
     if len(sites.names) == 1:
         return [0]
-    folder = disk.nearest_existing(root)
-    stem = f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
+    folder, stem = _probe_stem(root)
     probes = [f"{stem}{start}-{site}" for site in range(len(sites.names))]
     (folder / probes[sites.own]).touch()
     try:
@@ -145,6 +173,14 @@ def salvage(shelf: Shelf, sites: Sites, earlier: Journal | None) -> None:
                 return
 
 
+def _log_stays(root: Path, path: str, entry: entries.Entry, copied: entries.Entry) -> bool:
+    """A log that the program rewrites, and reads at a resume, may be half written."""
+    if copied is ABSENT:
+        return True
+    return copied.has_bytes and entry.size_bytes >= copied.size_bytes and (
+        names.is_diagnostic(path) or disk.begins_with(root, path, copied))
+
+
 def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
     """Makes the folder equal to the copy, but logs keep their later lines. Returns its listing."""
     for left in root.glob(INCOMING + "*"):
@@ -165,7 +201,7 @@ def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listin
         if path == ROOT or entries.parent_of(path) not in kept:
             continue
         if entry.kind == LOG:
-            stays = other is ABSENT or (other.has_bytes and entry.size_bytes >= other.size_bytes)
+            stays = _log_stays(root, path, entry, other)
         elif entry.kind == DIR and other is ABSENT:
             stays = path in with_logs and path not in with_state and not names.holds_state(path)
         elif entry.has_bytes:

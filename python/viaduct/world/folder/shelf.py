@@ -66,7 +66,7 @@ class Shelf:
 
     def label(self, step: int, final: bool = False,
               cut: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-        """Of the next copy. cut: the start and the step at which the ranks saw it."""
+        """Of the next copy. cut: the start and the moment at which the ranks saw it."""
         self.round += 1
         return {"generation": self._generation, "round": self.round, "step": step, "final": final,
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
@@ -101,7 +101,8 @@ class Shelf:
         """False: there is nothing new to resume from. staged: see copy()."""
         seen = journal.listing_at(cut)
         if seen is not None:    # logs are taken as they are now
-            now = union.advance(seen, journal.base().listing, journal.scan(), cut)
+            now = union.advance(seen, journal.base().listing, journal.scan(),
+                                max((entry.step for entry in seen.values()), default=0))
             seen = {path: entry for path, entry in seen.items() if entry.kind != LOG}
             seen.update({path: entry for path, entry in now.items() if entry.kind == LOG
                          and seen.get(entries.parent_of(path), ABSENT).kind == DIR})
@@ -185,8 +186,8 @@ class Shelf:
                       label: dict[str, Any]) -> dict[str, str]:
         found, listed = {}, journal.extras()
         last = float("inf") if label["final"] else label["cut"][1]
-        for step, name, path in listed:
-            if label["step"] <= step <= last and name not in found:
+        for step, moment, name, path in listed:
+            if label["step"] <= step and moment <= last and name not in found:
                 try:
                     found[name] = draft.add(stored.read_file(path), path.stat().st_size)
                 except (FileNotFoundError, ViaductError):   # pruned, or of an earlier key

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Callable
 
-from . import disk, entries, names, stored, union, writers
+from . import cuts, disk, entries, names, stored, union, writers
 from .changes import Changes
-from .entries import ABSENT, FILE, Listing
+from .entries import ABSENT, FILE, GONE, Listing
 from .journal import MARKS_KEPT, Journal
 
 SHARE = 0.003           # of the time, for reading the folder after changes; a third of it without
@@ -17,7 +17,7 @@ THREAD_PATIENCE_S = 60  # a thread that changes nothing for so long is not insid
 HOLD_MAX_S = 300        # half of NCCL's timeout
 HOLD_SHARE, HOLD_BURST_S = 0.01, 5.0
 FLUSH_S = 0.5
-HEAD_BYTES = 4096
+TAIL_BYTES = 4096
 EXTRAS_KEPT = 2
 
 Chunks = Callable[[], Iterable[bytes]]
@@ -31,15 +31,18 @@ class Watcher:
         self._listing = journal.base().listing
         self._marks: list[tuple[int, str]] = []
         self._digest, self._doubt = "", ""      # of the last reading; a doubt asks for another
-        self._heads: dict[str, bytes] = {}
+        self._clock, self._moment = cuts.Clock(), 0
+        self._base_stamp = journal.base_stamp()
+        self._tails: dict[str, tuple[int, bytes]] = {}  # of texts: where the last lines begin
         self._open: set[str] = set()
         self._credit_s, self._stride = BURST_S, 1
         self._read_step = journal.start.step
         self._read_s = self._flushed_s = self._active_s = self._began_s = time.monotonic()
         self._held_s = 0.0
 
-    def before_step(self, step: int) -> None:
-        """step: how many the run has made."""
+    def before_step(self, step: int, calls: int = 0) -> None:
+        """step: how many the run has made. calls: of the whole world, in this start."""
+        last, self._moment = self._moment, self._clock.moment(step, calls)
         now_s, thread = time.monotonic(), writers.saving_thread()
         has_changed = self._changes.any(self._logs)
         if not thread or (has_changed and not self._changes.is_blind):
@@ -58,9 +61,11 @@ class Watcher:
         digest = "" if doubt else self._digest
         is_new = not self._marks or self._marks[-1][1] != digest
         if is_new:
-            self._marks = [*self._marks, (step, digest)][-MARKS_KEPT:]
+            # The rank has not looked at the moments between its steps.
+            gap = [(last + 1, "")] if self._marks and last + 1 < self._moment else []
+            self._marks = [*self._marks, *gap, (self._moment, digest)][-MARKS_KEPT:]
             self._journal.set_marks(self._rank, self._marks, doubt)
-        os.pwrite(self._counter, step.to_bytes(8, "little"), 0)
+        os.pwrite(self._counter, self._moment.to_bytes(8, "little"), 0)
         if flushes or is_new:
             os.close(os.dup(self._counter))     # NFS sends it now
             self._flushed_s = now_s
@@ -94,7 +99,10 @@ class Watcher:
         self._logs = journal.logs()
         self._changes.await_root()
         found = disk.scan(journal.root, self._logs, journal.is_shared, self._changes.watch)
-        if entries.digest(found) == self._digest and not self._doubt:
+        # After a delivery, other sites may still have a file that has come and gone here.
+        base_stamp, self._base_stamp = self._base_stamp, journal.base_stamp()
+        if (entries.digest(found), base_stamp) == (self._digest, self._base_stamp) and (
+                not self._doubt):
             return
         changed = {path: entry for path, entry in found.items() if entry.kind == FILE
                    and entry.stamp != self._listing.get(path, ABSENT).stamp}
@@ -112,9 +120,12 @@ class Watcher:
         if self._changes.any(self._logs) and digest != entries.digest(
                 disk.scan(journal.root, self._logs, journal.is_shared, self._changes.watch)):
             self._doubt = "the folder changes during the steps"
-        self._listing = union.advance(self._listing, journal.base().listing, found, step)
-        if digest != self._digest and self._rank == journal.start.ranks[0]:
-            journal.add_listing(step, self._listing)
+        before = self._listing
+        self._listing = union.advance(before, journal.base().listing, found, step)
+        has_lost = any(entry.kind == GONE and entry != before.get(path)
+                       for path, entry in self._listing.items())
+        if (digest != self._digest or has_lost) and self._rank == journal.start.ranks[0]:
+            journal.add_listing(self._moment, self._listing)
         self._digest = digest
 
     def _find_logs(self, changed: Listing, opened: set[str]) -> set[str]:
@@ -123,26 +134,28 @@ class Watcher:
         for path in {*changed, *opened}:
             if names.holds_state(path):
                 continue
+            old_at, old = self._tails.pop(path, (0, b""))
             try:
                 with open(self._journal.root / path, "rb") as file:
-                    head = file.read(HEAD_BYTES)
+                    at = max(os.fstat(file.fileno()).st_size - TAIL_BYTES, 0)
+                    head, there, tail = (os.pread(file.fileno(), TAIL_BYTES + 1, offset)
+                                         for offset in (0, old_at, at))
             except disk.VANISHED:
                 continue
-            old = self._heads.pop(path, b"")
-            if b"\0" in head:
+            if b"\0" in head + tail:
                 continue
             if path in opened & self._open and (head or path.endswith((".txt", ".json"))):
                 logs.add(path)
-            elif old and head != old and head.startswith(old):
+            elif old and there != old and there.startswith(old):
                 logs.add(path)
-            elif head.endswith(b"\n"):
-                self._heads[path] = head
+            elif tail.endswith(b"\n") and len(tail) <= TAIL_BYTES:
+                self._tails[path] = at, tail
         return logs
 
     def write_extras(self, step: int) -> None:
         for name, chunks in self._extras.items():
             made = stored.write_file(self._journal.folder / f".extra-{self._rank}", chunks())
-            made.replace(made.with_name(f"extra.{step}.{name}{made.suffix}"))
-            for old in [path for _, its, path in self._journal.extras()
+            made.replace(made.with_name(f"extra.{step}.{self._moment}.{name}{made.suffix}"))
+            for old in [path for _, _, its, path in self._journal.extras()
                         if its == name][:-EXTRAS_KEPT]:
                 old.unlink(missing_ok=True)

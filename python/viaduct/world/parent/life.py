@@ -20,6 +20,7 @@ from ...loop.native.link import Stopped
 from .. import channel
 from ..entry import watch
 from ..entry.command import program_command
+from ..folder import missing
 from ..folder.copies import Copies, newest_key
 from ..mail import ANYONE, Mail, WorldLost
 from ..place import Place
@@ -192,6 +193,14 @@ class Parent:
             self._announce(start, copy_step)
         return restored.args if restored else []
 
+    def _refuse_missing(self, copies: Copies, code: int) -> None:
+        """Hydra, for one, prints an exception itself, so that sys.excepthook never sees it."""
+        cause = verdicts.cause(code, self._program.last_output())
+        with contextlib.suppress(WorldLost):
+            if (paths := missing.named_paths(RuntimeError(cause))) and (
+                    text := copies.cause_of_missing(paths)):
+                raise channel.Refused(text)
+
     def _work(self, start: Start) -> None:
         first = sum(site.ranks for site in start.sites if site.number < self._link.site)
         place = Place(start.number, start.sites, first + int(os.environ["RANK"]),
@@ -210,6 +219,8 @@ class Parent:
         self._began = time.monotonic()
         self._remember()
         if code := self._program.run(argv, env):
+            if len(place.sites) > 1:
+                self._refuse_missing(copies, code)
             raise Died(code)
         if place.size > 1 and not watch.is_grouped(folder):
             self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
