@@ -4,9 +4,9 @@ import sys
 
 import harness
 import pytest
+from world import test_entry_tools as quick
 from world.runs import World
 from world.test_entry import SUM, executable
-from world.test_entry_tools import Tools
 
 # With x = 1 .. 6, one step of all ranks together on all samples gives the weight -3.5.
 MODEL = """import os, torch
@@ -55,8 +55,8 @@ def test_all_ranks_train_one_model(workspace, frameworks, code, launcher, ranks)
 
 def test_deepspeed_starts_one_rank(tmp_path, frameworks):
     subprocess.run(["bash", "tests/oracle/venv.sh", "deepspeed"], cwd=harness.ROOT, check=True)
-    tools = Tools(tmp_path, "deepspeed", "accelerate", DS_ACCELERATOR="cpu",
-                  PYTHONPATH=f"{harness.ROOT}/python:{sys.prefix}/deepspeed")
+    tools = quick.Tools(tmp_path, "deepspeed", "accelerate", DS_ACCELERATOR="cpu",
+                        PYTHONPATH=f"{harness.ROOT}/python:{sys.prefix}/deepspeed")
     with tools.process:
         args, env = tools.rank("from deepspeed.launcher.runner import main; "
                                "main('--num_nodes 2 --num_gpus 2 --module show -x'.split())")
@@ -66,6 +66,16 @@ def test_deepspeed_starts_one_rank(tmp_path, frameworks):
                               "--num_processes 4 show.py")
         assert env["ACCELERATE_DEEPSPEED_ZERO_STAGE"] == "3"
         assert "ACCELERATE_USE_CPU" not in env
+
+
+def test_lightning_under_its_other_name(tmp_path):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=harness.ROOT,
+                   check=True)
+    tools = quick.Tools(tmp_path, "pytorch_lightning")
+    with tools.process:
+        quick.test_lightning_counts_the_devices_of_all_sites(tools, "pytorch_lightning", "Trainer")
+        quick.test_lightning_counts_the_devices_of_all_sites(tools, "lightning_fabric", "Fabric")
+        quick.test_lightning_is_told_which_arguments_to_change(tools, "lightning_fabric")
 
 
 def test_a_shell_script_runs_two_programs_in_turn(workspace):

@@ -137,8 +137,7 @@ assert os.environ["SLURM_JOB_ID"] == "5" and "OMPI_COMM_WORLD_LOCAL_RANK" not in
 
 
 @pytest.mark.parametrize(("package", "kind"), [
-    ("lightning.pytorch", "Trainer"), ("lightning.fabric", "Fabric"),
-    ("pytorch_lightning", "Trainer"), ("lightning_fabric", "Fabric")])
+    ("lightning.pytorch", "Trainer"), ("lightning.fabric", "Fabric")])
 def test_lightning_counts_the_devices_of_all_sites(forks, package, kind):
     forks.run(f"""from {package} import {kind}, accelerators
 class OneCard(accelerators.CPUAccelerator):
@@ -152,7 +151,7 @@ for card, devices, nodes in (OneCard(), "auto", 1), (OneCard(), [0, 1], 2), ("cp
     strategy.cluster_environment.validate_settings(strategy.num_processes, nodes)""")
 
 
-@pytest.mark.parametrize("package", ["lightning.fabric", "lightning_fabric"])
+@pytest.mark.parametrize("package", ["lightning.fabric"])
 def test_lightning_is_told_which_arguments_to_change(forks, package):
     said = forks.run(f"from {package} import Fabric; Fabric(devices=2).launch()", 1)
     assert "Set devices=4 and num_nodes=1" in said
