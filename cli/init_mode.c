@@ -17,6 +17,8 @@ static const char *const frameworks[] = {
     "pytorch_lightning", NULL};
 static const char *const trainers[] = {"Trainer(",      "Trainer)", "trainer.fit(",
                                        "LightningCLI(", "run_exp(", NULL};
+/* These show a framework's trainer, even inside a class of the program that is called Trainer. */
+static const char *const settings[] = {"TrainingArguments(", "SFTConfig(", "L.Trainer(", NULL};
 /* An adapter refuses these, or they would count one site only. */
 static const char *const unfit[] = {"deepspeed",
                                     "fsdp",
@@ -25,30 +27,43 @@ static const char *const unfit[] = {"deepspeed",
                                     "PPOTrainer",
                                     "OnlineDPO",
                                     "sync_batchnorm",
+                                    "SyncBatchNorm",
                                     "sync_grads",
                                     "gather_across_devices",
                                     "world_size",
+                                    "num_processes",
+                                    "trainer.num_devices",
+                                    "get_rank(",
                                     "all_reduce(",
                                     "dist.all_gather",
+                                    "distributed.all_gather",
+                                    "distributed.nn",
+                                    "DistributedDataParallel(",
+                                    "accelerator.backward(",
+                                    "Fabric(",
                                     "Tuner(",
                                     "ModelParallel",
+                                    "StochasticWeightAveraging",
+                                    "reload_dataloaders_every_n_epochs",
+                                    "hyperparameter_search",
                                     "auto_find_batch_size",
                                     NULL};
-static const char *const distributed[] = {"torch.distributed",
-                                          "DistributedDataParallel",
-                                          "init_process_group",
-                                          "init_distributed",
-                                          "deepspeed",
-                                          "Accelerator(",
-                                          "Fabric(",
-                                          "torchtitan",
-                                          NULL};
+static const char *const distributed[] = {"torch.distributed",  "torch import distributed",
+                                          "ignite.distributed", "DistributedDataParallel",
+                                          "init_process_group", "init_distributed",
+                                          "LOCAL_RANK",         "deepspeed",
+                                          "Accelerator(",       "Fabric(",
+                                          "torchtitan",         NULL};
+/* These work with `parallel: torchrun` too. */
+static const char *const questions[] = {"viaduct.mesh(", "viaduct.rank(", "viaduct.world_size(",
+                                        NULL};
 
 struct reading {
     char *file[FILES_MAX]; /* real paths, the program first */
     unsigned count;
-    bool viaduct, own_trainer;
-    const char *framework, *trainer, *unfit, *distributed; /* the first word that was found */
+    const char *root; /* a file beside which absolute imports are found */
+    bool imports_viaduct, asks_viaduct, calls_viaduct, own_trainer;
+    const char *framework, *trainer, *settings, *unfit, *distributed; /* the first word found */
 };
 
 static void add_file(struct reading *r, const char *path)
@@ -72,9 +87,9 @@ static bool is_of(const char *module, const char *package)
 static void note_import(struct reading *r, const char *importer, const char *module)
 {
     char stem[2 * PATH_MAX], path[2 * PATH_MAX + 16];
-    const char *beside = *module == '.' ? importer : r->file[0];
+    const char *beside = *module == '.' ? importer : r->root;
     int folder = (int)(strrchr(beside, '/') - beside);
-    r->viaduct |= is_of(module, "viaduct");
+    r->imports_viaduct |= is_of(module, "viaduct");
     for (const char *const *name = frameworks; *name && !r->framework; name++)
         r->framework = is_of(module, *name) ? *name : NULL;
     snprintf(stem, sizeof stem, "%.*s/%s.", folder, beside, module);
@@ -112,6 +127,28 @@ static void note_first(const char *line, const char *const *words, const char **
         *found = strcasestr(line, *words) ? *words : NULL;
 }
 
+static void note_calls(struct reading *r, const char *line)
+{
+    r->imports_viaduct |= strstr(line, "viaduct.join(") != NULL;
+    r->calls_viaduct |= strstr(line, "from viaduct") || strstr(line, "viaduct as ");
+    for (const char *at = line; (at = strstr(at, "viaduct.")); at++) {
+        const char *const *word = questions;
+        while (*word && strncmp(at, *word, strlen(*word)) != 0)
+            word++;
+        *(*word ? &r->asks_viaduct : &r->calls_viaduct) = true;
+    }
+}
+
+/* `class Trainer:` or `class BaseTrainer(ABC):`, which no adapter knows. */
+static bool defines_own_trainer(const char *line)
+{
+    if (strncmp(line, "class ", 6) != 0 || !strchr(line, ':'))
+        return false;
+    const char *bases = line + 6 + strspn(line + 6, NAME_LETTERS), *word = strstr(line, "Trainer");
+    return word && word + strlen("Trainer") == bases && !strstr(bases, "Trainer") &&
+           !strstr(bases, "LightningModule");
+}
+
 static void read_source(struct reading *r, const char *file, struct init_mode *mode)
 {
     void *text;
@@ -125,10 +162,10 @@ static void read_source(struct reading *r, const char *file, struct init_mode *m
         if (option && !*mode->resume_option)
             snprintf(mode->resume_option, sizeof mode->resume_option, "%.*s",
                      (int)strspn(option, NAME_LETTERS "-"), option);
-        r->viaduct |= strstr(line, "viaduct.join(") != NULL;
-        r->own_trainer |= strncmp(line, "class ", 6) == 0 &&
-                          (strstr(line, "Trainer:") || strstr(line, "Trainer(object)"));
+        note_calls(r, line);
+        r->own_trainer |= defines_own_trainer(line);
         note_first(line, trainers, &r->trainer);
+        note_first(line, settings, &r->settings);
         note_first(line, unfit, &r->unfit);
         note_first(line, distributed, &r->distributed);
         note_imports(r, file, line);
@@ -138,10 +175,10 @@ static void read_source(struct reading *r, const char *file, struct init_mode *m
 
 static void decide(const struct reading *r, bool is_command, struct init_mode *m)
 {
-    bool trainer = r->framework && r->trainer && !r->own_trainer;
-    m->calls_viaduct = r->viaduct;
-    m->torchrun = !r->viaduct && (trainer ? r->unfit != NULL : r->distributed || is_command);
-    if (r->viaduct)
+    bool trainer = r->framework && r->trainer && (!r->own_trainer || r->settings);
+    m->calls_viaduct = r->imports_viaduct && (r->calls_viaduct || !r->asks_viaduct);
+    m->torchrun = !m->calls_viaduct && (trainer ? r->unfit != NULL : r->distributed || is_command);
+    if (m->calls_viaduct)
         snprintf(m->why, sizeof m->why, "it imports Viaduct");
     else if (trainer && r->unfit)
         snprintf(m->why, sizeof m->why,
@@ -154,9 +191,10 @@ static void decide(const struct reading *r, bool is_command, struct init_mode *m
                  "restarts it exactly. For DeepSpeed or FSDP 1, set `parallel: torchrun`",
                  r->framework);
     else if (r->distributed)
-        snprintf(m->why, sizeof m->why,
-                 "it has `%.*s` and does not import Viaduct. It runs unchanged, as under torchrun",
-                 (int)strcspn(r->distributed, "("), r->distributed);
+        snprintf(
+            m->why, sizeof m->why,
+            "it has `%.*s` and does not call viaduct.join. It runs unchanged, as under torchrun",
+            (int)strcspn(r->distributed, "("), r->distributed);
     else if (is_command)
         snprintf(m->why, sizeof m->why,
                  "it is a command, whose settings init cannot see. If it builds a trainer of "
@@ -167,14 +205,15 @@ static void decide(const struct reading *r, bool is_command, struct init_mode *m
                  "If it does run under torchrun, set `parallel: torchrun` instead");
 }
 
-struct init_mode init_mode_of(const char *program, bool is_command)
+struct init_mode init_mode_of(const char *program, enum init_program kind)
 {
     struct reading r = {0};
     struct init_mode mode = {0};
     add_file(&r, program);
+    r.root = kind == INIT_MODULE ? "./" : r.file[0];
     for (unsigned i = 0; i < r.count; i++)
         read_source(&r, r.file[i], &mode);
-    decide(&r, is_command, &mode);
+    decide(&r, kind == INIT_COMMAND, &mode);
     for (unsigned i = 0; i < r.count; i++)
         free(r.file[i]);
     return mode;
@@ -191,6 +230,20 @@ void init_print_mode(const struct init_mode *mode)
                 "  checkpoint.folder   the folder in which it saves\n"
                 "  worker.resume_args  the arguments that make it resume%s%s\n",
                 *mode->resume_option ? "; it has the option " : "", mode->resume_option);
+}
+
+bool init_find_module(const char *name, char *path)
+{
+    char stem[PATH_MAX - 16];
+    if (!strchr(name, '.') || *name == '.' || name[strspn(name, NAME_LETTERS ".")])
+        return false;
+    snprintf(stem, sizeof stem, "%s", name);
+    for (char *dot = stem; (dot = strchr(dot, '.'));)
+        *dot = '/';
+    snprintf(path, PATH_MAX, "%s.py", stem);
+    if (access(path, R_OK) < 0)
+        snprintf(path, PATH_MAX, "%s/__main__.py", stem);
+    return access(path, R_OK) == 0;
 }
 
 bool init_find_command(const char *name, char *path)

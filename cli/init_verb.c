@@ -252,17 +252,20 @@ static void name_after(const char *word, char out[64])
 struct torch_files {
     char script[PATH_MAX + 16], spec[PATH_MAX + 16], name[64];
     const char *file; /* the script's, without its folder */
-    bool is_command;
+    enum init_program kind;
 };
 
-/* An executable file, or a Python command of the PATH. Its spec goes into the working folder. */
+/* An executable file, a Python command of the PATH, or a module below the working folder. Its spec
+ * goes into the working folder. */
 static bool place_command(const char *given, struct torch_files *f)
 {
     struct stat st;
     bool there = stat(given, &st) == 0;
+    bool module = !there && init_find_module(given, f->script);
     if (there ? !S_ISREG(st.st_mode) || access(given, X_OK) < 0
-              : !init_find_command(given, f->script))
+              : !module && !init_find_command(given, f->script))
         return false;
+    f->kind = module ? INIT_MODULE : INIT_COMMAND;
     if (there)
         snprintf(f->script, sizeof f->script, "%s", given);
     f->file = given;
@@ -276,8 +279,8 @@ static int place_files(const char *given, struct torch_files *f, struct err *err
     size_t n = strlen(given);
     bool script = n > 3 && n < PATH_MAX && strcmp(given + n - 3, ".py") == 0;
     char whole[PATH_MAX];
-    f->is_command = !script && place_command(given, f);
-    if (f->is_command)
+    f->kind = INIT_SCRIPT;
+    if (!script && place_command(given, f))
         return 0;
     if (script && access(given, R_OK) < 0)
         return err_errno(err, errno, "cannot open %s", given);
@@ -328,7 +331,8 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
     TRY(place_files(a->positional_count ? a->positional[0] : ".", &f, err));
     what->name = f.name;
     what->script = f.file;
-    struct init_mode mode = init_mode_of(f.script, f.is_command);
+    struct init_mode mode = init_mode_of(f.script, f.kind);
+    what->module = f.kind == INIT_MODULE;
     what->torchrun = mode.torchrun;
     what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);
     if (what->hub && !what->own_loop)

@@ -32,8 +32,8 @@ static const struct verb verbs_of_runs[] = {
      .options =
          {{"--torch",
            .help =
-               "for your own PyTorch model. If NAME is a script or a Python command of the PATH, "
-               "writes its spec, chooses `parallel`, and prints why. If NAME "
+               "for your own PyTorch model. If NAME is a script, a module or a Python command of "
+               "the PATH, writes its spec, chooses `parallel`, and prints why. If NAME "
                "is a folder, writes train.yaml there, and an example train.py unless it has one"},
           {"--sites", "N", "number of sites that train, default 1; 2 if sites join", TAKES_NUMBER},
           {"--gpus", "N",

@@ -73,6 +73,15 @@ static uint64_t choose_warmup(uint64_t steps)
     return MAX(steps / 10, MIN(steps / 2, (uint64_t)117));
 }
 
+/* between: what parts the keys of `worker`. */
+static void print_program(FILE *out, const struct job_init *w, const char *between)
+{
+    if (w->module)
+        fprintf(out, "python3%sargs: [-m, %s]", between, w->script);
+    else
+        print_path(out, w->script);
+}
+
 static void print_script(FILE *out, const struct job_init *w)
 {
     fprintf(out,
@@ -80,8 +89,8 @@ static void print_script(FILE *out, const struct job_init *w)
             "name: %s\n"
             "worker: {program: ",
             w->name);
-    print_path(out, w->script);
-    fprintf(out, "}    # also args: [--depth, 4], env: {NAME: value}\n");
+    print_program(out, w, ", ");
+    fprintf(out, "}    # also %senv: {NAME: value}\n", w->module ? "" : "args: [--depth, 4], ");
     char lanes[24] = "";
     if (choose_lanes(w) > JOB_INIT_LANES)
         snprintf(lanes, sizeof lanes, ", lanes: %u", choose_lanes(w));
@@ -101,10 +110,11 @@ static void print_torchrun(FILE *out, const struct job_init *w)
             "parallel: torchrun    # the unchanged program; its ranks span all sites\n"
             "worker:\n  program: ",
             w->name);
-    print_path(out, w->script);
-    fprintf(out, "\n  args: []\n"
-                 "  # resume_args: [--resume, out/last.pt]    # added once it has saved; [] if it "
-                 "resumes by itself\n");
+    print_program(out, w, "\n  ");
+    fprintf(out,
+            "%s\n  # resume_args: [--resume, out/last.pt]    # added once it has saved; [] if it "
+            "resumes by itself\n",
+            w->module ? "" : "\n  args: []");
     if (w->store) {
         fprintf(out, "checkpoint:\n  to: [");
         print_path(out, w->store);

@@ -400,6 +400,7 @@ struct job_init {
     const char *script; /* a file beside the spec; NULL: a model of ours, with all that follows */
     bool own_loop;      /* of the script; false: it uses the earlier interface */
     bool torchrun;      /* then `script` may be a command too */
+    bool module;        /* `script` is the name for python3 -m */
     const char *name, *family;
     const char *train[2], *eval[2]; /* images, labels; eval[0] NULL: no held-out set */
     unsigned classes, channels, height, width, sites, ranks; /* ranks: of each site */

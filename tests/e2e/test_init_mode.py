@@ -16,6 +16,14 @@ DDP = "import torch.distributed as dist\nparser.add_argument('--resume-from')\n"
     ("from trl import SFTTrainer\nSFTTrainer(model)", "script", "a trainer of trl"),
     ("from trl import GRPOTrainer\nGRPOTrainer(model)", "torchrun", "`GRPO`"),
     ("import os, lightning as L\nL.Trainer()", "script", "a trainer of lightning"),
+    ("import transformers, accelerate\nclass BaseTrainer(ABC):\n    a = accelerate.Accelerator()",
+     "torchrun", "`Accelerator`"),
+    ("import transformers as t\nclass MyTrainer:\n    a = t.Trainer(m, t.TrainingArguments())",
+     "script", "a trainer of transformers"),
+    ("from trl import SFTTrainer\nSFTTrainer(model)\ntorch.distributed.all_gather(a, b)",
+     "torchrun", "`distributed.all_gather`"),
+    (DDP + "import viaduct\nfully_shard(m, mesh=viaduct.mesh())", "torchrun", "unchanged"),
+    (DDP + "import viaduct\nviaduct.rank()\nviaduct.adapt(t)", "script", "it imports Viaduct"),
     ("import lightning as L\nL.Fabric()", "torchrun", "`Fabric`"),
     ("import torch\nfrom\nimport", "script", "must call viaduct.join")])
 def test_scripts(tmp_path: Path, source: str, mode: str, why: str) -> None:
@@ -40,6 +48,17 @@ def test_a_command(tmp_path: Path, options: str) -> None:
                     .replace("# checkpoint", "checkpoint"))
     done = call(tmp_path, "validate tune-cli.yaml", PATH=path)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("source", "mode"), [(DDP, "torchrun"), ("import viaduct", "script")])
+def test_a_module(tmp_path: Path, source: str, mode: str) -> None:
+    (tmp_path / "tune").mkdir()
+    (tmp_path / "tune/train.py").write_text("from tune import loop")
+    (tmp_path / "tune/loop.py").write_text(source)
+    assert call(tmp_path, "init --torch tune.train").returncode == 0
+    spec = (tmp_path / "tune-train.yaml").read_text()
+    assert "args: [-m, tune.train]" in spec and f"\nparallel: {mode} " in spec
+    assert call(tmp_path, "validate tune-train.yaml").returncode == 0
 
 
 def test_the_name_of_another_command_is_a_new_folder(tmp_path: Path) -> None:
