@@ -40,6 +40,18 @@ def work(rank):
     torch.distributed.init_process_group("gloo", rank=rank, world_size=2)
     torch.distributed.barrier()
 torch.multiprocessing.start_processes(work, nprocs=2, start_method="fork")"""
+RESUMES = """import os, sys, torch
+weight = torch.zeros(1, requires_grad=True)
+optimizer = torch.optim.SGD([weight], lr=1)
+optimizer.step()    # as torch.distributed.checkpoint does before it loads
+for step in range(torch.load("out/step.pt") if sys.argv[1:] else 0, 5):
+    weight.sum().backward()
+    optimizer.step()
+    if step == 1:
+        os.makedirs("out", exist_ok=True)
+        torch.save(2, "out/step.pt")
+    if step == 3 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os._exit(1)"""
 
 
 @pytest.mark.parametrize(("code", "launcher", "ranks"), [
@@ -99,3 +111,14 @@ dist.init_process_group("gloo", rank=int(os.environ["LOCAL_RANK"]), world_size=2
 
 def test_a_program_that_spawns_its_ranks_is_refused(workspace):
     assert "take RANK and WORLD_SIZE" in World(workspace, "python3", "-c", SPAWN).failed()
+
+
+@pytest.mark.parametrize(("passed_on", "notices"), [('"$@"', 0), ("", 1)])
+def test_a_shell_script_must_pass_on_the_arguments_for_a_resume(workspace, passed_on, notices):
+    (workspace / "train.py").write_text(RESUMES)
+    script = executable(workspace / "train.sh",
+                        f"#!/bin/sh\npython3 {workspace}/train.py {passed_on}")
+    world = World(workspace, script, ranks=(1,), saves="out", resume_args=["--resume"])
+    world.completed()
+    assert len(world.notices("restarted")) == 1
+    assert len(world.notices("not_resumed")) == notices

@@ -61,6 +61,7 @@ class Steps:
         self._watch, self._calls, self._pid = watch, calls, 0
         self._watcher: Watcher | None = None
         self.has_optimizer: bool | None = None
+        self.must_tell = self.has_gradients = False
         self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
         self._is_open = False
 
@@ -76,6 +77,9 @@ class Steps:
         """False: this is a fork of the process that trains."""
         if not self._pid:
             self._pid, self._watcher = os.getpid(), self._watch()
+        if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
+            self.must_tell = False
+            channel.ask("first_step")
         if os.getpid() == self._pid and self._watcher:
             self._watcher.before_step(channel.steps(), self._calls())
         return os.getpid() == self._pid
@@ -147,6 +151,7 @@ def attach(place: Place) -> None:
         deliverer = Deliverer(place, journal)
         OBSERVERS.append(deliverer)
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: deliverer.calls)
+        steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))
@@ -154,6 +159,7 @@ def attach(place: Place) -> None:
     count_pass = torch._disable_dynamo(lambda: steps.before_backward(Optimizer))
 
     def backward(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        steps.has_gradients = True
         if not steps.has_optimizer:
             count_pass()
         original(*arguments, **keywords)

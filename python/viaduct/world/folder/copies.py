@@ -16,6 +16,7 @@ from ..place import Place
 from . import delivery, disk, entries, missing, restoring, resume, sites, union
 from .copier import Copier
 from .journal import Base, Journal, Start, home_of
+from .opens import Opens
 from .placing import Aside
 from .shelf import Overwritten, Shelf, folder_of
 
@@ -61,7 +62,9 @@ class Copies:
                             settings["checkpoint"]["keep"] or 0)
         self._running: tuple[Journal, Copier, threading.Thread] | None = None
         self._error: Exception | None = None
-        self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing}
+        self._opens: tuple[Opens, int] | None = None      # with the step of the save
+        self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
+                                                        "first_step": self._check_resume}
 
     def cause_of_missing(self, paths: list[str]) -> str:
         return missing.cause(self._place, self._post, str(self._root or ""), paths)
@@ -76,16 +79,27 @@ class Copies:
         if self._root and self._place.sites[self._place.site].nodes > 1:
             restoring.check_nodes(self._root, self._place, self._post)
         found = self._by_first_parent(self._restore)
+        if found and self._root and self._place.rank == 0 and self._shelf.newest:
+            self._opens = Opens(self._root, entries.saves(self._shelf.newest.entries)), self.step
         is_first = self._place.rank == self._place.ranks_of(self._place.site)[0]
         if self._root and is_first and (journal := Journal.latest(home_of(self._name))):
             self._start_copier(journal)
         return Restored(*found) if found else None
+
+    def _check_resume(self) -> None:
+        if self._opens and not self._opens[0].close():
+            self._link.notice("not_resumed", self._opens[1], (
+                "the program trains without having opened its save, so it seems to start from the "
+                "beginning, and may overwrite that save. Check worker.resume_args; a shell script "
+                'must pass them on with "$@"'))
 
     def finish(self, step: int) -> int:
         """Collective, when all programs have ended. Returns the step of the last copy."""
         return int(self._by_first_parent(lambda: self._finish(step)))
 
     def close(self) -> None:
+        if self._opens:
+            self._opens[0].close()
         if self._running:
             self._running[1].ending.set()
 

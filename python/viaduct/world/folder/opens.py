@@ -1,0 +1,36 @@
+"""Whether a program that should resume opens its save at all (inotify).
+
+A shell script that does not pass on its arguments would start from the beginning in silence.
+"""
+from __future__ import annotations
+
+import ctypes
+import os
+import select
+from collections.abc import Collection
+from pathlib import Path
+
+_OPENED = 0x20
+WATCHES_MAX = 2048      # a user has at least 8192, and the ranks need some
+
+
+class Opens:
+    """Sees all processes of this node. If it cannot watch each file, it reports them as opened."""
+
+    def __init__(self, root: Path, paths: Collection[str]) -> None:
+        libc = ctypes.CDLL(None)
+        self._fd = libc.inotify_init1(os.O_CLOEXEC)
+        self._sees = self._fd >= 0 and len(paths) <= WATCHES_MAX and all(
+            libc.inotify_add_watch(self._fd, os.fsencode(root / path), _OPENED) >= 0
+            for path in paths)
+
+    def close(self) -> bool:
+        """Returns whether one of the files was opened."""
+        ready = select.poll()
+        if self._fd >= 0:
+            ready.register(self._fd, select.POLLIN)
+        was_opened = not self._sees or bool(ready.poll(0))
+        if self._fd >= 0:
+            os.close(self._fd)
+        self._fd, self._sees = -1, False
+        return was_opened
