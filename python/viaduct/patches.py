@@ -125,6 +125,9 @@ PATCHES: dict[str, Patch] = {
         "loaded weights give no outer momentum", "world/test_gradients.py::test_local_steps"),
     "torch.nn.modules.module:Module.train": Patch(
         "an evaluation gets merged weights", "world/test_gradients.py::test_local_steps"),
+    "peft.tuners.lora.model:LoraModel.merge_and_unload": Patch(
+        "so does the model into which adapters are folded",
+        "long/test_world_gradients.py::test_trainers"),
     "safetensors.torch:storage_ptr": Patch(
         "so does a save of single tensors", "world/test_gradients.py::test_local_steps"),
 
@@ -138,6 +141,9 @@ PATCHES: dict[str, Patch] = {
         "sees a collective in compiled code", _OF_SITE),
     "torch.distributed.distributed_c10d:_World.default_pg": Patch(
         "sees a collective that is skipped because a site has one rank", _OF_SITE),
+    "accelerate.state:PartialState.initialized": Patch(
+        "likewise for those of accelerate.utils",
+        "loop/test_unchanged.py::test_a_size_of_one_site_is_named_from_the_first_line"),
     "torch.distributed.distributed_c10d:_get_group_size": Patch("sees get_world_size()", _OF_SITE),
     "os:_Environ.__getitem__": Patch("sees who reads WORLD_SIZE", _OF_SITE),
     **dict.fromkeys(SIZES_OF_FRAMEWORKS, Patch(
