@@ -27,6 +27,8 @@ LIGHTNING_CHECKS = tuple(
     f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment.validate_settings"
     for package in _FABRICS)
 
+BACKENDS = tuple(f"ProcessGroup{name}"
+                 for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
 GROUP_METHODS = (
     "allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "gather_single",
     "scatter", "allgather", "allgather_coalesced", "_allgather_base", "all_gather_single",
@@ -55,13 +57,18 @@ PATCHES: dict[str, Patch] = {
         "every init_method leads to rank 0's store", "world/test_groups.py::test_calls"),
     "torch.distributed:TCPStore.__init__": Patch(
         "MASTER_ADDR leads to rank 0 from every site", "world/test_groups.py::test_calls"),
-    "torch.distributed:ProcessGroupGloo.__init__": Patch(
-        "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass"),
-    "torch.distributed:ProcessGroupNCCL.__init__": Patch(
-        "likewise", "world/test_groups.py::test_bypass"),
+    **{f"torch._C._distributed_c10d:{name}.__init__": Patch(
+        "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass")
+       for name in BACKENDS},
     "torch.distributed.rpc:init_rpc": Patch("likewise", "world/test_groups.py::test_bypass"),
     "os:_exit": Patch(
         "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
+    **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
+        "a collective in a callback is matched by the call that it follows",
+        "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
+    **dict.fromkeys(("torch._C:_cuda_synchronize", "torch._C:_accelerator_synchronizeDevice"),
+                    Patch("waits for open calls on the device, as it does for NCCL's",
+                          "world/test_collectives.py::test_a_device_has_the_order_of_nccl")),
 
     # ---- parallel: torchrun, tools that start ranks ----
     "torch.distributed.launcher.api:launch_agent": Patch(

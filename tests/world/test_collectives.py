@@ -1,6 +1,7 @@
 """The collectives of a group over sites against their definitions, with ranks as threads."""
 import functools
 import random
+import threading
 from datetime import timedelta
 
 import pytest
@@ -8,7 +9,7 @@ import torch
 import torch.distributed as dist
 from fake import World
 
-from viaduct.world.group import collectives, parcels
+from viaduct.world.group import callbacks, calls, collectives, pairs, parcels, streams
 from viaduct.world.group.line import Line
 from viaduct.world.group.members import Members
 from viaduct.world.group.process_group import SitesGroup
@@ -25,6 +26,11 @@ LARGE = 2**18       # as fp32, exactly one full message
 def loopback(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     torch.set_num_threads(1)
+
+
+def act_as_gpu(monkeypatch):
+    for module in (calls, collectives, pairs):
+        monkeypatch.setattr(module, "is_on_device", lambda tensor: True)
 
 
 def in_group(world, function, order=None, limit_s=120):
@@ -80,12 +86,13 @@ def drawn_call(group, draw):
 @pytest.mark.parametrize("sites, as_on_gpu", [
     ((1, 1), False), ((2, 1), True), ((1, 1, 2), False), ((6, 1), False), ((3, 2), True)])
 def test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch):
-    monkeypatch.setattr(collectives, "sums_on_device", lambda tensor: as_on_gpu)
+    if as_on_gpu:
+        act_as_gpu(monkeypatch)
 
     def rank(group):
         draw = random.Random(repr(sites))
-        calls = [drawn_call(group, draw) for _ in range(60)]
-        for work, outputs, right in reversed(calls):
+        drawn = [drawn_call(group, draw) for _ in range(60)]
+        for work, outputs, right in reversed(drawn):
             work.wait()
             assert all(map(torch.equal, outputs, right))
     in_group(World(*sites), rank, order=random.Random(1).sample(range(sum(sites)), sum(sites)))
@@ -93,7 +100,7 @@ def test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch):
 
 @pytest.mark.parametrize("sites, factor", [((2, 2), 1), ((1, 2, 1), 4 / 3)])
 def test_a_sum_crosses_once_and_has_the_same_bits_everywhere(sites, factor):
-    values = torch.randn(4, 9 * 65536, generator=torch.Generator().manual_seed(1))
+    values = torch.randn(4, 27 * 65536, generator=torch.Generator().manual_seed(1))
     right, world = values.mean(0), World(*sites)
     in_group(world, lambda group: group.allreduce(values[group.rank()], dist.ReduceOp.AVG).wait())
     assert all(torch.equal(each, values[0]) for each in values)
@@ -115,6 +122,98 @@ def test_a_small_call_passes_large_ones_unless_it_uses_their_memory():
         group.barrier().wait()
         return any(ended), small.item(), large[7, :2].tolist()
     assert in_group(world, rank) == [(False, 9, [9, 3])] * 3
+
+
+@pytest.mark.parametrize("as_on_gpu", [False, True])
+def test_calls_in_callbacks_match_in_any_order(as_on_gpu, monkeypatch):
+    for name in ("then", "add_done_callback"):      # so that they are restored
+        monkeypatch.setattr(torch.Future, name, vars(torch.Future)[name])
+    callbacks.install()
+    if as_on_gpu:
+        act_as_gpu(monkeypatch)
+
+    def rank(group):
+        def again(done):
+            return group.allreduce(done.value()).get_future()
+        firsts = [group.allreduce(torch.tensor([value])).get_future() for value in (1.0, 10.0)]
+        torch.futures.wait_all(firsts)
+        chains = [first.then(torch.Future.value).then(again)
+                  for first in firsts[::-1 if group.rank() % 2 else 1]]
+        return sorted(chain.wait().wait()[0].item() for chain in chains)
+    assert in_group(World(2, 1), rank) == [[9, 90]] * 3
+
+
+def test_callbacks_that_wait_for_a_sum_leave_it_a_thread(monkeypatch):
+    for name in ("then", "add_done_callback"):
+        monkeypatch.setattr(torch.Future, name, vars(torch.Future)[name])
+    callbacks.install()
+    world, chained = World(1, 1), threading.Barrier(2, lambda: world.bulk_flows.set())
+    world.bulk_flows.clear()
+
+    def rank(group):
+        large = torch.ones(2 * calls.LARGE_AT_ONCE, 20000)
+        futures = [group.allreduce(row).get_future().then(
+            lambda done: group.allreduce(done.value()).wait(timedelta(minutes=1))) for row in large]
+        chained.wait()
+        torch.futures.wait_all(futures)
+        return large.unique().tolist()
+    assert in_group(world, rank) == [[4]] * 2
+
+
+@pytest.mark.parametrize("end", [
+    lambda group: group.allreduce(torch.ones(1)).wait(),
+    lambda group: group.allgather_coalesced([torch.ones(2, 1)] * 2, torch.ones(2, 1)).wait(),
+    lambda group: torch._C._cuda_synchronize()], ids=["later", "coalesced", "synchronize"])
+def test_a_device_has_the_order_of_nccl(end, monkeypatch):
+    for name in ("_cuda_synchronize", "_accelerator_synchronizeDevice"):
+        monkeypatch.setattr(torch._C, name, lambda: None, raising=False)
+    streams.install()
+    act_as_gpu(monkeypatch)
+    world, passed = World(1, 1), threading.Barrier(2)
+    world.bulk_flows.clear()
+
+    def rank(group):
+        bucket, large = torch.ones(2, 8 * LARGE)
+        future = group.allreduce(bucket).get_future()
+        passed.wait()       # the ranks share one device here
+        end(group)
+        assert not future.done()
+        passed.wait()
+        work = group.allreduce(large)
+        world.bulk_flows.set()
+        end(group)
+        assert work.is_completed() and large.eq(2).all()
+        future.wait()
+    in_group(world, rank)
+
+
+def test_a_device_reports_the_error_of_a_call_that_nobody_waits_for(monkeypatch):
+    act_as_gpu(monkeypatch)
+
+    def rank(group):
+        group.allreduce(torch.ones(1 + group.rank())).settle()
+        with pytest.raises(RuntimeError, match="do not match"):
+            group.allreduce(torch.ones(1)).wait()
+    in_group(World(1, 1), rank)
+
+
+def test_a_sender_is_ahead_by_a_bounded_amount(monkeypatch):
+    monkeypatch.setattr(pairs, "AHEAD_BYTES", 10 * pairs.MESSAGE_BYTES)
+
+    def rank(group):
+        values = torch.arange(30.0).split(1)
+        if group.rank() == 1:
+            group.barrier().wait()
+            got = torch.zeros(30)
+            assert all(group.recv(each, 0).wait() for each in got.split(1))
+            return got.tolist()
+        works = [group.send(each, 1) for each in values]
+        works[8].wait()
+        ahead = sum(work.is_completed() for work in works)
+        group.barrier().wait()
+        works[-1].wait()
+        return ahead
+    assert in_group(World(1, 1), rank) == [9, list(range(30))]
 
 
 @pytest.mark.parametrize("odd_rank", [1, 2])

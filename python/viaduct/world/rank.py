@@ -16,7 +16,8 @@ import torch.distributed as dist
 from .. import patches
 from . import channel
 from .entry import one_node, start
-from .group import registry
+from .group import callbacks, registry, streams
+from .group.tunnel import LOOPBACK, NEAR_PORTS
 from .mail import Mail, WorldLost
 from .place import Place, from_environment
 
@@ -36,6 +37,16 @@ def _attach(place: Place) -> None:
     from .gradients import attach as gradients
     folder.attach(place)
     gradients.attach(place, mail)
+
+
+def _is_at_rank_0(place: Place, host: str | None, port: int, size: int | None) -> bool:
+    """Whether the program means a store there. MASTER_ADDR is often loopback, which says little."""
+    if port == place.store_port:
+        return True
+    if size is not None and size > 0:
+        return size == place.size and host in (place.store_host, "localhost", LOOPBACK)
+    return host == place.store_host and (host != LOOPBACK
+                                         or abs(port - place.store_port) < NEAR_PORTS)
 
 
 class _Rank:
@@ -66,6 +77,8 @@ class _Rank:
             from .group.groups import Groups
             from .post import Post
             start.claim()
+            callbacks.install()
+            streams.install()
             self._pid, self.post = os.getpid(), Post(self.place, PROGRAMS)
             self._groups = Groups(self.place, self.post)
             threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()
@@ -120,12 +133,10 @@ class _Rank:
         given = {**dict(zip(("host_name", "port", "world_size", "is_master", "timeout",
                              "wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
                             arguments)), **keywords}
-        is_worlds = given.get("port") == place.store_port
-        of_rank_0 = is_worlds or (given.get("world_size") == place.size and given.get("host_name")
-                                  in (place.store_host, "localhost", "127.0.0.1"))
-        if of_rank_0 and not registry.is_building():
+        if not registry.is_building() and _is_at_rank_0(
+                place, given.get("host_name"), given.get("port", 0), given.get("world_size")):
             groups = self._join()
-            if is_worlds or not given.get("is_master"):
+            if given["port"] == place.store_port or not given.get("is_master"):
                 given["host_name"], given["port"] = groups.address_of(given["port"])
                 given["is_master"] = False
         original(store, **given)
@@ -169,9 +180,9 @@ def install() -> None:
     patches.wrap("os:_exit", _rank.exit)
     patches.wrap("torch.distributed.rendezvous:_rendezvous_helper", _rank.rendezvous)
     patches.wrap("torch.distributed:TCPStore.__init__", _rank.new_store)
-    patches.wrap("torch.distributed:ProcessGroupGloo.__init__", _rank.new_backend)
-    if dist.is_nccl_available():
-        patches.wrap("torch.distributed:ProcessGroupNCCL.__init__", _rank.new_backend)
+    for name in patches.BACKENDS:
+        if hasattr(torch._C._distributed_c10d, name):
+            patches.wrap(f"torch._C._distributed_c10d:{name}.__init__", _rank.new_backend)
     if hasattr(registry.c10d, "_maybe_attach_flight_recorder"):
         patches.wrap("torch.distributed.distributed_c10d:_maybe_attach_flight_recorder",
                      _rank.record)

@@ -8,6 +8,7 @@ import sys
 import traceback
 from datetime import timedelta
 
+import numpy
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
@@ -72,6 +73,23 @@ def check_pairs():
     dist.monitored_barrier()
 
 
+def check_tags_and_order():
+    peer, got = torch.tensor(RANK ^ 2), torch.zeros(20, 2).T      # its rows are not contiguous
+    sends = [dist.isend(torch.tensor([10.0 * tag + k]), peer, tag=tag)
+             for k in range(10) for tag in (0, 1)]
+    for tag in (1, 0):
+        for k in range(10):
+            dist.recv(got[0, 10 * tag + k:][:1], peer, tag=tag)
+    assert all(work.wait() for work in sends) and got[0].tolist() == list(range(20))
+
+
+def check_uneven_all_to_all():
+    """Rank r gets r rows of each rank, so rank 0 gets an empty tensor."""
+    whole, got = own(2 * TOTAL).view(-1, 2), torch.empty(RANK * SIZE, 2)
+    dist.all_to_all_single(got, whole, numpy.full(SIZE, RANK), numpy.arange(SIZE))
+    assert got[:, 1].tolist() == sorted(ALL * RANK)
+
+
 def check_stores():
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     for store in (dist.distributed_c10d._get_default_store(), dist.TCPStore(host, port)):
@@ -80,6 +98,23 @@ def check_stores():
         store.set(f"of{RANK}", winner * 100_000)
         assert {store.get(f"of{rank}") for rank in ALL} == {winner * 100_000}
         assert store.add("count", 0) == TOTAL
+
+
+def check_a_store_that_is_served_late():
+    """Rank 2 is at the door long before rank 0 has heard from rank 3."""
+    world = dist.distributed_c10d._get_default_store()
+    for _ in range(30 * (RANK == 3)):
+        world.add("busy", 1)
+    if RANK == 3:
+        world.set("ready", "")
+    if RANK == 0:
+        world.wait(["ready"])
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + 1,
+                          is_master=RANK == 0, timeout=timedelta(minutes=1))
+    store.add("count", RANK)
+    dist.barrier()
+    assert store.add("count", 0) == TOTAL
+    dist.barrier()
 
 
 def check_coalesced_and_futures():
@@ -143,6 +178,20 @@ def trains_as_one_process(wrap):
 def check_ddp():
     trains_as_one_process(lambda model: DistributedDataParallel(model, bucket_cap_mb=0.0001))
     trains_as_one_process(lambda model: DistributedDataParallel(model, find_unused_parameters=True))
+
+
+def check_a_hook_with_a_second_sum():
+    def hook(_, bucket):
+        def again(done):
+            summed = dist.all_reduce(done.value()[0], async_op=True).get_future().wait()[0]
+            return summed / SIZE**2
+        return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(again)
+
+    def hooked(model):
+        model = DistributedDataParallel(model, bucket_cap_mb=0.0001)
+        model.register_comm_hook(None, hook)
+        return model
+    trains_as_one_process(hooked)
 
 
 def check_meshes():

@@ -6,6 +6,7 @@ costs no round trip. Every site adds in the order of the sites, and gets the sam
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Callable, NamedTuple
 
 import torch
 
@@ -16,6 +17,15 @@ from .observers import Codec
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, from_bytes, pack, to_bytes, unpack
 
 PIECE_ELEMS = 3 * 65536     # whole blocks of a codec; as fp32, one message
+STRETCH_ELEMS = 4 * PIECE_ELEMS
+
+
+class Stretch(NamedTuple):
+    """Of a large sum. The link carries one while the site adds up or hands out another."""
+
+    values: torch.Tensor
+    send: Callable[[], None]
+    finish: Callable[[], None]
 
 
 def _fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
@@ -89,20 +99,33 @@ class Between:
             self._send([site], "r", by_site[site])
         return _fold(self._of_all("r", by_site[self._own]), combine)
 
-    def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> None:
-        """In place."""
-        pieces, bulk = row.split(PIECE_ELEMS), row.nbytes > URGENT_BYTES_MAX
+    def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> list[Stretch]:
+        """In place. The caller sends all stretches, and then finishes all."""
+        bulk = row.nbytes > URGENT_BYTES_MAX
+        sent: dict[int, torch.Tensor] = {}
         if len(self._sites) > 2 and bulk and codec is None:
-            self._divided(pieces, combine)
-            return
-        sent = []
-        for index, piece in enumerate(pieces):
-            sent.append(codec.encode(piece, index * PIECE_ELEMS) if codec else piece)
-            self._send(self._others, f"a{index}", sent[index], bulk)
-        for index, piece in enumerate(pieces):
-            addends = self._of_all(f"a{index}", sent[index])
-            piece.copy_(_fold((codec.decode(each, piece) if codec else each for each in addends),
-                              combine))
+            return [Stretch(row, lambda: None,
+                            lambda: self._divided(row.split(PIECE_ELEMS), combine))]
+
+        def send(firsts: range) -> None:
+            for first in firsts:
+                piece = row[first:first + PIECE_ELEMS]
+                sent[first] = codec.encode(piece, first) if codec else piece
+                self._send(self._others, f"a{first}", sent[first], bulk)
+
+        def finish(firsts: range) -> None:
+            self.agree()
+            for first in firsts:
+                piece = row[first:first + PIECE_ELEMS]
+                addends = self._of_all(f"a{first}", sent.pop(first))
+                piece.copy_(_fold((codec.decode(each, piece) if codec else each
+                                   for each in addends), combine))
+
+        def stretch(begin: int) -> Stretch:
+            firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
+            return Stretch(row[begin:begin + STRETCH_ELEMS], lambda: send(firsts),
+                           lambda: finish(firsts))
+        return [stretch(begin) for begin in range(0, max(len(row), 1), STRETCH_ELEMS)]
 
     def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
         """Each site adds up some of the pieces, so its bytes hardly grow with the sites."""

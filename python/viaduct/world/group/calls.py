@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import threading
 from collections.abc import Sequence
 from typing import Any, Callable, NamedTuple, TypeVar
@@ -10,13 +11,15 @@ import torch
 import torch.distributed as dist
 
 from ..mail import URGENT_BYTES_MAX, WorldLost
+from . import callbacks, streams
 from .between import Between
 from .inside import Inside
 from .line import Line
-from .tensors import Span, after_caller, overlap, spans
+from .tensors import Span, after_caller, is_on_device, overlap, spans
 from .work import Threads, Work
 
 SMALL_AT_ONCE, LARGE_AT_ONCE = 16, 4
+TAGS = 2**30        # of gloo's messages: so many for counted calls, and as many for callbacks
 T = TypeVar("T")
 
 
@@ -55,6 +58,7 @@ class Calls:
         """gloo: of the members at this site; None if there is one."""
         self._line, self._gloo = line, gloo
         self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
+        self._called_back = Threads(sys.maxsize)        # ranks start these in different orders
         self._lock = threading.RLock()
         self._tags, self._numbers = itertools.count(), itertools.count(1)
         self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
@@ -66,6 +70,19 @@ class Calls:
             return [work for work, (read, written) in self._open.items()
                     if call.fence or overlap(written, reads + writes) or overlap(read, writes)]
 
+    def is_in_callback(self) -> bool:
+        origin = callbacks.running()
+        return origin is not None and origin.group is self
+
+    def _count(self, call: Call, size_bytes: int) -> tuple[int, int, Threads]:
+        """Its number between the sites, its tag inside this one, and its threads."""
+        if (origin := callbacks.running()) and origin.group is self:
+            number = origin.next_number()
+            return number, TAGS + number % TAGS, self._called_back
+        tag = next(self._tags)
+        return (next(self._numbers) if call.crosses else -tag, tag % TAGS,
+                self._small if size_bytes <= URGENT_BYTES_MAX else self._large)
+
     def start(self, call: Call, work: Work, limit_s: float, job: Callable[[Turn], object]) -> Work:
         on_device = after_caller([*call.reads, *call.writes])
         reads, writes = spans(call.reads), spans(call.writes)
@@ -76,8 +93,8 @@ class Calls:
             try:
                 for other in earlier:
                     other.settle()
+                self._agree(call, turn)     # first, because NCCL hangs in calls that do not match
                 with on_device, torch.no_grad():
-                    self._agree(call, turn)
                     job(turn)
             except WorldLost as error:
                 failure = error
@@ -90,12 +107,15 @@ class Calls:
             work.finish(failure)
 
         with self._lock:
-            number = next(self._numbers) if call.crosses else 0
-            turn = Turn(Inside(self._gloo, self._line.members, next(self._tags), limit_s),
+            number, tag, threads = self._count(call, size_bytes)
+            turn = Turn(Inside(self._gloo, self._line.members, tag, limit_s),
                         Between(self._line, number, call.name, limit_s))
             earlier = self.before(call) if self._open else []
             self._open[work] = reads, writes
-            (self._small if size_bytes <= URGENT_BYTES_MAX else self._large).start(run)
+            work.origin = callbacks.Origin(self, number)
+            if any(map(is_on_device, [*call.reads[:1], *call.writes[:1]])):
+                streams.enter(work, self)
+            threads.start(run)
         return work
 
     @staticmethod
@@ -107,4 +127,4 @@ class Calls:
             raise RuntimeError(fault)
 
     def drain(self, limit_s: float | None) -> bool:
-        return self._small.drain(limit_s) and self._large.drain(limit_s)
+        return all(each.drain(limit_s) for each in (self._small, self._large, self._called_back))

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -13,7 +13,7 @@ from .members import Members
 from .observers import OBSERVERS, Treatment
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
-from .tensors import flat, plain, read, write
+from .tensors import flat, is_on_device, plain, read, write
 from .work import Work
 
 Tensors = Sequence[torch.Tensor]
@@ -30,8 +30,11 @@ def sized(tensors: Tensors) -> str:
     return f"{text} in unequal parts ({hashlib.sha256(repr(counts).encode()).hexdigest()[:8]})"
 
 
-def sums_on_device(tensor: torch.Tensor) -> bool:
-    return not tensor.is_cpu
+class SiteSum(NamedTuple):
+    """row() is on the host. After add_up() of a part of it, the first member has that sum."""
+
+    row: Callable[[Turn], torch.Tensor]
+    add_up: Callable[[Turn, torch.Tensor], None]
 
 
 class Collectives:
@@ -43,14 +46,11 @@ class Collectives:
         for observer in OBSERVERS:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
 
-    def _site_sum(self, call: Call, how: Reduction, copy: bool) -> Callable[[Turn], torch.Tensor]:
-        """Of call.reads. The result gives a row on the host, which has it at the first member."""
-        def on_host(turn: Turn) -> torch.Tensor:
-            row = how.before(flat(call.reads, copy))
-            turn.inside.reduce(row, how.combine)
-            return row
-        if not sums_on_device(call.reads[0]):
-            return on_host
+    def _site_sum(self, call: Call, how: Reduction, copy: bool) -> SiteSum:
+        """Of call.reads."""
+        if not is_on_device(call.reads[0]) or self._calls.is_in_callback():
+            return SiteSum(lambda turn: how.before(flat(call.reads, copy)).cpu(),
+                           lambda turn, values: turn.inside.reduce(values, how.combine))
         # NCCL is called only here: in the program's order, and before anything waits for the link.
         for work in self._calls.before(call):
             work.settle()
@@ -59,8 +59,9 @@ class Collectives:
             options = dist.ReduceOptions()
             options.reduceOp, options.rootRank = how.native, 0
             self._native.reduce([summed], options).wait()
-        return lambda turn: (summed.to("cpu", copy=True) if turn.inside.is_first
-                             else torch.empty_like(summed, device="cpu"))
+        return SiteSum(lambda turn: (summed.to("cpu", copy=True) if turn.inside.is_first
+                                     else torch.empty_like(summed, device="cpu")),
+                       lambda turn, values: None)
 
     def _treatment(self, tensors: Tensors) -> Treatment | None:
         asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
@@ -79,10 +80,18 @@ class Collectives:
         site_sum = self._site_sum(call, how, copy=False)
 
         def job(turn: Turn) -> None:
-            row = site_sum(turn)
-            if not stays:
-                turn.at_first(lambda: turn.between.all_reduce(row, how.combine, codec), None)
-            how.after(turn.inside.spread(row))
+            row = site_sum.row(turn)
+            if stays:
+                site_sum.add_up(turn, row)
+                how.after(turn.inside.spread(row))
+            else:
+                stretches = turn.between.all_reduce(row, how.combine, codec)
+                for stretch in stretches:
+                    site_sum.add_up(turn, stretch.values)
+                    turn.at_first(stretch.send, None)
+                for stretch in stretches:
+                    turn.at_first(stretch.finish, None)
+                    how.after(turn.inside.spread(stretch.values))
             if stays and how.adds and how.name != "AVG" and row.is_floating_point():
                 row.mul_(len(members) / len(members.here))
             for tensor, part in zip(tensors, row.split([each.numel() for each in tensors])):
@@ -113,7 +122,8 @@ class Collectives:
             return {(0, member): as_bytes(share) for member, share in zip(near, shares)}
 
         def job(turn: Turn) -> None:
-            row = site_sum(turn)
+            row = site_sum.row(turn)
+            site_sum.add_up(turn, row)
             for data in turn.inside.hand_out(turn.at_first(lambda: cross(turn, row), {})).values():
                 write(target, data, "the group")
         return self._calls.start(call, Work([output]), limit_s, job)

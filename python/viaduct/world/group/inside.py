@@ -35,7 +35,7 @@ class Inside:
     """The members form a binomial tree."""
 
     def __init__(self, gloo: Any, members: Members, tag: int, limit_s: float) -> None:
-        self._gloo, self._members, self._tag = gloo, members, tag % 2**31
+        self._gloo, self._members, self._tag = gloo, members, tag
         self._limit = timedelta(seconds=limit_s)
         at, count = members.here.index(members.own), len(members.here)
         self.is_first, self._parent = at == 0, at & (at - 1)

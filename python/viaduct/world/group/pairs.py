@@ -4,16 +4,21 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections import Counter
 from typing import Callable
 
 import torch
 
-from ..mail import ANYONE, URGENT_BYTES_MAX
+from ..mail import ANYONE
+from . import streams
 from .calls import Call, Calls
 from .line import Late, Line
 from .observers import OBSERVERS
-from .tensors import after_caller, plain, read, write
+from .tensors import after_caller, is_on_device, plain, read, write
 from .work import Threads, Work
+
+# A fast sender must not fill the peer's memory. After so much, one send waits for its recv.
+AHEAD_BYTES, MESSAGE_BYTES = 16 << 20, 4096
 
 
 class Pairs:
@@ -21,6 +26,7 @@ class Pairs:
         self._line, self._members, self._calls = line, line.members, calls
         self._numbers, self._roll_calls = itertools.count(), itertools.count()
         self._lock = threading.Lock()
+        self._ahead_bytes: Counter[int] = Counter()     # by peer
         # Only calls with the same direction, peer and tag wait for each other.
         self._queues: dict[tuple[str, int, int], Threads] = {}
 
@@ -30,6 +36,8 @@ class Pairs:
             for observer in OBSERVERS:
                 observer.crosses(self._members.ranks, call.name, tensor.nbytes, None)
         on_device, earlier = after_caller([tensor]), self._calls.before(call)
+        if is_on_device(tensor):
+            streams.enter(work, object())       # as under NCCL, no other call waits for it
 
         def run() -> None:
             try:
@@ -48,12 +56,18 @@ class Pairs:
 
     def send(self, given: torch.Tensor, to: int, tag: int, limit_s: float) -> Work:
         self._members.check(to, "destination")
-        tensor, subject = plain(given), f"p{next(self._numbers)}"
+        tensor = plain(given)
+        with self._lock:
+            self._ahead_bytes[to] += tensor.nbytes + MESSAGE_BYTES
+            waits = self._ahead_bytes[to] > AHEAD_BYTES
+            if waits:
+                self._ahead_bytes[to] = 0
+        subject = f"{'w' if waits else 'p'}{next(self._numbers)}"
 
         def job() -> None:
             self._line.tell([to], f"t{tag}", subject.encode())
             self._line.send([to], subject, read(tensor))
-            if tensor.nbytes > URGENT_BYTES_MAX:    # a fast sender must not fill the peer's memory
+            if waits:
                 self._line.hear(to, f"{subject}/taken")
         return self._start(Call("send", reads=[tensor]), to, tag, Work([given], limit_s), job)
 
@@ -65,7 +79,7 @@ class Pairs:
         def job() -> None:
             work.sender, subject = self._line.hear(sender, f"t{tag}")
             data = self._line.receive(work.sender, subject.decode(), limit_s)
-            if data.numel() > URGENT_BYTES_MAX:
+            if subject.startswith(b"w"):
                 self._line.tell([work.sender], f"{subject.decode()}/taken", b"")
             write(tensor, data, self._members.describe(work.sender))
         return self._start(Call("recv", writes=[tensor]), sender, tag, work, job)

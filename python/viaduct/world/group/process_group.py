@@ -83,7 +83,8 @@ class SitesGroup(dist.ProcessGroup):
         return float(own_s if own_s > 0 else self._timeout.total_seconds())
 
     def _root(self, opts: Options, root: int) -> int:
-        member = root if opts is None else int(getattr(opts, "rootRank", opts))
+        given: Any = root if opts is None else getattr(opts, "rootRank", opts)
+        member = int(given)
         self._members.check(member, "root")
         return member
 
@@ -101,8 +102,8 @@ class SitesGroup(dist.ProcessGroup):
     def _parts(self, whole: Tensor, like: Tensor, rows: Sequence[int] = ()) -> dict[int, Tensor]:
         """Views of it: equal ones, or with so many rows."""
         whole = plain(whole)
-        if rows:
-            return self._each(whole.split(list(rows)), like)
+        if len(rows):       # they may be an array
+            return self._each(whole.split([int(count) for count in rows]), like)
         if whole.is_contiguous():
             whole = whole.view(-1)
         if len(whole) % self.size():
@@ -215,15 +216,15 @@ class SitesGroup(dist.ProcessGroup):
 
     @_call
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
-        return self._pairs.send(_one(tensors), to, tag, self._limit_s())
+        return self._pairs.send(_one(tensors), int(to), int(tag), self._limit_s())
 
     @_call
     def recv(self, tensors: Tensors, sender: int, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), sender, tag, self._limit_s())
+        return self._pairs.receive(_one(tensors), int(sender), int(tag), self._limit_s())
 
     @_call
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), ANYONE, tag, self._limit_s())
+        return self._pairs.receive(_one(tensors), ANYONE, int(tag), self._limit_s())
 
     # ---- barriers ----
     @_call

@@ -1,8 +1,10 @@
 """The program's tensors: how a group's thread reads and writes them. Not run on a GPU."""
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
 
 import torch
 
@@ -19,6 +21,10 @@ def plain(tensor: torch.Tensor) -> torch.Tensor:
         raise RuntimeError(f"viaduct: this collective needs a dense tensor with memory of its own, "
                            f"not a {type(tensor).__name__} with the layout {tensor.layout}")
     return tensor.data
+
+
+def is_on_device(tensor: torch.Tensor) -> bool:
+    return not tensor.is_cpu
 
 
 def spans(tensors: Iterable[torch.Tensor]) -> list[Span]:
@@ -52,6 +58,12 @@ def write(tensor: torch.Tensor, data: torch.Tensor, sender: str) -> None:
             tensor.copy_(as_type(data, tensor.dtype).view(tensor.shape))
 
 
+@functools.cache
+def _own_stream(device: torch.device) -> Any:
+    """One for all calls. PyTorch has 32 and hands them out in turn, so a later one is NCCL's."""
+    return getattr(torch, device.type).Stream(device)
+
+
 def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
     """For another thread: its copies follow the kernels that this thread has queued so far."""
     device = next((tensor.device for tensor in tensors if not tensor.is_cpu), None)
@@ -64,7 +76,7 @@ def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None
     def on_own_stream() -> Iterator[None]:
         module.set_device(device)
         queued.synchronize()
-        stream = module.Stream(device)
+        stream = _own_stream(device)
         with module.stream(stream):
             yield
         stream.synchronize()

@@ -18,7 +18,9 @@ PATIENCE_S = 300.0      # for rank 0 to serve a store that another rank asks for
 # The number of a connection, and its port as an offset from the world's store or as it is.
 # The bytes follow. Without any, the connection has ended.
 _HEAD = struct.Struct("<Ii")
+REDIAL_S = 0.05
 NEAR_PORTS = 64         # MASTER_PORT differs between sites, and programs count from it
+End = tuple[int, bytes]     # of a connection: the peer and the head
 
 
 class Tunnel:
@@ -27,7 +29,7 @@ class Tunnel:
     def __init__(self, place: Place, mail: Mail) -> None:
         self._place, self._mail = place, mail
         self._selector, self._numbers = selectors.EpollSelector(), itertools.count()
-        self._open: dict[tuple[int, bytes], socket.socket] = {}     # by peer and head
+        self._open: dict[End, socket.socket] = {}
         self._changed = threading.Condition()
         for job in (self._carry_out, self._carry_in):
             threading.Thread(target=job, name="viaduct-store", daemon=True).start()
@@ -55,7 +57,7 @@ class Tunnel:
         self._selector.register(connection, selectors.EVENT_READ, (peer, head))
         return connection
 
-    def _hang_up(self, ends: list[tuple[int, bytes]], how: int = socket.SHUT_RDWR) -> None:
+    def _hang_up(self, ends: list[End], how: int = socket.SHUT_RDWR) -> None:
         for end in ends:
             with suppress(KeyError, OSError):
                 self._open[end].shutdown(how)
@@ -84,29 +86,33 @@ class Tunnel:
                 self._open.pop((peer, head)).close()
                 self._changed.notify_all()
 
-    def _dial(self, head: bytes) -> socket.socket:
-        port, deadline = _HEAD.unpack(head)[1], time.monotonic() + PATIENCE_S
-        port += self._place.store_port if abs(port) < NEAR_PORTS else 0
-        while time.monotonic() < deadline:
-            with suppress(ConnectionRefusedError):
-                return socket.create_connection((self._place.store_host, port))
-            time.sleep(0.05)
-        raise ConnectionRefusedError(port)
+    def _deliver(self, end: End, data: bytes, deadline: float) -> bool:
+        """False: rank 0 may still begin to serve that port."""
+        try:
+            if self._place.rank == 0 and end not in self._open:
+                port = _HEAD.unpack(end[1])[1]
+                port += self._place.store_port if abs(port) < NEAR_PORTS else 0
+                self._add(*end, socket.create_connection((self._place.store_host, port)))
+            self._open[end].sendall(data)
+        except (KeyError, OSError) as error:
+            if isinstance(error, ConnectionRefusedError) and time.monotonic() < deadline:
+                return False
+            self._mail.send([end[0]], KEY, end[1], urgent=True)
+        return True
 
     def _carry_in(self) -> None:
-        serves = self._place.rank == 0
+        """A store that is not served yet holds up no other."""
+        sender = ANYONE if self._place.rank == 0 else 0
+        waiting: dict[End, tuple[bytes, float]] = {}
         with suppress(WorldLost):
             while True:
-                if (got := self._mail.take(ANYONE if serves else 0, KEY, 3600)) is None:
-                    continue
-                end, data = (got[0], bytes(got[1][:_HEAD.size])), got[1][_HEAD.size:]
-                if not data:
-                    self._hang_up([end])
-                    continue
-                try:
-                    if serves and end not in self._open:
-                        self._add(*end, self._dial(end[1]))
-                    self._open[end].sendall(data)
-                except (KeyError, OSError):
-                    self._mail.send([end[0]], KEY, end[1], urgent=True)
+                if got := self._mail.take(sender, KEY, REDIAL_S if waiting else 3600):
+                    end, data = (got[0], bytes(got[1][:_HEAD.size])), got[1][_HEAD.size:]
+                    held, deadline = waiting.pop(end, (b"", time.monotonic() + PATIENCE_S))
+                    if data:
+                        waiting[end] = held + data, deadline
+                    else:
+                        self._hang_up([end])
+                waiting = {end: each for end, each in waiting.items()
+                           if not self._deliver(end, *each)}
         self._hang_up(list(self._open))

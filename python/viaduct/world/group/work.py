@@ -11,6 +11,8 @@ from typing import Any, Callable
 import torch
 import torch.distributed as dist
 
+from . import callbacks, streams
+
 IDLE_S = 30.0
 # Before 2.7, C++ may hold a Work and let its Python half die. So the newest are kept here.
 _KEPT: deque[Work] = deque(maxlen=0 if torch.__version__ >= "2.7" else 8192)
@@ -26,9 +28,13 @@ class Work(dist.Work):
         self._error: BaseException | None = None
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
         self.sender = -1
+        self.origin: callbacks.Origin | None = None
+        self.position: streams.Position | None = None
         _KEPT.append(self)
 
     def finish(self, error: BaseException | None = None) -> None:
+        if error is None:
+            streams.leave(self)
         with self._lock:
             self._error = error
             self._done.set()
@@ -45,14 +51,19 @@ class Work(dist.Work):
             self._held = []
 
     def wait(self, timeout: timedelta | None = None) -> bool:
+        for work in (*streams.before(self.position), self):
+            work._wait(timeout)
+        return True
+
+    def _wait(self, timeout: timedelta | None) -> None:
         limit_s = timeout.total_seconds() if timeout else self._limit_s
         if not self._done.wait(limit_s):
             raise dist.DistBackendError(f"viaduct: Timed out after {limit_s:g} s, waiting for "
                                         "a call of another rank")
         self._release()
+        streams.leave(self)
         if self._error:
             raise self._error
-        return True
 
     def get_future(self) -> Any:
         def checked(done: Any) -> Any:      # C++ does not see the error of set_exception()
@@ -63,7 +74,10 @@ class Work(dist.Work):
         promise: Any = torch.futures.Future(
             devices=list({each.device for each in outputs if each.is_cuda}))
         future = promise.then(checked)
+        if self.origin:
+            callbacks.ORIGINS[future] = self.origin
         self._release()
+        streams.leave(self)
         with self._lock:
             if not self._done.is_set():
                 self._promises.append((promise, outputs))
@@ -97,6 +111,10 @@ def together(works: Sequence[Work]) -> Work:
     if len(works) == 1:
         return works[0]
     whole = Work([tensor for work in works for tensor in work.result()])
+    if works:
+        whole.origin = works[-1].origin
+        if works[-1].position:
+            streams.enter(whole, works[-1].position.stream)
     torch.futures.collect_all([work.get_future() for work in works]).add_done_callback(
         lambda _: whole.finish(next(filter(None, (work.exception() for work in works)), None)))
     return whole

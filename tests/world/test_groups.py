@@ -1,0 +1,46 @@
+"""torch.distributed over two sites, through `viaduct run`. tests/long has PyTorch's own tests."""
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from runs import World
+
+from viaduct.world import place
+
+SCRIPTS = Path(__file__).with_name("scripts")
+BYPASS = "That would bypass Viaduct, and not reach the other sites."
+
+
+def test_calls(workspace, **environment):
+    script = SCRIPTS / "calls.py"
+    World(workspace, script, workspace, ranks=(2, 2)).completed(**environment)
+    checks = re.findall(r"^def (check_\w+)", script.read_text(), re.MULTILINE)
+    for rank in range(4):
+        assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)
+
+
+def test_bypass():
+    sites = place.Site("a", 0, 1), place.Site("b", 1, 1)
+    printed = subprocess.run(
+        [sys.executable, SCRIPTS / "bypasses.py"], stdout=subprocess.PIPE, text=True, check=True,
+        env={**os.environ, place.VARIABLE: place.Place(1, sites, 0, "127.0.0.1", 1).encode(),
+             "PYTHONPATH": f"{Path(place.__file__).parents[2]}:"
+                           f"{Path(place.__file__).with_name('entry') / 'hook'}",
+             "GLOO_SOCKET_IFNAME": "lo"}).stdout
+    lines = printed.replace("NCCL2", "NCCL").splitlines()
+    assert [line.partition(f". {BYPASS}")[0] for line in lines] == [
+        "the program builds a ProcessGroupGloo of 2 ranks by itself",
+        "the program builds a ProcessGroupNCCL of 2 ranks by itself",
+        "the program starts torch.distributed.rpc",
+        "the program asks for rank 0 of 1 in the process that is rank 0 of 2",
+        "the program asks for rank 1 of 2 in the process that is rank 0 of 2",
+        "allowed"]
+
+
+def test_sudden_exit(workspace):
+    world = World(workspace, SCRIPTS / "sudden_exit.py")
+    world.completed()
+    assert "received 3000000.0" in world.output("a")
+    assert not world.notices()
