@@ -27,10 +27,36 @@ def test_a_restart_has_the_outer_momentum_of_its_save(workspace):
     assert "resumed" in world.output("a") and "resumed" in world.output("b")
 
 
+def test_trainers(workspace, frameworks):
+    world = world_of(workspace, "trainers.py", between=LOCAL, saves="out")
+    world.completed()
+    (notice,) = world.notices()
+    assert "(average_tokens_across_devices of the Trainer)" in notice
+
+
+def test_the_notice_about_shards_waits_for_no_step(workspace):
+    world = world_of(workspace, "slow_step.py", workspace / "told")
+    run = world.start()
+    (notice,) = world.wait_for(world.notices)
+    (workspace / "told").touch()
+    world.ends(run)
+    assert "416 bytes have crossed the link before the second step has ended" in notice
+
+
 def test_plain_ddp_gets_no_notice(workspace):
     world = world_of(workspace, "plain.py", "ddp")
     world.completed()
     assert world.notices() == []
+
+
+@pytest.mark.parametrize(("way", "words"), [
+    ("tensor", "tensor parallelism shards across sites"),
+    ("scatter", f"the program (reduce_scatter at {line_of('plain.py', 'reduce_scatter')}) shards")])
+def test_other_ways_to_shard_are_told(workspace, way, words):
+    world = world_of(workspace, "plain.py", way)
+    world.completed()
+    (notice,) = world.notices()
+    assert words in notice
 
 
 @pytest.mark.parametrize(("way", "words"), [

@@ -55,7 +55,10 @@ def flat(tensors):
 
 
 def diloco(*rounds, skips=(), start=None):
-    """The weights after these rounds. A round has the steps of all sites, or a tuple per site."""
+    """The weights after these rounds. A round has the steps of all sites, or a tuple per site.
+
+    One that is cut short gives the plain mean.
+    """
     common = flat(net().parameters()) if start is None else start
     momentum = torch.zeros_like(common)
     for steps in rounds:
@@ -69,6 +72,9 @@ def diloco(*rounds, skips=(), start=None):
                 for weight, gradient in zip(weights, torch.autograd.grad(mean, weights)):
                     weight.data -= 0.1 * gradient * ((site, step) not in skips)
             change += (common - flat(model.parameters())) * len(ranks) / SIZE
+        if len(steps[0] if isinstance(steps, tuple) else steps) < EVERY:
+            common = common - change
+            continue
         momentum = OUTER_MOMENTUM * momentum + change
         common = common - OUTER_LR * (change + OUTER_MOMENTUM * momentum)
     return common

@@ -6,6 +6,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import safetensors.torch
 import torch
 import torch.distributed as dist
 from common import (
@@ -25,6 +26,7 @@ from common import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
+from viaduct.world import channel
 from viaduct.world.gradients import peers
 
 
@@ -92,6 +94,107 @@ def one_site_skips_steps():
         same(model.state_dict().values(), diloco(*rounds(7), skips=skips))
     meet()
     peers.SKIPPED_AFTER_S = before
+    train(model, [sgd(model)], range(7, 10))
+    dist.all_gather_object(counts := [0] * SIZE, channel.steps())
+    assert len(set(counts)) == 1, counts
+
+
+def rank_0_evaluates_alone():
+    """Under torchrun, DDP pairs its broadcast of buffers with the others' next one."""
+    inner = net()
+    inner.register_buffer("mark", torch.tensor(0.5))
+    model = DistributedDataParallel(inner)
+    weights, optimizers = list(model.parameters()), [sgd(model)]
+    for first in (0, 3, 6):
+        train(model, optimizers, range(first, first + 3))
+        if RANK == 0 and first < 6:
+            with torch.no_grad():
+                loss(model, 0)
+            same(weights, diloco(*rounds(first + 3)))
+    same(list(inner.state_dict().values())[1:], diloco(*rounds(9)))
+
+
+def each_evaluation_sees_merged_weights():
+    model = DistributedDataParallel(net())
+    weights, optimizers = list(model.parameters()), [sgd(model)]
+    for first in range(0, 10, 2):
+        train(model.train(), optimizers, [first, first + 1])
+        with torch.inference_mode():
+            model.module.eval()
+        same(weights, diloco(*rounds(first + 2)))
+    for step in range(10, 14):
+        train(model.train(), optimizers, [step])
+        model.eval()
+    assert not torch.allclose(flat(weights), diloco(*rounds(14)))      # not in each step
+
+
+def halves_are_frozen_in_turn():
+    """Lightning trains a GAN so, with one forward pass of DDP for both."""
+    model = DistributedDataParallel(net(), find_unused_parameters=True)
+    halves = model.module[0], model.module[2]
+    for step in range(4):
+        with model.no_sync():
+            model(torch.zeros(8))
+        for trained_half, other in halves, halves[::-1]:
+            other.requires_grad_(False)
+            model.reducer.prepare_for_backward([value := loss(model.module, step)])
+            value.backward()
+            sgd(trained_half).step()
+            model.zero_grad()
+            other.requires_grad_(True)
+    dist.broadcast(first := flat(model.state_dict().values()), 0)
+    same(model.state_dict().values(), first, 0)
+
+
+def a_distributed_checkpoint_steps_inside_the_save():
+    model = trained(5)
+    state, optimizer = model.state_dict(), torch.optim.SGD(model.parameters(), 0.0)
+    optimizer.step()
+    same(state.values(), diloco(*rounds(5)))
+    train(model, [sgd(model)], [5])
+    same(model.state_dict().values(), diloco(*rounds(6)))
+
+
+def copies_of_single_tensors_are_saved_merged():
+    model = DistributedDataParallel(net())
+    weights = list(model.parameters())
+    for step, store in enumerate((reloaded, lambda tensors: safetensors.torch.load(
+            safetensors.torch.save(tensors)))):
+        train(model, [sgd(model)], [2 * step, 2 * step + 1])
+        found = store({str(n): each.detach().clone() for n, each in enumerate(weights)})
+        same([found[name] for name in sorted(found)], diloco(*rounds(2 * step + 2)))
+
+
+def a_frozen_average_is_named():
+    inner = net()
+    inner.teacher = torch.nn.Identity()
+    inner.teacher.weight = torch.nn.Parameter(torch.zeros(3), requires_grad=False)
+    model = DistributedDataParallel(inner)
+    train(model, [sgd(model)], range(4))
+    inner.teacher.weight.data.lerp_(inner[2].bias.data, 0.1)
+    with noticed("local-steps/frozen"):
+        train(model, [sgd(model)], range(4, 7))
+
+
+def a_step_tries_other_weights():
+    """As SAM does. The third sum of a round is such a trial."""
+    model = DistributedDataParallel(net())
+    weights, optimizer = list(model.parameters()), sgd(model)
+    for step in range(6):
+        loss(model, step).backward()
+        kept = [each.data.clone() for each in weights]
+        weights[0].data.add_(1.0)
+        (0 * loss(model, step)).backward()
+        for each, value in zip(weights, kept):
+            each.data.copy_(value)
+        optimizer.step()
+        optimizer.zero_grad()
+    model(torch.zeros(8))
+    dist.broadcast(first := flat(weights), 0)
+    same(weights, first, 0)
+    model = DistributedDataParallel(net())
+    optimizer = torch.optim.LBFGS(model.parameters(), 0.01, max_iter=4)
+    optimizer.step(lambda: (model.zero_grad(), value := loss(model, 0), value.backward())[1])
 
 
 def two_models_and_a_closure():
@@ -132,7 +235,9 @@ def wrapped_again():
 
 
 def costly_habits_are_named():
-    model, average = trained(1), net()
+    average = net().requires_grad_(False)
+    model = trained(1)
+    net().state_dict()      # as from_pretrained() does; it is no average
     with noticed("local-steps/average"):
         average.state_dict()
     with noticed("local-steps/reads"):
@@ -175,12 +280,19 @@ def master_weights_are_refused():
     with refused("master weights of '0.weight' in `state.kept`"):
         train(model, [OwnSGD(model, True)], [4])
     sgd(model).step()
+    model = trained(3)
+    kept = model.module[0].weight.data.clone()
+    with refused("has undone a merge"):
+        loss(model, 3).backward()
+        model.module[0].weight.data.copy_(kept)
+        sgd(model).step()
+    sgd(model).step()
     model, master = DistributedDataParallel(net()), net()
     with refused("no torch.optim.Optimizer of this rank has it"):
-        loss(model, 0).backward()
-        train(master, [sgd(master)], [0])
-        model.module[0].weight.data.copy_(master[0].weight)
-        loss(model, 1)
+        for step in range(3):
+            loss(model, step).backward()
+            train(master, [sgd(master)], [step])
+            model.module[0].weight.data.copy_(master[0].weight)
 
 
 def compiled():
@@ -203,7 +315,10 @@ def rank_0_saves_after_the_end_of_the_others():
 FIRST = net().state_dict()
 for case in (only_merges_cross, costly_habits_are_named, one_rank_reads_while_the_others_wait,
              rank_0_saves_while_the_others_train_on, one_site_skips_steps,
-             saves_of_single_parameters,
+             saves_of_single_parameters, rank_0_evaluates_alone, halves_are_frozen_in_turn,
+             each_evaluation_sees_merged_weights, a_distributed_checkpoint_steps_inside_the_save,
+             copies_of_single_tensors_are_saved_merged, a_frozen_average_is_named,
+             a_step_tries_other_weights,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):

@@ -13,8 +13,8 @@ model = DistributedDataParallel(net())
 optimizers = [sgd(model)]
 if "--resume" in sys.argv:
     model.load_state_dict(torch.load("out/model.pt"))
-    train(model, optimizers, range(5, 7))
-    same(model.state_dict().values(), diloco(range(3), range(3, 5), range(5, 7)))
+    train(model, optimizers, range(5, 8))
+    same(model.state_dict().values(), diloco(range(3), range(3, 5), range(5, 8)))
     print("resumed", flush=True)
 else:
     train(model, optimizers, range(5))

@@ -10,7 +10,8 @@ import torch
 
 from ... import patches
 
-_LIBRARIES = tuple(os.path.dirname(str(each.__file__)) + os.sep for each in (torch, patches))
+_LIBRARIES = (*(os.path.dirname(str(each.__file__)) + os.sep for each in (torch, patches)),
+              f"-packages{os.sep}accelerate{os.sep}")
 
 
 def frames() -> Iterator[FrameType]:
@@ -21,9 +22,9 @@ def frames() -> Iterator[FrameType]:
 
 
 def line() -> str:
-    """FILE:LINE of the nearest frame outside PyTorch and Viaduct, or else of the outermost."""
+    """FILE:LINE of the nearest frame outside those libraries, or else of the outermost."""
     for frame in frames():
-        if not frame.f_code.co_filename.startswith(_LIBRARIES):
+        if not any(each in frame.f_code.co_filename for each in _LIBRARIES):
             break
     path = frame.f_code.co_filename
     _, installed, name = path.rpartition("-packages" + os.sep)

@@ -102,7 +102,7 @@ class DdpSums(Observer):
                                 "bypass DDP's buckets", "Leave out that option")
         held = set(map(id, parameters))
         named = {canonical_name(name): each for name, each in ddp.module.named_parameters()
-                 if id(each) in held}
+                 if id(each) in held or not each.requires_grad}
         model = Model(ddp.module, replicas, lambda: named)
         self._known.add(model)
         self._hooks[ddp] = _Hook(self._models, model, ddp.process_group)
@@ -125,27 +125,32 @@ class DdpSums(Observer):
 
     def _before_forward(self, original: Function, ddp: Any, /, *inputs: Any,
                         **keywords: Any) -> Any:
-        if hook := self._hooks.get(ddp):
-            if ddp._join_config.enable and self._models.local:
-                self._models.refuse("under DDP's join(), a rank without data would miss the "
-                                    "merges", "Give all ranks equally many batches")
-            if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
-                self._models.refuse("join() has divide_by_initial_world_size=False", "Omit that")
-            if ddp.find_unused_parameters or ddp.static_graph:
-                # Not in treat(): the reducer holds its lock there.
-                hook.used_map = ddp.reducer._get_local_used_map()
-            self._models.before_forward(hook.model)
-        return original(ddp, *inputs, **keywords)
+        hook = self._hooks.get(ddp)
+        if not hook:
+            return original(ddp, *inputs, **keywords)
+        if ddp._join_config.enable and self._models.local:
+            self._models.refuse("under DDP's join(), a rank without data would miss the merges",
+                                "Give all ranks equally many batches")
+        if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
+            self._models.refuse("join() has divide_by_initial_world_size=False", "Omit that")
+        if ddp.find_unused_parameters or ddp.static_graph:
+            # Not in treat(): the reducer holds its lock there.
+            hook.used_map = ddp.reducer._get_local_used_map()
+        # Before the merge: a rank that has evaluated alone has made this broadcast of buffers.
+        result = original(ddp, *inputs, **keywords)
+        if self._models.before_forward(hook.model) and ddp.broadcast_buffers:
+            ddp._assign_modules_buffers()
+            hook.model.replicas.take_first(ddp.modules_buffers, inside=False)
+        return result
 
     def _broadcast_buffers(self, original: Function, ddp: Any, tensors: Sequence[torch.Tensor],
                            *arguments: Any, **keywords: Any) -> None:
-        """They cross once in a round."""
+        """They cross only with a merge."""
         hook = self._hooks.get(ddp)
         if not hook or not hook.model.rounds:
             original(ddp, tensors, *arguments, **keywords)
             return
-        hook.model.replicas.take_first(tensors, inside=not hook.model.has_new_round)
-        hook.model.has_new_round = False
+        hook.model.replicas.take_first(tensors, inside=True)
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
         """The map of the parameters that were used belongs to the gradients."""

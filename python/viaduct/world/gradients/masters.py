@@ -1,4 +1,4 @@
-"""Finds an optimizer's own copy of the weights, with which its next step would undo a merge."""
+"""Finds a second copy of the weights, with which the next step would undo a merge."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
@@ -11,6 +11,8 @@ from .codec import widened
 DEPTH = 5
 SAMPLE_ELEMENTS = 4096
 NEAR = 0.01     # of the step's length
+UNDONE = 0.1    # of the merge's length
+UNDONE_ELEMENTS_MIN = 16    # a clamp may put fewer back
 
 
 def _tensors(value: object, path: str, depth: int) -> Iterator[tuple[str, torch.Tensor]]:
@@ -27,9 +29,16 @@ def _tensors(value: object, path: str, depth: int) -> Iterator[tuple[str, torch.
             yield from _tensors(inner, path, depth - 1)
 
 
-def _sample(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+def sample(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
     first = tensor.detach().flatten()[:min(like.numel(), SAMPLE_ELEMENTS)]
     return first.to(like).to(widened(like.dtype))
+
+
+def is_undone(before: torch.Tensor, merged: torch.Tensor, now: torch.Tensor) -> bool:
+    """Whether a parameter is back where it was before a merge. before: a sample."""
+    moved = (sample(merged, merged) - before).norm()
+    back = (sample(now, now).to(before) - before).norm()
+    return before.numel() >= UNDONE_ELEMENTS_MIN and bool(back < UNDONE * moved)
 
 
 def find(optimizer: torch.optim.Optimizer, before: torch.Tensor, after: torch.Tensor) -> str:
@@ -37,8 +46,8 @@ def find(optimizer: torch.optim.Optimizer, before: torch.Tensor, after: torch.Te
 
     A flat copy of all parameters begins with the first.
     """
-    now = _sample(after, after)
-    length = float((now - _sample(before, after)).norm())
+    now = sample(after, after)
+    length = float((now - sample(before, after)).norm())
     if after.numel() < 2 or not length > 0:
         return ""
     for path, found in _tensors(vars(optimizer), "", DEPTH):
@@ -47,6 +56,6 @@ def find(optimizer: torch.optim.Optimizer, before: torch.Tensor, after: torch.Te
                 and tensor.is_floating_point() and tensor.numel() >= after.numel()
                 and not isinstance(found, torch.nn.Parameter)
                 and tensor.data_ptr() != after.data_ptr()
-                and (_sample(tensor, after) - now).norm() < NEAR * length):
+                and (sample(tensor, after) - now).norm() < NEAR * length):
             return path
     return ""

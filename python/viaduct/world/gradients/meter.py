@@ -29,6 +29,8 @@ LINES_MAX = 4
 GATHERS = ("gather", "scatter", "all_to_all")
 # By a part of the path of their files: the name, and the calls with which they shard.
 SHARDERS = {"/torch/distributed/fsdp/": ("FSDP", GATHERS),
+            "/torch/distributed/_composable/fsdp/": ("FSDP", GATHERS),      # before PyTorch 2.6
+            "/torch/distributed/tensor/parallel/": ("tensor parallelism", (*GATHERS, "reduce")),
             "/deepspeed/runtime/zero/": ("ZeRO", GATHERS),
             "/zero_redundancy_optimizer.py": ("ZeroRedundancyOptimizer", ("broadcast",))}
 
@@ -50,6 +52,19 @@ def _size(size_bytes: float) -> str:
 def _sharder(call: str) -> str:
     return next((name for frame in callers.frames() for path, (name, calls) in SHARDERS.items()
                  if path in frame.f_code.co_filename and any(each in call for each in calls)), "")
+
+
+def _shards_by_hand(call: str) -> bool:
+    """Known at once: the steps of such a program may take minutes."""
+    return call == "reduce_scatter" or (call == "all_gather" and any(
+        frame.f_code.co_filename.endswith("/torch/optim/optimizer.py")
+        for frame in callers.frames()))
+
+
+def _switch() -> str:
+    """The option that ends this call, if a framework makes it by default."""
+    is_trainers = any(frame.f_code.co_name == "get_batch_samples" for frame in callers.frames())
+    return " (average_tokens_across_devices of the Trainer)" if is_trainers else ""
 
 
 def _sets_up_ddp(call: str) -> bool:
@@ -87,11 +102,13 @@ class Meter(Observer):
             return
         where = f"{call} at {callers.line()}"
         if not _sets_up_ddp(call):
-            self._open.calls.add(where)
+            self._open.calls.add(where + _switch())
         if "reduce" in call or call in ("send", "recv"):
             self.summed_bytes += size_bytes
             self.largest_sum = max(self.largest_sum, (size_bytes, where))
-        sharder = _sharder(call) if call != "all_reduce" else ""
+        sharder = _sharder(call)
+        if not sharder and size_bytes >= MUCH_BYTES and _shards_by_hand(call):
+            sharder = f"the program ({where})"
         if sharder or any(each in call for each in GATHERS):
             self._open.gathered_bytes += size_bytes
             self._largest_gather = max(self._largest_gather, (size_bytes, where))

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Callable
 
 import torch
@@ -14,7 +14,7 @@ from ..folder import attach as folder
 from ..group.observers import Treatment
 from ..mail import Mail
 from ..place import Place
-from . import marks, masters
+from . import callers, marks, masters
 from .codec import rounding
 from .replicas import Replicas
 from .rounds import Rounds, memory
@@ -24,6 +24,19 @@ CHECKED_STEPS = 16      # of each optimizer; Lookahead makes its copy only after
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _is_still(optimizer: torch.optim.Optimizer) -> bool:
+    """Distributed checkpoints make such a step inside a save, to create the optimizer's state."""
+    return all(group.get("lr") == 0 for group in optimizer.param_groups)
+
+
+def _frozen(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """The first elements of each."""
+    return {name: masters.sample(held, held).clone() for name, each in parameters.items()
+            if not each.requires_grad and type(held := memory(each)) is torch.Tensor
+            and held.layout == torch.strided and held.is_floating_point()
+            and held.element_size() > 1 and not held.is_meta}
 
 
 class Model:
@@ -38,9 +51,18 @@ class Model:
         self.is_counted = False     # the sum of the newest forward pass
         self.is_in_step = False     # between a forward pass and its optimizer's step
         self.trains_in_eval_mode = False
-        self.has_new_round = False  # and no broadcast of buffers in it
+        self.backward = -2          # autograd's number of the newest pass with a sum
+        self.frozen: dict[str, torch.Tensor] = {}
+        self.before_merge: tuple[str, torch.Tensor] | None = None   # a sample, until the next step
+        self.evaluated: dict[int, int] = {}     # by the way of a call: after how many steps
         self.optimized: set[str] = set()
         self.steps = 0              # in this start; several optimizers make one together
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether no backward pass needs the weights. A scaler may have skipped the step."""
+        return (threading.get_ident() == self.thread and torch._C._current_graph_task_id() < 0
+                and (self.is_counted or not self.is_in_step))
 
 
 class Models:
@@ -53,49 +75,71 @@ class Models:
         self._owners: dict[int, tuple[Model, str]] = {}     # by the id of a parameter
         self._begun, self._first_step = 0, channel.steps()
         self._steps: Counter[int] = Counter()       # by the id of an optimizer
+        self._stepping: torch.optim.Optimizer | None = None
 
     def refuse(self, why: str, instead: str = "") -> None:
         what, key = ("local steps", "`mode: local`") if self.local else ("a codec", "the codec")
         advice = f"{instead}, or remove" if instead else "Remove"
         channel.fail(f"this program cannot have {what}: {why}. {advice} {key} from sync.between.")
 
-    def before_forward(self, model: Model) -> None:
+    def before_forward(self, model: Model) -> bool:
+        """Returns whether it has ended a round."""
         if torch._C._current_graph_task_id() >= 0:      # activation checkpointing repeats it
-            return
+            return False
         rounds = self.open.get(model)
         if torch.is_grad_enabled():
             model.is_counted, model.thread = False, threading.get_ident()
         if not rounds:
-            return
-        if torch.is_grad_enabled() and (model.module.training or model.trains_in_eval_mode):
-            model.is_in_step = True
-            rounds.hide()
-            if rounds.is_due or rounds.peers.position.sums <= CHECKED_STEPS:
-                self._check_optimized(model, rounds)
-            if rounds.is_due:
-                rounds.merge()
-                model.has_new_round = True
-        elif rounds.is_due and not (rounds.is_shown or model.is_in_step or model.module.training):
-            rounds.show(saves=False)        # an evaluation, perhaps of this rank alone
+            return False
+        if not (torch.is_grad_enabled() and (model.module.training or model.trains_in_eval_mode)):
+            self.evaluates(model)
+            return False
+        model.is_in_step = True
+        if rounds.was_loaded:
+            model.frozen = _frozen(model.parameters())
+        rounds.hide()
+        if rounds.is_due or rounds.peers.position.sums <= CHECKED_STEPS:
+            self._check_optimized(model, rounds)
+        if not rounds.is_due:
+            return False
+        self._check_frozen(model, rounds)
+        name, largest = max(rounds.stepped.items(), key=lambda item: item[1].numel())
+        before = masters.sample(largest, largest).clone()
+        if has_merged := rounds.merge():
+            model.before_merge = name, before
+        return has_merged
+
+    def evaluates(self, model: Model) -> None:
+        """Perhaps this rank alone. It must judge the weights that a save would get, and ranks
+        that each evaluate must decide alike. What happens in each step belongs to the training."""
+        if model.is_at_rest:
+            way = callers.stack()
+            before, model.evaluated[way] = model.evaluated.get(way), model.steps
+            if before is None or model.steps > before + 1:
+                self.open[model].show(saves=False)
 
     def treatment(self, model: Model, sizes: Iterable[int]) -> Treatment:
         """Of an all_reduce of gradients with so many elements each."""
         self.has_summed = True
         if not self.local:
             return Treatment(rounding(self._codec, sizes))
-        if not model.is_counted:
-            model.is_counted = model.is_in_step = True
-            model.trains_in_eval_mode = not model.module.training
+        rounds = model.rounds or self._begin(model, self.local)
+        backward = torch._C._current_graph_task_id()
+        # Lightning makes one forward pass for both halves of a GAN, and freezes them in turn.
+        if not model.is_counted or backward != model.backward:
+            model.backward, model.is_in_step = backward, True
             trained = {name: each for name, each in model.parameters().items()
                        if each.requires_grad}
-            rounds = model.rounds or self._begin(model, self.local)
             for name, parameter in trained.items():
                 owner, _ = self._owners.setdefault(id(parameter), (model, name))
                 if owner is not model or model not in self.open:
                     self.refuse(f"two DDP models train '{name}' in turn", "Wrap it once")
-            rounds.count_sum(trained)
-        elif model.rounds:      # a long backward pass must not look like a skipped step
-            model.rounds.peers.advance(model.rounds.peers.position)
+            rounds.train(trained)
+        if model.is_counted:    # a long backward pass must not look like a skipped step
+            rounds.peers.advance(rounds.peers.position)
+        else:
+            model.is_counted, model.trains_in_eval_mode = True, not model.module.training
+            rounds.count_sum()
         return marks.INSIDE
 
     def _begin(self, model: Model, settings: LocalSteps) -> Rounds:
@@ -109,6 +153,7 @@ class Models:
         if self.place.rank == first:
             folder.keep(name, rounds.state)
         self.open[model] = model.rounds = rounds
+        model.frozen = _frozen(model.parameters())
         return rounds
 
     def _stepped_by(self, optimizer: torch.optim.Optimizer) -> dict[Model, list[str]]:
@@ -119,17 +164,22 @@ class Models:
         return found
 
     def before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        self._stepping = optimizer
         for model in self._stepped_by(optimizer):
-            self.open[model].hide()
+            if not (self.open[model].is_shown and _is_still(optimizer)):
+                self.open[model].hide()
+            self._check_merge_lasts(model, self.open[model])
             self.open[model].peers.is_stepping = model.is_in_step = True
 
     def after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        self._stepping = None
         self._steps[id(optimizer)] += 1
         for model, names in self._stepped_by(optimizer).items():
+            rounds = self.open[model]
             if self._steps[id(optimizer)] <= CHECKED_STEPS:
-                self._check_optimizer(optimizer, self.open[model], names)
-            model.steps += not self.open[model].peers.position.steps
-            self.open[model].count_step(names)
+                self._check_optimizer(optimizer, rounds, names)
+            model.steps += not rounds.peers.position.steps
+            rounds.count_step([] if rounds.is_shown and _is_still(optimizer) else names)
             model.optimized.update(names)
             model.is_in_step = False
 
@@ -144,13 +194,42 @@ class Models:
                 self.refuse(f"{kind.__name__} keeps master weights of '{name}' in `{path}`, and "
                             "would undo each merge", "Use fp32 weights with torch.autocast")
 
+    def _check_merge_lasts(self, model: Model, rounds: Rounds) -> None:
+        if model.before_merge:
+            (name, before), model.before_merge = model.before_merge, None
+            if masters.is_undone(before, rounds.stepped[name], memory(rounds.parameters[name])):
+                self.refuse(f"it keeps master weights of '{name}', and has undone a merge with "
+                            "them", "Keep the weights only in the model")
+
     def _check_optimized(self, model: Model, rounds: Rounds) -> None:
-        """Where the first steps were skipped, a clamp may come before any optimizer."""
+        """A clamp after skipped steps, or a step's trial, may come before any optimizer."""
+        if self._stepping:      # this is its closure
+            model.optimized.update(self._stepped_by(self._stepping).get(model, ()))
+        sums = rounds.peers.position.sums
         for name in rounds.altered(n for n in rounds.parameters if n not in model.optimized):
-            if self._steps or rounds.peers.position.sums >= CHECKED_STEPS:
+            if (self._steps and sums > 1) or sums >= CHECKED_STEPS:
                 self.refuse(f"'{name}' changes, but no torch.optim.Optimizer of this rank has it. "
                             "Master weights, or ZeRO's parts at other ranks, would undo each merge",
                             "Give the model's own parameters to the optimizer")
+
+    def _check_frozen(self, model: Model, rounds: Rounds) -> None:
+        now = _frozen({name: each for name, each in model.parameters().items()
+                       if name in model.frozen and name not in rounds.parameters})
+        for name, values in now.items():
+            before = model.frozen[name]
+            if values.shape == before.shape and not values.allclose(before.to(values), 0, 0, True):
+                channel.notice("local-steps/frozen", f"'{name}' changes without a gradient, and "
+                               "is not merged. If it is a moving average, it follows this site's "
+                               "weights, and differs a little between the sites.")
+
+    def show(self, model: Model, saves: bool, only: Collection[str] | None = None) -> None:
+        """For a reader that must not get this site's own weights unawares."""
+        rounds = self.open[model]
+        if (altered := rounds.show(saves, only)) and not rounds.was_loaded:
+            channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
+                           "its optimizer's step, as by a mask or a moving average. At "
+                           f"{callers.line()}, such tensors stay as they are, without the other "
+                           "sites' newest local steps.")
 
     def finish(self, models: Iterable[Model], shows: bool) -> None:
         """These train no more. shows: the program may still read them."""

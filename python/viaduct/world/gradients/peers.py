@@ -70,7 +70,10 @@ class Peers:
             self.lock.notify_all()
 
     def fetch(self, wanted: Position) -> dict[int, Codes]:
-        """Of each other site, at that position or later in the same round."""
+        """Of each other site, at that position or later in the same round.
+
+        It sends its own change too, before it trains on. So sites that all ask get the same.
+        """
         def lacking() -> list[int]:
             return [site for site in self._others
                     if site not in self._received or self._received[site][0] < wanted]
@@ -79,6 +82,9 @@ class Peers:
             with contextlib.suppress(WorldLost):    # it may have ended, and sent all before
                 self._mail.send(self._replicas.sites[site][:1], self._requests,
                                 json.dumps(wanted).encode(), urgent=True)
+        if self._replicas.leads:
+            with contextlib.suppress(WorldLost):
+                self._answer(self._others, wanted)
         with self._arrived:
             self._arrived.wait_for(lambda: all(site in self._errors for site in lacking()))
             for site in lacking():

@@ -56,6 +56,13 @@ class Replicas:
             for tensor, mean in zip(batch, flat.div_(len(self.ranks)).split(sizes)):
                 tensor.copy_(mean.view(tensor.shape))
 
+    def largest(self, values: Sequence[int]) -> list[int]:
+        """Of each, over all replicas."""
+        row = torch.tensor(values, dtype=torch.int64, device=self._device)
+        with marks.treated(Treatment()):
+            dist.all_reduce(row, dist.ReduceOp.MAX, self._group)
+        return row.tolist()
+
     def take_first(self, tensors: Sequence[torch.Tensor], inside: bool) -> None:
         """The values of the site's first rank, or of the group's.
 

@@ -65,13 +65,16 @@ class Rounds:
     def is_shown(self) -> bool:
         return bool(self._merged)
 
-    def count_sum(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """parameters: those with a part in it."""
+    def train(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        """These have a part in a sum."""
         with self.peers.lock:
             for name, parameter in parameters.items():
                 if name not in self.parameters:
                     self._track(name, parameter)
                 self.stepped[name].requires_grad_(True)
+
+    def count_sum(self) -> None:
+        with self.peers.lock:
             self._outer.count_step()
             self._sums += 1
             self.peers.advance(Position(self.peers.position.sums + 1))
@@ -86,8 +89,10 @@ class Rounds:
     def _momentum(self) -> Tensors:
         return self._outer.state_dict()["momentum"]
 
-    def count_step(self, names: Iterable[str]) -> None:
+    def count_step(self, names: Collection[str]) -> None:
         """An optimizer has changed these."""
+        if names:       # a closure may have shown the weights, which are outdated now
+            self._merged, self._shown_state = {}, None
         with self.peers.lock:
             self._read(names)
             sums, steps = self.peers.position
@@ -102,20 +107,33 @@ class Rounds:
         return [name for name in names if not _holds(self.parameters[name], self.stepped[name])]
 
     @torch.no_grad()
-    def merge(self) -> None:
-        """Ends the round. Call hide() first."""
-        self.peers.advance(Position(self.peers.position.sums, math.inf))
+    def merge(self) -> bool:
+        """Ends the round, and returns whether it has. Call hide() first.
+
+        It waits while a step tries other weights, as SAM and L-BFGS do: that would undo the merge.
+        """
+        position = self.peers.position
+        is_trying = not position.steps and bool(self.altered(self.parameters))
+        self.peers.advance(Position(position.sums, math.inf))
+        is_trying_anywhere, is_replaced, steps = self.replicas.largest(
+            [is_trying, self._is_replaced, channel.steps()])
+        # Each site's loss scaler skips other steps, and the parts of a save are matched by step.
+        while channel.steps() < steps:
+            channel.stepped()
+        if is_trying_anywhere:
+            self.peers.advance(position)
+            return False
         self.peers.forget()
         changes = {name: common - memory(self.parameters[name])
                    for name, common in self._outer.common.items()}
-        is_replaced = torch.tensor([self._is_replaced], dtype=torch.float32)
-        self.replicas.average([*changes.values(), is_replaced], self._codec)
+        self.replicas.average(changes.values(), self._codec)
         with self.peers.lock:
             _step(self._outer, changes, bool(is_replaced))
         self._is_replaced = False
         self._write(self.stepped)
         for stepped in self.stepped.values():
             stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
+        return True
 
     def _write(self, values: Tensors) -> None:
         reshard(self.module)
@@ -124,7 +142,7 @@ class Rounds:
 
     @torch.no_grad()
     def show(self, saves: bool, only: Collection[str] | None = None) -> list[str]:
-        """Gives the model the weights that it would have if the round ended now.
+        """Gives the model the merged weights.
 
         Returns the parameters that stay, because the program has given them other values.
         only: look at no others, if they were shown before.
@@ -134,14 +152,17 @@ class Rounds:
         names = only if only and self._merged else self.parameters
         altered = set(self.altered(names))
         if len(altered) < len(names):
-            if not self._merged:
-                self._preview()
-                self._look_for_folded()
+            self._preview()
             self._write({name: self._merged[name] for name in names if name not in altered})
         if saves:
             self._saved_state = self._shown_state
         return [name for name in names if name in altered
                 and not (self._merged and _holds(self.parameters[name], self._merged[name]))]
+
+    def merged(self, name: str) -> torch.Tensor | None:
+        """For a save that has a copy of that parameter. The model gets the merged weights too."""
+        self.show(saves=True, only=[name])
+        return self._merged.get(name)
 
     def _look_for_folded(self) -> None:
         held = {id(each) for inner in self.module.modules() for each in inner._parameters.values()}
@@ -175,8 +196,16 @@ class Rounds:
                 codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)
         return codes
 
+    @torch.inference_mode(False)
+    @torch.no_grad()
     def _preview(self) -> None:
-        """On the CPU, and in the order of the sites: all ranks get the same bits."""
+        """On the CPU, and in the order of the sites: all ranks get the same bits.
+
+        A round that is not over gives the plain mean, as at the end of `parallel: script`.
+        """
+        if self._merged:
+            return
+        self._look_for_folded()
         codes = {**self.peers.fetch(self.peers.position), self.replicas.place.site: self._encode()}
         codec, merged, momenta = rounding(self._codec), {}, {}
         for name, common in self._outer.common.items():
@@ -193,7 +222,11 @@ class Rounds:
             outer = Outer(self._settings, merged)
             outer.load_state_dict({"steps": self._outer.steps, "momentum": {name: momenta[name]},
                                    "common": {name: common.to("cpu", copy=True)}})
-            _step(outer, {name: mean.div_(len(self.replicas.ranks))}, self._is_replaced)
+            mean.div_(len(self.replicas.ranks))
+            if self.is_due or self._is_replaced:
+                _step(outer, {name: mean}, self._is_replaced)
+            else:
+                merged[name].copy_(outer.common[name].sub_(mean))
         self._merged, self._shown_state = merged, (self._sums, momenta)
 
     def state(self) -> list[bytes]:

@@ -6,34 +6,27 @@ in vain costs one exchange, and does not change the training.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, MutableMapping, Sequence
 from typing import Any
 
 import torch
 
 from ... import patches
-from ...loop.tensors.local_shards import unwrap
+from ...loop.tensors.local_shards import local, unwrap
 from .. import channel
 from ..group.observers import Observer, Treatment
-from . import callers
+from . import callers, storages
 from .ddp import Function
 from .models import Model, Models
-from .rounds import memory
 
 MODULE = "torch.nn.modules.module:Module"
 TAGGER_PRIORITY = -39       # before PyTorch's own; no two may be equal
 LOOP_STEPS = 2              # a call that comes by then belongs to each step
 REPEATS = 4                 # saves in so many steps in a row get a notice
-
-
-def _address(parameter: torch.Tensor) -> int:
-    """Of its storage; 0 if it has none of its own."""
-    held = memory(parameter)
-    is_plain = type(held) is torch.Tensor and held.layout == torch.strided
-    return held.untyped_storage().data_ptr() if is_plain else 0
 
 
 class Saves(Observer):
@@ -43,9 +36,14 @@ class Saves(Observer):
         self._stacks: set[int] = set()
         self._streaks: dict[str, tuple[float, int]] = {}    # by line: newest sum, and in a row
         self._copies: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+        self._storages: dict[Model, storages.Storages] = {}
+        self._first_read: MutableMapping[torch.nn.Module, int] = weakref.WeakKeyDictionary()
         patches.wrap(f"{MODULE}.state_dict", self._state_dict)
         patches.wrap(f"{MODULE}.load_state_dict", self._load_state_dict)
         patches.wrap(f"{MODULE}.named_parameters", self._named_parameters)
+        patches.wrap(f"{MODULE}.train", self._train)
+        patches.wrap("safetensors.torch:storage_ptr", self._storage_ptr)
+        patches.wrap("peft.tuners.lora.model:LoraModel.merge_and_unload", self._state_dict)
         patches.wrap("torch.nn.parameter:Parameter.__deepcopy__", self._deepcopy)
         torch.serialization.register_package(TAGGER_PRIORITY, self._tag, lambda *_: None)
 
@@ -63,6 +61,7 @@ class Saves(Observer):
 
     def _state_dict(self, original: Function, module: torch.nn.Module, *arguments: Any,
                     **keywords: Any) -> Any:
+        """Or another method that reads all weights."""
         if self._is_idle():
             return original(module, *arguments, **keywords)
         with self._outermost():
@@ -79,10 +78,29 @@ class Saves(Observer):
 
     def _tag(self, storage: Any) -> None:
         """torch.save and pickle ask where each storage lies, before they read it."""
-        self._save_storage(storage.data_ptr())
+        if self._is_idle() or self._save_storage(storage.data_ptr()):
+            return
+        for model, known in self._storages.items() if storage.data_ptr() else ():
+            if threading.get_ident() == model.thread:
+                known.mend_copy(storage)
+
+    def _storage_ptr(self, original: Function, tensor: torch.Tensor) -> Any:
+        """So does safetensors."""
+        if not self._is_idle() and storages.address(tensor):
+            self._tag(local(tensor).untyped_storage())
+        return original(tensor)
+
+    def _train(self, original: Function, module: torch.nn.Module, mode: bool = True) -> Any:
+        if mode or self._is_idle():
+            return original(module, mode)
+        with self._outermost():
+            if not any(frame.f_code.co_name == "_call_impl" for frame in callers.frames()):
+                for model in self._models.holding(module):
+                    self._models.evaluates(model)
+            return original(module, mode)
 
     def _deepcopy(self, original: Function, parameter: torch.Tensor, memo: Any) -> Any:
-        is_trained = self._save_storage(_address(parameter))
+        is_trained = not self._is_idle() and self._save_storage(storages.address(parameter))
         copy = original(parameter, memo)
         if is_trained:
             self._copies[id(copy)] = copy
@@ -90,9 +108,10 @@ class Saves(Observer):
 
     def _save_storage(self, address: int) -> bool:
         found = False
-        for model, rounds in [] if self._is_idle() or not address else [*self._models.open.items()]:
-            names = [name for name, each in rounds.parameters.items() if _address(each) == address]
-            if names:
+        self._storages = {model: self._storages.get(model) or storages.Storages(rounds)
+                          for model, rounds in self._models.open.items()}
+        for model, known in self._storages.items() if address else ():
+            if names := known.names_at(address):
                 self._save(model, names)
                 found = True
         return found
@@ -105,11 +124,7 @@ class Saves(Observer):
                                "than the one that trains, and gets only this site's newest local "
                                "steps. Copy state_dict() in the thread that trains.")
             return
-        altered = rounds.show(saves=True, only=only)
-        if altered and not rounds.was_loaded:
-            channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
-                           f"its optimizer's step, as by a mask or a moving average. {line} gets "
-                           "such tensors as they are, without the other sites' newest local steps.")
+        self._models.show(model, saves=True, only=only)
         sums = rounds.peers.position.sums
         newest, count = self._streaks.get(line, (0, 0))
         if sums != newest:
@@ -120,11 +135,13 @@ class Saves(Observer):
                            "average, read parameters() instead of state_dict().")
 
     def _look_for_average(self, saved: torch.nn.Module) -> None:
-        """A twin of a model that is no copy of merged weights."""
+        """A twin of a model that was there during its steps, and is no copy of merged weights."""
+        self._note_read(saved)
         for model in self._models.open:
             trained = unwrap(model.module)
             for twin in saved.modules():
                 if (type(twin) is type(trained) and not self._models.holding(twin)
+                        and self._first_read.get(twin, math.inf) < channel.steps()
                         and not any(id(p) in self._copies for p in twin.parameters())
                         and [p.shape for p in twin.parameters()]
                         == [p.shape for p in trained.parameters()]):
@@ -133,9 +150,15 @@ class Saves(Observer):
                                    "average, it follows this site's weights, and differs a little "
                                    "between the sites.")
 
+    def _note_read(self, module: torch.nn.Module) -> None:
+        if module not in self._first_read:
+            for inner in module.modules():
+                self._first_read.setdefault(inner, channel.steps())
+
     def _named_parameters(self, original: Function, module: torch.nn.Module, *arguments: Any,
                           **keywords: Any) -> Any:
         if not torch.compiler.is_compiling() and keywords.get("recurse", True):
+            self._note_read(module)
             self._guess(module)
         return original(module, *arguments, **keywords)
 
@@ -151,7 +174,7 @@ class Saves(Observer):
             return
         models = [model for model in (self._models.open if module is None
                                       else self._models.holding(module))
-                  if not model.is_in_step and model.thread == threading.get_ident()]
+                  if model.is_at_rest]
         if not models:
             return
         stack, functions = callers.stack(), {frame.f_code.co_name for frame in callers.frames()}
@@ -163,5 +186,5 @@ class Saves(Observer):
         for model in models:
             if saves:
                 self._save(model)
-            elif model.steps > LOOP_STEPS:
+            elif model.steps > LOOP_STEPS and not model.is_in_step:
                 self._models.open[model].show(saves=False)

@@ -57,6 +57,9 @@ class SlowLink:
         """destroy_process_group() sets None. In an error, the others may never make this step."""
         original(group)
         if group is None and not _is_failing():
+            for model, rounds in self._models.open.items():
+                if not (self._models.place.rank or rounds.is_shown):
+                    self._models.show(model, saves=False)
             self._models.finish(self._models.open, shows=True)
 
     def _exit(self, original: Function, status: int) -> None:
