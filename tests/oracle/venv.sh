@@ -99,6 +99,13 @@ group_rare_frameworks() {
 install_into() { install --no-warn-conflicts --upgrade --target "$venv/$1" "${@:2}"; }
 imports_from() { PYTHONDONTWRITEBYTECODE='' PYTHONPATH=$venv/$1 "$venv/bin/python" -c "import $2"; }
 
+# For PyTorch's own tests.
+group_upstream() {
+    need torch
+    install_into upstream expecttest
+    imports_from upstream expecttest
+}
+
 group_deepspeed() {
     need models
     install_into deepspeed einops hjson msgpack py-cpuinfo pydantic
