@@ -155,6 +155,8 @@ class Copies:
         if shelf.newest:
             logs |= {path for path, each in shelf.newest.entries.items()
                      if each.kind == entries.LOG}
+        if shelf.newest and earlier and start.disks[self._sites.own] == self._sites.own:
+            restoring.drop_replaced(root, shelf.newest, earlier)
         base = self._prepare(Journal(home, start), logs, is_first=not (has_begun or shelf.newest))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],

@@ -81,7 +81,7 @@ class Aside:
         if os.path.lexists(self._root / path):      # else it went with its folder
             (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / path, self.folder / path)
-            self.paths.append(path)
+            self.paths += [path] * (path not in self.paths)
 
     def describe(self) -> str:
         more = f" and {len(self.paths) - 3} more" if len(self.paths) > 3 else ""

@@ -181,6 +181,22 @@ def _log_stays(root: Path, path: str, entry: entries.Entry, copied: entries.Entr
         names.is_diagnostic(path) or disk.begins_with(root, path, copied))
 
 
+def drop_replaced(root: Path, copy: Copy, earlier: Journal) -> None:
+    """Deletes the saves that the program has since overwritten or deleted at another site."""
+    if copy.label["cut"][0] != earlier.start.number or earlier.root != root:
+        return
+    emptied: set[str] = set()
+    for path, entry in earlier.base().listing.items():
+        if (entry.kind == entries.FILE and entry.content and 0 < entry.step < copy.label["step"]
+                and disk.look(root, path).stamp == entry.stamp
+                and not entry.equals(copy.entries.get(path, ABSENT))):
+            (root / path).unlink()
+            emptied.update(entries.ancestors(path))
+    for path in sorted(emptied - copy.entries.keys() - {ROOT}, reverse=True):
+        with contextlib.suppress(OSError):      # it holds more
+            (root / path).rmdir()
+
+
 def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
     """Makes the folder equal to the copy, but logs keep their later lines. Returns its listing."""
     for left in root.glob(INCOMING + "*"):
