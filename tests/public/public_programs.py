@@ -58,9 +58,10 @@ PROGRAMS = {
     "sentence-transformers": Program(
         "python3 @PROGRAMS/embed.py @INPUTS", "--resume", "sentence_transformers"),
     # It starts torchrun, as it does with several GPUs, and finds its newest checkpoint itself.
+    # Its version of transformers cannot resume on the device cpu:0, under torchrun either.
     "llama-factory": Program(
         FACTORY, "", "llama_factory", oracle_command=f"env FORCE_TORCHRUN=0 {FACTORY}",
-        environment={"FORCE_TORCHRUN": "1"}),
+        environment={"FORCE_TORCHRUN": "1", "ACCELERATE_TORCH_DEVICE": "cpu"}),
     "litgpt": Program(
         "python3 @PROGRAMS/litgpt_on_cpus.py pretrain tiny --out_dir out --devices @RANKS "
         "--model_config '{block_size: 8, padded_vocab_size: 32, n_layer: 2, n_head: 2, n_embd: 16}'"
