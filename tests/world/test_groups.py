@@ -13,9 +13,9 @@ SCRIPTS = Path(__file__).with_name("scripts")
 BYPASS = "That would bypass Viaduct, and not reach the other sites."
 
 
-def test_calls(workspace, **environment):
+def test_calls(workspace):
     script = SCRIPTS / "calls.py"
-    World(workspace, script, workspace, ranks=(2, 2)).completed(**environment)
+    World(workspace, script, workspace, ranks=(2, 2)).completed()
     checks = re.findall(r"^def (check_\w+)", script.read_text(), re.MULTILINE)
     for rank in range(4):
         assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)

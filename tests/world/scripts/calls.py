@@ -127,6 +127,13 @@ def check_coalesced_and_futures():
     assert future.then(lambda done: done.value()[0] + 1).wait().item() == TOTAL + 1
 
 
+def check_profiler():
+    with torch.autograd.profiler.profile(record_shapes=True) as profile:
+        dist.all_reduce(own(3))
+    assert [(event.input_shapes, event.is_async) for event in profile.function_events
+            if event.name == "gloo:all_reduce"] == [([[3]], True)]
+
+
 def check_kinds_of_tensors():
     with torch.inference_mode():
         assert summed() == TOTAL

@@ -33,7 +33,8 @@ def too_long(*_):
 
 def outcome(name):
     folder = os.environ["TEMP_DIR"] = os.path.join(FOLDER, name)
-    os.makedirs(os.path.join(folder, "barrier"), exist_ok=True)
+    for needed in ("barrier", "test_dir"):
+        os.makedirs(os.path.join(folder, needed), exist_ok=True)
     upstream.Barrier.barrier_id, upstream.INIT_METHOD = 0, f"file://{folder}/again"
     test = Tests(name)
     test.rank, test.file_name = RANK, os.path.join(folder, "meet")

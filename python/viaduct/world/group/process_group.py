@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ...imports import after_import
 from ..mail import ANYONE
+from . import profiler
 from .calls import Calls
 from .collectives import Collectives, Tensors, sized
 from .line import SLICE_S, Line
@@ -47,19 +48,24 @@ def _is_meta(value: object) -> bool:
     return isinstance(value, Tensor) and value.is_meta
 
 
-def _call(method: Method) -> Method:
-    _CALLS.append(method.__name__)
+def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
+    """For the profiler: its title, and which argument holds its inputs."""
+    def wrap(method: Method) -> Method:
+        _CALLS.append(method.__name__)
 
-    @functools.wraps(method)
-    def call(self: SitesGroup, *arguments: Any, **keywords: Any) -> Work:
-        if any(map(_is_meta, arguments)):       # it has no values
-            return together([])
-        work = method(self, *arguments, **keywords)
-        self._count += 1
-        if self._coalesced is not None:
-            self._coalesced.append(work)
-        return work
-    return call
+        @functools.wraps(method)
+        def call(self: SitesGroup, *arguments: Any, **keywords: Any) -> Work:
+            if any(map(_is_meta, arguments)):       # it has no values
+                return together([])
+            start = functools.partial(method, self, *arguments, **keywords)
+            work = (profiler.record(f"{self.name()}:{title}", arguments[inputs:inputs + 1], start)
+                    if profiler.is_recording() else start())
+            self._count += 1
+            if self._coalesced is not None:
+                self._coalesced.append(work)
+            return work
+        return call
+    return wrap
 
 
 class SitesGroup(dist.ProcessGroup):
@@ -112,44 +118,44 @@ class SitesGroup(dist.ProcessGroup):
         return self._each(whole.tensor_split(self.size()), like)
 
     # ---- sums ----
-    @_call
+    @_call("all_reduce")
     def allreduce(self, tensors: Tensors, opts: Options = None, op: Any = None) -> Work:
         tensor = _one(tensors)
         if tensor.is_sparse:
             return self._all.all_reduce_sparse(tensor, _op(opts, op), self._limit_s(opts))
         return self._all.all_reduce([tensor], _op(opts, op), self._limit_s(opts))
 
-    @_call
+    @_call("all_reduce")
     def allreduce_coalesced(self, tensors: Tensors, opts: Options = None) -> Work:
         kinds = dict.fromkeys(tensor.dtype for tensor in tensors)
         return together([self._all.all_reduce([each for each in tensors if each.dtype == dtype],
                                               _op(opts), self._limit_s(opts)) for dtype in kinds])
 
-    @_call
+    @_call("reduce")
     def reduce(self, tensors: Tensors, opts: Options = None, op: Any = None, root: int = 0) -> Work:
         tensor, root = _one(tensors), self._root(opts, root)
         return self._all.reduce_scatter(f"reduce to {root}", {root: tensor}, tensor,
                                         _op(getattr(opts, "reduceOp", op)), self._limit_s(opts))
 
-    @_call
+    @_call("reduce_scatter", 1)
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Options = None,
                        op: Any = None) -> Work:
         output = _one(outputs)
         return self._all.reduce_scatter("reduce_scatter", self._each(inputs, output), output,
                                         _op(opts, op), self._limit_s(opts))
 
-    @_call
+    @_call("reduce_scatter", 1)
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Options = None) -> Work:
         return self._all.reduce_scatter("reduce_scatter", self._parts(whole, output), output,
                                         _op(opts), self._limit_s(opts))
 
-    @_call
+    @_call("reduce_scatter", 1)
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors,
                                         opts: Options = None) -> Work:
         return together([self.reduce_scatter_single(*pair, opts) for pair in zip(outputs, inputs)])
 
     # ---- moves ----
-    @_call
+    @_call("broadcast")
     def broadcast(self, tensors: Tensors, opts: Options = None, root: int = 0) -> Work:
         tensor, root = _one(tensors), self._root(opts, root)
         ends = ({EVERYONE: tensor}, {}) if root == self.rank() else ({}, {root: tensor})
@@ -161,27 +167,27 @@ class SitesGroup(dist.ProcessGroup):
         return self._all.move(f"all_gather into {sized(list(outputs.values()))}", {EVERYONE: own},
                               outputs, result, self._limit_s(opts))
 
-    @_call
+    @_call("all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Options = None) -> Work:
         each = self._each(outputs, _one(inputs))
         return self._all_gather(each, _one(inputs), list(each.values()), opts)
 
-    @_call
+    @_call("all_gather", 1)
     def all_gather_single(self, whole: Tensor, own: Tensor, opts: Options = None) -> Work:
         return self._all_gather(self._parts(whole, own), own, [whole], opts)
 
-    @_call
+    @_call("all_gather", 1)
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors,
                             opts: Options = None) -> Work:
         return together([self.allgather([of_rank[index] for of_rank in outputs], own, opts)
                          for index, own in enumerate(inputs)])
 
-    @_call
+    @_call("all_gather", 1)
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors,
                                     opts: Options = None) -> Work:
         return together([self.all_gather_single(*pair, opts) for pair in zip(outputs, inputs)])
 
-    @_call
+    @_call("gather", 1)
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Options = None,
                root: int = 0) -> Work:
         own, root = _one(inputs), self._root(opts, root)
@@ -189,12 +195,12 @@ class SitesGroup(dist.ProcessGroup):
         return self._all.move(f"gather to {root} of {sized([own])}", {root: own}, each,
                               list(each.values()), self._limit_s(opts))
 
-    @_call
+    @_call("gather", 1)
     def gather_single(self, whole: Tensor, own: Tensor, opts: Options = None) -> Work:
         parts = self._parts(whole, own) if self._root(opts, 0) == self.rank() else {}
         return self.gather(list(parts.values()), own, opts)
 
-    @_call
+    @_call("scatter", 1)
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Options = None,
                 root: int = 0) -> Work:
         own, root = _one(outputs), self._root(opts, root)
@@ -202,32 +208,32 @@ class SitesGroup(dist.ProcessGroup):
         return self._all.move(f"scatter from {root} of {sized([own])}", each, {root: own}, [own],
                               self._limit_s(opts))
 
-    @_call
+    @_call("all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Options = None) -> Work:
         return self._all.move(f"all_to_all of {inputs[0].dtype}", self._each(inputs),
                               self._each(outputs, inputs[0]), outputs, self._limit_s(opts))
 
-    @_call
+    @_call("all_to_all", 1)
     def all_to_all_single(self, output: Tensor, whole: Tensor, output_rows: Sequence[int],
                           input_rows: Sequence[int], opts: Options = None) -> Work:
         return self._all.move(f"all_to_all of {whole.dtype}", self._parts(whole, whole, input_rows),
                               self._parts(output, whole, output_rows), [output],
                               self._limit_s(opts))
 
-    @_call
+    @_call("send")
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
         return self._pairs.send(_one(tensors), int(to), int(tag), self._limit_s())
 
-    @_call
+    @_call("recv")
     def recv(self, tensors: Tensors, sender: int, tag: int = 0) -> Work:
         return self._pairs.receive(_one(tensors), int(sender), int(tag), self._limit_s())
 
-    @_call
+    @_call("recvAnySource")
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         return self._pairs.receive(_one(tensors), ANYONE, int(tag), self._limit_s())
 
     # ---- barriers ----
-    @_call
+    @_call("barrier")
     def barrier(self, opts: Options = None) -> Work:
         if torch.cuda.is_initialized():     # as NCCL's does
             torch.cuda.current_stream().synchronize()
