@@ -1,5 +1,6 @@
 """checkpoint.folder with lost disks, a store, encryption and a hub."""
 import os
+import re
 import shutil
 import subprocess
 
@@ -11,11 +12,11 @@ from world.folder_sites import files_in
 from viaduct.world.folder import stored
 
 
-def cut_power(world, process):
+def cut_power(world, process, gate=None):
     process.kill()
     harness.kill_all(world.dir)
     process.wait()
-    (world.gates / "wait-13").unlink()
+    (gate or world.gates / "wait-13").unlink()
 
 
 def test_a_kill_in_the_first_save_and_the_loss_of_the_first_site(workspace):
@@ -97,3 +98,52 @@ def test_compiled_steps_and_an_asynchronous_distributed_checkpoint(workspace):
                        workspace / "run/ckpt", saves="out", resume_args=["out/step-*"])
     world.completed()
     assert "resumes from out/step-3 with [-3.0, -3.0]" in world.output("b")
+
+
+def test_a_series_of_saves_with_uneven_inputs_and_the_loss_of_the_first_site(workspace):
+    script, gates = harness.ROOT / "tests/world/scripts/saves_series.py", workspace / "gates"
+    gates.mkdir()
+    oracle = runs.torchrun(workspace / "oracle", 2, script, gates)
+    (gates / "wait-4").touch()
+    world = runs.World(workspace, script, gates, saves="out", resume_args=["out/*/last"])
+    process = world.start()
+    world.wait_for(lambda: len(list(world.dir.glob("ckpt/*/step-00000024"))) == 2)
+    cut_power(world, process, gates / "wait-4")
+    for path in world.site("a") / "out", world.dir / "ckpt/a", world.dir / "state/folder/a":
+        shutil.rmtree(path)
+    world.completed("--resume")
+    assert re.findall(r"begins at (\d+)", world.output("a")) == ["0", "3"]
+    assert re.search(r"\[\[.*?\]\]", oracle)[0] in world.output("b")
+    assert files_in(world.site("a") / "out") == files_in(world.site("b") / "out")
+    older, newer = sorted((world.site("b") / "out").iterdir())
+    for folder, epoch in (older, 3), (newer, 6):
+        assert sorted(path.name for path in folder.glob("*checkpoint*")) == [
+            f"checkpoint-{epoch - 1}", f"checkpoint-{epoch}"]
+        assert len(os.listdir(folder / "last")) == 3
+    assert len((newer / "train.log").read_text().splitlines()) == 6
+
+
+def test_new_machines_without_a_copy_do_not_begin_again_in_silence(workspace):
+    world = Saving(workspace, "wait-13", hub=True)
+    process = world.start()
+    sites = [world.join(name) for name in "ab"]
+    world.wait_for(lambda: len(list(workspace.glob("join-*/ckpt/*/step-00000010"))) == 2)
+    world.wait_for(lambda: harness.step_of(world.dir) == 13)
+    harness.kill_together(harness.below(workspace))
+    for each in process, *sites:
+        each.wait()
+    for directory in world.dir, *workspace.glob("join-*"):
+        harness.kill_all(directory)
+    (world.gates / "wait-13").unlink()
+    for name in "ab":
+        for path in workspace / f"join-{name}", world.site(name) / "out":
+            shutil.rmtree(path)
+    process = world.start("--resume")
+    world.wait_for(lambda: (world.dir / "state/coordinator.addr").exists())
+    for name in "ab":
+        assert world.viaduct("token", world.dir, "--site", name).wait() == 0, world.story()
+    sites = [world.join(name) for name in "ab"]
+    world.ends(process)
+    assert [site.wait() for site in sites] == [0, 0]
+    assert world.beginnings() == [0]
+    assert "from the beginning" in "".join(world.notices("restarted")), world.story()

@@ -83,6 +83,7 @@ def test_no_start_from_the_beginning_is_silent():
         if copy is None or not args:
             assert "from the beginning" in (refusal or verdicts.repeated(before, copy).text)
     assert not verdicts.refusal(Past(), None, False, False) and not verdicts.repeated(Past(), None)
+    assert "from the beginning" in verdicts.repeated(Past(), None, is_resumed=True).text
     assert verdicts.repeated(Past(2, 30, 10, 40_000), 25)[:2] == (5, 10.0)
     assert verdicts.repeated(Past(2, 3, 3, 40_000), 4)[:2] == (0, None)
 

@@ -168,7 +168,7 @@ class Parent:
     def _announce(self, start: Start, copy_step: int | None) -> None:
         if text := verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"]):
             self._notice("smaller_world", text)
-        if repeated := verdicts.repeated(start.before, copy_step):
+        if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1):
             self._notice("restarted", repeated.text)
             if repeated.seconds is not None:
                 self._link.value(LOST_SECONDS, repeated.seconds, 0)

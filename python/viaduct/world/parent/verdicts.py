@@ -62,14 +62,17 @@ class Repeated(NamedTuple):
     text: str
 
 
-def repeated(before: Past, copy_step: int | None) -> Repeated | None:
+def repeated(before: Past, copy_step: int | None, is_resumed: bool = False) -> Repeated | None:
     """None: the program has never run. The seconds go by the mean step of its last start."""
-    if not before.starts:
+    if not before.starts and not is_resumed:
         return None
     steps, made = max(before.step - (copy_step or 0), 0), before.step - before.first_step
     duration_s = before.duration_ms / 1000
     origin = ("from the beginning, because it has no save to resume from" if copy_step is None
               else f"from its save of step {copy_step}")
+    if not before.starts:   # as on new machines
+        return Repeated(0, None, f"the run is resumed, and the program starts {origin}; no site "
+                                 "knows of an earlier start. Viaduct did not count the samples")
     if made > 0:
         seconds = duration_s * steps / made
         cost = f"it repeats {steps} step{'s' * (steps != 1)}, about {seconds:.0f} s"
