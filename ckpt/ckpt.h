@@ -140,6 +140,8 @@ void ckpt_manifest_fini(struct ckpt_manifest *m);
 /* A resume needs every bit. So a tensor of a type that fp32 does not hold lies in the parts as its
  * bytes, one in each element, with a last dimension of this size. 0: it lies there as values. */
 unsigned ckpt_own_item_bytes(enum tensor_type type);
+/* A copy of checkpoint.folder, whose one tensor only holds a place. */
+bool ckpt_is_folder(const struct ckpt_manifest *m);
 /* Letters, digits and "._-", no dot first, and none of the checkpoint's own names. */
 bool ckpt_file_name_is_safe(const char *name);
 struct ckpt_own {

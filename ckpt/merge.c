@@ -71,8 +71,7 @@ static int check_contained(const struct ckpt_source *a, const struct ckpt_source
 static int check_pair(const struct ckpt_source *a, const struct ckpt_source *b, struct err *err)
 {
     const struct ckpt_meta *first = &a->manifest->meta, *other = &b->manifest->meta;
-    const struct layout *tensors = &a->manifest->layout;
-    if (tensors->tensor_count == 1 && strcmp(tensors->tensors[0].name, "viaduct.folder") == 0)
+    if (ckpt_is_folder(a->manifest))
         return err_set(err, ERR_USAGE,
                        "%s is a copy of checkpoint.folder, whose files only the program can read",
                        a->dir);

@@ -187,3 +187,8 @@ int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *
     free(w);
     return rc;
 }
+
+bool ckpt_is_folder(const struct ckpt_manifest *m)
+{
+    return m->layout.tensor_count == 1 && strcmp(m->layout.tensors[0].name, "viaduct.folder") == 0;
+}

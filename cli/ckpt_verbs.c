@@ -104,8 +104,8 @@ static int ls(const char *run, bool json, struct err *err)
 static void show_position(const char *dir, const struct ckpt_manifest *m)
 {
     if (m->meta.script_json) {
-        printf("%s\n  step %llu, of a script with its own loop", dir,
-               (unsigned long long)m->meta.step);
+        printf("%s\n  step %llu, %s", dir, (unsigned long long)m->meta.step,
+               ckpt_is_folder(m) ? "a copy of checkpoint.folder" : "of a script with its own loop");
         return;
     }
     printf("%s\n"
@@ -156,6 +156,10 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
     }
     if (crypt_folder_is_encrypted(dir))
         printf("  It is encrypted with age. Sizes and hashes are those of the plain files.\n");
+    if (ckpt_is_folder(m)) {
+        printf("  To get the program's files: python3 -m viaduct.world.folder %s FOLDER\n", dir);
+        return;
+    }
     printf("  model.h5 contains no weights: it reads them from the part files. Always copy the "
            "whole folder.\n"
            "  To write all weights into one file: viaduct ckpt convert %s model.safetensors\n",

@@ -75,11 +75,12 @@ static int load(const char *dir, const struct ckpt_manifest *manifest, struct ex
 
 int checkpoint_has_model(const struct ckpt_manifest *m, struct err *err)
 {
-    if (m->layout.tensor_count != 1 || strcmp(m->layout.tensors[0].name, "viaduct.folder") != 0)
+    if (!ckpt_is_folder(m))
         return 0;
     return err_set(err, ERR_USAGE,
                    "with `parallel: torchrun`, a checkpoint holds the program's own files; "
-                   "`viaduct export RUN`, without --out, takes the model from them");
+                   "`viaduct export RUN`, without --out, takes the model from them, and "
+                   "`python3 -m viaduct.world.folder CKPT FOLDER` unpacks them");
 }
 
 int checkpoint_load(const char *dir, const struct ckpt_manifest *manifest,

@@ -16,7 +16,7 @@
  * graph is NULL and config is zero. */
 int checkpoint_load(const char *dir, const struct ckpt_manifest *manifest,
                     struct exported_model *out, struct err *err);
-/* ERR_USAGE for a copy of a program's folder, whose one tensor only holds a place. */
+/* ERR_USAGE for a copy of a program's folder. */
 int checkpoint_has_model(const struct ckpt_manifest *m, struct err *err);
 /* Over a dataset that is open already; predicted (data->count bytes, NULL: not wanted) gets the
  * class that each sample is taken for. */

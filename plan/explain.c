@@ -143,7 +143,10 @@ static void explain_joins(struct run_plan *p)
                "join it, and this plan has all of them",
                p->site[0].name);
     for (uint32_t i = 0; i < p->site_count; i++)
-        if (p->site[i].later)
+        if (p->site[i].later && p->own.torchrun)
+            reason(p, "%s joins later, with %u rank%s, and is not in this plan", p->site[i].name,
+                   p->site[i].ranks, S(p->site[i].ranks));
+        else if (p->site[i].later)
             reason(p,
                    "%s joins later, with %u rank%s, and is not in this plan; when it joins, it "
                    "gets %s, then replicas of the shards",

@@ -215,7 +215,10 @@ static int tell_completed(struct supervisor *s, int *code)
     s->goes_on = job_starts_recovery(&s->job.spec);
     if (s->goes_on)
         return 0;
-    if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
+    if (s->job.spec.torchrun)
+        fprintf(stderr, "viaduct run: this run is complete. To train longer, start a new run with "
+                        "other worker.args, and with --from and the last checkpoint\n");
+    else if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");
     if (s->job.spec.checkpoint_to_count)

@@ -5,6 +5,7 @@ import queue
 import random
 import shutil
 import subprocess
+import sys
 import threading
 import time
 import tracemalloc
@@ -490,9 +491,15 @@ def test_several_calls_of_optimizers_make_one_step():
     assert channel.steps() == first + 3
 
 
-def test_copies_cannot_be_merged(make):
+def test_a_copy_can_be_unpacked_but_not_merged(make):
     run = make()
-    saved_once(run)
+    files = saved_once(run)
+    advice = harness.viaduct("ckpt", "show", run.copy(2).folder).stdout.split(": python3 ")[1]
+    command = [sys.executable, *advice.split()[:-1], run.folder / "unpacked"]
+    ends = [subprocess.run(command, cwd=harness.ROOT / "python", capture_output=True, text=True,
+                           check=False) for _ in range(2)]
+    assert files_in(run.folder / "unpacked") == files
+    assert [end.returncode for end in ends] == [0, 1] and "exists" in ends[1].stderr
     result = subprocess.run([harness.PROGRAM, "ckpt", "merge", run.copy(2).folder,
                              run.copy(2, "b").folder, "--out", run.folder / "merged"],
                             capture_output=True, text=True, check=False)
