@@ -94,6 +94,9 @@ static void warn_sites(struct job *job, const struct tree *root)
     if (job_training_sites(s) == 1 && s->between.overlap)
         warn(job, tree_at(root, "sync.between.overlap"), "sync.between.overlap",
              "it hides the time of a link between sites, and this run has one site", NULL);
+    if (job_training_sites(s) == 1 && s->torchrun && s->between.mode == BETWEEN_LOCAL)
+        warn(job, tree_at(root, "sync.between.mode"), "sync.between.mode",
+             "local steps spare a link between sites, and this run has one site", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */
     if (!s->worker.program && s->ram_every > 1 && !job_every(s) && s->sites[0].ps_shards)
         warn(job, tree_at(root, "checkpoint.ram_every"), "checkpoint.ram_every",

@@ -39,6 +39,18 @@ static void keys_without_effect_are_refused(void **state)
     }
 }
 
+static void local_steps_at_one_site_get_a_warning(void **state)
+{
+    (void)state;
+    load(&a, bare, "sync.between.mode=local", NULL);
+    assert_int_equal(a.problems.count, 1);
+    assert_non_null(strstr(a.problems.item[0].text, "has no effect"));
+    load(&b, bare, "sync.between.mode=local", "sites=[{name: a}, {name: b}]");
+    assert_int_equal(b.problems.count, 0);
+    job_fini(&a);
+    job_fini(&b);
+}
+
 static void the_resolved_spec_reads_again(void **state)
 {
     (void)state;
@@ -96,6 +108,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
+        cmocka_unit_test(local_steps_at_one_site_get_a_warning),
         cmocka_unit_test(the_resolved_spec_reads_again),
         cmocka_unit_test(a_resume_keeps_the_mode_and_a_folder),
         cmocka_unit_test(a_site_that_joins_gets_no_file_for_a_command)};
