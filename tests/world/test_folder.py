@@ -167,6 +167,31 @@ def test_files_that_change_between_the_saves_do_not_date_them(make):
     assert run.start().step == 3
 
 
+@pytest.mark.parametrize("name", ["metrics.json", "progress.json"])
+def test_a_report_of_each_step_costs_no_save(make, name):
+    run = make((2, 1))
+    run.start()
+    run.stop_copying()
+    for step in range(1, 9):
+        run.step()
+        run.write(0, name, b"[%d]" % step)
+        if step == 5:
+            run.write(1, "ckpt.pt", b"saved")
+            run.write(0, "ckpt0.pt", b"saved")
+    assert run.start().step == 5 and run.files()[name] == b"[8]"
+    run.write(0, name, b"[9999")
+    assert run.start().step == 5 and run.files()[name] == b"[8]"
+
+
+def test_progress_may_be_all_that_a_program_saves(make):
+    run = make((1,))
+    run.start()
+    for step in range(1, 5):
+        run.write(0, "progress.json", b"[%d]" % step)
+        run.step()
+    assert run.start().step == 3 and run.files() == {"progress.json": b"[4]"}
+
+
 def test_a_restart_sees_no_half_of_a_rewritten_log(make):
     run = make((1,))
     run.start()
@@ -491,9 +516,11 @@ def test_several_calls_of_optimizers_make_one_step():
     assert channel.steps() == first + 3
 
 
-def test_a_copy_can_be_unpacked_but_not_merged(make):
+def test_a_copy_can_be_unpacked_but_not_merged(make, monkeypatch):
     run = make()
     files = saved_once(run)
+    run.kill()
+    monkeypatch.delenv("VIADUCT_RUN")
     advice = harness.viaduct("ckpt", "show", run.copy(2).folder).stdout.split(": python3 ")[1]
     command = [sys.executable, *advice.split()[:-1], run.folder / "unpacked"]
     ends = [subprocess.run(command, cwd=harness.ROOT / "python", capture_output=True, text=True,

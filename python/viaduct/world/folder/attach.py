@@ -14,7 +14,7 @@ from ...errors import ViaductError
 from .. import channel
 from ..group.observers import OBSERVERS, Gather, Observer, Treatment
 from ..place import Place
-from . import delivery, missing, stored
+from . import delivery, elsewhere, missing, stored
 from .journal import Journal, home_of
 from .sites import Sites
 from .watcher import Chunks, Watcher
@@ -152,6 +152,8 @@ def attach(place: Place) -> None:
         OBSERVERS.append(deliverer)
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: deliverer.calls)
         steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
+        if place.rank == 0:
+            elsewhere.install(journal.root)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))

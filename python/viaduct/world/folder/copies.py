@@ -13,7 +13,7 @@ from ...errors import ViaductError
 from ...loop.native.link import Link, Stopped
 from ..mail import Mail, WorldLost
 from ..place import Place
-from . import delivery, disk, entries, missing, restoring, resume, sites, union
+from . import delivery, disk, elsewhere, entries, missing, restoring, resume, sites, union
 from .copier import Copier
 from .journal import Base, Journal, Start, home_of
 from .opens import Opens
@@ -229,6 +229,10 @@ class Copies:
             listing = delivery.Delivery(journal.root, self._sites, journal.start.disks, base,
                                         aside).run(listing).listing
         self._tell(aside, "another site has written other files of these names")
+        if self._place.rank == 0 and step and not entries.saves(listing):
+            self._link.notice(elsewhere.NOTICE, step, (
+                f"the program has saved no state in checkpoint.folder, which is {journal.root}, so "
+                "the run's checkpoint has none. Name the folder in which the program saves"))
         self._copy_whole(journal, listing, self._shelf.label(step, final=True))
         for *_, path in journal.extras():     # a change of the key would not reach them
             path.unlink()

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import stat
 import time
@@ -16,6 +17,7 @@ from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Entry, Listing
 CHUNK_BYTES = 1 << 20
 _CLOCK_OF_FILES = 5     # CLOCK_REALTIME_COARSE
 _SECOND_NS = 10 ** 9
+_JSON_TRIES = 20
 VANISHED = FileNotFoundError, NotADirectoryError
 
 
@@ -93,6 +95,18 @@ def read(root: Path, path: str, entry: Entry) -> Iterator[bytes]:
     except (*VANISHED, IsADirectoryError):
         pass
     raise Changed(path)
+
+
+def whole_json(root: Path, path: str) -> bytes | None:
+    """A version of a file that the program rewrites all the time. None: it is no JSON."""
+    for _ in range(_JSON_TRIES):
+        try:
+            data = (root / path).read_bytes()
+            json.loads(data)
+            return data
+        except (*VANISHED, ValueError, RecursionError):
+            time.sleep(0.005)
+    return None
 
 
 def sha256_of(chunks: Iterable[bytes]) -> str:

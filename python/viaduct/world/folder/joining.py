@@ -14,7 +14,8 @@ BYTES_MAX = 1 << 24     # that a site offers in one delivery
 def candidates(claims: Claims) -> list[str]:
     """Logs that several sites have changed, and not alike."""
     return [path for path, by_site in claims.items()
-            if all(entry.has_bytes for entry in by_site.values())
+            if not path.endswith((".json", ".yaml", ".yml", ".toml"))   # two halves are no document
+            and all(entry.has_bytes for entry in by_site.values())
             and len({entry.content for entry in by_site.values()}) > 1
             and (names.is_log(path) or any(entry.kind == LOG for entry in by_site.values()))]
 

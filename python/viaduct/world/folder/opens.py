@@ -10,8 +10,13 @@ import select
 from collections.abc import Collection
 from pathlib import Path
 
-_OPENED = 0x20
+_READ, _OPENED = 0x1, 0x20
 WATCHES_MAX = 2048      # a user has at least 8192, and the ranks need some
+
+
+def _sign_of_use(path: str) -> int:
+    """A rank's scan of a shared disk opens each file, but reads none. Safetensors only maps it."""
+    return _OPENED if path.endswith(".safetensors") else _READ
 
 
 class Opens:
@@ -21,7 +26,7 @@ class Opens:
         libc = ctypes.CDLL(None)
         self._fd = libc.inotify_init1(os.O_CLOEXEC)
         self._sees = self._fd >= 0 and len(paths) <= WATCHES_MAX and all(
-            libc.inotify_add_watch(self._fd, os.fsencode(root / path), _OPENED) >= 0
+            libc.inotify_add_watch(self._fd, os.fsencode(root / path), _sign_of_use(path)) >= 0
             for path in paths)
 
     def close(self) -> bool:

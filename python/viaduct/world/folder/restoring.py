@@ -176,7 +176,7 @@ def salvage(shelf: Shelf, sites: Sites, earlier: Journal | None) -> None:
 def _log_stays(root: Path, path: str, entry: entries.Entry, copied: entries.Entry) -> bool:
     """A log that the program rewrites, and reads at a resume, may be half written."""
     if copied is ABSENT:
-        return True
+        return not path.endswith(".json") or disk.whole_json(root, path) is not None
     return copied.has_bytes and entry.size_bytes >= copied.size_bytes and (
         names.is_diagnostic(path) or disk.begins_with(root, path, copied))
 

@@ -167,8 +167,11 @@ class Shelf:
             for path, entry in list(own.items()):
                 if hashes[entry.stamp] in blobs.locations or hashes[entry.stamp] in draft.locations:
                     continue
+                is_report = (entry.kind == LOG and path.endswith(".json")
+                             and entry.size_bytes < stored.SMALL_BYTES)
+                data = disk.whole_json(journal.root, path) if is_report else None
                 try:
-                    hashes[entry.stamp] = draft.add(disk.read(
+                    hashes[entry.stamp] = draft.add([data] if data else disk.read(
                         journal.root, paths.get(entry.stamp, path), entry), entry.size_bytes)
                 except disk.Changed:
                     if entry.kind != LOG:

@@ -208,7 +208,9 @@ class Draft(Blobs):
     def seal(self, listing: Listing, extras: dict[str, str], label: Mapping[str, Any]) -> None:
         """Makes the folder a checkpoint."""
         self.flush()
-        index = Index({path: entry._replace(inode=0, version=0) for path, entry in listing.items()},
+        sized = {path: entry._replace(size_bytes=self.locations[entry.content].size_bytes)
+                 if entry.kind == entries.LOG else entry for path, entry in listing.items()}
+        index = Index({path: entry._replace(inode=0, version=0) for path, entry in sized.items()},
                       extras, {each: self.locations[each] for each in needed(listing, extras)})
         data = json.dumps(index, sort_keys=True).encode()
         decode_index(entries.loads(data))       # nothing is published that cannot be opened

@@ -35,6 +35,8 @@ class Watcher:
         self._base_stamp = journal.base_stamp()
         self._tails: dict[str, tuple[int, bytes]] = {}  # of texts: where the last lines begin
         self._open: set[str] = set()
+        self._alone: dict[str, int] = {}    # the step at which it last changed without a save
+        self._beating: set[str] = set()     # that has happened in two steps in a row
         self._credit_s, self._stride = BURST_S, 1
         self._read_step = journal.start.step
         self._read_s = self._flushed_s = self._active_s = self._began_s = time.monotonic()
@@ -108,7 +110,8 @@ class Watcher:
                    and entry.stamp != self._listing.get(path, ABSENT).stamp}
         opened = {path for path in writers.open_files(journal.root, writers.family())
                   if found.get(path, ABSENT).kind == FILE}
-        if learns and (logs := self._find_logs(changed, opened)):
+        if learns and (logs := self._find_logs(changed, opened)
+                       | self._find_reports(changed, found, step)):
             journal.add_logs(logs)
             self._logs |= logs
             found.update({path: found[path]._replace(kind=entries.LOG) for path in logs})
@@ -151,6 +154,23 @@ class Watcher:
             elif tail.endswith(b"\n") and len(tail) <= TAIL_BYTES:
                 self._tails[path] = at, tail
         return logs
+
+    def _find_reports(self, changed: Listing, found: Listing, step: int) -> set[str]:
+        """Files that are rewritten between the saves. Each new version would spoil a cut."""
+        def is_state(path: str) -> bool:
+            return not (names.is_description(path) or names.is_pulse(path))
+
+        again = set()
+        for path in () if any(map(is_state, changed)) else changed:
+            if path in self._alone and names.is_description(path):
+                again.add(path)
+            elif self._alone.get(path) == step - 1:
+                self._beating.add(path)
+            self._alone[path] = step
+        # A program may have no other state than its progress.
+        if self._beating and any(map(is_state, [*changed, *entries.saves(self._listing)])):
+            again, self._beating = again | self._beating, set()
+        return {path for path in again if found.get(path, ABSENT).has_bytes}
 
     def write_extras(self, step: int) -> None:
         for name, chunks in self._extras.items():
