@@ -102,6 +102,8 @@ PATCHES: dict[str, Patch] = {
     "torch.autograd:backward": Patch(
         "finds the steps of a program that has no optimizer",
         "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
+    "torch.serialization:_open_zipfile_writer": Patch(
+        "sees a save outside the folder", "world/test_folder_runs.py::test_a_wrong_folder"),
 
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(

@@ -24,3 +24,15 @@ def test_a_lone_program_without_group_and_optimizer(workspace):
     assert world.output("a").endswith("from 5 to -10.0\n")
     (notice,) = world.notices()
     assert "save of step 5; it repeats 2 steps" in notice
+
+
+def test_a_wrong_folder(workspace):
+    code = """import torch
+weight = torch.ones(1, requires_grad=True)
+weight.sum().backward()
+torch.optim.SGD([weight]).step()
+torch.save(weight, "last.pt")"""
+    world = World(workspace, "python3", "-c", code, ranks=[1], saves="out", resume_args=[])
+    world.completed()
+    early, late = world.notices("folder_unused")
+    assert "last.pt, but checkpoint.folder" in early and "has saved no state" in late
