@@ -302,6 +302,8 @@ static void on_own_committed(struct shell *s, const struct record *r)
     shell_scrape_lost(s, (uint64_t)-moved);
     if (restarts_added(s->restarts))
         restarts_lost(s->restarts, (uint64_t)-moved);
+    if (s->job.spec.torchrun)
+        restarts_were_at(s->restarts, r->totals.own.step + (uint64_t)-moved);
     shell_own_checkpoint(s);
 }
 

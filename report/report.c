@@ -48,6 +48,7 @@ struct restarts {
     json_t *list, *notices;
     json_t *omitted; /* by role: restarts that have left the list */
     bool added;
+    uint64_t died_ms; /* of the newest entry, if one was added */
     uint64_t planned_before;
     double wall_before;
     bool wan_known;
@@ -160,6 +161,7 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
     json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
                           (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
     b->added = true;
+    b->died_ms = now_ms;
     while (json_array_size(b->list) >= RESTARTS_LISTED_MAX)
         omit_one(b);
     if (json_array_append_new(b->list, e) < 0 || b->open_count == OPEN_MAX)
@@ -194,6 +196,22 @@ void restarts_lost_seconds(struct restarts *b, double seconds)
 {
     json_object_set_new(json_array_get(b->list, json_array_size(b->list) - 1), "lost_seconds",
                         number_or_null(seconds));
+}
+
+static void set_newest(struct restarts *b, const char *key, json_t *value)
+{
+    json_object_set_new(b->added ? json_array_get(b->list, json_array_size(b->list) - 1) : NULL,
+                        key, value);
+}
+
+void restarts_were_at(struct restarts *b, uint64_t step)
+{
+    set_newest(b, "at_step", json_integer((json_int_t)step));
+}
+
+void restarts_train_again(struct restarts *b, uint64_t now_ms)
+{
+    set_newest(b, "seconds", json_real((double)(now_ms - b->died_ms) / 1e3));
 }
 
 void restarts_unmended(struct restarts *b, uint64_t steps)

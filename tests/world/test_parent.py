@@ -59,6 +59,7 @@ def test_a_damaged_note_is_a_value_error_or_a_sound_note(seed):
     (1, TRACEBACK + "WorldLost: caught\n" + TRACEBACK + "ValueError: bad", 0),
     (1, TRACEBACK + "ConnectionResetError: Connection reset by peer", 0),
     (-signal.SIGKILL, "WorldLost", 0),
+    (1, f"{TRACEBACK}WorldLost\n{TRACEBACK}subprocess.CalledProcessError", verdicts.VICTIM_WAIT_S),
     (-signal.SIGTERM, "", verdicts.SIGNAL_WAIT_S),
     (1, TRACEBACK + "viaduct.world.mail.WorldLost: rank 0 has ended", verdicts.VICTIM_WAIT_S),
     (-signal.SIGABRT, "what(): [gloo/pair.cc] Connection closed by peer", verdicts.VICTIM_WAIT_S)])
@@ -70,6 +71,8 @@ def test_only_a_victim_holds_its_death_back(code, output, wait_s):
     (1, TRACEBACK + "ValueError: bad\na warning at exit\n", "ValueError: bad"),
     (2, TRACEBACK + "OSError: caught\n" + "step\n" * 50, "code 2; its last line: step"),
     (3, "", "ended with code 3"),
+    (1, f"{TRACEBACK}KeyError: 1\n{TRACEBACK}subprocess.CalledProcessError: ...\n", "KeyError: 1"),
+    (1, f"{TRACEBACK}subprocess.CalledProcessError: died with <Signals.SIGKILL: 9>.", "(Killed)"),
     (-signal.SIGSEGV, "step", "signal 11 (Segmentation fault)")])
 def test_a_cause_is_one_line(code, output, words):
     assert verdicts.cause(code, output).endswith(words)

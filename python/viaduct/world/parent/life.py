@@ -38,6 +38,7 @@ RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 STOP_GRACE_S = 30.0     # as torchrun's
 PARENTS = 1             # the channel of the post
 LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
+TRAINS_AGAIN = "viaduct.trains_again"   # likewise
 
 
 class Finished(Exception):
@@ -95,6 +96,7 @@ class Parent:
         self._changed = threading.Event()   # the next round is due
         self._link_end: Exception = Finished()
         self._remembering = threading.Lock()
+        self._is_restarting = False     # rank 0 has not yet reported the first step of a restart
         self._post: Post | None = None
         self._copies: Copies | None = None
         # Written by _work() alone, the stage last.
@@ -172,6 +174,12 @@ class Parent:
             self._notice("restarted", repeated.text)
             if repeated.seconds is not None:
                 self._link.value(LOST_SECONDS, repeated.seconds, 0)
+            self._is_restarting = True
+
+    def _report_first_step(self) -> None:
+        if self._is_restarting and self._requests.counts[channel.STEPS] > self._first.step:
+            self._is_restarting = False
+            self._link.value(TRAINS_AGAIN, 1, 0)
 
     def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
         """Returns the arguments for a resume."""
@@ -222,6 +230,7 @@ class Parent:
             if len(place.sites) > 1:
                 self._refuse_missing(copies, code)
             raise Died(code)
+        self._report_first_step()
         if place.size > 1 and not watch.is_grouped(folder):
             self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
         counts = self._requests.counts
@@ -238,6 +247,7 @@ class Parent:
             with contextlib.suppress(queue.Empty):
                 return self._outcomes.get(timeout=ROUND_S)
             self._count_bytes()
+            self._report_first_step()
             if time.monotonic() - remembered > REMEMBER_S:
                 remembered = time.monotonic()
                 self._remember()

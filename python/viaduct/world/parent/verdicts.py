@@ -22,8 +22,19 @@ _LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by pe
                         r"|DistNetworkError|ncclRemoteError")
 
 
+def _of_rank(code: int, output: str) -> tuple[int, str]:
+    """Without the error of a launcher, which says only that its child has failed."""
+    before, traced, end = output.rpartition(_TRACEBACK)
+    if not traced or "subprocess.CalledProcessError" not in end:
+        return code, output
+    if killed := re.search(r"died with <Signals\.\w+: (\d+)>", end):
+        return -int(killed[1]), before
+    return code, before if _TRACEBACK in before else output
+
+
 def cause(code: int, output: str) -> str:
     """One line for the end of a program. code: negative for a signal."""
+    code, output = _of_rank(code, output)
     if code < 0:
         return f"the program was killed by signal {-code} ({signal.strsignal(-code)})"
     _, traced, end = _RANK.sub("", output).rpartition(_TRACEBACK)
@@ -37,6 +48,7 @@ def cause(code: int, output: str) -> str:
 
 def wait_before_blame_s(code: int, output: str) -> float:
     """The run names the first death that it hears of, so a rank that only lost a peer waits."""
+    code, output = _of_rank(code, output)
     if -code in _ASKING or code - 128 in _ASKING:
         return SIGNAL_WAIT_S
     last_words = output.rpartition(_TRACEBACK)[2].splitlines()[-_LAST_LINES:]
