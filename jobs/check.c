@@ -429,7 +429,7 @@ static void read_export(struct job *job, const struct tree *root)
     if (s->registry && s->export_to == EXPORT_SAFETENSORS)
         problem_at(job, tree_at(root, "export.registry"), "export.registry", NULL,
                    "the registry (%s) stores files for servers, but export.to (%s) has only "
-                   "safetensors; add onnx",
+                   "safetensors; add onnx, or huggingface for a model of transformers",
                    line_of(job, tree_at(root, "export.registry")), line_of(job, to));
     if (!tree_at(root, "export.prune"))
         s->prune.sparsity = s->prune.epochs = 0;
