@@ -136,11 +136,8 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
         scratch_remove(output);
     char updates[PATH_BYTES];
     snprintf(updates, sizeof updates, "%s/torchrun", r->folder);
-    if (leg->compared) {
-        scratch_remove(updates);
-        if (mkdir(updates, 0700) < 0)
-            return err_errno(err, errno, "cannot create %s", updates);
-    }
+    if (leg->compared && mkdir(updates, 0700) < 0)
+        return err_errno(err, errno, "cannot create %s", updates);
     char *sources = job_sources_override(r->spec, r->sites.name, r->sites.count);
     if (!sources)
         return err_set(err, ERR_USAGE,
@@ -242,25 +239,10 @@ static void add_notices(const struct rehearsal *r, const struct leg *leg)
     json_decref(report);
 }
 
-static const char *why_not_torchrun(const struct job_spec *spec)
-{
-    if (job_training_sites(spec) < 2)
-        return "one site is one torchrun job";
-    return spec->source_count
-               ? "torchrun knows neither the shares nor the residency of data.sources"
-               : NULL;
-}
-
-static bool sums_exactly(const struct job_spec *spec)
-{
-    return spec->between.mode != BETWEEN_LOCAL && !spec->between.codec;
-}
-
 static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
 {
     char run[PATH_BYTES];
-    struct leg leg = {"undisturbed", .halt = r->steps,
-                      .compared = !why_not_torchrun(r->spec) && sums_exactly(r->spec)};
+    struct leg leg = {"undisturbed", .halt = r->steps};
     uint64_t began_ms = clock_now_ms();
     bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
     fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
@@ -401,21 +383,31 @@ static int rehearse(struct rehearsal *r, bool sites_given, struct err *err)
 }
 
 /* ---- plain torchrun ---- */
+static const char *why_not_torchrun(const struct rehearsal *r)
+{
+    if (strcmp(text_at(r->result, "verdict"), "unrepeatable") == 0)
+        return "two undisturbed runs differ";
+    if (job_training_sites(r->spec) < 2)
+        return "one site is one torchrun job";
+    return r->spec->source_count
+               ? "torchrun knows neither the shares nor the residency of data.sources"
+               : NULL;
+}
+
+/* The updates come from a run of their own, so that recording them cannot change `verdict`. */
 static int run_torchrun(struct rehearsal *r, json_t **result, struct err *err)
 {
     char folder[PATH_BYTES], output[PATH_BYTES];
     snprintf(folder, sizeof folder, "%s/torchrun", r->folder);
     snprintf(output, sizeof output, "%s/torchrun/output", r->folder);
-    if (!sums_exactly(r->spec)) {
-        fprintf(stderr, "training without codec and local steps\n");
-        int rc = run_leg(r, &(struct leg){"exact", .halt = r->steps, .compared = true}, err);
-        if (rc == ERR_JOB) {
-            err_wrap(err, "the script fails without codec and local steps");
-            *result = torchrun_without_result("unknown", err->text);
-            return 0;
-        }
-        TRY(rc);
+    fprintf(stderr, "recording each update, without codec and local steps\n");
+    int rc = run_leg(r, &(struct leg){"exact", .halt = r->steps, .compared = true}, err);
+    if (rc == ERR_JOB) {
+        err_wrap(err, "the script fails while its updates are recorded");
+        *result = torchrun_without_result("unknown", err->text);
+        return 0;
     }
+    TRY(rc);
     fprintf(stderr, "training under plain torchrun, with %u ranks\n", all_ranks(r));
     const json_t *first = json_array_get(json_object_get(r->result, "sites"), 0);
     return torchrun_compare(
@@ -432,9 +424,7 @@ static int run_torchrun(struct rehearsal *r, json_t **result, struct err *err)
 
 static int add_torchrun(struct rehearsal *r, struct err *err)
 {
-    const char *why = strcmp(text_at(r->result, "verdict"), "unrepeatable") == 0
-                          ? "two undisturbed runs differ"
-                          : why_not_torchrun(r->spec);
+    const char *why = why_not_torchrun(r);
     json_t *result = why ? torchrun_without_result("skipped", why) : NULL;
     if (!why)
         TRY(run_torchrun(r, &result, err));

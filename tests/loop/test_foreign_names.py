@@ -24,10 +24,12 @@ FOREIGN = {
     "torch/optim/lr_scheduler.py": "_step_count",
     # To see through wrappers and kinds of parallelism.
     "torch/__init__.py": "_C _dynamo",
+    "torch/_compile.py": "_disable_dynamo",
     "torch/_dynamo/eval_frame.py": "_orig_mod",
     "torch/nn/parallel/distributed.py": """_ddp_params_and_buffers_to_ignore _ddp_init_helper
         _pre_forward _distributed_broadcast_coalesced _register_builtin_comm_hook
-        _use_python_reducer _delay_all_reduce_params _divide_by_initial_world_size""",
+        _use_python_reducer _delay_all_reduce_params _divide_by_initial_world_size
+        _assign_modules_buffers""",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "torch/distributed/distributed_c10d.py": "_get_default_store",
     "torch/distributed/fsdp/_common_utils.py": "_fsdp_wrapped_module _fsdp_flattened",
@@ -49,6 +51,8 @@ FOREIGN = {
     "accelerate/accelerator.py": """_models _optimizers _schedulers _custom_objects
         _is_accelerate_prepared""",
     "accelerate/data_loader.py": "_drop_last",
+    # To name a collective that a site of one rank skips.
+    "accelerate/utils/operations.py": "_reduce_across_processes",
     # To go on inside an epoch of Lightning, with its logged values.
     "lightning/pytorch/callbacks/model_checkpoint.py": """_last_global_step_saved
         _defer_save_until_validation""",

@@ -9,7 +9,7 @@ import harness
 import pytest
 import torch
 
-from viaduct.loop.checks.torchrun_compare import compare
+from viaduct.loop.checks.torchrun_compare import compare, read_run
 from viaduct.loop.checks.torchrun_trace import PIECE, sketch
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
@@ -17,7 +17,7 @@ VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
 
 def update(gradient=VALUES, noise=1e-9, **changes):
     return {"step": 1, "joined": True, "place": [0, 2], "devices": ["cpu"], "coarse": False,
-            "names": ["w", "b"], "shapes": [[1000], [1000]], "settings": {"lr": 0.1},
+            "names": ["w", "b"], "shapes": [[1000], [1000]], "settings": {"lr": 0.1}, "pid": 1,
             "inputs": {"x": "1"}, "losses": [2.0], "weights": [sketch(VALUES)] * 2,
             "gradients": [sketch(gradient), sketch(noise * VALUES)], **changes}
 
@@ -47,6 +47,13 @@ def test_what_was_not_compared_is_never_the_same():
     assert compare({"a/0": ([], [])})["verdict"] == "unknown"
     large = [update(), update(step=2, gradients=[], weights=[])]
     assert compare({"a/0": (large, large)}) == {"verdict": "same", "steps": 1}
+
+
+def test_a_restart_of_one_site_ends_what_is_compared_for_all(tmp_path):
+    for rank, lives in enumerate(([(1, 5), (2, 5), (2, 6), (3, 6)], [(1, 7), (2, 7), (3, 7)])):
+        (tmp_path / f"{rank}.sites").write_text("".join(
+            json.dumps(update(step=step, pid=pid)) + "\n" for step, pid in lives))
+    assert [[each["step"] for each in own] for own in read_run(tmp_path, 2)] == [[1], [1]]
 
 
 def test_a_sketch_sees_each_element_of_any_tensor():

@@ -22,6 +22,7 @@ class Update(TypedDict):
     """What a rank records when an optimizer is about to change the weights."""
 
     step: int
+    pid: int
     joined: bool        # False for a Trainer or Accelerate under torchrun
     place: list[int]    # among the ranks with different samples, and their number
     devices: list[str]
@@ -45,6 +46,14 @@ class Difference(NamedTuple):
 def read_updates(path: Path) -> list[Update]:
     """A kill may have torn the last line."""
     return list(map(json.loads, path.read_text().split("\n")[:-1])) if path.exists() else []
+
+
+def read_run(folder: Path, ranks: int) -> list[list[Update]]:
+    """Each rank's updates over the sites, up to a restart: that repeats a step, and may differ."""
+    found = [read_updates(folder / f"{rank}.sites") for rank in range(ranks)]
+    restart = min((each["step"] for own in found for each in own if each["pid"] != own[0]["pid"]),
+                  default=math.inf)
+    return [[each for each in own if each["step"] < restart] for own in found]
 
 
 def _are_apart(one: Sequence[float], other: Sequence[float], error: float,
@@ -128,5 +137,5 @@ def compare(ranks: Mapping[str, tuple[list[Update], list[Update]]], failure: str
             return _differs(found[len(plain)]["step"], rank, Difference(
                 "setting", "the number of updates", f"at least {len(found)}", str(len(plain))))
     if doubt or not steps:
-        return {"verdict": "unknown", "why": doubt or "no optimizer of PyTorch made a step"}
+        return {"verdict": "unknown", "why": doubt or "no update of the weights was recorded"}
     return {"verdict": "same", "steps": steps}

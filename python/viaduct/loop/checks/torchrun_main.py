@@ -19,7 +19,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from ... import rendezvous
-from .torchrun_compare import compare, read_updates
+from .torchrun_compare import compare, read_run, read_updates
 
 ERROR_LINE = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception)\b.*)", re.MULTILINE)
 ASKS_FOR_SITE = re.compile(rb"\.site\b|VIADUCT_SITE")
@@ -55,8 +55,8 @@ def main(text: str, *command: str) -> None:
         path.unlink()
     by_site = any(word.endswith(".py") and os.path.isfile(word)
                   and ASKS_FOR_SITE.search(Path(word).read_bytes()) for word in command)
-    updates = {name: (read_updates(folder / f"{i}.sites"), read_updates(folder / f"{i}.torchrun"))
-               for i, name in enumerate(names)}
+    updates = {names[rank]: (found, read_updates(folder / f"{rank}.torchrun"))
+               for rank, found in enumerate(read_run(folder, len(names)))}
     (folder / "result.json").write_text(json.dumps(compare(updates, failure, by_site)))
 
 

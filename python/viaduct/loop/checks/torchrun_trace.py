@@ -31,7 +31,7 @@ from ..sync.duplicate_data import tensors_in
 from ..tensors import generators
 from ..tensors.local_shards import is_distributed, local
 from . import rehearsal_values
-from .torchrun_compare import Update, read_updates
+from .torchrun_compare import Update, read_run
 
 KEPT_BYTES = 1 << 30    # of gradients in the temporary folder; later updates compare only settings
 BINS = 31
@@ -80,7 +80,8 @@ class Trace:
         self._folder, self._rank = Path(folder), planned.rank()
         self.under_torchrun = under_torchrun
         self._path = self._folder / f"{self._rank}.{'torchrun' if under_torchrun else 'sites'}"
-        self._of_run = read_updates(self._path.with_suffix(".sites")) if under_torchrun else []
+        self._of_run = read_run(self._folder, int(os.environ["WORLD_SIZE"]))[
+            self._rank] if under_torchrun else []
         self._models: list[torch.nn.Module] = []
         self._inputs: dict[str, str] = {}
         self._losses: list[float] = []
@@ -145,7 +146,7 @@ class Trace:
             return given, {**options, "closure": then_update}
         return (given[0], then_update, *given[2:]), options
 
-    def step_ends(self, *_: object) -> None:
+    def step_ends(self) -> None:
         self._depth -= 1
 
     @torch.no_grad()
@@ -182,6 +183,7 @@ class Trace:
                         settings[f"{key}{index} of {optimizer}, group {number}"] = float(value)
         return {
             "step": (run.step if run else self._count) + 1, "joined": run is not None,
+            "pid": os.getpid(),
             "place": [run.rank, run.world_size] if run else [self._rank, size],
             "devices": sorted({each.device.type for each in trained}),
             "coarse": self._coarse or any(each.dtype in COARSE or each.is_cuda or
@@ -269,8 +271,9 @@ def trace() -> Trace | None:
         original(trainer, *given, **options)
         made.halt()
 
-    register_optimizer_step_pre_hook(made.step_begins)
-    register_optimizer_step_post_hook(made.step_ends)
+    # A script may compile its optimizer's step. The guard sets an attribute, so it takes no method.
+    register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: made.step_begins(*given)))
+    register_optimizer_step_post_hook(torch._disable_dynamo(lambda *_: made.step_ends()))
     patches.wrap("torch:Tensor.backward", backward)
     patches.wrap("torch:autocast.__enter__", autocast)
     patches.wrap("accelerate.accelerator:Accelerator.prepare", prepare)
