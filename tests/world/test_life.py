@@ -312,7 +312,8 @@ def test_a_permanent_site_that_stands_still_is_left_out_after_the_wait(workspace
 @pytest.mark.full
 @pytest.mark.parametrize("turn", range(6))
 def test_kills_at_any_moment_leave_the_result_as_it_is(workspace, seed, turn):
-    world, dice = Living(workspace, ranks=[2, 1]), random.Random(100 * seed + turn)
+    # It holds at the end, because a parent that is killed after the last copy changes the code.
+    world, dice = Living(workspace, [STEPS], ranks=[2, 1]), random.Random(100 * seed + turn)
     for step in range(STEPS):
         world.order(step, 0, "time.sleep(0.1)")
     run = world.start()
@@ -322,5 +323,6 @@ def test_kills_at_any_moment_leave_the_result_as_it_is(workspace, seed, turn):
         pids = [pid for pid in harness.below(workspace) if pid != run.pid]
         with contextlib.suppress(ProcessLookupError, IndexError):
             os.kill(dice.choice(pids), signal.SIGKILL)
+    world.release(STEPS)
     world.ends(run)
     world.check(3)
