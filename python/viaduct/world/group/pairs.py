@@ -94,7 +94,8 @@ class Pairs:
             except Late as error:
                 fault = str(error)
             if fault:
-                raise Late(f"Rank {own} successfully reached monitoredBarrier, but: {fault}")
+                raise Late(f"Rank {own} successfully reached monitoredBarrier, but received errors "
+                           f"while waiting for send/recv from rank 0: {fault}")
             return
         deadline, others, late = time.monotonic() + limit_s, range(1, len(self._members)), []
         for member in others:
