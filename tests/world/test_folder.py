@@ -577,3 +577,37 @@ def test_fuzzed_indices_are_refused_or_stay_inside(make, tmp_path):
             assert (tmp_path / "in" / path).parent.resolve().is_relative_to(tmp_path / "in")
         assert not any("/" in location.blob for location in index.locations.values())
     assert 100 < accepted < 2000
+
+
+def test_a_restart_sets_nothing_aside_that_the_program_has_replaced(make):
+    run = make()
+    run.start()
+    run.step(times=2)
+    for path in "ckpt.pt", "step-2/model.pt", "edited.pt":
+        run.write(0, path, b"old")
+    run.step()
+    run.await_copy(2)
+    run.start()     # now the other site has them too
+    run.step(times=2)
+    shutil.rmtree(run.roots[0] / "step-2")
+    run.write(0, "ckpt.pt", b"newer")
+    run.step()
+    run.await_copy(4)
+    run.kill()
+    run.write(1, "edited.pt", b"by the user")
+    assert run.start().step == 4
+    assert run.files() == {"ckpt.pt": b"newer", "edited.pt": b"old"}
+    assert (run.aside(0), run.aside(1)) == ({}, {"edited.pt": b"by the user"})
+    assert not list(run.folder.glob("*/out*/**/step-2"))
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_scan_of_a_shared_disk_is_no_resume(make, reads):
+    run = make(disks="aa")
+    saved_once(run)
+    run.start()
+    run.step(1)
+    if reads:
+        (run.roots[0] / "rank0.pt").read_bytes()
+    run.copies[0].handlers["first_step"]()
+    assert ("not_resumed" in run.link.notices) != reads
