@@ -64,7 +64,7 @@ function learning() {
       height: 200, range: (e) => e }) : null;
   });
   if (!loss && !accuracy && !own.some(Boolean))
-    return section('Learning', h('div', { class: 'card soft' }, 'The script told no loss, so there is nothing to draw.'));
+    return section('Learning', h('div', { class: 'card soft' }, 'The program has reported no loss to Viaduct, so there is nothing to draw.'));
   return section('Learning', h('div', { class: accuracy || own.length ? 'grid' : '' }, loss, accuracy, own));
 }
 
