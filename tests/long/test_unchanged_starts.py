@@ -1,6 +1,7 @@
 """Each way to start a program whose trainer Viaduct adapts without a line."""
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -40,6 +41,15 @@ def test_plan_and_rehearse(workspace: Path) -> None:
             said = json.loads(done.stdout)
             assert (said["verdict"], said["torchrun"]["verdict"]) == ("same", "same")
             assert not (folder / "result.json").exists()
+
+
+def test_the_other_package_of_lightning(workspace: Path) -> None:
+    subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=harness.ROOT,
+                   check=True)
+    own_runs.completed(own_runs.write_spec(workspace, own_runs.HERE / "unchanged_lightning.py",
+                                           workspace, "pytorch_lightning", "ddp", "killed"))
+    assert (workspace / "killed").exists()
+    assert json.loads((workspace / "result.json").read_text())["steps"] == 9
 
 
 def test_the_command_of_trl(workspace: Path) -> None:

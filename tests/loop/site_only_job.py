@@ -1,6 +1,7 @@
 """Reaches one site in each way. A comment names what the notice must say of its line."""
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import os
+import warnings
 
 import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
@@ -28,6 +29,11 @@ def compiled(tensor):
     return tensor + 1
 
 
+@torch.compile(backend="eager")
+def broken(tensor):
+    dist.broadcast(tensor, 0)       # notice: broadcast
+
+
 rank = viaduct.rank()
 rate = rate * int(os.environ.get("WORLD_SIZE", "1"))    # notice: world size
 model = torch.nn.Linear(1, 1)
@@ -36,7 +42,11 @@ run = viaduct.join(model, state={"optimizer": optimizer})
 assert run.rank == rank
 for step in run.steps(4):
     x = torch.tensor([1.0 + rank])
-    if step == 0:
+    if step == 3:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", "Dynamo")      # it must not compile the watch
+            broken(x)
+    elif step == 0:
         gathered(x)
         dist.init_process_group("gloo")
         compiled(x)

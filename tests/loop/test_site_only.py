@@ -18,7 +18,7 @@ def test_each_way_to_reach_one_site_is_named(workspace):
     assert sorted(re.findall(r"\.py:(\d+)", text)) == sorted(wanted), text
     for number, name in wanted.items():
         assert re.search(rf"{re.escape(name)} at (\S+, )?{script.name}:{number}", text)
-    assert text.count("`parallel: torchrun`") == text.count("one site") == 4
+    assert text.count("`parallel: torchrun`") == text.count("one site") == 5
 
 
 @pytest.mark.parametrize(("source", "alone", "wanted"), [

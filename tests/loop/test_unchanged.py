@@ -88,7 +88,9 @@ def test_lightning(socket: str, workspace: Path) -> None:
 def test_a_size_of_one_site_is_named_from_the_first_line(socket: str, workspace: Path) -> None:
     script = own_runs.HERE / "unchanged_sizes.py"
     report = own_runs.completed(spec_of(socket, workspace, script), **FORKED)
-    named = re.findall(r"\.py:(\d+)", " ".join(notice["text"] for notice in report["notices"]))
+    text = " ".join(notice["text"] for notice in report["notices"])
+    assert "reduce (skipped with one rank) at" in text
+    named = re.findall(r"\.py:(\d+)", text)
     assert sorted(map(int, named)) == [number for number, line in enumerate(
         script.read_text().splitlines(), 1) if line.endswith("# notice")]
 

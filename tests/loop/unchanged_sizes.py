@@ -1,4 +1,4 @@
-"""Counts one site in each way before its trainer is adapted, and in Lightning's way after that."""
+"""Counts one site in each way before its trainer is adapted, and in two more after that."""
 import os
 
 import accelerate
@@ -24,15 +24,16 @@ class Model(lightning.LightningModule):
         if index:
             count *= self.trainer.num_devices       # notice
             count *= self.trainer.num_nodes         # notice
+            count = accelerate.utils.reduce(torch.tensor(1.0 * count))      # notice
         return self.net(batch).sum() / count
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), rate)
 
 
-rate, arguments = scaled(0.1), transformers.TrainingArguments("out", use_cpu=True)
+rate, arguments = scaled(0.1), transformers.TrainingArguments("out")
 rate *= arguments.world_size        # notice
-rate *= accelerate.Accelerator(cpu=True).num_processes      # notice
+rate *= accelerate.Accelerator().num_processes      # notice
 trainer = lightning.Trainer(accelerator="cpu", num_nodes=1, max_epochs=1, logger=False,
                             enable_checkpointing=False)
 assert trainer.global_rank == viaduct.rank()

@@ -21,8 +21,8 @@ ROLES = {
         "torch.utils._contextlib", "accelerate", "lightning", "lightning_fabric",
         "lightning_utilities", "pytorch_lightning", "torchmetrics", "transformers.training_args",
         "viaduct.patches", "viaduct.loop.checks.site_only", "viaduct.loop.checks.site_size",
-        "contextlib", "functools", "os", "collections.abc", "typing_extensions", "warnings"),
-        PASSES),
+        "torch._dynamo.eval_frame", "contextlib", "functools", "os", "collections.abc",
+        "typing_extensions", "warnings"), PASSES),
     # These divide a model inside the site, or an adapter or the loader completes their work.
     **dict.fromkeys((
         "viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers",

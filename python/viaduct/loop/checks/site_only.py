@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 PLACES_SHOWN, NOTICES_MAX = 3, 5
 CALLERS_SEARCHED = 2        # the function with the collective, or its helper is_distributed()
+OF_ACCELERATE = {"gather": "gather", "gather_object": "gather_object", "broadcast": "broadcast",
+                 "broadcast_object_list": "broadcast_object_list",
+                 "_reduce_across_processes": "reduce"}      # public names, by the inner function
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
 
@@ -110,6 +113,14 @@ class Watch:
                 self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
                 return
 
+    def accelerate_is_alone(self, asker: FrameType) -> None:
+        """Its functions then return their argument, and never reach torch.distributed."""
+        name = OF_ACCELERATE.get(asker.f_code.co_name)
+        if name and self._data_ranks and callers.module_of(asker).startswith("accelerate.utils"):
+            frame, _ = callers.own_caller(asker)
+            if frame:
+                self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
+
 
 def _place(frame: FrameType) -> str:
     return callers.place_of(frame.f_code, frame.f_lineno, frame.f_globals)
@@ -124,10 +135,6 @@ def _listed(places: Sequence[str]) -> str:
 def watch() -> Watch:
     """The one of this process. The first call applies the patches."""
     made, traces = Watch(), torch.compiler.is_dynamo_compiling
-
-    def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
-        made.collective(name, group)
-        return original(group, *given, **options)
 
     def functional(original: Any, tensor: object) -> Any:
         if not traces():
@@ -147,17 +154,39 @@ def watch() -> Watch:
             return group
         return original.getter(get)
 
+    def of_accelerate(original: Any) -> Any:
+        def get(state: object) -> Any:
+            if not traces() and vars(state).get("distributed_type") == "NO":
+                asker = sys._getframe(1).f_back         # of PartialState()
+                made.accelerate_is_alone(asker or sys._getframe())
+            return original.fget(state)
+        return original.getter(get)
+
+    patches.replace("accelerate.state:PartialState.initialized", of_accelerate, optional=True)
     if not dist.is_available():
         return made
-    for name in patches.GROUP_METHODS:
-        patches.wrap(f"torch.distributed:ProcessGroup.{name}", functools.partial(method, name),
-                     optional=True)
     patches.wrap("torch.distributed._functional_collectives:_maybe_wrap_tensor", functional,
                  optional=True)
     patches.wrap("torch._dynamo.variables.functions:CollectiveFunctionRewriteVariable."
                  "call_function", compiled, optional=True)
     patches.replace(f"{site_size.C10D}:_World.default_pg", default_group, optional=True)
     return made
+
+
+@functools.cache
+def watch_groups() -> None:
+    """When the loop begins. By then, an optimizer has imported the compiler."""
+    made = watch()
+
+    def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
+        made.collective(name, group)
+        return original(group, *given, **options)
+
+    for name in patches.GROUP_METHODS:
+        row = f"torch.distributed:ProcessGroup.{name}"
+        patches.wrap(row, functools.partial(method, name), optional=True)
+        if "torch._dynamo" in sys.modules:      # at a graph break, it would compile the watch
+            patches.replace(row, torch.compiler.disable, optional=True)
 
 
 class SiteOnly:
@@ -173,6 +202,7 @@ class SiteOnly:
         self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
 
     def boundary(self) -> None:
+        watch_groups()
         watch().boundary(self._data_ranks, self._tell)
         if "rank" in planned.asked and not self._told_of_rank_0 and (
                 self._first_site not in dict(self._group.members)):
