@@ -110,7 +110,8 @@ class Run:
             group = sites.Sites([journal.start.sites[site] for site in members], place.rank,
                                 sites.by_mail(mail, range(len(members)), place.rank))
             return delivery.at_barrier(
-                journal, group, [journal.start.disks[site] for site in members], self.steps[0])
+                journal, group, [journal.start.disks[site] for site in members],
+                self.steps[journal.start.ranks[0]])
         self.differing = world.run(deliver)[0]
         return sum(world.sent_bytes.values())
 

@@ -611,3 +611,61 @@ def test_a_scan_of_a_shared_disk_is_no_resume(make, reads):
         (run.roots[0] / "rank0.pt").read_bytes()
     run.copies[0].handlers["first_step"]()
     assert ("not_resumed" in run.link.notices) != reads
+
+
+def test_a_restart_deletes_nothing_behind_a_link(make):
+    run = make()
+    run.start()
+    run.step(times=2)
+    run.write(0, "step-2/model.pt", b"old")
+    run.barrier()
+    run.step(times=2)
+    run.await_copy(2)
+    archive = (run.roots[0] / "step-2").rename(run.folder / "archive")
+    (run.roots[0] / "step-2").symlink_to(archive)
+    run.write(0, "step-4/model.pt", b"new")
+    run.step(times=2)
+    run.await_copy(4)
+    run.start()
+    assert files_in(archive) == {"model.pt": b"old"}
+
+
+def test_a_restart_keeps_the_last_save_of_a_rank_with_fewer_steps(make):
+    run = make()
+    run.start()
+    for epoch in 1, 2, 3:
+        run.step(times=2, calls=2 * epoch)
+        run.step(0, times=3, calls=2 * epoch + 1)
+        run.await_polls()
+        for site in 0, 1:
+            run.write(site, f"epoch{epoch}/rank{site}.pt", b"%d %d" % (epoch, site))
+        run.barrier()
+    run.start()
+    assert {"epoch3/rank0.pt", "epoch3/rank1.pt"} <= run.aside(1).keys()
+
+
+def test_rows_that_each_site_writes_in_its_own_order_are_not_doubled(make):
+    run = make()
+    run.start()
+    run.write(0, "train.jsonl", b"1\n2\n3\n")
+    run.write(1, "train.jsonl", b"3\n1\n2\n")
+    run.barrier()
+    assert [len(files_in(root)["train.jsonl"]) for root in run.roots] == [6, 6]
+    assert list(run.differing) == ["train.jsonl"]
+
+
+def test_a_site_whose_part_of_a_save_looks_like_a_report_goes_back_too(make):
+    run = make()
+    run.start()
+    for save in 1, 2, 3:
+        run.step(times=2)
+        run.write(0, "model.pt", b"%d" % save)
+        run.write(1, "samples_seen.json", b"%d" % save)
+        if save == 3:
+            run.stop_copying()
+        run.step(times=2)
+        if save < 3:
+            run.await_copy(4 * save - 2)
+    run.write(1, "samples_seen.json", b"4")
+    run.start()
+    assert run.files() == {"model.pt": b"2", "samples_seen.json": b"2"}

@@ -29,9 +29,11 @@ def test_a_lone_program_without_group_and_optimizer(workspace):
 def test_a_wrong_folder(workspace):
     code = """import torch
 weight = torch.ones(1, requires_grad=True)
-weight.sum().backward()
-torch.optim.SGD([weight]).step()
-torch.save(weight, "last.pt")"""
+optimizer = torch.optim.SGD([weight])
+for name in "first.pt", "last.pt":
+    weight.sum().backward()
+    optimizer.step()
+    torch.save(weight, name)"""
     world = World(workspace, "python3", "-c", code, ranks=[1], saves="out", resume_args=[])
     world.completed()
     early, late = world.notices("folder_unused")

@@ -38,6 +38,9 @@ def further_lines(path: str, offers: Sequence[list[str] | None]) -> bytes | None
     if len(given) < len(offers) or len({each[0] for each in given}) > 1:
         return None
     first, *others = given
+    rows = sorted(first[1].splitlines())
+    if not first[0] and any(sorted(each[1].splitlines()) == rows for each in others):
+        return None     # each site has written the whole file, in its own order
     # Each site has found no table, and begun one.
     header = "" if first[0] or not path.endswith((".csv", ".tsv")) else (
         first[1][:first[1].find("\n") + 1])

@@ -186,9 +186,11 @@ def drop_replaced(root: Path, copy: Copy, earlier: Journal) -> None:
     if copy.label["cut"][0] != earlier.start.number or earlier.root != root:
         return
     emptied: set[str] = set()
+    at_cut = earlier.listing_at(copy.label["cut"][1]) or {}
     for path, entry in earlier.base().listing.items():
         if (entry.kind == entries.FILE and entry.content and 0 < entry.step < copy.label["step"]
-                and disk.look(root, path).stamp == entry.stamp
+                and (root / path).resolve() == root / path      # not behind a link
+                and disk.look(root, path).stamp == entry.stamp == at_cut.get(path, ABSENT).stamp
                 and not entry.equals(copy.entries.get(path, ABSENT))):
             (root / path).unlink()
             emptied.update(entries.ancestors(path))

@@ -160,9 +160,10 @@ class Watcher:
         def is_state(path: str) -> bool:
             return not (names.is_description(path) or names.is_pulse(path))
 
-        again = set()
+        # At another site, such a file may be all that its ranks add to a save.
+        again, has_rank_0 = set(), 0 in self._journal.start.ranks
         for path in () if any(map(is_state, changed)) else changed:
-            if path in self._alone and names.is_description(path):
+            if path in self._alone and names.is_description(path) and has_rank_0:
                 again.add(path)
             elif self._alone.get(path) == step - 1:
                 self._beating.add(path)
