@@ -1,7 +1,9 @@
 """`parallel: torchrun` under each launcher: one world with another site, also after a death."""
 import json
 import os
+import re
 import signal
+from pathlib import Path
 
 import harness
 import net
@@ -52,7 +54,8 @@ def test_mpirun_starts_the_run(workspace):
     job = unchanged(Job(workspace, [{"name": "mpi", "via": "mpirun", "ranks": 2}], (3,)))
     world = job.run(before=("mpirun", "-n", "2"))
     first = saved_ranks(job, 2)
-    os.kill(first[1]["pid"], signal.SIGKILL)
+    status = Path(f"/proc/{first[1]['pid']}/status").read_text()
+    os.kill(int(re.search(r"PPid:\s*(\d+)", status)[1]), signal.SIGKILL)    # MPI's own rank
     job.ends(world, code=75)
     job.wait_for(lambda: not harness.processes(job.dir))
     world = job.run("--resume", before=("mpirun", "-n", "2"))
