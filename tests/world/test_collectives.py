@@ -187,6 +187,25 @@ def test_a_device_has_the_order_of_nccl(end, monkeypatch):
     in_group(world, rank)
 
 
+def test_the_answer_to_a_save_waits_for_no_open_call(monkeypatch):
+    monkeypatch.setattr(torch._C, "_cuda_synchronize", lambda: None, raising=False)
+    monkeypatch.setattr(torch._C, "_accelerator_synchronizeDevice", lambda: None, raising=False)
+    streams.install()
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda _: torch._C._cuda_synchronize())
+    act_as_gpu(monkeypatch)
+    answered = threading.Event()
+
+    def rank(group):
+        if group.rank() == 0:
+            assert answered.wait(60)
+        work = group.allreduce(total := torch.ones(1))
+        if group.rank() == 1:
+            streams.await_kernels(total.device)
+            answered.set()
+        assert work.wait() and total == 2
+    in_group(World(1, 1), rank)
+
+
 def test_a_device_reports_the_error_of_a_call_that_nobody_waits_for(monkeypatch):
     act_as_gpu(monkeypatch)
 

@@ -132,6 +132,12 @@ def check_profiler():
         dist.all_reduce(own(3))
     assert [(event.input_shapes, event.is_async) for event in profile.function_events
             if event.name == "gloo:all_reduce"] == [([[3]], True)]
+    cycles = torch.profiler.schedule(wait=0, warmup=0, active=1)
+    with torch.profiler.profile(schedule=cycles, record_shapes=True) as profile:
+        for _ in range(3):      # a call that outlasts its cycle
+            work = dist.all_reduce(own(3), async_op=True) if RANK == 0 else None
+            profile.step()
+            (work or dist.all_reduce(own(3), async_op=True)).wait()
 
 
 def check_kinds_of_tensors():

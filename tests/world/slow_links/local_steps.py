@@ -128,6 +128,35 @@ def each_evaluation_sees_merged_weights():
     assert not torch.allclose(flat(weights), diloco(*rounds(14)))      # not in each step
 
 
+def evaluations_at_odd_moments_see_merged_weights():
+    model = DistributedDataParallel(net())
+    weights, optimizers = list(model.parameters()), [sgd(model)]
+    for steps in [0, 1], [2, 3], [4]:
+        train(model.train(), optimizers, steps)
+        model.eval()
+        same(weights, diloco(*rounds(steps[-1] + 1)))
+    train(model.train(), optimizers, [5, 6])
+    with model.no_sync():
+        loss(model, 7).backward()
+    model.eval()
+    same(weights, diloco(*rounds(7)))
+
+
+def a_merge_that_eval_mode_hides_is_named():
+    model = trained(3)
+    with noticed("local-steps/eval-mode"):
+        train(model.eval(), [sgd(model)], [3])
+
+
+def a_saved_teacher_trains_on_as_it_was():
+    model = trained(4)
+    teacher = model.module[0].weight.detach().clone()
+    before = teacher.clone()
+    assert not torch.equal(reloaded(teacher), before)
+    train(model, [sgd(model)], [4])
+    assert torch.equal(teacher, before)
+
+
 def halves_are_frozen_in_turn():
     """Lightning trains a GAN so, with one forward pass of DDP for both."""
     model = DistributedDataParallel(net(), find_unused_parameters=True)
@@ -318,7 +347,8 @@ for case in (only_merges_cross, costly_habits_are_named, one_rank_reads_while_th
              saves_of_single_parameters, rank_0_evaluates_alone, halves_are_frozen_in_turn,
              each_evaluation_sees_merged_weights, a_distributed_checkpoint_steps_inside_the_save,
              copies_of_single_tensors_are_saved_merged, a_frozen_average_is_named,
-             a_step_tries_other_weights,
+             a_step_tries_other_weights, evaluations_at_odd_moments_see_merged_weights,
+             a_merge_that_eval_mode_hides_is_named, a_saved_teacher_trains_on_as_it_was,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):

@@ -54,15 +54,19 @@ class Model:
         self.backward = -2          # autograd's number of the newest pass with a sum
         self.frozen: dict[str, torch.Tensor] = {}
         self.before_merge: tuple[str, torch.Tensor] | None = None   # a sample, until the next step
-        self.evaluated: dict[int, int] = {}     # by the way of a call: after how many steps
+        # By the way of a call: after how many steps, and whether it had left out the step before.
+        self.evaluated: dict[int, tuple[int, bool]] = {}
         self.optimized: set[str] = set()
         self.steps = 0              # in this start; several optimizers make one together
 
     @property
+    def is_outside_backward(self) -> bool:
+        return threading.get_ident() == self.thread and torch._C._current_graph_task_id() < 0
+
+    @property
     def is_at_rest(self) -> bool:
         """Whether no backward pass needs the weights. A scaler may have skipped the step."""
-        return (threading.get_ident() == self.thread and torch._C._current_graph_task_id() < 0
-                and (self.is_counted or not self.is_in_step))
+        return self.is_outside_backward and (self.is_counted or not self.is_in_step)
 
 
 class Models:
@@ -109,14 +113,22 @@ class Models:
             model.before_merge = name, before
         return has_merged
 
-    def evaluates(self, model: Model) -> None:
+    def evaluates(self, model: Model, is_whole: bool = False) -> None:
         """Perhaps this rank alone. It must judge the weights that a save would get, and ranks
-        that each evaluate must decide alike. What happens in each step belongs to the training."""
-        if model.is_at_rest:
-            way = callers.stack()
-            before, model.evaluated[way] = model.evaluated.get(way), model.steps
-            if before is None or model.steps > before + 1:
-                self.open[model].show(saves=False)
+        that each evaluate must decide alike. What happens in each step belongs to the training.
+
+        is_whole: eval() of the whole model, which may also follow micro-batches without a step.
+        """
+        if not (model.is_at_rest or (is_whole and model.is_outside_backward)):
+            return
+        way = callers.stack()
+        before, was_rare = model.evaluated.get(way, (None, False))
+        if before == model.steps:
+            return
+        is_rare = before is not None and model.steps > before + 1
+        model.evaluated[way] = model.steps, is_rare
+        if before is None or is_rare or was_rare:       # a last evaluation may follow a regular one
+            self.open[model].show(saves=False)
 
     def treatment(self, model: Model, sizes: Iterable[int]) -> Treatment:
         """Of an all_reduce of gradients with so many elements each."""
@@ -138,6 +150,9 @@ class Models:
         if model.is_counted:    # a long backward pass must not look like a skipped step
             rounds.peers.advance(rounds.peers.position)
         else:
+            if rounds.is_due and not (model.module.training or model.trains_in_eval_mode):
+                channel.notice("local-steps/eval-mode", "a rank trains on in eval mode, and has "
+                               "missed a merge. Call model.train() after each evaluation.")
             model.is_counted, model.trains_in_eval_mode = True, not model.module.training
             rounds.count_sum()
         return marks.INSIDE

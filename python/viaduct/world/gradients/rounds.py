@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import torch
 
@@ -17,6 +17,7 @@ from ...loop.settings import LocalSteps
 from ...loop.sync.outer import Outer
 from ...loop.tensors.local_shards import is_distributed, local
 from .. import channel
+from ..group import streams
 from ..mail import Mail
 from .codec import rounding
 from .peers import Codes, Peers, Position
@@ -51,6 +52,7 @@ class Rounds:
         self._sums = 0                  # of the run, over all its starts
         self._resumed: Tensors = {}     # momentum that waits for its parameter
         self._merged: Tensors = {}      # what show() has put into the model
+        self.at_hide: list[Callable[[], None]] = []     # for other tensors that got them
         self._shown_state: tuple[int, Tensors] | None = None
         self._saved_state: tuple[int, Tensors] | None = None
         self.was_loaded = False         # by load_state_dict(), since the last step
@@ -175,6 +177,8 @@ class Rounds:
     @torch.no_grad()
     def hide(self) -> None:
         """Takes back what show() did, so that a save does not change the training."""
+        while self.at_hide:
+            self.at_hide.pop()()
         if self._merged:
             self._write({name: self.stepped[name] for name, merged in self._merged.items()
                          if _holds(self.parameters[name], merged)})
@@ -190,7 +194,7 @@ class Rounds:
         codec, codes = rounding(self._codec), {}
         for name, common in self._outer.common.items():
             if common.is_cuda:      # the optimizer may have another stream than this thread
-                torch.cuda.synchronize(common.device)
+                streams.await_kernels(common.device)
             change = reals(common - self.stepped[name]).flatten().cpu()
             if change.numel():
                 codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)

@@ -96,7 +96,7 @@ class Saves(Observer):
         with self._outermost():
             if not any(frame.f_code.co_name == "_call_impl" for frame in callers.frames()):
                 for model in self._models.holding(module):
-                    self._models.evaluates(model)
+                    self._models.evaluates(model, unwrap(module) is unwrap(model.module))
             return original(module, mode)
 
     def _deepcopy(self, original: Function, parameter: torch.Tensor, memo: Any) -> Any:

@@ -1,6 +1,8 @@
 """Tells whether a storage that is about to be written holds a trained parameter, or a copy."""
 from __future__ import annotations
 
+import functools
+
 import torch
 
 from .rounds import Rounds, memory
@@ -54,7 +56,16 @@ class Storages:
             if torch.equal(copy, own.to(copy.device)) and own.any():
                 if (merged := rounds.merged(name)) is not None:
                     copy.copy_(_bytes(merged.untyped_storage()))
+                    rounds.at_hide.append(
+                        functools.partial(_take_back, storage, merged, rounds.stepped[name]))
                 return
+
+
+def _take_back(storage: torch.UntypedStorage, merged: torch.Tensor, own: torch.Tensor) -> None:
+    """The program may still use what it has saved, as a teacher or a target network."""
+    copy = _bytes(storage)
+    if torch.equal(copy, _bytes(merged.untyped_storage()).to(copy.device)):
+        copy.copy_(_bytes(own.untyped_storage()))
 
 
 def _head(storage: torch.UntypedStorage) -> tuple[int, bytes]:

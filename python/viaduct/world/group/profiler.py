@@ -28,21 +28,15 @@ def _tensors(value: object) -> Iterator[torch.Tensor]:
 
 
 def record(title: str, inputs: object, start: Callable[[], Work]) -> Work:
-    """The event lasts until the call has ended."""
+    """The event ends at once: the profiler may free it while the call is still open."""
     ended: Any = torch.futures.Future()
     torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(
         _autograd._record_function_with_args_enter(title, *_tensors(inputs)), ended)
-
-    def end() -> None:
-        if _autograd.profiler._is_profiler_enabled:     # else the event is gone
-            ended.set_result(None)
     _thread.is_in_call = True
     try:
-        work = start()
+        return start()
     finally:
         _thread.is_in_call = False
-    if not work.before_end(end):
-        other = threading.Thread(target=end)        # that is how the profiler knows it is async
+        other = threading.Thread(target=ended.set_result, args=(None,))     # so it counts as async
         other.start()
         other.join()
-    return work

@@ -6,6 +6,7 @@ a call's future waits for that, so other calls may pass it: a small sum passes D
 from __future__ import annotations
 
 import itertools
+import threading
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
 import torch
@@ -22,7 +23,7 @@ class Position(NamedTuple):
     number: int
 
 
-_numbers = itertools.count()
+_numbers, _thread = itertools.count(), threading.local()
 _queued: dict[Work, Position] = {}      # a call that has failed stays until the program has heard
 
 
@@ -42,10 +43,19 @@ def before(position: Position | None) -> list[Work]:
 
 
 def _synchronize(original: Callable[..., Any], *arguments: Any) -> Any:
-    if callbacks.running() is None:
+    if callbacks.running() is None and not getattr(_thread, "passes", False):
         for work in _queued.copy():
             work.wait()
     return original(*arguments)
+
+
+def await_kernels(device: torch.device) -> None:
+    """Without the open calls, which may wait for a rank that waits for the caller."""
+    _thread.passes = True
+    try:
+        torch.cuda.synchronize(device)
+    finally:
+        _thread.passes = False
 
 
 def install() -> None:

@@ -27,7 +27,6 @@ class Work(dist.Work):
         self._done, self._lock = threading.Event(), threading.Lock()
         self._error: BaseException | None = None
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
-        self._last_acts: list[Callable[[], None]] = []
         self.sender = -1
         self.origin: callbacks.Origin | None = None
         self.position: streams.Position | None = None
@@ -37,20 +36,11 @@ class Work(dist.Work):
         if error is None:
             streams.leave(self)
         with self._lock:
-            while self._last_acts:
-                self._last_acts.pop()()
             self._error = error
             self._done.set()
             promises, self._promises = self._promises, []
         for promise, outputs in promises:
             promise.set_result(outputs)
-
-    def before_end(self, act: Callable[[], None]) -> bool:
-        """False: it is too late."""
-        with self._lock:
-            if not self._done.is_set():
-                self._last_acts.append(act)
-            return not self._done.is_set()
 
     def settle(self) -> None:
         """Waits for the end, good or bad."""
