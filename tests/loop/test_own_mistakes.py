@@ -241,7 +241,8 @@ def spec_with(folder, layer="", seed="run.rank", last="optimizer.zero_grad()", *
 
 
 @pytest.mark.parametrize(("mistake", "words"), [
-    ({"seed": "int(os.environ['RANK'])"}, "seeds by run.rank and run.world_size. (train.py:10)"),
+    ({"seed": "int(os.environ['RANK'])"}, "seeds by run.rank and run.world_size. Or run the "
+     "unchanged script with `parallel: torchrun`. (train.py:10)"),
     ({"layer": "torch.nn.SyncBatchNorm(2)"}, "'1' is a SyncBatchNorm"),
     ({"last": "if run.rank and step == 2: break"}, "site b calls run.leave() in step 4"),
     ({"train": {"steps": 9}, "ranks": [1]}, "steps of the spec is 9, but the script trains 6"),
