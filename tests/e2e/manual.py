@@ -169,7 +169,9 @@ def specs_are_valid(work):
             text, own = as_spec(fragment, base)
             if page.name in ("language-models.md", "shrink.md", "residency.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
-            if "ranks: 0," in fragment:       # a hub needs a script, so its spec is whole
+            if page.name == "torchrun.md":
+                text = of_script.replace("parallel: script", "parallel: torchrun") + "checkpoint: {folder: out}\n" + "".join(own.values())
+            if "ranks: 0," in fragment or "\nparallel: torchrun" in fragment:       # these need a script, so their spec is whole
                 text = fragment
             if not own:
                 continue
