@@ -45,7 +45,7 @@ def test_a_mesh_that_fits_one_site_only_is_not_blamed(workspace):
 def test_a_trainer(frameworks, workspace):
     said = against_torchrun(workspace, "ported_framework.py", "trainer gather")
     assert first_difference(said) == (1, "the loss")
-    assert ["all_gather (skipped with one rank) at ported_framework.py:" in note
+    assert ["all_gather at ported_framework.py:32" in note
             for note in said["notes"]].count(True) == 1, said
 
 
