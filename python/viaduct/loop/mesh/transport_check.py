@@ -11,13 +11,14 @@ from typing import Callable
 import torch
 import torch.distributed as dist
 
+from ..tensors import devices
 from .site import Site
 
 VARIABLE = "VIADUCT_NCCL"
 MESSAGE_BYTES, TOTAL_BYTES = 1 << 21, 1 << 24       # NCCL has other kernels for small messages
 CPU = torch.device("cpu")
 AllToAll = Callable[[torch.Tensor, torch.Tensor], object]
-notices: list[str] = []     # until the rank has a link to tell them
+notices = devices.fallbacks
 _chosen: dict[torch.device, torch.device] = {}
 
 
