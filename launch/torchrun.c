@@ -77,6 +77,8 @@ char *loop_settings(const struct job_spec *s)
             "\"outer\": {\"lr\": %s, \"momentum\": %s}",
             s->between.mode == BETWEEN_LOCAL ? "local" : "sync", s->between.every,
             s->between.growth, lr, momentum);
+    if (job_training_sites(s) > 1 && s->between.codec != ENCODING_FLOAT32)
+        print_text(f, ", \"codec\": ", job_codec_word(s));
     if (job_training_sites(s) > 1 && s->between.overlap)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
     if (job_training_sites(s) > 1 && s->between.density > 0)

@@ -49,6 +49,7 @@ class Settings(NamedTuple):
     hub: bool = False               # the first site has no ranks
     sources: tuple[DataSource, ...] = ()
     home: str = ""                  # with sources: the site of the machine that starts the run
+    codec: str = "none"             # sync.between.codec; "none" at one site
 
     @property
     def restricts(self) -> bool:
@@ -91,6 +92,7 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
+                    codec=between.get("codec", "none"),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),
                                              each["waits"]) for each in spec.get("sources", ())))
