@@ -17,6 +17,7 @@ import torch
 
 from ... import ending
 from ...errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
+from .. import timing
 from ..mesh.site import Site
 from ..native.link import Link, Stopped, Totals
 from ..settings import Settings
@@ -160,6 +161,7 @@ class Exchanges:
         self.give(note, totals)
         return self.take()
 
+    @timing.part("link")
     def give(self, note: Note, totals: Totals, fill: Callable[[], list[int]] | None = None, *,
              raw: bool = False, coded: bool = False) -> None:
         """The first half of an exchange. fill() returns the chunks that it wrote, or whose codes.
@@ -171,7 +173,8 @@ class Exchanges:
             if self.needed_from < number and number - 1 not in self.journal.rounds:
                 if fill is None:
                     self._free_outbox()
-                self.journal.write(number - 1, self._received(self._own))
+                with timing.part("seals"):
+                    self.journal.write(number - 1, self._received(self._own))
             given = [self._tensor(i, self.link.site if coded else -1)
                      for i in (fill() if fill else ())]
             used = {tensor: self._elements[tensor] for tensor in given}
@@ -185,6 +188,7 @@ class Exchanges:
         if self._fetch:
             self._fetch = _in_background(self._fetch)
 
+    @timing.part("link")
     def take(self) -> Sum:
         """Collective. The second half."""
         number, name = self.round, self._names[self.link.site]

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import torch
 
+from .. import timing
 from ..data import source_quotas
 from ..mesh import transport_check
 from ..mesh.site import Site
@@ -170,6 +171,7 @@ class Group:
             chunk = self._exchanges.outbox
         return self.sums.deliver(chunk, result.used, 1 / divisor, values)
 
+    @timing.part("sums")
     def _of_site(self, mine: Note) -> Note:
         ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
         _check_alike({f"rank {i}": note for i, note in enumerate(ranks)})
