@@ -136,6 +136,11 @@ class Exchanges:
         used = {index: self.link.received(index) for index in tensors}
         return {i: _memory(self.link.inbox(i), 4 * n) for i, n in used.items() if n}
 
+    @property
+    def received_bytes(self) -> int:
+        """What the journal would keep of the newest sum."""
+        return 4 * sum(map(self.link.received, self._own))
+
     def stored(self, number: int) -> Sum:
         """Collective. The sum of a committed round: the newest, or one in the journal."""
         first, newest = len(self._names), number == self.version - 1

@@ -13,11 +13,11 @@ import torch
 
 from .. import timing
 from ..data import source_quotas
-from ..mesh import transport_check
 from ..mesh.site import Site
 from ..mesh.sums import Sums
 from ..native.link import Totals
 from ..settings import Settings
+from ..tensors import devices
 from . import notes
 from .exchanges import Exchanges, Sum
 from .notes import LEAVE, MEET, Members, Note, ReaderFields
@@ -112,8 +112,8 @@ class Group:
         if totals is None or self._exchanges is None:
             return Pending(note, None)
         exchanges, readers = self._exchanges, note.fields["readers"]
-        while transport_check.notices:
-            exchanges.link.notice("gpu_fallback", 0, transport_check.notices.pop())
+        while devices.fallbacks:
+            exchanges.link.notice("gpu_fallback", 0, devices.fallbacks.pop())
         weight = self.weight_of(self.name)
         if weight != 1 and note.kind in WEIGHTED:
             note = Note({**note.fields, "weight": weight}, note.data)
