@@ -1,0 +1,16 @@
+"""A simulated GPU: see README.md. The import makes "sim" the accelerator of this process."""
+import torch
+
+from . import kernels, llama, module, nccl
+from .meter import counted, counts, switch, switched
+from .order import Race
+from .processes import pretend, ranks, start
+
+__all__ = ["DEVICE", "Race", "counted", "counts", "llama", "pretend", "ranks", "start", "switch",
+           "switched"]
+DEVICE = torch.device("sim", 0)
+
+torch._register_device_module("sim", module)
+torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+kernels.install()
+nccl.install()

@@ -1,0 +1,11 @@
+"""Lets the scripts of runs import simgpu."""
+import os
+
+import pytest
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _importable(root):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(root / "tests"), prepend=os.pathsep)
+        yield

@@ -1,0 +1,67 @@
+"""The counters and the switches."""
+import collections
+import contextlib
+import threading
+import time
+import types
+
+from . import backend
+
+counts = collections.Counter()
+_timed = set()      # threads
+switches = types.SimpleNamespace(pinning=True, streams=True, races=True, memory_bytes=80 << 30,
+                                 stored_bytes=1 << 62)
+
+
+def count(stream, **amounts):
+    for name, amount in amounts.items():
+        counts[name] += amount
+        if stream >= backend.DEVICES:
+            counts[f"beside:{name}"] += amount
+
+
+@contextlib.contextmanager
+def counted():
+    """Yields a Counter, which has the block's counts once the block has ended."""
+    before, found = counts.copy(), collections.Counter()
+    try:
+        yield found
+    finally:
+        found.update(counts.copy() - before)
+
+
+@contextlib.contextmanager
+def timed():
+    """Counts the block's time as the simulator's."""
+    thread = threading.get_ident()
+    if thread in _timed:
+        yield
+        return
+    began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+    _timed.add(thread)
+    try:
+        yield
+    finally:
+        _timed.remove(thread)
+        cpu_s, wall_s = time.thread_time() - began_cpu_s, time.perf_counter() - began_s
+        counts["inside_s"] += wall_s
+        counts["inside_cpu_s"] += cpu_s
+
+
+def switch(**changes):
+    assert changes.keys() <= vars(switches).keys(), changes
+    vars(switches).update(changes)
+    backend.limit_bytes.value, backend.pins.value = switches.memory_bytes, switches.pinning
+
+
+@contextlib.contextmanager
+def switched(**changes):
+    before = dict(vars(switches))
+    switch(**changes)
+    try:
+        yield
+    finally:
+        switch(**before)
+
+
+switch()
