@@ -29,6 +29,10 @@ void letters_send(struct membership *m, bool again)
             membership_send(m, l->type, l->msg, NULL, 0);
         l->sent = true;
     }
+    m->times.generation = m->is.view.generation;
+    if (m->times.count)
+        membership_send(m, MSG_TIMES, &m->times, NULL, 0);
+    m->times.count = 0;
     pthread_mutex_unlock(&m->letters_lock);
 }
 
@@ -194,7 +198,18 @@ int membership_notice(struct membership *m, const char *kind, uint64_t step, con
     return membership_letter(m, MSG_NOTICE, &notice, err);
 }
 
-/* ---- values ---- */
+/* ---- times and values ---- */
+void membership_times(struct membership *m, const struct step_times *t)
+{
+    pthread_mutex_lock(&m->letters_lock);
+    if (m->times.count < TIMES_LIMIT)
+        m->times.step[m->times.count++] = *t;
+    bool fills_up = m->times.count == TIMES_LIMIT / 2;
+    pthread_mutex_unlock(&m->letters_lock);
+    if (fills_up)
+        send_soon(m);
+}
+
 static int note_name(struct membership *m, const char *name, struct err *err)
 {
     for (unsigned i = 0; i < m->value_names; i++)

@@ -323,6 +323,18 @@ void viaduct_link_sent(struct viaduct_link *l, uint64_t size_bytes)
     membership_unlock(l->member);
 }
 
+void viaduct_link_times(struct viaduct_link *l, uint64_t step, float compute_s, float sums_s,
+                        float seals_s, float link_s)
+{
+    const struct step_times t = {.round = step,
+                                 .seconds = {[TIME_COMPUTE] = compute_s,
+                                             [TIME_INSIDE] = sums_s,
+                                             [TIME_BETWEEN] = link_s,
+                                             [TIME_DATA] = -1,
+                                             [TIME_CHECKPOINT] = seals_s}};
+    membership_times(l->member, &t);
+}
+
 void viaduct_link_progress(struct viaduct_link *l)
 {
     membership_progress(l->member);

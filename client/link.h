@@ -71,6 +71,8 @@ VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, ui
 VIADUCT_API bool viaduct_link_server(struct viaduct_link *l, uint32_t slot,
                                      struct viaduct_link_server *out);
 VIADUCT_API void viaduct_link_sent(struct viaduct_link *l, uint64_t size_bytes);
+VIADUCT_API void viaduct_link_times(struct viaduct_link *l, uint64_t step, float compute_s,
+                                    float sums_s, float seals_s, float link_s);
 VIADUCT_API void viaduct_link_progress(struct viaduct_link *l);
 VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char *text);
 

@@ -117,6 +117,8 @@ void membership_say_finished(struct membership *m, bool whole);
 void membership_send(struct membership *m, enum msg_type type, const void *msg,
                      const struct bytes *payload, unsigned pieces);
 void membership_tell_values(struct membership *m); /* locked; else at the next tick */
+/* Without the lock, which the loop's thread holds while it sends a contribution. */
+void membership_times(struct membership *m, const struct step_times *t);
 bool membership_send_slot(struct membership *m, uint8_t slot, enum msg_type type, const void *msg,
                           const struct bytes *payload, unsigned pieces);
 const struct ps_peers *membership_peers(const struct membership *m);

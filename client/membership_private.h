@@ -30,6 +30,7 @@ struct membership {
 
     pthread_mutex_t letters_lock; /* an embedded shard fails with or without `lock` */
     struct letter *letters;       /* oldest first */
+    struct msg_times times;       /* not yet told; also under letters_lock */
     /* values that are not yet told; and the names that the trainer has used */
     struct given_value *given;
     unsigned given_count, given_room, value_names;

@@ -382,7 +382,7 @@ struct msg_insite {
  * whose HELLO has FEATURE_TIMES, so that version 1 stays version 1. */
 enum time_part { TIME_COMPUTE, TIME_INSIDE, TIME_BETWEEN, TIME_DATA, TIME_CHECKPOINT, TIME_PARTS };
 struct step_times {
-    uint64_t round;
+    uint64_t round; /* of an own loop: the step, from 1 */
     float seconds[TIME_PARTS];
 }; /* -1: not measured here */
 struct msg_times {

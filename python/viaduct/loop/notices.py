@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import warnings
 
+from . import timing
 from .native.link import Link
 from .progress import Progress
 
@@ -13,6 +14,7 @@ class Notices:
     def __init__(self, link: Link | None, rank: int, progress: Progress) -> None:
         self._link, self._rank, self._progress = link, rank, progress
         self.expected_steps: int | None = None
+        self._boundary: tuple[int, timing.Times] | None = None     # the newest, with its step
 
     def tell(self, kind: str, text: str) -> None:
         """For the terminal and the report."""
@@ -26,6 +28,13 @@ class Notices:
         self.expected_steps = steps
         if self._link:
             self._link.value("viaduct.steps", steps, self._progress.step)
+
+    def tell_times(self) -> None:
+        """After each boundary: where the time since the one before has gone."""
+        step, before = self._progress.step, self._boundary
+        self._boundary = step, timing.read()
+        if self._link and before and before[0] == step - 1:
+            self._link.times(step, self._boundary[1].since(before[1]))
 
     def reads_source(self, name: str) -> None:
         """For the audit log."""

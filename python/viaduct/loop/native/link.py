@@ -17,6 +17,7 @@ from typing import Any, Callable, NamedTuple
 
 from ... import library
 from ...errors import JOB_FAILED, ViaductError
+from ..timing import Times
 
 WRONG_USE = -2
 SERVERS_WAIT_S = 30
@@ -80,6 +81,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
     "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
     "sent": (None, [_LINK, c.c_uint64]),
+    "times": (None, [_LINK, c.c_uint64, *[c.c_float] * 4]),
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
     "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
@@ -274,6 +276,12 @@ class Link:
         with self._held() as is_open:
             if is_open:
                 self._lib.viaduct_link_sent(self._handle, size_bytes)
+
+    def times(self, step: int, times: Times) -> None:
+        """Of one step, counted from 1."""
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_times(self._handle, step, *times)
 
     def progress(self) -> None:
         """The script gets on, although no round ends."""

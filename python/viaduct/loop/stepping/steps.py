@@ -30,7 +30,7 @@ class Steps:
         self._position, self._progress, self._start = position, progress, start
         self._comm, self._metrics, self._weights, self._overlap = comm, metrics, weights, overlap
         self._snapshots, self._sealing = snapshots, sealing
-        self._observers: list[Callable[[], None]] = []
+        self._observers: list[Callable[[], None]] = [notices.tell_times]
 
     def observe(self, after_boundary: Callable[[], None]) -> None:
         self._observers.append(after_boundary)
