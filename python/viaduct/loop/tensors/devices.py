@@ -65,7 +65,7 @@ class Pinned:
 
 
 @functools.cache
-def _side_stream(device: torch.device, purpose: str) -> Any:
+def side_stream(device: torch.device, purpose: str) -> Any:
     try:
         return module_of(device).Stream(device)
     except RuntimeError as why:
@@ -81,10 +81,20 @@ def beside(device: torch.device, purpose: str) -> Iterator[Any]:
     the tensors alive and unchanged until then.
     """
     module = module_of(device)
-    current, stream = module.current_stream(device), _side_stream(device, purpose)
+    current, stream = module.current_stream(device), side_stream(device, purpose)
     if stream is None:
         yield current
         return
     stream.wait_stream(current)
     with module.stream(stream):
         yield stream
+
+
+def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
+    """An empty, contiguous host tensor from PyTorch's cache of pinned memory, or a plain one."""
+    if "pin host memory" not in _told:
+        try:
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+        except RuntimeError as why:
+            _fall_back("pin host memory", why, "Check `ulimit -l`")
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
