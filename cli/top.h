@@ -28,6 +28,7 @@ struct top_state {
         unsigned ranks, up, shards, shards_up, local_step;
         double sent;
     } site[REPORT_SITES_MAX];
+    struct time_split split; /* of a script */
     struct metric tail[TOP_TAIL];
     unsigned tail_count;
     struct metric_values own;           /* what the program measured itself, newest of each name */

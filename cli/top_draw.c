@@ -277,37 +277,73 @@ static void draw_own(struct canvas *c, const struct top_state *s)
     end_line(c);
 }
 
+struct bar {
+    char name[32];
+    double seconds; /* NAN: not measured */
+    unsigned colour;
+};
+
+static void draw_bars(struct canvas *c, const char *title, const struct bar *bars, unsigned count)
+{
+    double total = 0;
+    unsigned left = 15;
+    char text[40];
+    for (const struct bar *b = bars; b < bars + count; b++) {
+        total += isfinite(b->seconds) ? b->seconds : 0;
+        left = MAX(left, (unsigned)strlen(b->name) + 1);
+    }
+    if (!(total > 0))
+        return;
+    span_text(total, text, sizeof text);
+    heading(c, title);
+    print(c, "  %s", text);
+    end_line(c);
+    unsigned room = c->look->width > left + 45 ? MIN(c->look->width - left - 25, 60u) : 12;
+    for (const struct bar *b = bars; b < bars + count; b++) {
+        if (!isfinite(b->seconds))
+            continue;
+        span_text(b->seconds, text, sizeof text);
+        print(c, "%-*s", (int)left, b->name);
+        style(c, (enum style)(PART_0 + b->colour));
+        repeat(c, "\u2588", "#", (unsigned)(fmin(fmax(b->seconds / total, 0), 1) * room + 0.5));
+        style(c, PLAIN);
+        pad_to(c, left + room);
+        print(c, " %9s %4.0f %%", text, 100 * b->seconds / total);
+        end_line(c);
+    }
+}
+
 static void draw_split(struct canvas *c, const struct top_state *s)
 {
     const char *const names[METRIC_PARTS] = {"computing", "sums in a site",
                                              s->site_count == 1 ? "commit" : "between sites",
                                              "data wait", "checkpoint"};
-    double v[METRIC_PARTS], total = 0;
-    char text[40];
+    struct bar bars[METRIC_PARTS];
     for (unsigned k = 0; k < METRIC_PARTS; k++) {
-        v[k] = usual(s, k);
-        total += isfinite(v[k]) ? v[k] : 0;
+        bars[k] = (struct bar){.seconds = usual(s, k), .colour = k};
+        snprintf(bars[k].name, sizeof bars[k].name, "%s", names[k]);
     }
-    if (!(total > 0))
-        return;
-    span_text(total, text, sizeof text);
-    heading(c, s->tail[s->tail_count - 1].round ? "a round" : "a step");
-    print(c, "  %s", text);
-    end_line(c);
-    unsigned room = c->look->width > 60 ? MIN(c->look->width - 40, 60u) : 12;
-    for (unsigned k = 0; k < METRIC_PARTS; k++) {
-        if (!isfinite(v[k]))
-            continue;
-        unsigned full = (unsigned)(v[k] / total * room + 0.5);
-        span_text(v[k], text, sizeof text);
-        print(c, "%-15s", names[k]);
-        style(c, (enum style)(PART_0 + k));
-        repeat(c, "\u2588", "#", full);
-        style(c, PLAIN);
-        pad_to(c, 15 + room);
-        print(c, " %9s %4.0f %%", text, 100 * v[k] / total);
-        end_line(c);
-    }
+    bool has_rounds = s->tail_count && s->tail[s->tail_count - 1].round;
+    draw_bars(c, has_rounds ? "a round" : "a step", bars, METRIC_PARTS);
+}
+
+static void draw_script_split(struct canvas *c, const struct top_state *s)
+{
+    const struct time_split *t = &s->split;
+    struct bar bars[4 + REPORT_SITES_MAX] = {{"computing", t->compute_s, 0},
+                                             {"sums in a site", t->sums_s, 1},
+                                             {"seals", t->seals_s, 4},
+                                             {"link", t->link_s, 2}};
+    unsigned count = 4;
+    if (s->site_count == 1)
+        bars[3] = (struct bar){"commit", t->link_s, 2};
+    for (unsigned i = 0; i < s->site_count; i++)
+        if (t->waiting_for_s[i] > 0) {
+            struct bar *b = &bars[count++];
+            *b = (struct bar){.seconds = t->waiting_for_s[i], .colour = 3};
+            snprintf(b->name, sizeof b->name, "waiting for %.16s", s->site[i].name);
+        }
+    draw_bars(c, "a step", bars, count);
 }
 
 static void draw_ranks(struct canvas *c, unsigned up, unsigned ranks)
@@ -401,7 +437,7 @@ void top_draw(const struct top_state *s, const struct top_look *look, char **tex
     draw_progress(&c, s);
     draw_loss(&c, s);
     draw_own(&c, s);
-    draw_split(&c, s);
+    (s->split.steps ? draw_script_split : draw_split)(&c, s);
     draw_sites(&c, s);
     draw_events(&c, s);
     CHECK(fclose(c.out) == 0);

@@ -55,6 +55,20 @@ static void take_wait(const json_t *site, char *out, size_t size)
         snprintf(out, size, "does not train");
 }
 
+/* Of a status or a report, once the sites are known. */
+static void take_split(const json_t *from, struct top_state *out)
+{
+    const json_t *t = json_object_get(from, "step_seconds");
+    out->split =
+        (struct time_split){.steps = (uint64_t)json_integer_value(json_object_get(t, "steps")),
+                            .compute_s = number(t, "compute"),
+                            .sums_s = number(t, "sums"),
+                            .seals_s = number(t, "seals"),
+                            .link_s = number(t, "link")};
+    for (unsigned i = 0; i < out->site_count; i++)
+        out->split.waiting_for_s[i] = number(json_object_get(t, "waiting_for"), out->site[i].name);
+}
+
 void top_take_status(const char *json, struct top_state *out)
 {
     json_t *s = json_loads(json, 0, NULL), *site;
@@ -86,6 +100,7 @@ void top_take_status(const char *json, struct top_state *out)
         out->site[i].shards = count_of(site, "shards");
         out->site[i].shards_up = count_of(site, "shards_up");
     }
+    take_split(s, out);
     json_decref(s);
 }
 
@@ -115,6 +130,8 @@ static void take_report(const struct rundir *run, struct top_state *out)
             out->site[i].ranks = count_of(site, "ranks");
         }
     }
+    if (!out->split.steps)
+        take_split(r, out);
     for (unsigned k = 0; k < out->site_count; k++) {
         out->site[k].sent = NAN;
         json_array_foreach(json_object_get(t, "sites"), i, site)

@@ -13,6 +13,7 @@
 #include "coordinator/coordinator.h"
 #include "coordinator/log.h"
 #include "coordinator/rank_set.h"
+#include "coordinator/times.h"
 #include "jobs/jobs.h"
 #include "net/net.h"
 #include "report/report.h"
@@ -368,6 +369,7 @@ void shell_metrics_committed(struct shell *s, uint64_t round);
 void shell_metrics_replayed(struct shell *s, const struct record *r);
 int64_t shell_metrics_step(struct shell *s, const struct record *r);
 const struct steps *shell_metrics_steps(const struct shell *s);
+const struct time_book *shell_metrics_time_book(const struct shell *s);
 uint64_t shell_planned_steps(const struct shell *s); /* 0: not known */
 void shell_metrics_times(struct shell *s, struct process_id who, const struct msg_times *m);
 void shell_metrics_values(struct shell *s, struct process_id who, const struct msg_values *m);

@@ -289,7 +289,7 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
 /* ---- the links ---- */
 static void answer_status(struct shell *s, struct link *link)
 {
-    char text[8192 + STORES_JSON_BYTES];
+    char text[8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES];
     struct err err = ERR_INIT;
     struct msg_statusreply reply = {.phase = (uint8_t)core_phase(s->core)};
     struct bytes payload = {text, shell_status(s, text, sizeof text)};

@@ -31,6 +31,7 @@ struct shell_metrics {
     struct busy busy;
     /* own loop */
     struct steps steps;
+    struct time_book times;
     struct metric_values newest_values; /* of the last line in the file */
     uint64_t planned_steps;
     bool last; /* the script has left its loop */
@@ -178,9 +179,18 @@ static void amend_own(struct shell *s)
     st->step = m.step;
     st->newest = m;
     m.loss = m.lr = NAN; /* TensorBoard has them */
+    for (unsigned k = 0; k < METRIC_PARTS; k++)
+        m.part[k] = NAN;
     to->newest_values = values;
     to_tensorboard(s, &m, &late);
     flush_tensorboard(s);
+}
+
+static void tell_overhead(struct shell *s, uint64_t step)
+{
+    struct msg_notice notice = {.kind = "overhead", .step = step};
+    if (overhead_notice(&s->metrics->times.overhead, &s->job.spec, step, notice.text))
+        shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, &notice);
 }
 
 /* Values that come after their line go into the next. A script's steps take very different times,
@@ -202,6 +212,7 @@ static void write_own(struct shell *s, bool all)
             m.epoch = 0;
             m.lr = NAN;
         }
+        times_of_line(&to->times, &s->job.spec, &m);
         values_close_all(&to->values, m.step - 1, &values);
         report_metric(to->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
@@ -211,8 +222,10 @@ static void write_own(struct shell *s, bool all)
         steps_written(st, &m);
         steps_next(st);
     }
-    if (st->written.step != before)
+    if (st->written.step != before) {
         flush_tensorboard(s);
+        tell_overhead(s, st->written.step);
+    }
     if (all && st->written.step)
         amend_own(s);
 }
@@ -246,6 +259,11 @@ const struct steps *shell_metrics_steps(const struct shell *s)
     return &s->metrics->steps;
 }
 
+const struct time_book *shell_metrics_time_book(const struct shell *s)
+{
+    return &s->metrics->times;
+}
+
 uint64_t shell_planned_steps(const struct shell *s)
 {
     const struct msg_plan *p = s->core ? core_plan(s->core) : &s->config.placement.plan;
@@ -270,6 +288,16 @@ static void take_own_value(struct shell *s, struct process_id who, const struct 
         s->metrics->planned_steps = (uint64_t)v->value;
         shell_report_soon(s);
     }
+}
+
+/* Of an unchanged program only the first rank of each site tells, since it talks to the others. */
+static void take_own_times(struct shell *s, struct process_id who, const struct msg_times *m)
+{
+    const struct view *v = core_view(s->core);
+    unsigned ranks =
+        s->job.spec.torchrun ? (unsigned)__builtin_popcountll(view_working_lanes(v)) : ranks_of(v);
+    for (unsigned i = 0; i < m->count; i++)
+        times_take(&s->metrics->times, &s->job.spec, who.site, ranks, &m->step[i]);
 }
 
 /* ---- all runs ---- */
@@ -319,6 +347,7 @@ static int cut_own(struct shell *s, struct metric *last, struct err *err)
 {
     struct shell_metrics *to = s->metrics;
     values_forget_above(&to->values, to->steps.step);
+    times_go_back(&to->times, to->steps.step);
     if (!to->file && s->fresh)
         to->steps.base = s->config.checkpoint.step;
     TRY(steps_cut(&to->steps, s->run.path, &to->newest_values, err));
@@ -393,6 +422,8 @@ void shell_metrics_times(struct shell *s, struct process_id who, const struct ms
 {
     uint32_t busy_us[SITES_LIMIT];
     bool computed = false;
+    if (s->history.own && who.role == ROLE_WORKER && shell_is_current(s, who))
+        take_own_times(s, who, m);
     if (s->history.own || m->generation != core_view(s->core)->generation)
         return;
     for (unsigned i = 0; i < m->count; i++) {

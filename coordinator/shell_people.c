@@ -141,7 +141,7 @@ static int execute(struct caller *c, const struct msg_command *m, const char *wh
                    struct err *err)
 {
     struct shell *s = c->s;
-    char status[8192 + STORES_JSON_BYTES];
+    char status[8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES];
     switch (m->action) {
     case ACTION_STATUS:
         (void)fwrite(status, 1, shell_status(s, status, sizeof status), out);

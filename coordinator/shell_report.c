@@ -355,7 +355,9 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     char lr[NUMBER_TEXT_BYTES];
     bool timed = step > r->first_step && r->last_commit_ms > r->first_commit_ms && steps >= step;
     bool known = m->step && !s->job.spec.torchrun;
-    add(t, "\"own_loop\":true,");
+    const struct time_split split = times_split(shell_metrics_time_book(s), &s->job.spec, true);
+    char parts[TIME_SPLIT_BYTES];
+    add(t, "\"own_loop\":true,\"step_seconds\":%s,", time_split_json(&split, &r->values, parts));
     add_number(t, "epoch", known ? (double)m->epoch : NAN);
     add_number(t, "epochs", s->job.spec.epochs > 0 ? s->job.spec.epochs : NAN);
     add_number(t, "loss", m->step ? m->loss : NAN);
@@ -447,6 +449,7 @@ static void fill_own(struct shell *s, struct report *r)
     r->samples = current ? saved->samples : steps_samples(st);
     r->epochs = current ? saved->epochs : NAN;
     r->batch = saved->batch;
+    r->split = times_split(shell_metrics_time_book(s), &s->job.spec, false);
     r->sources_json = saved->sources_json;
     r->have_ledger = saved->have_ledger;
     r->passes = saved->passes;

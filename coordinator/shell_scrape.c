@@ -213,6 +213,19 @@ static void fill_progress(struct shell *s, struct scrape *out)
         out->training[i] = training ? i == training->kind : p->own ? i == PHASE_TRAIN : NAN;
 }
 
+/* A script's line may stand for many steps, so its counters are not the sums of its lines. */
+static void fill_times(const struct shell *s, struct scrape *out)
+{
+    const struct time_sums *all = &shell_metrics_time_book(s)->all;
+    for (unsigned k = 0; s->history.own && k < METRIC_PARTS; k++) {
+        bool known = all->steps && times_measures(&s->job.spec, k);
+        out->part[k] = known ? all->mean[k] : NAN;
+        out->part_max[k] = known ? all->most[k] : NAN;
+    }
+    for (unsigned i = 0; i < out->site_count; i++)
+        out->waited_for[i] = all->steps ? all->waited_for[i] : NAN;
+}
+
 static const struct scrape *fill(struct shell *s)
 {
     struct scrape *out = &s->scrape->values;
@@ -225,8 +238,7 @@ static const struct scrape *fill(struct shell *s)
     out->log_waits = (double)core_log_waits(s->core);
     for (unsigned i = 0; i < SCRAPE_ROLES; i++)
         out->restarts[i] = restarts_count(s->restarts, scrape_role_name[i]);
-    for (unsigned k = 0; s->history.own && k < METRIC_PARTS; k++)
-        out->part[k] = out->part_max[k] = NAN; /* nobody measures them */
+    fill_times(s, out);
     fill_progress(s, out);
     fill_sites(s, out);
     fill_checkpoint(s, out);

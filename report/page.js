@@ -69,6 +69,22 @@ function learning() {
 }
 
 /* ---- where the time goes ---- */
+function scriptShares() {
+  const rows = [
+    ['compute', 'Computing', 'the script itself, with its data and evaluations', SPLIT.compute],
+    ['inside', 'Sums inside a site', 'with the wait for the site\u2019s slowest rank', SPLIT.sums],
+    ['checkpoint', 'Seals', 'copies of the state for a restart', SPLIT.seals],
+    ['between', ALONE ? 'Commit' : 'Link', ALONE ? 'the coordinator records the step' : 'encoding, sending, adding and fetching', SPLIT.link],
+    ...Object.entries(SPLIT.waiting_for || {}).map(([site, v]) => ['data', `Waiting for ${site}`, 'this site came last to an exchange', v]),
+  ].filter((row) => is(row[3]));
+  const total = rows.reduce((sum, row) => sum + row[3], 0);
+  return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, `On average ${span(total)} a step`)),
+    h('div', { class: 'bar', role: 'img', 'aria-label': rows.map(([, name, , v]) => `${name} ${percent(v / total, 1)}`).join(', ') },
+      rows.map(([key, , , v]) => h('i', { style: `background:${colour(key)};flex:${Math.max(v / total, 0.0005)}` }))),
+    table(['Part', right('Mean'), right('Share')], rows.map(([key, name, what, v]) => [
+      [swatch(key), name, h('div', { class: 'what' }, what)], span(v), percent(v / total, 1)]), 'Parts of a step'));
+}
+
 function time() {
   if (!X.length) return null;
   const speed = S.rate && curve({ key: 'rate', title: 'Throughput', name: 'samples/s', colour: 'compute', show: (v) => is(v) ? grouped(v) : '–',
@@ -77,7 +93,11 @@ function time() {
   const there = PARTS.filter(([key]) => S[key]);
   if (!there.length) return speed && section('Speed', speed);
   let suffix = '';
-  const column = (key) => S[key + suffix] || S[key];
+  const filled = (values) => {         // some lines of a script have no times, such as its last
+    let known = values.find(is);
+    return values.map((v) => (known = is(v) ? v : known));
+  };
+  const column = (key) => (SPLIT ? filled : (values) => values)(S[key + suffix] || S[key]);
   const weight = (i) => R.wan && R.wan.rounds && i ? X[i] - X[i - 1] : 1;       // rounds have different numbers of steps
   const mean = (key) => {
     let sum = 0, all = 0;
@@ -113,7 +133,7 @@ function time() {
     });
     choice.append(button);
   }
-  const share = h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, `On average ${span(total)} a step`)),
+  const share = SPLIT ? scriptShares() : h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, `On average ${span(total)} a step`)),
     h('div', { class: 'bar', role: 'img', 'aria-label': there.map(([key, name]) => `${name} ${percent(mean(key) / total, 1)}`).join(', ') },
       there.map(([key]) => h('i', { style: `background:${colour(key)};flex:${Math.max(mean(key) / total, 0.0005)}` }))),
     table(['Part', right('Mean'), right('Share'), right('Slowest rank')], there.map(([key, name, what]) => [
@@ -121,7 +141,7 @@ function time() {
     'Parts of a step'));
   const wait = mean('between') !== null && mean('between') / total, words = [];
   if (is(D.plan_step_seconds)) words.push(`The plan predicted ${span(D.plan_step_seconds)} a step.`);
-  if (wait > 0.4 && world.sites.length > 1) words.push('More than 40 % of the time is spent between the sites: a larger batch, fewer bytes or a faster link would help most.');
+  if (!SPLIT && wait > 0.4 && world.sites.length > 1) words.push('More than 40 % of the time is spent between the sites: a larger batch, fewer bytes or a faster link would help most.');
   return section('Where the time goes', words.length ? h('p', { class: 'lede' }, words.join(' ')) : null,
     h('div', { class: 'stack' }, h('div', { class: 'grid' }, area, share), speed));
 }

@@ -3,12 +3,13 @@
 const D = JSON.parse(document.getElementById('data').textContent);
 const R = D.report, S = D.series;
 const LATER = (Array.isArray(D.phases) ? D.phases : []).slice(1).filter((p) => p && typeof p.first_step === 'number');   // after the first phase
+const SPLIT = R.step_seconds, ALONE = R.world && R.world.sites.length === 1;       // only a script has a SPLIT
 const PARTS = [
   ['compute', 'Computing', 'forward and backward passes'],
   ['inside', 'Sums inside a site', 'reduce and gather among the ranks of a site'],
-  ['between', R.world && R.world.sites.length === 1 ? 'Commit' : 'Between sites', 'from contributing to the published version'],
+  ['between', ALONE ? 'Commit' : 'Between sites', 'from contributing to the published version'],
   ['data', 'Waiting for data', 'a rank stood still for want of samples'],
-  ['checkpoint', 'Checkpoint', 'shards copied their blocks aside'],
+  ['checkpoint', SPLIT ? 'Seals' : 'Checkpoint', 'shards copied their blocks aside'],
 ];
 
 /* ---- small tools ---- */

@@ -45,7 +45,8 @@ static json_t *text_or_null(const char *s)
 
 struct restarts {
     json_t *list, *notices;
-    json_t *omitted; /* by role: restarts that have left the list */
+    json_t *omitted;      /* by role: restarts that have left the list */
+    json_t *split_before; /* step_seconds, or NULL */
     bool added;
     uint64_t died_ms; /* of the newest entry, if one was added */
     uint64_t planned_before;
@@ -78,6 +79,7 @@ struct restarts *restarts_open(const char *run_dir, bool keep_old)
     b->notices = json_is_array(list) ? json_incref(list) : json_array();
     list = json_object_get(old, "restarts_omitted");
     b->omitted = json_is_object(list) ? json_incref(list) : json_object();
+    b->split_before = json_incref(json_object_get(old, "step_seconds"));
     b->planned_before = count_at(old, "planned_steps");
     b->wall_before = json_number_value(json_object_get(old, "wall_seconds"));
     const json_t *wan = json_object_get(json_object_get(old, "wan"), "bytes_sent");
@@ -94,6 +96,7 @@ void restarts_close(struct restarts *b)
     json_decref(b->list);
     json_decref(b->notices);
     json_decref(b->omitted);
+    json_decref(b->split_before);
     free(b);
 }
 
@@ -364,6 +367,14 @@ static json_t *wan_of(const struct report *r)
     return json_pack("{s:o, s:o}", "bytes_sent", bytes, "rounds", rounds);
 }
 
+static json_t *split_of(const struct report *r, const struct restarts *b)
+{
+    char text[TIME_SPLIT_BYTES];
+    if (!r->split.steps && b->split_before)
+        return json_incref(b->split_before);
+    return json_loads(time_split_json(&r->split, r, text), JSON_DECODE_ANY, NULL);
+}
+
 /* code: NULL when it is not known, as of a coordinator that was killed. */
 static void set_error(json_t *all, const char *error, const char *code)
 {
@@ -391,6 +402,8 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
     if (r->own)
         json_object_set_new(all, "batch",
                             r->batch ? json_integer((json_int_t)r->batch) : json_null());
+    if (r->own)
+        json_object_set_new(all, "step_seconds", split_of(r, b));
     json_object_set_new(all, "world", world_of(r));
     json_object_set_new(all, "final", final_of(r, result));
     json_object_set_new(all, "weights_sha256", from_result(result, "weights_sha256"));

@@ -11,6 +11,12 @@
 #define REPORT_SITES_MAX 8
 #define REPORT_RATE_MS 1000
 
+/* Where a step of a script goes: means over ranks and steps. NAN: not measured. */
+struct time_split {
+    uint64_t steps; /* 0: none was measured */
+    double compute_s, sums_s, seals_s, link_s, waiting_for_s[REPORT_SITES_MAX];
+};
+
 struct report { /* plain values; whoever fills them owns what they point to */
     /* error: NULL when none; its code: err_code_name's */
     const char *name, *status, *error, *error_code;
@@ -44,7 +50,12 @@ struct report { /* plain values; whoever fills them owns what they point to */
     uint64_t batch;               /* own: global; 0: null */
     const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */
+    struct time_split split;      /* own: of this coordinator's time */
 };
+#define TIME_SPLIT_BYTES 1600
+/* r: for the names of the sites */
+const char *time_split_json(const struct time_split *t, const struct report *r,
+                            char out[TIME_SPLIT_BYTES]);
 
 /* Beside a report: a JSON object whose members are added to the lineage of report and card. */
 #define REPORT_LINEAGE_FILE "lineage.json"
@@ -291,6 +302,7 @@ struct scrape {
     double phase[SCRAPE_PHASES], training[SCRAPE_TRAINING];
     double step, steps_planned, epoch, epochs_planned, loss, accuracy, lr;
     double steps, samples, part[METRIC_PARTS], part_max[METRIC_PARTS]; /* counters */
+    double waited_for[REPORT_SITES_MAX];                               /* likewise */
     double ranks[REPORT_SITES_MAX], ranks_wanted[REPORT_SITES_MAX], shards[REPORT_SITES_MAX],
         shards_wanted[REPORT_SITES_MAX], lanes[REPORT_SITES_MAX];
     double site_up[REPORT_SITES_MAX], wan_sent[REPORT_SITES_MAX], durable[REPORT_SITES_MAX];

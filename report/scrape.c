@@ -84,6 +84,8 @@ static const struct family {
      "Where the steps' time went, mean over ranks."},
     {"viaduct_step_part_slowest_seconds_total", COUNTER, OF_PART, AT(part_max),
      "Where the steps' time went, at each step's slowest rank."},
+    {"viaduct_site_awaited_seconds_total", COUNTER, OF_SITE, AT(waited_for),
+     "Of a script's time between sites, the wait for this site; mean over ranks."},
     {"viaduct_site_up", GAUGE, OF_SITE, AT(site_up),
      "1 when an agent on each of the site's nodes is connected; no sample for a site that is not "
      "wanted now."},

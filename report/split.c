@@ -1,0 +1,35 @@
+/* `step_seconds` of a script, as the report and the status have it. */
+#include <math.h>
+
+#include "base/base.h"
+#include "report/report.h"
+
+static void put_part(FILE *f, const char *name, double seconds)
+{
+    if (isfinite(seconds))
+        fprintf(f, ",\"%s\":%.5g", name, seconds);
+    else
+        fprintf(f, ",\"%s\":null", name);
+}
+
+const char *time_split_json(const struct time_split *t, const struct report *r,
+                            char out[TIME_SPLIT_BYTES])
+{
+    char name[140];
+    FILE *f = t->steps ? fmemopen(out, TIME_SPLIT_BYTES, "w") : NULL;
+    if (!f)
+        return "null";
+    fprintf(f, "{\"steps\":%llu", (unsigned long long)t->steps);
+    put_part(f, "compute", t->compute_s);
+    put_part(f, "sums", t->sums_s);
+    put_part(f, "seals", t->seals_s);
+    put_part(f, "link", t->link_s);
+    fputs(",\"waiting_for\":{", f);
+    for (unsigned i = 0, listed = 0; i < r->site_count; i++) {
+        json_quote(name, sizeof name, r->site[i].name);
+        if (t->waiting_for_s[i] > 0)
+            fprintf(f, "%s%s:%.5g", listed++ ? "," : "", name, t->waiting_for_s[i]);
+    }
+    fputs("}}", f);
+    return fclose(f) == 0 ? out : "null";
+}
