@@ -15,12 +15,13 @@ import sys
 import threading
 from typing import Any
 
+from . import step_times
 from .mail import WorldLost
 
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
 SOCKET, COUNTS = "socket", "counts"
-STEPS, SENT_BYTES = range(2)    # the words of COUNTS
-COUNTS_BYTES = 16
+STEPS, SENT_BYTES, TIMES = range(3)     # the words of COUNTS; a ring begins at the last
+COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES
 
 _counting = threading.Lock()
 _told: set[str] = set()
@@ -87,6 +88,7 @@ def fail(text: str) -> None:
 def stepped() -> None:
     """The program has made one more step."""
     with _counting:
+        step_times.link_clock.note(_counts()[TIMES:], steps() + 1)
         _counts()[STEPS] += 1
 
 

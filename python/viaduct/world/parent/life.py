@@ -17,7 +17,7 @@ from ... import ending
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from ...loop.native.link import Stopped
-from .. import channel
+from .. import channel, step_times
 from ..entry import watch
 from ..entry.command import program_command
 from ..folder import missing
@@ -97,6 +97,7 @@ class Parent:
         self._link_end: Exception = Finished()
         self._remembering = threading.Lock()
         self._is_restarting = False     # rank 0 has not yet reported the first step of a restart
+        self._timing, self._timed_step = threading.Lock(), 0
         self._post: Post | None = None
         self._copies: Copies | None = None
         # Written by _work() alone, the stage last.
@@ -140,6 +141,16 @@ class Parent:
         self._link.sent(self._requests.counts[channel.SENT_BYTES]
                         + (self._post.sent_bytes if self._post else 0))
 
+    def _tell_times(self) -> None:
+        """Of a site's first rank, which makes the calls between the sites."""
+        counts = self._requests.counts
+        if not self._rounds.leads:
+            return
+        with self._timing:
+            after, self._timed_step = self._timed_step, counts[channel.STEPS]
+            for step, times in step_times.read(counts[channel.TIMES:], after, self._timed_step):
+                self._link.times(step, times)
+
     def _take_part(self) -> None:
         rounds = self._rounds
         newest = newest_key(os.environ["VIADUCT_SITE"])
@@ -151,6 +162,7 @@ class Parent:
             if self._stage == agreement.stage_of(rounds.notes):
                 self._changed.wait(ROUND_S)
             self._changed.clear()
+            self._tell_times()
             rounds.report(self._stage, self._now(), self._last_copy)
             if agreement.stage_of(rounds.notes) >= RUNS:
                 self._all_restored.set()
@@ -231,6 +243,7 @@ class Parent:
                 self._refuse_missing(copies, code)
             raise Died(code)
         self._report_first_step()
+        self._tell_times()
         if place.size > 1 and not watch.is_grouped(folder):
             self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
         counts = self._requests.counts
