@@ -11,6 +11,7 @@ from typing import Callable, NamedTuple
 import torch
 
 from ..mail import URGENT_BYTES_MAX
+from ..step_times import link_clock
 from .inside import Combine, mismatch
 from .line import Line
 from .observers import Codec
@@ -49,6 +50,7 @@ class Between:
         self._line.tell([self._firsts[site] for site in self._others], str(self._number),
                         f"{self._call}\n{fault}".encode())
 
+    @link_clock.waiting()
     def agree(self) -> None:
         """Waits until the other sites have made the same call."""
         describe = self._members.describe
@@ -64,6 +66,7 @@ class Between:
         self._line.send([self._firsts[site] for site in sites], f"{self._number}/{part}",
                         as_bytes(row), bulk)
 
+    @link_clock.waiting()
     def _receive(self, site: int, part: str) -> torch.Tensor:
         self.agree()
         return self._line.receive(self._firsts[site], f"{self._number}/{part}", self._limit_s)
