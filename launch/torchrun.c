@@ -69,16 +69,15 @@ char *loop_settings(const struct job_spec *s)
     fprintf(f, "], \"checkpoint\": {\"every\": %" PRIu64, s->checkpoint_every);
     if (s->checkpoint_every_s)
         fprintf(f, ", \"every_s\": %u", s->checkpoint_every_s);
-    fprintf(f, ", \"keep\": %u, \"ram_every\": %u}", s->checkpoint_keep, MAX(s->ram_every, 1u));
+    fprintf(f, ", \"keep\": %u", s->checkpoint_keep);
+    print_given(f, ", \"ram_every\": ", s->ram_every);
     number_text(lr, s->between.lr);
     number_text(momentum, s->between.momentum);
     fprintf(f,
-            ", \"between\": {\"mode\": \"%s\", \"every\": %u, \"growth\": %u, "
+            "}, \"between\": {\"mode\": \"%s\", \"every\": %u, \"growth\": %u, "
             "\"outer\": {\"lr\": %s, \"momentum\": %s}",
             s->between.mode == BETWEEN_LOCAL ? "local" : "sync", s->between.every,
             s->between.growth, lr, momentum);
-    if (job_training_sites(s) > 1 && s->between.codec != ENCODING_FLOAT32)
-        print_text(f, ", \"codec\": ", job_codec_word(s));
     if (job_training_sites(s) > 1 && s->between.overlap)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
     if (job_training_sites(s) > 1 && s->between.density > 0)

@@ -9,7 +9,8 @@ from viaduct.loop.stepping.boundary import STAGES, Action, Facts  # noqa: E402
 
 PLAIN = Facts(step=7, compared_step=1, saved_step=0, seal_every=1, checkpoint_every=0, across=True,
               first=False, restored=False, save_asked=False, newcomers=False, round_open=False,
-              round_due=False, in_flight=False, merge_due=False, just_merged=False)
+              round_due=False, in_flight=False, merge_due=False, just_merged=False, pace=1,
+              sealed_step=3, epoch_ended=False, round_left=0)
 START = dict(step=0, compared_step=-1, first=True)
 RESTART = dict(first=True, restored=True)
 OPEN = dict(round_open=True)
@@ -24,6 +25,14 @@ TABLE = {
     "a plain step": ({}, {}, "SEAL"),
     "ram_every skips": (dict(seal_every=2), {}, ""),
     "ram_every is due": (dict(seal_every=7), {}, "SEAL"),
+    "ram_every ignores an epoch": (dict(seal_every=2, epoch_ended=True), {}, ""),
+    "the pace skips": (dict(pace=5), {}, ""),
+    "the pace is due": (dict(pace=4), {}, "SEAL"),
+    "the pace has become shorter": (dict(pace=2), {}, "SEAL"),
+    "an epoch begins despite the pace": (dict(pace=5, epoch_ended=True), {}, "SEAL"),
+    "the pace in a long round": (dict(OPEN, pace=4, round_left=4), {}, "SEAL"),
+    "the pace near a round's end": (dict(OPEN, pace=4, round_left=3), {}, ""),
+    "a round ends despite the pace": (dict(DUE, pace=5), CLOSED, "SEAL END_ROUND"),
     "the start": (START, {}, "COMPARE SEAL"),
     "the start of one site": (dict(START, across=False), {}, "SEAL"),
     "after the first step": (dict(step=1, compared_step=0), {}, "COMPARE SEAL"),

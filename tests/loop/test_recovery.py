@@ -134,6 +134,27 @@ def test_a_journal_survives_a_restart_but_not_a_generation(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["journal10-1-7"]
 
 
+def test_a_journal_reuses_its_large_files(tmp_path):
+    kept = journal.Journal(str(tmp_path / "journal0"), 1)
+    kept.reuses_files = True
+    kept.write(0, {3: memoryview(bytes(2 * journal.REUSED_BYTES))})
+    with open(tmp_path / "journal0-1-0", "rb") as first:
+        kept.drop_below(1)
+        large = {4: memoryview(b"x" * journal.REUSED_BYTES)}
+        kept.write(1, {0: memoryview(b"note")})
+        kept.write(2, large)
+        assert first.read().partition(b"\n")[2] == large[4]
+    assert (kept.read(1), kept.read(2)) == ({0: b"note"}, large)
+    kept.drop_below(3)
+    (spare,) = tmp_path.iterdir()
+    spare.unlink()      # a logout
+    kept.write(3, large)
+    assert kept.read(3) == large
+    kept.drop_below(4)
+    assert journal.Journal(str(tmp_path / "journal0"), 1).rounds == set()
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.parametrize("restarted", [False, True])
 def test_the_sum_that_overlap_will_merge_survives_a_logout(tmp_path, restarted):
     kept, last = journal.Journal(str(tmp_path / "journal0"), 1), journal.MAX_OPEN_FILES

@@ -131,10 +131,11 @@ void decided_boundary(const struct world *w, const struct state *state, const st
         fprintf(out,
                 "[\"boundary\",[{\"step\":%lu,\"compared_step\":%lu,\"saved_step\":%lu,"
                 "\"seal_every\":%u,\"checkpoint_every\":%u,\"first\":%s,\"restored\":%s,"
-                "\"newcomers\":%s}],[%s,%s,%s,%s]]\n",
-                state->key.step, b->compared_step, state->saved_step, w->k.seal_every,
+                "\"newcomers\":%s,\"pace\":%u,\"sealed_step\":%lu}],[%s,%s,%s,%s]]\n",
+                state->key.step, b->compared_step, state->saved_step, b->seal_every,
                 w->k.checkpoint_every, truth(b->first), truth(b->restored), truth(state->welcomes),
-                truth(b->compares), truth(b->seals), truth(b->saves), truth(b->meets));
+                state->pace, b->sealed_step, truth(b->compares), truth(b->seals), truth(b->saves),
+                truth(b->meets));
 }
 
 static void begin_slots(const char *function, const struct world *w, const struct proc *p)

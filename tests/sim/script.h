@@ -82,6 +82,7 @@ struct state {
     bool welcomes;    /* sites wait to come in */
     bool final;       /* the script has left its loop */
     bool other_batch; /* for W2: a step in its history lacked a site, or a site's own chain */
+    uint8_t pace;     /* the agreed steps between two seals; 0 counts as 1 */
     uint64_t saved_step, compared_step;
     uint64_t chain, private_chain;
 };
@@ -107,6 +108,7 @@ struct note {
     struct key named;   /* the newest seal of its site */
     struct state state; /* of a step: what its gradients are made of */
     uint8_t exchange;   /* within its step */
+    uint8_t pace;       /* that its site wants */
     /* of a meeting */
     struct key running, ready;
     bool restores;
@@ -142,7 +144,8 @@ struct script_site {
 /* How a script has come to a boundary, and what it does there. */
 struct boundary {
     bool first, restored; /* of this process; from a seal that still counts */
-    uint64_t compared_step;
+    uint64_t compared_step, sealed_step;
+    unsigned seal_every;
     bool compares, seals, saves, meets;
 };
 

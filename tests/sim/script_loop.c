@@ -11,6 +11,12 @@ static const struct state *newest_seal(struct world *w, const struct proc *p)
     return slot < 0 ? NULL : &w->site[p->site].script.memory.slot[slot];
 }
 
+/* In some of the seeds with few seals, they come by time. Each start has a clock of its own. */
+static bool is_paced(const struct world *w)
+{
+    return w->k.seal_every > 1 && hash2(w->seed, 33484) % 3 == 0;
+}
+
 /* ---- exchanges ---- */
 static void heard(struct world *w, struct proc *p)
 {
@@ -24,8 +30,11 @@ static void heard(struct world *w, struct proc *p)
     }
     s->kept_slot = s->newest_slot;
     s->uncounted = false;
+    s->state.pace = 0;
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, s->sum, site);
+        if (note && note->pace > s->state.pace)
+            s->state.pace = note->pace;
         s->state.welcomes = s->state.welcomes || (note && note->kind == NOTE_MEET);
         if (own->kind != NOTE_COMPARE && (!note || note->kind == NOTE_MEET))
             s->state.members &= (uint8_t) ~(1U << site);
@@ -49,6 +58,8 @@ static void exchange(struct world *w, struct proc *p, enum note_kind kind, scrip
     struct script *s = &p->script;
     s->said = (struct note){
         .kind = kind, .totals = totals_of(s, kind), .state = s->state, .exchange = s->exchange};
+    if (is_paced(w))
+        s->said.pace = (uint8_t)(1 + chance(w, w->k.seal_every));
     s->after_heard = then;
     script_exchange(w, p, s->said, heard);
 }
@@ -90,6 +101,7 @@ static void begin_step(struct world *w, struct proc *p)
 static void welcomed(struct world *w, struct proc *p)
 {
     p->script.state.welcomes = false;
+    p->script.state.pace = 0;
     p->script.state.members = p->script.met;
     seal(w, p, begin_step);
 }
@@ -134,8 +146,12 @@ static void boundary(struct world *w, struct proc *p)
     struct boundary *b = &s->boundary;
     *b = (struct boundary){.first = !s->begun,
                            .restored = !s->begun && !s->met,
-                           .compared_step = s->state.compared_step};
-    bool is_due = b->first || s->state.key.step % w->k.seal_every == 0;
+                           .compared_step = s->state.compared_step,
+                           .sealed_step = s->sealed_step,
+                           .seal_every = is_paced(w) ? 1 : w->k.seal_every};
+    uint64_t step = s->state.key.step;
+    bool is_due = b->first || (s->state.pace > 1 ? step - s->sealed_step >= s->state.pace
+                                                 : step % b->seal_every == 0);
     s->begun = true;
     b->compares = saves(w, &s->state) && b->compared_step < s->state.key.step;
     b->seals =
@@ -185,6 +201,7 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from)
     }
     if (s->met) {
         s->state.welcomes = false;
+        s->state.pace = 0;
         s->state.saved_step = s->state.key.step;
         s->state.members = s->met;
     }

@@ -54,6 +54,7 @@ MUTATIONS = {restart_policy: [
     (" and facts.compared_step < facts.step", ""),
     ("if facts.restored and ", "if facts.first and "),
     ("facts.first or ", ""),
+    ("sealed_step >= facts.pace", "sealed_step == facts.pace"),
     ("[Action.SEAL_THOROUGHLY, *uses]", "[*uses, Action.SEAL_THOROUGHLY]"),
     ("every > facts.saved_step", "every >= facts.saved_step"),
 ]}

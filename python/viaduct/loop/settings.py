@@ -49,7 +49,7 @@ class Settings(NamedTuple):
     hub: bool = False               # the first site has no ranks
     sources: tuple[DataSource, ...] = ()
     home: str = ""                  # with sources: the site of the machine that starts the run
-    codec: str = "none"             # sync.between.codec; "none" at one site
+    paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
 
     @property
     def restricts(self) -> bool:
@@ -92,7 +92,7 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
-                    codec=between.get("codec", "none"),
+                    paced=not checkpoint["ram_every"],
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),
                                              each["waits"]) for each in spec.get("sources", ())))

@@ -41,7 +41,7 @@ static void a_rank_gets_its_place_and_the_settings(void **state)
     assert_string_equal(
         c.tell.loop,
         "{\"sites\": [\"a\", \"b\"], \"ranks\": [5, 1], \"checkpoint\": {\"every\": 1000, "
-        "\"keep\": 3, \"ram_every\": 1}, \"between\": {\"mode\": \"sync\", \"every\": 50, "
+        "\"keep\": 3, \"ram_every\": null}, \"between\": {\"mode\": \"sync\", \"every\": 50, "
         "\"growth\": 16, \"outer\": {\"lr\": 0.7, \"momentum\": 0.6}}, \"train\": {\"batch\": "
         "null, \"epochs\": 1.5, \"steps\": null}}");
     assert_string_equal(value_of(&c, "WORLD_SIZE"), "1");

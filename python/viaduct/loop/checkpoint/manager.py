@@ -16,7 +16,7 @@ from ..state.tensor_file import Snapshot
 from . import restart_policy
 from .records import Key, Label, SealHeader
 from .restart_policy import key_of
-from .seals import Seals
+from .seals import Seals, Written
 from .storage import Checkpoints
 from .timer import Timer
 
@@ -95,6 +95,19 @@ class CheckpointManager:
         return self._timer is not None and self._timer.is_due
 
     @property
+    def is_saving(self) -> bool:
+        """Whether a checkpoint still reads one of this rank's slots."""
+        return self._seals.is_held(0) or self._seals.is_held(1)
+
+    @property
+    def is_next_slot_held(self) -> bool:
+        """The same of the slot that is overwritten once the newest seal is committed."""
+        return self._seals.is_held(1 if self._newest == 0 else 0)
+
+    def spare_bytes(self) -> int:
+        return self._seals.spare_bytes()
+
+    @property
     def after(self) -> list[Key]:
         """For each seal, the one that was committed when it was written."""
         return [key for label, key in zip(self.slots, self._after) if label and key]
@@ -111,7 +124,7 @@ class CheckpointManager:
         if label and (label["generation"], label["round"]) == (self._link.generation, version):
             self._kept = restart_policy.committed_slot(self.slots, self._link.generation, version)
 
-    def seal(self, label: Label, snapshot: Snapshot) -> None:
+    def seal(self, label: Label, snapshot: Snapshot) -> Written:
         """Overwrites the slot that no other site counts on."""
         slot = 1 if self._kept == 0 else 0
         kept = None if self._kept is None else self.slots[self._kept]
@@ -119,8 +132,9 @@ class CheckpointManager:
             self.slots[slot], self._after[slot] = None, key_of(kept) if kept else None
             header: SealHeader = {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
                                   "after": self._after[slot]}
-            self._seals.write(slot, header, snapshot)
+            written = self._seals.write(slot, header, snapshot, may_add_file=True)
             self.slots[slot], self._newest = label, slot
+        return written
 
     def committed(self) -> None:
         """A round that named the newest seal is committed."""

@@ -5,6 +5,9 @@ header's checksum, so a seal that a kill has torn does not count.
 
 systemd empties a user's shared memory at the last logout. So the rank keeps both files open, and
 writes a deleted one again.
+
+A checkpoint reads a seal through a descriptor too. So a slot can leave its file to a slow
+checkpoint, and go on with a new one.
 """
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ import threading
 import time
 import weakref
 import zlib
-from typing import Any, BinaryIO
+from collections.abc import Iterable
+from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
@@ -30,6 +34,8 @@ from ..native.link import copy_uncached
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import FORMAT, Snapshot, TensorFile, too_long
+from ..tensors import devices
+from . import gpu_copies, room
 
 MAGIC = b"VDSEAL01"
 MARK = struct.Struct("<8sQQI")      # magic, bytes of tensors, bytes of the header, its CRC-32
@@ -55,11 +61,19 @@ class SealFile(TensorFile):
         return text, ALIGN_BYTES, data_bytes
 
 
+class Written(NamedTuple):
+    size_bytes: int
+    slot_s: float       # until the slot was free, large enough and pinned
+
+
 class Slot:
     """The writer's mapping. It stays, because new pages cost more than the copy."""
 
     def __init__(self, path: str) -> None:
         self.path, self.readers = path, 0
+        self.is_held = False        # some of the readers have the present file
+        self.left: BinaryIO | None = None       # an earlier file, which only readers still need
+        self._pinned: devices.Pinned | None = None
         self.memory: Any = None
         self.address = 0
         self._file: BinaryIO | None = None
@@ -108,13 +122,29 @@ class Slot:
         self.close()
         self._file = new
 
-    def reserve(self, size_bytes: int) -> None:
+    def leave_file(self) -> None:
+        """To its readers."""
+        self.left, self._file, self.is_held = self._file, None, False
+        self.close()
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self.path)
+
+    def reserve(self, size_bytes: int, gpu: torch.device | None) -> None:
+        """gpu: one that will copy into the slot."""
+        # To pin the slot again takes far longer than a seal, so it gets more room to grow.
+        self._map(size_bytes, SPARE_BYTES + (size_bytes // 256 if gpu else 0))
+        if gpu and not self._pinned:
+            self._pinned = devices.Pinned(gpu, self.address, len(self.memory))
+            # A driver may hide the pages from a child, which would then unmap something else.
+            self.memory.madvise(mmap.MADV_DOFORK)
+
+    def _map(self, size_bytes: int, spare_bytes: int) -> None:
         # The first seals are larger: they have gradients, and all of what the ranks share.
         if self.memory is not None and 0 <= len(self.memory) - size_bytes <= (
                 2 * SPARE_BYTES + size_bytes // 16):
             return
         self.close()
-        size_bytes += SPARE_BYTES
+        size_bytes += spare_bytes
         try:
             self._file = self._open(os.O_CREAT)
             fd = self._file.fileno()
@@ -129,24 +159,42 @@ class Slot:
                                "more room.") from None
         self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
 
+    def _place(self, tensor: torch.Tensor, offset: int) -> torch.Tensor:
+        memory = (ctypes.c_char * tensor.nbytes).from_address(self.address + offset)
+        return torch.frombuffer(memory, dtype=tensor.dtype).view(tensor.shape)
+
     def put(self, tensor: torch.Tensor, offset: int) -> None:
         if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
             copy_uncached(self.address + offset, tensor.data_ptr(), tensor.nbytes)
         else:
-            room = (ctypes.c_char * tensor.nbytes).from_address(self.address + offset)
-            torch.frombuffer(room, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+            self._place(tensor, offset).copy_(tensor)
+
+    def put_from(self, gpu: torch.device, tensors: Iterable[tuple[torch.Tensor, int]]) -> None:
+        gpu_copies.copy_out(gpu, ((self._place(tensor, at), tensor) for tensor, at in tensors),
+                            bool(self._pinned and self._pinned.is_pinned))
 
     def close(self) -> None:
+        if self._pinned:
+            self._pinned.release()
         if self.memory is not None:
             self.memory.close()
         if self._file is not None:
             self._file.close()
-        self.memory = self._file = None
+        self.memory = self._file = self._pinned = None
+
+    def close_in_child(self) -> None:
+        self._pinned = None     # a forked process must not call the driver
+        self.close()
 
 
 def _close_in_child() -> None:
     """A loader's forked process would keep the memory of a deleted seal in use."""
     for slot in _slots:
+        slot.close_in_child()
+
+
+def _close(slots: Iterable[Slot]) -> None:
+    for slot in slots:
         slot.close()
 
 
@@ -173,6 +221,7 @@ class Seals:
         self._prefix, self._site, self._site_name = str(prefix).rstrip("-"), site, site_name
         self.frozen = frozen or Frozen()
         self._slots = [Slot(self._path(site.rank, slot)) for slot in (0, 1)]
+        weakref.finalize(self, _close, self._slots).atexit = False      # unpins before the unmap
         self._free = threading.Condition()
         self._patient_until_s = 0.0
         threading.Thread(target=_watch, args=(weakref.ref(self),), name="viaduct-seals",
@@ -218,7 +267,9 @@ class Seals:
                 found.append(None)
         return found
 
-    def write(self, slot: int, label: object, snapshot: Snapshot | None) -> None:
+    def write(self, slot: int, label: object, snapshot: Snapshot | None,
+              may_add_file: bool = False) -> Written:
+        """Returns when all is copied. may_add_file: rather than wait for a checkpoint."""
         items = snapshot.items if snapshot else []
         pieces, at = [], 0
         for item in items:
@@ -230,18 +281,44 @@ class Seals:
                           separators=(",", ":"), check_circular=False).encode()
         if len(text) > MAX_HEADER_BYTES // 2:       # a checkpoint quotes it
             raise too_long(len(text))
-        target = self._slots[slot]
+        on_host: list[tuple[torch.Tensor, int]] = []
+        on_gpus: dict[torch.device, list[tuple[torch.Tensor, int]]] = {}
+        for item, piece in zip(items, pieces):
+            tensor = item.tensor
+            is_gpu = not tensor.is_cpu and devices.is_gpu(tensor.device)
+            (on_gpus.setdefault(tensor.device, []) if is_gpu else on_host).append(
+                (tensor, ALIGN_BYTES + piece.offset))
+        target, size_bytes = self._slots[slot], ALIGN_BYTES + at + len(text)
+        began_s = time.monotonic()
         with self._free:
-            self._free.wait_for(lambda: target.readers == 0)
+            while target.is_held:
+                if may_add_file and self._has_room_for_third(size_bytes):
+                    target.leave_file()
+                else:
+                    self._free.wait()
             if target.is_deleted:
                 target.close()      # which makes room for the copy of the other
             self.undelete()
-            target.reserve(ALIGN_BYTES + at + len(text))
+            target.reserve(size_bytes, next(iter(on_gpus), None))
+            slot_s = time.monotonic() - began_s
             target.memory[:MARK.size] = bytes(MARK.size)
-            for item, piece in zip(items, pieces):
-                target.put(item.tensor, ALIGN_BYTES + piece.offset)
+            for gpu, tensors in on_gpus.items():
+                target.put_from(gpu, tensors)
+            for tensor, offset in on_host:
+                target.put(tensor, offset)
             target.memory[ALIGN_BYTES + at:ALIGN_BYTES + at + len(text)] = text
             target.memory[:MARK.size] = MARK.pack(MAGIC, at, len(text), zlib.crc32(text))
+        return Written(size_bytes, slot_s)
+
+    def _has_room_for_third(self, size_bytes: int) -> bool:
+        """Never a fourth: a disk that is slower than checkpoint.every must hold the run back."""
+        return not any(slot.left for slot in self._slots) and size_bytes <= self.spare_bytes()
+
+    def spare_bytes(self) -> int:
+        return room.spare_bytes(os.path.dirname(self._prefix), self._site.local_size)
+
+    def is_held(self, slot: int) -> bool:
+        return self._slots[slot].is_held
 
     def open(self, slot: int) -> Source:
         """With the seals of the node's other ranks, which have their share of replicated state."""
@@ -262,15 +339,21 @@ class Seals:
             if file.tree is None:
                 raise ViaductError(f"{file.path} holds no state")
             self._slots[slot].readers += 1
+            self._slots[slot].is_held = True
             return file
 
     def release(self, slot: int) -> None:
+        target, left = self._slots[slot], None
         with self._free:
-            self._slots[slot].readers -= 1
+            target.readers -= 1
+            if target.readers == 0:
+                left, target.left, target.is_held = target.left, None, False
             self._free.notify_all()
+        if left:
+            with left:
+                left.truncate(0)        # a loader's forked process may have it open too
 
     def close(self) -> None:
         """The files stay."""
         with self._free:
-            for slot in self._slots:
-                slot.close()
+            _close(self._slots)

@@ -19,7 +19,7 @@ from ..mesh.sums import Sums
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
-from ..settings import Settings
+from ..settings import Settings, rehearsal_orders
 from ..state.capture import State
 from ..sync.buffers import Buffers
 from ..sync.communicator import Communicator
@@ -33,8 +33,10 @@ from ..sync.metrics import Metrics
 from ..sync.overlap import Overlap
 from ..sync.topk_exchange import TopKExchange
 from ..sync.weights import Weights
+from ..tensors import devices
 from .batches import Feeds, Peers
 from .loader_set import LoaderSet
+from .pace import Pace
 from .resume import Resume, Start
 from .sealing import Sealing
 from .snapshots import Snapshots, StateCheck
@@ -77,13 +79,20 @@ class _Joined(NamedTuple):
     manager: CheckpointManager
     new_meeting: Callable[[], StateSync]
     outcome: Outcome
+    gpus: set[torch.device]     # of this rank's parameters
+    pace: Pace | None
 
 
 def _find_start(prepared: Prepared, exchanges: Exchanges) -> _Joined:
     settings, site = prepared.settings, prepared.site
     manager = CheckpointManager(settings, site, exchanges.link, prepared.state.frozen)
     new_meeting = functools.partial(StateSync, settings, site, exchanges, manager)
-    return _Joined(exchanges, manager, new_meeting, new_meeting().after_start())
+    outcome = new_meeting().after_start()
+    gpus = {p.device for p in prepared.parameters.values() if devices.is_gpu(p.device)}
+    exchanges.journal.reuses_files = bool(gpus)
+    is_paced = settings.paced and not rehearsal_orders().get("drill")
+    return _Joined(exchanges, manager, new_meeting, outcome, gpus,
+                   Pace(settings, exchanges, manager, bool(gpus)) if is_paced else None)
 
 
 class Parts:
@@ -107,6 +116,7 @@ class Parts:
         self.comm = Communicator(
             settings, group=self.group, progress=progress, metrics=self.metrics,
             loaders=self.loaders, notices=self.notices, sealer=joined.manager if joined else None,
+            pacer=joined.pace if joined else None,
             started_at=(label["step"], label["epoch"]) if label else (0, 0))
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
@@ -156,7 +166,7 @@ class Parts:
 
     def _sealing(self, joined: _Joined) -> Sealing:
         return Sealing(
-            joined.exchanges, joined.manager, new_meeting=joined.new_meeting,
+            self.settings, joined.exchanges, joined.manager, new_meeting=joined.new_meeting,
             snapshots=self.snapshots, position=self.position, progress=self._progress,
             group=self.group, comm=self.comm, metrics=self.metrics, loaders=self.loaders,
-            outer=self.weights.outer)
+            outer=self.weights.outer, pace=joined.pace, gpus=joined.gpus)

@@ -34,7 +34,12 @@ class Facts(NamedTuple):
     restored: bool          # from a seal of this very boundary, which still counts
     save_asked: bool        # by some site's timer
     newcomers: bool
+    # Where seals come by time:
+    pace: int               # the agreed steps between two; 1 in all other runs
+    sealed_step: int
+    epoch_ended: bool       # since the last boundary; or a loop, or a round before its time
     # With local steps:
+    round_left: int         # steps until the round is due
     round_open: bool        # the sites have weights of their own
     round_due: bool
     # With overlap or top-k:
@@ -70,7 +75,17 @@ def keeping(facts: Facts, done: Collection[Action]) -> list[Action]:
     # A restart goes back to the seal that the round's change named.
     if Action.END_ROUND in done or facts.in_flight:
         return []
-    return [Action.SEAL] if facts.first or facts.step % facts.seal_every == 0 else []
+    return [Action.SEAL] if facts.first or _is_seal_due(facts) else []
+
+
+def _is_seal_due(facts: Facts) -> bool:
+    if facts.pace <= 1:
+        return facts.step % facts.seal_every == 0
+    if facts.epoch_ended:       # so no restart repeats an evaluation, and no loss spans two epochs
+        return True
+    if facts.round_open and facts.round_left < facts.pace:      # its end brings a seal soon
+        return False
+    return facts.step - facts.sealed_step >= facts.pace
 
 
 def _saves(facts: Facts) -> bool:

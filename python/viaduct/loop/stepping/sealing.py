@@ -1,34 +1,58 @@
 """The actions of a boundary that exist only in a run: seal, save, and meet."""
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterator
 
+import torch
+
+from .. import timing
 from ..checkpoint.manager import CheckpointManager
 from ..checkpoint.records import Label
 from ..checkpoint.state_sync import StateSync
 from ..position import Position
 from ..progress import Progress
+from ..settings import Settings, rehearsal_orders
 from ..sync.communicator import Communicator
 from ..sync.exchanges import Exchanges, waiting
 from ..sync.group import Group
 from ..sync.metrics import Metrics
 from ..sync.notes import LEAVE
 from ..sync.outer import Outer
+from ..tensors import devices
 from .loader_set import LoaderSet
+from .pace import Pace
 from .snapshots import Snapshots
 
 
 class Sealing:
     """All methods are collective."""
 
-    def __init__(self, exchanges: Exchanges, manager: CheckpointManager, *,
+    def __init__(self, settings: Settings, exchanges: Exchanges, manager: CheckpointManager, *,
                  new_meeting: Callable[[], StateSync], snapshots: Snapshots, position: Position,
                  progress: Progress, group: Group, comm: Communicator, metrics: Metrics,
-                 loaders: LoaderSet, outer: Outer | None) -> None:
+                 loaders: LoaderSet, outer: Outer | None, pace: Pace | None,
+                 gpus: Collection[torch.device]) -> None:
         self._exchanges, self._manager, self._new_meeting = exchanges, manager, new_meeting
         self._snapshots, self._position, self._progress = snapshots, position, progress
         self._group, self._comm, self._metrics = group, comm, metrics
         self._loaders, self._outer = loaders, outer
+        self._pace, self._gpus, self._across = pace, gpus, settings.across
+        self._may_wait = False      # a checkpoint may hold a slot of some rank
+        self._drill_steps = rehearsal_orders().get("seals") if settings.paced else None
+
+    @property
+    def sealed_step(self) -> int:
+        label = self._manager.newest
+        return label["step"] if label else 0
+
+    @property
+    def pace(self) -> int:
+        """A drill seals where its run did, so that both report the losses of the same steps."""
+        if self._drill_steps is None:
+            return self._comm.pace
+        return 1 if self._progress.step in self._drill_steps else self._progress.step + 2
 
     @property
     def is_sealed_here(self) -> bool:
@@ -36,13 +60,37 @@ class Sealing:
         label = self._manager.newest
         return label is not None and label["round"] == self._exchanges.round
 
-    def seal(self, thorough: bool = False, final: bool = False) -> None:
-        self._metrics.seal()
-        self._manager.seal(self._label(final), self._snapshots.capture(thorough))
-        self._exchanges.release_sums()
+    def note_boundary(self) -> None:
+        if self._pace:
+            self._pace.note_boundary(self._progress.step)
 
+    @contextlib.contextmanager
+    def timed(self) -> Iterator[None]:
+        """For work that reads the state. The kernels that the step has left are not its cost."""
+        for gpu in self._gpus:
+            devices.module_of(gpu).current_stream(gpu).synchronize()
+        with timing.part("seals"):
+            yield
+
+    def seal(self, thorough: bool = False, final: bool = False) -> None:
+        with self.timed():
+            began_s = time.monotonic()
+            self._metrics.seal()
+            written = self._manager.seal(self._label(final), self._snapshots.capture(thorough))
+            self._exchanges.release_sums()
+            if self._pace:
+                self._pace.note_seal(time.monotonic() - began_s, written.slot_s, written.size_bytes)
+            if self._may_wait and not final:
+                self._await_ranks()
+
+    def _await_ranks(self) -> None:
+        """A rank may have waited for its disk. In NCCL, the others would reach a timeout."""
+        self._may_wait = any(self._group.site.gather(b"1" if self._manager.is_saving else b""))
+
+    @timing.part("seals")
     def save(self) -> None:
         self._manager.save(self._newest())
+        self._await_ranks()     # frozen parameters are written at once
         self._progress.note_saved(self._progress.step)
         self._comm.note_saved()
 
@@ -56,12 +104,22 @@ class Sealing:
         """Commits the last step. It returns when this site's checkpoint of it is published."""
         self._metrics.seal()
         self._manager.leaves_at(self._progress.step)
+        if not self._across:
+            self._skip_repeated_rounds()
         self._comm.exchange(LEAVE)
         self.seal(thorough=True, final=True)
         failure = self._manager.save(self._newest(), True).exception()
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own
             raise failure
         waiting(self._exchanges.link.finish)
+
+    def _skip_repeated_rounds(self) -> None:
+        """Kernels that are not deterministic can end the loop earlier than before a restart."""
+        exchanges = self._exchanges
+        if exchanges.round < exchanges.version:
+            newest = exchanges.stored(exchanges.version - 1).notes.values()
+            has_left = any(note.kind == LEAVE for note in newest)
+            exchanges.repeat_from(exchanges.version - has_left, exchanges.needed_from)
 
     def _newest(self) -> Label:
         label = self._manager.newest

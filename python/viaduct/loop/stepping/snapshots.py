@@ -18,7 +18,11 @@ from .loader_set import LoaderSet
 StateCheck = Callable[[Mapping[str, object]], None]
 
 
-class Counters(TypedDict):
+class _LaterCounters(TypedDict, total=False):
+    pace: int       # absent: 1
+
+
+class Counters(_LaterCounters):
     step: int
     epoch: int
     compared_step: int
@@ -63,12 +67,13 @@ class Snapshots:
         progress, comm, loaders = self._progress, self._comm, self._loaders
         site, rank, size = self._who
         outer = self._weights.outer
-        return {"who": [site, rank, size],
-                "progress": {"step": progress.step, "epoch": progress.epoch,
-                             "compared_step": progress.compared_step,
-                             "saved_step": progress.saved_step, "samples": comm.samples,
-                             "save_asked": comm.save_asked, "newcomers": comm.newcomers,
-                             "counted": loaders.counted},
+        counters: Counters = {
+            "step": progress.step, "epoch": progress.epoch, "compared_step": progress.compared_step,
+            "saved_step": progress.saved_step, "samples": comm.samples,
+            "save_asked": comm.save_asked, "newcomers": comm.newcomers, "counted": loaders.counted}
+        if comm.pace > 1:
+            counters["pace"] = comm.pace
+        return {"who": [site, rank, size], "progress": counters,
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
                 "loaders": [loader.state_dict() for loader in loaders],
                 "gradients": self._weights.hooks.kept(),
@@ -88,7 +93,7 @@ class Snapshots:
                                compared_step=counters["compared_step"],
                                saved_step=counters["saved_step"])
         self._comm.restore(samples=counters["samples"], save_asked=counters["save_asked"],
-                           newcomers=counters["newcomers"])
+                           newcomers=counters["newcomers"], pace=counters.get("pace", 1))
         self._metrics.restore(saved["tally"] if tuple(saved["who"]) == self._who else None)
         self._weights.hooks.restore(saved["gradients"], pending)
         if outer and saved["outer"]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..notices import Notices
-from ..position import Position
+from ..position import EPOCHS, Position
 from ..progress import Progress
 from ..settings import Settings
 from ..state.capture import State
@@ -31,6 +31,7 @@ class Steps:
         self._comm, self._metrics, self._weights, self._overlap = comm, metrics, weights, overlap
         self._snapshots, self._sealing = snapshots, sealing
         self._observers: list[Callable[[], None]] = [notices.tell_times]
+        self._last_epoch: tuple[int, int] | None = None     # of a boundary; None: a round was cut
 
     def observe(self, after_boundary: Callable[[], None]) -> None:
         self._observers.append(after_boundary)
@@ -45,6 +46,8 @@ class Steps:
     def end_round(self) -> None:
         """Collective. After an epoch or a loop, so that an evaluation sees the common weights."""
         self.end_step()
+        if self._weights.outer:     # else a rank that evaluates alone may come here
+            self._last_epoch = None
         if self._overlap:
             self._overlap.settle()
         else:
@@ -64,19 +67,25 @@ class Steps:
             self._decide_and_act(self._sealing, first)
         elif self._weights.hooks.has_unchecked:
             self._snapshots.capture()       # finds the mistakes that a run would find
+        self._last_epoch = self._epoch()
         for observer in self._observers:
             observer()
+
+    def _epoch(self) -> tuple[int, int]:
+        position = self._position
+        return position.loop, position.at if position.kind == EPOCHS else 0
 
     def _decide_and_act(self, sealing: Sealing, first: bool) -> None:
         # The first boundary after a restart is that of the seal. A meeting asks for a new one.
         restored = first and self._start.repeats and sealing.is_sealed_here
+        sealing.note_boundary()
         done: list[Action] = []
         for stage in STAGES:
-            for action in stage(self._facts(first, restored), done):
+            for action in stage(self._facts(sealing, first, restored), done):
                 self._act(action, sealing)
                 done.append(action)
 
-    def _facts(self, first: bool, restored: bool) -> Facts:
+    def _facts(self, sealing: Sealing, first: bool, restored: bool) -> Facts:
         settings, progress = self._settings, self._progress
         outer, overlap = self._weights.outer, self._overlap
         return Facts(
@@ -85,6 +94,9 @@ class Steps:
             checkpoint_every=settings.checkpoint_every, across=settings.across,
             first=first, restored=restored,
             save_asked=self._comm.save_asked, newcomers=self._comm.newcomers,
+            pace=sealing.pace, sealed_step=sealing.sealed_step,
+            epoch_ended=self._epoch() != self._last_epoch,
+            round_left=outer.length(progress.step - outer.steps) - outer.steps if outer else 0,
             round_open=bool(outer and outer.is_open),
             round_due=bool(outer and outer.steps and outer.is_due(progress.step)),
             in_flight=bool(overlap and overlap.in_flight),
@@ -101,9 +113,11 @@ class Steps:
         elif action is Action.MERGE and self._overlap:
             self._overlap.merge()
         elif action is Action.CHECK_FINITE:
-            self._weights.sound_digest(self._progress.step)
+            with sealing.timed():
+                self._weights.sound_digest(self._progress.step)
         elif action is Action.COMPARE:
-            self._compare(last=False)
+            with sealing.timed():
+                self._compare(last=False)
         elif action is Action.SAVE:
             sealing.save()
         elif action is Action.MEET:

@@ -35,23 +35,36 @@ class Sealer(Protocol):
     def committed(self) -> None: ...
 
 
+class Pacer(Protocol):
+    """What it needs of stepping/pace.py."""
+
+    @property
+    def must_not_ask(self) -> bool: ...
+
+    def tell(self, interval: int, loss: list[float] | None) -> ReaderFields: ...
+
+    def hear(self, kind: str, readers: Collection[ReaderFields]) -> int: ...
+
+
 class Communicator:
     """exchange(), begin() and finish() are collective."""
 
     def __init__(self, settings: Settings, *, group: Group, progress: Progress, metrics: Metrics,
                  loaders: Sequence[Loader], notices: Notices, sealer: Sealer | None,
-                 started_at: tuple[int, int]) -> None:
+                 pacer: Pacer | None, started_at: tuple[int, int]) -> None:
         """sealer: None outside a run. started_at: the step and the epoch of the first state."""
         self._settings, self._group, self._progress = settings, group, progress
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
-        self._sealer, self._started_at = sealer, started_at
+        self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
         self._make_way: Callable[[str], None] | None = None
         # What the exchanges have shown, so it is equal on all ranks.
         self.samples = 0
         self.save_asked = False     # by some site's timer
         self.newcomers = False      # some site waits for a meeting
+        self.pace = 1               # steps between two seals, if those come by time
 
-    def restore(self, *, samples: int, save_asked: bool, newcomers: bool) -> None:
+    def restore(self, *, samples: int, save_asked: bool, newcomers: bool, pace: int) -> None:
+        self.pace = pace
         self.samples, self.save_asked, self.newcomers = samples, save_asked, newcomers
 
     def note_saved(self) -> None:
@@ -59,7 +72,7 @@ class Communicator:
 
     def note_meeting(self, members: Members, borrowers: Collection[str] = ()) -> None:
         """The batches that `borrowers` had taken since their last commit are dealt again."""
-        self.newcomers = False
+        self.newcomers, self.pace = False, 1
         self._regroup(members, borrowers)
 
     def exchange(self, kind: str, *, fields: ReaderFields | None = None, data: bytes = b"",
@@ -94,6 +107,8 @@ class Communicator:
         self._make_way = None
         if self._sealer:
             self._sealer.committed()
+        if self._pacer:
+            self.pace = self._pacer.hear(pending.note.kind, result.readers.values())
         self.newcomers |= result.newcomers
         if pending.note.kind in COMMITS_SAMPLES:
             self._check_sources(result)
@@ -112,13 +127,16 @@ class Communicator:
         return size * len(self._group.readers) if size else None
 
     def _give(self, kind: str, fields: ReaderFields, data: bytes, values: Tensors) -> Pending:
-        fields, progress = fields.copy(), self._progress
+        fields, progress, pacer = fields.copy(), self._progress, self._pacer
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
             fields["taken"] = self._metrics.tell_taken()
-            if self._sealer and self._sealer.is_save_due:
+            if self._sealer and self._sealer.is_save_due and not (pacer and pacer.must_not_ask):
                 fields["save"] = True
-        note = Note({"kind": kind, "step": progress.step, **fields, **self._metrics.tell()}, data)
+        fields.update(self._metrics.tell())
+        if pacer:
+            fields.update(pacer.tell(self.pace, fields["loss"]))
+        note = Note({"kind": kind, "step": progress.step, **fields}, data)
         last = Totals(progress.step, progress.epoch, last=True)
         return self._group.give(note, values, last if kind == LEAVE else self.totals())
 

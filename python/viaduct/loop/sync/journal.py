@@ -15,6 +15,7 @@ from typing import BinaryIO
 # A logout deletes the files. The oldest stay open, because overlap merges the first sum since the
 # seal from here, also without a restart.
 MAX_OPEN_FILES = 16
+REUSED_BYTES = 1 << 20      # from this size on, new pages cost more than the copy
 
 
 class Journal:
@@ -25,6 +26,9 @@ class Journal:
         self._folder, self._stem = Path(prefix).parent, f"{Path(prefix).name}-{generation}-"
         self.rounds: set[int] = set()
         self._open: dict[int, BinaryIO] = {}
+        self.reuses_files = False       # on CPUs, the script needs that memory between two writes
+        self._large: dict[int, int] = {}        # by round: bytes of a file that will be reused
+        self._spare: dict[Path, int] = {}
         for path in self._folder.glob(f"{Path(prefix).name}-*"):
             rest = path.name[len(self._stem):]
             if path.name.startswith(self._stem) and rest.isdigit():
@@ -46,16 +50,28 @@ class Journal:
     def _path(self, number: int) -> Path:
         return self._folder / f"{self._stem}{number}"
 
+    def _take_spare(self, size_bytes: int, to: Path) -> None:
+        if self._spare:
+            path = min(self._spare, key=lambda path: abs(self._spare[path] - size_bytes))
+            del self._spare[path]
+            with contextlib.suppress(FileNotFoundError):
+                path.replace(to)
+
     def write(self, number: int, tensors: Mapping[int, memoryview]) -> None:
         """The file gets its name when it is whole."""
         partial = self._folder / f"{self._stem}partial"
         sizes = [[index, data.nbytes] for index, data in tensors.items()]
+        size_bytes = sum(size for _, size in sizes)
+        if self.reuses_files and size_bytes >= REUSED_BYTES:
+            self._large[number] = size_bytes
+            self._take_spare(size_bytes, partial)
         try:
             self._folder.mkdir(0o700, parents=True, exist_ok=True)      # a logout removes it
-            with open(partial, "w+b", opener=lambda path, how: os.open(path, how, 0o600)) as out:
+            with open(os.open(partial, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as out:
                 out.write(json.dumps(sizes).encode() + b"\n")
                 for data in tensors.values():
                     out.write(data)
+                out.truncate()
                 self._keep_open(number, open(os.dup(out.fileno()), "r+b"))
         except OSError as why:
             partial.unlink(missing_ok=True)
@@ -82,8 +98,16 @@ class Journal:
         for old in sorted(self.rounds):
             if old < number:
                 self.rounds.remove(old)
-                with contextlib.suppress(FileNotFoundError):
-                    self._path(old).unlink()
-                if file := self._open.pop(old, None):
-                    os.ftruncate(file.fileno(), 0)      # a loader's forked worker has it open too
-                    file.close()
+                self._drop(old)
+
+    def _drop(self, number: int) -> None:
+        path, is_spare = self._path(number), False
+        with contextlib.suppress(FileNotFoundError):
+            if size_bytes := self._large.pop(number, 0):
+                self._spare[path.replace(f"{path}-spare")], is_spare = size_bytes, True
+            else:
+                path.unlink()
+        if file := self._open.pop(number, None):
+            if not is_spare:
+                os.ftruncate(file.fileno(), 0)      # a loader's forked worker has it open too
+            file.close()

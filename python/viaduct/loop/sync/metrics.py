@@ -6,7 +6,10 @@ from typing import TypedDict
 
 import torch
 
+from ..tensors import devices
 from .notes import ReaderFields
+
+MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
 
 
 class MetricsState(TypedDict):
@@ -22,9 +25,13 @@ def _nothing() -> list[float]:
 
 
 class Metrics:
+    """Values on a GPU are read at a seal, so that other steps do not wait for the device."""
+
     def __init__(self) -> None:
         self._open, self._sealed, self._taken = _nothing(), _nothing(), 0
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
+        self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
+        self._gpu_rate: float | None = None
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -35,22 +42,43 @@ class Metrics:
         self._open[0] += count
         self._taken += count
 
-    def add_loss(self, total: float, weight: float) -> None:
+    def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
-        self._open[1] += total
         self._open[2] += weight
+        if type(total) is torch.Tensor and devices.is_gpu(total.device) and total.numel() == 1:
+            if self._unread and (len(self._unread) == MOST_UNREAD
+                                 or self._unread[0].device != total.device):
+                self._read_losses()
+            self._unread.append(total.detach().reshape(()).to(torch.float64, copy=True))
+        else:
+            self._read_losses()
+            self._open[1] += float(total.detach() if isinstance(total, torch.Tensor) else total)
+
+    def _read_losses(self) -> None:
+        unread, self._unread = self._unread, []
+        for loss in torch.stack(unread).cpu().tolist() if unread else ():
+            self._open[1] += loss
+
+    def _rate(self) -> float | None:
+        rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
+        if isinstance(rate, torch.Tensor) and devices.is_gpu(rate.device):
+            if self._gpu_rate is None:
+                self._gpu_rate = float(rate)
+            return self._gpu_rate
+        return float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None
 
     def seal(self) -> None:
         """The steps so far will be committed by the next exchange."""
+        self._read_losses()
+        self._gpu_rate = None
+        self._rate()
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
         self._open = _nothing()
 
     def tell(self) -> ReaderFields:
         """For a note. Each sealed step is told once."""
         (samples, total, weight), self._sealed = self._sealed, _nothing()
-        rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
-        return {"samples": samples, "loss": [total, weight] if weight else None,
-                "lr": float(rate) if isinstance(rate, (int, float, torch.Tensor)) else None}
+        return {"samples": samples, "loss": [total, weight] if weight else None, "lr": self._rate()}
 
     def tell_taken(self) -> int:
         """For a note that commits samples. Each is told once."""
@@ -58,9 +86,11 @@ class Metrics:
         return taken
 
     def state_dict(self) -> MetricsState:
+        self._read_losses()
         return {"open": self._open, "sealed": self._sealed, "taken": self._taken}
 
     def restore(self, state: MetricsState | None) -> None:
         """None: the state is of another rank, which tells its own."""
         state = state or Metrics().state_dict()
+        self._unread, self._gpu_rate = [], None
         self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]

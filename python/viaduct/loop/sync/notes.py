@@ -34,6 +34,9 @@ class ReaderFields(TypedDict, total=False):
     samples: float
     loss: list[float] | None    # its sum and its weight
     lr: float | None
+    # And these, where seals come by time.
+    pace: Sequence[int]         # a Wish of checkpoint/pace_policy.py
+    gpu: bool | None
 
 
 class Note(NamedTuple):
