@@ -20,6 +20,7 @@ FOREIGN = {
     "torch/_C/__init__.pyi": "_current_graph_task_id _version _indices _values",
     "torch/nn/modules/module.py": """_parameters _buffers _modules _non_persistent_buffers_set
         _call_impl""",
+    "torch/distributed/tensor/_api.py": "_local_tensor",
     "torch/amp/grad_scaler.py": "_growth_tracker",
     "torch/optim/lr_scheduler.py": "_step_count",
     # To see through wrappers and kinds of parallelism.

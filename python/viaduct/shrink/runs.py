@@ -16,6 +16,7 @@ from ..loop.phases.export import set_stance
 from ..loop.run import Run
 from ..loop.stepping.batches import Feeds
 from ..loop.tensors import generators
+from ..loop.tensors.inventory import gpus_of
 from ..loop.tensors.local_shards import is_distributed
 from . import wishes
 from .channels import size_of
@@ -72,10 +73,11 @@ class FirstRun(Script):
         self.stop_watching()
         super().average(*args, **options)
         if self._tries:
-            self._tries, numbers = False, generators.get()
+            gpus = gpus_of(self.model.parameters())
+            self._tries, numbers = False, generators.get(gpus)
             with in_these_words(), torch.enable_grad(), _without_autocast():
                 self._try()
-            generators.put(numbers)
+            generators.put(numbers, gpus)
             self._batch = self.call = None
 
     def _try(self) -> None:

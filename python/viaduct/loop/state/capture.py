@@ -80,10 +80,11 @@ class State:
         known: dict[str, int] = {}
         trained: list[Item] = []
         resting: list[Item] = []
+        unchanged = self.frozen.unchanged(inventory.parameters, thorough)
         for name, p in inventory.parameters.items():
             item = writer.add(f"parameters/{name}", p)
             item.role = WEIGHTS if name in inventory.model_names else STATE
-            start = self.frozen.unchanged(name, p, thorough)
+            start = unchanged.get(name)
             if start is not None:
                 item.sealed, known[item.key] = False, start
             (trained if p.requires_grad else resting).append(item)
@@ -100,7 +101,7 @@ class State:
             if item.key in known:
                 rows[item.key.partition("/")[2]][4][1] = item.role
         tree.update(parameters=rows, gradients=sorted(gradients), model=self._listed(inventory),
-                    generators=writer.write(generators.get(), "generators", True),
+                    generators=writer.write(generators.get(inventory.gpus), "generators", True),
                     own=writer.write(own, "run", True))
         self._origins.open, self._covered = False, writer.tensors
         return Snapshot(tree, [item for item in writer.items.values() if item.sealed])
@@ -164,12 +165,10 @@ class State:
     def digest(self, frozen: bool,
                tensors: Mapping[str, torch.Tensor] | None = None) -> dict[str, tuple[str, float]]:
         """Collective. `frozen`: also of those that require no gradient. None: of the parameters."""
-        rows = []
-        for name, p in (self.parameters() if tensors is None else tensors).items():
-            if frozen or p.requires_grad:
-                part, box = local(p), box_of(p)
-                rows.append([name, box, hashes.box_hash(part, box.first),
-                             hashes.sum_of_squares(part)])
+        tensors = self.parameters() if tensors is None else tensors
+        held = {name: box_of(p) for name, p in tensors.items() if frozen or p.requires_grad}
+        found = hashes.measure([(local(tensors[name]), box.first) for name, box in held.items()])
+        rows = [[*place, *values] for place, values in zip(held.items(), found)]
         boxes: dict[str, dict[str, Any]] = {}
         for data in self._site.gather(json.dumps(rows).encode()):
             for name, box, value, squares in json.loads(data):

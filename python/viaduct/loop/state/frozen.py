@@ -15,8 +15,13 @@ SEAL_ALL_BYTES = 8 << 20        # if a rank has no more than this, copying is ch
 SMALL_BYTES = 16 << 10
 
 
-def hash_of(parameter: torch.Tensor) -> int:
-    return hashes.box_hash(local(parameter), box_of(parameter).first)
+def hashes_of(parameters: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    boxes = [(local(p), box_of(p).first) for p in parameters.values()]
+    return dict(zip(parameters, hashes.box_hashes(boxes)))
+
+
+def _samples_of(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return dict(zip(parameters, hashes.samples([local(p) for p in parameters.values()])))
 
 
 def _version(parameter: torch.Tensor) -> tuple[int, int]:
@@ -26,9 +31,8 @@ def _version(parameter: torch.Tensor) -> tuple[int, int]:
 class Start:
     """What a parameter was when the run first saw it."""
 
-    def __init__(self, parameter: torch.Tensor) -> None:
-        self.hash, self.version = hash_of(parameter), _version(parameter)
-        self.sample = hashes.sample(local(parameter)).clone()
+    def __init__(self, parameter: torch.Tensor, value: int, sample: torch.Tensor) -> None:
+        self.hash, self.version, self.sample = value, _version(parameter), sample.clone()
         self.doubted = False
 
 
@@ -43,31 +47,43 @@ class Frozen:
                if name not in self._seen and not p.requires_grad}
         self._seen.update(parameters)
         if sum(new.values()) > SEAL_ALL_BYTES:
-            for name in (name for name in new if new[name] > SMALL_BYTES):
-                self.starts[name], self.live[name] = Start(parameters[name]), parameters[name]
+            large = {name: parameters[name] for name in new if new[name] > SMALL_BYTES}
+            samples = _samples_of(large)
+            for name, value in hashes_of(large).items():
+                self.starts[name] = Start(large[name], value, samples[name])
+            self.live.update(large)
 
-    def unchanged(self, name: str, parameter: torch.Tensor, thorough: bool) -> int | None:
-        """The hash, if the parameter may be left out. A change counts for good."""
-        start = self.starts.get(name)
-        if start is None:
-            return None
-        same = not parameter.requires_grad and torch.equal(hashes.sample(local(parameter)),
-                                                           start.sample)
-        version = _version(parameter)
-        if same and (version != start.version or parameter is not self.live[name]):
-            # Copying equal values in, as at a join, is no change. Once is let pass.
-            same, thorough = not start.doubted, True
-            start.version, start.doubted, self.live[name] = version, True, parameter
-        if same and (not thorough or hash_of(parameter) == start.hash):
-            return start.hash
-        self.changed(name)
-        return None
+    def unchanged(self, parameters: Mapping[str, torch.Tensor], thorough: bool) -> dict[str, int]:
+        """The hashes of those that may be left out. A change counts for good."""
+        starts = dict(self.starts)      # a checkpoint's thread may find a change meanwhile
+        watched = {name: parameters[name] for name in starts if name in parameters}
+        found, to_hash = {}, {}
+        for name, sample in _samples_of(watched).items():
+            start, parameter = starts[name], watched[name]
+            if parameter.requires_grad or not torch.equal(sample, start.sample):
+                continue
+            version = _version(parameter)
+            if version != start.version or parameter is not self.live.get(name):
+                # Copying equal values in, as at a join, is no change. Once is let pass.
+                if not start.doubted:
+                    to_hash[name] = parameter
+                start.version, start.doubted, self.live[name] = version, True, parameter
+            elif thorough:
+                to_hash[name] = parameter
+            else:
+                found[name] = start.hash
+        found.update({name: value for name, value in hashes_of(to_hash).items()
+                      if value == starts[name].hash})
+        for name in watched.keys() - found.keys():
+            self.changed(name)
+        return found
 
-    def restored(self, name: str, parameter: torch.Tensor) -> None:
-        start = self.starts.get(name)
-        if start is not None:
-            start.version, self.live[name] = _version(parameter), parameter
-            self.unchanged(name, parameter, True)
+    def restored(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        for name, parameter in parameters.items():
+            start = self.starts.get(name)
+            if start is not None:
+                start.version, self.live[name] = _version(parameter), parameter
+        self.unchanged(parameters, True)
 
     def changed(self, name: str) -> None:
         self.starts.pop(name, None)

@@ -13,6 +13,7 @@ from .tree import Writer
 from .tree_reader import Reader
 
 MEMBERS = ("params", "param_names")     # the keys of a group that are no options
+KERNELS = ("fused", "foreach", "capturable")    # options that a script chooses by its hardware
 
 
 class SavedGroup(TypedDict):
@@ -176,6 +177,8 @@ def _restore_groups(optimizer: Optimizer, found: Found, path: str,
             continue
         reader, saved = by_name[names[0]] if names else (reader, first["groups"][i])
         options = reader.read(saved["options"], group, f"{path}/param_groups/{i}", True)
+        if reader.other_hardware:
+            options.update({key: group[key] for key in KERNELS if key in group})
         for key in [key for key in group if key not in options and key not in MEMBERS]:
             del group[key]
         for key, value in options.items():
@@ -187,6 +190,15 @@ def _restore_groups(optimizer: Optimizer, found: Found, path: str,
                 group[key] = value
 
 
+def _place_step(slot: object, p: torch.Tensor, group: dict[str, Any], other_hardware: bool) -> None:
+    """The rule of Optimizer.load_state_dict(). Elsewhere a counter on a GPU costs a wait."""
+    if isinstance(slot, dict) and type(slot.get("step")) is torch.Tensor:
+        if group.get("fused") or group.get("capturable"):
+            slot["step"] = slot["step"].to(p.device)
+        elif other_hardware and not slot["step"].dim():
+            slot["step"] = slot["step"].cpu()
+
+
 def _restore_slots(holder: Optimizer, found: Found, path: str, inventory: Inventory,
                    mine: bool) -> None:
     reader, first = found[0]
@@ -196,12 +208,13 @@ def _restore_slots(holder: Optimizer, found: Found, path: str, inventory: Invent
     standard = _is_standard(holder)
     packed = {} if standard else holder.state_dict()
     slots = {}
-    for p in _parameters(holder):
+    for p, group in ((p, group) for group in holder.param_groups for p in group["params"]):
         name = inventory.names[id(p)]
         for owner, node in found[:1] if name in listed else found:
             if name in node["slots"]:
                 old = holder.state.pop(p, None) if standard else holder.state.get(p)
-                slots[p] = owner.read(node["slots"][name], old, f"{path}/{name}", True)
+                slots[p] = owner.read_beside(p, node["slots"][name], old, f"{path}/{name}", True)
+                _place_step(slots[p], p, group, owner.other_hardware)
                 break
     rest, extra = reader.read(first["rest"], [holder.state, packed], path, True)
     if standard:

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Collection, MutableMapping
 from typing import Any
 
@@ -12,7 +13,7 @@ from ..tensors import generators
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import local
 from . import optimizer_state
-from .frozen import Frozen, hash_of
+from .frozen import Frozen, hashes_of
 from .reader import Source
 from .tensor_file import DTYPE_NAMES
 from .tree import Origins
@@ -92,27 +93,30 @@ class Restore:
                                     self._source.mine, self._early)
         reader, tree = self._ranks[0]
         if self._source.mine:
-            generators.put(reader.read(tree["generators"], None, "generators", True))
+            generators.put(reader.read(tree["generators"], None, "generators", True),
+                           self._inventory.gpus)
         else:
             generators.seed(reseed)
         return reader.read(tree["own"], None, "run", True), gradients
 
     def _parameters(self) -> set[str]:
         rows, kept = self._section("parameters"), set()
-        for name, p in self._inventory.parameters.items():
+        parameters = self._inventory.parameters
+        left_out = hashes_of({name: p for name, p in parameters.items()
+                              if rows[name][1][4] is not None and not self._source.is_checkpoint})
+        for name, p in parameters.items():
             reader, (dtype, shape, requires_grad, grad, start) = rows[name]
             key = f"parameters/{name}"
-            if start is None or self._source.is_checkpoint:
+            if name not in left_out:
                 reader.fill(key, p)
-            elif hash_of(p) != start[0]:
+            elif left_out[name] != start[0]:
                 raise ViaductError(f"the frozen parameter '{name}' has other values than before "
                                    "the restart. Viaduct does not copy large frozen parameters in "
                                    "each step: load them from a file, or seed what makes them.")
             if p.requires_grad != requires_grad:
                 p.requires_grad_(bool(requires_grad))
-            self._frozen.restored(name, p)
             if isinstance(grad, list):
-                p.grad = reader.read(grad, p.grad, f"gradients/{name}", True)
+                p.grad = reader.read_beside(p, grad, p.grad, f"gradients/{name}", True)
                 kept.add(name)
             elif grad is None:
                 p.grad = None
@@ -122,6 +126,7 @@ class Restore:
                 p.grad = torch.zeros_like(p, dtype=getattr(p, "grad_dtype", None))
             else:
                 local(p.grad).zero_()
+        self._frozen.restored(parameters)
         return kept | {name for name in self._ranks[0][1]["gradients"]
                        if name in self._inventory.parameters}
 
@@ -136,7 +141,9 @@ class Restore:
             module, key = self._inventory.buffers.get(name, (modules.get(name[:at]), name[at:]))
             if module is None or (key not in module._buffers and reader is not self._ranks[0][0]):
                 continue        # of another stage of a pipeline
-            value = reader.read(node, module._buffers.get(key), f"buffers/{name}")
+            near = next(itertools.chain(module.parameters(), self._inventory.parameters.values()),
+                        None)
+            value = reader.read_beside(near, node, module._buffers.get(key), f"buffers/{name}")
             if key in module._buffers:
                 module._buffers[key] = value
             else:               # a forward pass has made it

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from ...errors import ViaductError
+from ..tensors.devices import is_gpu
+from ..tensors.generators import GPU_KEYS
 from ..tensors.inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, load_exactly
 from ..tensors.local_shards import box_of, is_distributed, local, whole
 from .reader import Source
@@ -52,6 +54,20 @@ class Reader:
         self._made: dict[str, Any] = {}
         self._used: dict[int, Any] = {}
         self._depth = 0
+        self._gpus = inventory.gpus
+        self._near: torch.Tensor | None = None
+        had_gpu = any(key in GPU_KEYS for key in source.trees[rank]["generators"][1][::2])
+        self._has_gpu = bool(self._gpus) or torch.cuda.is_initialized()
+        self.other_hardware = had_gpu != self._has_gpu
+
+    def read_beside(self, near: torch.Tensor | None, node: object, live: object, path: str,
+                    copied: bool = False) -> Any:
+        """For a value that is computed with `near`, and so has its device if nothing else tells."""
+        self._near = near
+        try:
+            return self.read(node, live, path, copied)
+        finally:
+            self._near = None
 
     def read(self, node: object, live: object, path: str, copied: bool = False) -> Any:
         if type(node) in SCALARS:
@@ -186,7 +202,7 @@ class Reader:
         return range(*self._values(nodes, None, path, True))
 
     def _read_device(self, live: object, path: str, copied: bool, text: str) -> torch.device:
-        if isinstance(live, torch.device) and not self._source.mine:
+        if isinstance(live, torch.device) and (self.other_hardware or not self._source.mine):
             return live     # rank 0's is not this rank's
         try:
             return torch.device(text)
@@ -266,7 +282,7 @@ class Reader:
                 if not self._source.mine:
                     raise ViaductError(f"{self._source.name} has '{path}' as {dtype} {shape}, and "
                                        f"the script as {live.dtype} {tuple(live.shape)}")
-                live.data = self._new(None, DTYPES[dtype], shape, options, False)   # it was resized
+                live.data = self._new(live, DTYPES[dtype], shape, options, False)   # it was resized
         else:
             value = self._new(live, DTYPES[dtype], shape, options, copied)
             self._origins.replaced(path)
@@ -289,7 +305,6 @@ class Reader:
         if is_distributed(live) and live.shape == shape and (copied or "mesh" in options):
             like = live
         like = like if like is not None and like.shape == shape else None
-        device = _device(options.get("device"), like)
         if like is not None and is_distributed(like):
             return torch.empty_like(like.detach(), dtype=dtype)
         if like is None and "mesh" in options:
@@ -299,15 +314,23 @@ class Reader:
         order = sizes(options.get("order", range(len(shape))))
         if sorted(order) != list(range(len(shape))):
             raise ValueError("a tensor's dimensions are out of order")
+        device = self._device(options.get("device"), live, like)
         return torch.empty_permuted(shape, order, dtype=dtype, device=device)
 
-
-def _device(kind: str | None, like: torch.Tensor | None) -> torch.device:
-    if like is not None and kind in (None, like.device.type):
-        return like.device
-    if kind == "cuda" and torch.cuda.is_available():
-        return torch.device("cuda", torch.cuda.current_device())
-    return torch.device("cpu")
+    def _device(self, kind: str | None, live: object, like: torch.Tensor | None) -> torch.device:
+        """kind: of the device that it was saved from. None: that of `like`, or else the CPU."""
+        cpu = torch.device("cpu")
+        hints = [each.device for each in (live, like, self._near) if isinstance(each, torch.Tensor)
+                 and not each.is_meta and (each.numel() or not each.is_cpu)]    # no placeholder
+        if self.other_hardware and self._has_gpu:   # all was on the CPU, wherever it belongs here
+            return hints[0] if hints else cpu
+        if kind in (None, "cpu"):
+            return like.device if like is not None and kind is None else cpu
+        for gpu in filter(is_gpu, [*hints, *self._gpus]):
+            return gpu
+        if kind == "cuda" and (self._has_gpu or self._source.mine) and torch.cuda.is_available():
+            return torch.device("cuda", torch.cuda.current_device())    # the model is offloaded
+        return cpu
 
 
 def _distributed(meshes: list[DeviceMesh], dtype: torch.dtype, shape: tuple[int, ...],

@@ -5,15 +5,21 @@ import ctypes
 import functools
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
+from .devices import is_gpu
+
 MASK = (1 << 64) - 1
-CHUNK_ELEMENTS = 1 << 17
+CHUNK_ELEMENTS = 1 << 17        # for a CPU's cache
+GPU_CHUNK_ELEMENTS = 1 << 24    # 128 MiB as int64 or float64
 SAMPLE_ELEMENTS = 256
 GLANCE_BYTES = 256
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+Index = tuple[int, ...]
+Weights = Callable[[int, int, int, torch.device], torch.Tensor]
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:
@@ -22,7 +28,6 @@ def _bits(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.view(INTEGERS[tensor.element_size()])
 
 
-@functools.lru_cache(maxsize=64)
 def _weights(dim: int, first: int, count: int, device: torch.device) -> torch.Tensor:
     """An odd pseudo-random number for each index. Products of int64 wrap around."""
     x = torch.arange(first + 1, first + count + 1, device=device) + (dim << 48)
@@ -32,23 +37,102 @@ def _weights(dim: int, first: int, count: int, device: torch.device) -> torch.Te
     return x | 1
 
 
-def _weighted_sum(bits: torch.Tensor, first: tuple[int, ...]) -> int:
-    if bits.numel() > CHUNK_ELEMENTS:
-        dim = next(dim for dim, n in enumerate(bits.shape) if n > 1)
-        rows = max(1, CHUNK_ELEMENTS * bits.shape[dim] // bits.numel())
-        return sum(_weighted_sum(part, (*first[:dim], first[dim] + i * rows, *first[dim + 1:]))
-                   for i, part in enumerate(bits.split(rows, dim)))
-    x = bits ^ (bits >> 32) ^ (bits & -(1 << 63)) if bits.dtype == torch.int64 else bits.long()
+_cpu_weights = functools.lru_cache(maxsize=64)(_weights)
+
+
+def _chunk_elements(tensor: torch.Tensor) -> int:
+    if not is_gpu(tensor.device):
+        return CHUNK_ELEMENTS
+    # Other tensors need several temporaries of a chunk's size at once.
+    is_usual = (tensor.element_size() < 8 and tensor.dim() > 1
+                and 16 <= tensor.shape[-1] <= CHUNK_ELEMENTS)
+    return GPU_CHUNK_ELEMENTS if is_usual else GPU_CHUNK_ELEMENTS // 4
+
+
+def _chunks(tensor: torch.Tensor, first: Index, most: int) -> Iterator[tuple[torch.Tensor, Index]]:
+    if tensor.numel() > most:
+        dim = next(dim for dim, n in enumerate(tensor.shape) if n > 1)
+        rows = max(1, most * tensor.shape[dim] // tensor.numel())
+        for i, part in enumerate(tensor.split(rows, dim)):
+            yield from _chunks(part, (*first[:dim], first[dim] + i * rows, *first[dim + 1:]), most)
+    elif tensor.numel():
+        yield tensor, first
+
+
+def _weighted_sum(bits: torch.Tensor, first: Index, cached: Weights) -> torch.Tensor:
+    x = bits
+    if bits.dtype == torch.int64:
+        x = bits ^ (bits >> 32) ^ (bits & -(1 << 63))
+    elif bits.is_cpu or not bits.dim():     # a GPU widens inside the product's kernel
+        x = bits.long()
     for dim in reversed(range(x.dim())):
-        x = x.mul_(_weights(dim, first[dim], x.shape[dim], x.device)).sum(dim)
-    return int(x)
+        count = x.shape[dim]
+        make = cached if count <= CHUNK_ELEMENTS else _weights
+        weights = make(dim, first[dim], count, x.device)
+        x = (x * weights if x is bits else x.mul_(weights)).sum(dim)
+    return x
 
 
-def box_hash(tensor: torch.Tensor, first: tuple[int, ...]) -> int:
-    """Of the box that begins at `first`. The hashes of a tensor's boxes add up to its own."""
-    if tensor.numel() == 0:
-        return 0
-    return _weighted_sum(_bits(tensor), (*first, 0)) & MASK
+def _squares(chunk: torch.Tensor) -> torch.Tensor:
+    wide = (chunk.abs() if chunk.is_complex() else chunk).to(
+        torch.float64, memory_format=torch.contiguous_format).reshape(-1)
+    return wide.dot(wide)
+
+
+def _on_host(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Small tensors, with one copy and one wait for each GPU and type."""
+    found = list(tensors)
+    groups: dict[tuple[torch.device, torch.dtype], list[int]] = {}
+    for i, tensor in enumerate(tensors):
+        if not tensor.is_cpu:
+            groups.setdefault((tensor.device, tensor.dtype), []).append(i)
+    for group in groups.values():
+        flat = torch.cat([tensors[i].reshape(-1) for i in group]).cpu()
+        for i, part in zip(group, flat.split([tensors[i].numel() for i in group])):
+            found[i] = part.view(tensors[i].shape)
+    return found
+
+
+def measure(boxes: Sequence[tuple[torch.Tensor, Index]], hashes: bool = True,
+            squares: bool = True) -> list[tuple[int, float]]:
+    """The hash and the sum of squares of each box, which begins at its index. Waits once for a GPU.
+
+    The hashes of a tensor's boxes add up to its own, and are equal on all hardware. The last bits
+    of a sum of squares are not, so nothing may compare them.
+    """
+    # For this call only: the next may have another stream, and the script needs the memory.
+    gpu_weights = functools.lru_cache(maxsize=32)(_weights)
+    words: list[list[int]] = [[] for _ in boxes]
+    sums: list[list[float]] = [[] for _ in boxes]
+    pending: list[tuple[list[Any], torch.Tensor]] = []
+
+    def add(into: list[Any], value: torch.Tensor) -> None:
+        if value.is_cpu:
+            into.append(value.item())
+        else:
+            pending.append((into, value))
+
+    for i, (tensor, first) in enumerate(boxes):
+        most, cached = _chunk_elements(tensor), _cpu_weights if tensor.is_cpu else gpu_weights
+        for chunk, at in _chunks(_bits(tensor), (*first, 0), most) if hashes else ():
+            add(words[i], _weighted_sum(chunk, at, cached))
+        for chunk, _ in _chunks(tensor, first, most) if squares else ():
+            add(sums[i], _squares(chunk))
+    for (into, value), bits in zip(pending, _on_host([_bits(value) for _, value in pending])):
+        into.append(bits.view(value.dtype).item())
+    return [(sum(some) & MASK, math.fsum(parts)) for some, parts in zip(words, sums)]
+
+
+def box_hashes(boxes: Sequence[tuple[torch.Tensor, Index]]) -> list[int]:
+    return [value for value, _ in measure(boxes, squares=False)] if boxes else []
+
+
+def box_hash(tensor: torch.Tensor, first: Index) -> int:
+    return box_hashes([(tensor, first)])[0]
+
+
+def sum_of_squares(tensor: torch.Tensor) -> float:
+    return measure([(tensor, (0,) * tensor.dim())], hashes=False)[0][1]
 
 
 def quick_hash(tensor: torch.Tensor) -> int:
@@ -83,10 +167,6 @@ def sample(tensor: torch.Tensor) -> torch.Tensor:
     return bits[tuple(slice(None, None, n // each | 1) for n in bits.shape)]
 
 
-def sum_of_squares(tensor: torch.Tensor) -> float:
-    if tensor.numel() > CHUNK_ELEMENTS:
-        dim = next(dim for dim, n in enumerate(tensor.shape) if n > 1)
-        rows = max(1, CHUNK_ELEMENTS * tensor.shape[dim] // tensor.numel())
-        return math.fsum(map(sum_of_squares, tensor.split(rows, dim)))
-    wide = (tensor.abs() if tensor.is_complex() else tensor).double().reshape(-1)
-    return float(wide.dot(wide))
+def samples(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """On the CPU. That of a tensor on the CPU is a view."""
+    return _on_host([sample(tensor) for tensor in tensors])

@@ -13,6 +13,7 @@ from typing import Any, Callable, TypeVar
 
 import torch
 
+from .devices import is_gpu
 from .local_shards import WRAPPED, is_distributed, unwrap
 
 T = TypeVar("T")
@@ -85,6 +86,11 @@ def layout_of(tensor: torch.Tensor) -> tuple[Any, ...]:
     return (tensor.shape,)
 
 
+def gpus_of(tensors: Iterable[torch.Tensor]) -> list[torch.device]:
+    """In the order of the tensors."""
+    return list(filter(is_gpu, dict.fromkeys(tensor.device for tensor in tensors)))
+
+
 class Inventory:
     """Of this moment. An object that is named twice has its first name."""
 
@@ -105,6 +111,10 @@ class Inventory:
         self.model_names = {name for name in self.parameters if not name.startswith("state/")}
         for name, tensor in self._loose:
             self._parameter(name, tensor)
+
+    @functools.cached_property
+    def gpus(self) -> list[torch.device]:
+        return gpus_of(self.parameters.values())
 
     def buffer_tensors(self) -> dict[str, torch.Tensor]:
         found = {name: module._buffers[key] for name, (module, key) in self.buffers.items()}

@@ -1,9 +1,10 @@
 """Which part of a tensor a rank holds, and what the tensor is called without its wrappers."""
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -51,8 +52,7 @@ def is_distributed(tensor: object) -> TypeGuard[DTensor]:
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """The memory that this rank has of a tensor, outside autograd. Writing to it changes it."""
     if is_distributed(tensor):
-        with torch.no_grad():
-            tensor = tensor.to_local()
+        tensor = tensor._local_tensor       # to_local() takes many times as long
         if hasattr(tensor, "trigger_wait"):     # the result of a collective that may still run
             tensor = tensor.trigger_wait()
     return tensor.detach() if tensor.requires_grad else tensor
@@ -79,7 +79,22 @@ def box_of(tensor: torch.Tensor) -> Box:
     at = mesh.get_coordinate()
     if at is None:
         return whole((0,) * max(tensor.dim(), 1))
-    spans = [[(0, int(n))] for n in tensor.shape]
+    box = _box_at(tuple(at), tuple(mesh.shape), tuple(placements), tuple(map(type, placements)),
+                  tuple(tensor.shape))
+    has = tuple(local(tensor).shape)
+    if has != box.count and (0 not in has or 0 not in box.count):
+        raise ValueError(f"a rank has {has} of a tensor of shape {tuple(tensor.shape)}, and its "
+                         f"placements {placements} say {box.count}. Divide it as torch.chunk "
+                         "does, and give DTensor.from_local the shape and stride of the whole.")
+    return box
+
+
+@functools.lru_cache(maxsize=4096)
+def _box_at(at: tuple[int, ...], mesh_shape: tuple[int, ...], placements: tuple[Any, ...],
+            kinds: tuple[type, ...], shape: tuple[int, ...]) -> Box:
+    """kinds: only for the cache, as some versions take a strided shard as equal to a plain one.
+    The mesh is no key, because it would keep its process groups alive."""
+    spans = [[(0, int(n))] for n in shape]
     dims = []
     for axis, placement in enumerate(placements):
         if placement.is_replicate():
@@ -90,23 +105,18 @@ def box_of(tensor: torch.Tensor) -> Box:
         # A strided shard takes its share of each piece that a later axis will cut off.
         pieces, dim = int(getattr(placement, "split_factor", 1)), placement.dim
         spans[dim] = [span for piece in range(pieces) for span in
-                      _share(_share(spans[dim], pieces, piece), mesh.size(axis), at[axis])]
-        dims += [dim] if mesh.size(axis) > 1 else []
+                      _share(_share(spans[dim], pieces, piece), mesh_shape[axis], at[axis])]
+        dims += [dim] if mesh_shape[axis] > 1 else []
     if len(set(dims)) < len(dims) and not hasattr(sys.modules[type(placement).__module__],
                                                   "_StridedShard"):
         raise ValueError("this PyTorch does not record in which order a dimension was sharded "
                          "twice. Use PyTorch 2.5 or later for FSDP2 with tensor parallelism.")
-    box = Box(tuple(found[0][0] if found else n for found, n in zip(spans, tensor.shape)),
+    box = Box(tuple(found[0][0] if found else n for found, n in zip(spans, shape)),
               tuple(sum(count for _, count in found) for found in spans))
     if any(found and sum(found[-1]) != first + count for found, first, count in zip(spans, *box)):
         raise ValueError(f"with the placements {placements}, a rank's part of a tensor of shape "
-                         f"{tuple(tensor.shape)} is not contiguous. Use one parameter for each "
+                         f"{shape} is not contiguous. Use one parameter for each "
                          "matrix of a fused layer, and sizes that the mesh divides.")
-    has = tuple(local(tensor).shape)
-    if has != box.count and (0 not in has or 0 not in box.count):
-        raise ValueError(f"a rank has {has} of a tensor of shape {tuple(tensor.shape)}, and its "
-                         f"placements {placements} say {box.count}. Divide it as torch.chunk "
-                         "does, and give DTensor.from_local the shape and stride of the whole.")
     return box
 
 
