@@ -122,6 +122,9 @@ int ckpt_part_write(const struct fs *fs, const char *dir, uint32_t generation, u
  * is. */
 int ckpt_publish(const struct fs *fs, const char *dir, const struct ckpt_manifest *manifest,
                  struct err *err);
+/* The same, if the writers have verified each part and file. It checks only their sizes. */
+int ckpt_publish_verified(const struct fs *fs, const char *dir,
+                          const struct ckpt_manifest *manifest, struct err *err);
 /* Removes manifest.json: DIR is no checkpoint any more, and another may be published there. 0 or
  * -errno. */
 int ckpt_withdraw(const struct fs *fs, const char *dir);
@@ -158,6 +161,21 @@ struct ckpt_own {
 /* Writes the parts, syncs and hashes the files, and publishes. */
 int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *own,
                    struct err *err);
+/* The same in three stages, for several writers that see one folder. All writers end a stage before
+ * any begins the next, because an encrypted file gets another name when it is hashed. */
+enum ckpt_stage {
+    CKPT_STAGE_PARTS,   /* writes and verifies this writer's parts */
+    CKPT_STAGE_FILES,   /* syncs and hashes own->file, which lists this writer's files */
+    CKPT_STAGE_PUBLISH, /* one writer, with the results of all, and own->file_count for all files */
+};
+struct ckpt_share {
+    enum ckpt_stage stage;
+    uint32_t writer, writer_count;
+    /* The results: CKPT_PARTS_MAX parts, without names, then the files. */
+    struct ckpt_file *member;
+};
+int ckpt_own_write_share(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                         const struct ckpt_share *share, struct err *err);
 
 /* ---- reading ---- */
 /* manifest only; ERR_NOT_FOUND without one */

@@ -76,7 +76,7 @@ static const float *floats_of(void *arg, uint32_t i, uint32_t column)
     return w->floats;
 }
 
-static int write_parts(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+static int divide(struct writing *w, uint32_t writer_count, struct err *err)
 {
     struct ckpt_manifest *m = &w->manifest;
     const struct layout *l = &m->layout;
@@ -84,21 +84,32 @@ static int write_parts(const struct fs *fs, const char *dir, struct writing *w, 
     m->part_of_block = calloc(l->block_count, sizeof *m->part_of_block);
     if (!w->block || !m->part_of_block)
         return err_set(err, ERR_NO_MEMORY, "no memory for %u blocks", l->block_count);
-    for (uint32_t b = 0; b < l->block_count; b++)
+    uint64_t elems = 0;
+    for (uint32_t b = 0; b < l->block_count; b++) {
         w->block[b] = b;
-    m->part_count = (uint32_t)MIN(1 + l->elems / PART_ELEMS, CKPT_PARTS_MAX);
-    layout_shards(l, m->part_count, m->part_of_block);
-    for (uint32_t p = 0; p < m->part_count; p++) {
-        struct ckpt_part_data data = {.layout = l, .floats = floats_of, .arg = w};
-        layout_shard(l, m->part_count, p, &w->first_block, &data.block_count);
-        data.block = w->block + w->first_block;
-        int rc = ERR_TEMPORARY; /* a scheduler's signal to all processes ends age */
-        for (unsigned attempt = 0; attempt < 3 && rc == ERR_TEMPORARY; attempt++)
-            rc = ckpt_part_write(fs, dir, m->meta.generation, m->meta.step, p, &data, &m->meta,
-                                 &m->part[p], err);
-        TRY(rc);
+        elems += l->blocks[b].elems;
     }
+    /* Equally many for each writer, unless a part could be left without a block. */
+    uint64_t least = 1 + l->elems / PART_ELEMS;
+    uint64_t even = (least + writer_count - 1) / writer_count * writer_count;
+    uint64_t filled = MIN(even, elems / BLOCK_ELEMS), count = MAX(least, filled);
+    m->part_count = (uint32_t)MIN(count, CKPT_PARTS_MAX);
+    layout_shards(l, m->part_count, m->part_of_block);
     return 0;
+}
+
+static int write_part(const struct fs *fs, const char *dir, struct writing *w, uint32_t p,
+                      struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    struct ckpt_part_data data = {.layout = &m->layout, .floats = floats_of, .arg = w};
+    layout_shard(&m->layout, m->part_count, p, &w->first_block, &data.block_count);
+    data.block = w->block + w->first_block;
+    int rc = ERR_TEMPORARY; /* a scheduler's signal to all processes ends age */
+    for (unsigned attempt = 0; attempt < 3 && rc == ERR_TEMPORARY; attempt++)
+        rc = ckpt_part_write(fs, dir, m->meta.generation, m->meta.step, p, &data, &m->meta,
+                             &m->part[p], err);
+    return rc;
 }
 
 struct taking {
@@ -148,7 +159,7 @@ static int check_manifest(const struct ckpt_manifest *m, struct err *err)
     return 0;
 }
 
-static int write_all(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+static int begin(struct writing *w, uint32_t writer_count, struct err *err)
 {
     struct ckpt_manifest *m = &w->manifest;
     size_t count = (size_t)w->own->tensor_count + 1;
@@ -161,24 +172,77 @@ static int write_all(const struct fs *fs, const char *dir, struct writing *w, st
         return err_set(err, ERR_NO_MEMORY, "no memory for a manifest");
     TRY(lay_out(w, err));
     m->file_count = w->own->file_count;
+    return divide(w, writer_count, err);
+}
+
+static int take_files(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+{
+    const struct ckpt_manifest *m = &w->manifest;
     /* An optimizer's state has about the size of the weights. */
-    TRY(ckpt_each(m->file_count, ckpt_threads_for(fs, m->layout.elems * sizeof(float)), take_file,
-                  &(struct taking){fs, dir, w}, err));
+    return ckpt_each(m->file_count, ckpt_threads_for(fs, m->layout.elems * sizeof(float)),
+                     take_file, &(struct taking){fs, dir, w}, err);
+}
+
+static int write_all(const struct fs *fs, const char *dir, struct writing *w, struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    TRY(take_files(fs, dir, w, err));
     qsort(m->file, m->file_count, sizeof *m->file, by_name);
-    TRY(write_parts(fs, dir, w, err));
+    for (uint32_t p = 0; p < m->part_count; p++)
+        TRY(write_part(fs, dir, w, p, err));
     TRY(check_manifest(m, err));
     return ckpt_publish(fs, dir, m, err);
 }
 
-int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *own,
-                   struct err *err)
+static int publish_shares(const struct fs *fs, const char *dir, struct ckpt_manifest *m,
+                          const struct ckpt_file *member, struct err *err)
+{
+    for (uint32_t p = 0; p < m->part_count; p++) {
+        m->part[p] = (struct ckpt_part){.index = p, .size_bytes = member[p].size_bytes};
+        memcpy(m->part[p].sha256, member[p].sha256, SHA256_BYTES);
+    }
+    for (uint32_t f = 0; f < m->file_count; f++) {
+        m->file[f] = member[CKPT_PARTS_MAX + f];
+        m->file[f].name[CKPT_FILE_NAME_MAX - 1] = '\0';
+    }
+    qsort(m->file, m->file_count, sizeof *m->file, by_name);
+    TRY(check_manifest(m, err));
+    return ckpt_publish_verified(fs, dir, m, err);
+}
+
+static int write_share(const struct fs *fs, const char *dir, struct writing *w,
+                       const struct ckpt_share *share, struct err *err)
+{
+    struct ckpt_manifest *m = &w->manifest;
+    char path[PATH_MAX];
+    if (share->stage == CKPT_STAGE_PUBLISH)
+        return publish_shares(fs, dir, m, share->member, err);
+    if (share->stage == CKPT_STAGE_FILES) {
+        TRY(take_files(fs, dir, w, err));
+        memcpy(share->member + CKPT_PARTS_MAX, m->file, m->file_count * sizeof *m->file);
+        return 0;
+    }
+    for (uint32_t p = share->writer; p < m->part_count; p += share->writer_count) {
+        TRY(write_part(fs, dir, w, p, err));
+        TRY(ckpt_part_check(fs, dir, m, p, path, err));
+        share->member[p].size_bytes = m->part[p].size_bytes;
+        memcpy(share->member[p].sha256, m->part[p].sha256, SHA256_BYTES);
+    }
+    return 0;
+}
+
+/* share NULL: the only writer. */
+static int write_own(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                     const struct ckpt_share *share, struct err *err)
 {
     struct writing *w = calloc(1, sizeof *w);
     if (!w)
         return err_set(err, ERR_NO_MEMORY, "no memory to write %s", dir);
     w->own = own;
     w->manifest.meta = own->meta;
-    int rc = write_all(fs, dir, w, err);
+    int rc = begin(w, share ? share->writer_count : 1, err);
+    if (rc == 0)
+        rc = share ? write_share(fs, dir, w, share, err) : write_all(fs, dir, w, err);
     ckpt_manifest_fini(&w->manifest);
     free(w->stored);
     free(w->given);
@@ -186,6 +250,20 @@ int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *
     free(w->block);
     free(w);
     return rc;
+}
+
+int ckpt_own_write(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                   struct err *err)
+{
+    return write_own(fs, dir, own, NULL, err);
+}
+
+int ckpt_own_write_share(const struct fs *fs, const char *dir, const struct ckpt_own *own,
+                         const struct ckpt_share *share, struct err *err)
+{
+    if (share->writer >= share->writer_count)
+        return err_set(err, ERR_USAGE, "a checkpoint has no writer %u", share->writer);
+    return write_own(fs, dir, own, share, err);
 }
 
 bool ckpt_is_folder(const struct ckpt_manifest *m)

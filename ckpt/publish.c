@@ -190,12 +190,11 @@ static void give_model_back(const struct fs *fs, const char *dir)
     ckpt_manifest_fini(&there);
 }
 
-int ckpt_publish(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
-                 struct err *err)
+static int publish(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
+                   struct err *err)
 {
     char *text;
     size_t size;
-    TRY(ckpt_verify(fs, dir, m, err));
     TRY(write_model(fs, dir, m, err));
     TRY(ckpt_manifest_encode(m, &text, &size, err));
     int rc = publish_manifest(fs, dir, text, size, err);
@@ -203,4 +202,18 @@ int ckpt_publish(const struct fs *fs, const char *dir, const struct ckpt_manifes
     if (rc == ERR_CONFLICT)
         give_model_back(fs, dir);
     return rc;
+}
+
+int ckpt_publish(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
+                 struct err *err)
+{
+    TRY(ckpt_verify(fs, dir, m, err));
+    return publish(fs, dir, m, err);
+}
+
+int ckpt_publish_verified(const struct fs *fs, const char *dir, const struct ckpt_manifest *m,
+                          struct err *err)
+{
+    TRY(ckpt_present(fs, dir, m, err));
+    return publish(fs, dir, m, err);
 }

@@ -60,8 +60,8 @@ static int describe(const struct viaduct_tensor *from, struct tensor_desc *to, s
     return 0;
 }
 
-int viaduct_ckpt_write(const char *dir, const struct viaduct_ckpt_config *config,
-                       struct viaduct_error *error)
+int viaduct_ckpt_write_share(const char *dir, const struct viaduct_ckpt_config *config,
+                             const struct ckpt_share *share, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     void *spec = NULL;
@@ -89,10 +89,22 @@ int viaduct_ckpt_write(const char *dir, const struct viaduct_ckpt_config *config
     for (uint32_t i = 0; i < config->tensor_count && rc == 0; i++)
         rc = describe(&config->tensor[i], &tensor[i], &err);
     if (rc == 0)
-        rc = ckpt_own_write(&fs_real, dir, &own, &err);
+        rc = share ? ckpt_own_write_share(&fs_real, dir, &own, share, &err)
+                   : ckpt_own_write(&fs_real, dir, &own, &err);
     free(spec);
     free(tensor);
     return answer(rc, &err, error);
+}
+
+int viaduct_ckpt_write(const char *dir, const struct viaduct_ckpt_config *config,
+                       struct viaduct_error *error)
+{
+    return viaduct_ckpt_write_share(dir, config, NULL, error);
+}
+
+uint64_t viaduct_ckpt_checksum(const void *data, uint64_t size_bytes, uint64_t seed)
+{
+    return xxh64_of(data, size_bytes, seed);
 }
 
 int viaduct_ckpt_adopt(const char *dir, const char *manifest, uint64_t size_bytes,

@@ -19,6 +19,13 @@ struct viaduct_ckpt_config {
 };
 VIADUCT_API int viaduct_ckpt_write(const char *dir, const struct viaduct_ckpt_config *config,
                                    struct viaduct_error *error);
+/* One stage of one of several writers: see ckpt/ckpt.h. share NULL: as viaduct_ckpt_write. */
+struct ckpt_share;
+VIADUCT_API int viaduct_ckpt_write_share(const char *dir, const struct viaduct_ckpt_config *config,
+                                         const struct ckpt_share *share,
+                                         struct viaduct_error *error);
+/* XXH3, by which ranks find the tensors that only one of them has to store. For any thread. */
+VIADUCT_API uint64_t viaduct_ckpt_checksum(const void *data, uint64_t size_bytes, uint64_t seed);
 /* Publishes a folder whose parts and files came from another site, if they match this manifest. */
 VIADUCT_API int viaduct_ckpt_adopt(const char *dir, const char *manifest, uint64_t size_bytes,
                                    struct viaduct_error *error);

@@ -101,7 +101,8 @@ def texts(found):
 
 
 def unlisted(names):
-    return {name for name in names if re.fullmatch(r"_[A-Za-z]\w*", name)} - (
+    """PyTorch documents its _foreach_ functions."""
+    return {name for name in names if re.fullmatch(r"_(?!foreach_)[A-Za-z]\w*", name)} - (
         LISTED | MODULES | OF_PYTHON | PARTS)
 
 

@@ -2,10 +2,12 @@
 import copy
 import shutil
 import threading
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
+from encrypted_runs import command, new_key
 from mesh_ranks import Ranks
 from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, Site, ViaductError, bits, exact, label, net, train, weights
@@ -16,6 +18,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
+from viaduct.loop.native import hdf5
 from viaduct.loop.state import frozen
 from viaduct.loop.state.replicas import Duty, deal
 
@@ -207,6 +210,72 @@ def test_ranks_that_differ_each_get_their_own(tmp_path, ranks, alike):
     assert all(a != b for a, b in zip(first, second))
 
 
+def copies(folder, change):
+    """Seals an outer optimizer, two averages and the best weights. Then rank 1 changes one."""
+    def make(seed):
+        model = net(seed)
+        average, best, outer = ({name: p.detach() + i for name, p in model.named_parameters()}
+                                for i in range(3))
+        return Rig(folder, model, {"ema": net(seed + 1).requires_grad_(False), "best": best,
+                                   "average": list(average.values())}), {"outer": {"common": outer}}
+
+    def all_of(rig, own):
+        return weights(rig.named["ema"]), exact([rig.named["best"], rig.named["average"], own])
+
+    rig, own = make(0)
+    for step in range(6):       # past the early comparisons
+        rig.seal(step, own)
+    keys = [item.key for item in rig.state.capture(own, ()).items]
+    if rig.site.rank and change == "dropped":
+        rig.named["best"].clear()
+        own["outer"].clear()
+    elif rig.site.rank and change:
+        # Neither a sum nor a glance sees the swap, and through .data no version does.
+        tensor = {"ema": rig.named["ema"][0].weight.data, "average": rig.named["average"][0].data,
+                  "best": rig.named["best"]["0.weight"],
+                  "outer": own["outer"]["common"]["0.weight"]}[change]
+        tensor[0, [1, 3]] = tensor[0, [3, 1]]
+    rig.seal(7, own)
+    rig.save(7)
+    for stored in (False, True):
+        again, _ = make(5)
+        assert all_of(again, again.restore(7, stored)[0]) == all_of(rig, own)
+    return keys, all_of(rig, own)
+
+
+@pytest.mark.parametrize("change", [None, "ema", "average", "best", "outer", "dropped"])
+def test_copies_of_the_weights_are_stored_once_until_they_differ(tmp_path, ranks, change):
+    (first, values), (second, others) = ranks(copies, tmp_path, change)
+    assert (values == others) == (change is None)
+    stored = [key for path in tmp_path.glob("ckpt/a/step-*/state-*") for key in load_file(path)]
+    for kind, key in {"ema": "parameters/state/ema/0.weight", "average": "state/average/0",
+                      "best": "state/best/0.weight", "outer": "run/outer/common/0.weight"}.items():
+        assert (first + second).count(key) == 1
+        assert stored.count(key) == 1 + (kind == change)
+
+
+def change_frozen(folder, thaws):
+    def make():
+        with mock.patch.object(frozen, "SEAL_ALL_BYTES", 1000):
+            return Rig(folder, net(0, 128).requires_grad_(False))
+
+    rig = make()
+    for step in range(6):
+        rig.seal(step)
+    rig.model[0].weight.requires_grad_(thaws).data.add_(rig.site.rank)
+    rig.seal(7)
+    rig.save(7)
+    for stored in (False, True):
+        again = make()
+        again.restore(7, stored)
+        assert weights(again.model) == weights(rig.model)
+
+
+@pytest.mark.parametrize("thaws", [False, True])
+def test_a_frozen_parameter_that_one_rank_changes_is_that_ranks_own(tmp_path, ranks, thaws):
+    ranks(change_frozen, tmp_path, thaws)
+
+
 def save_frozen(folder, sharded):
     frozen.SEAL_ALL_BYTES, usual = 1000, frozen.SEAL_ALL_BYTES
     model, teacher = net(0, 128), net(1, 128).requires_grad_(False)
@@ -263,6 +332,81 @@ def test_rank_0_waits_for_the_ranks_of_its_own_start_and_hears_their_errors(tmp_
     assert "rank 1: " in ranks(save_alone, tmp_path)[0]
     ranks(run_and_save, tmp_path, "ddp")
     assert [path.name for path in (tmp_path / "ckpt" / "a").iterdir()] == ["step-00000005"]
+
+
+def on_two_nodes(folder, width=400):
+    """Each rank is a node. 400 gives enough blocks for two parts."""
+    model = net(0, width).append(nn.BatchNorm1d(9))
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    site = Site(model)
+    site.local_rank, site.local_size = 0, 1
+    with mock.patch.object(frozen, "SEAL_ALL_BYTES", 1000):
+        rig = Rig(folder, model, {"teacher": net(1, 128).requires_grad_(False)}, site=site)
+    rig.seal()
+    return rig
+
+
+def save_on_nodes(folder, width):
+    rig, hashed, real = on_two_nodes(folder, width), [], hdf5.write
+
+    def write(*arguments):
+        members = real(*arguments)
+        hashed.extend(member.name for member in members if arguments[-1].stage != hdf5.PUBLISH)
+        return members
+
+    with mock.patch.object(hdf5, "write", write):
+        rig.save()
+    return hashed, weights(rig.model)
+
+
+@pytest.mark.parametrize(("width", "encrypts"), [(32, False), (400, False), (400, True)])
+def test_each_node_writes_and_hashes_its_share(tmp_path, ranks, width, encrypts):
+    if encrypts:
+        (tmp_path / "state").mkdir()
+        (tmp_path / "spec.yaml").write_text(
+            "{viaduct: v1, name: a, parallel: script, worker: {program: a.py}}")
+        command("rekey", tmp_path, new_key(tmp_path / "key"))
+    (first, expected), (second, _) = ranks(save_on_nodes, tmp_path, width)
+    assert first == [0, "state-00000.safetensors", "state-00000-frozen.safetensors"]
+    assert second == [1] * (width == 400) + ["state-00001.safetensors"]
+    # A later start finds it published, and no node waits for ever.
+    assert [hashed for hashed, _ in ranks(save_on_nodes, tmp_path, width)] == [[], []]
+    folder, = (tmp_path / "ckpt" / "a").iterdir()
+    assert sorted(path.name for path in folder.iterdir()) == sorted(hdf5.all_files(folder))
+    assert len(list(folder.glob("*.age"))) == 5 * encrypts
+    command("ckpt", "verify", folder)
+    rig = Rig(tmp_path, net(2, width).append(nn.BatchNorm1d(9)), {"teacher": net(3, 128)})
+    rig.restore(stored=True)
+    assert weights(rig.model) == expected and weights(rig.named["teacher"]) == weights(net(1, 128))
+
+
+def fail_on_node(folder, rank, stage):
+    rig, real = on_two_nodes(folder), hdf5.write
+
+    def write(*arguments):
+        if (rig.site.rank, arguments[-1].stage) == (rank, stage):
+            raise OSError("the disk is full")
+        return real(*arguments)
+
+    if (rig.site.rank, stage) == (rank, "seal"):
+        rig.seals.write(1, label(1), None)
+    with mock.patch.object(hdf5, "write", write):
+        error = rig.checkpoints.save(rig.seals, 1, label(1), {}).exception(WAIT_S)
+    rig.seal(2)
+    rig.save(2)
+    assert rig.checkpoints.labels() == [label(2)]
+    return str(error or "")
+
+
+@pytest.mark.parametrize(("rank", "stage"), [
+    *((rank, stage) for rank in (0, 1) for stage in ("seal", hdf5.PARTS, hdf5.FILES)),
+    (0, hdf5.PUBLISH)])
+def test_a_node_that_fails_leaves_none_waiting(tmp_path, ranks, rank, stage):
+    errors = ranks(fail_on_node, tmp_path, rank, stage)
+    assert ("holds no state" if stage == "seal" else "the disk is full") in errors[rank]
+    # Rank 1 fails with rank 0 only if that removes a file which it is still writing.
+    assert f"rank {rank}: " in errors[1 - rank] or (rank, errors[1]) == (0, "")
+    assert not list(tmp_path.glob("ckpt/a/.new-*/part-*"))
 
 
 def restore_fails(folder):

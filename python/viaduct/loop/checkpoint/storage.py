@@ -1,7 +1,8 @@
 """A site's checkpoints, made from its seals.
 
 Each rank writes two files into a folder that only this start of the ranks uses: its state, and its
-part of the model. Rank 0 waits for them, turns the model's parts into HDF5, and publishes.
+part of the model. Rank 0 waits for them. The first rank of each node then turns a share of the
+model into HDF5, and hashes that and its node's files. Rank 0 publishes.
 """
 from __future__ import annotations
 
@@ -13,11 +14,10 @@ import queue
 import secrets
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypedDict
 
 from ...errors import ViaductError
 from ..mesh.site import Site
@@ -40,16 +40,28 @@ from ..state.tensor_file import (
 from ..tensors import hashes
 from ..tensors.local_shards import box_of, local
 from . import transfer
+from .board import FAILED, Abandoned, Board
 from .directory import NEW, Directory, folder_name, label_of, same
 from .records import Label
 from .seals import SealFile
 
-POLL_S = 0.005, 0.25        # at first, and at most
 REMEMBERED = 16             # saves: only one of the two seals can be asked for again
 
 
 def _state_file(rank: int) -> str:
     return f"state-{rank:05}.safetensors"
+
+
+def _rank_of(state_file: str) -> int:
+    return int(state_file.partition(".")[0].split("-")[1])
+
+
+class Order(TypedDict):
+    """What rank 0 asks of the nodes."""
+
+    files: list[str]        # which stay in the checkpoint
+    weights: list[str]      # which become HDF5
+    meta: dict[str, object]
 
 
 class SealSource(Protocol):
@@ -69,7 +81,10 @@ class Checkpoints:
         """Collective; nothing else is."""
         self._site, self._site_name, self._meta = site, site_name, meta
         self._directory = Directory(Path(folder), keep)
-        self._token = site.broadcast(secrets.token_hex(8).encode()).decode()
+        found = site.share(lambda: [secrets.token_hex(8), max(site.rank - site.local_rank, 0)])
+        self._token: str = found[0][0]
+        self._writer_of: list[int] = [first for _, first in found]      # by rank
+        self._writers = sorted(set(self._writer_of))
         self._saves: dict[str, tuple[str, Future[None]]] = {}       # by folder name
         self._attempts: dict[str, int] = {}
         self._lock, self._directory_lock = threading.Lock(), threading.Lock()
@@ -144,7 +159,8 @@ class Checkpoints:
                     del kept[next(iter(kept))]
             mark = hashlib.sha256(f"{self._attempts[text]}{text}".encode()).hexdigest()[:16]
             attempt = Attempt(self._directory.folder / f"{NEW}{self._token}-{mark}",
-                              self._site.rank, json.loads(text), summary, done)
+                              self._site.rank, json.loads(text), summary, done,
+                              has_helpers=len(self._writers) > 1)
             if not self._queues:
                 # Two, so that a seal is released while rank 0 still publishes the one before.
                 # Daemons, so that one that waits for a dead rank lets the process end.
@@ -165,34 +181,72 @@ class Checkpoints:
     def _write(self, attempt: Attempt, seal: SealFile, seals: SealSource, slot: int) -> None:
         with attempt.guarded():
             try:
-                attempt.write_sealed(seal)
+                with attempt.board.blaming():
+                    attempt.write_sealed(seal)
             finally:
                 seals.release(slot)
-            if self._site.rank:
-                attempt.done.set_result(None)
-            else:
+            if self._site.rank == 0:
                 self._queues[1].put(lambda: self._publish(attempt))
+            elif self._site.rank in self._writers:
+                # No queue: if rank 0 cannot even leave word of a failure, this waits for ever.
+                threading.Thread(target=self._help, args=(attempt,), name="viaduct-checkpoints",
+                                 daemon=True).start()
+            else:
+                attempt.done.set_result(None)
+
+    def _help(self, attempt: Attempt) -> None:
+        with attempt.guarded():
+            try:
+                with attempt.board.blaming():
+                    self._write_model(attempt, attempt.board.collect("order", [0])[0])
+            except Abandoned:       # rank 0 tells why, or has found the checkpoint published
+                attempt.remove("part-*")
+            attempt.done.set_result(None)
+
+    def _write_model(self, attempt: Attempt, order: Order) -> None:
+        """On the first rank of each node. Rank 0 returns when the folder has its manifest."""
+        folder, board, rank, writers = attempt.folder, attempt.board, attempt.rank, self._writers
+        source = Source(f"the seals of step {attempt.label['step']}",
+                        [TensorFile(folder / name) for name in order["files"] + order["weights"]],
+                        self._site, self._site_name)
+
+        def write(stage: str, files: list[str], *members: hdf5.Member) -> list[hdf5.Member]:
+            return joined_model.write(folder, source, files, order["meta"],
+                                      hdf5.Share(stage, writers.index(rank), len(writers), members))
+
+        with contextlib.closing(source):
+            if len(writers) == 1:
+                joined_model.write(folder, source, order["files"], order["meta"])
+                hdf5.verify(folder)
+                return
+            parts = write(hdf5.PARTS, [])
+        board.post(hdf5.PARTS, None)
+        board.collect(hdf5.PARTS, writers)
+        mine = [name for name in order["files"] if self._writer_of[_rank_of(name)] == rank]
+        board.post(hdf5.FILES, parts + write(hdf5.FILES, mine))
+        if rank == 0:
+            rows = [row for some in board.collect(hdf5.FILES, writers) for row in some]
+            board.clear()
+            write(hdf5.PUBLISH, order["files"], *(hdf5.Member(*row) for row in rows))
 
     def _publish(self, attempt: Attempt) -> None:
-        label, folder, ranks = attempt.label, attempt.folder, range(self._site.size)
+        label, folder = attempt.label, attempt.folder
         with attempt.guarded():
-            attempt.wait(ranks)
+            files = [_state_file(rank) + attempt.suffix for rank in range(self._site.size)]
+            attempt.board.wait(files)
             if not self._is_published(label):
-                files = [_state_file(rank) + attempt.suffix for rank in ranks]
-                parts = sorted(folder.glob("weights-*"))
-                files += [path.name for path in sorted(folder.glob("state-*-frozen.*"))]
-                source = Source(f"the seals of step {label['step']}",
-                                [*(TensorFile(folder / name) for name in files),
-                                 *map(TensorFile, parts)],
-                                self._site, self._site_name)
-                joined_model.write(folder, source, files, {
-                    "pass": label.get("epoch", 0), **self._meta, "step": label["step"],
-                    "generation": label["generation"],
-                    "script": {"label": label, "summary": attempt.summary}})
-                source.close()
-                for part in parts:
-                    part.unlink()
-                hdf5.verify(folder)
+                order: Order = {
+                    "files": files + sorted(path.name for path in folder.glob("state-*-frozen.*")),
+                    "weights": sorted(path.name for path in folder.glob("weights-*")),
+                    "meta": {"pass": label.get("epoch", 0), **self._meta, "step": label["step"],
+                             "generation": label["generation"],
+                             "script": {"label": label, "summary": attempt.summary}}}
+                if attempt.has_helpers:
+                    attempt.board.post("order", order)
+                with attempt.board.blaming():
+                    self._write_model(attempt, order)
+                for name in order["weights"]:
+                    (folder / name).unlink()
                 with self._locked() as directory:
                     directory.publish(folder, label)
             shutil.rmtree(folder, ignore_errors=True)
@@ -220,9 +274,10 @@ class Attempt:
     """One rank's files of one checkpoint."""
 
     def __init__(self, folder: Path, rank: int, label: Label, summary: Mapping[str, object],
-                 done: Future[None]) -> None:
+                 done: Future[None], *, has_helpers: bool) -> None:
         self.folder, self.rank = folder.absolute(), rank
         self.label, self.summary, self.done = label, summary, done
+        self.board, self.has_helpers = Board(self.folder, rank), has_helpers
 
     @functools.cached_property
     def suffix(self) -> str:
@@ -230,20 +285,32 @@ class Attempt:
 
     @contextlib.contextmanager
     def guarded(self) -> Iterator[None]:
-        """An error goes to the future, and from another rank to rank 0."""
+        """An error goes to the future, and to the ranks that wait for this one."""
         try:
             yield
         except Exception as why:
             text = f"the checkpoint of step {self.label['step']} cannot be written: {why}"
-            with contextlib.suppress(OSError):
-                for path in self.folder.glob("*" if self.rank == 0 else f"*-{self.rank:05}*"):
-                    path.unlink(missing_ok=True)        # the disk may be full
-                if self.rank:
-                    self.folder.mkdir(parents=True, exist_ok=True)
-                    (self.folder / f"failed-{self.rank}").write_text(f"{why}\n")
+            told = self._tell(why)      # before others miss the files
+            self.remove("*" if self.rank == 0 else f"*-{self.rank:05}*")
+            if not told:                # the disk may have been full
+                self._tell(why)
             error = ViaductError(text)
             error.__cause__ = why
             self.done.set_exception(error)
+
+    def _tell(self, why: Exception) -> bool:
+        try:
+            if self.rank or self.has_helpers:
+                self.board.fail(why)
+        except OSError:
+            return False
+        return True
+
+    def remove(self, pattern: str) -> None:
+        with contextlib.suppress(OSError):
+            for path in self.folder.glob(pattern):
+                if not path.name.startswith(FAILED):
+                    path.unlink(missing_ok=True)
 
     def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
         return {**seal.header, "label": self.label, "tree": tree}
@@ -285,19 +352,6 @@ class Attempt:
                                  (STATE, _state_file(self.rank), seal.tree)):
             write_safetensors(self.folder / (name + self.suffix), self._header(seal, tree),
                               [piece for piece in seal.pieces if piece.role == role], seal.chunks)
-
-    def wait(self, ranks: range) -> None:
-        pause_s = POLL_S[0]
-        while True:
-            names = {path.name for path in self.folder.iterdir()}
-            for rank in ranks:
-                if f"failed-{rank}" in names:
-                    text = (self.folder / f"failed-{rank}").read_text().strip()
-                    raise ViaductError(f"rank {rank}: {text or 'its files cannot be written'}")
-            if all(_state_file(rank) + self.suffix in names for rank in ranks):
-                return
-            time.sleep(pause_s)
-            pause_s = min(1.5 * pause_s, POLL_S[1])
 
 
 def _changed(name: str) -> ViaductError:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes as c
 import functools
+import itertools
 import json
 import os
 import threading
@@ -25,6 +26,8 @@ DTYPES = ("fp32", "fp16", "bf16", "fp64", "int64", "int32", "int16", "int8", "ui
           "complex64", "fp8_e4m3", "fp8_e5m2")
 MANIFEST = "manifest.json"
 _MAX_NAME_BYTES, _MAX_DIMS, _MAX_TENSORS = 255, 8, 100_000
+_MAX_PARTS = 64
+STAGES = PARTS, FILES, PUBLISH = "parts", "files", "publish"
 _CORRUPT = -8
 _hdf5 = threading.RLock()       # not every build of HDF5 is thread-safe
 
@@ -37,6 +40,32 @@ class Entry(NamedTuple):
     dtype: str
     is_buffer: bool
     alias: str | None = None
+
+
+class Member(NamedTuple):
+    """A part or a file that one of several writers has hashed."""
+
+    name: str | int     # a part's index
+    size_bytes: int
+    sha256: str
+
+
+class Share(NamedTuple):
+    """A stage of one of several writers; see enum ckpt_stage. members: of all, to publish."""
+
+    stage: str
+    writer: int
+    writers: int
+    members: Sequence[Member] = ()
+
+
+class _Member(c.Structure):
+    _fields_ = [("name", c.c_char * 128), ("size_bytes", c.c_uint64), ("sha256", c.c_uint8 * 32)]
+
+
+class _Share(c.Structure):
+    _fields_ = [("stage", c.c_int), ("writer", c.c_uint32), ("writer_count", c.c_uint32),
+                ("member", c.POINTER(_Member))]
 
 
 _Read = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p)
@@ -54,11 +83,12 @@ class _Config(c.Structure):
 @functools.cache
 def _library() -> Any:
     loaded = library.load()
-    if not hasattr(loaded, "viaduct_ckpt_write"):
+    if not hasattr(loaded, "viaduct_ckpt_checksum"):
         raise ImportError("viaduct: libviaduct is older than this Python package. Install both "
                           "from one version.")
     fallible: dict[str, list[Any]] = {
         "write": [c.c_char_p, c.POINTER(_Config)], "adopt": [c.c_char_p, c.c_char_p, c.c_uint64],
+        "write_share": [c.c_char_p, c.POINTER(_Config), c.POINTER(_Share)],
         "withdraw": [c.c_char_p], "prune": [c.c_char_p, c.c_uint32],
         "open": [c.c_char_p, c.POINTER(c.c_void_p)], "verify": [c.c_void_p, c.c_bool],
         "read": [c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p]}
@@ -66,6 +96,8 @@ def _library() -> Any:
         getattr(loaded, f"viaduct_ckpt_{name}").argtypes = [*arguments, c.POINTER(library.Error)]
     loaded.viaduct_ckpt_manifest.argtypes = loaded.viaduct_ckpt_close.argtypes = [c.c_void_p]
     loaded.viaduct_ckpt_manifest.restype, loaded.viaduct_ckpt_close.restype = c.c_char_p, None
+    loaded.viaduct_ckpt_checksum.argtypes = [c.c_void_p, c.c_uint64, c.c_uint64]
+    loaded.viaduct_ckpt_checksum.restype = c.c_uint64
     return loaded
 
 
@@ -94,6 +126,11 @@ def _manifest(folder: Folder) -> Any:
 def widened(dtype: str) -> bool:
     """Whether elements of this type pass as fp32, which holds them exactly."""
     return dtype in DTYPES[:3]
+
+
+def checksum(address: int, size_bytes: int, seed: int) -> int:
+    """XXH3, which is about as fast as memory."""
+    return int(_library().viaduct_ckpt_checksum(address, size_bytes, seed))
 
 
 # ---- writing ----
@@ -127,12 +164,24 @@ def _site_index() -> int:
     return sites.index(site) if site in sites else 0
 
 
+def _table(members: Sequence[Member], file_count: int) -> c.Array[_Member]:
+    """As ckpt_share.member."""
+    table, at = (_Member * (_MAX_PARTS + file_count))(), itertools.count(_MAX_PARTS)
+    for name, size_bytes, sha256 in members:
+        row = table[name if isinstance(name, int) else next(at)]
+        row.name = b"" if isinstance(name, int) else name.encode()
+        row.size_bytes, row.sha256[:] = size_bytes, bytes.fromhex(sha256)
+    return table
+
+
 def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, int, int], None],
-          files: Sequence[str], meta: Mapping[str, Any]) -> None:
+          files: Sequence[str], meta: Mapping[str, Any],
+          share: Share | None = None) -> list[Member]:
     """Writes the model, and publishes it together with `files`, which are in the folder already.
 
     read(index of the entry, first element, count, address) fills at most 65536 elements.
     meta: {"step", "generation", "pass", "script"}; `script_of` gives the last one back.
+    With `share`, it does only that stage, and returns what it has hashed.
     """
     check(entries)
     raised: list[BaseException] = []
@@ -157,14 +206,22 @@ def write(folder: Folder, entries: Sequence[Entry], read: Callable[[int, int, in
         meta.get("pass", 0), _site_index(), (library.Tensor * len(tensors))(*tensors),
         (c.c_char_p * len(files))(*(os.fsencode(name) for name in files)),
         len(tensors), len(files), _Read(guarded))
+    table = _table(share.members if share else (), len(files))
     try:
         with _hdf5:
-            _call("write", os.fsencode(folder), c.byref(config))
+            if share:
+                _call("write_share", os.fsencode(folder), c.byref(config),
+                      _Share(STAGES.index(share.stage), share.writer, share.writers, table))
+            else:
+                _call("write", os.fsencode(folder), c.byref(config))
     except ViaductError:
         if raised:
             raise raised[0] from None
         raise
-    _remove_other_parts(folder)
+    if share is None or share.stage == PUBLISH:
+        _remove_other_parts(folder)
+    return [Member(row.name.decode() or i, row.size_bytes, bytes(row.sha256).hex())
+            for i, row in enumerate(table) if row.name or row.size_bytes]
 
 
 def adopt(folder: Folder, manifest: bytes) -> None:

@@ -18,12 +18,14 @@ from ..tensors.local_shards import box_of, local
 from . import joined_model, optimizer_state
 from .frozen import Frozen
 from .reader import Source
-from .replicas import Replicas
+from .replicas import Candidates, Replicas
 from .restore import Restore, extras_of
 from .tensor_file import DTYPE_NAMES, MALFORMED, STATE, WEIGHTS, Item, Snapshot, damaged
 from .tree import Origins, Writer
 
 THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in every step
+SMALL_BYTES = 1 << 10           # a copy of these is cheaper than a comparison
+STEADY = ("run/outer/", "state/best/")      # the outer optimizer, and a Trainer's best weights
 
 
 class State:
@@ -77,17 +79,18 @@ class State:
         thorough = thorough or self._captures in THOROUGH_CAPTURES
         writer = Writer(inventory, self._origins)
         rows: dict[str, Any] = {}
-        known: dict[str, int] = {}
+        frozen: list[tuple[Item, int]] = []
         trained: list[Item] = []
-        resting: list[Item] = []
         unchanged = self.frozen.unchanged(inventory.parameters, thorough)
         for name, p in inventory.parameters.items():
             item = writer.add(f"parameters/{name}", p)
             item.role = WEIGHTS if name in inventory.model_names else STATE
             start = unchanged.get(name)
             if start is not None:
-                item.sealed, known[item.key] = False, start
-            (trained if p.requires_grad else resting).append(item)
+                item.sealed = False
+                frozen.append((item, start))
+            elif p.requires_grad:
+                trained.append(item)
             grad: Any = p.grad
             if grad is not None and name in gradients:
                 grad = writer.write(grad, f"gradients/{name}", True, name)
@@ -96,13 +99,13 @@ class State:
             rows[name] = [DTYPE_NAMES[p.dtype], item.shape, p.requires_grad, grad,
                           None if start is None else [start, item.role]]
         tree = self._write_script(writer, inventory, trained)
-        self._replicas.assign(trained, resting, known, _renormed(inventory), thorough)
-        for item in resting:
-            if item.key in known:
-                rows[item.key.partition("/")[2]][4][1] = item.role
         tree.update(parameters=rows, gradients=sorted(gradients), model=self._listed(inventory),
                     generators=writer.write(generators.get(inventory.gpus), "generators", True),
                     own=writer.write(own, "run", True))
+        if self._site.size > 1:
+            self._replicas.assign(_candidates(writer, inventory, trained, frozen), thorough)
+        for item, _ in frozen:
+            rows[item.key.partition("/")[2]][4][1] = item.role
         self._origins.open, self._covered = False, writer.tensors
         return Snapshot(tree, [item for item in writer.items.values() if item.sealed])
 
@@ -176,6 +179,27 @@ class State:
         return {name: (f"{sum(value for value, _ in parts.values()) & hashes.MASK:016x}",
                        math.sqrt(sum(squares for _, squares in parts.values())))
                 for name, parts in sorted(boxes.items())}
+
+
+def _candidates(writer: Writer, inventory: Inventory, trained: list[Item],
+                frozen: list[tuple[Item, int]]) -> Candidates:
+    """Parameters, optimizers, and all else that has a parameter's shape, as an average has."""
+    private, changing = _renormed(inventory), {item.key for item in trained}
+    shapes = {tuple(p.shape) for p in inventory.parameters.values()}
+    glanced, hashed, steady = [], [], set()
+    for key, item in writer.items.items():
+        if key in changing and key in private:
+            item.role = STATE
+        elif key in changing and item.tensor.is_cpu:
+            glanced.append(item)
+        elif key.startswith("parameters/"):
+            hashed += [item] if item.sealed else []
+        elif (item.tensor.nbytes > SMALL_BYTES and (key in changing or item.shape in shapes)
+              and not key.startswith("gradients/")):
+            hashed.append(item)
+            if key.startswith(STEADY) and key.rpartition("/")[2] in inventory.parameters:
+                steady.add(key)
+    return Candidates(glanced, hashed, frozen, steady)
 
 
 def _renormed(inventory: Inventory) -> set[str]:

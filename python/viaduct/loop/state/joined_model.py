@@ -61,7 +61,8 @@ def _rows(source: Source) -> list[Any]:
     return [row for rank in sorted(source.trees) for row in source.trees[rank]["model"]]
 
 
-def write(folder: Path, source: Source, files: Sequence[str], meta: Mapping[str, object]) -> None:
+def write(folder: Path, source: Source, files: Sequence[str], meta: Mapping[str, object],
+          share: hdf5.Share | None = None) -> list[hdf5.Member]:
     listed, keys = entries(_rows(source))
     window: list[Any] = [-1, 0, torch.empty(0)]     # entry, first element, values
 
@@ -81,7 +82,7 @@ def write(folder: Path, source: Source, files: Sequence[str], meta: Mapping[str,
             ctypes.memmove(address, part.data_ptr(), part.nbytes)
             first, count, address = first + len(part), count - len(part), address + part.nbytes
 
-    hdf5.write(folder, listed, read, files, meta)
+    return hdf5.write(folder, listed, read, files, meta, share)
 
 
 def elements(reader: hdf5.Reader, entry: hdf5.Entry, first: int, count: int) -> torch.Tensor:

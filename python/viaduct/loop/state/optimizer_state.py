@@ -208,7 +208,7 @@ def _restore_slots(holder: Optimizer, found: Found, path: str, inventory: Invent
     standard = _is_standard(holder)
     packed = {} if standard else holder.state_dict()
     slots = {}
-    for p, group in ((p, group) for group in holder.param_groups for p in group["params"]):
+    for p, group in ((p, each) for each in holder.param_groups for p in each["params"]):
         name = inventory.names[id(p)]
         for owner, node in found[:1] if name in listed else found:
             if name in node["slots"]:

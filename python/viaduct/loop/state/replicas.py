@@ -1,27 +1,43 @@
 """Which tensors the ranks of a site have in common, so that only one of them stores each.
 
-No optimizer's class says that. The ranks compare hashes in their first steps, and rarely after.
-A tensor is shared once it has changed alike on all its holders, until it first differs.
-In each step they compare a few bytes of each shared tensor, and all of it if those differ.
+No optimizer's class says that. So the ranks compare hashes at each seal, and share a tensor until
+it first differs.
+
+For the trained parameters and the optimizers on a CPU, that would take as long as the copy. Those
+are compared in the first steps, and rarely after, and are shared once they have changed alike. At
+each seal the ranks compare a few bytes of each, and all of it if those differ.
 """
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from ..mesh.site import Site
 from ..tensors import hashes
+from .fingerprints import Fingerprints
 from .tensor_file import ELSEWHERE, STATE, Item
 
 COMPARE_AT = (1, 2, 3, 4, 16, 64)
 COMPARE_EVERY = 256
+# How a rank knows a tensor's values: by a few bytes, by all, or from the start (frozen.py).
+GLANCED, HASHED, FROZEN = range(3)
 Place = tuple[str, tuple[int, ...], tuple[int, ...]]    # a tensor's key, and a box of it
 
 
 class Duty(NamedTuple):
     seals: bool     # for this rank's node
     keeps: bool     # for a checkpoint
+
+
+class Candidates(NamedTuple):
+    """The tensors of one seal that other ranks may have too."""
+
+    glanced: list[Item]
+    hashed: list[Item]
+    frozen: list[tuple[Item, int]]      # with its hash; only a checkpoint has it
+    steady: Collection[str]             # see Fingerprints.take
 
 
 def deal(holders: dict[Place, list[int]], size_bytes: dict[Place, int], node_of: Sequence[int],
@@ -50,71 +66,84 @@ class Replicas:
         self._hashes: dict[Place, Any] = {}
         self._moved: set[Place] = set()
         self._differ: set[Place] = set()
-        self._lowest: dict[Place, int] = {}
+        self._apart: set[Place] = set()         # those that differ, or have had only one holder
         self._duties: dict[Place, Duty] = {}
-        self._holders: dict[Place, str] = {}      # a name for the set of ranks that share it
+        self._holders: dict[Place, str] = {}    # a name for the set of ranks that share it
+        self._places: list[list[Place]] = []    # hashed and frozen, at the last seal
+        self._fingerprints = Fingerprints()
 
-    def assign(self, trained: Sequence[Item], resting: Sequence[Item],
-               known: dict[str, int], private: Collection[str], thorough: bool = False) -> None:
-        """Sets the items' duties; collective. `trained`: parameters and optimizer state.
-        `resting`: parameters without gradients, `known` the hashes of some. `private`: keys."""
-        if self._site.size == 1:
-            return
+    def assign(self, candidates: Candidates, thorough: bool = False) -> None:
+        """Sets the items' duties; collective."""
         self._captures += 1
-        places = [_place(item) for item in trained]
-        if (thorough or self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
-                or self._has_parted(trained, places)):
-            self._compare([item for item in trained if item.key not in private], resting, known)
-        for item, place in zip(trained, places):
+        is_due = thorough or self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
+        glanced = {_place(item): item for item in candidates.glanced}
+        hashed = {_place(item): item for item in candidates.hashed}
+        frozen = {_place(item): item for item, _ in candidates.frozen}
+        unknown = {place: item for place, item in hashed.items() if place not in self._apart}
+        found = self._fingerprints.take(list(unknown.values()), candidates.steady, is_due)
+        values = {place: f"{item.tensor.dtype}{item.shape}{found[item.key]}"
+                  for place, item in unknown.items()}
+        before, self._places = self._places, [list(hashed), list(frozen)]
+        if is_due or self._has_parted(glanced, values, before != self._places):
+            self._compare([
+                *((item, GLANCED, hashes.quick_hash(item.tensor)) for item in glanced.values()),
+                *((item, HASHED, values.get(place)) for place, item in hashed.items()),
+                *((item, FROZEN, value) for item, value in candidates.frozen)])
+        for place, item in (*glanced.items(), *hashed.items(), *frozen.items()):
             duty = self._duties.get(place)
             if duty is not None:
-                item.sealed, item.role = duty.seals, item.role if duty.keeps else ELSEWHERE
-            elif place in self._differ or item.key in private:
+                item.sealed = item.sealed and duty.seals
+                item.role = item.role if duty.keeps else ELSEWHERE
+            elif place in self._differ:
                 item.role = STATE
-        for item in resting:
-            place = _place(item)
-            if place in self._differ:
-                item.role = STATE
-            elif self._lowest.get(place, self._site.rank) != self._site.rank:
-                item.role = ELSEWHERE
 
-    def _has_parted(self, trained: Sequence[Item], places: Sequence[Place]) -> bool:
-        shared: dict[str, list[Any]] = {holders: [] for holders in self._holders.values()}
-        for item, place in zip(trained, places):
-            if place in self._holders:
-                shared[self._holders[place]].append(item.tensor)
-        mine = {holders: hashes.glance(tensors) for holders, tensors in shared.items()}
-        first: dict[str, int] = {}
-        return any(first.setdefault(holders, value) != value
-                   for data in self._site.gather(json.dumps(mine).encode())
-                   for holders, value in json.loads(data).items())
+    def _has_parted(self, glanced: dict[Place, Item], values: dict[Place, str],
+                    has_others: bool) -> bool:
+        """has_others: this rank's tensors are not those of its last seal."""
+        tensors: dict[str, list[Any]] = {holders: [] for holders in self._holders.values()}
+        texts: dict[str, list[str]] = {holders: [] for holders in tensors}
+        for place, holders in self._holders.items():
+            if place in glanced:
+                tensors[holders].append(glanced[place].tensor)
+            else:
+                texts[holders].append(values.get(place, ""))
+        mine = {holders: [hashes.glance(tensors[holders]),
+                          hashlib.sha256(" ".join(texts[holders]).encode()).hexdigest()[:16]]
+                for holders in tensors}
+        data = json.dumps(None if has_others else mine).encode()
+        found = [json.loads(each) for each in self._site.gather(data)]
+        first: dict[str, object] = {}
+        return None in found or any(first.setdefault(holders, value) != value
+                                    for theirs in found for holders, value in theirs.items())
 
-    def _compare(self, trained: Sequence[Item], resting: Sequence[Item],
-                 known: dict[str, int]) -> None:
+    def _compare(self, items: Sequence[tuple[Item, int, object]]) -> None:
+        """Each item with its kind and its hash. A hash of None is equal to no other."""
         site = self._site
-        rows = [[*_place(item), item.tensor.nbytes, True, hashes.quick_hash(item.tensor)]
-                for item in trained]
-        rows += [[*_place(item), item.tensor.nbytes, False,
-                  known[item.key] if item.key in known
-                  else hashes.box_hash(item.tensor, item.first)] for item in resting]
+        rows = [[*_place(item), item.tensor.nbytes, kind, value] for item, kind, value in items]
         mine = json.dumps([site.rank - site.local_rank, rows]).encode()
         found = [json.loads(data) for data in site.gather(mine)]
         holders: dict[Place, list[int]] = {}
         size_bytes: dict[Place, int] = {}
-        now: dict[Place, tuple[bool, int]] = {}
+        now: dict[Place, tuple[int, object]] = {}
         for rank, (_, theirs) in enumerate(found):
-            for key, first, extent, size, trains, value in theirs:
+            for key, first, extent, size, kind, value in theirs:
                 place = key, tuple(first), tuple(extent)
                 holders.setdefault(place, []).append(rank)
                 size_bytes[place] = size
-                if now.setdefault(place, (trains, value)) != (trains, value):
+                if place in now and (value is None or now[place] != (kind, value)):
                     self._differ.add(place)
-        self._moved |= {place for place in now if self._hashes.get(place, now[place]) != now[place]}
+                now[place] = kind, value
+        self._moved |= {place for place, (kind, value) in self._hashes.items()
+                        if place in now and now[place][0] == kind and now[place][1] != value}
         self._hashes = now
-        self._lowest = {place: ranks[0] for place, ranks in holders.items()}
-        shared = {place: ranks for place, ranks in holders.items()
-                  if place in self._moved and place not in self._differ and now[place][0]}
-        self._duties = deal(shared, size_bytes, [node for node, _ in found], site.rank)
+        self._apart |= self._differ | {place for place in now if len(holders[place]) == 1}
+        equal = {place: kind for place, (kind, _) in now.items() if place not in self._differ}
+        shared = {place: holders[place] for place, kind in equal.items()
+                  if kind == HASHED or (kind == GLANCED and place in self._moved)}
+        node_of = [node for node, _ in found]
+        self._duties = deal(shared, size_bytes, node_of, site.rank)
         names = {ranks: str(i) for i, ranks in enumerate(sorted({*map(tuple, shared.values())}))}
         self._holders = {place: names[tuple(shared[place])] for place in self._duties
                          if len(shared[place]) > 1}
+        frozen = {place: holders[place] for place, kind in equal.items() if kind == FROZEN}
+        self._duties.update(deal(frozen, size_bytes, node_of, site.rank))

@@ -145,17 +145,16 @@ def quick_hash(tensor: torch.Tensor) -> int:
 
 
 def glance(tensors: Sequence[torch.Tensor]) -> int:
-    """Of a few bytes in the middle of each."""
+    """Of a few bytes of each tensor, on the CPU."""
     value = 0
-    others: dict[torch.device, list[torch.Tensor]] = {}     # to wait for a GPU only once
     for tensor in tensors:
         if tensor.is_cpu and tensor.is_contiguous():
             count = min(tensor.nbytes, GLANCE_BYTES)
             middle = ctypes.string_at(tensor.data_ptr() + (tensor.nbytes - count) // 2, count)
             value = zlib.crc32(middle, value)
         else:
-            others.setdefault(tensor.device, []).append(sample(tensor).reshape(-1))
-    return value + sum(int(torch.cat(parts).sum()) for parts in others.values())
+            value = zlib.crc32(b"%d" % int(sample(tensor).sum()), value)
+    return value
 
 
 def sample(tensor: torch.Tensor) -> torch.Tensor:
