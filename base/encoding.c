@@ -22,6 +22,8 @@ size_t encoding_bytes(enum encoding e, uint64_t elems)
 {
     if (e == ENCODING_FLOAT32)
         return (size_t)elems * sizeof(float);
+    if (e == ENCODING_BFLOAT16)
+        return (size_t)(elems + elems % 2) * sizeof(uint16_t);
     uint64_t whole = elems / kind[e].group, rest = elems % kind[e].group;
     size_t bytes = (size_t)whole * group_bytes(e);
     if (rest)
@@ -184,6 +186,43 @@ static void read_group(enum encoding e, const uint8_t *from, uint32_t count, flo
         spread(e, from, count, scale, to);
 }
 
+/* ---- bfloat16 ---- */
+static void write_halves(const float *restrict from, uint64_t count, uint8_t *restrict to)
+{
+    for (uint64_t i = 0; i < count; i++) {
+        uint32_t bits;
+        memcpy(&bits, from + i, sizeof bits);
+        bits = (bits & 0x7fffffff) > 0x7f800000 ? 0x7fc00000 : bits + 0x7fff + (bits >> 16 & 1);
+        uint16_t half = (uint16_t)(bits >> 16);
+        memcpy(to + i * sizeof half, &half, sizeof half);
+    }
+}
+
+static inline uint16_t half_at(const uint8_t *from, uint64_t i)
+{
+    uint16_t half;
+    memcpy(&half, from + i * sizeof half, sizeof half);
+    return half;
+}
+
+static void read_halves(const uint8_t *restrict from, uint64_t count, float *restrict to)
+{
+    for (uint64_t i = 0; i < count; i++)
+        to[i] = scale_value(half_at(from, i));
+}
+
+/* As integers, magnitudes are in order, and a NaN is the largest. */
+static float largest_half(const uint8_t *from, uint64_t count)
+{
+    int16_t largest = 0;
+    for (uint64_t i = 0; i < count; i++) {
+        int16_t magnitude = (int16_t)(half_at(from, i) & 0x7fff);
+        if (magnitude > largest)
+            largest = magnitude;
+    }
+    return scale_value((uint16_t)largest);
+}
+
 /* ---- blocks ---- */
 void encoding_write(enum encoding e, const float *from, uint64_t elems, uint8_t *to)
 {
@@ -194,6 +233,10 @@ void encoding_write(enum encoding e, const float *from, uint64_t elems, uint8_t 
     }
     if (bytes >= 4) /* what fills up the last bytes */
         memset(to + bytes - 4, 0, 4);
+    if (e == ENCODING_BFLOAT16) {
+        write_halves(from, elems, to);
+        return;
+    }
     for (uint64_t at = 0; at < elems; at += kind[e].group, to += group_bytes(e))
         write_group(e, from + at, (uint32_t)MIN(elems - at, kind[e].group), to);
 }
@@ -202,6 +245,10 @@ void encoding_read(enum encoding e, const uint8_t *from, uint64_t first, uint64_
 {
     if (e == ENCODING_FLOAT32) {
         memcpy(to, from + first * sizeof(float), (size_t)count * sizeof(float));
+        return;
+    }
+    if (e == ENCODING_BFLOAT16) {
+        read_halves(from + first * sizeof(uint16_t), count, to);
         return;
     }
     CHECK(first % kind[e].group == 0);
@@ -213,6 +260,8 @@ void encoding_read(enum encoding e, const uint8_t *from, uint64_t first, uint64_
 bool encoding_is_below(enum encoding e, const uint8_t *from, uint64_t elems, float limit)
 {
     const float integer_max = 128;
+    if (e == ENCODING_BFLOAT16)
+        return largest_half(from, elems) < limit;
     for (uint64_t at = 0; at < elems; at += kind[e].group, from += group_bytes(e))
         if (!(fabsf(scale_value((uint16_t)(from[0] | from[1] << 8))) * integer_max < limit))
             return false;

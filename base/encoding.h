@@ -7,7 +7,10 @@
  *
  * ENCODING_SIGN is for the moments of an optimizer, which bear more: an element is the scale or its
  * negative, and the scale is the group's mean magnitude. What a round leaves out is part of the
- * next round's change. bench/local_steps.py measures what that costs. */
+ * next round's change. bench/local_steps.py measures what that costs.
+ *
+ * ENCODING_BFLOAT16 rounds each element to the nearest, and a tie to even. Infinities and subnormal
+ * values stay, and every NaN becomes 0x7fc0. Runs with lanes do not have it. */
 #ifndef VIADUCT_BASE_ENCODING_H
 #define VIADUCT_BASE_ENCODING_H
 
@@ -19,10 +22,11 @@ enum encoding {
     ENCODING_FLOAT32,
     ENCODING_INT8, /* groups of 128 elements: 8.125 bits for each */
     ENCODING_INT4, /* groups of 64 elements: 4.25 bits for each */
-    ENCODING_SIGN  /* groups of 64 elements: 1.25 bits for each */
+    ENCODING_SIGN, /* groups of 64 elements: 1.25 bits for each */
+    ENCODING_BFLOAT16
 };
-#define ENCODINGS 4
-#define CODECS 3 /* that a run may have for its gradients: all but the last */
+#define ENCODINGS 4 /* that runs with lanes and their GPU kernels have */
+#define CODECS 3    /* those of them that are for gradients */
 /* A part of a block that is decoded by itself begins at a multiple of this. */
 #define ENCODING_GROUP_MAX 128
 /* A group below this magnitude becomes zero: the reciprocal of its scale could be infinite. */
@@ -34,8 +38,8 @@ size_t encoding_bytes(enum encoding e, uint64_t elems);
 void encoding_write(enum encoding e, const float *from, uint64_t elems, uint8_t *to);
 /* Elements [first, first + count) of a block that begins at `from`, which has any alignment. */
 void encoding_read(enum encoding e, const uint8_t *from, uint64_t first, uint64_t count, float *to);
-/* True only if every element decodes to a magnitude below `limit`; it reads the scales alone. Not
- * for ENCODING_FLOAT32. */
+/* True only if every element decodes to a magnitude below `limit`; of groups it reads only the
+ * scales. Not for ENCODING_FLOAT32. */
 bool encoding_is_below(enum encoding e, const uint8_t *from, uint64_t elems, float limit);
 
 #endif

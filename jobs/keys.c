@@ -405,10 +405,11 @@ const struct key keys[] = {
             "can gain from more"},
     {"sync.between.outer.momentum", KEY_NUMBER, 0, 0.99, .fallback = "0.6", SPEC(between.momentum),
      .doc = "momentum; rounds of fewer than 10 steps use half of it, and add a third of it to lr"},
-    {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4", "top-k"), .fallback = "none",
-     SPEC(between.codec),
+    {"sync.between.codec", KEY_ENUM, CHOICES("none", "int8", "int4", "top-k", "bf16"),
+     .fallback = "none", SPEC(between.codec),
      .doc = "compression of gradients: int8 sends 4 times fewer bytes, int4 7.5 times; top-k, for "
-            "local steps with `parallel: script`, 108 times"},
+            "local steps with `parallel: script`, 108 times; bf16, with `parallel: script` or "
+            "`torchrun`, 2 times"},
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",

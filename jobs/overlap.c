@@ -44,6 +44,9 @@ void read_overlap(struct job *job, const struct tree *root)
     bool top_k = s->between.codec == CODEC_TOP_K;
     s->codec = top_k ? ENCODING_FLOAT32 : (enum encoding)s->between.codec;
     check_overlap(job, root);
+    if (s->codec == ENCODING_BFLOAT16 && !s->own_loop)
+        problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int8"),
+                   "bf16 is for `parallel: script` or `torchrun`, not for a run with lanes");
     if (top_k)
         read_top_k(job, root);
     else if (tree_at(root, DENSITY))

@@ -203,19 +203,24 @@ static void optimizer(struct codec *c, struct optim_config *o)
 #define PACE_CUTS 16     /* span_epochs and the cuts follow, too */
 #define UNEVEN_EPOCHS 32 /* their number follows */
 #define OWN_LOOP 64
+#define STORED_BFLOAT16 3 /* in the two bits of the encoding; no plan has ENCODING_SIGN */
 static void embedded_encoding_and_pace(struct codec *c, struct msg_plan *m)
 {
     bool local = pace_is_local(m->pace), cuts = m->pace.span_epochs || m->pace.cut_count;
-    uint8_t all = (uint8_t)(m->embedded | m->encoding << 1 | (local ? LOCAL_STEPS : 0) |
-                            (cuts ? PACE_CUTS : 0) | (m->uneven_epochs ? UNEVEN_EPOCHS : 0) |
-                            (m->own ? OWN_LOOP : 0));
-    choice(c, &all, OWN_LOOP | UNEVEN_EPOCHS | PACE_CUTS | LOCAL_STEPS | 1 | (CODECS - 1) << 1);
+    if (c->w && m->encoding == ENCODING_SIGN)
+        refuse(c);
+    uint8_t stored = m->encoding == ENCODING_BFLOAT16 ? STORED_BFLOAT16 : m->encoding;
+    uint8_t all =
+        (uint8_t)(m->embedded | stored << 1 | (local ? LOCAL_STEPS : 0) | (cuts ? PACE_CUTS : 0) |
+                  (m->uneven_epochs ? UNEVEN_EPOCHS : 0) | (m->own ? OWN_LOOP : 0));
+    choice(c, &all, OWN_LOOP | UNEVEN_EPOCHS | PACE_CUTS | LOCAL_STEPS | 1 | STORED_BFLOAT16 << 1);
     m->embedded = all & 1;
-    m->encoding = all >> 1 & 3;
+    stored = all >> 1 & 3;
+    m->encoding = stored == STORED_BFLOAT16 ? ENCODING_BFLOAT16 : stored;
     m->own = all & OWN_LOOP;
     if (m->own && (m->embedded || all & LOCAL_STEPS))
         refuse(c);
-    if (m->encoding >= CODECS || (all & (PACE_CUTS | LOCAL_STEPS)) == PACE_CUTS)
+    if ((m->encoding >= CODECS && !m->own) || (all & (PACE_CUTS | LOCAL_STEPS)) == PACE_CUTS)
         refuse(c);
     if (all & LOCAL_STEPS)
         code_pace(c, &m->pace, all & PACE_CUTS);

@@ -12,7 +12,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     uint64_t elems = 0;
     if (size < 1)
         return 0;
-    enum encoding e = data[0] % ENCODINGS;
+    enum encoding e = data[0] % (ENCODING_BFLOAT16 + 1);
     while (encoding_bytes(e, elems + 1) <= size - 1 && elems < 5000)
         elems++;
     size_t bytes = encoding_bytes(e, elems);

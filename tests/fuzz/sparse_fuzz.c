@@ -45,7 +45,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     if (size < HEAD_BYTES)
         return 0;
-    struct sparse_range range = {model(), data[1], data[2], data[0] % CODECS};
+    struct sparse_range range = {model(), data[1], data[2], data[0] % (ENCODING_BFLOAT16 + 1)};
     struct sum_pool pool = {0};
     struct block_set sum = {.pool = &pool, .block_count = model()->block_count};
     struct block_set given[PAYLOADS] = {sum, sum, sum};

@@ -70,7 +70,7 @@ static void test_parts_of_a_block(void **state)
     static uint8_t bytes[ELEMS * 4 + 1];
     struct test_random r = {.seed = 3};
     draw(x, ELEMS, &r);
-    for (enum encoding e = ENCODING_FLOAT32; e < ENCODINGS; e++) {
+    for (enum encoding e = ENCODING_FLOAT32; e <= ENCODING_BFLOAT16; e++) {
         encoding_write(e, x, ELEMS, bytes + 1); /* at no multiple of anything */
         encoding_read(e, bytes + 1, 0, ELEMS, whole);
         for (unsigned at = 0; at < ELEMS; at += 1024)
@@ -160,6 +160,33 @@ static void test_signs(void **state)
     assert_true(isnan(y[0]) && isnan(y[63]));
 }
 
+static void test_bfloat16(void **state)
+{
+    (void)state;
+    static const uint32_t cases[][2] = {
+        {0x3f808000, 0x3f80}, {0x3f818000, 0x3f82}, /* ties */
+        {0x3f808001, 0x3f81}, {0xbf817fff, 0xbf81}, /* beside them */
+        {0x80000000, 0x8000}, {0x00018000, 0x0002}, /* -0, subnormal */
+        {0x7f7f7fff, 0x7f7f}, {0x7f7f8000, 0x7f80}, /* the largest, and overflow */
+        {0x7f800000, 0x7f80}, {0xff800000, 0xff80}, /* infinities */
+        {0x7f800001, 0x7fc0}, {0xffffffff, 0x7fc0}, /* NaNs that rounding would lose */
+    };
+    enum { COUNT = 37 }; /* whole vectors, a rest, and filling */
+    assert_int_equal(encoding_bytes(ENCODING_BFLOAT16, COUNT), 2 * COUNT + 2);
+    for (unsigned i = 0; i < ARRAY_LEN(cases) * COUNT; i++) {
+        const uint32_t *pair = cases[i / COUNT], back = pair[1] << 16, at = i % COUNT;
+        float x[COUNT] = {0};
+        uint16_t code[COUNT + 1] = {[COUNT] = 1};
+        memcpy(x + at, pair, sizeof *x);
+        encoding_write(ENCODING_BFLOAT16, x, COUNT, (uint8_t *)code);
+        assert_true(code[at] == pair[1] && code[COUNT] == 0);
+        encoding_read(ENCODING_BFLOAT16, (uint8_t *)code, 0, COUNT, x);
+        assert_memory_equal(x + at, &back, sizeof back);
+        assert_int_equal(encoding_is_below(ENCODING_BFLOAT16, (uint8_t *)code, COUNT, 1),
+                         fabsf(x[at]) < 1);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(test_each_element_is_near),
@@ -168,6 +195,7 @@ int main(void)
                                        cmocka_unit_test(test_what_is_not_finite),
                                        cmocka_unit_test(test_extremes),
                                        cmocka_unit_test(test_the_bytes_are_pinned),
+                                       cmocka_unit_test(test_bfloat16),
                                        cmocka_unit_test(test_signs)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -198,6 +198,10 @@ static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
     assert_true(!strstr(a.resolved_yaml, "overlap") && !strstr(a.resolved_yaml, "density"));
     assert_int_equal(a.spec.codec, ENCODING_INT4);
     job_fini(&a);
+    expect_refused(lanes, "sync.between.codec=bf16", "sync.between.codec", "with lanes");
+    load_resolved("sync.between.codec=bf16", NULL);
+    assert_int_equal(a.spec.codec, ENCODING_BFLOAT16);
+    job_fini(&a);
 }
 
 /* Of `own` with one override; NULL: it may resume. */

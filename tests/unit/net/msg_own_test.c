@@ -43,7 +43,12 @@ static void a_plan_says_it_in_one_bit(void **state)
     in.own = true;
     assert_int_equal(there_and_back(MSG_PLAN, &in, &out), size);
     assert_true(out.own && !out.embedded && out.encoding == ENCODING_INT4);
-    in.embedded = true;
+    in.encoding = ENCODING_BFLOAT16;
+    assert_int_equal(there_and_back(MSG_PLAN, &in, &out), size);
+    assert_int_equal(out.encoding, ENCODING_BFLOAT16);
+    in.own = false;
+    assert_int_equal(there_and_back(MSG_PLAN, &in, &out), 0);
+    in.own = in.embedded = true;
     assert_int_equal(there_and_back(MSG_PLAN, &in, &out), 0);
 }
 
