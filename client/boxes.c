@@ -1,4 +1,4 @@
-/* Both boxes are address space only: a page takes memory when it is first written. */
+/* The boxes are address space only: a page takes memory when it is first written. */
 #include "client/boxes.h"
 
 #include <errno.h>
@@ -16,21 +16,25 @@ struct boxes {
     float *out, *in;
     uint32_t *out_used, *in_used; /* leading elements, by own block */
     bool raw;
+    uint8_t *code;
+    size_t *code_offset; /* by own block, and the end */
+    bool *is_encoded;    /* by own tensor: it is given in `code` */
 };
 
-static int map_box(size_t bytes, float **out, struct err *err)
+static void *map_box(size_t bytes, struct err *err)
 {
     void *box = mmap(NULL, bytes, PROT_READ | PROT_WRITE,
                      MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-    if (box == MAP_FAILED)
-        return err_set(err, ERR_NO_MEMORY,
-                       "cannot map %.1f GB of address space for this rank's sums (%s); check "
-                       "`ulimit -v` and vm.overcommit_memory",
-                       (double)bytes / 1e9, errno_text(errno));
+    if (box == MAP_FAILED) {
+        err_set(err, ERR_NO_MEMORY,
+                "cannot map %.1f GB of address space for this rank's sums (%s); check "
+                "`ulimit -v` and vm.overcommit_memory",
+                (double)bytes / 1e9, errno_text(errno));
+        return NULL;
+    }
     /* After each fork of a data loader, every page would be copied at its next write. */
     madvise(box, bytes, MADV_DONTFORK);
-    *out = box;
-    return 0;
+    return box;
 }
 
 static int allocate(struct boxes *b, struct err *err)
@@ -43,10 +47,13 @@ static int allocate(struct boxes *b, struct err *err)
     b->bytes = (last->offset + last->elems - first->offset) * sizeof(float);
     b->out_used = calloc(b->block_count, sizeof *b->out_used);
     b->in_used = calloc(b->block_count, sizeof *b->in_used);
-    if (!b->out_used || !b->in_used)
+    b->code_offset = calloc(b->block_count + 1, sizeof *b->code_offset);
+    b->is_encoded = calloc(b->tensor_count, sizeof *b->is_encoded);
+    if (!b->out_used || !b->in_used || !b->code_offset || !b->is_encoded)
         return err_set(err, ERR_NO_MEMORY, "no memory for %u blocks", b->block_count);
-    TRY(map_box(b->bytes, &b->out, err));
-    return map_box(b->bytes, &b->in, err);
+    b->out = map_box(b->bytes, err);
+    b->in = b->out ? map_box(b->bytes, err) : NULL;
+    return b->in ? 0 : ERR_NO_MEMORY;
 }
 
 int boxes_open(const struct layout *layout, uint32_t first, uint32_t count, struct boxes **out,
@@ -67,6 +74,19 @@ int boxes_open(const struct layout *layout, uint32_t first, uint32_t count, stru
     return 0;
 }
 
+int boxes_open_codebox(struct boxes *b, enum encoding encoding, struct err *err)
+{
+    size_t bytes = 0;
+    for (uint32_t i = 0; i < b->block_count; i++) {
+        enum encoding e = layout_block_encoding(b->layout, b->first_block + i, encoding);
+        if (e != ENCODING_FLOAT32)
+            bytes += encoding_bytes(e, b->layout->blocks[b->first_block + i].elems);
+        b->code_offset[i + 1] = bytes;
+    }
+    b->code = bytes ? map_box(bytes, err) : NULL;
+    return b->code || !bytes ? 0 : ERR_NO_MEMORY;
+}
+
 void boxes_close(struct boxes *b)
 {
     if (!b)
@@ -75,6 +95,10 @@ void boxes_close(struct boxes *b)
         munmap(b->out, b->bytes);
     if (b->in)
         munmap(b->in, b->bytes);
+    if (b->code)
+        munmap(b->code, b->code_offset[b->block_count]);
+    free(b->code_offset);
+    free(b->is_encoded);
     free(b->out_used);
     free(b->in_used);
     free(b);
@@ -104,6 +128,17 @@ float *boxes_inbox(const struct boxes *b, uint32_t tensor)
     return t ? b->in + (t->offset - b->first_offset) : NULL;
 }
 
+uint8_t *boxes_codebox(const struct boxes *b, uint32_t tensor, uint64_t *size_bytes)
+{
+    const struct tensor_desc *t = own_tensor(b, tensor);
+    *size_bytes = 0;
+    if (!t || !b->code)
+        return NULL;
+    const size_t *offset = b->code_offset + (t->first_block - b->first_block);
+    *size_bytes = offset[t->block_count] - offset[0];
+    return b->code + offset[0];
+}
+
 /* ---- out ---- */
 void boxes_begin(struct boxes *b, bool raw)
 {
@@ -121,10 +156,26 @@ int boxes_use(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err)
     if (elems > t->elems)
         return err_set(err, ERR_USAGE, "cannot give %llu elements of '%s', which has %llu",
                        (unsigned long long)elems, t->name, (unsigned long long)t->elems);
+    b->is_encoded[tensor - b->first_tensor] = false;
     for (uint32_t block = t->first_block - b->first_block; elems > 0; block++) {
         b->out_used[block] = (uint32_t)MIN(elems, (uint64_t)BLOCK_ELEMS);
         elems -= b->out_used[block];
     }
+    return 0;
+}
+
+int boxes_use_code(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err)
+{
+    uint64_t size_bytes = 0;
+    TRY(boxes_use(b, tensor, elems, err));
+    const struct tensor_desc *t = &b->layout->tensors[tensor];
+    boxes_codebox(b, (uint32_t)tensor, &size_bytes);
+    if (b->raw || size_bytes == 0 || elems != t->elems)
+        return err_set(
+            err, ERR_USAGE,
+            "'%s' cannot be given encoded: it must be whole, and have a codec in this round",
+            t->name);
+    b->is_encoded[tensor - b->first_tensor] = true;
     return 0;
 }
 
@@ -145,7 +196,9 @@ void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel 
             entry |= SPARSE_RAW;
         enum encoding encoding = sparse_encoding(&range, i, entry);
         struct bytes piece = {from, sparse_data_bytes(&range, i, entry)};
-        if (encoding != ENCODING_FLOAT32) {
+        if (b->is_encoded[d->tensor - b->first_tensor]) {
+            piece.data = b->code + b->code_offset[range.first + i - b->first_block];
+        } else if (encoding != ENCODING_FLOAT32) {
             encoding_write(encoding, from, used, encoded);
             piece.data = encoded;
             encoded += piece.size;

@@ -10,7 +10,7 @@
 #define PARCEL_BLOCKS_MAX 256 /* present ones */
 #define PARCEL_ELEMS_MAX ((size_t)4 * BLOCK_ELEMS)
 
-/* The payload of one message. Its pieces point into itself and into the outbox. */
+/* The payload of one message. Its pieces point into itself and into the boxes. */
 struct parcel {
     uint32_t block_count; /* that it spans */
     unsigned pieces;
@@ -28,10 +28,15 @@ void boxes_blocks(const struct boxes *b, uint32_t *first, uint32_t *count);
 /* NULL: not an own tensor */
 float *boxes_outbox(const struct boxes *b, uint32_t tensor);
 float *boxes_inbox(const struct boxes *b, uint32_t tensor);
+/* Once. The codebox is for tensors that the caller encodes itself; they follow without gaps. */
+int boxes_open_codebox(struct boxes *b, enum encoding encoding, struct err *err);
+uint8_t *boxes_codebox(const struct boxes *b, uint32_t tensor, uint64_t *size_bytes);
 
 /* A new contribution, with all blocks absent. raw: none of it is encoded. */
 void boxes_begin(struct boxes *b, bool raw);
 int boxes_use(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err);
+/* Likewise for a whole tensor in the codebox. */
+int boxes_use_code(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err);
 /* The leading own blocks of `range` that fit into one message; at least one, if it has any. */
 void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out);
 

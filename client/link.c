@@ -67,7 +67,8 @@ static int join(struct viaduct_link *l, struct viaduct_link_place *place, struct
         membership_wait(l->member);
     if (!goes_on(l))
         rc = interrupted(l, err);
-    *place = (struct viaduct_link_place){.site = l->is->who.site, .generation = l->generation};
+    *place = (struct viaduct_link_place){
+        .site = l->is->who.site, .generation = l->generation, .encoding = l->is->plan.encoding};
     snprintf(place->job, sizeof place->job, "%s", l->is->run.job);
     membership_unlock(l->member);
     return rc;
@@ -87,6 +88,8 @@ int viaduct_link_open(const struct viaduct_link_tensor *tensor, uint32_t tensor_
         rc = boxes_open(&l->declaration.layout, own_first, own_count, &l->boxes, &err);
     if (rc == 0)
         rc = join(l, place, &err);
+    if (rc == 0)
+        rc = boxes_open_codebox(l->boxes, (enum encoding)place->encoding, &err);
     if (rc == 0) {
         *out = l;
         return 0;
@@ -128,6 +131,11 @@ float *viaduct_link_outbox(const struct viaduct_link *l, uint32_t tensor)
 float *viaduct_link_inbox(const struct viaduct_link *l, uint32_t tensor)
 {
     return boxes_inbox(l->boxes, tensor);
+}
+
+uint8_t *viaduct_link_codebox(const struct viaduct_link *l, uint32_t tensor, uint64_t *size_bytes)
+{
+    return boxes_codebox(l->boxes, tensor, size_bytes);
 }
 
 uint64_t viaduct_link_received(const struct viaduct_link *l, uint32_t tensor)
@@ -203,7 +211,8 @@ static int give(struct viaduct_link *l, uint64_t round, const struct viaduct_lin
     TRY(take_totals(totals, &l->totals, err));
     boxes_begin(l->boxes, raw);
     for (uint32_t i = 0; i < used_count; i++)
-        TRY(boxes_use(l->boxes, used[i].tensor, used[i].elems, err));
+        TRY((used[i].is_encoded ? boxes_use_code : boxes_use)(l->boxes, used[i].tensor,
+                                                              used[i].elems, err));
     rank_give(&l->core, round);
     loop_post(l->is->loop, link_go_on, l); /* if not now, then at the next tick */
     return 0;

@@ -20,6 +20,7 @@ struct viaduct_link_tensor {
 struct viaduct_link_place {
     char job[40];
     uint32_t site, generation;
+    uint32_t encoding; /* enum encoding, of tensors that are not exact */
 };
 
 struct viaduct_link_totals {
@@ -33,6 +34,7 @@ struct viaduct_link_totals {
 
 struct viaduct_link_used {
     uint64_t tensor, elems;
+    uint64_t is_encoded; /* it lies in the codebox */
 };
 
 struct viaduct_link_server {
@@ -48,9 +50,11 @@ VIADUCT_API int viaduct_link_open(const struct viaduct_link_tensor *tensor, uint
 /* NULL, and 0: not an own tensor. */
 VIADUCT_API float *viaduct_link_outbox(const struct viaduct_link *l, uint32_t tensor);
 VIADUCT_API float *viaduct_link_inbox(const struct viaduct_link *l, uint32_t tensor);
+VIADUCT_API uint8_t *viaduct_link_codebox(const struct viaduct_link *l, uint32_t tensor,
+                                          uint64_t *size_bytes);
 VIADUCT_API uint64_t viaduct_link_received(const struct viaduct_link *l, uint32_t tensor);
 
-/* These two, and the three above, come from one thread at a time. */
+/* These two, and the four above, come from one thread at a time. */
 VIADUCT_API int viaduct_link_wait(struct viaduct_link *l, uint64_t at_least, uint64_t *version,
                                   struct viaduct_error *error);
 VIADUCT_API int viaduct_link_give(struct viaduct_link *l, uint64_t round,

@@ -81,7 +81,7 @@ static void give(struct stub *s, uint64_t round)
         float *out = viaduct_link_outbox(s->link, t);
         for (uint32_t i = 0; i < s->elements; i++)
             out[i] = (float)((s->place.site + 1) * (round + t));
-        s->used[t - s->first] = (struct viaduct_link_used){t, s->elements};
+        s->used[t - s->first] = (struct viaduct_link_used){.tensor = t, .elems = s->elements};
     }
     if (round >= s->rounds / 2)
         must(s, viaduct_link_value(s->link, "rank", s->rank, round, &s->error));

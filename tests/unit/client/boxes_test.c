@@ -118,6 +118,42 @@ static void only_whole_blocks_of_parameters_are_encoded(void **state)
     }
 }
 
+static uint64_t hash_of_messages(struct rig *r, enum encoding encoding)
+{
+    uint64_t hash = 0;
+    for (uint32_t done = 0; done < r->count; done += r->parcel.block_count) {
+        pack(r, done, encoding);
+        hash = xxh64_of(r->payload, r->size, hash);
+    }
+    return hash;
+}
+
+static void the_codebox_gives_the_same_messages(void **state)
+{
+    struct rig *r = *state;
+    struct err e = ERR_INIT;
+    uint64_t bytes = 0;
+    assert_ok(boxes_open_codebox(r->boxes, ENCODING_INT4, &e));
+    use(r, NOTE, 5);
+    use(r, WEIGHT, WEIGHT_ELEMS);
+    use(r, FIRST_TINY, 2);
+    uint64_t wanted = hash_of_messages(r, ENCODING_INT4);
+    uint8_t *code = boxes_codebox(r->boxes, WEIGHT, &bytes);
+    assert_int_equal(bytes, encoding_bytes(ENCODING_INT4, WEIGHT_ELEMS));
+    encoding_write(ENCODING_INT4, boxes_outbox(r->boxes, WEIGHT), WEIGHT_ELEMS, code);
+    memset(boxes_outbox(r->boxes, WEIGHT), 0, WEIGHT_ELEMS * sizeof(float));
+    assert_ok(boxes_use_code(r->boxes, WEIGHT, WEIGHT_ELEMS, &e));
+    assert_int_equal(hash_of_messages(r, ENCODING_INT4), wanted);
+    memset(code, 0, bytes);
+    use(r, WEIGHT, WEIGHT_ELEMS);
+    assert_int_equal(hash_of_messages(r, ENCODING_INT4), wanted);
+
+    assert_int_equal(boxes_use_code(r->boxes, WEIGHT, BLOCK_ELEMS, &e), ERR_USAGE);
+    assert_int_equal(boxes_use_code(r->boxes, NOTE, WEIGHT_ELEMS, &e), ERR_USAGE);
+    boxes_begin(r->boxes, true);
+    assert_int_equal(boxes_use_code(r->boxes, WEIGHT, WEIGHT_ELEMS, &e), ERR_USAGE);
+}
+
 static void a_payload_of_the_wrong_size_changes_nothing(void **state)
 {
     struct rig *r = *state;
@@ -131,6 +167,7 @@ static void a_payload_of_the_wrong_size_changes_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(the_codebox_gives_the_same_messages, set_up, tear_down),
         cmocka_unit_test_setup_teardown(messages_are_cut_by_what_is_present, set_up, tear_down),
         cmocka_unit_test_setup_teardown(only_whole_blocks_of_parameters_are_encoded, set_up,
                                         tear_down),

@@ -8,10 +8,11 @@ from __future__ import annotations
 import ctypes as c
 import functools
 import json
+import mmap
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Callable, NamedTuple
 
@@ -22,6 +23,14 @@ from ..timing import Times
 WRONG_USE = -2
 SERVERS_WAIT_S = 30
 STOP_REASONS = ("finished", "requested", "failed", "drained")   # enum stop_why
+ENCODINGS = {"none": 0, "int8": 1, "int4": 2, "bf16": 4}        # enum encoding
+
+
+class Span(NamedTuple):
+    """A part of a box."""
+
+    address: int
+    size_bytes: int
 
 
 class Totals(NamedTuple):
@@ -51,7 +60,8 @@ class _Tensor(c.Structure):
 
 
 class _Place(c.Structure):
-    _fields_ = [("job", c.c_char * 40), ("site", c.c_uint32), ("generation", c.c_uint32)]
+    _fields_ = [("job", c.c_char * 40), ("site", c.c_uint32), ("generation", c.c_uint32),
+                ("encoding", c.c_uint32)]
 
 
 class _Totals(c.Structure):
@@ -71,6 +81,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
                        c.POINTER(_LINK), c.POINTER(_Place), _ERROR]),
     "outbox": (c.c_void_p, [_LINK, c.c_uint32]),
     "inbox": (c.c_void_p, [_LINK, c.c_uint32]),
+    "codebox": (c.c_void_p, [_LINK, c.c_uint32, _OUT]),
     "received": (c.c_uint64, [_LINK, c.c_uint32]),
     "wait": (c.c_int, [_LINK, c.c_uint64, _OUT, _ERROR]),
     "give": (c.c_int, [_LINK, c.c_uint64, _OUT, c.c_uint32, c.POINTER(_Totals), c.c_bool, _ERROR]),
@@ -139,6 +150,8 @@ class Link:
         self._idle = threading.Condition()
         self._calls, self._left = 0, False
         self.stopped = False        # a call has raised Stopped
+        self.before_free: list[Callable[[], None]] = []     # leave() calls them, to unpin boxes
+        self._elements = [elements for _, elements, _ in tensors]
         declared = (_Tensor * len(tensors))(*(_Tensor(name.encode(), elements, exact)
                                               for name, elements, exact in tensors))
         place = _Place()
@@ -147,6 +160,7 @@ class Link:
         self.job: str = place.job.decode()
         self.site: int = place.site
         self.generation: int = place.generation
+        self.encoding: int = place.encoding     # of tensors that are not exact
 
     @contextmanager
     def _held(self) -> Iterator[bool]:
@@ -180,12 +194,12 @@ class Link:
             if is_open:
                 _checked(function, self._handle, *arguments)
 
-    def _of_tensor(self, function: Callable[..., int], tensor: int) -> int:
+    def _of_tensor(self, function: Callable[..., int], tensor: int, *more: object) -> int:
         if self._left:
             raise ViaductError("this process has left the run", WRONG_USE)
         if tensor not in self._own:
             raise IndexError(f"this rank does not own tensor {tensor}")
-        return int(function(self._handle, tensor))
+        return int(function(self._handle, tensor, *more) or 0)
 
     def outbox(self, tensor: int) -> int:
         """Address of what the rank gives of an own tensor, until leave()."""
@@ -194,6 +208,25 @@ class Link:
     def inbox(self, tensor: int) -> int:
         """Address of its sum, until leave(). Elements beyond received() are stale."""
         return self._of_tensor(self._lib.viaduct_link_inbox, tensor)
+
+    def codebox(self, tensor: int) -> Span:
+        """For the bytes of encoding_write, if the caller encodes it. Empty without a codec.
+
+        The codes of own tensors follow each other without gaps.
+        """
+        size_bytes = c.c_uint64()
+        address = self._of_tensor(self._lib.viaduct_link_codebox, tensor, size_bytes)
+        return Span(address, size_bytes.value)
+
+    def pages(self, box: str, tensors: range) -> Span:
+        """The whole pages of "outbox", "inbox" or "codebox" that hold these own tensors."""
+        if not tensors:
+            return Span(0, 0)
+        first, last = (self.codebox(tensor) if box == "codebox"
+                       else Span(getattr(self, box)(tensor), 4 * self._elements[tensor])
+                       for tensor in (tensors[0], tensors[-1]))
+        begin, end = first.address - first.address % mmap.PAGESIZE, last.address + last.size_bytes
+        return Span(begin, end + -end % mmap.PAGESIZE - begin if end > first.address else 0)
 
     def received(self, tensor: int) -> int:
         """How many leading elements of an own tensor the version in the inbox has."""
@@ -208,14 +241,17 @@ class Link:
         self._call(self._lib.viaduct_link_wait, at_least, version)
         return version.value
 
-    def give(self, round: int, used: Mapping[int, int], totals: Totals, raw: bool = False) -> None:
+    def give(self, round: int, used: Mapping[int, int], totals: Totals, raw: bool = False,
+             encoded: Iterable[int] = ()) -> None:
         """Contributes the leading `used` elements of own tensors, and returns at once.
 
-        The outbox must stay as it is until the next wait() returns. A round that is committed
-        ignores this. raw: without the run's codec.
+        They must stay as they are until the next wait() returns. A round that is committed ignores
+        this. raw: without the run's codec. encoded: whole tensors of `used`, in the codebox.
         """
-        pairs = (c.c_uint64 * (2 * len(used)))(*(n for pair in used.items() for n in pair))
-        self._call(self._lib.viaduct_link_give, round, pairs, len(used),
+        in_codebox = set(encoded)
+        rows = (c.c_uint64 * (3 * len(used)))(*(n for tensor, elements in used.items()
+                                                for n in (tensor, elements, tensor in in_codebox)))
+        self._call(self._lib.viaduct_link_give, round, rows, len(used),
                    _Totals(**totals._asdict()), raw)
 
     def order(self) -> tuple[int, int] | None:
@@ -296,7 +332,7 @@ class Link:
                 self._lib.viaduct_link_fail(self._handle, code, _text(text))
 
     def leave(self) -> None:
-        """Ends the link and frees both boxes. Calls that wait in other threads return."""
+        """Ends the link and frees the boxes. Calls that wait in other threads return."""
         if os.getpid() != self._pid:
             return
         with self._idle:
@@ -306,4 +342,6 @@ class Link:
         self._lib.viaduct_link_leave(self._handle)
         with self._idle:
             self._idle.wait_for(lambda: self._calls == 0)
+        for call in self.before_free:
+            call()
         self._lib.viaduct_link_free(self._handle)
