@@ -364,6 +364,8 @@ bool rank_on_reply(struct rank_core *c, uint64_t now_ms, const struct msg_pullre
         seed(c, now_ms, m->shard, out);
         return false;
     }
+    if (m->status == PULL_EARLY && !early_continues(c, m))
+        return false;
     bool mine = p->speaks && m->block_first >= p->first && m->block_first - p->first <= p->count &&
                 m->block_count <= p->count - (m->block_first - p->first) &&
                 (p->fixed || !m->moving);

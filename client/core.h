@@ -86,6 +86,13 @@ struct rank_config {
     uint32_t window;
 };
 
+struct rank_early {   /* see core_early.c */
+    uint64_t version; /* that the open round will make; 0: the rank waits for the commit */
+    uint32_t count;   /* leading blocks of the piece that have come */
+    uint16_t cover_count;
+    struct name cover[SITES_LIMIT];
+};
+
 struct rank_piece { /* what this rank owns of one shard */
     bool speaks;
     bool listens;          /* it owns nothing at all, and asks here only to learn the version */
@@ -102,6 +109,7 @@ struct rank_piece { /* what this rank owns of one shard */
     bool fixed;           /* blocks of frozen tensors are here: the same in every version */
     bool seeded;          /* in this view */
     struct offers offers; /* what was contributed, while `contributed` */
+    struct rank_early early;
     uint64_t ask_at_ms, seed_at_ms;
     uint64_t received; /* over its source's link at the last tick */
 };
@@ -175,6 +183,8 @@ void rank_reduced(struct rank_core *c, const struct lane_range *node, unsigned c
 void rank_seek(struct rank_core *c, uint64_t version);
 /* As rank_reduced, for its own lanes and that round. */
 void rank_give(struct rank_core *c, uint64_t round);
+/* After it: the wait begins to fetch before the round is committed. */
+void rank_fetch_early(struct rank_core *c);
 
 /* ---- events. `out` is reset, filled and must be executed before the next event ---- */
 void rank_on_trainer(struct rank_core *c, uint64_t now_ms, struct rank_out *out);

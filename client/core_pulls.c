@@ -14,8 +14,10 @@ static uint64_t *held_of(const struct rank_core *c, unsigned shard, uint32_t blo
 void pulls_forget(struct rank_core *c)
 {
     memset(c->config.held, 0, c->config.block_count * sizeof *c->config.held);
-    for (unsigned s = 0; s < c->config.shard_count; s++)
+    for (unsigned s = 0; s < c->config.shard_count; s++) {
         c->piece[s].here = 0;
+        c->piece[s].early.version = 0;
+    }
 }
 
 static bool holds(const struct rank_core *c, unsigned shard, uint32_t first, uint32_t count)
@@ -102,7 +104,8 @@ static void ask_for(struct rank_core *c, uint64_t now_ms, unsigned shard, uint8_
                               .version = c->target,
                               .block_first = first,
                               .block_count = count,
-                              .moving = p->fixed};
+                              .moving = p->fixed,
+                              .early = early_is_open(c, shard)};
 }
 
 /* From another site, and where it is large, in chunks, one until the version is there: a question
@@ -156,6 +159,12 @@ static uint32_t ask_stripe(struct rank_core *c, uint64_t now_ms, unsigned shard,
 void pulls_ask(struct rank_core *c, uint64_t now_ms, unsigned shard, struct rank_out *out)
 {
     struct rank_piece *p = &c->piece[shard];
+    if (early_is_open(c, shard)) {
+        ask_for(c, now_ms, shard, pulls_source(c, shard), p->first + p->early.count,
+                p->count - p->early.count, out);
+        p->answered = false;
+        return;
+    }
     if (c->config.sparse) {
         uint32_t at = p->first;
         do
@@ -186,6 +195,13 @@ void rank_stored(struct rank_core *c, uint64_t now_ms, const struct msg_pullrepl
     struct rank_piece *p = &c->piece[m->shard];
     bool newer = m->version > c->target, first = !p->answered;
     out->count = 0;
+    if (m->status == PULL_EARLY) {
+        early_stored(c, m);
+        return;
+    }
+    bool was_early = early_is_open(c, m->shard);
+    for (uint32_t b = was_early ? early_close(c, m) : 0; b > 0; b--)
+        *held_of(c, m->shard, p->first + b - 1) = m->version + 1;
     c->target = m->version;
     uint32_t end = m->block_first + m->block_count;
     bool news = !holds(c, m->shard, m->block_first, m->block_count);
@@ -209,6 +225,8 @@ void rank_stored(struct rank_core *c, uint64_t now_ms, const struct msg_pullrepl
         return;
     if (!c->config.sparse)
         ask_on(c, now_ms, m->shard, out);
+    else if (was_early)
+        pulls_ask(c, now_ms, m->shard, out);
     else if (news && (!newer || first) && (end - p->first) % stripe_of(c, m->shard) != 0)
         ask_stripe(c, now_ms, m->shard, end, out); /* an answer that came twice is followed once */
 }

@@ -8,6 +8,9 @@
 #include "client/link_private.h"
 #include "launch/launch.h"
 
+/* For early sums a server adds twice. A smaller contribution gains too little by them. */
+#define EARLY_ELEMS_MIN ((uint64_t)4 << 20)
+
 static int result(int rc, const struct err *err, struct viaduct_error *error)
 {
     return rc < 0 ? client_error(error, err) : rc;
@@ -210,10 +213,15 @@ static int give(struct viaduct_link *l, uint64_t round, const struct viaduct_lin
         return err_set(err, ERR_USAGE, "a run has no round %llu", (unsigned long long)round);
     TRY(take_totals(totals, &l->totals, err));
     boxes_begin(l->boxes, raw);
-    for (uint32_t i = 0; i < used_count; i++)
+    uint64_t elems = 0;
+    for (uint32_t i = 0; i < used_count; i++) {
         TRY((used[i].is_encoded ? boxes_use_code : boxes_use)(l->boxes, used[i].tensor,
                                                               used[i].elems, err));
+        elems += used[i].elems;
+    }
     rank_give(&l->core, round);
+    if (elems >= EARLY_ELEMS_MIN)
+        rank_fetch_early(&l->core);
     loop_post(l->is->loop, link_go_on, l); /* if not now, then at the next tick */
     return 0;
 }

@@ -65,7 +65,10 @@ static void execute(struct viaduct_link *l)
         const struct rank_action *a = &l->out.action[i];
         if (a->kind == RANK_PULL) {
             failpoint(FAIL_WORKER_PULL);
-            membership_send_slot(l->member, a->slot, MSG_PULL, &a->u.pull, NULL, 0);
+            struct msg_pull pull = a->u.pull;
+            pull.early = pull.early && ps_peers_features(membership_peers(l->member), a->slot) &
+                                           FEATURE_EARLY_SUMS;
+            membership_send_slot(l->member, a->slot, MSG_PULL, &pull, NULL, 0);
         } else if (a->kind == RANK_OFFER) {
             membership_send_slot(l->member, a->slot, MSG_OFFER, &a->u.offer, NULL, 0);
         } else if (a->kind == RANK_CONTRIBUTE && a->slot < SLOTS_LIMIT) {
@@ -95,7 +98,8 @@ static void on_reply(struct viaduct_link *l, const struct msg_pullreply *m, cons
         !boxes_store(l->boxes, l->core.config.shard[m->shard].first + m->block_first,
                      m->block_count, payload, size))
         return;
-    owe_nothing(l); /* the round is committed */
+    if (m->status == PULL_OK)
+        owe_nothing(l); /* the round is committed */
     rank_stored(&l->core, now_ms(l), m, &l->out);
     execute(l);
     if (rank_level(&l->core))

@@ -201,13 +201,18 @@ static void code_pull(struct codec *c, struct msg_pull *m)
     u64(c, &m->version);
     u32(c, &m->block_first);
     u32(c, &m->block_count);
-    flag(c, &m->moving);
+    uint8_t flags = (uint8_t)(m->moving | m->early << 1);
+    choice(c, &flags, 3);
+    if (c->r) {
+        m->moving = flags & 1;
+        m->early = flags & 2;
+    }
 }
 
 static void code_pullreply(struct codec *c, struct msg_pullreply *m)
 {
     fence(c, &m->view, &m->generation, &m->shard);
-    choice(c, &m->status, PULL_NEED_SEED);
+    choice(c, &m->status, PULL_EARLY);
     u64(c, &m->version);
     code_record(c, &m->record);
     u32(c, &m->block_first);

@@ -250,9 +250,13 @@ struct msg_pull {
     uint64_t version;
     uint32_t block_first, block_count;
     bool moving; /* without blocks of frozen tensors, which who asks has */
+    /* With FEATURE_EARLY_SUMS. Until the version is published, PULL_EARLY brings these blocks in
+     * their order, as all sites give them. Then PULL_OK comes, without blocks. */
+    bool early;
 };
 
-enum pull_status { PULL_OK, PULL_NEED_SEED };
+/* PULL_EARLY: not committed; `record` has only the cover that was added up */
+enum pull_status { PULL_OK, PULL_NEED_SEED, PULL_EARLY };
 struct msg_pullreply { /* payload: weights of the parameter and state blocks asked for */
     uint32_t view, generation;
     uint8_t shard, status; /* enum pull_status */
@@ -560,6 +564,7 @@ enum feature {
     FEATURE_NODE_KEY = 1048576,
     FEATURE_RELAY = 2097152, /* of a server: it takes links with FEATURE_MAIL */
     FEATURE_MAIL = 4194304,  /* this link carries only MSG_MAIL */
+    FEATURE_EARLY_SUMS = 268435456,
     FEATURE_MIRROR = 1024
 };
 /* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */

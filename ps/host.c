@@ -415,6 +415,8 @@ void ps_host_view(struct ps_host *h, const struct view *view)
 
 void ps_host_linked(struct ps_host *h, uint8_t slot)
 {
+    if (h->own)
+        own_linked(h, slot);
     shard_on_link(h->core, now(h), slot, h->out);
     host_run(h);
 }

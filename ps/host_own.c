@@ -9,6 +9,14 @@
 /* 1 MiB of data in one message: it stays in the cache from the sum to the socket */
 #define OWN_BLOCKS_AT_ONCE 4
 #define SPAN_BYTES sizeof(uint32_t) /* in front of a BLOCK's payload: how many blocks it spans */
+/* A contribution that begins with a smaller piece goes to the copies in one go. */
+#define FORWARD_BYTES_MIN ((size_t)32 << 10)
+
+/* Of a contribution whose pieces a primary forwards as they come. */
+struct forwarding {
+    uint32_t view;  /* of its first piece; 0: none has come */
+    uint32_t slots; /* bits: those that were sent every piece so far */
+};
 
 struct own_host {
     struct sum_pool pool;
@@ -18,6 +26,8 @@ struct own_host {
     struct block_set given[NAMES_LIMIT];
     struct name name[NAMES_LIMIT]; /* whose blocks these are */
     uint8_t *table;                /* of the payload that is being sent, behind SPAN_BYTES */
+    float *early;                  /* the blocks of one early sum */
+    struct forwarding forwarding[NAMES_LIMIT];
 };
 
 static void out_of_memory(struct ps_host *h)
@@ -87,6 +97,50 @@ void own_send_reply(struct ps_host *h, void *peer, struct msg_pullreply *m)
         h->config.reply(h->config.arg, peer, m, h->pieces, pieces);
 }
 
+/* As gather, for the sum of contributions that are not committed. It makes two pieces. */
+static void gather_early(struct ps_host *h, const struct shard_early *e, uint32_t first,
+                         uint32_t *count)
+{
+    struct own_host *own = h->own;
+    const struct block_set *sets[COVER_LIMIT];
+    uint32_t present = 0, elems = 0, i = 0, room = blocks_at_once(h) * BLOCK_ELEMS;
+    for (uint16_t k = 0; k < e->count; k++)
+        sets[k] = &own->given[e->index[k]];
+    for (; i < *count && elems + block_at(h, first + i)->elems <= room; i++) {
+        uint32_t used = block_sets_sum(sets, e->count, first + i, own->early + elems);
+        if (used)
+            sparse_put_entry(own->table, present++, i, used);
+        elems += used;
+    }
+    *count = i;
+    sparse_put_head(own->table, present);
+    h->pieces[0] = (struct bytes){own->table, sparse_table_bytes(present)};
+    h->pieces[1] = (struct bytes){own->early, bytes_of(elems)};
+}
+
+void own_send_early(struct ps_host *h, void *peer, struct msg_pull *m)
+{
+    struct shard_early e;
+    uint32_t ready = h->fault.code ? 0 : shard_early_blocks(h->core, m, &e);
+    while (ready > 0 && !(h->config.full && h->config.full(h->config.arg, peer))) {
+        struct msg_pullreply r = {.view = m->view,
+                                  .generation = m->generation,
+                                  .shard = h->config.shard,
+                                  .status = PULL_EARLY,
+                                  .version = m->version,
+                                  .record.cover_count = e.count,
+                                  .block_first = m->block_first,
+                                  .block_count = ready};
+        memcpy(r.record.cover, e.cover, e.count * sizeof e.cover[0]);
+        host_works(h);
+        gather_early(h, &e, r.block_first, &r.block_count);
+        h->config.reply(h->config.arg, peer, &r, h->pieces, 2);
+        m->block_first += r.block_count;
+        m->block_count -= r.block_count;
+        ready -= r.block_count;
+    }
+}
+
 static void send_block(struct ps_host *h, const struct shard_action *a)
 {
     struct block_set *version = &h->own->version;
@@ -107,10 +161,46 @@ static void send_block(struct ps_host *h, const struct shard_action *a)
     h->config.send(h->config.arg, a->slot, MSG_BLOCK, &m, h->pieces, pieces);
 }
 
+/* The link would idle until the contribution is whole. The core need not know: it believes only
+ * the copy's ACK, and has all sent again if that lacks the name. */
+static void forward(struct ps_host *h, uint16_t index, const struct msg_contribute *m,
+                    struct bytes payload)
+{
+    struct forwarding *f = &h->own->forwarding[index];
+    bool is_worth = payload.size >= FORWARD_BYTES_MIN && m->block_count < h->block_count;
+    if (f->view == 0)
+        *f = (struct forwarding){m->view, is_worth ? UINT32_MAX : 0};
+    f->slots &= f->view == m->view ? shard_far_copies(h->core, index) : 0;
+    if (!f->slots)
+        return;
+    const struct msg_replicate piece = {.view = m->view,
+                                        .generation = m->generation,
+                                        .shard = m->shard,
+                                        .version = m->round,
+                                        .name_count = 1,
+                                        .name = {m->name},
+                                        .totals = {*shard_totals(h->core, index)},
+                                        .with_data = {1},
+                                        .block_first = m->block_first,
+                                        .block_count = m->block_count};
+    for (uint32_t slots = f->slots; slots; slots &= slots - 1)
+        h->config.send(h->config.arg, (uint8_t)__builtin_ctz(slots), MSG_REPLICATE, &piece,
+                       &payload, 1);
+}
+
+void own_linked(struct ps_host *h, uint8_t slot)
+{
+    for (unsigned i = 0; slot < SLOTS_LIMIT && i < NAMES_LIMIT; i++)
+        h->own->forwarding[i].slots &= ~(1U << slot);
+}
+
 static void send_contribution(struct ps_host *h, const struct shard_action *a)
 {
     struct msg_replicate m = a->u.replicate;
-    m.block_first = 0;
+    struct forwarding *f = &h->own->forwarding[a->name_index[0]];
+    bool is_forwarded = f->view == m.view && f->slots >> a->slot & 1;
+    f->slots &= ~(1U << a->slot);
+    m.block_first = is_forwarded ? h->block_count : 0;
     do {
         host_works(h);
         m.block_count = h->block_count - m.block_first;
@@ -172,7 +262,18 @@ static void apply(struct ps_host *h, const struct shard_action *a)
 
 static const struct numbers_ops numbers_own = {.measure = measure, .apply = apply};
 
-/* A version that nobody reads would keep the memory of all its addends. */
+/* A version that nobody reads, or that all have read early, would keep all its addends. */
+static void shrink_version(struct ps_host *h, uint32_t first, uint32_t count)
+{
+    struct block_set *version = &h->own->version;
+    for (uint32_t b = block_set_next(version, first); b < first + count;
+         b = block_set_next(version, b + 1)) {
+        host_works(h);
+        if (!block_set_shrink(version, b))
+            return; /* whoever reads it tries again */
+    }
+}
+
 void own_tick(struct ps_host *h)
 {
     struct own_host *own = h->own;
@@ -181,17 +282,13 @@ void own_tick(struct ps_host *h)
     if (!idle)
         return;
     own->lazy = false;
-    for (uint32_t b = block_set_next(&own->version, 0); b < h->block_count;
-         b = block_set_next(&own->version, b + 1)) {
-        host_works(h);
-        if (!block_set_sum(&own->version, b))
-            return; /* whoever reads it tries again */
-    }
+    shrink_version(h, 0, h->block_count);
 }
 
 static void forget_contributions(struct ps_host *h)
 {
     h->measure.have = false;
+    memset(h->own->forwarding, 0, sizeof h->own->forwarding);
     for (unsigned i = 0; i < NAMES_LIMIT; i++)
         forget(&h->own->given[i]);
 }
@@ -247,8 +344,12 @@ static bool store(struct ps_host *h, uint16_t index, const struct name *name, ui
                   struct sparse_reader *payload)
 {
     struct own_host *own = h->own;
-    if (!name_eq(&own->name[index], name)) /* one that never became whole has made room */
+    if (!name_eq(&own->name[index], name)) { /* one that never became whole has made room */
         forget(&own->given[index]);
+        own->forwarding[index] = (struct forwarding){0};
+    }
+    if (own->lazy)
+        shrink_version(h, first, payload->range.count);
     own->name[index] = *name;
     if (block_set_store(&own->given[index], first, payload))
         return true;
@@ -266,6 +367,7 @@ static void on_contribute(struct ps_host *h, const struct msg_contribute *m, str
         !store(h, index, &m->name, m->block_first, &reader))
         return;
     failpoint(FAIL_PS_STORE);
+    forward(h, index, m, payload);
     shard_stored(h->core, now(h), index, m->block_first, m->block_count, h->out);
     host_run(h);
 }
@@ -283,6 +385,8 @@ static void on_replicate(struct ps_host *h, uint8_t slot, uint32_t instance,
         return;
     if (index[0] != UINT16_MAX && !store(h, index[0], &m->name[0], m->block_first, &reader))
         return;
+    if (index[0] != UINT16_MAX)
+        h->own->forwarding[index[0]] = (struct forwarding){.view = m->view};
     shard_replicated(h->core, now(h), slot, m, index, h->out);
     host_run(h);
 }
@@ -332,12 +436,15 @@ int own_open(struct ps_host *h, struct err *err)
 {
     struct own_host *own = calloc(1, sizeof *own);
     uint8_t *table = malloc(SPAN_BYTES + sparse_table_bytes(h->block_count));
-    if (!own || !table) {
+    float *early = malloc(bytes_of((uint64_t)blocks_at_once(h) * BLOCK_ELEMS));
+    if (!own || !table || !early) {
+        free(early);
         free(own);
         free(table);
         return err_set(err, ERR_NO_MEMORY, "no memory for shard %u", h->config.shard);
     }
     own->table = table;
+    own->early = early;
     own->version = (struct block_set){.pool = &own->pool, .block_count = h->block_count};
     for (unsigned i = 0; i < NAMES_LIMIT; i++)
         own->given[i] = own->version;
@@ -356,5 +463,6 @@ void own_close(struct own_host *own)
         block_set_fini(&own->given[i]);
     sum_pool_fini(&own->pool);
     free(own->table);
+    free(own->early);
     free(own);
 }

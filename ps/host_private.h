@@ -183,6 +183,9 @@ bool own_message(struct ps_host *h, uint8_t from_slot, uint32_t from_instance, e
                  const void *m, struct bytes payload);
 /* Adds the payload, and lowers block_count where one message cannot take all. */
 void own_send_reply(struct ps_host *h, void *peer, struct msg_pullreply *m);
+/* Sends the leading blocks of m that all sites have given, and takes them out of m. */
+void own_send_early(struct ps_host *h, void *peer, struct msg_pull *m);
+void own_linked(struct ps_host *h, uint8_t slot);
 void own_tick(struct ps_host *h);
 
 /* host_settings.c */

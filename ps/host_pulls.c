@@ -85,17 +85,26 @@ void host_answer_pulls(struct ps_host *h)
         /* its view is still on its way here */
         bool early = !mine && p->m.view > shard_view(h->core);
         if (early || (mine && !seed && (!any || version < p->m.version))) {
+            if (mine && p->m.early)
+                own_send_early(h, p->peer, &p->m);
             at = &p->next;
             continue;
         }
         *at = p->next;
+        if (p->m.early) /* the rank knows best what it lacks */
+            p->m.block_count = 0;
         if (mine)
             host_send_reply(h, p->peer, &p->m, seed ? PULL_NEED_SEED : PULL_OK, version);
-        if (mine && !seed)
+        if (mine && !seed && !p->m.early)
             add_pull(answered_at(h, p->peer, p->m.block_first), p);
         else
             free(p);
     }
+}
+
+void ps_host_drained(struct ps_host *h)
+{
+    host_answer_pulls(h);
 }
 
 /* peer NULL: all */
@@ -119,9 +128,19 @@ void ps_host_forget(struct ps_host *h, void *peer)
         forget_pulls(&h->answered[i], peer);
 }
 
+static bool gets_early_sums(const struct ps_host *h, const void *peer, const struct msg_pull *m)
+{
+    for (const struct pull *p = h->pulls; p; p = p->next)
+        if (p->peer == peer && p->m.early && p->m.view == m->view && p->m.version == m->version)
+            return true;
+    return false;
+}
+
 void host_on_pull(struct ps_host *h, void *peer, const struct msg_pull *m)
 {
     if (m->block_first > h->block_count || m->block_count > h->block_count - m->block_first)
+        return;
+    if (m->early && (!h->own || gets_early_sums(h, peer, m)))
         return;
     struct pull **answered = answered_at(h, peer, m->block_first),
                 *p = take_pull(answered, peer, m->block_first);

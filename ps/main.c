@@ -14,6 +14,7 @@
 #define GUESTS_MAX (1024 + SITES_LIMIT * RANKS_LIMIT)
 #define PARTS_TOLD 32
 #define FAREWELL_MS 30
+#define FULL_BYTES ((size_t)1 << 20)
 
 struct guest {
     struct link *link;
@@ -91,6 +92,12 @@ static bool host_busy(void *arg, void *peer)
     return link_under_way(peer) > 0;
 }
 
+static bool host_full(void *arg, void *peer)
+{
+    (void)arg;
+    return link_queued(peer) >= FULL_BYTES;
+}
+
 static void host_fail(void *arg, int code, uint64_t step, const char *text)
 {
     struct ps *p = arg;
@@ -124,6 +131,7 @@ static void make_hosts(struct ps *p)
                                    .reply = host_reply,
                                    .wanted = host_wanted,
                                    .busy = host_busy,
+                                   .full = host_full,
                                    .fail = host_fail,
                                    .works = host_works,
                                    .arg = p};
@@ -330,6 +338,15 @@ static void adopt(struct ps *p, const struct guest *g)
         ps_peers_adopt(p->peers, (uint8_t)g->who.index, g->who.instance, g->link);
 }
 
+static void guest_drained(void *arg, struct link *link)
+{
+    struct ps *p = arg;
+    (void)link;
+    for (unsigned s = 0; s < SHARDS_LIMIT; s++)
+        if (p->host[s])
+            ps_host_drained(p->host[s]);
+}
+
 static void guest_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct ps *p = arg;
@@ -377,6 +394,8 @@ static void guest_message(void *arg, struct link *link, enum msg_type type, void
         link_close(link);
         return;
     }
+    if (type == MSG_PULL && ((struct msg_pull *)m)->early)
+        link_on_drain(link, FULL_BYTES, guest_drained);
     if (type == MSG_WARM && ps_warm(link, ((struct msg_warm *)m)->back, &err) < 0)
         log_warn(&p->log, "cannot prepare a connection: %s", err.text);
     if (h)
@@ -482,7 +501,7 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
     loop_use_rdma(p->loop, p->site, p->run.path, &p->log);
     p->hello =
         hello_from((struct process_id){ROLE_PS, site_index, p->slot, p->instance}, p->run.job);
-    p->hello.features = FEATURE_WARM | FEATURE_RELAY;
+    p->hello.features = FEATURE_WARM | FEATURE_RELAY | FEATURE_EARLY_SUMS;
     TRY(relay_links_open(p->loop, &p->log, p->hello.who, &p->relay, err));
     TRY(node_key_load(launch_variables_read().node_key, p->run.path, p->site, ROLE_PS, &p->identity,
                       err));

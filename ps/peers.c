@@ -316,6 +316,11 @@ size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot)
     return slot < SLOTS_LIMIT && p->peer[slot].open ? link_under_way(p->peer[slot].link) : 0;
 }
 
+uint64_t ps_peers_features(const struct ps_peers *p, uint8_t slot)
+{
+    return ps_peers_linked(p, slot) ? link_peer(p->peer[slot].link)->features : 0;
+}
+
 bool ps_peers_full(const struct ps_peers *p, uint8_t slot)
 {
     return ps_peers_linked(p, slot) && link_queued(p->peer[slot].link) >= FULL_BYTES;

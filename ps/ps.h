@@ -46,6 +46,8 @@ struct ps_host_config {
     void (*wanted)(void *arg, void *peer, const struct msg_wanted *m);
     /* replies to it are still on their way out; NULL: never */
     bool (*busy)(void *arg, void *peer);
+    /* Enough waits for it; ps_host_drained follows. NULL: never. */
+    bool (*full)(void *arg, void *peer);
     void (*fail)(void *arg, int code, uint64_t step, const char *text); /* the job cannot go on */
     /* Called for each block while a step of a large model keeps the loop; NULL: nobody minds. */
     void (*works)(void *arg);
@@ -69,6 +71,7 @@ void ps_host_linked(struct ps_host *h, uint8_t slot);
 void ps_host_forget(struct ps_host *h, void *peer); /* its waiting pulls go */
 /* the link to that slot has not taken all yet */
 void ps_host_busy(struct ps_host *h, uint8_t slot);
+void ps_host_drained(struct ps_host *h);
 void ps_host_tick(struct ps_host *h);
 uint64_t ps_host_version(const struct ps_host *h);
 /* For how long a checkpoint held this loop up, and in which step; each told once. False: no
@@ -182,6 +185,7 @@ void ps_peers_closed(struct ps_peers *p, const struct link *link);
 /* For routes_to_site; "": the slot is down, or cannot be dialled from here. */
 const char *ps_peers_address(const struct ps_peers *p, uint8_t slot);
 bool ps_peers_linked(const struct ps_peers *p, uint8_t slot);
+uint64_t ps_peers_features(const struct ps_peers *p, uint8_t slot); /* of its HELLO */
 /* bytes, over the present link */
 uint64_t ps_peers_received(const struct ps_peers *p, uint8_t slot);
 size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot); /* bytes on their way to it */

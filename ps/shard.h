@@ -153,6 +153,16 @@ uint64_t shard_published(const struct shard *s, bool *any);
 const struct record *shard_record(const struct shard *s, uint64_t round);
 /* of the contribution stored at `index`, as its first piece said */
 const struct totals *shard_totals(const struct shard *s, uint16_t index);
+/* Own-loop runs: the cover that the open round gets if nobody dies, whole or not. */
+struct shard_early {
+    uint16_t count, index[COVER_LIMIT];
+    struct name cover[COVER_LIMIT];
+};
+/* Returns how many leading blocks of m all its names have here. */
+uint32_t shard_early_blocks(const struct shard *s, const struct msg_pull *m,
+                            struct shard_early *out);
+/* Slots, a bit for each, that get this contribution only from here and can take pieces now. */
+uint32_t shard_far_copies(const struct shard *s, uint16_t index);
 bool shard_needs_seed(const struct shard *s);
 uint32_t shard_view(const struct shard *s);
 uint32_t shard_generation(const struct shard *s);

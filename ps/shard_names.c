@@ -271,3 +271,22 @@ struct totals names_totals(const struct shard *s, const struct name *cover, uint
     t.weight = lane_sum_f64(s->config.lanes, all, nodes, weights, count);
     return t;
 }
+
+uint32_t shard_early_blocks(const struct shard *s, const struct msg_pull *m,
+                            struct shard_early *out)
+{
+    static const uint64_t all[2] = {~0ull, ~0ull};
+    if (s->state != SHARD_SERVING || !shard_in_sync(s) || m->version != s->version + 1)
+        return 0;
+    out->count = names_cover(s, all, out->cover);
+    uint32_t end = m->block_first + (out->count ? m->block_count : 0);
+    for (uint16_t i = 0; i < out->count; i++) {
+        out->index[i] = names_find(s, &out->cover[i]);
+        const uint64_t *pieces = pieces_of(s, out->index[i]);
+        uint32_t b = m->block_first;
+        while (b < end && bit_get(pieces, b))
+            b = pieces[b / 64] == ~0ull ? (b | 63) + 1 : b + 1;
+        end = b < end ? b : end;
+    }
+    return end - m->block_first;
+}

@@ -91,10 +91,27 @@ void send_lost(struct shard *s, uint64_t now_ms, struct peer *p, uint32_t turn)
     }
 }
 
+static bool is_level(const struct shard *s, const struct peer *p)
+{
+    return p->heard && p->version == s->version && !p->loading;
+}
+
+uint32_t shard_far_copies(const struct shard *s, uint16_t index)
+{
+    uint32_t slots = 0;
+    for (unsigned i = 0; s->role == COPY_PRIMARY && i < s->peer_count; i++) {
+        const struct peer *p = &s->peer[i];
+        if (p->role == COPY_SYNC && is_level(s, p) && !names_near(s, p, index) &&
+            !bit_get(p->has, index))
+            slots |= 1u << p->slot;
+    }
+    return slots;
+}
+
 static void send_to_peer(struct shard *s, uint64_t now_ms, struct peer *p, struct shard_out *out)
 {
     unsigned sent = 0;
-    bool level = p->heard && p->version == s->version && !p->loading;
+    bool level = is_level(s, p);
     for (uint16_t i = 0; level && i < NAMES_LIMIT && sent < NAMES_AT_ONCE; i++) {
         if (!names_whole(s, i) || bit_get(p->has, i) || bit_get(p->sent, i))
             continue;

@@ -263,18 +263,34 @@ const struct addend *block_set_sum(struct block_set *set, uint32_t block)
     return result;
 }
 
+bool block_set_shrink(struct block_set *set, uint32_t block)
+{
+    size_t bytes = 0, sum_bytes = 0;
+    for (const struct addend *a = set->at[block]; a; a = a->next) {
+        bytes += encoding_bytes((enum encoding)a->encoding, a->elems);
+        sum_bytes = MAX(sum_bytes, a->elems * sizeof(float));
+    }
+    return bytes <= sum_bytes || block_set_sum(set, block);
+}
+
+uint32_t block_sets_sum(const struct block_set *const *sets, unsigned count, uint32_t block,
+                        float *to)
+{
+    struct partial_sum sum = {.values = to};
+    for (unsigned i = 0; i < count; i++)
+        if (sets[i]->present && sets[i]->at[block])
+            add_to(&sum, sets[i]->at[block]);
+    return sum.elems;
+}
+
 uint32_t block_sets_nonfinite(const struct block_set *const *sets, unsigned count, uint32_t block,
                               float *scratch)
 {
     bool large = false;
     for (unsigned i = 0; i < count; i++)
         large = large || (sets[i]->present && sets[i]->at[block] && sets[i]->at[block]->large);
-    struct partial_sum sum = {.values = scratch};
-    for (unsigned i = 0; large && i < count; i++)
-        if (sets[i]->present && sets[i]->at[block])
-            add_to(&sum, sets[i]->at[block]);
-    uint32_t nonfinite = 0;
-    for (uint32_t i = 0; i < sum.elems; i++)
+    uint32_t elems = large ? block_sets_sum(sets, count, block, scratch) : 0, nonfinite = 0;
+    for (uint32_t i = 0; i < elems; i++)
         nonfinite += !isfinite(scratch[i]);
     return nonfinite;
 }

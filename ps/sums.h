@@ -54,6 +54,13 @@ bool block_set_store(struct block_set *set, uint32_t first, struct sparse_reader
 bool block_set_add(struct block_set *sum, struct block_set *from);
 /* A present block as one fp32 addend. Elements that only one addend has keep their bits. */
 const struct addend *block_set_sum(struct block_set *set, uint32_t block);
+/* Adds up a present block if that frees memory. */
+bool block_set_shrink(struct block_set *set, uint32_t block);
+
+/* The bits that block_set_sum would give for these contributions, which stay as they are. Returns
+ * the number of elements. to: room for the longest addend. */
+uint32_t block_sets_sum(const struct block_set *const *sets, unsigned count, uint32_t block,
+                        float *to);
 
 /* How many values of that block would not be finite in the sum of these contributions, which stay
  * as they are. scratch: BLOCK_ELEMS floats. */

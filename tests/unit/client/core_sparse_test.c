@@ -121,9 +121,100 @@ static void a_rank_that_owns_nothing_learns_the_version_and_gives_nothing(void *
     assert_true(r->out.count == 0 && r->c.target == 10 && !rank_level(&r->c));
 }
 
+/* ---- early sums: site 1 may have been launched again ---- */
+static bool takes(struct rig *r, struct msg_pullreply m, uint32_t launch)
+{
+    m.view = r->view.number;
+    m.generation = r->view.generation;
+    m.record = (struct record){
+        .cover_count = 2,
+        .cover = {{{0, 1}, name_attempt(0, 3, 1)}, {{1, 2}, name_attempt(1, launch, 1)}}};
+    bool taken = rank_on_reply(&r->c, 0, &m, &r->out);
+    if (taken)
+        rank_stored(&r->c, 0, &m, &r->out);
+    return taken;
+}
+
+static struct msg_pullreply early(uint32_t first, uint32_t count)
+{
+    return (struct msg_pullreply){
+        .status = PULL_EARLY, .version = 6, .block_first = first, .block_count = count};
+}
+
+static void fetch_early(struct rig *r, uint32_t count)
+{
+    rank_open(&r->c, (struct lane_range){0, 1}, 0, BLOCKS);
+    rank_give(&r->c, 5);
+    rank_fetch_early(&r->c);
+    rank_wait(&r->c);
+    rank_on_trainer(&r->c, 0, &r->out);
+    assert_pull(r, 1, 0, BLOCKS);
+    assert_true(r->out.count == 2 && r->out.action[1].u.pull.early);
+    assert_true(takes(r, early(0, 10), 1) && takes(r, early(10, count - 10), 1));
+    assert_false(rank_level(&r->c));
+}
+
+static void assert_fetches_all(const struct rig *r)
+{
+    assert_false(rank_level(&r->c));
+    assert_int_equal(r->out.count, BLOCKS / STRIPE);
+    assert_pull(r, 0, 0, STRIPE);
+    assert_false(r->out.action[0].u.pull.early);
+}
+
+static void early_sums_count_once_they_are_published(void **state)
+{
+    struct rig *r = *state;
+    fetch_early(r, BLOCKS);
+    assert_true(takes(r, (struct msg_pullreply){.version = 6}, 1));
+    assert_true(rank_level(&r->c) && r->out.count == 0);
+}
+
+static void early_sums_have_no_gap_and_one_cover(void **state)
+{
+    struct rig *r = *state;
+    fetch_early(r, 80);
+    assert_false(takes(r, early(81, 4), 1) || takes(r, early(76, 4), 1));
+    assert_false(takes(r, early(80, 4), 2) || takes(r, early(80, 21), 1));
+    assert_true(takes(r, (struct msg_pullreply){.version = 6}, 1));
+    assert_int_equal(r->out.count, 1);
+    assert_pull(r, 0, 80, 20);
+    assert_false(takes(r, early(80, 4), 1) || rank_level(&r->c));
+}
+
+static void early_sums_of_another_cover_are_void(void **state)
+{
+    fetch_early(*state, BLOCKS);
+    assert_true(takes(*state, (struct msg_pullreply){.version = 6}, 2));
+    assert_fetches_all(*state);
+}
+
+static void early_sums_of_another_round_are_void(void **state)
+{
+    fetch_early(*state, BLOCKS);
+    assert_true(takes(*state, (struct msg_pullreply){.version = 7}, 1));
+    assert_fetches_all(*state);
+}
+
+static void early_sums_of_another_view_are_void(void **state)
+{
+    struct rig *r = *state;
+    fetch_early(r, BLOCKS);
+    r->view.number++;
+    rank_on_view(&r->c, 0, &r->view, &r->out);
+    assert_true(takes(r, (struct msg_pullreply){.version = 6}, 1));
+    assert_false(rank_level(&r->c));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(early_sums_count_once_they_are_published, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(early_sums_have_no_gap_and_one_cover, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(early_sums_of_another_cover_are_void, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(early_sums_of_another_round_are_void, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(early_sums_of_another_view_are_void, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_short_answer_is_followed_once, set_up, tear_down),
         cmocka_unit_test_setup_teardown(two_versions_never_mix, set_up, tear_down),
         cmocka_unit_test_setup_teardown(

@@ -486,6 +486,88 @@ static void absent_blocks_cost_no_messages(void **state)
     assert_true(r->works < 10);
 }
 
+static void send_blocks(struct rig *r, unsigned site, uint32_t first, uint32_t count)
+{
+    struct msg_contribute m = contribution(r, site, 1);
+    m.block_first = first;
+    m.block_count = count;
+    send_piece(r, &m, 0);
+}
+
+static void expect_early(struct rig *r, uint32_t block)
+{
+    struct sparse_reader reader;
+    struct sparse_block b = {0};
+    assert_true(r->reply.status == PULL_EARLY && r->reply.block_first == block &&
+                r->reply.block_count == 1);
+    assert_true(sparse_open(&reader, (struct sparse_range){&r->d.layout, block, 1, 0}, r->answer,
+                            r->answer_size));
+    if (sparse_next(&reader, &b))
+        memcpy(got.values[block], b.data, b.bytes);
+    got.used[block] = b.elems;
+    expect_block(block, 7);
+}
+
+/* From the copy, which gets two of the sites through the primary. */
+static void a_block_leaves_as_soon_as_all_sites_gave_it(void **state)
+{
+    struct rig *r = *state;
+    struct msg_pull pull = {
+        .view = 1, .generation = 1, .version = 1, .block_count = BLOCKS, .early = true};
+    r->plan.encoding = ENCODING_BFLOAT16;
+    start(r);
+    put_full_round();
+    for (unsigned site = 0; site < SITES; site++)
+        put(site, 1, (9000 + site) | SPARSE_RAW), put(site, 2, 0);
+    given[0].values[3][0] = given[0].values[3][1] = INFINITY;
+    given[1].values[3][0] = -INFINITY;
+    for (uint32_t b = 0; b < BLOCKS; b++) {
+        ps_host_message(r->end[1].host, 9, 1, r, MSG_PULL, &pull, NULL, 0);
+        r->busy = b == 4;
+        for (unsigned site = SITES; site-- > 0;) {
+            assert_int_equal(r->reply_count, b);
+            send_blocks(r, site, b, 1);
+        }
+        assert_int_equal(r->reply_count, b + !r->busy);
+        r->busy = false;
+        ps_host_drained(r->end[1].host);
+        expect_early(r, b);
+    }
+    assert_true(cover_eq(r->reply.record.cover, r->reply.record.cover_count, r->prepared.cover,
+                         r->prepared.cover_count));
+    assert_int_equal(r->prepared.nonfinite, 2);
+    commit_prepared(r);
+    assert_true(r->reply_count == BLOCKS + 1 && r->reply.status == PULL_OK &&
+                r->reply.block_count == 0);
+    expect(r, 1, 7);
+}
+
+static void forwarded_pieces_cross_once_unless_they_may_be_lost(void **state)
+{
+    enum { CALM, NEW_LINK, NEW_VIEW, CASES };
+    const size_t block_bytes = BLOCK_ELEMS * sizeof(float);
+    struct rig *r = *state;
+    start(r);
+    put_full_round();
+    for (unsigned round = CALM; round < CASES; round++) {
+        struct ps_host *copy = r->end[1].host;
+        r->end[1].host = round == CALM ? copy : NULL;
+        r->sent_bytes = 0;
+        send_blocks(r, 0, 0, 2);
+        assert_int_equal(r->sent_bytes / block_bytes, 2);
+        r->end[1].host = copy;
+        if (round == NEW_LINK)
+            ps_host_linked(r->end[0].host, 1);
+        if (round == NEW_VIEW)
+            next_view(r);
+        send_blocks(r, 0, 2, BLOCKS - 2);
+        assert_int_equal(r->sent_bytes / block_bytes, round == CALM ? BIAS : BIAS + 2);
+        contribute_all(r);
+        commit_prepared(r);
+        expect(r, round + 1, 7);
+    }
+}
+
 #define OWN_TEST(test) cmocka_unit_test_setup_teardown(test, set_up_own, tear_down)
 
 int main(void)
@@ -502,6 +584,8 @@ int main(void)
         OWN_TEST(a_copy_in_the_making_is_whole_with_the_next_round),
         OWN_TEST(a_new_generation_begins_empty),
         OWN_TEST(absent_blocks_cost_no_messages),
+        OWN_TEST(a_block_leaves_as_soon_as_all_sites_gave_it),
+        OWN_TEST(forwarded_pieces_cross_once_unless_they_may_be_lost),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

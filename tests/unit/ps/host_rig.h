@@ -41,6 +41,7 @@ struct rig {
     struct view view;
     struct packet queue[QUEUE];
     unsigned queued;
+    size_t sent_bytes; /* of all payloads between the hosts */
     /* what came out */
     struct msg_prepared prepared;
     double norms[64];
@@ -99,6 +100,7 @@ static inline void on_send(void *arg, uint8_t slot, enum msg_type type, const vo
         return;
     }
     assert_true(r->queued < QUEUE);
+    r->sent_bytes += size;
     void *copy = malloc(msg_struct_size(type));
     memcpy(copy, m, msg_struct_size(type));
     r->queue[r->queued++] = (struct packet){end->slot, slot, type, copy, bytes, size};
@@ -168,6 +170,7 @@ static inline struct ps_host *open_host(struct rig *r, unsigned slot, struct ps_
                                .send = on_send,
                                .reply = on_reply,
                                .busy = is_busy,
+                               .full = is_busy,
                                .fail = on_fail,
                                .works = on_work,
                                .ram = ram,
