@@ -300,6 +300,7 @@ int job_changed_keys(const struct job *was, const struct job *now, FILE *out, st
 /* ---- a site that joins ---- */
 struct joining {
     const char *own[16];
+    bool own_loop;
     struct err *err;
 };
 
@@ -309,6 +310,9 @@ static void on_joining(void *arg, const char *path, const char *run, const char 
     /* The first release stored this default. */
     if (strcmp(path, "checkpoint.ram_every") == 0 && strcmp(run, "1") == 0 &&
         strcmp(here, "not said") == 0)
+        return;
+    /* Its default follows the GPUs and the release. Agents start the servers that a view names. */
+    if (j->own_loop && strncmp(path, "sites[", 6) == 0 && strstr(path, "].ps_shards"))
         return;
     if (!is_of_one(path, j->own) && !j->err->code)
         err_set(j->err, ERR_USAGE,
@@ -333,6 +337,7 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
                 "data.residency",
                 /* in an own-loop run, all sites number their ranks by the spec */
                 run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
+        .own_loop = run->spec.own_loop,
         .err = &found};
     TRY(compare_jobs(&(struct comparison){.differs = on_joining, .arg = &j}, run, here, err));
     if (found.code)

@@ -34,6 +34,8 @@ void read_torchrun(struct job *job, const struct tree *root); /* torchrun.c; aft
 void read_hub(struct job *job, const struct tree *root);
 int hub_check_resume(const struct job_spec *was, const struct job_spec *now, struct err *err);
 void read_sizes(struct job *job, const struct tree *root); /* sizes.c; after read_own_loop */
+/* servers.c. open_sites: a bit for each that has neither ps_shards nor ps_nodes. */
+void choose_servers(struct job_spec *s, uint32_t open_sites);
 /* unused.c: warnings of keys without effect, for a spec without errors. */
 void warn_whole(struct job *job, const struct tree *root);
 /* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */

@@ -174,6 +174,35 @@ static void only_what_the_user_wrote_is_kept(void **state)
     job_fini(&a);
 }
 
+static void servers_follow_the_largest_node(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *sites;
+        uint32_t servers[5];
+    } cases[] = {
+        {"{name: a, ranks: 8, gpus: 8}", {1}},
+        {"{name: a, ranks: 4, threads: 2}, {name: b}", {1, 1}},
+        {"{name: a, ranks: 8, gpus: 0}, {name: b}", {1, 1}},
+        {"{name: a, threads: 24, gpus: 0}, {name: b}", {3, 3}},
+        {"{name: a, ranks: 16}, {name: b}", {8, 8}},
+        {"{name: a, via: slurm, time: 1h, nodes: 3, ranks: 12, gpus: 4}, {name: b, via: join}",
+         {4, 4}},
+        {"{name: a, ranks: 0}, {name: b, via: join, ranks: 8}, {name: c, via: join}", {8, 8, 8}},
+        {"{name: a, ps_shards: 2}, {name: b, via: join, ranks: 8}", {2, 2}},
+        {"{name: a, ranks: 8}, {name: b, via: join, ps_shards: 0}", {8, 0}},
+        {"{name: a, ps_shards: 27}, {name: b, ranks: 8}, {name: c}", {27, 2, 2}},
+        {"{name: a, ranks: 8}, {name: b}, {name: c}, {name: d}, {name: e}", {6, 6, 6, 6, 6}}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        char sites[200];
+        snprintf(sites, sizeof sites, "sites=[%s]", cases[i].sites);
+        load_resolved(sites, "coordinator={listen: '0.0.0.0:7443', address: 'a:7443'}");
+        for (unsigned k = 0; k < a.spec.site_count; k++)
+            assert_int_equal(a.spec.sites[k].ps_shards, cases[i].servers[k]);
+        job_fini(&a);
+    }
+}
+
 static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
 {
     (void)state;
@@ -336,6 +365,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
         cmocka_unit_test(only_own_loops_have_large_sites),
+        cmocka_unit_test(servers_follow_the_largest_node),
         cmocka_unit_test(the_export_of_a_large_site_starts_no_script),
         cmocka_unit_test(recovery_keys_are_checked),
         cmocka_unit_test(a_hub_is_the_first_site_and_all_others_join),

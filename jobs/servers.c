@@ -1,0 +1,41 @@
+/* The default of sites[].ps_shards where the sites of an own loop exchange sums.
+ *
+ * A server has one thread, and one connection to each partner. Their number is fixed before a
+ * script has built its model, and before a Slurm job or a joined site has a machine. So it follows
+ * the largest node in the spec. Each site adds up the whole model, so all get the same number. */
+#include "base/base.h"
+#include "jobs/check.h"
+
+#define DEFAULT_SERVERS_MAX 8U
+#define CORES_PER_SERVER 8 /* of a node that trains on CPUs */
+#define FEW_RANKS 4        /* with `gpus: auto`, so many may be a trial on CPUs */
+
+static uint32_t servers_wanted(const struct job_site *site)
+{
+    uint32_t ranks = job_node_ranks(site), gpus = job_required_gpus(site);
+    if (site->gpus == GPUS_AUTO && ranks > FEW_RANKS)
+        gpus = ranks;
+    return MAX(MIN(gpus, ranks), ranks * site->threads / CORES_PER_SERVER);
+}
+
+void choose_servers(struct job_spec *s, uint32_t open_sites)
+{
+    uint32_t each = 1, room = SERVERS_MAX, primaries = 0;
+    if (!open_sites || job_training_sites(s) < 2)
+        return;
+    for (uint32_t i = 0; i < s->site_count; i++) {
+        each = MAX(each, servers_wanted(&s->sites[i]));
+        room -= open_sites >> i & 1 ? 0 : MIN(room, s->sites[i].ps_shards);
+    }
+    uint32_t share = MAX(room / (uint32_t)__builtin_popcount(open_sites), 1U);
+    each = MIN(MIN(each, share), DEFAULT_SERVERS_MAX);
+    for (uint32_t i = 0; i < s->site_count; i++) {
+        if (open_sites >> i & 1)
+            s->sites[i].ps_shards = each;
+        primaries += s->sites[i].via == VIA_JOIN ? 0 : s->sites[i].ps_shards;
+    }
+    /* Further servers of a joined site would hold nothing. */
+    for (uint32_t i = 0; primaries && i < s->site_count; i++)
+        if (open_sites >> i & 1)
+            s->sites[i].ps_shards = MIN(each, primaries);
+}
