@@ -39,9 +39,9 @@ class StubRun:
     """sizes: tensors, the elements of each, and rounds. It pauses before the rounds in `held`."""
 
     def __init__(self, folder: Path, sites: Sequence[dict[str, Any]], sizes: tuple[int, int, int],
-                 held: Sequence[int] = (), **top: Any) -> None:
+                 held: Sequence[int] = (), failpoint: str = "", **top: Any) -> None:
         self.folder, self.dir, self._output = folder, folder / "run", folder / "output"
-        self._sites, self.joiners = sites, []
+        self._sites, self._failpoint, self.joiners = sites, failpoint, []
         for name, text in COMMANDS.items():
             (folder / name).write_text(f"#!/bin/sh\n{text}\n")
             (folder / name).chmod(0o700)
@@ -60,7 +60,8 @@ class StubRun:
         with self._output.open("a") as output:
             return subprocess.Popen(
                 [harness.PROGRAM, *words], stdout=output, stderr=output, cwd=self.folder,
-                env=harness.environment(VIADUCT_HOST_ADDRESS="127.0.0.1", **variables),
+                env=harness.environment(self._failpoint, VIADUCT_HOST_ADDRESS="127.0.0.1",
+                                        **variables),
                 start_new_session=True)
 
     def join_all(self) -> None:

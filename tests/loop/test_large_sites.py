@@ -95,3 +95,13 @@ def test_servers_on_all_nodes_are_reached_and_replaced(workspace, gateway):
     run.release(6)
     run.completes()
     assert not harness.events(run.dir, "rollback"), run.story()
+
+
+@pytest.mark.parametrize("failpoint", ["worker-contribute:kill:60", "ps-store:kill:50"])
+def test_a_death_while_sums_are_fetched_early(workspace, failpoint):
+    """Each rank gives 18 MB, and the cores of site a give each site two servers."""
+    run = StubRun(workspace, [site("a", 1, 2, threads=8), site("b", 1, 1)], (90, 100_000, 4),
+                  failpoint=failpoint)
+    run.completes()
+    assert len(copies(run)) == 4 and harness.events(run.dir, "dead"), run.story()
+    assert not harness.events(run.dir, "rollback"), run.story()
