@@ -24,6 +24,8 @@ struct trial {
     bool extended;                   /* beyond the run's end, so with another schedule */
     const char *inexact;             /* why equal numbers cannot be expected, or NULL */
     struct ckpt_sites with, without; /* an own loop's other sites: restored, and missing */
+    uint64_t regrouped_step;         /* the run's sites changed there, before any loss differed */
+    bool regrouped;
     unsigned losses, equal_losses;
     double deviation, tolerance; /* of the losses, relative to the run's */
     enum drill_weights weights;

@@ -13,6 +13,29 @@
 #define INEXACT_MAX 0.1        /* other random numbers hardly explain more */
 #define CHECKPOINTS_MAX 4096
 
+/* A site that comes or goes changes the batch of an own loop, and a drill keeps its sites. */
+static void find_regrouping(const struct drill *d, struct trial *t)
+{
+    char path[DRILL_PATH_BYTES], *line = NULL;
+    size_t room = 0;
+    snprintf(path, sizeof path, "%s/events.jsonl", d->run);
+    FILE *f = *d->run ? fopen(path, "re") : NULL;
+    t->regrouped_step = t->step + d->steps;
+    while (f && getline(&line, &room, f) > 0) {
+        json_t *event = json_loads(line, 0, NULL);
+        uint64_t step = (uint64_t)number_at(event, "step");
+        if (strcmp(text_at(event, "kind"), "global_batch_changed") == 0 && step >= t->step &&
+            step <= t->regrouped_step) {
+            t->regrouped = true;
+            t->regrouped_step = step;
+        }
+        json_decref(event);
+    }
+    free(line);
+    if (f)
+        fclose(f);
+}
+
 /* ---- losses ---- */
 static FILE *open_metrics(const char *run)
 {
@@ -54,6 +77,9 @@ static int compare_losses(const struct drill *d, struct trial *t, const char *dr
             continue;
         t->losses++;
         t->equal_losses += got.loss == was.loss;
+        if (got.step < t->regrouped_step &&
+            !(fabs(got.loss - was.loss) <= t->tolerance * fabs(was.loss)))
+            t->regrouped = false;
         difference += isfinite(got.loss) ? fabs(got.loss - was.loss) : (double)INFINITY;
         size += fabs(was.loss);
     }
@@ -118,6 +144,7 @@ int drill_compare(const struct drill *d, struct trial *t, struct err *err)
     uint8_t ours[SHA256_BYTES] = {0}, theirs[SHA256_BYTES] = {0};
     snprintf(drilled, sizeof drilled, "%s/run", t->folder);
     t->tolerance = d->tolerance >= 0 ? d->tolerance : t->inexact ? TOLERANCE_INEXACT : TOLERANCE;
+    find_regrouping(d, t);
     TRY(compare_losses(d, t, drilled, err));
     if (*d->run && !t->extended && t->last_step > t->step &&
         hash_in_run(d->run, t->last_step, theirs) && hash_in_run(drilled, t->last_step, ours))
@@ -158,7 +185,7 @@ static enum verdict verdict_of(const struct trial *t)
         return SAME;
     if (t->losses && t->deviation < t->tolerance)
         return t->deviation < TOLERANCE ? CLOSE : ROUGH;
-    return t->inexact && t->deviation < INEXACT_MAX ? UNPROVEN : DIFFERS;
+    return t->regrouped || (t->inexact && t->deviation < INEXACT_MAX) ? UNPROVEN : DIFFERS;
 }
 
 static void print_trial(const struct drill *d, const struct trial *t)
@@ -218,6 +245,12 @@ static void print_verdict(const struct drill *d, enum verdict verdict)
 {
     const struct ckpt_sites *missing = verdict >= UNPROVEN ? &d->trial[d->done - 1].without : NULL;
     printf("%s: ", verdicts[verdict].word);
+    if (verdict == UNPROVEN && d->trial[d->done - 1].regrouped) {
+        printf("the copy restores, but the run's sites changed after step %llu, so the run trained "
+               "on other batches. Drill another checkpoint",
+               (unsigned long long)d->trial[d->done - 1].regrouped_step);
+        return;
+    }
     if (!missing || !missing->count) {
         printf("%s", verdicts[verdict].meaning);
         return;

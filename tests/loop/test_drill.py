@@ -226,19 +226,32 @@ def test_a_site_that_had_left_does_not_train(workspace, forked, between):
               checkpoint={"every": "20 steps", "keep": 1000, "replicas": 1},
               data={"sources": [{"name": "own", "share": 0.3, "residency": ["hub", "cloud"]},
                                 {"name": "web", "share": 0.7}]})
-    home, cloud = job.run(), job.join("cloud")
+
+    def change_to(sites):
+        return job.wait_for(lambda: [each["step"] for each in harness.events(job.dir, "notice")
+                                     if f"are now {sites}." in each["text"]])[-1]
+
+    home = job.run()
     job.wait_for(lambda: harness.step_of(job.dir) > 2)
+    cloud = job.join("cloud")
+    came = change_to("hub (1), cloud (1)")
+    job.wait_for(lambda: harness.step_of(job.dir) > came + 10)
     cloud.terminate()
     cloud.wait(300)
+    left = change_to("hub (1)")
 
     def alone():
         return sorted(path.parent for path in job.dir.glob("ckpt/hub/step-*/manifest.json")
-                      if r'members\": [[\"hub\", 1]]' in path.read_text())
+                      if f"step-{left:08}" < path.parent.name and not path.parent.suffix)
 
     job.wait_for(lambda: len(alone()) > 2)
     home.terminate()
     home.wait(300)
+    assert r'members\": [[\"hub\", 1]]' in (alone()[1] / "manifest.json").read_text()
     assert verdict(alone()[1], "--site", "hub")[0] == "same"
+    # The checkpoint that the newcomer got is good, but the run went on with both sites.
+    said = drill(job.dir / f"ckpt/hub/step-{came:08}", "--site", "hub", code=4).stdout
+    assert f"unproven: the copy restores, but the run's sites changed after step {came}," in said
     assert verdict(alone()[1], "sites=[{name: hub, ranks: 1}]",
                    "data.sources=[{name: own, share: 0.3, residency: [hub]},"
                    " {name: web, share: 0.7}]")[0] == "same"
