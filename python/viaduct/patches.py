@@ -29,6 +29,8 @@ LIGHTNING_CHECKS = tuple(
 
 BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
+FILE_STORE_READS = tuple(f"torch.distributed:FileStore.{name}" for name in (
+    "get", "multi_get", "add", "check", "wait", "compare_set", "num_keys"))
 GROUP_METHODS = (
     "allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "gather_single",
     "scatter", "allgather", "allgather_coalesced", "_allgather_base", "all_gather_single",
@@ -61,6 +63,8 @@ PATCHES: dict[str, Patch] = {
         "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass")
        for name in BACKENDS},
     "torch.distributed.rpc:init_rpc": Patch("likewise", "world/test_groups.py::test_bypass"),
+    **dict.fromkeys(FILE_STORE_READS, Patch(
+        "tells that it stays at its site", "world/test_groups.py::test_bypass")),
     "os:_exit": Patch(
         "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(

@@ -307,6 +307,22 @@ def test_logs_neither_resume_nor_hold_up_a_copy(make):
         assert run.await_copy(7).entries["open.txt"].kind == entries.LOG
 
 
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_save_behind_a_link_out_of_the_folder_gets_a_notice(make, tmp_path_factory, saves):
+    run, outside = make(), tmp_path_factory.mktemp("outside")
+    (outside / "base.pt").touch()
+    os.utime(outside / "base.pt", (0, 0))
+    saved_once(run)
+    (run.roots[0] / "latest.pt").symlink_to("rank0.pt")
+    (run.roots[0] / "scratch").symlink_to(outside)
+    (outside / ("model.pt" if saves else "debug.log")).touch()
+    run.stop_copying()
+    if saves:
+        assert "scratch/model.pt at site" in run.link.notices["folder_not_copied"]
+    else:
+        assert not run.link.notices
+
+
 def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
     run = make()
     old = saved_once(run)

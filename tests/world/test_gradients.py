@@ -80,3 +80,14 @@ def test_a_program_that_shards_across_sites_is_told(workspace):
     # 104 elements in a padded shard, gathered once and scattered once
     assert "FSDP shards across sites: 832 bytes cross the link in each step" in notice
     assert "2 replicas by 1 shards" in notice
+
+
+def test_own_sums_without_an_optimizer_are_refused(workspace):
+    said = world_of(workspace, "by_hand.py", between={"codec": "int8"}).failed()
+    assert f"bypass DDP and FSDP2 (all_reduce at {line_of('by_hand.py', 'all_reduce')})" in said
+
+
+def test_ddp_needs_no_optimizer(workspace):
+    world = world_of(workspace, "by_hand.py", "ddp", between={"codec": "int8"})
+    world.completed()
+    assert not world.notices()

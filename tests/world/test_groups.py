@@ -29,14 +29,15 @@ def test_bypass():
              "PYTHONPATH": f"{Path(place.__file__).parents[2]}:"
                            f"{Path(place.__file__).with_name('entry') / 'hook'}",
              "GLOO_SOCKET_IFNAME": "lo"}).stdout
-    lines = printed.replace("NCCL2", "NCCL").splitlines()
+    *lines, notice = printed.replace("NCCL2", "NCCL").splitlines()
+    assert "the program reads the FileStore" in notice
     assert [line.partition(f". {BYPASS}")[0] for line in lines] == [
         "the program builds a ProcessGroupGloo of 2 ranks by itself",
         "the program builds a ProcessGroupNCCL of 2 ranks by itself",
         "the program starts torch.distributed.rpc",
         "the program asks for rank 0 of 1 in the process that is rank 0 of 2",
         "the program asks for rank 1 of 2 in the process that is rank 0 of 2",
-        "allowed"]
+        "allowed", "quiet so far"]
 
 
 def test_sudden_exit(workspace):

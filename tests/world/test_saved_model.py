@@ -126,6 +126,14 @@ def test_no_part_passes_for_the_model(text: str, beside: str, words: str) -> Non
     assert choice.choose({**listing("model:9 head:9"), **described}, None, True).kind != "bare"
 
 
+def test_an_export_does_not_drop_the_pooling_unasked() -> None:
+    saved = {**listing("model:9"), **dict.fromkeys(
+        ("config.json", "modules.json", "1_Pooling/config.json"), choice.Written(9, 0))}
+    with pytest.raises(ExportError, match="the module 1_Pooling"):
+        choice.choose(saved, None, True)
+    assert choice.choose(saved, ".", True).kind == "pretrained"
+
+
 @pytest.mark.parametrize("shard", ["../other.safetensors", "absent", "short", 3])
 def test_a_damaged_save_is_refused(tmp_path: Path, shard: object) -> None:
     head = json.dumps({"w": {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}}).encode()

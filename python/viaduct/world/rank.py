@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from .. import patches
-from . import channel
+from . import channel, file_stores
 from .entry import one_node, start
 from .group import callbacks, registry, streams
 from .group.tunnel import LOOPBACK, NEAR_PORTS
@@ -187,3 +187,4 @@ def install() -> None:
         patches.wrap("torch.distributed.distributed_c10d:_maybe_attach_flight_recorder",
                      _rank.record)
     patches.wrap("torch.distributed.rpc:init_rpc", _rank.init_rpc)
+    file_stores.install()

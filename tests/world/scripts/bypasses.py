@@ -1,4 +1,8 @@
 """Makes groups that would not reach the other sites, as rank 0 of 2. Prints a line for each."""
+import contextlib
+import sys
+import tempfile
+
 import torch.distributed as dist
 from torch.distributed import rpc
 
@@ -14,3 +18,10 @@ for attempt in (
         print("allowed")
     except RuntimeError as error:
         print(error)
+
+with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(sys.stdout):
+    store = dist.FileStore(f"{folder}/store")
+    dist.PrefixStore("group", store).add("ranks", 1)
+    dist.HashStore().add("ranks", 1)
+    print("quiet so far")
+    assert store.add("ranks", 2) == 2

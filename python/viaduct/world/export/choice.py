@@ -76,7 +76,7 @@ def _newest(found: list[Saved]) -> list[Saved]:
 def _further_modules(saved: Saved, files: Mapping[str, Written]) -> list[str]:
     if posixpath.join(saved.folder, "modules.json") not in files:
         return []
-    module = re.escape(posixpath.join(saved.folder, "")) + r"\d+_\w+/[^/]+\.(safetensors|bin)"
+    module = re.escape(posixpath.join(saved.folder, "")) + r"\d+_\w+/[^/]+\.(safetensors|bin|json)"
     return [path for path in files if re.fullmatch(module, path)]
 
 
@@ -105,6 +105,8 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool) -> 
         raise ExportError("the program's last save has several models: "
                           f"{_listed([each.path for each in found])}. {how}")
     if named is None and (parts := _further_modules(found[0], files)):
-        raise ExportError(f"the model of sentence-transformers also has weights in {min(parts)}, "
+        weights = [path for path in parts if not path.endswith(".json")]
+        what = f"weights in {min(weights)}" if weights else f"the module {min(parts)}"
+        raise ExportError(f"the model of sentence-transformers also has {what}, "
                           f"which the export would lose. To export one part: {how}")
     return found[0]

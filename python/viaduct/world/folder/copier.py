@@ -5,7 +5,7 @@ import threading
 import time
 
 from ...loop.native.link import Link
-from . import cuts, delivery, entries, names
+from . import cuts, delivery, disk, entries, links, names
 from .journal import Journal
 from .shelf import Overwritten, Shelf
 from .sites import Sites
@@ -13,6 +13,7 @@ from .sites import Sites
 POLL_S = 0.2
 HOLD_POLLS = 5          # then ranks that wait at different steps try again
 STARVED_S = 300.0
+LINK_POLLS = 300
 
 
 class Copier:
@@ -24,13 +25,16 @@ class Copier:
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
         self._checked_s = time.monotonic()
-        self._was_behind = self._has_told = False
+        self._was_behind = self._has_told = self._has_told_link = False
+        self._began_ns = time.clock_gettime_ns(disk.CLOCK_OF_FILES)
 
     def run(self) -> None:
         """Until any site is ending."""
         while True:
             self.ending.wait(POLL_S)
             found, is_ending = self._poll()
+            if is_ending or self._polls % LINK_POLLS == LINK_POLLS - 1:
+                self._check_links()
             if is_ending:
                 return
             if found and found[0] > self._tried:
@@ -66,6 +70,16 @@ class Copier:
             self._journal.end_hold()
         except Overwritten as what:
             self._overwritten = f"the program overwrites {what} before it is copied"
+
+    def _check_links(self) -> None:
+        journal = self._journal
+        if not self._has_told_link and (
+                path := links.saved_outside(journal.root, journal.scan(), self._began_ns)):
+            self._has_told_link = True
+            self._link.notice("folder_not_copied", self._shelf.step, (
+                f"{path} at site {self._sites.names[self._sites.own]} lies behind a link that "
+                "leads out of checkpoint.folder, so it has no copy. Save into the folder itself, "
+                "or name the link's target as checkpoint.folder"))
 
     def _check_starved(self) -> None:
         """Tells of a file that two checks in a row have found without a copy."""

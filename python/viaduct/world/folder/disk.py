@@ -15,7 +15,7 @@ from . import names
 from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Entry, Listing
 
 CHUNK_BYTES = 1 << 20
-_CLOCK_OF_FILES = 5     # CLOCK_REALTIME_COARSE
+CLOCK_OF_FILES = 5      # CLOCK_REALTIME_COARSE
 _SECOND_NS = 10 ** 9
 _JSON_TRIES = 20
 VANISHED = FileNotFoundError, NotADirectoryError
@@ -75,7 +75,7 @@ def await_tick(entries: Iterable[Entry]) -> None:
     newest = max((entry.mtime_ns for entry in entries if entry.has_bytes), default=0)
     until = newest + (1 if newest % _SECOND_NS else _SECOND_NS)
     ahead_ns = _SECOND_NS // 50 + until - newest    # a time further ahead is of another clock
-    while 0 < until - time.clock_gettime_ns(_CLOCK_OF_FILES) <= ahead_ns:
+    while 0 < until - time.clock_gettime_ns(CLOCK_OF_FILES) <= ahead_ns:
         time.sleep(0.0005)
 
 

@@ -15,6 +15,7 @@ from ... import patches
 from ...loop.tensors.local_shards import local
 from .. import channel
 from ..group.observers import OBSERVERS
+from .by_hand import ByHand
 from .ddp import DdpSums, Function
 from .fsdp import FsdpSums
 from .marks import Marks
@@ -29,6 +30,7 @@ class SlowLink:
         self._models, self._meter, self._pid = models, meter, os.getpid()
         OBSERVERS.extend([Marks(), DdpSums(models)])
         FsdpSums(models)
+        self._by_hand = ByHand(lambda: meter.summed_bytes, self._refuse_own_sums)
         register_optimizer_step_post_hook(torch.compiler.disable(self._check_step))
         atexit.register(self._end)
         if models.local:
@@ -41,6 +43,7 @@ class SlowLink:
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """After it, since some optimizers add up the gradients themselves."""
         models, meter = self._models, self._meter
+        self._by_hand.close()
         if models.local and meter.sharder == "ZeroRedundancyOptimizer":
             models.refuse(f"{meter.sharder} divides each step among all sites",
                           "Use the optimizer inside it")
@@ -49,6 +52,11 @@ class SlowLink:
         # Less than a byte for each weight is no gradient: libraries step once to make their state.
         if meter.summed_bytes > sum(local(each).numel() for each in parameters_of(optimizer)
                                     if each.requires_grad):
+            self._refuse_own_sums()
+
+    def _refuse_own_sums(self) -> None:
+        models, meter = self._models, self._meter
+        if not models.has_summed:
             models.refuse(f"{meter.sharder} shards it across sites" if meter.sharder else
                           f"its gradients bypass DDP and FSDP2 ({meter.largest_sum[1]})",
                           advice(models.place))
