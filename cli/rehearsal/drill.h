@@ -3,6 +3,7 @@
 #ifndef VIADUCT_CLI_DRILL_H
 #define VIADUCT_CLI_DRILL_H
 
+#include <jansson.h>
 #include <limits.h>
 #include <signal.h>
 
@@ -20,6 +21,7 @@ struct trial {
     char folder[PATH_MAX + 16]; /* has spec.yaml, restored/ and run/ */
     uint64_t step, bytes;
     unsigned files;
+    uint64_t goal_step;
     uint64_t last_step;              /* that the drill trained; `step` if none was left */
     bool extended;                   /* beyond the run's end, so with another schedule */
     const char *inexact;             /* why equal numbers cannot be expected, or NULL */
@@ -60,6 +62,9 @@ int drill_restore_site(const struct drill *d, const struct trial *t, const struc
 int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m, struct err *err);
 
 /* ---- drill_compare.c ---- */
+/* On GPUs, a line of the run's metrics has the mean loss since the last seal. Returns the steps of
+ * those seals, and moves the goal on to one. NULL: the run has a line for each step. */
+json_t *drill_follow_seals(const struct drill *d, struct trial *t);
 int drill_compare(const struct drill *d, struct trial *t, struct err *err);
 bool trial_is_compared(const struct trial *t);
 /* Prints the result. ERR_JOB: the drill has failed. ERR_NOT_FOUND: it has proved nothing. */

@@ -11,6 +11,7 @@
 #define TOLERANCE 1e-3         /* another processor rounds in another way */
 #define TOLERANCE_INEXACT 1e-6 /* other random numbers may come within TOLERANCE by chance */
 #define INEXACT_MAX 0.1        /* other random numbers hardly explain more */
+#define SEAL_GAP_MAX 1000      /* steps; a longer gap is one in the records */
 #define CHECKPOINTS_MAX 4096
 
 /* A site that comes or goes changes the batch of an own loop, and a drill keeps its sites. */
@@ -20,7 +21,7 @@ static void find_regrouping(const struct drill *d, struct trial *t)
     size_t room = 0;
     snprintf(path, sizeof path, "%s/events.jsonl", d->run);
     FILE *f = *d->run ? fopen(path, "re") : NULL;
-    t->regrouped_step = t->step + d->steps;
+    t->regrouped_step = t->goal_step;
     while (f && getline(&line, &room, f) > 0) {
         json_t *event = json_loads(line, 0, NULL);
         uint64_t step = (uint64_t)number_at(event, "step");
@@ -53,6 +54,26 @@ static bool next_metric(FILE *f, struct metric *m)
     return false;
 }
 
+json_t *drill_follow_seals(const struct drill *d, struct trial *t)
+{
+    FILE *f = open_metrics(d->run);
+    json_t *steps = json_array();
+    uint64_t last = t->step;
+    for (struct metric m; last < t->goal_step && next_metric(f, &m);)
+        if (m.step > last && m.step <= last + SEAL_GAP_MAX) {
+            last = m.step;
+            json_array_append_new(steps, json_integer((json_int_t)last));
+        }
+    if (f)
+        fclose(f);
+    if (json_array_size(steps) == last - t->step) {
+        json_decref(steps);
+        return NULL;
+    }
+    t->goal_step = last;
+    return steps;
+}
+
 static int compare_losses(const struct drill *d, struct trial *t, const char *drilled,
                           struct err *err)
 {
@@ -61,7 +82,7 @@ static int compare_losses(const struct drill *d, struct trial *t, const char *dr
     double difference = 0, size = 0;
     uint64_t was_before = 0;
     bool from_start = false;
-    while (t->last_step < t->step + d->steps && next_metric(ours, &got)) {
+    while (t->last_step < t->goal_step && next_metric(ours, &got)) {
         from_start = from_start || (got.step == 1 && t->step > 1);
         if (got.step <= t->step)
             continue;

@@ -22,7 +22,7 @@ struct training {
     struct trial *t;
     struct ckpt_manifest *m;
     struct job job;
-    uint64_t goal_step;
+    json_t *seals;   /* the steps at which to seal; NULL: as the spec says */
     unsigned absent; /* a bit for each site that took no part at the checkpoint */
     char run[PATH_MAX + 32], terminal[DRILL_PATH_BYTES];
 };
@@ -305,16 +305,16 @@ static int place_as_new_job(struct training *g, struct err *err)
 static int start(const struct training *g, pid_t *pid, struct err *err)
 {
     char spec[DRILL_PATH_BYTES], output[DRILL_PATH_BYTES], checkpoint[80], more[48];
-    unsigned long long goal = g->goal_step;
+    unsigned long long goal = g->t->goal_step;
     snprintf(spec, sizeof spec, "%s/spec.yaml", g->t->folder);
     snprintf(output, sizeof output, "%s/output", g->t->folder);
     snprintf(checkpoint, sizeof checkpoint, "checkpoint={every: %llu steps, keep: 1000}", goal);
     char *sites = assignment("sites", local_sites(g)), *sources = local_sources(g),
          *export = assignment("export", export_of(g)),
-         *orders =
-             assignment("VIADUCT_REHEARSAL",
-                        json_pack("{sssssisisIsb}", "folder", g->t->folder, "output", output,
-                                  "life", 0, "kill", 0, "halt", (json_int_t)goal, "drill", 1));
+         *orders = assignment(
+             "VIADUCT_REHEARSAL",
+             json_pack("{sssssisisIsbsO*}", "folder", g->t->folder, "output", output, "life", 0,
+                       "kill", 0, "halt", (json_int_t)goal, "drill", 1, "seals", g->seals));
     const char *argv[13] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
                             export, checkpoint, "coordinator=null"};
     if (g->job.spec.own_loop) {
@@ -349,7 +349,7 @@ static bool has_arrived(const struct training *g)
     char path[DRILL_PATH_BYTES];
     struct metric newest;
     if (!s->own_loop)
-        return metrics_newest(g->run, &newest) && newest.step >= g->goal_step;
+        return metrics_newest(g->run, &newest) && newest.step >= g->t->goal_step;
     for (unsigned i = 0; i < s->site_count; i++)
         for (unsigned rank = 0; trains(g, i) && rank < s->sites[i].ranks; rank++) {
             snprintf(path, sizeof path, "%s/%.64s-%u.0.halted", g->t->folder, s->sites[i].name,
@@ -411,6 +411,8 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
             "after a few steps. To try the copy, start a run with --from and another worker.folder",
             t->source);
     t->extended = !s->worker.program && has_all_steps(g);
+    if (s->own_loop && !s->ram_every && s->between.mode != BETWEEN_LOCAL)
+        g->seals = drill_follow_seals(g->d, t);
     TRY(place_as_new_job(g, err));
     t->inexact = why_inexact(g);
     if (s->worker.program)
@@ -420,7 +422,7 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     for (unsigned i = 0; i < s->site_count; i++)
         ranks += trains(g, i) ? s->sites[i].ranks : 0;
     fprintf(stderr, "training up to step %llu with %u rank%s on this machine\n",
-            (unsigned long long)g->goal_step, ranks, ranks == 1 ? "" : "s");
+            (unsigned long long)g->t->goal_step, ranks, ranks == 1 ? "" : "s");
     return resume(g, err);
 }
 
@@ -430,7 +432,7 @@ int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m,
     struct training *g = calloc(1, sizeof *g);
     CHECK(g != NULL);
     g->d = d, g->t = t, g->m = m;
-    g->goal_step = t->step + d->steps;
+    g->t->goal_step = t->step + d->steps;
     snprintf(g->run, sizeof g->run, "%s/run", t->folder);
     snprintf(g->terminal, sizeof g->terminal, "%s/terminal.txt", t->folder);
     int rc = train(g, &scratch, err);
@@ -438,6 +440,7 @@ int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m,
         rc = drill_compare(d, t, err);
     scratch_close(&scratch);
     job_fini(&g->job);
+    json_decref(g->seals);
     free(g);
     return rc;
 }

@@ -20,7 +20,7 @@ class Drill(Rehearsal):
     def _on_forward(self, _: torch.nn.Module, args: object, kwargs: Mapping[str, object]) -> None:
         pass
 
-    def averages(self, loss: float | None) -> None:
+    def averages(self, loss: float | torch.Tensor | None) -> None:
         pass
 
     def watch(self, loop: Iterator[int]) -> Iterator[int]:
