@@ -1,4 +1,4 @@
-"""int8 and int4 of base/encoding.h, for tensors that lie one after the other in a flat one.
+"""bf16, int8 and int4 of base/encoding.h, for tensors that lie one after the other in a flat one.
 
 A code is a list of spans: a count of elements (int32, little-endian), and their bytes. Each tensor
 begins a span, or a small gradient would share its scale with a large one. A negative count marks
@@ -18,7 +18,7 @@ import torch
 
 from ... import library
 
-ENCODINGS = {"int8": 1, "int4": 2}      # enum encoding
+ENCODINGS = {"int8": 1, "int4": 2, "bf16": 4}      # enum encoding
 COUNT_BYTES = 4
 
 
