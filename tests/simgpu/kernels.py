@@ -213,6 +213,8 @@ def install():
     for name, function in (("_copy_from", copies.copy), ("resize_", _resize),
                            ("record_stream", _record_stream)):
         _aten.impl(name, function, "PrivateUse1")
+    for key in ("Conjugate", "Negative"):       # their fallbacks would copy, without end
+        _aten.impl("_copy_from", torch.library.fallthrough_kernel, key)
     for full_name in torch._C._dispatch_get_all_op_names():
         name = full_name.removeprefix("aten::")
         if name.partition(".")[0] in WHOLE or (name.startswith("_foreach_") and "out" not in name):

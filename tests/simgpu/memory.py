@@ -69,8 +69,10 @@ def twin(tensor):
     if not tensor.numel():
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
     with torch.inference_mode(False):
-        return torch.empty(0, dtype=tensor.dtype, device=CPU).set_(
+        made = torch.empty(0, dtype=tensor.dtype, device=CPU).set_(
             block_of(tensor).storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+    made = made.conj() if tensor.is_conj() else made
+    return made._neg_view() if tensor.is_neg() else made
 
 
 def content(host_tensor):

@@ -153,6 +153,11 @@ def test_the_host_cannot_touch_the_memory():
             ones() + ones().to(other)
 
 
+def test_a_copy_resolves_lazy_views():
+    conjugate = torch.tensor([1 + 2j]).to(DEVICE).conj()
+    assert (conjugate.cpu().item(), conjugate.imag.cpu().item()) == (1 - 2j, -2)
+
+
 def test_each_device_has_a_generator():
     torch.manual_seed(3)
     host, state = torch.get_rng_state(), gpu.get_rng_state(1)
