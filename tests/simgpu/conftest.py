@@ -3,6 +3,8 @@ import os
 
 import pytest
 
+pytest.register_assert_rewrite("simgpu.runs")
+
 
 @pytest.fixture(autouse=True, scope="session")
 def _importable(root):

@@ -200,7 +200,7 @@ def test_the_answer_to_a_save_waits_for_no_open_call(monkeypatch):
             assert answered.wait(60)
         work = group.allreduce(total := torch.ones(1))
         if group.rank() == 1:
-            streams.await_kernels(total.device)
+            streams.await_kernels(torch.device("cuda"))
             answered.set()
         assert work.wait() and total == 2
     in_group(World(1, 1), rank)

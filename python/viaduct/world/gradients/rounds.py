@@ -15,6 +15,7 @@ import torch
 from ...loop.mesh.models import reshard
 from ...loop.settings import LocalSteps
 from ...loop.sync.outer import Outer
+from ...loop.tensors.devices import is_gpu
 from ...loop.tensors.local_shards import is_distributed, local
 from .. import channel
 from ..group import streams
@@ -192,9 +193,9 @@ class Rounds:
     @torch.no_grad()
     def _encode(self) -> Codes:
         codec, codes = rounding(self._codec), {}
+        for device in filter(is_gpu, {each.device for each in self._outer.common.values()}):
+            streams.await_kernels(device)       # the optimizer may have another stream
         for name, common in self._outer.common.items():
-            if common.is_cuda:      # the optimizer may have another stream than this thread
-                streams.await_kernels(common.device)
             change = reals(common - self.stepped[name]).flatten().cpu()
             if change.numel():
                 codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)

@@ -13,7 +13,7 @@ from .members import Members
 from .observers import OBSERVERS, Treatment
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
-from .tensors import flat, is_on_device, plain, read, write
+from .tensors import flat, host_like, is_on_device, on_host, plain, read, wait_elsewhere, write
 from .work import Work
 
 Tensors = Sequence[torch.Tensor]
@@ -31,7 +31,10 @@ def sized(tensors: Tensors) -> str:
 
 
 class SiteSum(NamedTuple):
-    """row() is on the host. After add_up() of a part of it, the first member has that sum."""
+    """After add_up() of a part of row(), the first member has that sum on the host.
+
+    Of a call that stays inside the site, all members have it, and it may be on their devices.
+    """
 
     row: Callable[[Turn], torch.Tensor]
     add_up: Callable[[Turn, torch.Tensor], None]
@@ -48,20 +51,34 @@ class Collectives:
 
     def _site_sum(self, call: Call, how: Reduction, copy: bool) -> SiteSum:
         """Of call.reads."""
-        if not is_on_device(call.reads[0]) or self._calls.is_in_callback():
-            return SiteSum(lambda turn: how.before(flat(call.reads, copy)).cpu(),
-                           lambda turn, values: turn.inside.reduce(values, how.combine))
-        # NCCL is called only here: in the program's order, and before anything waits for the link.
+        if is_on_device(call.reads[0]) and not self._calls.is_in_callback():
+            return self._native_sum(call, how, copy)
+
+        def add_up(turn: Turn, values: torch.Tensor) -> None:
+            turn.inside.reduce(values, how.combine)
+            if not call.crosses:
+                turn.inside.spread(values)
+        return SiteSum(lambda turn: on_host(how.before(flat(call.reads, copy))), add_up)
+
+    def _native_sum(self, call: Call, how: Reduction, copy: bool) -> SiteSum:
+        """The only call of NCCL: in the program's order, and before anything waits for the link."""
         for work in self._calls.before(call):
             work.settle()
-        summed = how.before(flat(call.reads, copy))
+        with torch.inference_mode(False), torch.no_grad():   # another thread changes it
+            summed, wait = how.before(flat(call.reads, copy)), None
         if len(self._members.here) > 1:
-            options = dist.ReduceOptions()
-            options.reduceOp, options.rootRank = how.native, 0
-            self._native.reduce([summed], options).wait()
-        return SiteSum(lambda turn: (summed.to("cpu", copy=True) if turn.inside.is_first
-                                     else torch.empty_like(summed, device="cpu")),
-                       lambda turn, values: None)
+            options = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
+            options.reduceOp = how.native
+            start = self._native.reduce if call.crosses else self._native.allreduce
+            wait = wait_elsewhere(start([summed], options), summed.device)
+
+        def row(turn: Turn) -> torch.Tensor:
+            if wait:
+                wait()
+            if not call.crosses:
+                return summed
+            return host_like(summed).copy_(summed) if turn.inside.is_first else host_like(summed)
+        return SiteSum(row, lambda turn, values: None)
 
     def _treatment(self, tensors: Tensors) -> Treatment | None:
         asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
@@ -83,7 +100,7 @@ class Collectives:
             row = site_sum.row(turn)
             if stays:
                 site_sum.add_up(turn, row)
-                how.after(turn.inside.spread(row))
+                how.after(row)
             else:
                 stretches = turn.between.all_reduce(row, how.combine, codec)
                 for stretch in stretches:

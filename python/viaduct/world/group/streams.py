@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 import torch
 
 from ... import patches
+from ...loop.tensors.devices import module_of
 from . import callbacks
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def await_kernels(device: torch.device) -> None:
     """Without the open calls, which may wait for a rank that waits for the caller."""
     _thread.passes = True
     try:
-        torch.cuda.synchronize(device)
+        module_of(device).synchronize(device)
     finally:
         _thread.passes = False
 

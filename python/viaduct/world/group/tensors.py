@@ -1,15 +1,17 @@
 """The program's tensors: how a group's thread reads and writes them. Not run on a GPU."""
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Callable
 
 import torch
 
+from ...loop.tensors import devices
+from .. import channel
 from .parcels import as_bytes, as_type, joined
 
+PINNED_BYTES_MAX = 256 << 20     # of one tensor: PyTorch never gives pinned memory back
 Span = tuple[int, int]
 
 
@@ -45,8 +47,18 @@ def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
     return row.clone() if len(tensors) == 1 and (copy or row.is_inference()) else row
 
 
+def host_like(row: torch.Tensor) -> torch.Tensor:
+    if row.is_cpu or row.nbytes > PINNED_BYTES_MAX:
+        return torch.empty_like(row, device="cpu")
+    return devices.pinned_like(row)
+
+
+def on_host(row: torch.Tensor) -> torch.Tensor:
+    return row if row.is_cpu else host_like(row).copy_(row)
+
+
 def read(tensor: torch.Tensor) -> torch.Tensor:
-    return as_bytes(flat([tensor]).cpu())
+    return as_bytes(on_host(flat([tensor])))
 
 
 def write(tensor: torch.Tensor, data: torch.Tensor, sender: str) -> None:
@@ -58,10 +70,21 @@ def write(tensor: torch.Tensor, data: torch.Tensor, sender: str) -> None:
             tensor.copy_(as_type(data, tensor.dtype).view(tensor.shape))
 
 
-@functools.cache
-def _own_stream(device: torch.device) -> Any:
+def _own_stream(device: torch.device, purpose: str) -> Any:
     """One for all calls. PyTorch has 32 and hands them out in turn, so a later one is NCCL's."""
-    return getattr(torch, device.type).Stream(device)
+    return devices.side_stream(device, purpose) or devices.module_of(device).current_stream(device)
+
+
+def wait_elsewhere(work: Any, device: torch.device) -> Callable[[], None]:
+    """Returns the wait for that call of NCCL, for another thread. The caller's kernels go on."""
+    if not devices.is_gpu(device):
+        work.wait()
+        return lambda: None
+    stream = _own_stream(device, "site sums")
+    with devices.module_of(device).stream(stream):
+        work.wait()
+    wait: Callable[[], None] = stream.record_event().synchronize
+    return wait
 
 
 def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
@@ -69,15 +92,17 @@ def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None
     device = next((tensor.device for tensor in tensors if not tensor.is_cpu), None)
     if device is None:
         return nullcontext()
-    module = getattr(torch, device.type)
+    module = devices.module_of(device)
     queued = module.current_stream(device).record_event()
 
     @contextmanager
     def on_own_stream() -> Iterator[None]:
         module.set_device(device)
         queued.synchronize()
-        stream = _own_stream(device)
+        stream = _own_stream(device, "group")
         with module.stream(stream):
             yield
         stream.synchronize()
+        for text in devices.fallbacks:
+            channel.notice("gpu_fallback", text)
     return on_own_stream()

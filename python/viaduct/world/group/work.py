@@ -11,6 +11,7 @@ from typing import Any, Callable
 import torch
 import torch.distributed as dist
 
+from ...loop.tensors.devices import is_gpu
 from . import callbacks, streams
 
 IDLE_S = 30.0
@@ -72,7 +73,7 @@ class Work(dist.Work):
             return done.value()
         outputs = self.result()
         promise: Any = torch.futures.Future(
-            devices=list({each.device for each in outputs if each.is_cuda}))
+            devices=list({each.device for each in outputs if is_gpu(each.device)}))
         future = promise.then(checked)
         if self.origin:
             callbacks.ORIGINS[future] = self.origin
