@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from viaduct.loop.native import hdf5
-from viaduct.loop.state import frozen
+from viaduct.loop.state import fingerprints, frozen, tensor_file
 from viaduct.loop.state.replicas import Duty, deal
 
 
@@ -252,6 +252,19 @@ def test_copies_of_the_weights_are_stored_once_until_they_differ(tmp_path, ranks
                       "best": "state/best/0.weight", "outer": "run/outer/common/0.weight"}.items():
         assert (first + second).count(key) == 1
         assert stored.count(key) == 1 + (kind == change)
+
+
+@pytest.mark.parametrize("has_library", [True, False])
+def test_a_fingerprint_is_of_all_values_in_any_layout(monkeypatch, has_library):
+    monkeypatch.setattr(tensor_file, "CHUNK_BYTES", 64)
+    monkeypatch.setattr(fingerprints, "_checksum", fingerprints._checksum.__wrapped__)
+    if not has_library:
+        monkeypatch.setattr(hdf5, "checksum", mock.Mock(side_effect=ImportError))
+    x = torch.arange(64.0).view(8, 8)
+    tensors = [x, x.T.contiguous().T, x.T, -x, x.clamp(min=1), x.clamp(max=62)]
+    items = [tensor_file.Item(str(i), each, (8, 8), (0, 0)) for i, each in enumerate(tensors)]
+    found = fingerprints.Fingerprints().take(items, (), False)
+    assert found["0"] == found["1"] and len(set(found.values())) == 5
 
 
 def change_frozen(folder, thaws):

@@ -1,10 +1,13 @@
 """A rank's state on the simulated GPU: where it is restored, its hashes, and who seals it."""
+import threading
+
 import pytest
 import torch
-from loop.state_rig import Rig, bits, net
+from loop.state_rig import WAIT_S, Rig, bits, label, net, weights
 from torch import nn
 
 import simgpu
+from viaduct.loop.checkpoint import storage
 from viaduct.loop.state import frozen
 from viaduct.loop.tensors import generators, hashes
 
@@ -71,6 +74,24 @@ def test_a_restart_keeps_the_models_generator_and_a_value_that_has_moved(tmp_pat
     again.restore()
     assert torch.rand(4, device=OTHER).tolist() == expected
     assert (again.named["total"].device, again.named["counts"].device) == (CPU, OTHER)
+
+
+class Generator(torch.Generator):
+    """Its state has the size of CUDA's. The simulated device's own has that of the CPU's."""
+
+    def get_state(self):
+        return super().get_state()[:16]
+
+
+def test_a_named_generator_of_other_hardware_gets_a_seed_from_its_state(tmp_path):
+    rig, seeds = Rig(tmp_path, net(), {"noise": torch.Generator()}), []
+    for draws in (1, 0, 1):
+        torch.rand(draws, generator=rig.named["noise"])
+        rig.seal()
+        again = Rig(tmp_path, net().to(OTHER), {"noise": Generator()})
+        again.restore()
+        seeds.append(again.named["noise"].initial_seed())
+    assert seeds[0] == seeds[1] != seeds[2]
 
 
 def test_earlier_releases_stored_only_the_current_devices_generator(monkeypatch):
@@ -140,6 +161,24 @@ def test_a_frozen_base_costs_one_wait_and_its_change_is_seen(tmp_path, monkeypat
     model[3].weight.data.mul_(2)
     keys = [item.key for item in state.capture(None, ()).items]
     assert [key for key in keys if key.startswith("parameters/")] == ["parameters/3.weight"]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_frozen_base_is_written_while_the_script_goes_on(tmp_path, monkeypatch, has_room):
+    monkeypatch.setattr(frozen, "SEAL_ALL_BYTES", 1000)
+    rig, go = Rig(tmp_path, net(0, 128).to(OTHER).requires_grad_(False)), threading.Event()
+    monkeypatch.setattr(rig.seals, "spare_bytes", lambda: has_room << 20)
+    monkeypatch.setattr(storage, "_work",
+                        lambda jobs, real=storage._work: go.wait(WAIT_S) and real(jobs))
+    rig.seal()
+    saving = rig.checkpoints.save(rig.seals, 1, label(1), {})
+    assert bool(list(rig.folder.glob(".new-*/*frozen"))) != has_room
+    rig.model[0].weight.add_(1)
+    go.set()
+    saving.result(WAIT_S)
+    again = Rig(tmp_path, net(1, 128))
+    again.restore(stored=True)
+    assert weights(again.model) == weights(net(0, 128))
 
 
 def replica(device, folder):

@@ -26,6 +26,7 @@ from ..state import joined_model
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import (
+    ELSEWHERE,
     MALFORMED,
     STATE,
     WEIGHTS,
@@ -38,6 +39,7 @@ from ..state.tensor_file import (
     write_safetensors,
 )
 from ..tensors import hashes
+from ..tensors.inventory import gpus_of
 from ..tensors.local_shards import box_of, local
 from . import transfer
 from .board import FAILED, Abandoned, Board
@@ -69,6 +71,8 @@ class SealSource(Protocol):
 
     @property
     def frozen(self) -> Frozen: ...
+
+    def spare_bytes(self) -> int: ...
 
     def hold(self, slot: int) -> SealFile: ...
 
@@ -144,7 +148,7 @@ class Checkpoints:
 
     def save(self, seals: SealSource, slot: int, label: Label,
              summary: Mapping[str, object]) -> Future[None]:
-        """Returns when large frozen parameters are written, which the script may change next."""
+        """Returns when large frozen parameters are taken, which the script may change next."""
         text = json.dumps(label, sort_keys=True)
         with self._lock:
             last = self._saves.get(folder_name(label))
@@ -171,7 +175,7 @@ class Checkpoints:
             with attempt.guarded():
                 seal = seals.hold(slot)
                 try:
-                    attempt.write_frozen(seal, seals.frozen)
+                    attempt.take_frozen(seal, seals)
                 except BaseException:
                     seals.release(slot)
                     raise
@@ -182,6 +186,7 @@ class Checkpoints:
         with attempt.guarded():
             try:
                 with attempt.board.blaming():
+                    attempt.write_frozen(seal, seals.frozen)
                     attempt.write_sealed(seal)
             finally:
                 seals.release(slot)
@@ -278,6 +283,7 @@ class Attempt:
         self.folder, self.rank = folder.absolute(), rank
         self.label, self.summary, self.done = label, summary, done
         self.board, self.has_helpers = Board(self.folder, rank), has_helpers
+        self._frozen: dict[str, Item] = {}      # by key, until they are written
 
     @functools.cached_property
     def suffix(self) -> str:
@@ -315,11 +321,27 @@ class Attempt:
     def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
         return {**seal.header, "label": self.label, "tree": tree}
 
-    def write_frozen(self, seal: SealFile, frozen: Frozen) -> None:
-        """What the seal left out, from the live model, if that still has the seal's hashes."""
+    def take_frozen(self, seal: SealFile, seals: SealSource) -> None:
+        """What the seal left out, from the live model. A GPU goes on after a copy to the host, if
+        that has the room. Otherwise this writes the files."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        left_out = {name: row[4] for name, row in seal.tree["parameters"].items() if row[4]}
-        live = {name: frozen.live.get(name) for name in left_out}
+        for name, row in seal.tree["parameters"].items():
+            if row[4] and row[4][1] != ELSEWHERE:
+                p = seals.frozen.live.get(name)
+                if p is None:
+                    raise _changed(name)
+                item = Item(f"parameters/{name}", local(p), tuple(p.shape), box_of(p).first)
+                item.role, self._frozen[item.key] = row[4][1], item
+        tensors = [item.tensor for item in self._frozen.values()]
+        if gpus_of(tensors) and sum(each.nbytes for each in tensors) <= seals.spare_bytes():
+            for item in self._frozen.values():
+                item.tensor = item.tensor.to("cpu", copy=True)
+        else:
+            self.write_frozen(seal, seals.frozen)
+
+    def write_frozen(self, seal: SealFile, frozen: Frozen) -> None:
+        """What was taken and is not yet written, if it still has the seal's hashes."""
+        items, self._frozen = self._frozen, {}
 
         def chunks(piece: Piece) -> Iterator[memoryview]:
             name = piece.key.partition("/")[2]
@@ -328,23 +350,17 @@ class Attempt:
                 value += hashes.box_hash(part, tuple(first))
                 first[0] += len(part)
                 yield memory_of(part)
-            if value & hashes.MASK != left_out[name][0]:
+            if value & hashes.MASK != seal.tree["parameters"][name][4][0]:
                 frozen.changed(name)
                 raise _changed(name)
 
         for role, file in ((WEIGHTS, "weights-{:05}-frozen"),
                            (STATE, "state-{:05}-frozen.safetensors")):
-            items = {}
-            for name in (name for name, (_, kept_in) in left_out.items() if kept_in == role):
-                p = live[name]
-                if p is None:
-                    raise _changed(name)
-                items[f"parameters/{name}"] = Item(f"parameters/{name}", local(p), tuple(p.shape),
-                                                   box_of(p).first)
-            if items:
+            pieces = [item.piece(0)._replace(role=STATE) for item in items.values()
+                      if item.role == role]
+            if pieces:
                 write_safetensors(self.folder / (file.format(self.rank) + self.suffix),
-                                  self._header(seal, None),
-                                  [item.piece(0) for item in items.values()], chunks)
+                                  self._header(seal, None), pieces, chunks)
 
     def write_sealed(self, seal: SealFile) -> None:
         """The state file comes last: it tells rank 0 that this rank is done."""

@@ -10,6 +10,7 @@ import torch
 
 from ..native import hdf5
 from ..tensors import hashes
+from . import tensor_file
 from .tensor_file import Item, memory_of, row_major
 
 
@@ -23,8 +24,10 @@ def _checksum() -> Callable[[torch.Tensor, int], int]:
 
 
 def _of_host(tensor: torch.Tensor) -> int:
+    is_one_part = (tensor.nbytes <= tensor_file.CHUNK_BYTES and tensor.is_contiguous()
+                   and not (tensor.is_conj() or tensor.is_neg()))
     value = 0
-    for part in row_major(tensor):
+    for part in [tensor] if is_one_part else row_major(tensor):
         value = _checksum()(part, value)
     return value
 

@@ -12,6 +12,7 @@ import enum
 import math
 import pathlib
 import types
+import zlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -160,7 +161,12 @@ class Reader:
         # The module may differ: it is __main__ only for a script that was run by its file's name.
         if type(live).__qualname__ != name.partition(":")[2] or not accessors:
             raise self._differs(path, name, live)
-        load_exactly(*accessors, self.read(node, accessors[0](), path, True))
+        state = self.read(node, accessors[0](), path, True)
+        if (isinstance(live, torch.Generator) and self.other_hardware
+                and state.shape != live.get_state().shape):     # a GPU has another algorithm
+            live.manual_seed(zlib.crc32(bytes(state.tolist())))
+        else:
+            load_exactly(*accessors, state)
         return live
 
     def _read_record(self, live: object, path: str, copied: bool, name: str,

@@ -10,8 +10,6 @@ from typing import Any
 
 import torch
 
-from .devices import is_gpu
-
 MASK = (1 << 64) - 1
 CHUNK_ELEMENTS = 1 << 17        # for a CPU's cache
 GPU_CHUNK_ELEMENTS = 1 << 24    # 128 MiB as int64 or float64
@@ -41,7 +39,7 @@ _cpu_weights = functools.lru_cache(maxsize=64)(_weights)
 
 
 def _chunk_elements(tensor: torch.Tensor) -> int:
-    if not is_gpu(tensor.device):
+    if tensor.is_cpu:
         return CHUNK_ELEMENTS
     # Other tensors need several temporaries of a chunk's size at once.
     is_usual = (tensor.element_size() < 8 and tensor.dim() > 1
