@@ -97,7 +97,7 @@ def _call(name, group, inputs, outputs, compute, is_async, detail=None):
          compute if detail is None else functools.partial(compute, details))
     future = torch.futures.Future(devices=[device])
     with module.stream(own):
-        future.set_result(outputs)
+        future.set_result(outputs or inputs)        # without a tensor, it records no event
     return _create_work_from_future(future).boxed()
 
 

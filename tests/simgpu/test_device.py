@@ -214,7 +214,8 @@ def test_collectives_give_what_gloo_gives():
         own = torch.arange(6.0, device=device) + 10 * dist.get_rank()
         out = [own.clone() for _ in range(3)] + [own.new_empty(size) for size in (18, 2)]
         dist.all_reduce(out[0])
-        dist.broadcast(out[1], 1)
+        dist.broadcast(out[1], 1, async_op=True).wait()
+        out[1].neg_()
         dist.all_to_all_single(out[2], own)
         dist.all_gather_into_tensor(out[3], own)
         dist.reduce_scatter_tensor(out[4], own, dist.ReduceOp.MAX)
