@@ -111,8 +111,10 @@ static const struct verb verbs_of_runs[] = {
          "For a script with `parallel: script`. The command trains a few steps twice: "
          "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
          "step and value that differ. With several sites, it also compares the script with plain "
-         "torchrun, up to rounding. It uses the first two sites, as local ones with at most "
-         "two ranks, unless the script fails with those or you override `sites`. It exports "
+         "torchrun, up to rounding. It uses the first two sites, as local ones with two "
+         "ranks each or this machine's GPUs, unless the script fails with those or you override "
+         "`sites`. On GPUs, or with a million parameters, it prints the time of a step beside "
+         "that under torchrun. It exports "
          "nothing, and the code after the script's loop does not run. The code inside it does, "
          "but what it writes to its working folder is discarded. Files elsewhere are not "
          "protected.",

@@ -15,11 +15,25 @@
 /* A process of a rank. Each has its own trace, the file SITE-RANK.LIFE. */
 enum life { LIFE_FIRST, LIFE_AFTER_KILL, LIFE_AFTER_RESUME, LIVES };
 
+struct err;
+struct job_site;
+struct job_spec;
+
+/* ---- rehearse_sites.c ---- */
 struct rehearsal_sites {
     unsigned count;
     const char *name[REHEARSE_SITES_MAX];
     unsigned ranks[REHEARSE_SITES_MAX];
+    const struct job_site *of_spec[REHEARSE_SITES_MAX];
 };
+/* The first sites of the spec. most: ranks of each; 0: as suits this machine. Returns whether they
+ * have all their ranks. */
+bool sites_choose(const struct job_spec *spec, unsigned most, struct rehearsal_sites *out);
+/* The first that may use GPUs gets the whole machine. */
+void sites_keep_one(const struct job_spec *spec, struct rehearsal_sites *s);
+unsigned sites_ranks(const struct rehearsal_sites *s);
+unsigned sites_threads(const struct rehearsal_sites *s, unsigned site);
+json_t *sites_json(const struct rehearsal_sites *s); /* as the value of `sites` */
 
 /* ---- rehearse_trace.c. A trace is {"SITE/RANK": [lines of each life]}. ---- */
 json_t *trace_read(const char *folder, const struct rehearsal_sites *sites);
@@ -46,15 +60,12 @@ json_t *trace_hints(const json_t *calm, const json_t *other, enum life life, boo
                     const json_t *noise);
 
 /* ---- rehearse_torchrun.c ---- */
-struct err;
-struct job_spec;
 struct torchrun_trial {
     const struct job_spec *spec;
     const struct rehearsal_sites *sites;
     const char *folder; /* has the updates of the sites' ranks */
     const char *output; /* for a framework's files */
-    unsigned threads;
-    bool uses_gpus;
+    bool timed; /* then *result is {steps, viaduct, torchrun, why}, as far as they are known */
     uint64_t patience_ms;
     const volatile sig_atomic_t *interrupted;
 };

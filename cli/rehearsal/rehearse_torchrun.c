@@ -24,8 +24,8 @@ static char *orders_of(const struct torchrun_trial *t)
     for (unsigned s = 0; s < t->sites->count; s++)
         for (unsigned rank = 0; rank < t->sites->ranks[s]; rank++)
             json_array_append_new(ranks, json_sprintf("%s/%u", t->sites->name[s], rank));
-    json_t *orders = json_pack("{sssssbso}", "compare", t->folder, "output", t->output, "torchrun",
-                               true, "ranks", ranks);
+    json_t *orders = json_pack("{sssssbsbso}", "compare", t->folder, "output", t->output,
+                               "torchrun", true, "timed", t->timed, "ranks", ranks);
     char *text = json_dumps(orders, 0);
     CHECK(text != NULL);
     json_decref(orders);
@@ -38,7 +38,7 @@ static int start(const struct torchrun_trial *t, const char *said, pid_t *pid, s
     struct job_worker script;
     struct worker_command c;
     job_worker_of(t->spec, &script);
-    script.threads = t->threads;
+    script.threads = sites_threads(t->sites, 0);
     TRY(worker_command(&script, &c, err));
     unsigned n = 0, count = 0;
     while (c.argv[count])
@@ -48,7 +48,7 @@ static int start(const struct torchrun_trial *t, const char *said, pid_t *pid, s
                                 c.program};
     const char **argv = calloc(ARRAY_LEN(head) + count + 2, sizeof *argv);
     CHECK(argv != NULL);
-    if (!t->uses_gpus)
+    if (!t->sites->of_spec[0]->gpus || !t->sites->of_spec[t->sites->count - 1]->gpus)
         argv[n++] = "CUDA_VISIBLE_DEVICES=";
     for (unsigned i = 0; i < ARRAY_LEN(head); i++)
         argv[n++] = head[i];

@@ -20,9 +20,9 @@
 #define STEPS_DEFAULT 16
 #define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */
 #define STEPS_MAX 100000
-#define FEW_RANKS 2
 #define MESH_RANKS_MAX 8   /* of a site, without an override of `sites` */
 #define TORCHRUN_MS 120000 /* and ten times the undisturbed run */
+#define NO_SOURCES "torchrun knows neither the shares nor the residency of data.sources"
 #define PATH_BYTES (PATH_MAX + 200)
 
 struct rehearsal {
@@ -30,10 +30,10 @@ struct rehearsal {
     const struct secrets *secrets;
     unsigned steps;
     struct rehearsal_sites sites;
-    const struct job_site *site[REHEARSE_SITES_MAX];
     char folder[PATH_MAX];
     json_t *calm, *noise, *result;
-    bool ran_again;
+    bool ran_again, worth_timing;
+    bool lenient; /* some operation on a GPU may have no deterministic kernel */
     uint64_t calm_ms;
 };
 
@@ -42,66 +42,14 @@ struct leg {
     const char *name;
     enum life life;
     unsigned kill, halt;
-    bool compared; /* no codec, no local steps; its ranks also write into FOLDER/torchrun */
+    const char *compared; /* no codec, no local steps; its ranks also write into FOLDER/COMPARED */
+    bool timed;           /* with the spec's seals and the script's kernels, and without traces */
 };
 
 static volatile sig_atomic_t interrupted;
 static void on_signal(int signo)
 {
     interrupted = signo;
-}
-
-/* ---- the sites of a rehearsal ---- */
-/* With one GPU, a second rank would ask for a GPU that is not there. */
-static unsigned few_ranks(const struct job_spec *spec, unsigned site)
-{
-    struct node_gpus gpus;
-    struct err ignored = ERR_INIT;
-    struct job_spec *here = malloc(sizeof *here);
-    CHECK(here != NULL);
-    *here = *spec;
-    here->sites[site].gpus = spec->sites[site].gpus ? GPUS_AUTO : 0;
-    bool one = node_gpus_find(here, site, &gpus, &ignored) == 0 && gpus.list.count == 1;
-    free(here);
-    return one ? 1 : FEW_RANKS;
-}
-
-/* The first sites of the spec. most: ranks of each, 0 for few. Returns whether they have all. */
-static bool choose_sites(struct rehearsal *r, unsigned most)
-{
-    bool whole = true;
-    unsigned first = job_has_hub(r->spec);
-    r->sites.count = MIN(r->spec->site_count - first, (uint32_t)REHEARSE_SITES_MAX);
-    for (unsigned i = 0; i < r->sites.count; i++) {
-        const struct job_site *site = r->site[i] = &r->spec->sites[first + i];
-        r->sites.name[i] = site->name;
-        r->sites.ranks[i] = MIN(site->ranks, most ? most : few_ranks(r->spec, first + i));
-        whole = whole && r->sites.ranks[i] == site->ranks;
-    }
-    return whole;
-}
-
-static unsigned all_ranks(const struct rehearsal *r)
-{
-    unsigned ranks = 0;
-    for (unsigned i = 0; i < r->sites.count; i++)
-        ranks += r->sites.ranks[i];
-    return ranks;
-}
-
-/* As the value of `sites`. */
-static json_t *sites_of(const struct rehearsal *r)
-{
-    json_t *sites = json_array();
-    unsigned cores = MAX(mpi_cores_here() / MAX(all_ranks(r), 1u), 1u);
-    for (unsigned i = 0; i < r->sites.count; i++) {
-        json_t *site = json_pack("{sssisi}", "name", r->sites.name[i], "ranks", r->sites.ranks[i],
-                                 "threads", MIN(r->site[i]->threads, cores));
-        if (!r->site[i]->gpus)
-            json_object_set_new(site, "gpus", json_integer(0));
-        json_array_append_new(sites, site);
-    }
-    return sites;
 }
 
 /* "NAME=JSON"; takes the value. The caller frees the text. */
@@ -135,7 +83,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     if (leg->life == LIFE_FIRST)
         scratch_remove(output);
     char updates[PATH_BYTES];
-    snprintf(updates, sizeof updates, "%s/torchrun", r->folder);
+    snprintf(updates, sizeof updates, "%s/%s", r->folder, leg->compared ? leg->compared : "");
     if (leg->compared && mkdir(updates, 0700) < 0)
         return err_errno(err, errno, "cannot create %s", updates);
     char *sources = job_sources_override(r->spec, r->sites.name, r->sites.count);
@@ -143,12 +91,19 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
         return err_set(err, ERR_USAGE,
                        "this machine counts as site %s, which may read none of data.sources",
                        job_home_site(r->spec));
-    char *sites = assignment("sites", sites_of(r)),
-         *orders = assignment("VIADUCT_REHEARSAL",
-                              json_pack("{sssssisisiss?}", "folder", traces, "output", output,
-                                        "life", leg->life, "kill", leg->kill, "halt", leg->halt,
-                                        "compare", leg->compared ? updates : NULL));
+    json_t *told =
+        json_pack("{sssssisisiss?}", "folder", traces, "output", output, "life", leg->life, "kill",
+                  leg->kill, "halt", leg->halt, "compare", leg->compared ? updates : NULL);
+    json_object_update_new(
+        told, leg->timed ? json_pack("{sbsi}", "drill", true, "timed", leg->halt)
+                         : json_pack("{ss}", "kernels", r->lenient ? "lenient" : "strict"));
+    char *sites = assignment("sites", sites_json(&r->sites)),
+         *orders = assignment("VIADUCT_REHEARSAL", told);
     /* With rare snapshots, a restart would go back to the first step and show nothing. */
+    char seals[60] = "checkpoint={}";
+    if (!leg->timed || r->spec->ram_every)
+        snprintf(seals, sizeof seals, "checkpoint={ram_every: %u}",
+                 leg->timed ? r->spec->ram_every : 1);
     const char *argv[] = {
         "run",
         spec,
@@ -159,7 +114,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
         "export=null",
         "coordinator=null",
         "train.batch=null",
-        "checkpoint={ram_every: 1}",
+        seals,
         leg->compared ? "sync.between={wait: forever}" : "sync.between.wait=forever",
         leg->life == LIFE_AFTER_RESUME ? "--resume" : NULL,
         NULL};
@@ -228,6 +183,18 @@ static json_t *read_leg(const struct rehearsal *r, const struct leg *leg)
 }
 
 /* ---- the undisturbed run ---- */
+static bool has_mark(const struct rehearsal *r, const struct leg *leg, const char *mark)
+{
+    char path[PATH_BYTES];
+    path_of(r, leg, mark, path);
+    return access(path, F_OK) == 0;
+}
+
+static void add_note(const struct rehearsal *r, const char *text)
+{
+    json_array_append_new(json_object_get(r->result, "notes"), json_string(text));
+}
+
 static void add_notices(const struct rehearsal *r, const struct leg *leg)
 {
     char path[PATH_BYTES];
@@ -235,8 +202,25 @@ static void add_notices(const struct rehearsal *r, const struct leg *leg)
     json_t *report = json_load_file(path, 0, NULL), *notice;
     size_t i;
     json_array_foreach(json_object_get(report, "notices"), i, notice)
-        json_array_append(json_object_get(r->result, "notes"), json_object_get(notice, "text"));
+    {
+        if (strcmp(text_at(notice, "kind"), "overhead") != 0) /* of a seal in each step */
+            add_note(r, text_at(notice, "text"));
+    }
     json_decref(report);
+}
+
+static int run_strict_or_lenient(struct rehearsal *r, const struct leg *leg, struct err *err)
+{
+    char path[PATH_BYTES];
+    r->lenient = false;
+    int rc = run_leg(r, leg, err);
+    if (rc != ERR_JOB || !has_mark(r, leg, "made-deterministic"))
+        return rc;
+    fprintf(stderr, "that failed; now also with operations that have no deterministic kernel\n");
+    path_of(r, leg, "", path);
+    scratch_remove(path);
+    r->lenient = true;
+    return run_leg(r, leg, err);
 }
 
 static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
@@ -244,15 +228,15 @@ static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
     char run[PATH_BYTES];
     struct leg leg = {"undisturbed", .halt = r->steps};
     uint64_t began_ms = clock_now_ms();
-    bool whole = choose_sites(r, sites_given ? RANKS_MAX : 0);
-    fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps, all_ranks(r),
-            all_ranks(r) == 1 ? "" : "s");
-    int rc = run_leg(r, &leg, err);
-    if (rc == ERR_JOB && !whole && (whole = choose_sites(r, MESH_RANKS_MAX))) {
+    bool whole = sites_choose(r->spec, sites_given ? RANKS_MAX : 0, &r->sites);
+    fprintf(stderr, "training up to %u steps undisturbed, with %u rank%s\n", r->steps,
+            sites_ranks(&r->sites), sites_ranks(&r->sites) == 1 ? "" : "s");
+    int rc = run_strict_or_lenient(r, &leg, err);
+    if (rc == ERR_JOB && !whole && (whole = sites_choose(r->spec, MESH_RANKS_MAX, &r->sites))) {
         fprintf(stderr, "that failed; the script may need its mesh, so now with %u ranks\n",
-                all_ranks(r));
+                sites_ranks(&r->sites));
         leg.name = "undisturbed-all-ranks";
-        rc = run_leg(r, &leg, err);
+        rc = run_strict_or_lenient(r, &leg, err);
     }
     if (rc == ERR_JOB) {
         path_of(r, &leg, "run", run);
@@ -264,7 +248,16 @@ static int run_calm(struct rehearsal *r, bool sites_given, struct err *err)
     TRY(rc);
     r->calm_ms = clock_now_ms() - began_ms;
     r->calm = read_leg(r, &leg);
+    r->worth_timing = has_mark(r, &leg, "worth-timing");
     add_notices(r, &leg);
+    if (r->lenient)
+        add_note(r, "the script fails if all kernels must be deterministic. Call "
+                    "torch.use_deterministic_algorithms(True) to see the operation");
+    else if (has_mark(r, &leg, "made-deterministic"))
+        add_note(r,
+                 "the rehearsal turned on deterministic kernels. A run has them only if the script "
+                 "calls torch.use_deterministic_algorithms(True); else a restart may change the "
+                 "rounding");
     return 0;
 }
 
@@ -365,7 +358,7 @@ static int rehearse(struct rehearsal *r, bool sites_given, struct err *err)
                        c.steps, c.steps == 1 ? "" : "s", STEPS_MIN);
     json_object_update_new(
         r->result, json_pack("{sisisiso}", "steps", c.steps, "kill_step", c.kill + 1, "stop_step",
-                             c.stop, "sites", sites_of(r)));
+                             c.stop, "sites", sites_json(&r->sites)));
     fprintf(stderr, "training with a kill in step %u, and a stop after step %u\n", c.kill + 1,
             c.stop);
     const struct leg killed = {"disturbed", .kill = c.kill, .halt = c.stop};
@@ -389,37 +382,36 @@ static const char *why_not_torchrun(const struct rehearsal *r)
         return "two undisturbed runs differ";
     if (job_training_sites(r->spec) < 2)
         return "one site is one torchrun job";
-    return r->spec->source_count
-               ? "torchrun knows neither the shares nor the residency of data.sources"
-               : NULL;
+    return r->spec->source_count ? NO_SOURCES : NULL;
 }
 
 /* The updates come from a run of their own, so that recording them cannot change `verdict`. */
-static int run_torchrun(struct rehearsal *r, json_t **result, struct err *err)
+static int run_torchrun(struct rehearsal *r, const struct leg *leg, json_t **result,
+                        struct err *err)
 {
     char folder[PATH_BYTES], output[PATH_BYTES];
-    snprintf(folder, sizeof folder, "%s/torchrun", r->folder);
-    snprintf(output, sizeof output, "%s/torchrun/output", r->folder);
-    fprintf(stderr, "recording each update, without codec and local steps\n");
-    int rc = run_leg(r, &(struct leg){"exact", .halt = r->steps, .compared = true}, err);
+    snprintf(folder, sizeof folder, "%s/%s", r->folder, leg->compared);
+    snprintf(output, sizeof output, "%s/%s/output", r->folder, leg->compared);
+    fprintf(stderr, "%s, without codec and local steps\n",
+            leg->timed ? "timing the steps of one site" : "recording each update");
+    int rc = run_leg(r, leg, err);
     if (rc == ERR_JOB) {
-        err_wrap(err, "the script fails while its updates are recorded");
+        err_wrap(err, "the script fails while its updates are %s",
+                 leg->timed ? "timed" : "recorded");
         *result = torchrun_without_result("unknown", err->text);
         return 0;
     }
     TRY(rc);
-    fprintf(stderr, "training under plain torchrun, with %u ranks\n", all_ranks(r));
-    const json_t *first = json_array_get(json_object_get(r->result, "sites"), 0);
-    return torchrun_compare(
-        &(struct torchrun_trial){.spec = r->spec,
-                                 .sites = &r->sites,
-                                 .folder = folder,
-                                 .output = output,
-                                 .threads = (unsigned)number_at(first, "threads"),
-                                 .uses_gpus = r->site[0]->gpus && r->site[1]->gpus,
-                                 .patience_ms = TORCHRUN_MS + 10 * r->calm_ms,
-                                 .interrupted = &interrupted},
-        result, err);
+    fprintf(stderr, "training under plain torchrun, with %u rank%s\n", sites_ranks(&r->sites),
+            sites_ranks(&r->sites) == 1 ? "" : "s");
+    return torchrun_compare(&(struct torchrun_trial){.spec = r->spec,
+                                                     .sites = &r->sites,
+                                                     .folder = folder,
+                                                     .output = output,
+                                                     .timed = leg->timed,
+                                                     .patience_ms = TORCHRUN_MS + 10 * r->calm_ms,
+                                                     .interrupted = &interrupted},
+                            result, err);
 }
 
 static int add_torchrun(struct rehearsal *r, struct err *err)
@@ -427,9 +419,28 @@ static int add_torchrun(struct rehearsal *r, struct err *err)
     const char *why = why_not_torchrun(r);
     json_t *result = why ? torchrun_without_result("skipped", why) : NULL;
     if (!why)
-        TRY(run_torchrun(r, &result, err));
-    json_object_set_new(result, "ranks", json_integer(all_ranks(r)));
+        TRY(run_torchrun(r, &(struct leg){"exact", .halt = r->steps, .compared = "torchrun"},
+                         &result, err));
+    json_object_set_new(result, "ranks", json_integer(sites_ranks(&r->sites)));
     json_object_set_new(r->result, "torchrun", result);
+    return 0;
+}
+
+/* Of one site: two would take each other's GPUs and cores, and have no real link. */
+static int add_times(struct rehearsal *r, struct err *err)
+{
+    const struct leg leg = {"timed", .halt = (unsigned)number_at(r->result, "steps"),
+                            .compared = "times", .timed = true};
+    if (!r->worth_timing || strcmp(text_at(r->result, "verdict"), "differs") == 0)
+        return 0;
+    json_t *result = r->spec->source_count ? torchrun_without_result("skipped", NO_SOURCES) : NULL;
+    sites_keep_one(r->spec, &r->sites);
+    if (!result)
+        TRY(run_torchrun(r, &leg, &result, err));
+    json_object_del(result, "verdict");
+    json_object_update_new(
+        result, json_pack("{sssi}", "site", r->sites.name[0], "ranks", r->sites.ranks[0]));
+    json_object_set_new(r->result, "step_seconds", result);
     return 0;
 }
 
@@ -515,6 +526,8 @@ static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
         rc = rehearse(&r, sites_given, &err);
     if (rc == 0)
         rc = add_torchrun(&r, &err);
+    if (rc == 0)
+        rc = add_times(&r, &err);
     scratch_close(&scratch);
     int code = conclude(&r, rc, args_value(a, "--json") != NULL, &err);
     json_decref(r.calm);

@@ -16,10 +16,9 @@
 #define UPDATED                                                                                \
     "The gradients agree, so the code that follows run.average() uses a value that a restart " \
     "does not restore, such as a counter. " NAME_IT
-#define UNREPEATABLE                                                                              \
-    "Give each generator a fixed seed, and let no clock decide anything. On a GPU, call "         \
-    "torch.use_deterministic_algorithms(True) and set CUBLAS_WORKSPACE_CONFIG=:4096:8, at least " \
-    "to rehearse."
+#define UNREPEATABLE                                                                      \
+    "Give each generator a fixed seed, and let no clock decide anything. On a GPU, each " \
+    "operation needs a deterministic kernel, also those of other libraries."
 #define FAILS                                                                                  \
     "A restarted script runs from its first line, and then goes on inside its loop. Set each " \
     "variable before the loop, and name in state= what the loop carries from step to step."
@@ -134,6 +133,41 @@ static void print_torchrun(const json_t *t, FILE *out)
         fprintf(out, "not compared with torchrun: %s\n", text_at(t, "why"));
 }
 
+static void print_row(const char *name, double run_s, double plain_s, bool has_plain, FILE *out)
+{
+    fprintf(out, "  %-15s %9.1f ms", name, 1e3 * run_s);
+    if (has_plain)
+        fprintf(out, " %9.1f ms", 1e3 * plain_s);
+    fputc('\n', out);
+}
+
+static void print_times(const json_t *t, FILE *out)
+{
+    static const char *const parts[][2] = {{"compute", "computing"},
+                                           {"sums", "sums in a site"},
+                                           {"seals", "seals"},
+                                           {"link", "commit"}};
+    const json_t *run = json_object_get(t, "viaduct"), *plain = json_object_get(t, "torchrun");
+    double run_s = 0, plain_s = 0;
+    if (run) {
+        fprintf(out, "a step of site %s alone, with %lld rank%s (mean of %lld):\n%30s%s\n",
+                text_at(t, "site"), number_at(t, "ranks"), number_at(t, "ranks") == 1 ? "" : "s",
+                number_at(t, "steps"), "Viaduct", plain ? "     torchrun" : "");
+        for (unsigned i = 0; i < ARRAY_LEN(parts); i++) {
+            double one_s = json_number_value(json_object_get(run, parts[i][0])),
+                   other_s = json_number_value(json_object_get(plain, parts[i][0]));
+            print_row(parts[i][1], one_s, other_s, plain != NULL, out);
+            run_s += one_s;
+            plain_s += other_s;
+        }
+        print_row("together", run_s, plain_s, plain != NULL, out);
+    }
+    if (plain_s > 0)
+        fprintf(out, "a step takes %.2f times as long as under torchrun\n", run_s / plain_s);
+    else if (t)
+        fprintf(out, "not timed: %s\n", text_at(t, "why"));
+}
+
 void verdict_print(const json_t *result, FILE *out)
 {
     const json_t *difference = json_object_get(result, "difference"), *note;
@@ -155,6 +189,7 @@ void verdict_print(const json_t *result, FILE *out)
     if (!is(result, "same"))
         fprintf(out, "%s\n", text_at(result, "way_out"));
     print_torchrun(json_object_get(result, "torchrun"), out);
+    print_times(json_object_get(result, "step_seconds"), out);
     if (!verdict_passes(result))
         fprintf(out, "The runs and their logs are in %s\n", text_at(result, "folder"));
 }

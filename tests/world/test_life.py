@@ -136,6 +136,8 @@ def test_each_kind_of_death_restarts_all_ranks_and_leaves_no_orphan(workspace):
                                                                              "worker a/0"]
     page = (world.dir / "report.html").read_text()
     assert '"samples_counted":false' in page and '"lost_seconds":' in page
+    times = harness.report(world.dir)["step_seconds"]
+    assert times["compute"] > 0 and times["seals"] is None
     notices = world.notices("restarted")
     assert "from the beginning" in notices[0] and "save of step 15" in notices[3]
     assert all("repeats 3 steps" in text and text in world.terminal() for text in notices)

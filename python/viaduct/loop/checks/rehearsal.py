@@ -21,9 +21,11 @@ from ..progress import Progress
 from ..state.capture import State
 from ..stepping.steps import Steps
 from ..sync.communicator import Communicator
-from ..tensors import generators
+from ..tensors import devices, generators
 from . import rehearsal_values
 from .rehearsal_values import flatten, text_of
+
+TIMED_PARAMETERS = 1_000_000    # on CPUs, the step of a smaller model shows only fixed costs
 
 
 class Rehearsal:
@@ -44,6 +46,22 @@ class Rehearsal:
         self._counts: collections.Counter[str] = collections.Counter()
         steps.observe(self.boundary)
         site.model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
+        if fields.get("kernels"):
+            self._prepare(is_strict=fields["kernels"] == "strict")
+
+    def _prepare(self, is_strict: bool) -> None:
+        """Without deterministic kernels, no two runs on a GPU have the same bits.
+
+        With warn_only alone, attention would keep its faster backward pass.
+        """
+        weights = self._parameters.values()
+        on_gpu = any(devices.is_gpu(each.device) for each in weights)
+        if on_gpu or sum(each.numel() for each in weights) >= TIMED_PARAMETERS:
+            self._path.with_name("worth-timing").touch()
+        if on_gpu and not torch.are_deterministic_algorithms_enabled():
+            torch.use_deterministic_algorithms(True, warn_only=not is_strict)
+            torch.backends.cudnn.benchmark = False
+            self._path.with_name("made-deterministic").touch()
 
     def _write(self, kind: str, values: dict[str, str], at_boundary: bool = False) -> None:
         if self._step is None:
@@ -90,11 +108,12 @@ class Rehearsal:
         if not torch.compiler.is_compiling() and torch.is_grad_enabled():
             self._write("input", flatten({"argument": args, **kwargs}))
 
-    def averages(self, loss: float | None) -> None:
+    def averages(self, loss: float | torch.Tensor | None) -> None:
         """Before the exchange, which after a restart returns the stored sum."""
         self._write("rate", self._rates())
         self._write("generator", _generators())
-        self._write("loss", {} if loss is None else {"loss": text_of(loss)})
+        number = loss.detach() if isinstance(loss, torch.Tensor) else loss
+        self._write("loss", {} if number is None else {"loss": text_of(float(number))})
         self._write("gradient", flatten({name: parameter.grad for name, parameter
                                          in self._parameters.items()}))
 

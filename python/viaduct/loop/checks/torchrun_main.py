@@ -19,6 +19,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from ... import rendezvous
+from . import step_clock
 from .torchrun_compare import compare, read_run, read_updates
 
 ERROR_LINE = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception)\b.*)", re.MULTILINE)
@@ -51,6 +52,10 @@ def main(text: str, *command: str) -> None:
     folder, names = Path(orders["compare"]), orders["ranks"]
     os.environ["VIADUCT_REHEARSAL"] = text
     failure = _start(folder, len(names), command)
+    if orders.get("timed"):
+        (folder / "result.json").write_text(
+            json.dumps(step_clock.summary(folder, len(names), failure)))
+        return
     for path in folder.glob("*.gradients"):
         path.unlink()
     by_site = any(word.endswith(".py") and os.path.isfile(word)

@@ -28,9 +28,10 @@ from .. import planned, seeds
 from ..settings import rehearsal_orders
 from ..state.capture import State
 from ..sync.duplicate_data import tensors_in
-from ..tensors import generators
+from ..tensors import devices, generators
 from ..tensors.local_shards import is_distributed, local
 from . import rehearsal_values
+from .step_clock import StepClock
 from .torchrun_compare import Update, read_run
 
 KEPT_BYTES = 1 << 30    # of gradients in the temporary folder; later updates compare only settings
@@ -80,8 +81,6 @@ class Trace:
         self._folder, self._rank = Path(folder), planned.rank()
         self.under_torchrun = under_torchrun
         self._path = self._folder / f"{self._rank}.{'torchrun' if under_torchrun else 'sites'}"
-        self._of_run = read_run(self._folder, int(os.environ["WORLD_SIZE"]))[
-            self._rank] if under_torchrun else []
         self._models: list[torch.nn.Module] = []
         self._inputs: dict[str, str] = {}
         self._losses: list[float] = []
@@ -90,6 +89,10 @@ class Trace:
         self._lengths: dict[str, float] = {}
         self._run: Any = None
         self._state: State | None = None
+
+    @functools.cached_property
+    def _of_run(self) -> list[Update]:
+        return read_run(self._folder, int(os.environ["WORLD_SIZE"]))[self._rank]
 
     def joined(self, run: object, model: torch.nn.Module, state: State) -> None:
         self._run, self._state = run, state
@@ -186,7 +189,7 @@ class Trace:
             "pid": os.getpid(),
             "place": [run.rank, run.world_size] if run else [self._rank, size],
             "devices": sorted({each.device.type for each in trained}),
-            "coarse": self._coarse or any(each.dtype in COARSE or each.is_cuda or
+            "coarse": self._coarse or any(each.dtype in COARSE or devices.is_gpu(each.device) or
                                           is_distributed(each) for each in trained),
             "names": [names.get(id(each), f"parameter {i} of {optimizer}")
                       for i, each in enumerate(trained, 1)],
@@ -234,6 +237,27 @@ class Trace:
         os._exit(0)
 
 
+class TimeTrace(Trace):
+    """Follows the same updates, and records only their time."""
+
+    def __init__(self, folder: str, under_torchrun: bool, steps: int) -> None:
+        super().__init__(folder, under_torchrun)
+        self._clock = StepClock(self._path, steps)
+
+    def forward(self, arguments: Mapping[str, object]) -> None:
+        pass
+
+    def backward(self, loss: torch.Tensor) -> None:
+        pass
+
+    def update(self, optimizer: str, groups: Sequence[Mapping[str, Any]]) -> None:
+        self._count += 1
+        weights = (each for group in groups for each in group["params"])
+        is_over = self._clock.update(self._run.step + 1 if self._run else 0, weights)
+        if is_over and self.under_torchrun:
+            self.halt()
+
+
 def _on_forward(_: object, given: object, options: Mapping[str, object]) -> None:
     """No method, because a script may copy or pickle its model with the hooks."""
     if not torch.compiler.is_compiling() and torch.is_grad_enabled() and (made := trace()):
@@ -244,9 +268,12 @@ def _on_forward(_: object, given: object, options: Mapping[str, object]) -> None
 def trace() -> Trace | None:
     """The one of this process, if the rehearsal wants it. `import viaduct` makes the first call."""
     orders = rehearsal_orders()
+    if orders.get("kernels"):       # cuBLAS reads it at its first use
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     if not orders.get("compare"):
         return None
-    made = Trace(orders["compare"], bool(orders.get("torchrun")))
+    side = orders["compare"], bool(orders.get("torchrun"))
+    made = TimeTrace(*side, orders["timed"]) if orders.get("timed") else Trace(*side)
 
     def backward(original: Any, loss: torch.Tensor, *given: object, **options: object) -> Any:
         if not torch.compiler.is_compiling():

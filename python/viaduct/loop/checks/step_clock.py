@@ -1,0 +1,66 @@
+"""Times the same updates of the weights in a run and under plain torchrun, for `viaduct rehearse`.
+
+It waits for the GPU only before the first and the last of them, and records no value.
+"""
+from __future__ import annotations
+
+import json
+import statistics
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .. import timing
+from ..tensors import devices
+
+PARTS = ("compute", "sums", "seals", "link")        # of timing.Times
+WARM_STEPS_MAX = 10     # the first steps compile, pin memory, and all have a seal
+
+
+class StepClock:
+    """Writes RANK.sites or RANK.torchrun. A step may have several updates, or none."""
+
+    def __init__(self, path: Path, steps: int) -> None:
+        self._path, self._marks = path, list[tuple[int, int, timing.Times]]()
+        self._due = [min(steps // 3, WARM_STEPS_MAX) + 1, steps]
+        # Under torchrun, no adapter counts a framework's steps.
+        self._by_update, self._updates = path.suffix == ".torchrun", 0
+        if self._by_update:
+            self._due = json.loads(path.with_suffix(".sites").read_text())["updates"]
+
+    def update(self, step: int, weights: Iterable[torch.Tensor]) -> bool:
+        """Before each one. Returns whether the measurement is over."""
+        self._updates += 1
+        if self._due and (self._updates if self._by_update else step) >= self._due[0]:
+            del self._due[0]
+            for device in filter(devices.is_gpu, {each.device for each in weights}):
+                devices.module_of(device).synchronize(device)
+            self._marks.append((self._updates, step, timing.read()))
+            if not self._due:
+                updates, (first, last), (began, ended) = zip(*self._marks)
+                self._path.write_text(json.dumps(
+                    {"updates": updates, "steps": last - first, "seconds": ended.since(began)}))
+        return not self._due
+
+
+def _read(folder: Path, side: str, ranks: int) -> list[dict[str, Any]]:
+    paths = [folder / f"{rank}.{side}" for rank in range(ranks)]
+    return [json.loads(path.read_text()) for path in paths] if all(map(Path.exists, paths)) else []
+
+
+def summary(folder: Path, ranks: int, failure: str) -> dict[str, Any]:
+    """The field `step_seconds` of the verdict. failure: why torchrun ended early."""
+    run, plain = _read(folder, "sites", ranks), _read(folder, "torchrun", ranks)
+    if not run or not all(each["steps"] for each in run):
+        return {"why": "the script made too few updates of its weights"}
+
+    def means(side: list[dict[str, Any]]) -> dict[str, float]:
+        return {name: statistics.fmean(each["seconds"][i] / of_run["steps"]
+                                       for each, of_run in zip(side, run))
+                for i, name in enumerate(PARTS)}
+
+    other = {"torchrun": means(plain)} if plain else {
+        "why": f"under torchrun, {failure or 'the script makes fewer steps'}"}
+    return {"steps": run[0]["steps"], "viaduct": means(run), **other}
