@@ -85,6 +85,7 @@ def measure(folder: Path, way: str, millions: str, overrides: list[str]) -> dict
              "link_per_step": (plan["wan_bytes_per_step"],
                                harness.report(folder / "run")["wan"]["bytes_sent"] / STEPS)}
     shapes = json.loads(harness.viaduct("plan", spec, "--json", "--model", str(plan["parameters"]),
+                                        "sites.0.gpus=0", "sites.1.gpus=0",
                                         *overrides).stdout)["sites"][0]
     sizes["node_from_shapes"] = (
         shapes["nodes"][0]["memory_bytes"] + ranks * shapes["beside_weights_bytes"],

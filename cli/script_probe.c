@@ -92,6 +92,7 @@ static int read_loop(const json_t *o, unsigned site, struct script_probe *p, str
                                       .journal_bytes = (uint64_t)number_at(rank, "journal_bytes"),
                                       .gpu_bytes = (uint64_t)number_at(rank, "gpu_bytes")};
         add_time(&s->step, rank, "step_ms", "step_cpu_ms");
+        s->sums_share += json_number_value(json_object_get(rank, "sums_share")) / s->ranks;
         add_time(&s->seal, rank, "seal_ms", "seal_cpu_ms");
         add_time(&s->exchange, rank, "exchange_ms", "exchange_cpu_ms");
     }

@@ -63,6 +63,14 @@ static const char *advice_for_link(const struct job_spec *spec, uint64_t step)
                : "Train during the exchange with sync.between.overlap, or raise sync.between.every";
 }
 
+static const char *advice_for_seals(const struct job_spec *spec)
+{
+    if (job_training_sites(spec) > 1 && spec->between.mode != BETWEEN_LOCAL)
+        return "Raise checkpoint.ram_every together with `sync.between.mode: local`, because a "
+               "synchronous step without a seal must copy its sum instead";
+    return "Raise checkpoint.ram_every; a restart then repeats more steps";
+}
+
 bool overhead_notice(struct overhead *o, const struct job_spec *spec, uint64_t step,
                      char text[TEXT_LIMIT])
 {
@@ -75,8 +83,7 @@ bool overhead_notice(struct overhead *o, const struct job_spec *spec, uint64_t s
     } causes[] = {
         {seconds[TIME_BETWEEN], job_training_sites(spec) < 2 ? "commits" : "the link",
          advice_for_link(spec, step)},
-        {seconds[TIME_CHECKPOINT], "seals",
-         "Raise checkpoint.ram_every; a restart then repeats more steps"},
+        {seconds[TIME_CHECKPOINT], "seals", advice_for_seals(spec)},
         {seconds[TIME_INSIDE], "sums inside a site",
          "Plain torchrun needs such sums too. Give each step more batches, or lower sites[].ranks"},
     };

@@ -336,9 +336,11 @@ static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
               "to None after the optimizer's step, or the first seals hold them too");
     reason(p,
            "out and in: to and from other sites; inside: between ranks and parameter servers. "
-           "Seconds are those of the slowest process, at an assumed %g GB/s for a seal and %g GB/s "
+           "Seconds are those of the slowest process, at an assumed %g GB/s for a seal from a GPU "
+           "(%g GB/s with `gpus: 0`) and %g GB/s "
            "for its connections; the link may be slower (--link)",
-           PLAN_SEAL_BYTES_PER_SECOND / 1e9, TLS_BYTES_PER_SECOND / 1e9);
+           PLAN_PINNED_BYTES_PER_SECOND / 1e9, PLAN_SEAL_BYTES_PER_SECOND / 1e9,
+           TLS_BYTES_PER_SECOND / 1e9);
     if (spec->has_export && job_export_starts_script(spec))
         reason(p,
                "the export starts the script as one process with the whole model, at least %.2f GB "

@@ -83,7 +83,7 @@ static double bytes_of(const struct run_plan *p, const struct plan_way *w)
 /* Sites send at the same time. With a large model, a server can be slower than the link. */
 static double transfer_ms(const struct run_plan *p, const struct plan_way *w)
 {
-    const struct plan_variant *v = w->top_k ? &p->with_top_k : &p->with_int4;
+    const struct plan_variant *v = &p->with_codec[w->top_k ? CODEC_TOP_K : w->encoding];
     return 1e3 * MAX(bytes_of(p, w) / 2 / p->link.bytes_per_second, v->exchange_seconds);
 }
 
@@ -103,9 +103,11 @@ static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum enc
 /* Short rounds with few bits learn better than long ones with many, so all codecs come first. */
 static struct plan_way best_of(const struct run_plan *p)
 {
-    for (unsigned e = 0; e < CODECS; e++) {
-        struct plan_way w = way_of(p, 1, (enum encoding)e);
-        if (w.share <= SHARE_MAX)
+    static const enum encoding codecs[] = {ENCODING_FLOAT32, ENCODING_BFLOAT16, ENCODING_INT8,
+                                           ENCODING_INT4};
+    for (unsigned i = 0; i < ARRAY_LEN(codecs); i++) {
+        struct plan_way w = way_of(p, 1, codecs[i]);
+        if (w.share <= SHARE_MAX && (p->own.on || codecs[i] != ENCODING_BFLOAT16))
             return w;
     }
     uint32_t lo = 2, hi = PACE_EVERY_MAX;
@@ -151,7 +153,7 @@ static struct plan_way with_overlap(const struct run_plan *p, struct plan_way st
 {
     struct plan_way w = overlapped(p, false);
     /* Top-k does not make up for short epochs, whose ends no overlap hides. */
-    if (w.every > OVERLAP_EVERY_MAX && !p->with_top_k.too_large) {
+    if (w.every > OVERLAP_EVERY_MAX && !p->with_codec[CODEC_TOP_K].too_large) {
         struct plan_way sparse = overlapped(p, true);
         w = sparse.exchange_ms < w.exchange_ms / 2 ? sparse : w; /* else the delay is to blame */
     }
@@ -177,6 +179,19 @@ static double standing_ms(const struct run_plan *p, const struct plan_way *w)
     return ms + (double)left * unhidden_ms(p, w, w->every);
 }
 
+/* Once the rounds have their full length. */
+static double step_ms_of_spec(const struct run_plan *p)
+{
+    struct plan_variant own = {0};
+    const uint32_t every = MAX(p->pace.every, 1U);
+    plan_shapes_variant(p, &own);
+    double wire_s = (double)plan_wan_bytes(p) / 2 / p->link.bytes_per_second,
+           delay_ms = HOPS * p->link.delay_ms * (every == 1 ? p->own.exchanges : 1);
+    const struct plan_way w = {.overlap = p->own.overlap,
+                               .exchange_ms = 1e3 * MAX(wire_s, own.exchange_seconds) + delay_ms};
+    return unhidden_ms(p, &w, every) / every;
+}
+
 int run_plan_link(struct run_plan *p, const char *text, struct err *err)
 {
     if (!read_link(p, text))
@@ -190,6 +205,7 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
     if (plan_wan_bytes(p) == 0)
         return err_set(err, ERR_USAGE, "--link: no data of this run crosses between sites");
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
+    p->link.step_ms = step_ms_of_spec(p);
     p->link.sync = way_of(p, 1, ENCODING_FLOAT32);
     p->link.best = p->own.on ? with_overlap(p, best_of(p)) : best_of(p);
     const struct plan_way *best = &p->link.best;

@@ -163,12 +163,15 @@ static double ms_of(const struct run_plan *p, struct pace_of_sites all)
 static void predict(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop)
 {
     struct pace_of_sites step = {0}, seal = {0}, exchange = {0};
+    double sums_share = 0; /* at the slowest site */
     double inside = (double)(p->inside.contributed + p->inside.pulled),
            between = (double)plan_wan_bytes(p);
     for (uint32_t i = 0; i < p->site_count; i++) {
         bool here = job_site_is_local(&spec->sites[i]);
         if (p->site[i].later)
             continue;
+        if (loop->site[i].step.ms > step.slowest_ms)
+            sums_share = loop->site[i].sums_share;
         add_site(&step, loop->site[i].step, here);
         add_site(&seal, loop->site[i].seal, here);
         add_site(&exchange, loop->site[i].exchange, here);
@@ -177,6 +180,7 @@ static void predict(struct run_plan *p, const struct job_spec *spec, const struc
         (inside + between) / p->probe.link_bytes_per_second + between / TLS_BYTES_PER_SECOND;
     p->probe.lane_ms = step.slowest_ms; /* no seal is made while a change crosses */
     p->compute_ms = ms_of(p, step);
+    p->own.sums_ms = sums_share * p->compute_ms;
     p->own.seal_ms = ms_of(p, seal);
     p->link_ms = (ms_of(p, exchange) + 1e3 * transfer_s / p->machine.cores) / plan_round_steps(p);
     p->hops_ms = p->own.exchanges * PLAN_HOPS * PLAN_HOP_MS / plan_round_steps(p);

@@ -73,7 +73,7 @@ static int take_shards(struct run_plan *p, const struct view *v, const struct la
     uint32_t *owner = calloc(l->block_count, sizeof *owner);
     if (!owner)
         return err_set(err, ERR_NO_MEMORY, "no memory for the block table");
-    double now = 0, model[CODECS] = {0}, moments[CODECS] = {0};
+    double now = 0, model[PLAN_ENCODINGS] = {0}, moments[PLAN_ENCODINGS] = {0};
     p->shard_count = v->shard_count;
     layout_shards(l, v->shard_count, owner);
     for (uint32_t b = 0; b < l->block_count; b++) {
@@ -86,7 +86,7 @@ static int take_shards(struct run_plan *p, const struct view *v, const struct la
             encoding_bytes(layout_block_encoding(l, b, p->encoding), l->blocks[b].elems);
         now += (double)encoding_bytes(layout_block_encoding(l, b, p->encoding), l->blocks[b].elems);
         const struct tensor_desc *t = &l->tensors[l->blocks[b].tensor];
-        for (enum encoding e = ENCODING_FLOAT32; e < CODECS; e++) {
+        for (enum encoding e = ENCODING_FLOAT32; e <= ENCODING_BFLOAT16; e++) {
             if (!(t->rules & TENSOR_ROUNDED))
                 model[e] +=
                     (double)encoding_bytes(layout_block_encoding(l, b, e), l->blocks[b].elems);
@@ -95,7 +95,7 @@ static int take_shards(struct run_plan *p, const struct view *v, const struct la
                     p->moments * (double)encoding_bytes(e ? ENCODING_SIGN : e, l->blocks[b].elems);
         }
     }
-    for (unsigned e = 0; e < CODECS; e++) {
+    for (unsigned e = 0; e < PLAN_ENCODINGS; e++) {
         p->size_as[e] = now > 0 ? model[e] / now : 1;
         p->moments_as[e] = now > 0 ? moments[e] / now : 0;
     }
@@ -456,6 +456,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->moments = s->script ? moments_of(s->script) : p->optimizer_slots;
     p->own.on = spec->own_loop;
     p->own.torchrun = spec->torchrun;
+    p->own.overlap = spec->between.overlap;
     p->own.wait_s = spec->between.wait_s;
     p->pace.every = s->script ? s->script->every : job_every(spec);
     if (p->own.on)
@@ -551,7 +552,7 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
 }
 
 /* For the proposal of --link. */
-static int make_variant(const struct job_spec *spec, const struct subject *s, bool top_k,
+static int make_variant(const struct job_spec *spec, const struct subject *s, unsigned codec,
                         struct plan_variant *out, struct err *err)
 {
     struct job_spec *other = malloc(sizeof *other);
@@ -560,10 +561,10 @@ static int make_variant(const struct job_spec *spec, const struct subject *s, bo
     if (!other)
         return err_set(err, ERR_NO_MEMORY, "no memory to plan");
     *other = *spec;
-    other->codec = top_k ? ENCODING_FLOAT32 : ENCODING_INT4;
+    other->codec = codec == CODEC_TOP_K ? ENCODING_FLOAT32 : (enum encoding)codec;
     other->between.mode = BETWEEN_LOCAL;
     other->between.every = PACE_EVERY_MAX;
-    other->between.density = top_k ? TOP_K_DENSITY : 0;
+    other->between.density = codec == CODEC_TOP_K ? TOP_K_DENSITY : 0;
     out->too_large = plan_shapes_check(&s->shapes, other, &why) < 0;
     int rc = out->too_large ? 0 : make(other, s, &p, err);
     if (p)
@@ -579,16 +580,14 @@ int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *
     struct subject s = {.shapes = *shapes};
     TRY(plan_shapes_check(shapes, spec, err));
     TRY(plan_shapes_layout(shapes, spec->site_count, &s.layout, err));
-    struct plan_variant int4 = {0}, top_k = {0};
-    int rc = make_variant(spec, &s, false, &int4, err);
-    if (rc == 0)
-        rc = make_variant(spec, &s, true, &top_k, err);
+    struct plan_variant with[PLAN_ENCODINGS] = {0};
+    int rc = 0;
+    for (unsigned codec = 0; codec < PLAN_ENCODINGS && rc == 0; codec++)
+        rc = make_variant(spec, &s, codec, &with[codec], err);
     if (rc == 0)
         rc = make(spec, &s, out, err);
-    if (rc == 0) {
-        (*out)->with_int4 = int4;
-        (*out)->with_top_k = top_k;
-    }
+    if (rc == 0)
+        memcpy((*out)->with_codec, with, sizeof with);
     layout_fini(&s.layout);
     return rc;
 }

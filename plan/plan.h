@@ -93,6 +93,7 @@ struct plan_loop_site {
     struct plan_loop_memory rank[PLAN_RANKS_MAX];
     /* the script's step alone; a seal, per step; filling and emptying the boxes, per round */
     struct plan_loop_time step, seal, exchange;
+    double sums_share; /* of the step: sums inside the site, mean over the ranks */
 };
 struct plan_loop {
     struct plan_loop_site site[SITES_LIMIT];

@@ -15,6 +15,8 @@
 const uint32_t *lane_units(const struct placement *p, const uint32_t threads[SITES_LIMIT],
                            const uint32_t models[SITES_LIMIT]);
 
+enum { PLAN_ENCODINGS = ENCODING_BFLOAT16 + 1 };
+
 #define PLAN_REASONS_MAX 40
 #define PLAN_REASON_TEXT 320
 
@@ -120,14 +122,16 @@ struct run_plan {
         bool torchrun;
         uint32_t measured_steps, exchanges;
         uint64_t trained_parameters;
-        double seal_ms; /* per step, on average */
+        double seal_ms, sums_ms;      /* per step, on average; the sums are a part of compute_ms */
+        uint32_t seal_every, overlap; /* steps */
+        bool paced;                   /* seals come by time */
         uint32_t wait_s;
         uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
         bool top_k;
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
-    struct plan_shapes shapes; /* parameters 0: it is no plan from shapes */
-    struct plan_variant with_int4, with_top_k;
+    struct plan_shapes shapes;                      /* parameters 0: it is no plan from shapes */
+    struct plan_variant with_codec[PLAN_ENCODINGS]; /* by sync.between.codec */
     unsigned optimizer_slots;
     bool embedded;
     enum encoding encoding; /* of contributions */
@@ -139,7 +143,7 @@ struct run_plan {
     unsigned moments;
     /* Of all contributions together, by codec, relative to those of the plan: without moments, and
      * the moments alone. */
-    double size_as[CODECS], moments_as[CODECS];
+    double size_as[PLAN_ENCODINGS], moments_as[PLAN_ENCODINGS];
     uint32_t batch, lanes, site_count, shard_count;
     /* ranks that hold one model together, 1: each has a whole one; and how they divide it */
     uint32_t model_ranks;
@@ -172,6 +176,7 @@ struct run_plan {
         uint32_t growth; /* of the spec, also if it is synchronous */
         uint64_t rounds; /* of the whole run with `best`, including the short first ones */
         double run_ms, standing_ms;
+        double step_ms; /* that an own loop stands still per step, with the spec's settings */
     } link;
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
@@ -185,7 +190,8 @@ struct run_plan {
 /* libviaduct with its buffers for messages, and the threads that write a checkpoint
  * (bench/own_memory.py) */
 #define PLAN_LIBRARY_BYTES 20000000ULL
-#define PLAN_SEAL_BYTES_PER_SECOND 5e9 /* a rank copies its state to shared memory; assumed */
+#define PLAN_SEAL_BYTES_PER_SECOND 5e9    /* a rank copies its state to shared memory; assumed */
+#define PLAN_PINNED_BYTES_PER_SECOND 25e9 /* likewise from a GPU */
 
 /* own.c: of the bytes of fp32, those that top-k sends */
 double plan_top_k_share(double density);
@@ -208,6 +214,16 @@ void plan_own_servers(struct run_plan *p);               /* the memory of each s
 void plan_own_top_k(struct run_plan *p, double density); /* corrects the bytes of a round */
 /* losses.c: what the benchmark has measured for this way with overlap, or for the nearest one */
 void plan_print_loss(const struct plan_way *w, FILE *out);
+/* seals.c: fills seal_every, paced and seal_ms, from the busiest rank of each site */
+struct plan_sealer {
+    bool on_gpu;
+    double seal_s, seal_bytes, sum_bytes; /* sum_bytes: what a step adds to the journal */
+};
+void plan_seals(struct run_plan *p, const struct job_spec *spec, const struct plan_sealer *sealers,
+                unsigned count);
+/* parts.c: nothing, unless it is an own loop whose step is known */
+void plan_parts_print(const struct run_plan *p, FILE *out);
+void plan_parts_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
 /* shapes.c */
 int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err);
 int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,

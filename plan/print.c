@@ -140,7 +140,8 @@ static void print_sizes(const struct run_plan *p, FILE *out)
 
 #define LONG_ROUND_STEPS 100 /* see the losses in docs/benchmarks.md */
 
-static const char *const codecs[CODECS] = {"none", "int8", "int4"};
+static const char *const codecs[PLAN_ENCODINGS] = {"none", "int8",
+                                                   "int4", [ENCODING_BFLOAT16] = "bf16"};
 
 static const char *codec_of(const struct plan_way *w)
 {
@@ -272,6 +273,7 @@ static void print_sites(const struct run_plan *p, FILE *out)
 void run_plan_print(const struct run_plan *p, FILE *out)
 {
     (p->shapes.parameters ? plan_shapes_print : print_sites)(p, out);
+    plan_parts_print(p, out);
     if (*p->link.text)
         print_link(p, out);
     fprintf(out, "why:\n");
@@ -499,6 +501,7 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
     } else {
         json_sites(p, out);
     }
+    plan_parts_json(p, out);
     if (p->own.on)
         fprintf(out, ",\"parallel\":\"script\"");
     else

@@ -115,22 +115,45 @@ static uint64_t blocks_of(const struct run_plan *p)
     return blocks;
 }
 
-/* Ranks that hold equal tensors find that out in their first steps. From then on, one of them seals
- * each for its node, but the file of one seal keeps its first size. */
-static void count_ranks(const struct run_plan *p, const struct job_spec *spec,
-                        const struct plan_site *s, unsigned ranks, struct plan_node *n)
+/* Of a rank's share of the sum. */
+static uint64_t box_bytes(const struct run_plan *p, const struct job_spec *spec,
+                          const struct plan_site *s)
 {
-    const bool local = pace_is_local(p->pace);
-    const double parameters = (double)p->parameters,
-                 state = parameters * (p->shapes.state_bytes + outer_bytes(p)),
-                 copies = (double)ranks / sharing_of(p, s);
-    const uint64_t box =
-        job_training_sites(spec) > 1 ? sizeof(float) * p->parameters / s->ranks : 0;
-    n->seal_bytes = (uint64_t)(state * (copies + MIN(copies, 1.0)));
-    n->seal_seconds = state * MIN(copies, 1.0) / ranks / PLAN_SEAL_BYTES_PER_SECOND;
-    n->box_bytes = ranks * box * (box >= LARGE_BOX_BYTES ? 1 : 2);
+    return job_training_sites(spec) > 1 ? sizeof(float) * p->parameters / s->ranks : 0;
+}
+
+/* A rank of a node with so many. Of tensors that several hold, one seals each for its node. */
+static struct plan_sealer sealer_of(const struct run_plan *p, const struct job_spec *spec,
+                                    unsigned site, unsigned ranks)
+{
+    const struct plan_site *s = &p->site[site];
+    const bool on_gpu = spec->sites[site].gpus != 0;
+    const double bytes = (double)p->parameters * (p->shapes.state_bytes + outer_bytes(p)) /
+                         MAX(sharing_of(p, s), ranks);
+    return (struct plan_sealer){
+        .on_gpu = on_gpu,
+        .seal_bytes = bytes,
+        .seal_s = bytes / (on_gpu ? PLAN_PINNED_BYTES_PER_SECOND : PLAN_SEAL_BYTES_PER_SECOND),
+        .sum_bytes = pace_is_local(p->pace) ? 0 : (double)box_bytes(p, spec, s)};
+}
+
+static void count_ranks(const struct run_plan *p, const struct job_spec *spec, unsigned site,
+                        unsigned ranks, struct plan_node *n)
+{
+    const struct plan_site *s = &p->site[site];
+    const struct plan_sealer rank = sealer_of(p, spec, site, ranks);
+    const uint64_t box = box_bytes(p, spec, s);
+    /* On CPUs, ranks find their equal tensors only after a seal, whose file keeps its size. */
+    const double first = rank.on_gpu ? 1 : MAX((double)ranks / sharing_of(p, s), 1.0);
+    /* A GPU's outbox is pinned, so it stays. With a codec it has only the encoded bytes. */
+    const uint64_t outbox = rank.on_gpu ? encoding_bytes(p->encoding, box / sizeof(float))
+                            : box >= LARGE_BOX_BYTES ? 0
+                                                     : box;
+    n->seal_bytes = (uint64_t)(ranks * rank.seal_bytes * (first + 1));
+    n->seal_seconds = rank.seal_s;
+    n->box_bytes = ranks * (box + outbox);
     /* The last round of local steps can follow the one before it without a seal. */
-    n->journal_bytes = ranks * box * (local ? 2 : MAX(spec->ram_every, 1U));
+    n->journal_bytes = ranks * box * (pace_is_local(p->pace) ? 2 : p->own.seal_every);
     n->table_bytes = ranks * (PLAN_LIBRARY_BYTES + BYTES_PER_BLOCK * blocks_of(p) +
                               (uint64_t)BYTES_PER_HOLDING * s->ranks * p->shapes.tensors);
 }
@@ -218,19 +241,20 @@ static void count_servers(struct run_plan *p, const struct job_spec *spec)
     count_seconds(p, &load);
 }
 
-/* A round ends with a seal, and none is made while its change crosses (boundary.py). */
-static double seals_per_step(const struct run_plan *p, const struct job_spec *spec)
+static void count_seals(struct run_plan *p, const struct job_spec *spec)
 {
-    const double regular = 1.0 / MAX(spec->ram_every, 1U), every = p->pace.every;
-    if (!pace_is_local(p->pace) || job_training_sites(spec) == 1)
-        return regular;
-    return (1 + (every - MAX(spec->between.overlap, 1U)) * regular) / every;
+    struct plan_sealer sealers[SITES_LIMIT] = {0};
+    unsigned count = 0;
+    for (unsigned i = 0; i < p->site_count; i++)
+        if (p->site[i].ranks)
+            sealers[count++] = sealer_of(p, spec, i, p->site[i].ranks / p->site[i].nodes);
+    plan_seals(p, spec, sealers, count);
 }
 
 void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec)
 {
-    double seal_seconds = 0;
     plan_own_top_k(p, spec->between.density);
+    count_seals(p, spec);
     if (job_training_sites(spec) > 1) /* else only notes pass through the servers */
         count_servers(p, spec);
     for (unsigned i = 0; i < p->site_count; i++) {
@@ -239,15 +263,13 @@ void plan_shapes_costs(struct run_plan *p, const struct job_spec *spec)
         for (unsigned k = 0; k < s->nodes; k++) {
             struct plan_node *n = &s->node[k];
             if (ranks_of(s, k))
-                count_ranks(p, spec, s, ranks_of(s, k), n);
+                count_ranks(p, spec, i, ranks_of(s, k), n);
             s->node_memory_bytes[k] =
                 n->seal_bytes + n->box_bytes + n->journal_bytes + n->server_bytes + n->table_bytes;
             s->shared_memory_bytes = MAX(s->shared_memory_bytes, n->seal_bytes + n->journal_bytes);
             p->memory_bytes += s->node_memory_bytes[k];
-            seal_seconds = MAX(seal_seconds, n->seal_seconds);
         }
     }
-    p->own.seal_ms = 1e3 * seal_seconds * seals_per_step(p, spec);
     p->probe.lane_ms = p->shapes.step_ms;
 }
 

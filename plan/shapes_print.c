@@ -48,18 +48,26 @@ void plan_shapes_print(const struct run_plan *p, FILE *out)
         print_site(&p->site[i], out);
     fprintf(out, "  between sites: %.2f GB per %s\n", GB(plan_wan_bytes(p)),
             pace_is_local(p->pace) ? "round" : "step");
+    if (p->own.paced && p->own.seal_every > 1 && !(p->shapes.step_ms > 0)) {
+        fprintf(out, "  seals: as often as 1 %% of the time allows; see --step-time\n");
+        return;
+    }
     fprintf(out, "  seals: %.2f s per step on average", p->own.seal_ms / 1e3);
     if (p->shapes.step_ms > 0)
         fprintf(out, ", %.0f %% of the time with steps of %g s",
                 100 * p->own.seal_ms / (p->own.seal_ms + p->shapes.step_ms),
                 p->shapes.step_ms / 1e3);
-    fprintf(out, "; a higher checkpoint.ram_every makes fewer\n");
+    if (!p->own.paced)
+        fprintf(out, "; a higher checkpoint.ram_every makes fewer");
+    else if (!pace_is_local(p->pace))
+        fprintf(out, "; one in %u step%s", p->own.seal_every, p->own.seal_every == 1 ? "" : "s");
+    fputc('\n', out);
 }
 
 void plan_shapes_print_proposal(const struct run_plan *p, FILE *out)
 {
     const struct plan_way *best = &p->link.best;
-    const struct plan_variant *v = best->top_k ? &p->with_top_k : &p->with_int4;
+    const struct plan_variant *v = &p->with_codec[best->top_k ? CODEC_TOP_K : best->encoding];
     for (uint32_t i = 0; i < p->site_count && best->every > 1; i++) {
         const double now = GB(plan_fullest_node_bytes(&p->site[i])),
                      then = GB(v->node_memory_bytes[i]);

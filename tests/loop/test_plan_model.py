@@ -11,6 +11,7 @@ import harness
 import pytest
 
 from viaduct.errors import ViaductError
+from viaduct.loop.checkpoint import pace_policy
 from viaduct.shapes import sizes_of
 
 GB = 1e9
@@ -89,13 +90,50 @@ def text_of(spec: Path, *words: str) -> str:
 
 def test_seals_are_shown_and_hide_no_exchange(spec: Path) -> None:
     link = [LOCAL, "--link", "1Gbit/s,50ms", "--step-time", "2"]
+    cpus = ["sites.1.gpus=0", "sites.2.gpus=0"]
+    assert "seals: 0.02 s per step on average, 1 % of the time" in text_of(spec, *link)
     assert "4.38 s per step on average, 69 % of the time with steps of 2 s; a higher " \
-           "checkpoint.ram_every" in text_of(spec, *link)
+           "checkpoint.ram_every" in text_of(spec, *link, *cpus)
     # One at the end of the round, and one in between.
-    assert "seals: 0.09 s per step" in text_of(spec, *link, "checkpoint.ram_every=100")
+    assert "seals: 0.09 s per step" in text_of(spec, *link, *cpus, "checkpoint.ram_every=100")
     often, seldom = (plan(spec, "--model", "70B", *with_hub(), *link, f"checkpoint.ram_every={n}")
                      ["link"]["proposed"] for n in (1, 100))
     assert often == seldom and 2 * often["overlap"] >= often["exchange_seconds"]
+
+
+def gpu_sites(count: int) -> str:
+    return "sites=" + json.dumps([{"name": f"s{i}", "via": "slurm", "time": "60m", "ranks": 8,
+                                   "gpus": 8} for i in range(count)])
+
+
+@pytest.mark.parametrize("sites, state, step_s",
+                         [(1, 12, 1.9), (1, 12, 0.01), (2, 12, 2), (2, 60, 2)])
+def test_seals_on_gpus_follow_the_rule_of_a_run(spec: Path, sites: int, state: int,
+                                                step_s: float) -> None:
+    found = plan(spec, "--model", "8B", gpu_sites(sites), "--state", state, "--step-time", step_s)
+    seal_s, sum_bytes = state / 25, (sites - 1) * 4 * 10**9
+    every = pace_policy.interval([pace_policy.wish(
+        pace_policy.Costs(seal_s, step_s, state * 10**9, sum_bytes, sum_bytes))])
+    journal_s = (every - 1) * sum_bytes / pace_policy.JOURNAL_BYTES_PER_S
+    assert found["step_seconds"]["seals"] == pytest.approx((seal_s + journal_s) / every, rel=1e-4)
+    assert found["sites"][0]["nodes"][0]["memory"]["journal"] == 8 * every * sum_bytes
+
+
+def test_an_uncompressed_exchange_takes_as_long_as_the_link_or_its_servers(spec: Path) -> None:
+    def over(rate: str, step_s: float, *keys: str) -> Any:
+        return plan(spec, "--model", "8B", gpu_sites(2), "--link", rate, "--step-time", step_s,
+                    *keys)
+
+    fast = over("1000Gbit/s", 2)
+    servers_s = pytest.approx(max(site["nodes"][0]["seconds"]["exchange"]
+                                  for site in fast["sites"]), rel=1e-3)
+    assert fast["step_seconds"]["link"] == servers_s
+    for found in fast, over("1000Gbit/s", 2, LOCAL):
+        assert found["link"]["synchronous"]["exchange_seconds"] == servers_s
+    slow = over("1GB/s", 1000, "sync.between.codec=bf16")
+    assert slow["link"]["synchronous"]["exchange_seconds"] == pytest.approx(32, rel=1e-3)
+    assert slow["step_seconds"]["link"] == pytest.approx(16, rel=1e-3)
+    assert slow["link"]["proposed"]["codec"] == "bf16"
 
 
 @pytest.mark.parametrize("rate, joined, codec", [

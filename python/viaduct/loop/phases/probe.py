@@ -19,10 +19,13 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ...errors import exit_now
+from .. import timing
+from ..checkpoint import pace_policy
 from ..position import EPOCHS, STEPS
 from ..run import Number, Parameters
 from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
 from ..sync.late_outer import LateOuter
+from ..tensors import devices
 from .base import ShortRun
 
 MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0
@@ -62,10 +65,17 @@ def _peak_bytes() -> int:
     return 1024 * (int(kb.get("VmHWM", 0)) - int(kb.get("RssFile", 0)))
 
 
+def _host_tensor(count: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Pinned if a run would pin it, and the driver lets it."""
+    with contextlib.suppress(RuntimeError):
+        return torch.empty(count, dtype=dtype, device="cpu", pin_memory=devices.is_gpu(device))
+    return torch.empty(count, dtype=dtype, device="cpu")
+
+
 def _copy_time(size_bytes: float, device: torch.device) -> Time:
     count = int(min(max(size_bytes, 1), COPY_BYTES))
     source = torch.ones(count, dtype=torch.uint8, device=device)
-    target = torch.empty(count, dtype=torch.uint8, device="cpu")
+    target = _host_tensor(count, torch.uint8, device)
     return Time(*(s * size_bytes / count for s in _timed(lambda: target.copy_(source))))
 
 
@@ -78,6 +88,7 @@ class ProbeRun(ShortRun):
         self._parts.weights.imitate(self._settings)
         self._began: Time | None = None
         self._step_times: list[Time] = []
+        self._sums_before_s, self._sums_shares = 0.0, list[float]()
         self._capture_times: list[Time] = []
         self._seal_bytes: list[int] = []
         self._start_bytes = 0
@@ -86,6 +97,10 @@ class ProbeRun(ShortRun):
         self._samples = 0                           # of the first step
         self._loop_kind: str | None = None
         self._loop_count: int | None = None
+
+    @property
+    def _device(self) -> torch.device:
+        return next(iter(self._parts.weights.parameters.values())).device
 
     def _loop(self, kind: str, count: int | None) -> Iterator[int]:
         self._loop_kind, self._loop_count = kind, count
@@ -118,11 +133,13 @@ class ProbeRun(ShortRun):
         enough = made >= MAX_STEPS or (made >= MIN_STEPS and spent_s > SECONDS)
         if self._site.broadcast(b"1" if enough else b""):
             self.finish()
-        self._began = Time.now()
+        self._began, self._sums_before_s = Time.now(), timing.read().sums_s
 
     def _end_step(self) -> None:
         if self._began and any(self._exchanges):
             self._step_times.append(self._began.elapsed())
+            self._sums_shares.append(
+                (timing.read().sums_s - self._sums_before_s) / self._step_times[-1].wall_s)
             taken = sum(loader.samples for loader in self._parts.loaders[:1])
             if len(self._step_times) == 1:      # the last step of an epoch may be short
                 self._samples = taken
@@ -154,7 +171,10 @@ class ProbeRun(ShortRun):
         found = site.share(lambda: [sorted(outer.common)] if outer else self._last_exchanges)
         exchanges = [sorted(set().union(*names)) for names in zip(*found)]
         chunks, exchange_time = self._exchange(exchanges)
-        mine.update(self._boxes(chunks), chunks=chunks, **self._times(exchange_time))
+        seal_every, seal_time = self._seals(chunks)
+        mine.update(self._boxes(chunks, seal_every), chunks=chunks,
+                    sums_share=statistics.median(self._sums_shares),
+                    **self._times(seal_time, exchange_time))
         _, data = self._parts.weights.buffers.pack()
         ranks = site.share(lambda: {**mine, "buffer_bytes": len(data)})
         if site.rank == 0:
@@ -173,7 +193,7 @@ class ProbeRun(ShortRun):
 
         def box(chunk: int) -> torch.Tensor:
             if chunk not in boxes:
-                boxes[chunk] = torch.empty(sums.chunks[chunk][1], dtype=torch.float32, device="cpu")
+                boxes[chunk] = _host_tensor(sums.chunks[chunk][1], torch.float32, self._device)
             return boxes[chunk]
 
         for i, used in enumerate(exchanges if self._settings.across else ()):
@@ -191,21 +211,36 @@ class ProbeRun(ShortRun):
             total = Time(*(t + max(a - c, 0) for t, a, c in zip(total, added, counted)))
         return chunks, total
 
-    def _boxes(self, chunks: list[list[int]]) -> dict[str, int]:
+    def _seals(self, chunks: list[list[int]]) -> tuple[int, Time]:
+        """Collective. The steps between two seals, and what seals and journal add to each."""
+        settings, sizes = self._settings, self._parts.group.sums.chunks
+        # The first captures compare hashes.
+        capture = min(self._capture_times[-1], _median(self._capture_times))
+        copy = _copy_time(self._seal_bytes[-1], self._device)
+        seal = Time(*(a + b for a, b in zip(copy, capture)))
+        kept = [0 if settings.local else 4 * sum(sizes[i][1] for i in each) for each in chunks]
+        costs = pace_policy.Costs(seal.wall_s, _median(self._step_times).wall_s,
+                                  self._seal_bytes[-1], sum(kept), sum(kept[-1:]))
+        on_gpu, wishes = zip(*self._site.share(
+            lambda: [devices.is_gpu(self._device), list(pace_policy.wish(costs))]))
+        is_paced = settings.paced and any(on_gpu)
+        every = pace_policy.interval(wishes) if is_paced else settings.seal_every
+        every = min(every, settings.local.every) if settings.local else every
+        journal_s = (every - 1) * costs.last_sum_bytes / pace_policy.JOURNAL_BYTES_PER_S
+        return every, Time(*((each + journal_s) / every for each in seal))
+
+    def _boxes(self, chunks: list[list[int]], seal_every: int) -> dict[str, int]:
         """The journal keeps the sums since a seal. The comparison before a checkpoint is a further
         exchange, so the step's last sum is among them. A large one takes the outbox's place."""
         sizes = [4 * elements for _, elements in self._parts.group.sums.chunks]
         each = [sum(sizes[i] for i in exchange) for exchange in chunks]
-        steps = 1 if self._settings.local else self._settings.seal_every
-        freed = sum(last for last in each[-1:] if last >= LARGE_BYTES)
+        steps = 1 if self._settings.local else seal_every
+        is_pinned = devices.is_gpu(self._device)
+        freed = sum(last for last in each[-1:] if last >= LARGE_BYTES and not is_pinned)
         return {"box_bytes": 2 * sum(sizes[i] for i in set().union(*chunks)) - freed,
                 "journal_bytes": steps * sum(each)}
 
-    def _times(self, exchange: Time) -> dict[str, float]:
-        device = next(iter(self._parts.weights.parameters.values())).device
-        copy, capture = _copy_time(self._seal_bytes[-1], device), self._capture_times[-1]
-        capture = min(capture, _median(self._capture_times))    # the first ones compare hashes
-        seal = Time(*((a + b) / self._settings.seal_every for a, b in zip(copy, capture)))
+    def _times(self, seal: Time, exchange: Time) -> dict[str, float]:
         times = {"step": _median(self._step_times), "seal": seal, "exchange": exchange}
         return {f"{name}_{unit}": 1e3 * value for name, each in times.items()
                 for unit, value in zip(("ms", "cpu_ms"), each)}
