@@ -75,7 +75,7 @@ function scriptShares() {
     ['inside', 'Sums inside a site', 'with the wait for the site\u2019s slowest rank', SPLIT.sums],
     ['checkpoint', 'Seals', 'copies of the state for a restart', SPLIT.seals],
     ['between', ALONE ? 'Commit' : 'Link', ALONE ? 'the coordinator records the step' : 'encoding, sending, adding and fetching', SPLIT.link],
-    ...Object.entries(SPLIT.waiting_for || {}).map(([site, v]) => ['data', `Waiting for ${site}`, 'this site came last to an exchange', v]),
+    ...Object.entries(SPLIT.waiting_for || {}).map(([site, v]) => ['between', `Waiting for ${site}`, 'this site came last to an exchange', v]),
   ].filter((row) => is(row[3]));
   const total = rows.reduce((sum, row) => sum + row[3], 0);
   return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, `On average ${span(total)} a step`)),
