@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
-from viaduct.loop.mesh import models, transport_check  # noqa: E402
+from viaduct.loop.mesh import models, nccl, transport_check  # noqa: E402
 from viaduct.loop.mesh.site import ROOM_BYTES, Site, lost_peer  # noqa: E402
 from viaduct.loop.tensors import local_shards  # noqa: E402
 
@@ -208,21 +208,25 @@ def test_ranks_start_from_the_environment_and_end_cleanly():
 
 
 def check_wire_proof():
-    site, gpu, told = Site(nn.Module()), torch.device("cpu", 1), transport_check.notices
+    site, gpu, told = Site(nn.Module()), torch.device("cpu"), transport_check.notices
+    for name in "all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all":
+        trial, call = getattr(transport_check, name), name.replace("all_reduce", "begin_mean")
+        real = getattr(nccl, call)
 
-    def one_bit_lost(taken, sent):
-        dist.all_to_all_single(taken, sent)
-        taken[-1] ^= site.rank == 2
+        def one_number_wrong(taken, *rest, real=real):
+            if work := real(taken, *rest):
+                work.wait()
+            taken[-1] += 0.01 * (site.rank == 2)
+            return mock.Mock()
 
-    def choose(all_to_all):
-        return transport_check.choose(site, gpu, all_to_all)
-
-    assert choose(dist.all_to_all_single) == gpu and not told
-    assert choose(one_bit_lost) == transport_check.CPU and "from rank 3 to rank 2" in told.pop()
-    assert choose(torch.Tensor.copy_) == transport_check.CPU
-    assert "from rank 1 to rank 0" in told.pop()
+        good, bad = transport_check.Proofs(site), transport_check.Proofs(site)
+        assert good.passes(trial, gpu) and not told
+        with mock.patch.object(nccl, call, one_number_wrong):
+            assert good.passes(trial, gpu), "a trial runs once"
+            assert not bad.passes(trial, gpu) and f"to rank 2 in {name}" in told.pop()
+        assert not bad.passes(transport_check.broadcast, gpu) and not told
     with mock.patch.dict(os.environ, VIADUCT_NCCL="off" if site.rank == 1 else "auto"):
-        assert choose(None) == transport_check.CPU and not told
+        assert not transport_check.Proofs(site).passes(None, gpu) and not told
     site.close()
 
 

@@ -1,10 +1,12 @@
 """Sums on four gloo ranks, against full_tensor() and against one process with all samples."""
+import contextlib
 import copy
 import functools
 import itertools
 import math
 import random
 import sys
+import weakref
 from pathlib import Path
 from unittest import mock
 
@@ -19,10 +21,14 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distrib
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
-from viaduct.loop.mesh import layout, models, transports  # noqa: E402
+from viaduct.loop.mesh import batching, buckets, layout, models, transports  # noqa: E402
 from viaduct.loop.mesh.site import Site  # noqa: E402
 from viaduct.loop.mesh.sums import Sums  # noqa: E402
 from viaduct.loop.tensors import local_shards  # noqa: E402
+
+IN_RANK_ORDER = ["average", "link", "average without NCCL as on GPUs",
+                 "link without NCCL as on GPUs"]
+WAYS = [*IN_RANK_ORDER, "average as on GPUs", "link as on GPUs"]
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +51,16 @@ def bits(tensor):
     return full(tensor).contiguous().flatten().view(torch.uint8).tolist()
 
 
+@functools.cache
+def plain_site():
+    """One for all tests: each open site has a thread of gloo that wakes every 10 ms."""
+    return Site(nn.Module())
+
+
 def everyones(value):
     """All ranks' dictionaries as one; tensors come as lists, which need no NumPy."""
     found = {}
-    for each in Site(nn.Module()).share(lambda: list(value.items())):
+    for each in plain_site().share(lambda: list(value.items())):
         found.update(each)
     return found
 
@@ -64,6 +76,7 @@ class Joined:
 
     def __init__(self, model, data_mesh=None):
         self.site = Site(model, data_mesh)
+        weakref.finalize(self, self.site.close)
         self.parameters = dict(models.named(model))
         self.sums = Sums(self.site, self.parameters)
         self.box = {i: torch.full((self.sums.chunks[i][1],), math.nan) for i in self.sums.own}
@@ -74,7 +87,19 @@ class Joined:
     def used(self, values):
         return set(everyones(dict.fromkeys(values)))
 
+    @contextlib.contextmanager
+    def as_on_gpus(self, has_nccl):
+        """gloo stands in for NCCL. Even tiny models have many batches, windows and buckets."""
+        with mock.patch.multiple(self.sums, on_gpus=True, may_use=lambda _: has_nccl), \
+                mock.patch.multiple(batching, BATCH_ELEMENTS=1100, TABLE_ELEMENTS=2800), \
+                mock.patch.multiple(buckets, LARGE_ELEMENTS=600, BUCKET_ELEMENTS=400,
+                                    MESSAGE_ELEMENTS=1000):
+            yield
+
     def mean(self, way, values, scale=1.0):
+        if way.endswith(" as on GPUs"):
+            with self.as_on_gpus("without NCCL" not in way):
+                return self.mean(way.split()[0], values, scale)
         used = self.used(values)
         if way == "average":
             return self.sums.average(values, scale, used)
@@ -136,13 +161,14 @@ def check_mesh(kind, shared):
             assert bits(got) == bits(weights[name])
         results = []
         model(samples.chunk(run.site.data_size)[run.site.data_rank]).square().mean().backward()
-        for way in "average", "link":
+        for way in WAYS if shared else ("average", "link"):
             given = {name: grad.clone() for name, grad in run.gradients().items()}
             means = run.mean(way, given, 0.5)
             for name in weights:
                 assert means[name] is given[name]
                 torch.testing.assert_close(full(means[name]), weights[name].grad * 0.5)
-            results.append([bits(means[name]) for name in sorted(means)])
+            if way in IN_RANK_ORDER:
+                results.append([bits(means[name]) for name in sorted(means)])
     return results
 
 
@@ -195,22 +221,23 @@ def check_odd(way, shared):
         p = run.parameters[name]
         wide = torch.promote_types(p.dtype, torch.float32)
         want = sum(each[name].to(wide) for each in given if name in each) / 8
-        torch.testing.assert_close(mean, want.to(p.dtype), rtol=0, atol=0, equal_nan=True)
+        exactly = {"rtol": 0, "atol": 0} if way in IN_RANK_ORDER else {}
+        torch.testing.assert_close(mean, want.to(p.dtype), **exactly, equal_nan=True)
         assert mean.stride() == p.stride()
         p.grad = mean
 
 
-@pytest.mark.parametrize("shared", [True, False])
-@pytest.mark.parametrize("way", ["average", "link"])
+@pytest.mark.parametrize(("way", "shared"), [*((way, True) for way in WAYS), ("average", False),
+                                             ("link", False)])
 def test_odd_tensors_are_summed_in_fp32_in_the_order_of_the_ranks(ranks, way, shared):
     ranks(check_odd, way, shared)
 
 
-def check_equalize(shared):
+def check_equalize(shared, gpus):
     torch.manual_seed(dist.get_rank())
     model = Odd()
-    with small_buckets(shared):
-        run = Joined(model)
+    run = Joined(model)
+    with small_buckets(shared), run.as_on_gpus(True) if gpus else contextlib.nullcontext():
         run.sums.equalize()
         exact = [name for name in run.parameters if name != "frozen"]
         run.sums.collect(run.parameters, 1, run.box.__getitem__, exact, first_only=True)
@@ -222,9 +249,33 @@ def check_equalize(shared):
     assert model.codes.tolist() == [run.site.rank] * 5
 
 
-@pytest.mark.parametrize("shared", [True, False])
-def test_replicas_take_the_first_ranks_bits(ranks, shared):
-    ranks(check_equalize, shared)
+@pytest.mark.parametrize(("shared", "gpus"), [(True, False), (False, False), (True, True)])
+def test_replicas_take_the_first_ranks_bits(ranks, shared, gpus):
+    ranks(check_equalize, shared, gpus)
+
+
+def check_batches(has_nccl):
+    whole = Net()
+    whole.up.bias.data[:2] = torch.tensor([-0.0, 1e-42])
+    run, taken = Joined(*spread("fsdp by columns", copy.deepcopy(whole))), {}
+    weights = dict(whole.named_parameters())
+    chunks = torch.cat([weights[name].detach().flatten() for name in sorted(weights)]).split(
+        [elements for _, elements in run.sums.chunks])
+    with run.as_on_gpus(has_nccl):
+        own = run.sums.collect_batches(run.parameters, 2, taken.__setitem__, weights, align=128)
+        assert list(taken) == run.sums.batches(weights, 128)
+        back = run.sums.deliver_batches(lambda batch, flat: flat.copy_(taken[batch]), weights, 0.5,
+                                        {}, align=128)
+    assert own == list(run.sums.own) == [index for batch in taken for index in batch.chunks]
+    for batch, flat in taken.items():
+        assert bits(flat) == bits(torch.cat([
+            nn.functional.pad(2 * chunks[i], (0, -len(chunks[i]) % 128)) for i in batch.chunks]))
+    assert all(bits(back[name]) == bits(weights[name]) for name in weights)
+
+
+@pytest.mark.parametrize("has_nccl", [True, False])
+def test_batches_have_whole_aligned_chunks_with_zeros_between_them(ranks, has_nccl):
+    ranks(check_batches, has_nccl)
 
 
 def check_stages_and_experts(way):
@@ -254,7 +305,7 @@ def check_stages_and_experts(way):
     return run.sums.chunks, run.sums.own
 
 
-@pytest.mark.parametrize("way", ["average", "link"])
+@pytest.mark.parametrize("way", WAYS)
 def test_stages_experts_and_partial_gradients(ranks, way):
     chunks, own = zip(*ranks(check_stages_and_experts, way))
     assert all(each == chunks[0] for each in chunks)
@@ -271,7 +322,7 @@ def check_overlap(way):
     return [local_shards.local(mean).tolist() for mean in means.values()]
 
 
-@pytest.mark.parametrize("way", ["average", "link"])
+@pytest.mark.parametrize("way", WAYS)
 def test_each_element_is_the_mean_over_its_own_holders(ranks, way):
     assert ranks(check_overlap, way) == [[[1] * 3 + [1.5] * 3], [], [[1] * 3], [[1.5] * 3]]
 
@@ -300,7 +351,7 @@ def check_sparse(way):
     assert torch.equal(run.mean(way, run.gradients())["weight"], want)
 
 
-@pytest.mark.parametrize("way", ["average", "link"])
+@pytest.mark.parametrize("way", WAYS)
 def test_sparse_gradients_have_the_union_of_the_touched_rows(ranks, way):
     ranks(check_sparse, way)
 
@@ -360,7 +411,7 @@ def test_a_chunk_is_scaled_in_fp32():
     assert bits(run.box[0]) == bits(model["w"].float() * 0.3)
 
 
-@pytest.mark.parametrize("way", ["average", "link"])
+@pytest.mark.parametrize("way", WAYS)
 def test_one_rank_only_scales(ranks, way):
     ranks(check_alone, way)
 

@@ -28,6 +28,14 @@ class Chunk(NamedTuple):
     elements: int
 
 
+class Batch(NamedTuple):
+    """Whole chunks of one owner, in rising order, and their places in a flat tensor."""
+
+    chunks: tuple[int, ...]
+    offsets: tuple[int, ...]
+    elements: int
+
+
 class Piece(NamedTuple):
     """Elements of one chunk or cell that have the same holders, and the rank that adds them up."""
 
@@ -152,6 +160,15 @@ def cell_pieces(cells: Iterable[tuple[str, Cell]], ranks: int, most: int) -> Ite
             owner = min(holders, key=load.__getitem__)
             load[owner] += math.prod(box.count)
             yield Piece(name, box, holders, owner)
+
+
+def most_peers(groups: Iterable[Ranks]) -> int:
+    """The most other ranks with which one shares a group; at least 1."""
+    peers: dict[int, set[int]] = {}
+    for group in set(groups):
+        for rank in group:
+            peers.setdefault(rank, set()).update(group)
+    return max([2, *map(len, peers.values())]) - 1
 
 
 def route_of(pieces: Iterable[Piece], rank: int, ranks: int, most: int) -> Route:

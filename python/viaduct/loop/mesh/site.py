@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 # Ranks wait here while another site is away. A rank that dies closes its sockets, which ends it.
 WAIT = timedelta(days=365)
+NCCL_WAIT = timedelta(days=24)      # its milliseconds fit into 32 bits
 LENGTH = struct.Struct("<Q")
 ROOM_BYTES, MOST_ROOM_BYTES = 2048, 1 << 16     # of a message's first collective
 _serial = itertools.count()
@@ -45,12 +46,10 @@ def lost_peer(why: BaseException | None) -> bool:
 
 def _start() -> None:
     """torch.distributed, from torchrun's variables. NCCL connects at its first use."""
-    if torch.cuda.is_available() and dist.is_nccl_available():
-        dist.init_process_group("cpu:gloo,cuda:nccl")
-    elif os.environ.get("VIADUCT_RUN"):     # coordinator.step_timeout ends a wait that is in vain
-        dist.init_process_group("gloo", timeout=WAIT)
-    else:
-        dist.init_process_group("gloo")
+    has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
+    # In a run, coordinator.step_timeout ends a wait that is in vain.
+    wait = (NCCL_WAIT if has_nccl else WAIT) if os.environ.get("VIADUCT_RUN") else None
+    dist.init_process_group("cpu:gloo,cuda:nccl" if has_nccl else "gloo", timeout=wait)
 
 
 def _tensor(data: bytearray) -> torch.Tensor:

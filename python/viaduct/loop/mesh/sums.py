@@ -8,20 +8,34 @@ from __future__ import annotations
 import functools
 import hashlib
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from .. import timing
+from ..tensors import devices
 from ..tensors.local_shards import Box, cut, whole
-from . import layout, models, param_views, reduce, transport_check, transports
-from .layout import Piece
+from . import (
+    batching,
+    buckets,
+    layout,
+    models,
+    nccl,
+    param_views,
+    reduce,
+    transport_check,
+    transports,
+)
+from .layout import Batch, Piece
 from .param_views import ROWS, Holding
+from .plans import Names, Plans, Turn
 from .site import Site
+from .tables import Table
 
-Names = tuple[str, ...]
-PIECE_ELEMENTS = 1 << 17    # stay in a core's cache while they are added, scaled and copied
+OnBatch = Callable[[Batch, Tensor], object]
+CPU = torch.device("cpu")
 
 
 class Sums:
@@ -37,12 +51,18 @@ class Sums:
         self._dtypes: dict[str, str] = {}
         self._fixed: set[str] = set()
         self._wires: dict[torch.device, Any] = {}
-        self._route = functools.lru_cache(maxsize=8)(self._make_route)
-        trained = self._unite(site.share(lambda: self._describe(parameters, modules)))
+        self._proofs = transport_check.Proofs(site)
+        self._moving = functools.lru_cache(maxsize=8)(self._find_moving)
+        self.device = _gpu_of(parameters.values())
+        ranks = site.share(lambda: (self._describe(parameters, modules), self.device != CPU))
+        self.on_gpus = all(has for _, has in ranks)     # at the join
+        self._has_nccl = False                          # all ranks, in the latest call
+        trained = self._unite([tensors for tensors, _ in ranks])
         self._chunks = layout.chunks_of(self._shapes)
         self._owners = layout.spread_owners([chunk.elements for chunk in self._chunks],
                                             [chunk.tensor in trained for chunk in self._chunks],
                                             site.size)
+        self._plans = Plans(site.rank, site.size, self._chunks, self._owners, self._cells)
         self.chunks = [(chunk.name, chunk.elements) for chunk in self._chunks]
         self.own = range(*(bisect_left(self._owners, site.rank + i) for i in (0, 1)))
 
@@ -88,53 +108,48 @@ class Sums:
             self._cells[name] = cells
         return trained
 
-    def _make_route(self, kind: str, names: Names, element_bytes: int) -> layout.Route:
-        site = self._site
-        most = transports.message_bytes(site.size) // element_bytes
-        cells = ((name, cell) for name in names for cell in self._cells[name])
-        pieces: Iterable[Piece]
-        if kind == "average":
-            pieces = layout.cell_pieces(cells, site.size, min(most, PIECE_ELEMENTS))
-        elif kind == "equalize":
-            pieces = (Piece(name, box, ranks, ranks[0])
-                      for name, (box, ranks) in cells if len(ranks) > 1)
-        else:
-            wanted = set(names)
-            pieces = (piece for i, chunk in enumerate(self._chunks) if chunk.tensor in wanted
-                      for piece in layout.chunk_pieces(i, chunk, self._cells[chunk.tensor],
-                                                       self._owners[i], kind == "first"))
-        return layout.route_of(pieces, site.rank, site.size, most)
-
-    def _begin(self, call: str, used: Collection[str], scale: float) -> tuple[Names, Any]:
-        """The names that move, in order, and the wire. Ranks wait here, and not inside NCCL."""
+    # ---- what each call does ----
+    def _find_moving(self, used: Names, with_rows: bool) -> Names:
         unknown = sorted(name for name in used if name not in self._shapes)
         if unknown:
             raise ValueError(f"no rank of this site had '{unknown[0]}' at viaduct.join. Make all "
                              "parameters before, and freeze those that are trained later.")
         moving = set(used) - self._fixed
-        names = tuple(sorted(moving | {name + ROWS for name in moving
-                                       if call != "equalize" and name + ROWS in self._shapes}))
+        return tuple(sorted(moving | {name + ROWS for name in moving
+                                      if with_rows and name + ROWS in self._shapes}))
+
+    def _begin(self, call: str, used: Collection[str], scale: float) -> Names:
+        """The names that move, in order. Ranks wait here, and not inside NCCL."""
+        names = self._moving(tuple(used), call != "equalize")
         held = [self._held[name] for name in names if name in self._held]
         dtypes = {each.name: dtype for each in held if self._dtypes[each.name] != (
             dtype := str(param_views.real_dtype(each.parameter)))}
         if self._site.size == 1:
             self._dtypes.update(dtypes)
-            return names, None
-        gpu = next((each.parameter.device for each in self._held.values()
-                    if each.parameter.is_cuda), None) if transports.has_nccl() else None
+            return names
+        has_group = nccl.is_there()
+        if has_group and self.device == CPU:    # a script may move its model after the join
+            self.device = _gpu_of(each.parameter for each in self._held.values())
         asked = hashlib.sha256("\n".join((call, repr(float(scale)), *names)).encode()).hexdigest()
-        found = self._site.share(lambda: (asked, dtypes, gpu is not None))
+        found = self._site.share(lambda: (asked, dtypes, has_group and self.device != CPU))
         for rank, (its, changed, _) in enumerate(found):
             if its != asked:
                 raise ValueError(f"ranks {self._site.rank} and {rank} of this site want different "
                                  "sums. All must make the same calls in the same order.")
             self._dtypes.update(changed)
-        device = (transport_check.proven(self._site, gpu) if gpu and all(has for _, _, has in found)
-                  else torch.device("cpu"))
-        if device not in self._wires:
-            self._wires[device] = (transports.cpu_wire(self._site) if device.type == "cpu"
-                                   else transports.Collective(self._site, device))
-        return names, self._wires[device]
+        self._has_nccl = all(has for _, _, has in found)
+        return names
+
+    def may_use(self, collective: transport_check.Trial) -> bool:
+        """Whether the site makes this collective on its GPUs."""
+        return self._has_nccl and self._proofs.passes(collective, self.device)
+
+    def _wire(self, by_nccl: bool = False) -> Any:
+        if by_nccl:     # its memory is free again during the forward pass
+            return transports.Collective(self._site, self.device)
+        if self._site.size > 1 and CPU not in self._wires:
+            self._wires[CPU] = transports.cpu_wire(self._site)
+        return self._wires.get(CPU)
 
     def _in(self, views: Mapping[str, Tensor]) -> reduce.Find:
         def find(piece: Piece) -> Tensor | None:
@@ -190,79 +205,204 @@ class Sums:
                                  "which would round it. Make it float32 (complex64), freeze it, "
                                  "or train at one site.")
 
+    def _by_width(self, names: Names) -> Iterator[tuple[torch.dtype, Names]]:
+        """Each type in which some of these tensors are added up."""
+        for dtype in reduce.WIDE:
+            if same := tuple(name for name in names if (
+                    self._dtypes[name] == "torch.float64") == (dtype == torch.float64)):
+                yield dtype, same
+
+    # ---- inside the site ----
     @torch.no_grad()
     def equalize(self) -> None:
         """Replicas take the values of their lowest holder, as in DDP's constructor."""
-        names, wire = self._begin("equalize", [n for n in self._shapes if not n.endswith(ROWS)], 1)
-        find = self._in(self._views({name: self._held[name].parameter
-                                     for name in names if name in self._held}))
+        _, everywhere, names = self._plans.by_holders(
+            self._begin("equalize", [n for n in self._shapes if not n.endswith(ROWS)], 1))
+        views = self._views({name: self._held[name].parameter
+                             for name in everywhere + names if name in self._held})
+        if everywhere and self.may_use(transport_check.broadcast):
+            buckets.from_first([views[name] for name in everywhere], self.device, self._site.rank)
+        else:
+            names += everywhere
+        find = self._in(views)
         for text in sorted({self._dtypes[name] for name in names}):
             dtype = getattr(torch, text.split(".")[1])
             same = tuple(name for name in names if self._dtypes[name] == text)
-            reduce.to_holders(self._make_route("equalize", same, dtype.itemsize), wire, dtype,
-                             find, find, lambda _: 1)
+            by_nccl = self.may_use(transport_check.all_to_all)
+            reduce.to_holders(self._plans.route("equalize", same, dtype.itemsize, by_nccl),
+                              self._wire(by_nccl), dtype, find, find, lambda _: 1)
 
+    @timing.part("sums")
     @torch.no_grad()
-    def average(self, values: Mapping[str, Tensor], scale: float,
-                used: Collection[str]) -> dict[str, Tensor]:
+    def average(self, values: Mapping[str, Tensor], scale: float, used: Collection[str],
+                known: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
         """The site's value * scale of each used tensor that this rank holds. Mostly in place, but
-        only the returned tensors count."""
-        names, wire = self._begin("average", used, scale)
+        only the returned tensors count. known: what Means.of_large has made of some values."""
+        names = self._begin("average", used, scale)
         if self._site.size == 1 and scale == 1 and all(name in values for name in used):
             return {name: value if value.is_sparse else self._held[name].placed(value)
                     for name in names if (value := values.get(name)) is not None}
         found, flags = self._given(names, values)
         found.update({name: self._held[name].new().zero_() for name in names
                       if name in self._held and name not in found})
-        find = self._in({**self._apart(found), **flags})
-        for dtype in reduce.WIDE:
-            same = tuple(name for name in names
-                         if (self._dtypes[name] == "torch.float64") == (dtype == torch.float64))
-            reduce.among_holders(self._route("average", same, dtype.itemsize), wire, dtype, find,
-                                _scales(scale))
+        views = {**self._apart(found), **flags}
+        if self.on_gpus or self._has_nccl:
+            names = self._average_in_buckets(names, views, scale, known or {})
+        for dtype, same in self._by_width(names):
+            by_nccl = self.may_use(transport_check.all_to_all)
+            reduce.among_holders(self._plans.route("average", same, dtype.itemsize, by_nccl),
+                                 self._wire(by_nccl), dtype, self._in(views), _scales(scale))
         for key, rows in flags.items():
             name = key[:-len(ROWS)]
             like = values[name] if name in values else found[name]
             found[name] = param_views.as_given(found[name].to(like.dtype), rows)
         return found
 
-    @torch.no_grad()
-    def collect(self, values: Mapping[str, Tensor], scale: float, outbox: Callable[[int], Tensor],
-                used: Collection[str], first_only: bool = False) -> list[int]:
-        """Writes the site's value * scale into the own chunks of the used tensors, and returns
-        these. first_only: the lowest holder's value instead of the mean."""
-        names, wire = self._begin(f"collect {first_only}", used, scale)
-        self._refuse_float64(names)
-        dense, flags = self._given(names, values)
-        reduce.to_owners(self._route("first" if first_only else "chunks", names, 4), wire,
-                        self._in({**self._views(dense), **flags}), self._in_chunks(outbox),
-                        _scales(scale))
-        return self.own_chunks(names)
+    def _average_in_buckets(self, names: Names, views: Mapping[str, Tensor], scale: float,
+                            known: Mapping[str, Tensor]) -> Names:
+        """Returns the names that need a route."""
+        alone, everywhere, others = self._plans.by_holders(names)
+        buckets.scale_all([views[name] for name in alone if name in self._held], scale)
+        if not everywhere or not self.may_use(transport_check.all_reduce):
+            return everywhere + others
+        for dtype, same in self._by_width(everywhere):
+            means = buckets.Means(self.device, dtype)
+            means.of_small([views[name] for name in same if name not in self._held], 1)     # flags
+            large = {name: views[name] for name in same
+                     if name in self._held and buckets.is_large(views[name])}
+            means.of_small([views[name] for name in same
+                            if name in self._held and name not in large], scale)
+            for name, view in large.items():
+                if name not in known:
+                    means.of_large(view, narrow=self._dtypes[name] != str(dtype))
+            means.wait()
+            buckets.copy_all((view, known[name]) for name, view in large.items() if name in known)
+            buckets.scale_all(list(large.values()), scale)
+        return others
 
+    # ---- to the link and back ----
     def own_chunks(self, used: Collection[str]) -> list[int]:
         """Of these tensors, with the flags of their rows. Not collective."""
         wanted = {*used, *(name + ROWS for name in used)}
         return [index for index in self.own if self._chunks[index].tensor in wanted]
 
+    def batches(self, used: Collection[str], align: int = 1) -> list[Batch]:
+        """Those of collect_batches() and deliver_batches(). Not collective."""
+        return batching.batches_of(self.own_chunks(self._moving(tuple(used), True)), self._chunks,
+                                   align)
+
+    def _slots(self, batch: Batch | None, flat: Tensor) -> dict[int, Tensor]:
+        return {index: flat[at:at + self._chunks[index].elements]
+                for index, at in (zip(batch.chunks, batch.offsets) if batch else ())}
+
+    def _plan(self, collective: transport_check.Trial, names: Names, align: int,
+              first_only: bool) -> tuple[Table | None, list[Turn]]:
+        if not names or (self._site.size > 1 and not self.may_use(collective)):
+            return None, self._plans.turns(names, align, first_only, False)
+        turns = self._plans.turns(names, align, first_only, True)
+        width = max((window.width for _, windows in turns for window in windows), default=0)
+        return Table(self._site.size, width, self.device), turns
+
+    def _source(self, names: Names, values: Mapping[str, Tensor]) -> reduce.Find:
+        self._refuse_float64(names)
+        dense, flags = self._given(names, values)
+        return self._in({**self._views(dense), **flags})
+
+    @timing.part("sums")
     @torch.no_grad()
-    def deliver(self, inbox: Callable[[int], Tensor], used: Collection[str], scale: float,
-                into: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The chunks * scale of each used tensor that this rank holds: in place where `into` has a
-        dense tensor that is placed like the parameter. Only the returned tensors count."""
-        names, wire = self._begin("deliver", used, scale)
+    def collect(self, values: Mapping[str, Tensor], scale: float, outbox: Callable[[int], Tensor],
+                used: Collection[str], first_only: bool = False) -> list[int]:
+        """Writes the site's value * scale into the own chunks of the used tensors, and returns
+        these. first_only: the lowest holder's value instead of the mean."""
+        if self.on_gpus:
+            return self.collect_batches(values, scale, lambda *batch: buckets.copy_all(
+                (outbox(i), slot) for i, slot in self._slots(*batch).items()), used, first_only)
+        names = self._begin(f"collect {first_only}", used, scale)
+        route = self._plans.route("first" if first_only else "chunks", names, 4)
+        reduce.to_owners(route, self._wire(), self._source(names, values), self._in_chunks(outbox),
+                         _scales(scale))
+        return self.own_chunks(names)
+
+    @timing.part("sums")
+    @torch.no_grad()
+    def collect_batches(self, values: Mapping[str, Tensor], scale: float, take: OnBatch,
+                        used: Collection[str], first_only: bool = False,
+                        align: int = 1) -> list[int]:
+        """As collect(), but take() gets each batch as a new fp32 tensor on `device`, with zeros
+        between its chunks. It may wait for the link, and must make no collective."""
+        names = self._begin(f"collect {first_only} {align}", used, scale)
+        source, scales = self._source(names, values), _scales(scale)
+        table, turns = self._plan(transport_check.reduce_scatter, names, align, first_only)
+        for batch, plan in turns:
+            flat = torch.zeros(batch.elements if batch else 0, dtype=torch.float32,
+                               device=self.device)
+            if table:
+                for window in plan:
+                    table.to_owners(window, source, flat, scales)
+            else:
+                reduce.to_owners(plan, self._wire(), source,
+                                 self._in_chunks(self._slots(batch, flat).__getitem__), scales)
+            if batch:
+                take(batch, flat)
+            self._site.barrier()        # NCCL's watchdog must not see a wait for the link
+        return self.own_chunks(names)
+
+    def _into(self, names: Names, into: Mapping[str, Tensor],
+              write: Callable[[reduce.Find], None]) -> dict[str, Tensor]:
         self._refuse_float64(names)
         found = {name: into[name] if name in into and held.takes(into[name]) else held.new()
                  for name in names if (held := self._held.get(name)) is not None}
         flags = {name + ROWS: param_views.touched_rows(None, self._shapes[name][0])
                  for name in found if name + ROWS in self._boxes}
-        reduce.to_holders(self._route("chunks", names, 4), wire, torch.float32,
-                         self._in_chunks(inbox), self._in({**self._apart(found), **flags}),
-                         _scales(scale))
+        write(self._in({**self._apart(found), **flags}))
         for key, rows in flags.items():
             name = key[:-len(ROWS)]
             if found[name] is not into.get(name):
                 found[name] = param_views.as_given(found[name], rows)
         return found
+
+    @timing.part("sums")
+    @torch.no_grad()
+    def deliver(self, inbox: Callable[[int], Tensor], used: Collection[str], scale: float,
+                into: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The chunks * scale of each used tensor that this rank holds: in place where `into` has a
+        dense tensor that is placed like the parameter. Only the returned tensors count."""
+        if self.on_gpus:
+            return self.deliver_batches(lambda *batch: buckets.copy_all(
+                (slot, inbox(i)) for i, slot in self._slots(*batch).items()), used, scale, into)
+        names = self._begin("deliver", used, scale)
+        return self._into(names, into, lambda target: reduce.to_holders(
+            self._plans.route("chunks", names, 4), self._wire(), torch.float32,
+            self._in_chunks(inbox), target, _scales(scale)))
+
+    @timing.part("sums")
+    @torch.no_grad()
+    def deliver_batches(self, fill: OnBatch, used: Collection[str], scale: float,
+                        into: Mapping[str, Tensor], align: int = 1) -> dict[str, Tensor]:
+        """As deliver(), but fill() writes each batch into a new fp32 tensor on `device`. It may
+        wait for the link, and must make no collective."""
+        names, scales = self._begin(f"deliver {align}", used, scale), _scales(scale)
+
+        def write(target: reduce.Find) -> None:
+            table, turns = self._plan(transport_check.all_gather, names, align, False)
+            for batch, plan in turns:
+                flat = torch.empty(batch.elements if batch else 0, dtype=torch.float32,
+                                   device=self.device)
+                if batch:
+                    fill(batch, flat)
+                self._site.barrier()
+                if table:
+                    for window in plan:
+                        table.to_holders(window, flat, target, scales)
+                else:
+                    source = self._in_chunks(self._slots(batch, flat).__getitem__)
+                    reduce.to_holders(plan, self._wire(), torch.float32, source, target, scales)
+
+        return self._into(names, into, write)
+
+
+def _gpu_of(tensors: Iterable[Tensor]) -> torch.device:
+    return next((each.device for each in tensors if devices.is_gpu(each.device)), CPU)
 
 
 def _scales(scale: float) -> reduce.Scale:

@@ -1,7 +1,7 @@
-"""Tests the script's NCCL group with known data before a site sums over it.
+"""Tests each collective of the script's NCCL group with known data, before a site first uses it.
 
-DDP only all-reduces. An all-to-all opens other links, between all pairs of GPUs,
-and NCCL does not notice when one of them delivers wrong data.
+NCCL does not notice when a link delivers wrong data. An all-to-all even opens new links, between
+all pairs of GPUs, with buffers for each. So no collective is tested that is not used.
 """
 from __future__ import annotations
 
@@ -9,35 +9,61 @@ import os
 from typing import Callable
 
 import torch
-import torch.distributed as dist
 
 from ..tensors import devices
+from . import nccl
 from .site import Site
 
 VARIABLE = "VIADUCT_NCCL"
-MESSAGE_BYTES, TOTAL_BYTES = 1 << 21, 1 << 24       # NCCL has other kernels for small messages
-CPU = torch.device("cpu")
-AllToAll = Callable[[torch.Tensor, torch.Tensor], object]
+MESSAGE_ELEMENTS, TOTAL_ELEMENTS = 1 << 19, 1 << 22     # NCCL has other kernels for small messages
+Trial = Callable[[Site, torch.device], bool]            # whether this rank got the right data
 notices = devices.fallbacks
-_chosen: dict[torch.device, torch.device] = {}
 
 
-def _pattern(source: int, target: int, length: int) -> torch.Tensor:
-    keys = torch.arange(length, dtype=torch.int64) + (source * 4099 + target + 1) * 104729
-    return (keys * 48271 % 2147483647 % 255 + 1).to(torch.uint8)
+def _pattern(site: Site, key: int) -> torch.Tensor:
+    """Small whole numbers, whose sums are exact in any order."""
+    length = min(MESSAGE_ELEMENTS, TOTAL_ELEMENTS // site.size)
+    keys = torch.arange(length, dtype=torch.int64, device="cpu") + (key + 1) * 104729
+    return (keys * 48271 % 2147483647 % 255 + 1).float()
 
 
-def fault(site: Site, device: torch.device, all_to_all: AllToAll) -> str:
-    """Collective. What went wrong on the first rank that found something, or ""."""
-    length = min(MESSAGE_BYTES, TOTAL_BYTES // site.size)
-    sent = torch.cat([_pattern(site.rank, peer, length) for peer in range(site.size)]).to(device)
-    taken = torch.zeros_like(sent)
-    all_to_all(taken, sent)
-    wrong = [peer for peer, got in enumerate(taken.cpu().split(length))
-             if not torch.equal(got, _pattern(peer, site.rank, length))]
-    found = site.share(lambda: wrong[:1])
-    return next((f"NCCL delivered wrong data from rank {peers[0]} to rank {rank}"
-                 for rank, peers in enumerate(found) if peers), "")
+def _table(site: Site, first: int, step: int) -> torch.Tensor:
+    return torch.cat([_pattern(site, first + peer * step) for peer in range(site.size)])
+
+
+def all_reduce(site: Site, gpu: torch.device) -> bool:
+    mine = _pattern(site, site.rank).to(gpu)
+    nccl.begin_mean(mine).wait()
+    # NCCL rounds each addend when it divides it.
+    return torch.allclose(mine.cpu(), _table(site, 0, 1).view(site.size, -1).mean(0),
+                          rtol=(site.size + 2) * torch.finfo(torch.float32).eps, atol=0)
+
+
+def reduce_scatter(site: Site, gpu: torch.device) -> bool:
+    right = _table(site, site.rank, site.size).view(site.size, -1).sum(0)
+    taken = torch.zeros_like(right, device=gpu)
+    nccl.reduce_scatter(taken, _table(site, site.rank * site.size, 1).to(gpu))
+    return torch.equal(taken.cpu(), right)
+
+
+def all_gather(site: Site, gpu: torch.device) -> bool:
+    right = _table(site, 0, 1)
+    taken = torch.zeros_like(right, device=gpu)
+    nccl.all_gather(taken, _pattern(site, site.rank).to(gpu))
+    return torch.equal(taken.cpu(), right)
+
+
+def broadcast(site: Site, gpu: torch.device) -> bool:
+    mine = _pattern(site, site.rank).to(gpu)
+    nccl.broadcast(mine)
+    return torch.equal(mine.cpu(), _pattern(site, 0))
+
+
+def all_to_all(site: Site, gpu: torch.device) -> bool:
+    right = _table(site, site.rank, site.size)
+    taken = torch.zeros_like(right, device=gpu)
+    nccl.all_to_all(taken, _table(site, site.rank * site.size, 1).to(gpu))
+    return torch.equal(taken.cpu(), right)
 
 
 def _is_off() -> bool:
@@ -47,23 +73,27 @@ def _is_off() -> bool:
     return wish == "off"
 
 
-def choose(site: Site, gpu: torch.device, all_to_all: AllToAll) -> torch.device:
-    """Collective. Where the site sums: on this GPU, or on the CPU."""
-    if any(site.share(_is_off)):
-        return CPU
-    # NCCL allocates buffers for each peer now, and cannot use what PyTorch's allocator keeps.
-    torch.cuda.empty_cache()
-    why = fault(site, gpu, all_to_all)
-    if not why:
-        return gpu
-    notices.append(f"{why}, so the site sums in host memory, which is slower. The script's own "
-                   "NCCL calls may be wrong too: check the machine with `viaduct doctor`, and try "
-                   "NCCL_P2P_DISABLE=1.")
-    return CPU
+class Proofs:
+    """After one trial has failed, the site uses NCCL no more."""
 
+    def __init__(self, site: Site) -> None:
+        self._site, self.is_trusted = site, True
+        self._passed: set[Trial] = set()
 
-def proven(site: Site, gpu: torch.device) -> torch.device:
-    """choose(), once per process."""
-    if gpu not in _chosen:
-        _chosen[gpu] = choose(site, gpu, dist.all_to_all_single)
-    return _chosen[gpu]
+    def passes(self, trial: Trial, gpu: torch.device) -> bool:
+        """Collective. Runs each trial once."""
+        if self.is_trusted and trial not in self._passed:
+            self.is_trusted = not any(self._site.share(_is_off)) and self._run(trial, gpu)
+            self._passed.add(trial)
+        return self.is_trusted
+
+    def _run(self, trial: Trial, gpu: torch.device) -> bool:
+        if devices.is_gpu(gpu):     # NCCL may allocate now, and cannot use what PyTorch keeps
+            devices.module_of(gpu).empty_cache()
+        right = self._site.share(lambda: trial(self._site, gpu))
+        if not all(right):
+            notices.append(
+                f"NCCL delivered wrong data to rank {right.index(False)} in {trial.__name__}, so "
+                "the site sums in host memory, which is slower. The script's own NCCL calls may be "
+                "wrong too: check the machine with `viaduct doctor`, and try NCCL_P2P_DISABLE=1.")
+        return all(right)

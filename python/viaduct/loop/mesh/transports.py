@@ -12,10 +12,12 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from . import nccl
 from .layout import Round
 from .site import Site
 
 BUCKET_BYTES, LEAST_MESSAGE_BYTES, MOST_BUCKET_BYTES = 1 << 24, 1 << 18, 1 << 26
+GPU_BUCKET_BYTES = 1 << 27
 NODE_RANKS = 64     # at most
 Messages = list[torch.Tensor]
 
@@ -31,14 +33,15 @@ class Collective:
 
     def __init__(self, site: Site, device: torch.device) -> None:
         self._site, self.device = site, device
-        self._room = [torch.empty(site.size * message_bytes(site.size), dtype=torch.uint8,
-                                  device=device) for _ in range(2)]
+        self._room = [torch.empty(0, dtype=torch.uint8, device=device)] * 2
         self._bytes: list[list[int]] = []
 
     def begin(self, now: Round, dtype: torch.dtype) -> tuple[Messages, Messages]:
         """(held, owned) for this round."""
         self._bytes = [[n * dtype.itemsize for n in counts]
                        for counts in (now.held_elements, now.owned_elements)]
+        self._room = [room if len(room) >= sum(counts) else room.new_empty(sum(counts))
+                      for room, counts in zip(self._room, self._bytes)]
         held, owned = (list(room[:sum(counts)].view(dtype).split(elements)) for room, counts,
                        elements in zip(self._room, self._bytes,
                                        (now.held_elements, now.owned_elements)))
@@ -50,7 +53,7 @@ class Collective:
         if self.device.type == "cpu":
             self._site.collective("alltoall_base", *arguments, dist.AllToAllOptions())
         else:
-            dist.all_to_all_single(*arguments)
+            nccl.all_to_all(*arguments)
 
     def to_owners(self) -> None:
         self._move(0, 1)
@@ -115,7 +118,3 @@ def cpu_wire(site: Site) -> Shared | Collective:
     if memory is not None and everywhere:
         return Shared(site, memory)
     return Collective(site, torch.device("cpu"))
-
-
-def has_nccl() -> bool:
-    return dist.is_initialized() and "nccl" in dist.get_backend_config()
