@@ -195,8 +195,20 @@ static enum state probe_tls(struct look *l)
 static enum state probe_rclone(struct look *l)
 {
     struct err e = ERR_INIT;
-    bool found = store_check_tool(&e) == 0;
-    return FOUND(l, "%s on the PATH", found ? "rclone is" : "no rclone"), found ? OK : MISSING;
+    char said[4096];
+    unsigned major, minor;
+    if (store_check_tool(&e) < 0)
+        return FOUND(l, "no rclone on the PATH"), MISSING;
+    if (slurm_command((const char *const[]){"rclone", "version", NULL}, COMMAND_MS, said,
+                      sizeof said, &e) < 0 ||
+        sscanf(said, "rclone v%u.%u", &major, &minor) != 2)
+        return FOUND(l, "rclone of an unknown version"), OK;
+    if (major > 1 || minor >= RCLONE_MINOR_FOR_ALL)
+        return FOUND(l, "rclone %u.%u", major, minor), OK;
+    bool works = minor >= RCLONE_MINOR_OLDEST;
+    FOUND(l, "rclone %u.%u; %s 1.%d or newer", major, minor,
+          works ? "for gs:// and az://, install" : "install", RCLONE_MINOR_FOR_ALL);
+    return works ? OK : TOO_OLD;
 }
 
 static enum state probe_hdf5(struct look *l)

@@ -9,6 +9,8 @@
 #include "store/private.h"
 
 #define LIST_MAX_BYTES ((size_t)32 << 20)
+/* rclone takes an ETag for an MD5, which it is not in a bucket with KMS. We read back instead. */
+#define NO_MD5 "--ignore-checksum"
 
 int store_list(const char *address, struct store_files *out, struct err *err)
 {
@@ -71,7 +73,7 @@ int store_write(const char *address, const void *data, size_t size_bytes, struct
     TRY(store_remote(address, remote, err));
     struct rclone_call call = {address,
                                "write",
-                               .argv = {"rcat", remote},
+                               .argv = {"rcat", remote, NO_MD5},
                                .input = data,
                                .input_bytes = size_bytes,
                                .moved_bytes = size_bytes};
@@ -86,7 +88,8 @@ int store_touch(const char *address, struct err *err)
 {
     char remote[REMOTE_BYTES];
     TRY(store_remote(address, remote, err));
-    return rclone_run(&(struct rclone_call){address, "write", .argv = {"rcat", remote}}, err);
+    struct rclone_call call = {address, "write", .argv = {"rcat", remote, NO_MD5}};
+    return rclone_run(&call, err);
 }
 
 /* The call has --files-from-raw=-. */
@@ -115,10 +118,9 @@ static int copy(const char *dir, const char *address, bool up, const struct stor
     TRY(store_remote(address, remote, err));
     if (!realpath(dir, local)) /* rclone takes a relative path with a colon for a remote */
         return err_errno(err, errno, "cannot open %s", dir);
-    struct rclone_call call = {
-        address, up ? "upload to" : "download",
-        .argv = {"copy", "--files-from-raw=-", "--no-check-dest", "--ignore-checksum",
-                 "--copy-links", up ? local : remote, up ? remote : local}};
+    struct rclone_call call = {address, up ? "upload to" : "download",
+                               .argv = {"copy", "--files-from-raw=-", "--no-check-dest", NO_MD5,
+                                        "--copy-links", up ? local : remote, up ? remote : local}};
     return files->count ? run_on(&call, files, err) : 0;
 }
 

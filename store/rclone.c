@@ -201,6 +201,9 @@ static int verdict(struct child *c, struct process_end end, struct err *err)
         return err_set(err, ERR_NOT_FOUND, "it does not exist");
     if (end.signo || !c->log_bytes)
         return err_set(err, ERR_TEMPORARY, "rclone ended with code %d", process_exit_code(end));
+    if (strstr(c->log_text, "unknown flag: --"))
+        return err_set(err, ERR_USAGE, "this rclone is too old; install 1.%d or newer",
+                       RCLONE_MINOR_FOR_ALL);
     const char *whole = rclone_cause(c->log_text);
     text_shorten(cause, sizeof cause, whole);
     if (refuses_credentials(whole))

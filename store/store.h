@@ -52,6 +52,8 @@ int store_files_hash(const char *dir, struct store_files *files, struct err *err
 
 /* ---- rclone.c ---- */
 int store_check_tool(struct err *err);
+/* rclone 1.54 has `hashsum --download`. 1.62 finds the credentials of Azure and of Google. */
+enum { RCLONE_MINOR_OLDEST = 54, RCLONE_MINOR_FOR_ALL = 62 };
 /* The calls of this process get a low priority for as long as that file does not exist. */
 void store_yield_until(const char *path);
 /* Of each further call of this process, besides the time for its bytes. 0: the default. */

@@ -129,3 +129,15 @@ def test_a_bucket_must_exist_and_accept_the_credentials(spec: Path, s3: Any) -> 
     assert not problems(doctor(*words)) and not s3.names(address)
     assert "credentials" in doctor(*words, AWS_SECRET_ACCESS_KEY="mistyped")["store"]["get"]
     assert "bucket" in doctor(spec, *HUB, "checkpoint.to=[s3://absent/run]")["store"]["get"]
+
+
+@pytest.mark.parametrize(("version", "works", "found"), [
+    ("1.53.3-DEV", False, "rclone 1.53; install 1.62 or newer"),
+    ("1.60.1-DEV", True, "rclone 1.60; for gs:// and az://, install 1.62 or newer"),
+    ("1.62.0", True, "rclone 1.62"), ("2.0.0", True, "rclone 2.0")])
+def test_the_version_of_rclone(bare: str, tmp_path: Path, version: str, works: bool,
+                               found: str) -> None:
+    (tmp_path / "rclone").write_text(f"#!/bin/sh\necho rclone v{version}\n")
+    (tmp_path / "rclone").chmod(0o755)
+    check = doctor(PATH=f"{tmp_path}:{bare}")["rclone"]
+    assert (check["state"] == "ok", check["found"]) == (works, found)

@@ -281,3 +281,25 @@ def test_a_run_without_rclone_does_not_begin(s3, workspace):
     done = harness.run(spec(workspace, s3.address()), workspace / "run", PATH=str(workspace))
     assert (done.returncode, "need the program rclone" in done.stderr) == (2, True)
     assert not (workspace / "run").exists()
+
+
+@pytest.mark.parametrize(("cutoff", "provider"), [("200M", "Other"), ("1B", "AWS")])
+def test_a_bucket_with_kms_has_etags_that_are_no_md5(s3, workspace, cutoff, provider):
+    def serve(r):
+        with r.send(r.body) as link:
+            reply = link.getresponse()
+            # The server behind wants the ETags of parts back.
+            r.answer(reply.status, [
+                (name, f'"{"5" * 32}{value[33:]}'
+                 if name.lower() == "etag" and "partNumber" not in r.path else value)
+                for name, value in reply.getheaders()], reply.read())
+
+    address, run = s3.address(), workspace / "run"
+    trained(spec(workspace, address), run, "train.steps=1", "checkpoint.to=null")
+    with proxy(s3, serve) as variables:
+        env = harness.environment(**variables, RCLONE_S3_UPLOAD_CUTOFF=cutoff,
+                                  RCLONE_S3_PROVIDER=provider)
+        for words in ("upload", run, address), ("download", address, workspace / "got"):
+            done = harness.viaduct("ckpt", *words, env=env)
+            assert done.returncode == 0, done.stderr
+    assert contents(workspace / "got") == contents(run / "ckpt/onprem/step-00000001")
