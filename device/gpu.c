@@ -40,7 +40,7 @@ int gpu_row(const struct device_ops **out, struct err *err)
         if (!gpu_library(GPU_DRIVER, 0))
             return err_set(err, ERR_NOT_FOUND,
                            "no NVIDIA driver (%s); install it, or give the container access to "
-                           "the GPUs",
+                           "the GPUs (on GKE, set LD_LIBRARY_PATH=/usr/local/nvidia/lib64)",
                            dlerror());
         TRY(plugin_open("cuda", DEVICE_BUILD_ID, "the CUDA Toolkit (nvcc)", &table, err));
         atomic_store(&loaded, table);
