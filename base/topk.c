@@ -76,21 +76,36 @@ static uint32_t choose(const float *values, uint32_t count, uint32_t k, uint16_t
     return chosen;
 }
 
+/* Of `counted` values among zeros; overwrites them. The upper half is added to the lower one until
+ * one sum is left. A GPU can keep that order: python/viaduct/loop/tensors/topk_codec.py. */
+static double mean_of(double *sums, uint32_t length, uint32_t counted)
+{
+    if (length == 0 || counted == 0)
+        return 0;
+    for (uint32_t half = TOPK_GROUP_ELEMS / 2; half > 0; half /= 2) {
+        for (uint32_t i = half; i < length; i++)
+            sums[i - half] += sums[i];
+        length = MIN(length, half);
+    }
+    return isnan(sums[0]) ? NAN : sums[0] / counted;
+}
+
 /* Sets the mean magnitudes below and above the mean of all, and returns that mean. */
 static double find_sizes(const float *values, uint32_t count, float sizes[SIZE_WORDS])
 {
-    double middle = 0, sums[SIZE_WORDS] = {0};
+    double sums[SIZE_WORDS][TOPK_GROUP_ELEMS];
     uint32_t large = 0;
     for (uint32_t i = 0; i < count; i++)
-        middle += fabsf(values[i]);
-    middle /= MAX(count, 1U);
+        sums[0][i] = fabsf(values[i]);
+    const double middle = mean_of(sums[0], count, count);
     for (uint32_t i = 0; i < count; i++) {
         const bool is_large = fabsf(values[i]) > middle;
-        sums[is_large] += fabsf(values[i]);
+        sums[0][i] = sums[LARGE][i] = 0;
+        sums[is_large][i] = fabsf(values[i]);
         large += is_large;
     }
-    sizes[0] = (float)(sums[0] / MAX(count - large, 1U));
-    sizes[LARGE] = (float)(sums[LARGE] / MAX(large, 1U));
+    sizes[0] = (float)mean_of(sums[0], count, count - large);
+    sizes[LARGE] = (float)mean_of(sums[LARGE], count, large);
     return middle;
 }
 
@@ -150,7 +165,8 @@ static const char *add_group(const struct topk_shape *s, const uint32_t *code, f
                            place = (mark - i) << s->low_bits | entry >> VALUE_BITS;
             if (place < lowest || place >= count)
                 return "its places are out of order, or outside of their group";
-            total[place] += values[entry % ARRAY_LEN(values)];
+            if (total)
+                total[place] += values[entry % ARRAY_LEN(values)];
             lowest = place + 1;
         }
         mask = UINT32_MAX;
@@ -176,6 +192,6 @@ const char *topk_add(const struct topk_shape *shape, const uint32_t *code, uint6
 {
     const char *why = words == shape->words ? NULL : "its length does not fit its tensor";
     for (uint64_t at = 0; !why && at < shape->elems; at += shape->width, code += shape->group_words)
-        why = add_group(shape, code, factor, total + at, group_elems(shape, at));
+        why = add_group(shape, code, factor, total ? total + at : NULL, group_elems(shape, at));
     return why;
 }

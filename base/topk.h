@@ -23,7 +23,7 @@ struct topk_shape topk_shape_of(uint64_t elems, double density);
 /* Replaces `values` by what the code decodes to. A value that is not finite decodes to such. */
 void topk_encode(const struct topk_shape *shape, float *values, uint32_t *code);
 /* Adds `factor` times the decoded values to `total`. Returns NULL, or why the code is refused.
- * `total` may then have a part of it. */
+ * `total` may then have a part of it. Without `total`, it only checks the code. */
 const char *topk_add(const struct topk_shape *shape, const uint32_t *code, uint64_t words,
                      float factor, float *total);
 

@@ -28,7 +28,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     CHECK(code && values && total);
     fill(code, shape.words * sizeof *code, data + HEAD_BYTES, size - HEAD_BYTES);
     CHECK(topk_add(&shape, code + 1, shape.words - 1, 1, values));
-    topk_add(&shape, code, shape.words, 1, values);
+    const bool is_refused = topk_add(&shape, code, shape.words, 1, values) != NULL;
+    CHECK(is_refused == (topk_add(&shape, code, shape.words, 1, NULL) != NULL));
     uint64_t changed = 0;
     for (uint64_t i = 0; i < shape.elems; i++)
         changed += values[i] != 0;

@@ -24,7 +24,17 @@ def encode(values: torch.Tensor, density: float, code: torch.Tensor) -> None:
 
 def add_decoded(code: torch.Tensor, density: float, factor: float, total: torch.Tensor) -> None:
     """Raises ValueError for a code that does not fit `total`, which may then have a part of it."""
-    why = _load().viaduct_link_decode(_address(total), total.numel(), density, _address(code),
-                                      code.numel(), factor)
+    _decode(code, density, factor, _address(total), total.numel())
+
+
+def check(code: torch.Tensor, density: float, elements: int) -> None:
+    """Raises what add_decoded() would."""
+    _decode(code, density, 1.0, None, elements)
+
+
+def _decode(code: torch.Tensor, density: float, factor: float, total: int | None,
+            elements: int) -> None:
+    why = _load().viaduct_link_decode(total, elements, density, _address(code), code.numel(),
+                                      factor)
     if why:
         raise ValueError(why.decode())
