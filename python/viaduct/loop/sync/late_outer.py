@@ -10,8 +10,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 import torch
 
+from .. import timing
 from ..settings import Settings
-from .outer import Outer, OuterState, _wide
+from ..tensors.local_shards import local
+from . import tensor_lists
+from .outer import Outer, OuterState
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
@@ -53,50 +56,81 @@ class LateOuter(Outer):
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
 
+    @timing.part("link")
     @torch.no_grad()
     def depart(self, trains_on: bool, coded: bool) -> dict[str, torch.Tensor]:
         """Ends the round. coded: returns the residuals; take what is sent out of them."""
         self._sent_steps, self.steps = self.steps, 0
         trained, self._trained = self._trained, set()
-        self._sent = {name: self._parameters[name].detach().clone()
-                      for name in self.common} if trains_on else None
+        self._sent = self._copy_weights() if trains_on else None
         if not coded:
             return self.changes()
         self._hold(())      # after drop_residual()
         # A frozen one must come to rest. But a GAN freezes its parts between their steps.
         self._moving = {name for name in self.common
                         if self._parameters[name].requires_grad or name in trained}
-        for name, common in self.common.items():
-            decay = RESIDUAL_DECAY if name in self._moving else 0
-            self._residual[name].mul_(decay).add_(common - self._parameters[name])
+        for moves in (True, False):
+            for residual, common, weights in tensor_lists.columns(
+                    (self._residual[name], self.common[name], self._parameters[name])
+                    for name in self.common if (name in self._moving) == moves):
+                torch._foreach_mul_(residual, RESIDUAL_DECAY * moves)
+                torch._foreach_add_(residual, torch._foreach_sub(common, weights))
         return self._residual
+
+    def _copy_weights(self) -> dict[str, torch.Tensor]:
+        copies = {name: torch.empty_like(local(self._parameters[name])) for name in self.common}
+        tensor_lists.copy((copy, self._parameters[name]) for name, copy in copies.items())
+        return copies
 
     def room_for(self, names: Collection[str]) -> dict[str, torch.Tensor]:
         """For the mean change. Only other sites may have trained some of these."""
         self._hold(names)
-        return {name: torch.empty_like(self.common[name]) for name in names if name in self.common}
+        return {name: torch.empty_like(local(self.common[name]))
+                for name in names if name in self.common}
 
+    @timing.part("link")
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
         """Each product is rounded before it is added, so all hardware gets the same bits."""
         lr, momentum = self.rates(self._sent_steps, last)
-        for name, common in self.common.items():
-            parameter, own = self._parameters[name], None
-            if self._sent is not None:
-                own = _wide(parameter).sub_(self._sent.pop(name, common))
-                # Else the site would have to learn it again. Without steps, the round is closed.
-                if self.steps and name in self._moving:
-                    own.sub_(self._residual[name].mul_(KEPT_SHARE))
-                    self._residual[name].zero_()
-            if name in mean:
-                change, memory = mean[name], self._momentum[name]
-                if parameter.requires_grad:
-                    change.add_(memory.mul_(momentum).add_(change) * momentum)
+        if self._sent is not None:      # these began to train after the departure
+            self._sent.update({name: local(common).clone() for name, common in self.common.items()
+                               if name not in self._sent})
+        for trains in (True, False):
+            for common, memory, change in self._columns(mean, trains):
+                if trains:
+                    torch._foreach_mul_(memory, momentum)
+                    torch._foreach_add_(memory, change)
+                    torch._foreach_add_(change, torch._foreach_mul(memory, momentum))
                 else:
-                    memory.zero_()
-                common.sub_(change.mul_(lr))
-            parameter.copy_(common if own is None else own.add_(common))
+                    torch._foreach_zero_(memory)
+                torch._foreach_mul_(change, lr)
+                torch._foreach_sub_(common, change)
+        if self._sent is None:
+            self.drop_steps()
+        else:
+            self._keep_steps(self._sent)
         self._sent, self.merged_steps = None, self.steps
+
+    def _keep_steps(self, sent: Mapping[str, torch.Tensor]) -> None:
+        """Puts the steps since the departure on top of the common weights."""
+        # Else the site would have to learn it again. Without steps, the round is closed.
+        unsent = {name: [self._residual[name]] for name in self._moving if self.steps}
+        for weights, before, common, *residuals in tensor_lists.columns(
+                (self._parameters[name], sent[name], self.common[name], *unsent.get(name, ()))
+                for name in self.common):
+            own = weights
+            if weights[0].dtype != common[0].dtype:
+                own = [torch.empty_like(each) for each in common]
+                torch._foreach_copy_(own, weights)
+            torch._foreach_sub_(own, before)
+            for residual in residuals:
+                torch._foreach_mul_(residual, KEPT_SHARE)
+                torch._foreach_sub_(own, residual)
+                torch._foreach_zero_(residual)
+            torch._foreach_add_(own, common)
+            if own is not weights:
+                torch._foreach_copy_(weights, own)
 
     def drop_residual(self) -> None:
         """It is another site's, or the weights that it belongs to are replaced."""

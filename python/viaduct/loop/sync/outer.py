@@ -4,12 +4,15 @@ This is DiLoCo (arXiv:2311.08105). All sites make the same outer step, with Nest
 """
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypedDict
 
 import torch
 
+from .. import timing
 from ..settings import LocalSteps
+from ..tensors.local_shards import local
+from . import tensor_lists
 
 SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
 
@@ -46,7 +49,7 @@ class Outer:
     def track(self, names: Iterable[str]) -> None:
         """Before the first step that changes these."""
         for name in names:
-            if name in self._parameters and name not in self.common:
+            if name not in self.common and name in self._parameters:
                 self.common[name] = _wide(self._parameters[name])
                 self._momentum[name] = torch.zeros_like(self.common[name])
 
@@ -74,35 +77,48 @@ class Outer:
             return 1.0, 0.0
         return (lr + momentum / 3, momentum / 2) if steps < SHORT_ROUND_STEPS else (lr, momentum)
 
+    @timing.part("link")
     @torch.no_grad()
     def changes(self) -> dict[str, torch.Tensor]:
-        """Of this site, with the sign of a gradient."""
-        return {name: common - self._parameters[name] for name, common in self.common.items()}
+        """Of this rank's elements, with the sign of a gradient."""
+        if not self.common:
+            return {}
+        return dict(zip(self.common, torch._foreach_sub(
+            [local(common) for common in self.common.values()],
+            [local(self._parameters[name]) for name in self.common])))
 
+    @timing.part("link")
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
         """last: takes the plain mean, as the script may have loaded the weights that it wants."""
         lr, momentum = self.rates(self.steps, last)
         self.track(mean)        # only other sites have trained these
-        for name, change in mean.items():
-            trains = self._parameters[name].requires_grad       # else it must come to rest
-            memory = self._momentum[name].mul_(momentum * trains).add_(change, alpha=float(trains))
-            self.common[name].sub_(change.add_(memory, alpha=momentum), alpha=lr)
-        for name, common in self.common.items():
-            self._parameters[name].copy_(common)
+        for trains in (True, False):        # a frozen one must come to rest
+            for common, memory, change in self._columns(mean, trains):
+                torch._foreach_mul_(memory, momentum * trains)
+                # GPUs, and CPUs with FMA, round a product with alpha only together with its sum.
+                torch._foreach_add_(memory, change, alpha=float(trains))
+                torch._foreach_add_(change, memory, alpha=momentum)
+                torch._foreach_add_(common, change, alpha=-lr)
+        self.drop_steps()
         self.steps = 0
+
+    def _columns(self, mean: Mapping[str, torch.Tensor],
+                 trains: bool) -> Iterator[list[list[torch.Tensor]]]:
+        return tensor_lists.columns(
+            (common, self._momentum[name], mean[name]) for name, common in self.common.items()
+            if name in mean and self._parameters[name].requires_grad == trains)
 
     @torch.no_grad()
     def adopt(self, names: Iterable[str]) -> None:
         """These parameters were replaced by another site's."""
-        for name in self.common.keys() & set(names):
-            self.common[name].copy_(self._parameters[name])
+        tensor_lists.copy((self.common[name], self._parameters[name])
+                          for name in self.common.keys() & set(names))
 
     @torch.no_grad()
     def drop_steps(self) -> None:
-        """Those of the open round are another site's."""
-        for name, common in self.common.items():
-            self._parameters[name].copy_(common)
+        """Those of the open round are merged, or another site's."""
+        tensor_lists.copy((self._parameters[name], common) for name, common in self.common.items())
 
     def state_dict(self) -> OuterState:
         """For a seal."""

@@ -1,0 +1,57 @@
+"""Lists for torch._foreach_*, so that elementwise work on many tensors takes few kernels."""
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import torch
+
+from ..tensors.devices import is_gpu
+from ..tensors.local_shards import local
+
+MOST_ELEMENTS = 1 << 25     # of a list on a GPU; it bounds the temporaries
+Row = Sequence[torch.Tensor]
+
+
+def columns(rows: Iterable[Row]) -> Iterator[list[list[torch.Tensor]]]:
+    """A row has tensors of one shape and placement. Yields the columns of some rows at a time.
+
+    A column has views of this rank's elements, of one device and dtype. On a CPU it has only one,
+    which then stays in the cache from one operation to the next.
+    """
+    alike: dict[object, list[Row]] = {}
+    for row in rows:
+        mine = [local(tensor) for tensor in row]
+        if not is_gpu(mine[0].device):
+            yield [[tensor] for tensor in mine]
+        elif mine[0].numel():
+            kind = mine[0].device, *(tensor.dtype for tensor in mine)
+            alike.setdefault(kind, []).extend(_cut(mine))
+    for parts in alike.values():
+        first = elements = 0
+        for end, part in enumerate(parts, 1):
+            elements += part[0].numel()
+            if end == len(parts) or elements + parts[end][0].numel() > MOST_ELEMENTS:
+                yield [list(column) for column in zip(*parts[first:end])]
+                first, elements = end, 0
+
+
+def _cut(row: Row) -> Iterator[Row]:
+    if row[0].numel() <= MOST_ELEMENTS:
+        yield row
+    elif count := MOST_ELEMENTS // row[0].shape[1:].numel():
+        yield from zip(*(tensor.split(count) for tensor in row))
+    else:
+        for inner in zip(*(tensor.unbind() for tensor in row)):
+            yield from _cut(inner)
+
+
+def copy(pairs: Iterable[Row]) -> None:
+    """The second of each pair into the first."""
+    for targets, sources in columns(pairs):
+        torch._foreach_copy_(targets, sources)
+
+
+def subtract(pairs: Iterable[Row]) -> None:
+    """The second of each pair from the first."""
+    for targets, sources in columns(pairs):
+        torch._foreach_sub_(targets, sources)
