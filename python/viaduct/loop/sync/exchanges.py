@@ -22,6 +22,7 @@ from ..mesh.site import Site
 from ..native.link import Link, Stopped, Totals
 from ..settings import Settings
 from . import notes
+from .device_boxes import DeviceBoxes
 from .journal import Journal
 from .notes import Note
 
@@ -37,6 +38,14 @@ class Sum(NamedTuple):
     notes: dict[str, Note]      # of the sites that took part, in the spec's order
     chunk: Chunks
     code: Callable[[int, str], torch.Tensor | None]     # of a chunk, if that site gave one
+    is_in_inbox: bool           # else in the journal
+
+
+class Share(NamedTuple):
+    """The chunks that a rank has written, or whose codes of top-k."""
+
+    chunks: Sequence[int]
+    is_encoded: bool = False    # they lie in the codebox
 
 
 def _memory(address: int, size_bytes: int) -> memoryview:
@@ -86,6 +95,8 @@ class Exchanges:
         self._own = range(self._tensor(own.start) if site.rank else 0, self._tensor(own.stop))
         self._fetch: Callable[[], int] | None = None        # of the round that is given
         self.link = waiting(lambda: Link(layout, self._own))
+        self.boxes = DeviceBoxes()
+        self.link.before_free.append(self.boxes.release)
         self._views: dict[int, torch.Tensor] = {}
         self.round = self.version = 0
         self.needed_from = 0        # the newest seal does not contain this round
@@ -118,8 +129,12 @@ class Exchanges:
         """Where this rank puts its share of a chunk."""
         return self._view(self.link.outbox, self._tensor(chunk))
 
+    def codebox(self, chunk: int) -> int:
+        """The address for that share, if the rank itself applies the link's codec."""
+        return self.link.codebox(self._tensor(chunk)).address
+
     def code_outbox(self, chunk: int) -> torch.Tensor:
-        """Where it puts the code of that share."""
+        """Where it puts the top-k code of that share."""
         return self._view(self.link.outbox, self._tensor(chunk, self.link.site))
 
     def _inbox(self, chunk: int) -> torch.Tensor:
@@ -155,7 +170,7 @@ class Exchanges:
             data = (self._received(range(at, at + 1)) if newest else kept).get(at)
             return None if data is None else torch.frombuffer(data, dtype=torch.float32)
 
-        return Sum(self._notes(kept), self._inbox if newest else chunk, code)
+        return Sum(self._notes(kept), self._inbox if newest else chunk, code, newest)
 
     def _notes(self, tensors: Mapping[int, memoryview]) -> dict[str, Note]:
         data = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
@@ -167,25 +182,25 @@ class Exchanges:
         return self.take()
 
     @timing.part("link")
-    def give(self, note: Note, totals: Totals, fill: Callable[[], list[int]] | None = None, *,
+    def give(self, note: Note, totals: Totals, fill: Callable[[], Share] | None = None, *,
              raw: bool = False, coded: bool = False) -> None:
-        """The first half of an exchange. fill() returns the chunks that it wrote, or whose codes.
-        """
+        """The first half of an exchange. A committed round does not call fill()."""
         assert self._fetch is None
         number, name = self.round, self._names[self.link.site]
         if number == self.version:
             self.journal.drop_below(self.needed_from)       # all ranks have the seal by now
             if self.needed_from < number and number - 1 not in self.journal.rounds:
-                if fill is None:
+                if fill is None and not self.boxes.is_used:     # a GPU would keep the old pages
                     self._free_outbox()
                 with timing.part("seals"):
                     self.journal.write(number - 1, self._received(self._own))
-            given = [self._tensor(i, self.link.site if coded else -1)
-                     for i in (fill() if fill else ())]
+            share = fill() if fill else Share(())
+            given = [self._tensor(i, self.link.site if coded else -1) for i in share.chunks]
             used = {tensor: self._elements[tensor] for tensor in given}
             if self._site.rank == 0:
                 used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
-            waiting(lambda: self.link.give(number, used, totals, raw))
+            encoded = given if share.is_encoded else ()
+            waiting(lambda: self.link.give(number, used, totals, raw, encoded))
             self._fetch = lambda: self.link.wait(number + 1)
 
     def fetch_meanwhile(self) -> None:

@@ -18,8 +18,8 @@ from ..mesh.sums import Sums
 from ..native.link import Totals
 from ..settings import Settings
 from ..tensors import devices
-from . import notes
-from .exchanges import Exchanges, Sum
+from . import dense_exchange, notes
+from .exchanges import Exchanges, Share, Sum
 from .notes import LEAVE, MEET, Members, Note, ReaderFields
 from .topk_exchange import CODED, TopKExchange
 
@@ -127,14 +127,14 @@ class Group:
             return Pending(note, None)
         names, copies = self._used(int(note.fields["used"], 16)), note.kind == "copy"
 
-        def fill() -> list[int]:
-            return self.sums.collect(values, 1.0 if copies else weight * self.site.data_size,
-                                     exchanges.outbox, names, first_only=copies)
+        def fill() -> Share:
+            return dense_exchange.collect(self.sums, exchanges, values, names=names, raw=copies,
+                                          scale=1.0 if copies else weight * self.site.data_size)
 
         if note.kind == CODED:      # also if the round is committed, for the sake of `values`
             assert self._topk
             chunks = self._topk.encode(exchanges, values, names)
-            exchanges.give(note, totals, lambda: chunks, coded=True)
+            exchanges.give(note, totals, lambda: Share(chunks), coded=True)
         else:
             exchanges.give(note, totals, fill if names else None, raw=copies)
         return Pending(note, exchanges.round)
@@ -161,15 +161,16 @@ class Group:
 
     def mean(self, result: Result, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
         """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
-        if result.sum is None:
+        if result.sum is None or self._exchanges is None:
             return self.sums.average(values, self.site.data_size / divisor, result.used)
-        chunk = result.sum.chunk
-        if self._topk and self._exchanges and result.sites[self.name].kind == CODED:
+        kind = result.sites[self.name].kind
+        if self._topk and kind == CODED:
             readers = {name: len(note.fields["readers"]) * note.fields.get("weight", 1)
                        for name, note in result.sites.items()}
-            self._topk.add_up(self._exchanges, result.sum, readers, result.used)
-            chunk = self._exchanges.outbox
-        return self.sums.deliver(chunk, result.used, 1 / divisor, values)
+            return self._topk.deliver(self._exchanges, result.sum, readers, into=values,
+                                      scale=1 / divisor, names=result.used)
+        return dense_exchange.deliver(self.sums, self._exchanges, result.sum, into=values,
+                                      scale=1 / divisor, names=result.used, raw=kind == "copy")
 
     @timing.part("sums")
     def _of_site(self, mine: Note) -> Note:
