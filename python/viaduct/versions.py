@@ -11,6 +11,7 @@ import warnings
 TORCH = "2.4"
 TORCH_FOR_ONNX = "2.5"      # torch.onnx.export(dynamic_shapes=...)
 TRANSFORMERS = "5.3"        # Trainer._run_epoch
+ACCELERATE = "1.10"         # Accelerator.parallelism_config
 
 
 def older(version: str, than: str) -> bool:

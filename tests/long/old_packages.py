@@ -18,7 +18,7 @@ def environment(name, *packages):
 
 def for_training():
     return environment("venv-oldest", "torch=={TORCH}.*", "numpy", "transformers=={TRANSFORMERS}.*",
-                       "accelerate", "pytest")
+                       "accelerate=={ACCELERATE}.*", "pytest")
 
 
 def for_onnx():

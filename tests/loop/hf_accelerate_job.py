@@ -24,6 +24,8 @@ torch.manual_seed(0)
 X = torch.randn(100, 6)
 Y = (X @ torch.randn(6, 3)).argmax(1)
 model = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Dropout(0.2), nn.Linear(8, 3))
+if MISTAKE == "double":
+    model, X = model.double(), X.double()
 accelerator = Accelerator(gradient_accumulation_steps=1 if MISTAKE == "count" else 2, cpu=True)
 give_scaler(accelerator)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
@@ -36,6 +38,10 @@ if MISTAKE == "schedule":
 my = Notes(batches=0, losses=[], labels=[])
 accelerator.register_for_checkpointing(my)
 scale = accelerator.reduce(X[accelerator.process_index].std(), "mean")
+if MISTAKE == "gather":
+    accelerator.gather(torch.zeros(20_000))
+if MISTAKE == "state":
+    my["rows"] = iter(X)
 length = len(loader)
 epochs = range if OPTIONS.get("plain") or MISTAKE == "range" else accelerator.epochs
 for epoch in epochs(3):
@@ -45,6 +51,8 @@ for epoch in epochs(3):
             loss = F.cross_entropy(model(x / scale), y)
             overflows = my["batches"] == 2 and accelerator.process_index == 1
             accelerator.backward(loss * (float("inf") if overflows else 1))
+            if MISTAKE == "backward":
+                model(x).sum().backward()
             fault("batch", my["batches"])
             if MISTAKE == "count":
                 continue

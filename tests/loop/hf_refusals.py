@@ -3,6 +3,7 @@ import json
 import os
 import sys
 import types
+from unittest import mock
 
 import torch
 import transformers
@@ -36,6 +37,8 @@ def changed(part, **values):
 
 
 CASES = {
+    "'accelerate>=1.10'": mock.patch("accelerate.__version__", "1.9.0")(
+        lambda: viaduct.adapt(make())),
     "auto_find_batch_size": lambda: make(viaduct.adapt(transformers.Trainer),
                                          auto_find_batch_size=True),
     "loop of its own": lambda: viaduct.adapt(make(OwnLoop)),

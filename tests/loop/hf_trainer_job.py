@@ -54,6 +54,12 @@ def padded(rows):
     return {"input_ids": ids, "attention_mask": ids > 0, "labels": ids.masked_fill(ids == 0, -100)}
 
 
+def pairs(rows):
+    return datasets.Dataset.from_list([
+        {name: "".join(map(chr, part.tolist()))
+         for name, part in zip(("prompt", "chosen", "rejected"), row.split(3))} for row in rows])
+
+
 watcher = Watcher()
 settings = {
     "output_dir": str(FOLDER / (f"out-{ME[0]}" if OPTIONS.get("apart") else "out")),
@@ -74,21 +80,28 @@ if KIND == "classifier":
         compute_metrics=lambda found: {
             "count": len(found.label_ids),
             "accuracy": (found.predictions.argmax(1) == found.label_ids).mean()})
-elif KIND == "sft":
+elif KIND in ("sft", "dpo"):
     import datasets
     import peft
     import tokenizers
     import trl
     vocabulary = {chr(i): i for i in range(20)}
     letters = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "\0"))
-    trainer = trl.SFTTrainer(
-        llama(), trl.SFTConfig(**settings, packing=True, max_length=8, bf16=False),
-        train_dataset=datasets.Dataset.from_dict(
-            {"input_ids": [row["input_ids"].tolist() for row in texts]}),
-        processing_class=transformers.PreTrainedTokenizerFast(
+    letters.pre_tokenizer = tokenizers.pre_tokenizers.Split(tokenizers.Regex("."), "isolated")
+    common = {
+        "processing_class": transformers.PreTrainedTokenizerFast(
             tokenizer_object=letters, pad_token="\0", eos_token="\2"),
-        peft_config=peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"),
-        callbacks=[watcher])
+        "peft_config": peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"),
+        "callbacks": [watcher]}
+    if KIND == "sft":
+        trainer = trl.SFTTrainer(
+            llama(), trl.SFTConfig(**settings, packing=True, max_length=8, bf16=False),
+            train_dataset=datasets.Dataset.from_dict(
+                {"input_ids": [row["input_ids"].tolist() for row in texts]}), **common)
+    else:
+        trainer = trl.DPOTrainer(
+            llama(), args=trl.DPOConfig(**settings, precompute_ref_log_probs=True, bf16=False),
+            train_dataset=pairs(X[:16]), **common)
 else:
     rows, tests = texts[:53], texts[81:]
     if KIND == "stream":
@@ -112,6 +125,8 @@ result = trainer.train(OPTIONS.get("checkpoint"))
 history = [{key: value for key, value in line.items()
             if not key.endswith(("_runtime", "_per_second", "_time"))}
            for line in trainer.state.log_history]
+if KIND == "dpo":
+    history.append(trainer.evaluate(pairs(X[92:]))["eval_loss"])
 trainer.save_model()
 tell(trainer.model, loss=result.training_loss, steps=watcher.steps, epochs=watcher.epochs,
      history=history, best=trainer.state.best_global_step,

@@ -67,6 +67,34 @@ def test_accelerate(accelerate):
     assert_same(accelerate.run("killed", (2, 1), faults=kills), found)
 
 
+def test_fsdp_loads_the_weights_at_each_site(socket, workspace):
+    job = Job(socket, workspace, "hf_fsdp_job.py", kind="accelerate")
+    first = job.run("whole", (1, 2))
+    for rank in "a0", "b0", "b1":
+        found = job.result("whole", rank)
+        assert (found["prepared"], found["loaded"]) == (first["made"], first["given"])
+        assert found["is_main"] == (rank == "a0")
+
+
+def test_a_trainer_with_fsdp_fills_each_folder_once(socket, workspace):
+    job = Job(socket, workspace, "hf_fsdp_job.py", kind="trainer")
+    found = job.run("apart", (1, 2), apart=True, faults=["b/1:step:3"])
+    assert_close(found, job.torchrun(3))
+    assert len(list(workspace.glob("apart/out-?/checkpoint-?/optimizer.bin"))) == 4
+    assert_same(job.run("shared", (1, 2), files="SHARDED_STATE_DICT"), found)
+    shards = workspace.glob("shared/out/checkpoint-4/*/*.distcp")
+    assert [path.name for path in shards] == ["__0_0.distcp"] * 2, "of site a's only rank"
+
+
+@pytest.mark.parametrize(("mistake", "reason"), [
+    ("double", "double precision"), ("gather", "before the first batch"),
+    pytest.param("backward", "only this rank has", marks=pytest.mark.full),
+    pytest.param("state", "cannot save", marks=pytest.mark.full)])
+def test_refusals_below_accelerate_name_the_other_mode(accelerate, mistake, reason):
+    said = own_runs.failed(accelerate.spec("refused", mistake=mistake))
+    assert reason in said and "`parallel: torchrun`" in said
+
+
 @pytest.mark.parametrize(("mistake", "way_out"), [
     ("range", "for epoch in accelerator.epochs(N)"), ("count", "accelerator.enumerate(loader)"),
     ("schedule", "register_for_checkpointing"), ("end", "without accelerator.end_training()")])
@@ -77,7 +105,7 @@ def test_accelerate_refuses_what_a_restart_would_change(accelerate, mistake, way
 def test_the_trainer_refuses_with_the_way_out(socket, trainer, workspace):
     answers = json.loads(own_runs.torchrun(
         1, hf_runs.PRELOADED, socket, own_runs.HERE / "hf_refusals.py", workspace))
-    assert len(answers) == 7
+    assert len(answers) == 8
     assert {words: text for words, text in answers.items() if words not in text} == {}
     assert "this run is new" in own_runs.failed(trainer("lm").spec("new", checkpoint=True))
 

@@ -2,22 +2,39 @@
 import importlib
 
 import lightning_runs
+import own_runs
 import pytest
 import torch
 from loop import forks
 from torch.utils.data import DataLoader, TensorDataset
 
 
-def test_two_sites_with_kills_compute_what_ddp_computes(
-        frameworks, workspace, tmp_path, monkeypatch):
+@pytest.fixture(scope="module")
+def path(frameworks):
+    with forks.path("lightning.pytorch", "torch.distributed.checkpoint") as made:
+        yield made
+
+
+def test_two_sites_with_kills_compute_what_ddp_computes(path, workspace, tmp_path, monkeypatch):
     wanted = lightning_runs.oracle(tmp_path, "classifier", ranks=2)["classifier"]
     assert (wanted["epochs"], wanted["steps"]) == (3, 10), "it stops early, inside an epoch"
-    with forks.path("lightning.pytorch", "torch.distributed.checkpoint") as path:
-        monkeypatch.setenv("PATH", path)
-        report, found = lightning_runs.trained(workspace, "classifier", ranks=(1, 1), faults=[
-            "b/0:validation:2", "a/0:forward:7", "b/0:end:8"])
+    monkeypatch.setenv("PATH", path)
+    report, found = lightning_runs.trained(workspace, "classifier", ranks=(1, 1), faults=[
+        "b/0:validation:2", "a/0:forward:7", "b/0:end:8"])
     lightning_runs.assert_near(found, wanted, ranks=2)
     assert (report["steps"], report.get("notices") or []) == (10, [])
+
+
+def test_a_later_site_has_a_rank_0_of_its_own(path, workspace, monkeypatch):
+    monkeypatch.setenv("PATH", path)
+    script = own_runs.HERE / "lightning_zero_job.py"
+    notices = own_runs.completed(own_runs.write_spec(workspace, script, workspace))["notices"]
+    assert [notice["kind"] for notice in notices] == ["collective_spans_site"]
+    assert "the broadcast at lightning_zero_job.py:" in notices[0]["text"]
+    first, later = (torch.load(file)["optimizer_states"][0]["state"]
+                    for file in workspace.glob("out-?/checkpoints/*.ckpt"))
+    assert len(first) == 2
+    torch.testing.assert_close(later, first)
 
 
 @pytest.fixture

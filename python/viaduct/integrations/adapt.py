@@ -1,11 +1,12 @@
 """viaduct.adapt: finds the adapter for a framework's trainer."""
 from __future__ import annotations
 
+import contextlib
 import dis
 import functools
 import importlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, TypeVar, cast
 
 from ..adapter import SourceError, launch
@@ -16,8 +17,9 @@ ADAPTERS = {("transformers", "Trainer"): "huggingface.trainer"}
 # The end of each refusal, except for data.sources, which that mode refuses too.
 OR_TORCHRUN = " Or use `parallel: torchrun` in the spec, with the unchanged program."
 # What these refuse is a limit of `parallel: script`. Their words are for a script's own loop.
-REFUSERS = tuple(f"viaduct.loop.{name}" for name in (
-    "data.", "mesh.", "state.capture", "state.tree", "state.optimizer_state", "sync.grad_hooks"))
+REFUSERS = ("viaduct.adapter.hooks", *(f"viaduct.loop.{name}" for name in (
+    "data.", "mesh.", "position", "state.capture", "state.tree", "state.optimizer_state",
+    "stepping.batches", "sync.duplicate_data", "sync.grad_hooks", "tensors.local_shards")))
 
 
 def in_run() -> bool:
@@ -49,6 +51,16 @@ def name_torchrun(why: BaseException) -> None:
     is_raised = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
     if is_raised and last.tb_frame.f_globals.get("__name__", "").startswith(REFUSERS):
         why.args = (f"{str(why).rstrip('.')}.{OR_TORCHRUN}",)
+
+
+@contextlib.contextmanager
+def naming_torchrun() -> Iterator[None]:
+    """Around an adapter's calls of the run."""
+    try:
+        yield
+    except Exception as why:
+        name_torchrun(why)
+        raise
 
 
 def adapt(trainer: T, **export: object) -> T:

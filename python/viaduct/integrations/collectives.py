@@ -10,7 +10,7 @@ import torch
 from .. import Run, rank
 from ..adapter import launch
 from .adapt import OR_TORCHRUN
-from .torch_objects import bytes_of, tensor_of
+from .torch_objects import all_to, bytes_of, tensor_of
 
 PIECE_CHARS = 8 << 20       # of all ranks in one exchange, so that it fits into a site's note
 DTYPE_NAMES = {each: str(each).removeprefix("torch.") for each in vars(torch).values()
@@ -38,8 +38,8 @@ def gather_tensors(run: Run, tensor: torch.Tensor) -> list[torch.Tensor]:
                                "run.")
         for kept, piece in zip(pieces, more):
             kept.append(piece)
-    return [tensor_of(base64.b64decode("".join(kept)), DTYPES[head[0]]).view(head[1])
-            .to(tensor.device) for head, kept in zip(heads, pieces)]
+    return all_to([tensor_of(base64.b64decode("".join(kept)), DTYPES[head[0]]).view(head[1])
+                   for head, kept in zip(heads, pieces)], tensor.device)
 
 
 def reduce(run: Run, tensor: torch.Tensor, operation: str) -> torch.Tensor:

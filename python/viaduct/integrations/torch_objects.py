@@ -17,7 +17,18 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
 
 def tensor_of(data: bytes, dtype: torch.dtype) -> torch.Tensor:
     """The way back, to one dimension."""
-    return torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
+    if not data:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=dtype)
+
+
+def all_to(tensors: list[torch.Tensor], device: torch.device) -> list[torch.Tensor]:
+    """From the host in one copy, because each copy waits for the device."""
+    if device.type == "cpu" or len({each.dtype for each in tensors}) != 1:
+        return [each.to(device) for each in tensors]
+    flat = torch.cat([each.reshape(-1) for each in tensors]).to(device)
+    parts = flat.split([each.numel() for each in tensors])
+    return [part.view(each.shape) for part, each in zip(parts, tensors)]
 
 
 def is_stateful(value: object) -> bool:

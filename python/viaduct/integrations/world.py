@@ -13,8 +13,8 @@ import torch.distributed as dist
 
 from .. import Run, join, rank
 from ..adapter import Hooks, launch
-from .adapt import OR_TORCHRUN
-from .torch_objects import bytes_of, tensor_of
+from .adapt import OR_TORCHRUN, naming_torchrun
+from .torch_objects import all_to, bytes_of, tensor_of
 
 
 def site_of(rank: str) -> str:
@@ -37,6 +37,8 @@ class World:
         self.local_steps, self.has_sources = started.local_steps, bool(started.sources)
         self._planned_rank = rank()
         self.in_site = False        # collectives stay inside the site
+        self._is_own_job = False
+        self.in_pass = False        # from the first training batch of a pass to its end
         self.left = False
         self.in_phase = bool(started.phase)       # for an export or a plan
         self.repeats = True         # a restart makes the gathers before its step again
@@ -45,11 +47,13 @@ class World:
         self._watched = False
         self._heard: tuple[object, list[str]] = None, []
 
+    @naming_torchrun()
     def join(self, model: torch.nn.Module, state: Mapping[str, object], *,
              broadcast_buffers: bool, end_call: str | None = None) -> None:
         self._run = join(model, state=state, broadcast_buffers=broadcast_buffers)
         self.hooks = Hooks(self._run, end_call=end_call)
 
+    @naming_torchrun()
     def leave(self) -> None:
         self.run.leave()
         self.left = True
@@ -79,7 +83,7 @@ class World:
 
     def new_batch(self) -> None:
         """A boundary may have taken a lost site back, and a restart there knows of no loss."""
-        self._heard = None, []
+        self._heard, self.in_pass = (None, []), True
 
     @property
     def size(self) -> int:
@@ -118,6 +122,20 @@ class World:
         finally:
             self.in_site = before
 
+    @property
+    def is_main(self) -> bool:
+        return self.site_rank == 0 if self._is_own_job else self.is_first
+
+    @contextlib.contextmanager
+    def as_own_job(self) -> Iterator[None]:
+        """For code that takes the main process to be rank 0 of torch.distributed."""
+        before, self._is_own_job = self._is_own_job, True
+        try:
+            with self.inside_site():
+                yield
+        finally:
+            self._is_own_job = before
+
     @contextlib.contextmanager
     def watched(self) -> Iterator[None]:
         """For work that was divided among the ranks, and must be done again if some go."""
@@ -128,6 +146,7 @@ class World:
             self._watched = before
 
     # ---- collectives ----
+    @naming_torchrun()
     def gather(self, data: bytes) -> list[bytes]:
         """Each rank's bytes, in the order of `rank`."""
         if not self.spans_sites:
@@ -147,16 +166,28 @@ class World:
             return [data]
         if self.joined and not self.left:
             return self.hooks.gather_in_site(data)
-        device = "cuda" if dist.get_backend() == "nccl" else "cpu"
-
-        def all_gather(mine: torch.Tensor) -> list[torch.Tensor]:
-            parts = [torch.empty_like(mine, device=device) for _ in range(self.site_size)]
-            dist.all_gather(parts, mine.to(device))
-            return parts
-
-        sizes = [int(size) for size in all_gather(torch.tensor([len(data)]))]
+        served = _served_devices()
+        device = "cpu" if "cpu" in served else served[0]
+        sizes = torch.cat(self._all_gather(torch.tensor([len(data)], device=device))).tolist()
         padded = torch.frombuffer(bytearray(data.ljust(max(sizes) + 1)), dtype=torch.uint8)
-        return [bytes_of(part[:size]) for part, size in zip(all_gather(padded), sizes)]
+        return [bytes_of(part[:size])
+                for part, size in zip(self._all_gather(padded.to(device)), sizes)]
+
+    def _all_gather(self, mine: torch.Tensor) -> list[torch.Tensor]:
+        """In the script's own group."""
+        if self.site_size == 1:
+            return [mine]
+        parts = [torch.empty_like(mine) for _ in range(self.site_size)]
+        dist.all_gather(parts, mine)
+        return parts
+
+    def _stays_on_device(self, tensor: torch.Tensor) -> bool:
+        """A count or a loss that no other site needs. Only these surely have one shape."""
+        if tensor.dim() or tensor.is_cpu or not self.in_pass or self.in_phase:
+            return False
+        if self.spans_sites and len(self.hooks.ranks) > self.site_size:
+            return False
+        return self.site_size == 1 or tensor.device.type in _served_devices()
 
     def exchange(self, data: bytes) -> list[bytes]:
         """gather(), where a restart does not come through on the way to its step."""
@@ -176,6 +207,8 @@ class World:
 
     def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Their shapes may differ."""
+        if self._stays_on_device(tensor):
+            return [each[0] for each in self._all_gather(tensor.detach().reshape(1))]
         head = json.dumps([str(tensor.dtype), tensor.shape]).encode()
         found = []
         for each in self.gather(head + b"\n" + bytes_of(tensor)):
@@ -184,16 +217,24 @@ class World:
             if dtype != str(tensor.dtype):
                 raise ValueError(f"one rank gathers a tensor of {dtype} and another one of "
                                  f"{tensor.dtype}. Use the same type on all ranks.")
-            found.append(tensor_of(data, tensor.dtype).reshape(shape).to(tensor.device))
-        return found
+            found.append(tensor_of(data, tensor.dtype).reshape(shape))
+        return all_to(found, tensor.device)
 
     def mean(self, number: torch.Tensor) -> torch.Tensor:
         """Over the ranks, with the weights that their gradients have."""
-        numbers = torch.stack(self.gather_tensors(number))
+        return self.mean_of(torch.stack(self.gather_tensors(number)))
+
+    def mean_of(self, numbers: torch.Tensor) -> torch.Tensor:
+        """The same of numbers that were just gathered."""
         if not (self.has_sources and self.spans_sites):
             return numbers.mean()
         weights = numbers.new_tensor([self.hooks.weight(reader) for reader in self.readers])
         return (numbers * weights).sum() / weights.sum()
+
+
+def _served_devices() -> list[str]:
+    """get_backend() is "undefined" for a group that was made without the name of a backend."""
+    return [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
 
 
 def to_json(value: object) -> str:

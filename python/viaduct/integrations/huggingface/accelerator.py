@@ -20,10 +20,10 @@ except ImportError as why:
 
 from ... import Sources
 from ...adapter import SourceError
-from ..adapt import OR_TORCHRUN, in_run
+from ..adapt import OR_TORCHRUN, in_run, naming_torchrun
 from ..world import world
 from .collectives import Collectives, check_accelerator
-from .prepared import Counter, Loader, Scheduler
+from .prepared import Counter, Loader, Optimizer, Scheduler
 from .sources import check_prepared, check_tracked
 
 if TYPE_CHECKING:
@@ -115,6 +115,12 @@ class InRun(Collectives, Alone):
                                      self.device if places else None))
         return self._loaders[-1]
 
+    def prepare_optimizer(self, *args: object, **options: object) -> Any:
+        prepared = super().prepare_optimizer(*args, **options)
+        if type(prepared) is Optimizer.__base__:
+            prepared.__class__ = Optimizer
+        return prepared
+
     def prepare_scheduler(self, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Any:
         prepared = super().prepare_scheduler(scheduler)
         prepared.__class__ = Scheduler
@@ -126,7 +132,7 @@ class InRun(Collectives, Alone):
         models = self._named or self._models
         if not models:
             raise RuntimeError("the sites connect once they have the model. Call "
-                               "accelerator.prepare(model, ...) before this line.")
+                               "accelerator.prepare(model, ...) before this line." + OR_TORCHRUN)
         handler = self.ddp_handler
         shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)
         world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
@@ -137,7 +143,8 @@ class InRun(Collectives, Alone):
                **export: Any) -> Iterator[int]:
         lead = loader if loader is not None else next(iter(self._loaders), None)
         if not isinstance(lead, Loader):
-            raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned.")
+            raise TypeError("accelerator.epochs() needs a DataLoader that prepare() has returned."
+                            + OR_TORCHRUN)
         if self.looped:
             raise RuntimeError("a run is one loop over accelerator.epochs(), and this is the "
                                "second. Write both as one, and choose by the epoch's number."
@@ -160,11 +167,12 @@ class InRun(Collectives, Alone):
             guard.check_only("registered", lambda: [
                 (type(each).__name__, each) for each in self._custom_objects])
             check_prepared(each.dataset for each in self._loaders if each is not lead)
-        lead.train().attach()
-        run.export(**export)
-        for epoch in run.epochs(count):
-            self._lead = lead
-            yield epoch
+        with naming_torchrun():
+            lead.train().attach()
+            run.export(**export)
+            for epoch in run.epochs(count):
+                self._lead, world().in_pass = lead, False       # the last may have been left open
+                yield epoch
         self._leave()
 
     def _check_schedules(self) -> None:
@@ -186,16 +194,18 @@ class InRun(Collectives, Alone):
         if trains:
             self._lead = None
         elif world().spans_sites and self._averaged_step == world().run.step:
-            world().hooks.end_round()       # with local steps, the sites' weights become one
+            with naming_torchrun():
+                world().hooks.end_round()       # with local steps, the sites' weights become one
         self._evaluated_alone = world().left
         kind = "training" if trains else "evaluation"
         self._reading.append(kind)
         source: Any = loader.training if trains else loader.evaluation
         try:
-            for batch in source:
-                if trains:
-                    self._check_accumulation()
-                yield batch
+            with naming_torchrun():
+                for batch in source:
+                    if trains:
+                        self._check_accumulation()
+                    yield batch
         finally:
             self._reading.remove(kind)
 
@@ -231,7 +241,8 @@ class InRun(Collectives, Alone):
         self._loss += loss.detach() / self.gradient_accumulation_steps
         if self.sync_gradients and not self._unsynced:
             total, self._loss = self._loss, 0.0
-            world().run.average(loss=total)
+            with naming_torchrun():
+                world().run.average(loss=total)
             self._averaged_step = world().run.step
 
     def _leave(self) -> None:

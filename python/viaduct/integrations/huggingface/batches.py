@@ -142,6 +142,7 @@ class Training(Prepared):
                 self.end_of_dataloader = not self.loader.has_next()
                 yield self._placed(batch)
         finally:
+            self._world.in_pass = False
             self.end()
 
 

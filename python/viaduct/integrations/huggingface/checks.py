@@ -10,7 +10,7 @@ from .collectives import check_accelerator
 
 # The Trainer has no public way to go on inside an epoch, or to log the loss of other processes.
 OVERRIDDEN = ("_run_epoch", "_finalize_training", "_maybe_log_save_evaluate", "_evaluate",
-              "_save_checkpoint", "_load_best_model")
+              "_save_checkpoint", "_save_optimizer_and_scheduler", "_load_best_model")
 FOR_SOURCES = ("_get_num_items_in_batch", "_determine_best_metric")
 OWN_LOOP = "Write the loop with viaduct.join."
 

@@ -2,12 +2,15 @@
 from __future__ import annotations
 
 import functools
+import sys
 from typing import TYPE_CHECKING, Any
 
+import accelerate
 import torch
 from accelerate.utils import DistributedType, recursively_apply
 
 from ...adapter import SourceError
+from ...versions import ACCELERATE, older, upgrade
 from ..adapt import OR_TORCHRUN
 from ..world import world
 
@@ -17,10 +20,16 @@ else:
     Base = object
 
 UNFIT = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
+# Its loaders broadcast the main process's weights inside the site. A script may call them itself.
+FSDP_LOADERS = "accelerate.utils.fsdp_utils"
 
 
 def check_accelerator(accelerator: Base) -> None:
     """Refuses what would not train as under torchrun."""
+    if older(accelerate.__version__, ACCELERATE):
+        raise RuntimeError(f"Viaduct's adapters need accelerate {ACCELERATE} or newer; this is "
+                           f"{accelerate.__version__}. {upgrade('accelerate', ACCELERATE)}."
+                           + OR_TORCHRUN)
     state, config = accelerator.state, accelerator.parallelism_config
     if accelerator.distributed_type in UNFIT or getattr(state, "deepspeed_plugin", None):
         raise ValueError("DeepSpeed, Megatron-LM and XLA keep gradients and optimizer state where "
@@ -61,11 +70,18 @@ class Collectives(Base):
 
     @property
     def is_main_process(self) -> bool:
-        return world().is_first
+        if sys._getframe(1).f_globals.get("__name__") == FSDP_LOADERS:
+            return world().site_rank == 0
+        return world().is_main
 
     @property
     def is_last_process(self) -> bool:
         return world().rank == world().size - 1
+
+    def prepare(self, *args: object, **options: object) -> Any:
+        """Each site shards and loads its own model, also where a tool has replaced the loader."""
+        with world().as_own_job():
+            return super().prepare(*args, **options)
 
     def on_main_process(self, function: Any = None) -> Any:
         return self.on_process(function, 0)
@@ -91,7 +107,7 @@ class Collectives(Base):
             _check_may_leave(mine)
             if world().size == 1 and world().planned_size == 1:
                 return mine
-            return torch.cat(world().gather_tensors(torch.atleast_1d(mine.detach())))
+            return torch.cat([torch.atleast_1d(each) for each in world().gather_tensors(mine)])
 
         return recursively_apply(one, tensor, error_on_other_type=True)
 

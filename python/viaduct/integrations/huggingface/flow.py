@@ -25,6 +25,7 @@ class Flow(transformers.TrainerCallback):
     def __init__(self, trainer: Trainer, export: dict[str, Any]) -> None:
         self.trainer, self.export = trainer, export
         self.makes_batches = self.has_looped = False
+        self.has_flos = False       # the logged loss has just brought those of all ranks
         self.batches: Training
         self.progress: Progress | None = None
         self.best: Best

@@ -4,8 +4,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 
+from ..adapt import naming_torchrun
 from ..world import World, world
 from .batches import Evaluation, Prepared, Training
 from .order import give_generator
@@ -16,6 +18,14 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
     from .accelerator import InRun
+
+
+class Optimizer(AcceleratedOptimizer):
+    """The run checks the gradients in each step, and may refuse them."""
+
+    def step(self, *args: object, **options: object) -> Any:
+        with naming_torchrun():
+            return super().step(*args, **options)
 
 
 class Scheduler(AcceleratedScheduler):

@@ -3,18 +3,19 @@ from __future__ import annotations
 
 import contextlib
 import copyreg
+import functools
 import inspect
 import itertools
 import numbers
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, TypeVar
 
 import torch
 from transformers.trainer_utils import EvalLoopOutput, has_length
 
 from ...adapter import launch
-from ..adapt import OR_TORCHRUN, mix_in, name_torchrun
+from ..adapt import OR_TORCHRUN, mix_in, naming_torchrun
 from ..world import SiteLost, world
 from .batches import ENDLESS, Evaluation, Training
 from .checks import check_trainer
@@ -42,6 +43,12 @@ def adapt(trainer: Trainer, **export: object) -> None:
     mix_in(_Accelerator, trainer.accelerator)
     trainer.args.__class__.writes = lambda _: flow.writes
     trainer.accelerator.flow = flow
+    # The constructor has bound Accelerate's own method, which gathers objects inside the site.
+    bound = trainer.gather_function
+    if isinstance(bound, functools.partial) and (
+            getattr(bound.func, "__self__", None) is trainer.accelerator):
+        trainer.gather_function = functools.partial(
+            getattr(trainer.accelerator, bound.func.__name__), **bound.keywords)
     trainer.callback_handler.callbacks.insert(0, flow)
 
 
@@ -106,11 +113,8 @@ class _Trainer(Base):
         self._viaduct.checkpoint = resume_from_checkpoint
         self.args.__class__.writes = lambda _: self._viaduct.writes     # trainers may share args
         takes_none = not inspect.signature(super().train).parameters        # a subclass's
-        try:
+        with naming_torchrun():
             result = super().train() if takes_none else super().train(None, *args, **options)
-        except Exception as why:
-            name_torchrun(why)
-            raise
         if not world().joined:
             raise RuntimeError(f"{type(self).__name__}.train() has a loop of its own, which has "
                                "trained each site alone. Write the loop with viaduct.join."
@@ -190,13 +194,21 @@ class _Trainer(Base):
         if control.should_evaluate or control.should_save:
             world().hooks.end_round()       # with local steps, the sites' weights become one
         if control.should_log and self.state.global_step > self._globalstep_last_logged:
-            tr_loss.copy_(world().mean(tr_loss))
+            # One exchange serves store_flos() too.
+            losses, flos = zip(*world().gather_values([tr_loss.item(), self.current_flos]))
+            tr_loss.fill_(world().mean_of(tr_loss.new_tensor(losses, device="cpu")).item())
+            self._add_flos(flos)
         super()._maybe_log_save_evaluate(tr_loss, *args, **options)
+        self._viaduct.has_flos = False      # no seal has it
 
     def store_flos(self) -> None:
-        if self._viaduct.trains:
-            self.state.total_flos += sum(world().gather_values(self.current_flos))
-            self.current_flos = 0
+        if self._viaduct.trains and not self._viaduct.has_flos:
+            self._add_flos(world().gather_values(self.current_flos))
+        self._viaduct.has_flos = False
+
+    def _add_flos(self, of_ranks: Iterable[float]) -> None:
+        self.state.total_flos += sum(of_ranks)
+        self.current_flos, self._viaduct.has_flos = 0, True
 
     def log(self, logs: dict[str, object], *args: object, **options: object) -> None:
         if world().has_sources and (self.args.push_to_hub or any(
@@ -238,6 +250,11 @@ class _Trainer(Base):
         while True:
             with contextlib.suppress(SiteLost), everyone.watched(), everyone.inside_site(False):
                 return work()
+
+    def _precompute_ref_logps(self, *args: object, **options: object) -> Any:
+        """Of TRL's DPO and KTO: all ranks read a file that the main process writes."""
+        with world().as_own_job():
+            return super()._precompute_ref_logps(*args, **options)
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """All ranks take the first one's metrics, since other processors may round otherwise."""
@@ -286,6 +303,14 @@ class _Trainer(Base):
             state.best_model_checkpoint = self._folder(state.global_step)
             if self.args.load_best_model_at_end:
                 flow.best.keep()
+
+    def _save_optimizer_and_scheduler(self, *args: object, **options: object) -> None:
+        """With FSDP it ignores should_save: all ranks write shards, or process 0 writes all."""
+        if not self.is_fsdp_enabled:
+            super()._save_optimizer_and_scheduler(*args, **options)
+        elif self._viaduct.writes:
+            with world().as_own_job():
+                super()._save_optimizer_and_scheduler(*args, **options)
 
     def _folder(self, step: int) -> str:
         return os.path.join(self.args.output_dir, f"checkpoint-{step}")

@@ -8,6 +8,7 @@ import inspect
 import os
 import signal
 import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +24,7 @@ from . import state as lightning_state
 from .fit import Fit, hooks_of
 
 if TYPE_CHECKING:
-    from types import ModuleType
+    from types import FrameType, ModuleType
 
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.strategies import DDPStrategy
@@ -147,6 +148,7 @@ class _Strategy:
     fit: Fit | None = None
     joined = False
     _exchanges = _averages = True
+    _early_broadcast = ""       # a notice, until the join
     _is_zero: bool | None = None        # from the join on
 
     @property
@@ -211,6 +213,8 @@ class _Strategy:
         run.export(**(self.export or _default_export(module, self.pl)))
         self.run, self._sigterm = run, signal.getsignal(signal.SIGTERM)
         self._set_zero(run.rank == 0)
+        if self._early_broadcast:
+            Hooks(run).notice("collective_spans_site", self._early_broadcast)
         for callback in trainer.checkpoint_callbacks if _is_trial() else ():
             callback.save_last = None       # a link is made without the strategy
             callback.dirpath = launch().rehearsal_folder or getattr(callback, "dirpath", None)
@@ -350,14 +354,36 @@ class _Strategy:
         return torch.stack(collectives.gather_tensors(self.run, tensor))
 
     def broadcast(self, obj: object, src: int = 0) -> Any:
-        if self.run is None or self.world_size == self._ddp.world_size:
-            return self._ddp.broadcast(obj, src)
-        return collectives.broadcast(self.run, obj, src)
+        if self.world_size > self._ddp.world_size:
+            if self.run is not None:
+                return collectives.broadcast(self.run, obj, src)
+            self._name_broadcast(sys._getframe(1))
+        return self._ddp.broadcast(obj, src)
+
+    def _name_broadcast(self, caller: FrameType) -> None:
+        """Lightning's own are about folders, of which each site has its own."""
+        if caller.f_globals.get("__name__", "").startswith(PACKAGES):
+            return
+        text = (f"the broadcast at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno} "
+                "spans one site, so the other sites lack the value of global rank 0. Make it "
+                "between on_fit_start and on_train_end." + OR_TORCHRUN)
+        if has_fitted():
+            warnings.warn(text, stacklevel=3)
+        else:
+            self._early_broadcast = self._early_broadcast or text
 
     # ---- files: each site gets them, because it may not see those of another ----
     @property
     def _writes(self) -> bool:
         return self._ddp.global_rank == 0 and not _is_trial()
+
+    def optimizer_state(self, optimizer: torch.optim.Optimizer) -> Any:
+        """ZeroRedundancyOptimizer collects it on rank 0 of the site."""
+        before, self._is_zero = self._is_zero, self._ddp.global_rank == 0
+        try:
+            return self._ddp.optimizer_state(optimizer)
+        finally:
+            self._is_zero = before
 
     def save_checkpoint(self, checkpoint: dict[str, object], filepath: str | os.PathLike[str],
                         storage_options: object = None) -> None:

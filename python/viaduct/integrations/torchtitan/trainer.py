@@ -15,7 +15,8 @@ from torchtitan.distributed.utils import dist_sum
 
 from ... import Run, join
 from ...adapter import Hooks, launch
-from ..adapt import OR_TORCHRUN, refuse_sources
+from ..adapt import OR_TORCHRUN, naming_torchrun, refuse_sources
+from ..torch_objects import all_to
 from ..world import site_of
 from .data import Shares
 from .model import Loads, joined, place_in_site
@@ -92,22 +93,23 @@ class Engine(training_engine.TrainingEngine):
                          global_routing_token_counts: torch.Tensor) -> Any:
         """The counts that come in are those of this site."""
         run, device, hooks = self.run, self.device, Hooks(self.run)
-        of_site = torch.as_tensor(global_loss_token_counts), global_routing_token_counts
+        of_site = torch.as_tensor(global_loss_token_counts).cpu(), global_routing_token_counts.cpu()
         mine: dict[str, Any] = {"reader": hooks.ranks[run.rank], "cursor": self.shares.cursor(),
                                 "site": run.site, "counts": [each.tolist() for each in of_site]}
         local = launch().local_steps
         reaches_all = hooks.step_ends_round or run.step + 1 == self.config.training.steps
         heard = run.gather(mine) if reaches_all else [mine]
         sites = {said["site"]: said["counts"] for said in ([mine] if local else heard)}
-        totals = [torch.tensor(counts, device=device).sum(0) for counts in zip(*sites.values())]
+        totals = [torch.tensor(counts, device="cpu").sum(0) for counts in zip(*sites.values())]
         shares_loads = self.loads.exist and len(sites) > 1
         if shares_loads:
             self.loads.begin()
         # torchtitan adds up the gradients of a site's ranks, where the run expects their mean.
         _, ranks = place_in_site(run)
+        divisors = all_to([total * ranks for total in totals], device)
         result = super().forward_backward(microbatch_groups=microbatch_groups,
-                                          global_loss_token_counts=totals[0] * ranks,
-                                          global_routing_token_counts=totals[1] * ranks)
+                                          global_loss_token_counts=divisors[0],
+                                          global_routing_token_counts=divisors[1])
         if shares_loads:
             self.loads.share()
         # The parts of all ranks add up to 1, unless a site has just gone.
@@ -132,6 +134,7 @@ class Trainer(trainer.Trainer):
 
     engine_cls = Engine
 
+    @naming_torchrun()
     def __init__(self, config: trainer.Trainer.Config) -> None:
         tokens = config.training.num_tokens_per_train_step
         _prepare(config)
@@ -179,6 +182,7 @@ class Trainer(trainer.Trainer):
             Hooks(self.run).show_batch(batch.as_input_dict())
             yield batch
 
+    @naming_torchrun()
     def train(self) -> None:
         super().train()
         self.run.leave()
