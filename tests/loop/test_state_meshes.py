@@ -1,4 +1,5 @@
 """The state of several ranks: shared out among them, and loaded into another mesh."""
+import contextlib
 import copy
 import shutil
 import threading
@@ -232,7 +233,7 @@ def copies(folder, change):
     elif rig.site.rank and change:
         # Neither a sum nor a glance sees the swap, and through .data no version does.
         tensor = {"ema": rig.named["ema"][0].weight.data, "average": rig.named["average"][0].data,
-                  "best": rig.named["best"]["0.weight"],
+                  "best": rig.named["best"]["0.weight"].data,
                   "outer": own["outer"]["common"]["0.weight"]}[change]
         tensor[0, [1, 3]] = tensor[0, [3, 1]]
     rig.seal(7, own)
@@ -252,6 +253,42 @@ def test_copies_of_the_weights_are_stored_once_until_they_differ(tmp_path, ranks
                       "best": "state/best/0.weight", "outer": "run/outer/common/0.weight"}.items():
         assert (first + second).count(key) == 1
         assert stored.count(key) == 1 + (kind == change)
+
+
+def stages_with_replicas(folder):
+    """Rank 0 is one stage, and the others another. Only theirs has a weight of the sums' shape."""
+    stage = min(dist.get_rank(), 1)
+
+    def make(value):
+        torch.manual_seed(0)
+        model = nn.ModuleDict({str(stage): nn.Linear(32, 16 + 16 * stage)})
+        return Rig(folder, model, {key: torch.full((32, 32), value) for key in ("sums", "squares")},
+                   site=Site(nn.Linear(1, 1)))
+
+    rig = make(float(stage))
+    rig.seal()
+    rig.save()
+    for stored in (False, True):
+        again = make(5.0)
+        again.restore(stored=stored)
+        assert all(each.unique().tolist() == [stage] for each in again.named.values())
+
+
+def test_a_replica_never_gets_the_value_of_another_stage(tmp_path):
+    with contextlib.closing(Ranks(3, tmp_path)) as three:
+        three(stages_with_replicas, tmp_path)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_a_fingerprint_follows_the_writes_of_the_outer_step(mode):
+    """Lightning ends a round in inference mode. No glance sees the first element."""
+    common, change, taken = torch.zeros(1024), torch.eye(1, 1024)[0], fingerprints.Fingerprints()
+    items = [tensor_file.Item("common", common, (1024,), (0,))]
+    for write in (torch._foreach_add_, torch._foreach_sub_, torch._foreach_copy_):
+        before = taken.take(items, ["common"], False)
+        with mode():
+            write([common], [change])
+        assert taken.take(items, ["common"], False) != before
 
 
 @pytest.mark.parametrize("has_library", [True, False])

@@ -25,7 +25,6 @@ from .tree import Origins, Writer
 
 THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in every step
 SMALL_BYTES = 1 << 10           # a copy of these is cheaper than a comparison
-STEADY = ("run/outer/", "state/best/")      # the outer optimizer, and a Trainer's best weights
 
 
 class State:
@@ -37,6 +36,7 @@ class State:
         self._names: set[str] | None = None     # fixed by the first step
         self._listing: tuple[Any, Any] = None, None
         self._captures = 0
+        self._shapes: set[tuple[int, ...]] | None = None
 
     def _inventory(self) -> Inventory:
         return Inventory(self._model, self._named)
@@ -103,11 +103,27 @@ class State:
                     generators=writer.write(generators.get(inventory.gpus), "generators", True),
                     own=writer.write(own, "run", True))
         if self._site.size > 1:
-            self._replicas.assign(_candidates(writer, inventory, trained, frozen), thorough)
+            candidates = _candidates(writer, inventory, trained, frozen,
+                                     shapes=self._site_shapes(inventory), hidden=self._hidden())
+            self._replicas.assign(candidates, thorough)
         for item, _ in frozen:
             rows[item.key.partition("/")[2]][4][1] = item.role
         self._origins.open, self._covered = False, writer.tensors
         return Snapshot(tree, [item for item in writer.items.values() if item.sealed])
+
+    def _site_shapes(self, inventory: Inventory) -> set[tuple[int, ...]]:
+        """Collective. Of the parameters of all stages. A rank that has left a tensor to a replica
+        reads it from any rank, so all that have one of that key must take part in the comparison.
+        """
+        if self._shapes is None:
+            mine = sorted({tuple(p.shape) for p in inventory.parameters.values()})
+            self._shapes = {tuple(each) for some in self._site.share(lambda: mine) for each in some}
+        return self._shapes
+
+    def _hidden(self) -> tuple[str, ...]:
+        """How the keys of tensors begin that no script can write through `.data`."""
+        is_trainers = type(self._named.get("best")).__module__.startswith("viaduct.")
+        return ("run/outer/", "state/best/") if is_trainers else ("run/outer/",)
 
     def _listed(self, inventory: Inventory) -> Any:
         """joined_model.listing, made again only if a tensor's shape or type has changed."""
@@ -182,10 +198,10 @@ class State:
 
 
 def _candidates(writer: Writer, inventory: Inventory, trained: list[Item],
-                frozen: list[tuple[Item, int]]) -> Candidates:
+                frozen: list[tuple[Item, int]], *, shapes: Collection[tuple[int, ...]],
+                hidden: tuple[str, ...]) -> Candidates:
     """Parameters, optimizers, and all else that has a parameter's shape, as an average has."""
     private, changing = _renormed(inventory), {item.key for item in trained}
-    shapes = {tuple(p.shape) for p in inventory.parameters.values()}
     glanced, hashed, steady = [], [], set()
     for key, item in writer.items.items():
         if key in changing and key in private:
@@ -197,7 +213,7 @@ def _candidates(writer: Writer, inventory: Inventory, trained: list[Item],
         elif (item.tensor.nbytes > SMALL_BYTES and (key in changing or item.shape in shapes)
               and not key.startswith("gradients/")):
             hashed.append(item)
-            if key.startswith(STEADY) and key.rpartition("/")[2] in inventory.parameters:
+            if key.startswith(hidden) and key.rpartition("/")[2] in inventory.parameters:
                 steady.add(key)
     return Candidates(glanced, hashed, frozen, steady)
 
