@@ -15,12 +15,13 @@ import pytest
 import yaml
 from serve_rig import Models, exported, train
 
-from viaduct.serve import monitoring
+from viaduct.serve import monitoring, servers
 
 CLUSTERS = [{"name": "onprem", "scaling": "fixed", "replicas": 3},
             {"name": "cloud", "scaling": "demand", "gpus": 1, "max_replicas": 20},
             {"name": "edge", "cpus": 1, "gpus": 2, "memory_mib": 512}]
 SERVE = {"cpus": 4, "cache_mib": 64, "clients": ["shop"], "clusters": CLUSTERS}
+ON_CPUS = {**SERVE, "image": "example.org/vllm-cpu:1"}
 # KServe's own definition is not installed here. The types of its SDK check the content instead.
 KSERVE = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
           "metadata": {"name": "inferenceservices.serving.kserve.io"},
@@ -40,7 +41,7 @@ def top(program):
         (top / "names.txt").write_text("".join(f'{i} "größe" \n' for i in range(10)))
         runs = {"onnx": train(top / "onnx", serve={**SERVE, "labels": str(top / "names.txt")}),
                 "gguf": exported(top / "gguf", "gguf", {"model.gguf": b"GGUF"}, serve=SERVE),
-                "7b": exported(top / "7b", "huggingface", {"config.json": b"{}"}, serve=SERVE)}
+                "7b": exported(top / "7b", "huggingface", {"config.json": b"{}"}, serve=ON_CPUS)}
         for name, run in runs.items():
             models = Models(top / "models", name)
             models("promote", name, models.register(run))
@@ -131,6 +132,17 @@ def test_each_cluster_gets_what_the_spec_says(top, kubectl, model):
             assert config["data"]["labels.txt"] == (top / "names.txt").read_text()
 
 
+def test_the_image_of_vllm_needs_a_gpu_in_each_cluster(program, workspace):
+    models = Models(workspace / "models", "chat")
+    for i, (serve, said) in enumerate([({}, "serve.gpus is 0"), (SERVE, "cluster onprem has")]):
+        run = exported(workspace / str(i), "huggingface", {"config.json": b"%d" % i}, serve=serve)
+        out = run / "out"
+        words = "deploy", "chat", models.register(run), "--out", out
+        assert said in models(*words, code=2).stderr and not out.exists()
+        models(*words, "serve.gpus=1")
+        assert servers.VLLM.gpu_image in (out / "base/deployment.yaml").read_text()
+
+
 def test_the_manual_takes_a_new_version_to_the_pods_and_back(top, kubectl, workspace, root):
     models, out = Models(workspace / "models", "chat"), workspace / "deploy"
     for i in 1, 2:
@@ -171,7 +183,7 @@ def test_an_encrypted_version_is_plain_only_in_the_memory_of_its_pod(kubectl, wo
         subprocess.run(["age-keygen", "-o", keys / name], check=True, capture_output=True)
     monkeypatch.setenv("VIADUCT_KEY", str(keys / "right"))
     files = {"config.json": b"{}", "model.safetensors": secrets.token_bytes(200_000), "empty": b""}
-    run = exported(workspace / "run", "huggingface", files, serve=SERVE)
+    run = exported(workspace / "run", "huggingface", files, serve=ON_CPUS)
     for path in [*run.glob("export/huggingface/*"), *run.glob("export/evaluation/*")]:
         subprocess.run(["age", "-e", "-i", keys / "right", "-o", f"{path}.age", path], check=True)
         path.unlink()

@@ -4,7 +4,7 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from . import kubernetes, monitoring
+from . import kubernetes, monitoring, servers
 from .backend import labels_of
 from .errors import CONFLICT, USAGE, ServeError
 from .settings import Settings
@@ -22,6 +22,7 @@ def write(version: Version, settings: Settings, out: Path) -> None:
         raise ServeError(f"version {version.number} is encrypted; add serve.key_secret=NAME, the "
                          "Secret with its key, and serve.age_image=IMAGE, an image with a shell "
                          "and `age`", USAGE)
+    servers.check_image(version, settings)
     verify(without_hidden_samples(version))
     encrypted = model_files(version) if version.opener else []
     texts = {**kubernetes.files(version, settings, labels_of(version, settings), encrypted),

@@ -29,8 +29,11 @@ TRITON = Server("Triton", "tritonserver", f"run this command in the image {_TRIT
 LLAMA = Server("llama.cpp", "llama-server", "conda install -c conda-forge llama.cpp",
                "ghcr.io/ggml-org/llama.cpp:server-b9222",
                "ghcr.io/ggml-org/llama.cpp:server-cuda-b9222", "/app/llama-server")
+# Its transformers and compressed-tensors must read our folders: tests/long/test_vllm_pins.py.
+VLLM_VERSION = "0.36.0"
+_VLLM_IMAGE = f"vllm/vllm-openai:v{VLLM_VERSION}"
 VLLM = Server("vLLM", "vllm", "pip install vllm, or add gguf to export.to for llama.cpp",
-              "vllm/vllm-openai:v0.11.0", "vllm/vllm-openai:v0.11.0", "vllm")
+              _VLLM_IMAGE, _VLLM_IMAGE, "vllm")
 BY_FORMAT = {"onnx": TRITON, "gguf": LLAMA, "huggingface": VLLM, "compressed-tensors": VLLM}
 
 # Telemetry, and downloads that a registered version never needs.
@@ -43,6 +46,16 @@ def server_of(version: Version) -> Server:
         raise ServeError(f"no server loads the format {version.format} of version "
                          f"{version.number}; add onnx, gguf or huggingface to export.to", USAGE)
     return BY_FORMAT[version.format]
+
+
+def check_image(version: Version, settings: Settings) -> None:
+    """For pods. On this machine, the user has chosen the build of the server."""
+    for cluster, own in settings.by_cluster().items():
+        if server_of(version) is VLLM and not (own.gpus or own.image):
+            where = f"cluster {cluster} has gpus: 0" if settings.clusters else "serve.gpus is 0"
+            raise ServeError(f"the image of vLLM needs a GPU, but {where}; add serve.gpus=1, or "
+                             "serve.image=IMAGE with a vLLM for CPUs, or export the model as gguf",
+                             USAGE)
 
 
 def ready_path(version: Version) -> str:
