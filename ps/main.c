@@ -276,18 +276,12 @@ static void on_coordinator(void *arg, enum msg_type type, void *m, const uint8_t
             show_view(p);
         else
             ps_peers_view(p->peers, &p->view);
-    } else if (type == MSG_COMMIT && ((struct msg_commit *)m)->shard < SHARDS_LIMIT) {
-        if (p->host[((struct msg_commit *)m)->shard])
-            ps_host_message(p->host[((struct msg_commit *)m)->shard], PS_TO_COORDINATOR, 0, NULL,
-                            type, m, payload, size);
-    } else if (type == MSG_SAVE && ((struct msg_save *)m)->shard < SHARDS_LIMIT) {
-        if (p->host[((struct msg_save *)m)->shard])
-            ps_host_message(p->host[((struct msg_save *)m)->shard], PS_TO_COORDINATOR, 0, NULL,
-                            type, m, payload, size);
-    } else if (type == MSG_SUM && ((struct msg_sum *)m)->shard < SHARDS_LIMIT) {
-        if (p->host[((struct msg_sum *)m)->shard])
-            ps_host_message(p->host[((struct msg_sum *)m)->shard], PS_TO_COORDINATOR, 0, NULL, type,
-                            m, payload, size);
+    } else if (type == MSG_COMMIT || type == MSG_SAVE || type == MSG_SUM) {
+        uint8_t shard = type == MSG_COMMIT ? ((struct msg_commit *)m)->shard
+                        : type == MSG_SAVE ? ((struct msg_save *)m)->shard
+                                           : ((struct msg_sum *)m)->shard;
+        if (shard < SHARDS_LIMIT && p->host[shard])
+            ps_host_message(p->host[shard], PS_TO_COORDINATOR, 0, NULL, type, m, payload, size);
     } else if (type == MSG_STOP) {
         struct msg_leave leave = {.who = p->hello.who};
         struct msg_heartbeat last = {.who = p->hello.who};
