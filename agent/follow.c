@@ -293,13 +293,6 @@ static int follow_slot(struct agent *a, unsigned s, const struct view_slot *slot
     uint32_t launched = a->children.slot_launched[s];
     struct process_id who = {
         .role = ROLE_PS, .site = a->site_index, .index = (uint16_t)s, .instance = slot->instance};
-    /* an excluded instance may still run: it has no role any more */
-    for (unsigned i = 0; i < CHILDREN_MAX; i++) {
-        struct child *k = &a->children.child[i];
-        if (k->used && k->who.role == ROLE_PS && k->who.index == s &&
-            k->who.instance < slot->instance && !k->killed)
-            children_kill(k);
-    }
     if (slot->instance > launched && may_launch(a, ROLE_PS, who.index, who.instance) &&
         knows_door(a)) {
         TRY(children_mark(&a->children, ROLE_PS, who.index, who.instance, err));
@@ -321,12 +314,26 @@ unsigned agent_node_of_slot(const struct agent *a, unsigned slot)
     return placement_server_node(&a->job.spec.sites[a->site_index], before);
 }
 
+/* An excluded instance may still run. After a resume with other numbers of servers, its slot may
+ * also be gone, or belong to another site. */
+static void kill_old_servers(struct agent *a)
+{
+    for (unsigned i = 0; i < CHILDREN_MAX; i++) {
+        struct child *k = &a->children.child[i];
+        if (k->used && k->who.role == ROLE_PS && !k->killed &&
+            (k->who.index >= a->view.slot_count ||
+             k->who.instance < a->view.slot[k->who.index].instance))
+            children_kill(k);
+    }
+}
+
 void agent_follow_view(struct agent *a)
 {
     struct err err = ERR_INIT;
     int rc = 0;
     if (a->stopping || !a->have_view)
         return;
+    kill_old_servers(a);
     for (unsigned s = 0; s < a->view.slot_count && rc == 0 && !a->embedded; s++)
         if (a->view.slot[s].site == a->site_index && agent_node_of_slot(a, s) == a->node)
             rc = follow_slot(a, s, &a->view.slot[s], &err);

@@ -64,6 +64,12 @@ class StubRun:
                                         **variables),
                 start_new_session=True)
 
+    def resume(self) -> None:
+        """Of a hub that has ended."""
+        self.process.wait()
+        self.process = self._start(["run", self.folder / "job.yaml", "--dir", self.dir, "--resume"],
+                                   {})
+
     def join_all(self) -> None:
         """Starts each node of the sites behind the first, which is a hub."""
         address = self.dir / "state/coordinator.addr"

@@ -46,7 +46,8 @@ def pid_of_rank(folder, rank):
 
 
 def test_rare_heartbeats_keep_one_site_and_reveal_a_stopped_rank_of_another(workspace):
-    run = StubRun(workspace, [site("a", 2, 65), site("b", 2, 66)], (100, 100, 6), held=[3])
+    sites = [site("a", 2, 65, ps_shards=1), site("b", 2, 66, ps_shards=1)]
+    run = StubRun(workspace, sites, (100, 100, 6), held=[3])
     run.reach(3)
     os.kill(pid_of_rank(run.dir, 65), signal.SIGSTOP)
     run.wait_for(lambda: harness.events(run.dir, "dead"))
@@ -105,3 +106,22 @@ def test_a_death_while_sums_are_fetched_early(workspace, failpoint):
     run.completes()
     assert len(copies(run)) == 4 and harness.events(run.dir, "dead"), run.story()
     assert not harness.events(run.dir, "rollback"), run.story()
+
+
+def test_a_hub_resumes_with_more_servers_than_its_sites_copy_of_the_spec_has(workspace):
+    """As after an upgrade: earlier releases gave each site one server."""
+    sites = [hub(ps_shards=1), *(site(name, 1, 1, via="join", threads=16, ps_shards=1)
+                                 for name in "ab")]
+    run = StubRun(workspace, sites, (7, 100_000, 9), held=[3, 6], coordinator={"door": "hub"},
+                  sync={"between": {"wait": "forever", "codec": "int8"}})
+    run.join_all()
+    run.reach(3)
+    harness.kill_together([pid for pid, _ in harness.processes(run.dir)])
+    spec = workspace / "job.yaml"
+    spec.write_text(spec.read_text().replace(', "ps_shards": 1', ""))
+    run.resume()
+    run.release(3)
+    run.reach(6)
+    run.wait_for(lambda: len(copies(run)) == len(harness.processes(workspace / "b", "ps")) == 2)
+    run.release(6)
+    run.completes()
