@@ -1,6 +1,7 @@
 """One training loop under torchrun (DDP, gloo) and under Viaduct; `ddp.py compare` runs both.
 
 A machine's speed drifts within seconds. So both jobs stay alive, and take turns of a few steps.
+With BENCH_RELEASE=FOLDER, the Viaduct that is built there takes turns too.
 """
 
 import contextlib
@@ -17,6 +18,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 BATCH, RANKS = int(os.environ.get("BENCH_BATCH", 16)), 2
+RELEASE = os.environ.get("BENCH_RELEASE")
 TURN_STEPS, WARM_TURNS, PATIENCE_S = 3, 2, 120
 
 
@@ -87,7 +89,8 @@ def started(kind, steps):
                 "export": None,
             }
             Path(folder, "job.yaml").write_text(json.dumps(job))
-            command = [ROOT / "viaduct", "run", f"{folder}/job.yaml", "--dir", f"{folder}/run"]
+            tree = Path(RELEASE) if kind == "release" else ROOT
+            command = [tree / "viaduct", "run", f"{folder}/job.yaml", "--dir", f"{folder}/run"]
         log = stack.enter_context(open(f"{folder}/log", "w"))
         process = stack.enter_context(subprocess.Popen(command, env=env, stdout=log, stderr=log))
         try:
@@ -116,10 +119,15 @@ def compare(runs, steps):
     turns, pairs = WARM_TURNS + -(-steps // TURN_STEPS), []
     steps = turns * TURN_STEPS
     for _ in range(runs):
-        with started("viaduct", steps) as ours, started("ddp", steps) as theirs:
-            pairs += [(turn(ours), turn(theirs)) for _ in range(turns)][WARM_TURNS:]
-    ours, theirs = (statistics.median(column) for column in zip(*pairs))
-    ratios = sorted(a / b for a, b in pairs)
+        with contextlib.ExitStack() as stack:
+            kinds = ["viaduct", "ddp", *(["release"] if RELEASE else [])]
+            jobs = [stack.enter_context(started(kind, steps)) for kind in kinds]
+            pairs += [[turn(job) for job in jobs] for _ in range(turns)][WARM_TURNS:]
+    ours, theirs, *_ = (statistics.median(column) for column in zip(*pairs))
+    ratios = sorted(a / b for a, b, *_ in pairs)
+    release = {}
+    if RELEASE:
+        release["release_ratio"] = round(statistics.median(c / b for _, b, c in pairs), 3)
     print(
         json.dumps(
             {
@@ -130,6 +138,7 @@ def compare(runs, steps):
                 "viaduct_ms": round(1e3 * ours, 1),
                 "ddp_gloo_ms": round(1e3 * theirs, 1),
                 "ratio": round(statistics.median(ratios), 3),
+                **release,
                 "pairs": len(ratios),
                 "ratio_quartiles": [round(q, 3) for q in statistics.quantiles(ratios)[::2]],
             }

@@ -2,6 +2,7 @@
 # Viaduct, torchft, NVIDIA FLARE and hivemind train the same GPT over two sites on this machine. Prints a JSON line for each run, then a table.
 # bench/rivals.sh [--steps N] [--runs N] [--every N] [--link 100Mbit/s,50ms] [SYSTEM...], as root (network namespaces). Installs the others into build/rivals/.
 # --every: each site makes so many steps by itself before the sites exchange what changed. --link: rate and one-way delay between the sites.
+# With BENCH_RELEASE=FOLDER, the system `release` is the Viaduct that is built there.
 set -eu
 cd "$(dirname "$0")/.."
 tests/oracle/venv.sh
@@ -17,6 +18,7 @@ install() {   # folder, package, and what it needs besides torch
     echo "$*" >"$venv/ready"
 }
 install torchft torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0 opentelemetry-sdk==1.39.0 numpy
+[[ $* != *torchft* || $* == *hivemind* || $* == *FLARE* ]] || exec python3 bench/rivals/compare.py "$@"
 # With NumPy 2.4, hivemind cannot read what it has compressed, and each site then trains on alone without an error.
 install hivemind hivemind==1.1.12 PyYAML 'numpy<2.4' scipy prefetch_generator msgpack sortedcontainers uvloop grpcio-tools 'protobuf>=5.29.0' configargparse \
     py-multihash cryptography 'pydantic>=2' packaging varint base58 netaddr idna py-cid

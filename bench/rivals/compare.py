@@ -374,7 +374,7 @@ class Flare(System):
 class Viaduct(System):
     """`viaduct run` at the first site, `viaduct join` at the second."""
 
-    name = "Viaduct"
+    name, tree = "Viaduct", ROOT
     between = {"codec": "int4", "growth": 0}  # with local steps: rounds as long as the others'
 
     def start(self):
@@ -401,7 +401,7 @@ class Viaduct(System):
         path = f"{ENVIRONMENTS.parent / 'venv-oracle/bin'}:{os.environ['PATH']}"
         run = self.spawn(
             0,
-            ROOT / "viaduct",
+            self.tree / "viaduct",
             "run",
             self.log / "job.yaml",
             "--dir",
@@ -416,7 +416,7 @@ class Viaduct(System):
             time.sleep(0.05)
         self.spawn(
             1,
-            ROOT / "viaduct",
+            self.tree / "viaduct",
             "join",
             server,
             "--site",
@@ -435,6 +435,12 @@ class Viaduct(System):
         if role == "server":
             return self.processes("viaduct", " ps ", site=1)[:1]
         return self.processes("viaduct", " coordinator ")[:1]
+
+
+class Release(Viaduct):
+    """Another version, built in the folder $BENCH_RELEASE."""
+
+    name, tree = "release", Path(os.environ.get("BENCH_RELEASE", "")).resolve()
 
 
 class ViaductGrowing(Viaduct):
@@ -659,6 +665,7 @@ def table(results, kinds, roles, apart):
 
 
 KINDS = (Viaduct, Torchft, TorchftOne, Hivemind, Flare)
+KINDS += (Release,) if "BENCH_RELEASE" in os.environ else ()
 APART = (Viaduct, ViaductGrowing, Torchft, TorchftOne, Hivemind, Alone)  # with local steps
 
 
