@@ -95,7 +95,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
         json_pack("{sssssisisiss?}", "folder", traces, "output", output, "life", leg->life, "kill",
                   leg->kill, "halt", leg->halt, "compare", leg->compared ? updates : NULL);
     json_object_update_new(
-        told, leg->timed ? json_pack("{sbsi}", "drill", true, "timed", leg->halt)
+        told, leg->timed ? json_pack("{si}", "timed", leg->halt)
                          : json_pack("{ss}", "kernels", r->lenient ? "lenient" : "strict"));
     char *sites = assignment("sites", sites_json(&r->sites)),
          *orders = assignment("VIADUCT_REHEARSAL", told);

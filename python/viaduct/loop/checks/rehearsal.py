@@ -45,7 +45,9 @@ class Rehearsal:
         self._step: int | None = None
         self._counts: collections.Counter[str] = collections.Counter()
         steps.observe(self.boundary)
-        site.model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
+        self._is_timed = bool(fields.get("timed"))      # then no step writes down anything
+        if not self._is_timed:
+            site.model.register_forward_pre_hook(self._on_forward, with_kwargs=True)
         if fields.get("kernels"):
             self._prepare(is_strict=fields["kernels"] == "strict")
 
@@ -83,11 +85,17 @@ class Rehearsal:
 
     # ---- what the run calls ----
     def boundary(self) -> None:
-        """Causes come before their effects, because the first difference is reported."""
         if self._step == self._progress.step:       # the script has left a loop for the next
             return
         self._step = self._progress.step
         self._counts.clear()
+        if not self._is_timed:
+            self._write_state()
+        if self._step >= self._halt_step:
+            self.halt()
+
+    def _write_state(self) -> None:
+        """Causes come before their effects, because the first difference is reported."""
         tensors = {**self._state.parameters(), **self._state.buffers()}
         variables, unnamed = rehearsal_values.of_script(tensors.values())
         optimizers = {f"{type(one).__name__} {i + 1}": list(one.state.values())
@@ -98,11 +106,10 @@ class Rehearsal:
                              ("optimizer", {name: rehearsal_values.unordered(each)
                                             for name, each in optimizers.items()})):
             self._write(kind, values, at_boundary=True)
-        if self._step >= self._halt_step:
-            self.halt()
 
     def delivered(self, batch: object) -> None:
-        self._write("batch", flatten({"batch": batch}))
+        if not self._is_timed:
+            self._write("batch", flatten({"batch": batch}))
 
     def _on_forward(self, _: torch.nn.Module, args: object, kwargs: Mapping[str, object]) -> None:
         if not torch.compiler.is_compiling() and torch.is_grad_enabled():
@@ -110,6 +117,8 @@ class Rehearsal:
 
     def averages(self, loss: float | torch.Tensor | None) -> None:
         """Before the exchange, which after a restart returns the stored sum."""
+        if self._is_timed:
+            return
         self._write("rate", self._rates())
         self._write("generator", _generators())
         number = loss.detach() if isinstance(loss, torch.Tensor) else loss
