@@ -69,3 +69,8 @@ def test_export_and_plan(trainer, accelerate, workspace):
 def test_outside_a_run_the_changed_scripts_train_as_before(trainer, accelerate):
     for job in (trainer("lm"), accelerate):
         assert_same(job.torchrun(2, plain=False), job.torchrun(2))
+
+
+def test_each_site_precomputes_the_references_of_dpo(trainer):
+    job = trainer("dpo")
+    assert job.run("whole")["history"][-1] == job.result("whole", "b0")["history"][-1] > 0
