@@ -13,9 +13,12 @@ import simgpu
 from viaduct.loop.mesh.site import Site
 from viaduct.loop.mesh.sums import Sums
 from viaduct.loop.native.link import ENCODINGS
+from viaduct.loop.settings import Settings
 from viaduct.loop.sync import dense_exchange
 from viaduct.loop.sync.device_boxes import Copy, DeviceBoxes
 from viaduct.loop.sync.exchanges import Sum
+from viaduct.loop.sync.group import Group
+from viaduct.loop.sync.notes import Note
 from viaduct.loop.sync.topk_exchange import TopKExchange
 from viaduct.loop.tensors import devices
 
@@ -101,17 +104,29 @@ def test_a_damaged_code_does_not_reach_the_gpu():
     simgpu.ranks(1, refuse_damaged)
 
 
+def pace_of_one_reader(_device):
+    site = Site(torch.nn.Module())
+    site.data_rank, site.data_size = 0, 1       # as with tensor parallelism
+    group = Group(Settings(), site, [("", 1)], names=[], sums=None, topk=None, exchanges=None)
+    mine = Note({"kind": "gather", "step": 0, "pace": [(3, 50), (9, 7)][site.rank]})
+    return group.take(group.give(mine, {}, None)).readers["/0"]["pace"]
+
+
+def test_the_pace_of_seals_heeds_each_rank_of_a_reader():
+    assert simgpu.ranks(2, pace_of_one_reader) == [[9, 7]] * 2
+
+
 @pytest.mark.parametrize("between", [
     {"codec": "int4"}, {**LOCAL, "codec": "top-k", "overlap": 3},
     *(pytest.param(each, marks=pytest.mark.full) for each in (
         {"codec": "none"}, {**LOCAL, "codec": "bf16"}, {**LOCAL, "codec": "int8", "overlap": 3}))],
     ids=lambda between: between["codec"])
-def test_a_killed_gpu_site_gives_the_bits_of_a_cpu_site(tmp_path, forked, between):
+def test_a_killed_gpu_site_gives_the_bits_of_a_cpu_site(workspace, forked, between):
     for device in ("gpu", "cpu"):
         report = own_runs.completed(own_runs.write_spec(
-            tmp_path / device, Path(__file__).with_name("exchange_job.py"), tmp_path / device,
+            workspace / device, Path(__file__).with_name("exchange_job.py"), workspace / device,
             device, ranks=(2, 1), sync={"between": between}))
         assert "gpu_fallback" not in str(report)
-    first, *others = (torch.load(path) for path in tmp_path.glob("*/rank-*.pt"))
+    first, *others = (torch.load(path) for path in workspace.glob("*/rank-*.pt"))
     assert len(others) == 5 and all(torch.equal(first, each) for each in others)
-    assert (tmp_path / "gpu/killed").exists()
+    assert (workspace / "gpu/killed").exists()

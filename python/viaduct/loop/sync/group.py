@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -176,12 +176,15 @@ class Group:
     def _of_site(self, mine: Note) -> Note:
         ranks = [notes.decode(data)[0] for data in self.site.gather(notes.encode([mine]))]
         _check_alike({f"rank {i}": note for i, note in enumerate(ranks)})
-        readers: list[dict[str, object]] = [{} for _ in range(self.site.data_size)]
+        readers: list[dict[str, Any]] = [{} for _ in range(self.site.data_size)]
         used, buffers = 0, []
         for fields in (dict(note.fields) for note in ranks):
             used |= int(fields.pop("used"), 16)
             buffers += fields.pop("buffers", [])
             reader = readers[fields.pop("reader")]
+            if fields.get("pace") and "pace" in reader:     # each rank has limits of its own
+                wanted, most = zip(reader["pace"], fields["pace"])
+                reader["pace"] = [max(wanted), min(most)]
             # Of a pipeline, only the last stage knows the loss.
             for key, value in fields.items():
                 if value is not None and key not in ("kind", "step", "first"):
