@@ -17,12 +17,16 @@ CONNECTOR = "lightning/pytorch/trainer/connectors/logger_connector"
 # By the file that defines them.
 FOREIGN = {
     # To capture and restore state, and to see which tensors have changed.
-    "torch/_C/__init__.pyi": "_current_graph_task_id _version _indices _values",
+    "torch/_C/__init__.pyi": "_current_graph_task_id _version _indices _values _storage_Use_Count",
     "torch/nn/modules/module.py": """_parameters _buffers _modules _non_persistent_buffers_set
         _call_impl""",
     "torch/distributed/tensor/_api.py": "_local_tensor",
     "torch/amp/grad_scaler.py": "_growth_tracker",
     "torch/optim/lr_scheduler.py": "_step_count",
+    "torch/storage.py": "_cdata",
+    # To act at the end of a backward pass, and to know a step that only fills an optimizer's state.
+    "torch/autograd/variable.py": "_execution_engine",
+    "torch/distributed/checkpoint/state_dict.py": "_init_optim_state",
     # To see through wrappers and kinds of parallelism.
     "torch/__init__.py": "_C _dynamo",
     "torch/_compile.py": "_disable_dynamo",

@@ -2,6 +2,7 @@
 import os
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
@@ -207,6 +208,29 @@ def test_ranks_start_from_the_environment_and_end_cleanly():
     assert done.stdout.splitlines() == [f"{ending} [0, 0]" for ending in endings], done.stderr
 
 
+def check_votes(port):
+    store = dist.TCPStore("127.0.0.1", port)
+    with mock.patch.object(dist.distributed_c10d, "_get_default_store", lambda: store):
+        site = Site(nn.Module())
+    with mock.patch("viaduct.loop.mesh.site.VOTE_WAIT", timedelta(milliseconds=20)):
+        assert site.rank == 1 or not site.all_come("late")
+    site.barrier()
+    keys = store.num_keys()
+    site.barrier()
+    with mock.patch("viaduct.loop.mesh.site.VOTE_WAIT", timedelta(hours=1)):
+        assert site.rank != 1 or not site.all_come("late"), "the others have given up"
+        assert all(site.all_come(key) for key in "abc")
+    site.barrier()
+    assert store.num_keys() == keys
+    site.close()
+
+
+def test_a_vote_has_one_answer_even_for_a_rank_that_comes_late(ranks):
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    ranks(check_votes, store.port)
+
+
+@mock.patch.object(transport_check, "MESSAGE_ELEMENTS", 1000)
 def check_wire_proof():
     site, gpu, told = Site(nn.Module()), torch.device("cpu"), transport_check.notices
     for name in "all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all":

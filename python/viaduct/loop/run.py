@@ -492,15 +492,14 @@ class Run:
             only = [p for group in only.param_groups for p in group["params"]]
         amount = None if count is None else _number(count)
         if loss is not None:
-            self._parts.metrics.add_loss(_number(loss), 1.0 if amount is None else amount)
+            self._parts.metrics.add_loss(loss, 1.0 if amount is None else amount)
         if self._link:
             self._link.progress()
         self._feeds.check_average()
         if self._mixture is not None:
             self._mixture.check_used()
-        if self._rehearsal:
-            self._rehearsal.averages(None if loss is None else _number(loss))
-        self._parts.weights.average(only, amount)
+        look = functools.partial(self._rehearsal.averages, loss) if self._rehearsal else None
+        self._parts.weights.average(only, amount, look)
         self._progress.note_average(self._present_epoch())
         if self._agreement:
             self._agreement.averaged(self.step)
@@ -566,8 +565,7 @@ class Run:
         """
         own = torch.as_tensor(value, dtype=torch.float64).detach().cpu()
         pairs = [pair for pair in self.gather([own.tolist(), _number(weight)]) if pair[1]]
-        total = sum((torch.tensor(each, dtype=torch.float64) * share for each, share in pairs),
-                    torch.zeros_like(own))
+        total = sum((own.new_tensor(each) * share for each, share in pairs), torch.zeros_like(own))
         mean = total / sum(share for _, share in pairs)
         if not isinstance(value, torch.Tensor):
             return mean.tolist()
@@ -593,7 +591,7 @@ class Run:
             self._egress.check_texts("run.log", list(values))
         for name, value in values.items():
             if name == "loss" and not self._progress.due:
-                self._parts.metrics.add_loss(_number(value), 1.0)
+                self._parts.metrics.add_loss(value, 1.0)
             elif self._link and self._agreement and math.isfinite(number := _number(value)):
                 step = max(self.step - (self._progress.due and not self._progress.averaged), 0)
                 self._agreement.metrics.record(

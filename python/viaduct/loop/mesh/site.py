@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import itertools
 import json
 import os
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 # Ranks wait here while another site is away. A rank that dies closes its sockets, which ends it.
 WAIT = timedelta(days=365)
 NCCL_WAIT = timedelta(days=24)      # its milliseconds fit into 32 bits
+VOTE_WAIT = timedelta(seconds=10)
 LENGTH = struct.Struct("<Q")
 ROOM_BYTES, MOST_ROOM_BYTES = 2048, 1 << 16     # of a message's first collective
 _serial = itertools.count()
@@ -69,6 +71,8 @@ class Site:
                  data_mesh: DeviceMesh | dist.ProcessGroup | None = None) -> None:
         self.model = model
         self._group: Any = None
+        self._store: Any = None
+        self._vote = ""     # the key of the latest
         self._room_bytes = {"gather": ROOM_BYTES, "broadcast": ROOM_BYTES}
         self._pid, self._started = os.getpid(), None
         if int(os.environ.get("WORLD_SIZE") or 1) > 1 and not dist.is_initialized():
@@ -84,6 +88,7 @@ class Site:
             store = dist.PrefixStore(f"viaduct/{next(_serial)}",
                                      dist.distributed_c10d._get_default_store())
             self._group = dist.ProcessGroupGloo(store, self.rank, self.size, WAIT)
+            self._store = dist.PrefixStore("votes", store)
             atexit.register(self._exit)
         found = self.share(lambda: self._describe(data_mesh))
         _check_ignored(found)
@@ -144,6 +149,24 @@ class Site:
         if self.size > 1:
             self.collective("barrier", dist.BarrierOptions())
 
+    def all_come(self, key: str) -> bool:
+        """Whether all ranks call this with the key, which is new, within VOTE_WAIT. No collective:
+        a rank may stay away. All that ask get the same answer, as the first one written counts."""
+        store, before, self._vote = self._store, self._vote, key
+        try:
+            is_last = store.add(f"{key}/ranks", 1) == self.size
+            if not is_last:
+                with contextlib.suppress(RuntimeError):     # the time is over
+                    store.wait([key], VOTE_WAIT)
+            answer = store.compare_set(key, "", "yes" if is_last else "no")
+            if is_last:     # a store without libuv may wake the others only for this
+                store.set(key, answer)
+            for old in (before, f"{before}/ranks") if is_last and before else ():
+                store.delete_key(old)
+        except RuntimeError:        # the store's rank has died, which the next collective tells
+            return False
+        return bool(answer == b"yes")
+
     def _widen(self, kind: str, length: int) -> None:
         """So that the next message of this length takes one collective. Equal on all ranks."""
         if length <= MOST_ROOM_BYTES:
@@ -171,7 +194,7 @@ class Site:
 
     def close(self) -> None:
         """No collective. torch.distributed stays, as the script may use it after the loop."""
-        self._group = None
+        self._group = self._store = None
 
     def _exit(self) -> None:
         """A thread of gloo that frees a tensor while the interpreter ends aborts the process, so

@@ -7,6 +7,7 @@ from typing import Callable
 
 import torch
 
+from ..mesh import buckets
 from ..mesh.site import Site
 from ..tensors.local_shards import is_distributed
 from .notes import BufferList, Note
@@ -18,6 +19,14 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
     """Its elements in row-major order. NumPy may be missing, and lacks bfloat16."""
     plain = tensor.detach().cpu().contiguous()
     return ctypes.string_at(plain.data_ptr(), plain.nbytes) if plain.nbytes else b""
+
+
+def _bytes_in(contiguous: torch.Tensor) -> torch.Tensor:
+    return contiguous.as_strided((contiguous.numel(),), (1,)).view(torch.uint8)
+
+
+def _fits(buffer: torch.Tensor, shape: list[int], size_bytes: int) -> bool:
+    return 0 < size_bytes == buffer.nbytes and list(buffer.shape) == shape and all(buffer.stride())
 
 
 def shares_by_default(model: torch.nn.Module) -> bool:
@@ -37,6 +46,8 @@ class Buffers:
         held = [json.loads(text) for text in site.gather(json.dumps(sizes).encode())]
         self.size_bytes = sum({k: v for each in held for k, v in each.items()}.values())
         self._gives = set(sizes).difference(*held[:site.rank])
+        self._rank = site.rank
+        self.rank_0_has_all = bool(held[0]) and all(set(each) <= set(held[0]) for each in held)
         self._last: dict[str, torch.Tensor] = {}
 
     def _plain(self) -> dict[str, torch.Tensor]:
@@ -48,9 +59,9 @@ class Buffers:
         self._last = {name: buffer.clone() for name, buffer in self._plain().items()
                       if name in self._gives and buffer.nbytes > SMALL_BYTES}
 
-    def pack(self, whole: bool = False) -> tuple[BufferList, bytes]:
-        """The list and the data for this rank's note."""
-        listed, pieces = [], []
+    def due(self, whole: bool = False) -> tuple[BufferList, list[torch.Tensor]]:
+        """The list for this rank's note, and those buffers."""
+        listed, found = [], []
         for name, buffer in self._plain().items() if self._gives else ():
             if name not in self._gives:
                 continue
@@ -60,8 +71,32 @@ class Buffers:
                     continue
                 self._last[name] = buffer.clone()
             listed.append((name, list(buffer.shape), buffer.nbytes))
-            pieces.append(bytes_of(buffer))
-        return listed, b"".join(pieces)
+            found.append(buffer)
+        return listed, found
+
+    def pack(self, whole: bool = False) -> tuple[BufferList, bytes]:
+        """The list and the data for this rank's note."""
+        listed, found = self.due(whole)
+        return listed, b"".join(map(bytes_of, found))
+
+    def broadcast(self, listed: BufferList, given: list[torch.Tensor], gpu: torch.device) -> None:
+        """Collective. As take(), from GPU to GPU, so that the host need not wait for them.
+
+        listed: by rank 0. given: by due().
+        """
+        if self._rank == 0:
+            buckets.from_first([_bytes_in(each.data.contiguous()) for each in given], gpu, 0)
+            return
+        buffers, rooms, scattered = self._plain(), [], []
+        for name, shape, size_bytes in listed:
+            buffer = buffers.get(name)
+            if buffer is None or not _fits(buffer, shape, size_bytes):
+                rooms.append(torch.empty(size_bytes, dtype=torch.uint8, device=gpu))
+                continue
+            rooms.append(buffer.data.contiguous())
+            scattered += [] if buffer.is_contiguous() else [(buffer.data, rooms[-1])]
+        buckets.from_first(list(map(_bytes_in, rooms)), gpu, self._rank)
+        buckets.copy_all(scattered)
 
     def take(self, note: Note) -> None:
         """From the note of the first site. A cache that has grown to another shape stays."""
@@ -70,10 +105,8 @@ class Buffers:
         buffers, data, at = self._plain(), bytearray(note.data), 0
         for name, shape, size_bytes in note.fields["buffers"]:
             buffer = buffers.get(name)
-            if size_bytes and buffer is not None and (list(buffer.shape), buffer.nbytes) == (
-                    shape, size_bytes):
+            if buffer is not None and _fits(buffer, shape, size_bytes):
                 value = torch.frombuffer(data[at:at + size_bytes], dtype=buffer.dtype).view(shape)
                 # Through .data, because a graph that is still needed may hold the buffer.
-                if 0 not in buffer.stride():
-                    buffer.data.copy_(value)
+                buffer.data.copy_(value)
             at += size_bytes

@@ -4,11 +4,13 @@ DDP would reduce them a second time. It also lays out its buckets anew after the
 of a process, which changes the order of its sums: a restart would then change the bits.
 """
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+
+from ..tensors import devices
 
 
 class Handover:
@@ -16,24 +18,32 @@ class Handover:
 
     def __init__(self, objects: Iterable[object]) -> None:
         self._active = True
-        for model in objects:
-            for module in model.modules() if isinstance(model, torch.nn.Module) else ():
-                if isinstance(module, DistributedDataParallel):
-                    with contextlib.suppress(RuntimeError):     # it has a hook
-                        module.register_comm_hook(module.process_group, self._reduce)
+        self.wrappers = list(dict.fromkeys(
+            module for model in objects if isinstance(model, torch.nn.Module)
+            for module in model.modules() if isinstance(module, DistributedDataParallel)))
+        self.hooked: list[DistributedDataParallel] = []
+        self.listeners: dict[int, Callable[[dist.GradBucket], None]] = {}   # by index in `hooked`
+        for module in self.wrappers:
+            with contextlib.suppress(RuntimeError):     # it has a hook
+                module.register_comm_hook((module.process_group, len(self.hooked)), self._reduce)
+                self.hooked.append(module)
 
     def close(self) -> None:
         """DDP averages again. A hook cannot be removed."""
         self._active = False
+        self.wrappers, self.hooked, self.listeners = [], [], {}     # the hook would keep them
 
     # DDP compares these annotations with the classes, so they cannot be postponed.
-    def _reduce(self, group: "dist.ProcessGroup",
+    def _reduce(self, state: "tuple[dist.ProcessGroup, int]",
                 bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        group, number = state
         if not self._active:
             from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
             return allreduce_hook(group, bucket)
+        if number in self.listeners:
+            self.listeners[number](bucket)
         gradients = bucket.buffer()
         done: torch.futures.Future[torch.Tensor] = torch.futures.Future(
-            devices=[gradients.device] if gradients.is_cuda else None)
+            devices=[gradients.device] if devices.is_gpu(gradients.device) else None)
         done.set_result(gradients)
         return done

@@ -13,6 +13,7 @@ from ..tensors.local_shards import local
 from .buffers import bytes_of
 
 TENSORS = 8     # of a gradient, which are enough to tell two batches apart
+PIECE_ELEMENTS = 1 << 24    # a whole embedding in double precision may not fit into a GPU
 
 
 class FirstBatch(TypedDict):
@@ -64,7 +65,9 @@ class DuplicateCheck:
         """Norms, not bits, because different hardware rounds differently."""
         dense = (local(gradients[name]) for name in sorted(gradients)
                  if not gradients[name].is_sparse)
-        norms = (float(gradient.abs().double().square().sum()) for gradient in dense)
+        norms = (float(sum(piece.abs().double().square().sum()
+                           for piece in gradient.flatten().split(PIECE_ELEMENTS)))
+                 for gradient in dense)
         return {"input": self._input, "norms": list(itertools.islice(filter(None, norms), TENSORS))}
 
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import functools
 import random
+import traceback
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Callable
@@ -16,6 +17,7 @@ from torch.optim.optimizer import (
 from torch.utils.data import DataLoader, Sampler
 
 from ..state.capture import State
+from . import untouched
 
 TRIAL_SEALS = 3
 
@@ -62,6 +64,7 @@ class GradHooks:
 
     def close(self) -> None:
         """PyTorch is as before."""
+        untouched.release_all()
         for hook in self._hooks:
             hook.remove()
 
@@ -84,6 +87,7 @@ class GradHooks:
 
     def pending(self) -> list[str]:
         """Gradients that the script still needs, so that a seal must keep them."""
+        untouched.release_all()
         # In the first steps nobody knows yet whether the script zeroes them.
         keeps_all = self._adds_up or self._seals < TRIAL_SEALS
         self._seals += 1
@@ -127,6 +131,10 @@ class GradHooks:
             return
         own = next((name for name in names if name in self.own), None)
         if own or self._stepped_at.get(optimizer, 0) == self._averages:
+            # torch.distributed.checkpoint fills an empty state by a step with zeros and lr=0.
+            if any(frame.f_code.co_name == "_init_optim_state"
+                   for frame, _ in traceback.walk_stack(None)):
+                return
             raise RuntimeError(
                 f"{kind}.step() used a gradient of '{own or names[0]}' that only this rank has. "
                 "Call run.average() after the last backward() and before each optimizer's step.")

@@ -1,11 +1,11 @@
 """What the sites do to their gradients and weights together: average, merge, compare, copy."""
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 
-from ..mesh import models
+from ..mesh import models, transport_check
 from ..settings import Settings
 from ..state.capture import State
 from . import drift, duplicate_data
@@ -13,9 +13,11 @@ from .buffers import Buffers
 from .communicator import Communicator
 from .ddp import Handover
 from .duplicate_data import DuplicateCheck
+from .early_sums import EarlySums
 from .grad_hooks import GradHooks
 from .group import Group, Result, Tensors
 from .late_outer import LateOuter
+from .notes import ReaderFields
 from .outer import Outer
 
 
@@ -29,6 +31,11 @@ class Weights:
         self.parameters, self.hooks, self.buffers = parameters, hooks, buffers
         self._ddp, self._duplicates = ddp, duplicates
         self.outer = _outer_of(settings, parameters)
+        site = group.site
+        # Neither gradients nor buffers need to reach the host.
+        self._stays_on_gpus = group.sums.on_gpus and bool(self.outer or not settings.across)
+        self._early = (EarlySums(site, group.sums, parameters, ddp)
+                       if self._stays_on_gpus and site.size == site.data_size > 1 else None)
 
     def imitate(self, settings: Settings) -> None:
         """Outside a run, for `viaduct plan`: keeps the outer state that such a run would keep."""
@@ -40,9 +47,15 @@ class Weights:
         self._ddp.close()
         self._duplicates.close()
 
-    def average(self, only: Iterable[torch.Tensor] | None, count: float | None) -> None:
-        """With local steps, over this site only."""
+    def average(self, only: Iterable[torch.Tensor] | None, count: float | None,
+                look: Callable[[], None] | None = None) -> None:
+        """With local steps, over this site only. look: only reads the rank's own gradients."""
         names = self.parameters if only is None else self.hooks.names_of(only)
+        fields: ReaderFields = {"count": count}
+        if self._early:
+            fields["value"] = self._early.report(names)
+        if look:
+            look()
         gradients = {name: gradient for name in names
                      if (gradient := self.parameters[name].grad) is not None}
         if self._duplicates.is_open:
@@ -51,10 +64,14 @@ class Weights:
             result = self._comm.exchange("first", fields={"first": first})
             duplicate_data.check({site: note.fields["first"]
                                   for site, note in result.sites.items()})
-        listed, data = self.buffers.pack() if self._group.leads or self.outer else ([], b"")
-        result = self._comm.exchange("average", fields={"count": count, "buffers": listed},
-                                     data=data, values=gradients, between_sites=self.outer is None)
-        means = self._group.mean(result, gradients, _divisor(result))
+        if self._stays_on_gpus:
+            result, means = self._average_on_gpus(fields, gradients)
+        else:
+            gives = self._group.leads or self.outer
+            fields["buffers"], data = self.buffers.pack() if gives else ([], b"")
+            result = self._comm.exchange("average", fields=fields, data=data, values=gradients,
+                                         between_sites=self.outer is None)
+            means = self._group.mean(result, gradients, _divisor(result))
         for name, mean in means.items():
             if mean is not gradients.get(name):
                 self.parameters[name].grad = mean
@@ -62,6 +79,24 @@ class Weights:
         self.take_buffers(result)
         if self.outer:
             self.outer.track(means)
+
+    def _average_on_gpus(self, fields: ReaderFields, gradients: Tensors) -> tuple[Result, Tensors]:
+        """Only queues kernels, so the host does this while the backward pass still runs."""
+        sums, readers = self._group.sums, self._group.site.data_size
+        given, data = None, b""
+        if readers > 1 and self.buffers.rank_0_has_all and sums.may_use(transport_check.broadcast):
+            fields["buffers"], given = self.buffers.due()
+        elif readers > 1:
+            fields["buffers"], data = self.buffers.pack()
+        result = self._comm.exchange("average", fields=fields, data=data, values=gradients,
+                                     between_sites=self.outer is None)
+        known = (self._early.agree([each["value"] for each in result.readers.values()])
+                 if self._early else None)
+        means = sums.average(gradients, readers / _divisor(result), result.used, known)
+        if given is not None:
+            self.buffers.broadcast(result.sites[self._group.name].fields["buffers"], given,
+                                   sums.device)
+        return result, means
 
     def merge(self, last: bool) -> None:
         """Ends a round of local steps, if it has any."""

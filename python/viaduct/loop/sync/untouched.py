@@ -1,0 +1,49 @@
+"""Tells whether the script has used a gradient since its backward pass, without asking the GPU.
+
+A tensor's version misses changes through `.data` and by collectives. So a watched gradient has a
+class that sees each use from Python. The first use makes all of them plain tensors again.
+"""
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+
+OWN_USES = 2    # of a storage that no other tensor shares: the tensor's, and that of the question
+_watched: dict[int, weakref.ref[torch.Tensor]] = {}
+Mark = tuple[int, int]
+
+
+class _Watched(torch.Tensor):
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        release_all()
+        if any(kind not in (cls, torch.Tensor) for kind in types):
+            return func(*args, **(kwargs or {}))
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **(kwargs or {}))
+
+
+def watch(gradient: torch.Tensor) -> Mark:
+    """One that shares its memory counts as used at once."""
+    mark = id(gradient), gradient._version
+    if type(gradient) is torch.Tensor and gradient.layout == torch.strided and (
+            torch._C._storage_Use_Count(gradient.untyped_storage()._cdata) <= OWN_USES):
+        _watched[id(gradient)] = weakref.ref(gradient)
+        gradient.__class__ = _Watched
+    return mark
+
+
+def release(gradient: torch.Tensor | None, mark: Mark | None) -> bool:
+    """Whether it is as at watch(). No mark: there was no gradient."""
+    if gradient is None or type(gradient) is not _Watched:
+        return gradient is None and mark is None
+    _watched.pop(id(gradient), None)
+    gradient.__class__ = torch.Tensor       # type: ignore[assignment]
+    return (id(gradient), gradient._version) == mark
+
+
+def release_all() -> None:
+    while _watched:
+        release(_watched.popitem()[1](), None)
