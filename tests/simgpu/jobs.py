@@ -16,6 +16,8 @@ import simgpu
 FOLDER, OPTIONS = Path(sys.argv[1]), json.loads(sys.argv[2])
 SITE = os.environ["VIADUCT_SITE"]
 ME, ON_GPU = SITE + os.environ["LOCAL_RANK"], SITE not in OPTIONS.get("cpu", "")
+if OPTIONS.get("swaps") and any(FOLDER.glob("*:stop:*")):
+    ON_GPU = not ON_GPU
 simgpu.switch(**OPTIONS.get("switches", {}).get(ME, {}))
 torch.manual_seed(0)
 WORDS = torch.randint(50, (OPTIONS.get("samples", 512), 6))
@@ -46,9 +48,10 @@ def fault(step):
         name = f"{ME}:{kind}:{step}"
         if name in OPTIONS.get("faults", ()) and not (FOLDER / name).exists():
             (FOLDER / name).touch()
-            while kind == "stop":       # until the test has stopped the run
+            if kind == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            while not (FOLDER / name).read_text():      # until the test has stopped the run
                 time.sleep(0.05)
-            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def tell(model, **values):

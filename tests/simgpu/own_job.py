@@ -35,6 +35,6 @@ for step in run.steps(OPTIONS.get("steps", 12)):
     optimizer.step()
     optimizer.zero_grad()
     jobs.fault(step)
-    kept["loss"] = kept["loss"] + (run.mean(loss.detach()) if step % 5 == 0 else loss.detach())
+    kept["loss"] = kept["loss"] + (run.mean(loss.detach()) if step % 4 == 2 else loss.detach())
 run.leave()
 jobs.tell(model, loss=kept["loss"].item())

@@ -1,5 +1,6 @@
 """Whole runs of the scripts that use jobs.py."""
 import json
+import subprocess
 from pathlib import Path
 
 import harness
@@ -18,10 +19,14 @@ def _run_until(spec, mark, *words):
     directory = spec.parent / "run"
     process = harness.start(spec, directory, *words)
     harness.wait_for(lambda: mark.exists() or process.poll() is not None, own_runs.TIMEOUT_S, 0.1)
-    harness.viaduct("stop", directory)
-    process.communicate(timeout=own_runs.TIMEOUT_S)
+    assert mark.exists(), _outputs(spec.parent)
+    with subprocess.Popen([harness.PROGRAM, "stop", directory]):
+        harness.wait_for(lambda: harness.events(directory, "stopped") or process.poll() is not None,
+                         own_runs.TIMEOUT_S, 0.1)
+        mark.write_text("stopped")      # else the agent would give the busy script time to end
+        process.communicate(timeout=own_runs.TIMEOUT_S)
     report = harness.report(directory)
-    assert report.get("status") == "stopped" and mark.exists(), _outputs(spec.parent)
+    assert report.get("status") == "stopped", _outputs(spec.parent)
     assert report["checkpoint"]["step"] > 0
 
 
@@ -37,7 +42,7 @@ def run(folder, script, ranks, top=None, notices=(), **options):
     """
     spec = own_runs.write_spec(folder, HERE / script, folder, json.dumps(options), ranks=ranks,
                                **(top or {}))
-    faults, again = options.get("faults", ()), ["--resume"] * (folder / "run").exists()
+    faults, again = options.get("faults", ()), []
     for stop in (each for each in faults if ":stop:" in each):
         _run_until(spec, folder / stop, *again)
         again = ["--resume"]

@@ -1,0 +1,24 @@
+"""Makes Accelerate and Lightning, which know devices by name, take the simulated one as a GPU."""
+import os
+
+import torch
+
+
+def for_accelerate(device):
+    import accelerate
+    os.environ["ACCELERATE_TORCH_DEVICE"] = str(device)
+    accelerate.PartialState._prepare_backend = lambda *_: ("simnccl",
+                                                           accelerate.DistributedType.MULTI_GPU)
+
+
+def for_lightning():
+    """The `accelerator` of its Trainer."""
+    from lightning.pytorch.accelerators import CPUAccelerator
+
+    class Simulated(CPUAccelerator):
+        setup_device = staticmethod(torch.sim.set_device)
+
+        @staticmethod
+        def get_parallel_devices(devices):
+            return [torch.device("sim", index) for index in range(devices)]
+    return Simulated()
