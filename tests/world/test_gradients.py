@@ -23,7 +23,8 @@ def line_of(program, words):
     return f"{program}:{next(n for n, line in enumerate(lines, 1) if words in line)}"
 
 
-@pytest.mark.parametrize(("name", "levels", "bits"), [("int8", 127, 8.5), ("int4", 7, 4.5)])
+@pytest.mark.parametrize(("name", "levels", "bits"),
+                         [("int8", 127, 8.5), ("int4", 7, 4.5), ("bf16", 128, 16.5)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 def test_each_tensor_has_its_own_scales_and_keeps_infinities(name, levels, bits, dtype):
     torch.manual_seed(0)
