@@ -81,7 +81,7 @@ class Watch:
     def collective(self, name: str, group: object) -> None:
         if not self._data_ranks:
             return
-        inner = sys._getframe()
+        inner = sys._getframe(1)    # the own frame would form a cycle that keeps tensors alive
         frame, indirect = callers.own_caller(inner)
         # A framework's barrier guards files, and each site has its own.
         if not frame or (indirect and name == "barrier") or not self._would_span_sites(group):
