@@ -26,7 +26,7 @@ def new_world(ranks=None):
 
 def gather_counts(device, ranks, in_site=False):
     world, count = new_world(ranks), torch.tensor(device.index + 5, device=device)
-    with world.inside_site(in_site), simgpu.counted() as counts:
+    with world.inside_site(in_site), world.gathering_alike(), simgpu.counted() as counts:
         parts = world.gather_tensors(count)
     assert {(part.device, part.dim()) for part in parts} == {(device, 0)}
     return torch.stack(parts).cpu().tolist(), counts["waits"]
@@ -35,6 +35,16 @@ def gather_counts(device, ranks, in_site=False):
 def test_a_count_that_stays_in_the_site_needs_no_wait():
     assert simgpu.ranks(2, gather_counts, ["a/0", "a/1"]) == [([5, 6], 0)] * 2
     assert simgpu.ranks(2, gather_counts, ["a/0", "a/1", "b/0"], True) == [([5, 6], 0)] * 2
+
+
+def test_ranks_with_different_shapes_take_the_same_way():
+    def gather(device):
+        world = new_world()
+        world.new_batch()
+        mine = torch.ones([1] * device.index, device=device)
+        return [part.cpu().tolist() for part in world.gather_tensors(mine)]
+
+    assert simgpu.ranks(2, gather) == [[1, [1]]] * 2
 
 
 def test_a_count_of_all_sites_is_copied_once_in_each_direction():

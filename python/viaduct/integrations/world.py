@@ -37,7 +37,7 @@ class World:
         self.local_steps, self.has_sources = started.local_steps, bool(started.sources)
         self._planned_rank = rank()
         self.in_site = False        # collectives stay inside the site
-        self._is_own_job = False
+        self._is_own_job = self._alike = False
         self.in_pass = False        # from the first training batch of a pass to its end
         self.left = False
         self.in_phase = bool(started.phase)       # for an export or a plan
@@ -137,6 +137,15 @@ class World:
             self._is_own_job = before
 
     @contextlib.contextmanager
+    def gathering_alike(self) -> Iterator[None]:
+        """For code whose tensors surely have one shape, type and kind of device on all ranks."""
+        before, self._alike = self._alike, True
+        try:
+            yield
+        finally:
+            self._alike = before
+
+    @contextlib.contextmanager
     def watched(self) -> Iterator[None]:
         """For work that was divided among the ranks, and must be done again if some go."""
         before, self._watched = self._watched, True
@@ -182,12 +191,12 @@ class World:
         return parts
 
     def _stays_on_device(self, tensor: torch.Tensor) -> bool:
-        """A count or a loss that no other site needs. Only these surely have one shape."""
+        """A count or a loss that no other site needs. All ranks must answer alike."""
         if tensor.dim() or tensor.is_cpu or not self.in_pass or self.in_phase:
             return False
         if self.spans_sites and len(self.hooks.ranks) > self.site_size:
             return False
-        return self.site_size == 1 or tensor.device.type in _served_devices()
+        return self.site_size == 1 or (self._alike and tensor.device.type in _served_devices())
 
     def exchange(self, data: bytes) -> list[bytes]:
         """gather(), where a restart does not come through on the way to its step."""

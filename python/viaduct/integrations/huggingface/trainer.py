@@ -174,8 +174,9 @@ class _Trainer(Base):
         everyone = world()
         if not (everyone.has_sources and everyone.spans_sites and not everyone.in_phase
                 and self.args.average_tokens_across_devices):
-            return super()._get_num_items_in_batch(*args, **options)
-        with everyone.inside_site():
+            with everyone.gathering_alike():
+                return super()._get_num_items_in_batch(*args, **options)
+        with everyone.inside_site(), everyone.gathering_alike():
             count = super()._get_num_items_in_batch(*args, **options)
         return None if count is None else everyone.mean(count / everyone.site_size) * everyone.size
 
