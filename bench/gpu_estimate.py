@@ -1,0 +1,132 @@
+"""Estimates the step of a script on 8 H100 per site. Nothing here has run on a GPU.
+
+The real code runs on the simulated GPU of the tests, with tensors that have no storage. This file
+prices its counts. Run it on a quiet machine, with the Python of build/venv-oracle.
+"""
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from viaduct.loop.settings import Settings
+
+ROOT = Path(__file__).resolve().parents[1]
+ALONE_S = {"1B": 0.5, "8B": 2.0}
+LINK_BYTES_PER_S, ROUND_TRIP_S = 10e9 / 8, 0.05
+# Seconds for one of each count. All are added up, as if the host and the GPU took turns.
+PRICES = {"host_s": 1, "kernels": 6e-6, "copies": 6e-6, "collectives": 20e-6, "waits": 20e-6,
+          "kernel_bytes": 1 / 2e12, "collective_bytes": 1 / 200e9,
+          "to_host_pinned_bytes": 1 / 25e9, "to_device_pinned_bytes": 1 / 25e9,
+          "to_host_pageable_bytes": 1 / 10e9, "to_device_pageable_bytes": 1 / 10e9,
+          "journal_bytes": 1 / 2e9, "registered_bytes": 1 / 2e9, "gloo_calls": 0.3e-3,
+          "rounds": 1e-3}
+CASES: dict[str, tuple[int, dict[str, object]]] = {
+    "one-site": (1, {}), "sync": (2, {}),
+    "local": (2, {"mode": "local", "every": 50, "overlap": 25, "codec": "int4"})}
+TELLS_SETTINGS = """import os, time
+with open(f"{os.getpid()}", "w") as file:
+    file.write(os.environ["VIADUCT_LOOP"])
+os.rename(file.name, "settings")
+time.sleep(600)"""
+Counts = Mapping[str, float]
+
+
+def settings_of(sites: int, between: Mapping[str, object]) -> Settings:
+    """What a rank gets from the spec that `viaduct init` writes."""
+    from viaduct.loop.settings import from_environment
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run([ROOT / "viaduct", "init", "--torch", "--sites", str(sites)], cwd=folder,
+                       check=True, capture_output=True)
+        Path(folder, "train.py").write_text(TELLS_SETTINGS)
+        keys = [f"sync.between.{key}={value}" for key, value in between.items()]
+        with subprocess.Popen([ROOT / "viaduct", "run", "train.yaml", "export=null", *keys],
+                              cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as run:
+            while not Path(folder, "settings").exists():
+                if run.poll() is not None:
+                    sys.exit(run.communicate()[0].decode())
+                time.sleep(0.1)
+            run.terminate()
+            run.communicate()
+        os.environ["VIADUCT_LOOP"] = Path(folder, "settings").read_text()
+    return from_environment()
+
+
+def price_s(counts: Counts, alone: Counts | None = None) -> float:
+    """What Viaduct spares of one count does not pay for another."""
+    return sum(price * max(counts[key] - (alone[key] if alone else 0), 0)
+               for key, price in PRICES.items())
+
+
+def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
+            link_ratio: float) -> dict[str, float]:
+    """To a mean step, by cause."""
+    from viaduct.loop.checkpoint import pace_policy
+    from viaduct.loop.sync import drift
+    step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average"))
+            for key in PRICES}
+    added = {"step": price_s(step, parts["backward alone"])}
+    given = parts["end_round" if settings.local else "average"]
+    link_s = link_ratio * given["link_bytes"] / LINK_BYTES_PER_S + 3 * ROUND_TRIP_S
+    sum_bytes = 0
+    if local := settings.local:
+        added["rounds"] = (price_s(given) + price_s(parts["merge"])) / local.every
+        added["link"] = max(link_s - settings.overlap * alone_s, 0) / local.every
+    elif settings.across:
+        added["link"], sum_bytes = link_s, int(given["to_device_pinned_bytes"])
+    seal_s = price_s(parts["seal"])
+    steps = pace_policy.interval([pace_policy.wish(pace_policy.Costs(
+        seal_s, alone_s + sum(added.values()), int(parts["seal"]["to_host_pinned_bytes"]),
+        sum_bytes, sum_bytes))]) if settings.paced else settings.seal_every
+    if local:       # one at the round's end, and none in flight
+        inside = range(max(steps, settings.overlap), local.every - steps + 1, steps)
+        added["seals"] = seal_s * (1 + len(inside)) / local.every
+    else:
+        added["seals"] = (seal_s + (steps - 1) * sum_bytes * PRICES["journal_bytes"]) / steps
+    compare_s = price_s(parts["compare"])
+    added["hashes"] = compare_s / drift.EVERY_STEPS if settings.across else 0
+    added["checkpoints"] = (seal_s + compare_s) / (
+        settings.checkpoint_every or settings.checkpoint_every_s / alone_s)
+    return added
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=ALONE_S, default=list(ALONE_S))
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--steps", type=int, default=6, help="whose medians count")
+    parser.add_argument("--link-ratio", type=float, default=1.1,
+                        help="an exchange's time over what the link needs for its bytes")
+    parser.add_argument("--counts", action="store_true", help="print them too")
+    options = parser.parse_args()
+    sys.path[:0] = [str(ROOT / "python"), str(ROOT / "tests")]
+    count = importlib.import_module("simgpu.step_counts").count
+    for case in options.cases:
+        sites, between = CASES[case]
+        settings, codec = settings_of(sites, between), between.get("codec", "none")
+        for model in options.models:
+            parts, alone_s = count(model, settings, codec, options.steps), ALONE_S[model]
+            added = added_s(parts, settings, alone_s, options.link_ratio)
+            total_s = sum(added.values())
+            bytes_s = parts["average"]["link_bytes"] / LINK_BYTES_PER_S
+            ratio = (f"alone plus {total_s / bytes_s:.3f} times the link's {bytes_s:.1f} s"
+                     if case == "sync" else f"{1 + total_s / alone_s:.3f} times alone")
+            print(f"{case} {model}: an estimated {alone_s + total_s:.3f} s, {ratio}; "
+                  f"{parts['memory']['extra_bytes'] / 1e9:.2f} GB more on a GPU\n    ms:",
+                  ", ".join(f"{name} {1e3 * each:.1f}" for name, each in added.items()), flush=True)
+            for name, counts in parts.items() if options.counts else ():
+                print(f"    {name}:", json.dumps({key: float(f"{counts[key]:.3g}")
+                                                  for key in PRICES if counts[key]}))
+
+
+if __name__ == "__main__":
+    main()
