@@ -3,12 +3,12 @@
 #ifndef VIADUCT_CLI_DRILL_H
 #define VIADUCT_CLI_DRILL_H
 
-#include <jansson.h>
 #include <limits.h>
 #include <signal.h>
 
 #include "ckpt/ckpt.h"
 #include "cli/cli.h"
+#include "cli/json_fields.h"
 
 #define DRILL_PATH_BYTES (PATH_MAX + 200)
 #define DRILL_TRIALS 2
