@@ -21,7 +21,7 @@ def with_trainer():
     frameworks.for_accelerate(simgpu.start())
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(
         vocab_size=50, hidden_size=16, intermediate_size=32, num_hidden_layers=1,
-        num_attention_heads=2, attention_dropout=OPTIONS["dropout"]))
+        num_attention_heads=2, attention_dropout=OPTIONS["dropout"])).to("sim")
     data = [{"input_ids": each, "labels": each} for each in jobs.WORDS]
     sharded = {"fsdp": True, "fsdp_config": {"version": 2}} if OPTIONS["kind"] == "fsdp" else {}
     arguments = transformers.TrainingArguments(
@@ -40,7 +40,7 @@ def with_accelerate():
         fsdp_version=2, cpu_ram_efficient_loading=True) if OPTIONS["kind"] == "fsdp" else None
     accelerator = viaduct.Accelerator(mixed_precision="bf16" if plugin else "fp16",
                                       fsdp_plugin=plugin, gradient_accumulation_steps=2)
-    model = jobs.network()
+    model = jobs.network().to("cpu" if plugin else "sim")
     model, optimizer, loader = accelerator.prepare(
         model, torch.optim.AdamW(model.parameters(), 0.01),
         torch.utils.data.DataLoader(jobs.DATA, 2, shuffle=True, pin_memory=True))

@@ -65,9 +65,10 @@ class Collectives:
         for work in self._calls.before(call):
             work.settle()
         with torch.inference_mode(False), torch.no_grad():   # another thread changes it
-            summed, wait = how.before(flat(call.reads, copy)), None
+            summed = how.before(flat(call.reads, copy))
+        wait: Callable[[], None] | None = None
         if len(self._members.here) > 1:
-            options = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
+            options: Any = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
             options.reduceOp = how.native
             start = self._native.reduce if call.crosses else self._native.allreduce
             wait = wait_elsewhere(start([summed], options), summed.device)
