@@ -84,10 +84,13 @@ static void *serve(void *arg)
 
 static unsigned callers_max(const struct job_spec *spec)
 {
-    unsigned callers = 0;
+    unsigned callers = 0, per_rank = CALLERS_PER_RANK;
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (spec->torchrun && s->via != VIA_JOIN) /* program and parent dial each server */
+            per_rank += 2 * (s->ps_shards + 1);
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
         if (s->via == VIA_JOIN)
-            callers += CALLERS_PER_RANK * s->ranks + s->nodes + (s->ps_shards + 1) * SERVERS_MAX;
+            callers += per_rank * s->ranks + s->nodes + (s->ps_shards + 1) * SERVERS_MAX;
     return MAX(callers, (unsigned)CALLERS_LEAST);
 }
 

@@ -414,12 +414,13 @@ static void take_back(const struct submitted *s, char *folder, size_t there)
         *strrchr(folder, '/') = '\0';
 }
 
-static int submit(const struct job *job, const struct args *a, struct submitted *s, struct err *err)
+static int submit(struct job *job, const struct args *a, struct submitted *s, struct err *err)
 {
     char path[PATH_MAX + 32];
     TRY(need_slurm_site(&job->spec, err));
     TRY(slurm_find("sbatch", path, sizeof path, err));
     TRY(run_path(job, args_value(a, "--dir"), s->dir, sizeof s->dir, err));
+    job_keep_servers(job, s->dir);
     const char *from = args_value(a, "--from");
     if (!from)
         TRY(rundirs_completed(s->dir, job, &s->completed, err));

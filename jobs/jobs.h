@@ -337,8 +337,13 @@ struct job {
     bool goes_back;          /* set by the caller: a resume with --from, which may change rates */
     char *resolved_yaml;     /* for anyone to read: it only refers to the values in `secrets` */
     struct secrets secrets;
-    const char *exposed; /* says which key outside of `worker` uses a secret; or NULL */
+    uint32_t default_servers; /* bits: sites of an own loop without ps_shards and ps_nodes */
+    const char *exposed;      /* says which key outside of `worker` uses a secret; or NULL */
 };
+
+/* For a resume of the run in `dir`: while the sites keep their sizes, its numbers of servers stay
+ * the default. So a new release changes nothing for pods that still run. */
+void job_keep_servers(struct job *job, const char *dir);
 
 /* Loads a spec file and overrides ("key.path=value"; YAML values). Returns 0 with job->spec
  * complete when there is no error-level problem, ERR_USAGE with job->problems filled otherwise (all

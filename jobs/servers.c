@@ -3,6 +3,9 @@
  * A server has one thread, and one connection to each partner. Their number is fixed before a
  * script has built its model, and before a Slurm job or a joined site has a machine. So it follows
  * the largest node in the spec. Each site adds up the whole model, so all get the same number. */
+#include <limits.h>
+#include <stdlib.h>
+
 #include "base/base.h"
 #include "jobs/check.h"
 
@@ -38,4 +41,37 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
     for (uint32_t i = 0; primaries && i < s->site_count; i++)
         if (open_sites >> i & 1)
             s->sites[i].ps_shards = MIN(each, primaries);
+}
+
+static bool has_same_sizes(const struct job *job, const struct job_spec *was)
+{
+    bool same = was->own_loop && was->site_count == job->spec.site_count;
+    for (uint32_t i = 0; same && i < was->site_count; i++) {
+        const struct job_site *a = &was->sites[i], *b = &job->spec.sites[i];
+        same = a->via == b->via && a->ps_nodes == b->ps_nodes &&
+               servers_wanted(a) == servers_wanted(b) &&
+               (a->ps_shards == b->ps_shards || job->default_servers >> i & 1);
+    }
+    return same;
+}
+
+void job_keep_servers(struct job *job, const char *dir)
+{
+    char path[PATH_MAX];
+    struct err ignored = ERR_INIT; /* the resume itself reports a damaged spec */
+    bool differs = false;
+    if (!job->default_servers)
+        return;
+    struct job *was = calloc(1, sizeof *was);
+    CHECK(was != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    if (job_load(was, path, NULL, 0, false, &ignored) == 0 && has_same_sizes(job, &was->spec))
+        for (uint32_t i = 0; i < job->spec.site_count; i++) {
+            differs = differs || job->spec.sites[i].ps_shards != was->spec.sites[i].ps_shards;
+            job->spec.sites[i].ps_shards = was->spec.sites[i].ps_shards;
+        }
+    job_fini(was);
+    free(was);
+    if (differs)
+        job_resolve_again(job);
 }

@@ -67,7 +67,7 @@ static void check_server_nodes(struct job *job, const struct tree *root, uint32_
 
 void read_sizes(struct job *job, const struct tree *root)
 {
-    uint32_t open_sites = 0;
+    job->default_servers = 0;
     for (uint32_t i = 0; i < job->spec.site_count; i++) {
         struct job_site *site = &job->spec.sites[i];
         if (!job->spec.own_loop) {
@@ -80,9 +80,9 @@ void read_sizes(struct job *job, const struct tree *root)
         if (site->ps_nodes)
             check_server_nodes(job, root, i);
         else if (!site_key(root, i, "ps_shards"))
-            open_sites |= 1U << i;
+            job->default_servers |= 1U << i;
     }
-    choose_servers(&job->spec, open_sites);
+    choose_servers(&job->spec, job->default_servers);
 }
 
 uint32_t job_ranks(const struct job_spec *spec)

@@ -237,6 +237,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
          resume = q->resume || again;
     const char *from = again ? NULL : q->from;
     *code = -1;
+    if (resume)
+        job_keep_servers(&s->job, dir);
     /* else the supervisor of an MPI world, which has used --site */
     if (!q->external_gang)
         TRY(check_site_option(&s->job.spec, q->site, err));

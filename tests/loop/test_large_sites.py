@@ -108,7 +108,8 @@ def test_a_death_while_sums_are_fetched_early(workspace, failpoint):
     assert not harness.events(run.dir, "rollback"), run.story()
 
 
-def test_a_hub_resumes_with_more_servers_than_its_sites_copy_of_the_spec_has(workspace):
+@pytest.mark.parametrize(("key", "count"), [("", 1), (', "ps_shards": 2', 2)], ids=["kept", "more"])
+def test_a_hub_resumes_with_its_servers_unless_the_spec_names_more(workspace, key, count):
     """As after an upgrade: earlier releases gave each site one server."""
     sites = [hub(ps_shards=1), *(site(name, 1, 1, via="join", threads=16, ps_shards=1)
                                  for name in "ab")]
@@ -118,10 +119,10 @@ def test_a_hub_resumes_with_more_servers_than_its_sites_copy_of_the_spec_has(wor
     run.reach(3)
     harness.kill_together([pid for pid, _ in harness.processes(run.dir)])
     spec = workspace / "job.yaml"
-    spec.write_text(spec.read_text().replace(', "ps_shards": 1', ""))
+    spec.write_text(spec.read_text().replace(', "ps_shards": 1', key))
     run.resume()
     run.release(3)
     run.reach(6)
-    run.wait_for(lambda: len(copies(run)) == len(harness.processes(workspace / "b", "ps")) == 2)
+    run.wait_for(lambda: len(copies(run)) == len(harness.processes(workspace / "b", "ps")) == count)
     run.release(6)
     run.completes()
