@@ -120,6 +120,21 @@ def test_a_parameter_keeps_its_residual_while_it_trains_and_rests_when_frozen():
     assert residuals == pytest.approx([1, 1.95, 0])
 
 
+def test_the_change_of_a_bf16_weight_that_only_another_site_trains_is_not_rounded(monkeypatch):
+    model = torch.nn.ParameterDict({"w": torch.zeros(1, dtype=torch.bfloat16)})
+    run, change = viaduct.join(model), torch.tensor([1.001])
+    weights, group = run._parts.weights, run._parts.group
+    weights.imitate(Settings(local=LocalSteps(1, 0, 1.0, 0.0)))
+    weights.outer.count_step()
+    with monkeypatch.context() as other_site:
+        other_site.setattr(group, "_used", lambda _: ["w"])
+        other_site.setattr(group, "mean", lambda result, into, _: group.sums.deliver(
+            lambda _: change, result.used, 1, into))
+        weights.merge(last=True)
+    run.leave()
+    assert torch.equal(weights.outer.common["w"], -change)
+
+
 # ---- loaders ----
 ROWS, PASSES = 240, 2       # whole batches for each number of readers
 

@@ -87,6 +87,11 @@ class Outer:
             [local(common) for common in self.common.values()],
             [local(self._parameters[name]) for name in self.common])))
 
+    def no_changes(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
+        """Of those that only others have trained. In 16 bits, their mean would be rounded."""
+        return {name: _wide(local(self._parameters[name])).zero_() for name in names
+                if name in self._parameters and name not in self.common}
+
     @timing.part("link")
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:

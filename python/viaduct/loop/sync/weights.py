@@ -106,6 +106,7 @@ class Weights:
         changes = self.outer.changes()
         listed, data = self.buffers.pack(whole=True) if self._group.leads else ([], b"")
         result = self._comm.exchange("merge", fields={"buffers": listed}, data=data, values=changes)
+        changes.update(self.outer.no_changes(result.used))
         self.outer.apply(self._group.mean(result, changes, result.total_weight), last)
         self.take_buffers(result)
 
