@@ -169,6 +169,11 @@ PATCHES: dict[str, Patch] = {
     "transformers.trainer:Trainer.train": Patch(
         "keeps a Trainer under torchrun from its real files and from uploads", _OF_TRAINER),
 
+    # ---- parallel: script, DDP on GPUs ----
+    "torch.utils._foreach_utils:_foreach_supported_types": Patch(
+        "a watched gradient is clipped by the kernels of a plain one, which round in their own way",
+        "simgpu/test_site_sums.py::test_a_rank_may_unscale_or_clip_before_the_average"),
+
     # ---- parallel: script, trainers ----
     "transformers.trainer:Trainer.__init__": Patch(
         "adapts the trainer of a program that does not import Viaduct",

@@ -173,6 +173,32 @@ def test_all_ranks_skip_the_step_in_which_one_overflows():
     simgpu.ranks(2, check_scaler)
 
 
+def check_hidden_uses(device):
+    def unscale(net):
+        scaler = torch.amp.GradScaler("sim", 8)
+        scaler.scale(net.bias.detach())
+        scaler.unscale_(torch.optim.SGD(net.parameters()))
+
+    make_small()
+    for use in (unscale, lambda net: dist.group.WORLD.allreduce([net.a.grad.data]).wait(),
+                lambda net: nn.utils.clip_grad_norm_([net.bias, net.a], 1)):
+        model = DistributedDataParallel(Net().to(device))
+        run, found = viaduct.join(model), []
+        for _ in run.steps(2):
+            model.zero_grad()
+            backward(model, run.rank)
+            with simgpu.counted() as counts:
+                use(model.module)
+            run.average()
+            found.append((gradients(model), counts["op:_foreach_norm"]))
+        run.leave()
+        torch.testing.assert_close(*found, rtol=0, atol=0)
+
+
+def test_a_rank_may_unscale_or_clip_before_the_average():
+    simgpu.ranks(2, check_hidden_uses)
+
+
 def check_two_models(device):
     make_small()
     one, two = (DistributedDataParallel(Net().to(device)) for _ in range(2))

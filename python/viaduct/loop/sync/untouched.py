@@ -5,10 +5,13 @@ class that sees each use from Python. The first use makes all of them plain tens
 """
 from __future__ import annotations
 
+import functools
 import weakref
 from typing import Any
 
 import torch
+
+from ... import patches
 
 OWN_USES = 2    # of a storage that no other tensor shares: the tensor's, and that of the question
 _watched: dict[int, weakref.ref[torch.Tensor]] = {}
@@ -25,11 +28,18 @@ class _Watched(torch.Tensor):
             return func(*args, **(kwargs or {}))
 
 
+@functools.cache
+def _count_as_plain() -> None:
+    patches.replace("torch.utils._foreach_utils:_foreach_supported_types",
+                    lambda kinds: [*kinds, _Watched], optional=True)
+
+
 def watch(gradient: torch.Tensor) -> Mark:
     """One that shares its memory counts as used at once."""
     mark = id(gradient), gradient._version
     if type(gradient) is torch.Tensor and gradient.layout == torch.strided and (
             torch._C._storage_Use_Count(gradient.untyped_storage()._cdata) <= OWN_USES):
+        _count_as_plain()
         _watched[id(gradient)] = weakref.ref(gradient)
         gradient.__class__ = _Watched
     return mark
