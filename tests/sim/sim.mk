@@ -28,7 +28,7 @@ $(eval $(call RULES_PROGRAM,host,tests/unit/ps/host_test.c ps/host.c,$(CLOSURE_p
 $(eval $(call RULES_PROGRAM,host_own,tests/unit/ps/host_own_test.c $(wildcard ps/shard*.c),$(CLOSURE_ps)))
 $(foreach t,core core_copies core_deaths core_rules core_own core_own_end core_hub,$(eval $(call RULES_PROGRAM,$t,tests/unit/coordinator/$t_test.c $(SIM_CORE),plan net base)))
 $(eval $(call RULES_PROGRAM,ckpt_core,tests/unit/ckpt/core_test.c $(wildcard ckpt/core*.c),base))
-$(eval $(call RULES_PROGRAM,rank,tests/unit/client/core_test.c $(wildcard client/core*.c) client/offers.c,base))
+$(eval $(call RULES_PROGRAM,rank,tests/unit/client/core_test.c $(wildcard client/core*.c) client/offers.c,net base))
 
 # The same protocol as an explicit-state model: every order of events within a bound.
 MODEL_OBJ := $(patsubst %.c,$B/%.o,$(wildcard tests/sim/model/*.c))
