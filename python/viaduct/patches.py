@@ -163,6 +163,9 @@ PATCHES: dict[str, Patch] = {
         "sees who reads a framework's count of one site",
         "loop/test_unchanged.py::test_a_size_of_one_site_is_named_from_the_first_line")),
     # Only under `viaduct rehearse`.
+    "torch.backends:cudnn.benchmark": Patch(
+        "off, because it chooses kernels by their time", "simgpu/test_rehearse_gpu.py::"
+        "test_it_proves_the_bits_names_plain_copies_and_times_the_step"),
     "torch:Tensor.backward": Patch("records the loss, and counts the passes", _OF_LOOP),
     "torch:autocast.__enter__": Patch("allows the rounding of 16-bit types", _OF_LOOP),
     "accelerate.accelerator:Accelerator.prepare": Patch("finds the model", _OF_TRAINER),

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 
+from ... import patches
 from ..mesh.site import Site
 from ..position import EPOCHS, Position
 from ..progress import Progress
@@ -62,7 +63,7 @@ class Rehearsal:
             self._path.with_name("worth-timing").touch()
         if on_gpu and not torch.are_deterministic_algorithms_enabled():
             torch.use_deterministic_algorithms(True, warn_only=not is_strict)
-            torch.backends.cudnn.benchmark = False
+            patches.replace("torch.backends:cudnn.benchmark", lambda _: False)
             self._path.with_name("made-deterministic").touch()
 
     def _write(self, kind: str, values: dict[str, str], at_boundary: bool = False) -> None:
