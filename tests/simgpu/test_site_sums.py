@@ -82,6 +82,7 @@ SCRIPTS = {
                True, {"find_unused_parameters": True}),
     "no_sync last": (lambda *a: (backward(*a), unsynced(*a)), False, {}),
     "clips": (then(lambda p: p.grad.data.clamp_(-0.5, 0.5)), False, {}),
+    "native": (then(lambda p: torch.autograd.Variable(p.grad).data.mul_(3)), False, {}),
     "drops": (then(lambda p: setattr(p, "grad", None)), False, {}),
     "alias": (through_an_old_alias, False, {}),
     "bucket views": (backward, False, {"gradient_as_bucket_view": True})}
@@ -181,6 +182,7 @@ def check_hidden_uses(device):
 
     make_small()
     for use in (unscale, lambda net: dist.group.WORLD.allreduce([net.a.grad.data]).wait(),
+                lambda net: dist.group.WORLD.allreduce([net.a.grad]).wait(),
                 lambda net: nn.utils.clip_grad_norm_([net.bias, net.a], 1)):
         model = DistributedDataParallel(Net().to(device))
         run, found = viaduct.join(model), []

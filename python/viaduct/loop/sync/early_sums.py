@@ -51,6 +51,8 @@ class _Model:
         self._adding: buckets.Means | None = None
         self._means: list[tuple[Tensor, Tensor]] = []       # parameter, view of a bucket
         self._marks: list[untouched.Mark | None] = []
+        self._probe: untouched.Probe | None = None
+        self._is_probed = self._has_hidden_writes = False
 
     def _is_usual(self) -> bool:
         return not self._ddp._join_config.enable and not any(
@@ -60,10 +62,13 @@ class _Model:
         """DDP calls it outside no_sync, for the same buckets in the same order on all ranks."""
         if bucket.index() == 0:
             self._release()
+            self._probe = None
             self._passes += 1
             if self._passes == self.guess.last and self._is_usual() and self._site.all_come(
                     f"{self._key}/{self._averages}"):
                 self._adding = buckets.Means(device, torch.float32)
+        if not self._is_probed and bucket.is_last() and self._is_usual():
+            _after_backward(lambda: _after_backward(self._begin_probe))     # after DDP's callback
         if self._adding is None:
             return
         with devices.beside(device, "sums") as stream:
@@ -77,6 +82,9 @@ class _Model:
                 self._adding.wait()
                 self._adding = None
                 _after_backward(functools.partial(self._hide_gradients, device, stream))
+
+    def _begin_probe(self) -> None:
+        self._probe = untouched.Probe(p.grad for p in self._ddp.parameters() if id(p) in self.names)
 
     def _hide_gradients(self, device: torch.device, stream: Any) -> None:
         """DDP's own callback is next, which copies the buckets into `.grad`: onto themselves."""
@@ -105,7 +113,10 @@ class _Model:
     def end(self) -> tuple[Report, dict[str, Tensor]]:
         passes, means = self._passes, self._release()
         self._averages, self._passes = self._averages + 1, 0
-        return (passes, bool(means)), means
+        if self._probe:
+            self._has_hidden_writes, self._probe = self._probe.has_hidden_write(), None
+        self._is_probed |= passes > 0
+        return (0 if self._has_hidden_writes else passes, bool(means)), means
 
 
 class EarlySums:

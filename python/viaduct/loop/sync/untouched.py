@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
 import torch
+
+from ..tensors import hashes
 
 from ... import patches
 
@@ -57,3 +60,20 @@ def release(gradient: torch.Tensor | None, mark: Mark | None) -> bool:
 def release_all() -> None:
     while _watched:
         release(_watched.popitem()[1](), None)
+
+
+class Probe:
+    """Finds native code that writes to gradients past the watch. It waits for the GPU twice."""
+
+    def __init__(self, gradients: Iterable[torch.Tensor | None]) -> None:
+        self._gradients = [each for each in gradients if each is not None]
+        self._hashes = self._hash()
+        self._marks = list(map(watch, self._gradients))
+
+    def _hash(self) -> list[int]:
+        return hashes.box_hashes([(each, (0,) * each.dim()) for each in self._gradients])
+
+    def has_hidden_write(self) -> bool:
+        """Ends the watch."""
+        seem_kept = list(map(release, self._gradients, self._marks))
+        return all(seem_kept) and self._hash() != self._hashes
