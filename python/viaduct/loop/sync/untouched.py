@@ -12,9 +12,8 @@ from typing import Any
 
 import torch
 
-from ..tensors import hashes
-
 from ... import patches
+from ..tensors import hashes
 
 OWN_USES = 2    # of a storage that no other tensor shares: the tensor's, and that of the question
 _watched: dict[int, weakref.ref[torch.Tensor]] = {}
