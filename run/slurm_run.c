@@ -163,15 +163,45 @@ static bool ask_any_down(const char *nodes)
     return down;
 }
 
+/* Of all components, as one list for sinfo. The caller frees it. */
+static char *nodes_of_job(const struct slurm_run *r)
+{
+    char name[48] = "SLURM_JOB_NODELIST", *text = NULL;
+    size_t size = 0;
+    FILE *f = open_memstream(&text, &size);
+    CHECK(f != NULL);
+    for (unsigned i = 0; i < (r->env.heterogeneous ? slurm_site_count(r->spec) : 1); i++) {
+        if (r->env.heterogeneous)
+            snprintf(name, sizeof name, "SLURM_JOB_NODELIST_HET_GROUP_%u", i);
+        if (getenv(name))
+            fprintf(f, "%s%s", ftell(f) ? "," : "", getenv(name));
+    }
+    CHECK(fclose(f) == 0);
+    return text;
+}
+
+/* Slurm may kill a start before it can ask for its nodes, so the next start must know them. */
+static int note_nodes(const struct slurm_run *r, struct err *err)
+{
+    char path[sizeof r->path + 8], *nodes = nodes_of_job(r);
+    snprintf(path, sizeof path, "%s-nodes", r->path);
+    int rc = fs_publish_file(&fs_real, path, nodes, strlen(nodes), err);
+    free(nodes);
+    return rc;
+}
+
+/* Of the book's last start. */
 static bool has_lost_a_node(const struct slurm_run *r)
 {
-    char name[48];
-    for (unsigned i = 0; r->env.heterogeneous && i < slurm_site_count(r->spec); i++) {
-        snprintf(name, sizeof name, "SLURM_JOB_NODELIST_HET_GROUP_%u", i);
-        if (ask_any_down(getenv(name)))
-            return true;
-    }
-    return !r->env.heterogeneous && ask_any_down(getenv("SLURM_JOB_NODELIST"));
+    char path[sizeof r->path + 8];
+    void *nodes = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    snprintf(path, sizeof path, "%s-nodes", r->path);
+    bool noted = fs_read_file(&fs_real, path, BOOK_BYTES_MAX, &nodes, &size, &none) == 0 && size;
+    bool down = ask_any_down(noted ? nodes : r->book.node);
+    free(nodes);
+    return down;
 }
 
 static void take_end(struct slurm_run *r, const struct slurm_job *job)
@@ -266,7 +296,7 @@ static int settle_silent_end(struct slurm_run *r, enum slurm_cause *cause, struc
         *cause = slurm_why_silent(ask_accounting(&r->book));
     if (*cause == CAUSE_REQUEUED && !same_job)
         *cause = CAUSE_NONE;
-    if (*cause == CAUSE_REQUEUED && ask_any_down(r->book.node))
+    if (*cause == CAUSE_REQUEUED && has_lost_a_node(r))
         *cause = CAUSE_NODE_FAILURE;
     bool may = !same_job || *cause >= (enum slurm_cause)RETRIES ||
                slurm_may_retry(&r->book, *cause, r->settings->retries);
@@ -317,6 +347,7 @@ static int begin(struct slurm_run *r, struct err *err)
     snprintf(line, sizeof line, "start %llu %u %s %lld\n", (unsigned long long)r->env.job,
              r->env.restart, r->env.node, (long long)now_s());
     TRY(append(r, line, err));
+    TRY(note_nodes(r, err));
     return read_book(r, err);
 }
 

@@ -89,7 +89,7 @@ TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_
 # These do more with TEST_FULL=1, or start real interpreters in place of forks.
 FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|forking_path|forks\.path' \
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
-    tests/compress/test_compress_language.py \
+    tests/compress/test_compress_language.py tests/e2e/slurm.sh \
     $(patsubst %,tests/oracle/%.sh,examples manual_pytorch parallel pytorch pytorch_gpu scripts)
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.

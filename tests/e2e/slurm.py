@@ -251,6 +251,16 @@ def kill_all_on(s, node):
             pass
 
 
+def freeze(pid):
+    """Until it is gone. Slurm sends SIGCONT before SIGTERM."""
+    try:
+        while True:
+            os.kill(pid, signal.SIGSTOP)
+            time.sleep(0.002)
+    except ProcessLookupError:
+        pass
+
+
 def two_nodes(s):
     """One site on two nodes: its second step is killed with all that it started, then the whole node dies, slurmd first."""
     job = s.submit()
@@ -265,6 +275,9 @@ def two_nodes(s):
     step = step_of(s.run_dir)
     s.check("... and the run goes on", wait_for(lambda: step_of(s.run_dir) > step + 5, 60, 0.2), step)
     lost = ranks["3"]
+    if os.environ.get("TEST_FULL") == "1":                      # Slurm then kills the start before it can book its end
+        (supervisor, _), *_ = processes(s.run_dir, "run")
+        threading.Thread(target=freeze, args=(supervisor,), daemon=True).start()
     s.cluster.kill_node(lost)
     kill_all_on(s, lost)
     s.check("a lost node: the job is started again on others", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] != "(null)", 120, 1) and
