@@ -74,7 +74,8 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
     from viaduct.loop.sync import drift
     step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average"))
             for key in PRICES}
-    added = {"step": price_s(step, parts["backward alone"])}
+    added = {"host": max(step["host_s"] - parts["backward alone"]["host_s"], 0),
+             "calls and bytes": price_s({**step, "host_s": 0}, parts["backward alone"])}
     given = parts["end_round" if settings.local else "average"]
     link_s = link_ratio * given["link_bytes"] / LINK_BYTES_PER_S + 3 * ROUND_TRIP_S
     sum_bytes = 0
@@ -103,7 +104,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", nargs="+", choices=ALONE_S, default=list(ALONE_S))
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--steps", type=int, default=6, help="whose medians count")
+    parser.add_argument("--steps", type=int, default=4, help="whose medians count")
     parser.add_argument("--link-ratio", type=float, default=1.1,
                         help="an exchange's time over what the link needs for its bytes")
     parser.add_argument("--counts", action="store_true", help="print them too")
