@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "run/slurm_nodes.h"
 
 #define BOOK_BYTES_MAX (1 << 20)
 /* How long Slurm is asked. At the start, only a controller that answers can start the steps. */
@@ -151,59 +152,6 @@ static enum slurm_state ask_accounting(const struct slurm_book *book)
     return state;
 }
 
-static bool ask_any_down(const char *nodes)
-{
-    char *text;
-    struct err err = ERR_INIT;
-    const char *argv[] = {"sinfo", "--all", "-h", "-N", "-n", nodes, "-o", "state=%T", NULL};
-    if (!nodes || slurm_ask(argv, 0, NULL, &text, &err) < 0)
-        return false;
-    bool down = slurm_node_is_down(text);
-    free(text);
-    return down;
-}
-
-/* Of all components, as one list for sinfo. The caller frees it. */
-static char *nodes_of_job(const struct slurm_run *r)
-{
-    char name[48] = "SLURM_JOB_NODELIST", *text = NULL;
-    size_t size = 0;
-    FILE *f = open_memstream(&text, &size);
-    CHECK(f != NULL);
-    for (unsigned i = 0; i < (r->env.heterogeneous ? slurm_site_count(r->spec) : 1); i++) {
-        if (r->env.heterogeneous)
-            snprintf(name, sizeof name, "SLURM_JOB_NODELIST_HET_GROUP_%u", i);
-        if (getenv(name))
-            fprintf(f, "%s%s", ftell(f) ? "," : "", getenv(name));
-    }
-    CHECK(fclose(f) == 0);
-    return text;
-}
-
-/* Slurm may kill a start before it can ask for its nodes, so the next start must know them. */
-static int note_nodes(const struct slurm_run *r, struct err *err)
-{
-    char path[sizeof r->path + 8], *nodes = nodes_of_job(r);
-    snprintf(path, sizeof path, "%s-nodes", r->path);
-    int rc = fs_publish_file(&fs_real, path, nodes, strlen(nodes), err);
-    free(nodes);
-    return rc;
-}
-
-/* Of the book's last start. */
-static bool has_lost_a_node(const struct slurm_run *r)
-{
-    char path[sizeof r->path + 8];
-    void *nodes = NULL;
-    size_t size = 0;
-    struct err none = ERR_INIT;
-    snprintf(path, sizeof path, "%s-nodes", r->path);
-    bool noted = fs_read_file(&fs_real, path, BOOK_BYTES_MAX, &nodes, &size, &none) == 0 && size;
-    bool down = ask_any_down(noted ? nodes : r->book.node);
-    free(nodes);
-    return down;
-}
-
 static void take_end(struct slurm_run *r, const struct slurm_job *job)
 {
     if (!job->known)
@@ -296,7 +244,7 @@ static int settle_silent_end(struct slurm_run *r, enum slurm_cause *cause, struc
         *cause = slurm_why_silent(ask_accounting(&r->book));
     if (*cause == CAUSE_REQUEUED && !same_job)
         *cause = CAUSE_NONE;
-    if (*cause == CAUSE_REQUEUED && has_lost_a_node(r))
+    if (*cause == CAUSE_REQUEUED && slurm_nodes_any_down(r->path, r->book.node))
         *cause = CAUSE_NODE_FAILURE;
     bool may = !same_job || *cause >= (enum slurm_cause)RETRIES ||
                slurm_may_retry(&r->book, *cause, r->settings->retries);
@@ -347,7 +295,7 @@ static int begin(struct slurm_run *r, struct err *err)
     snprintf(line, sizeof line, "start %llu %u %s %lld\n", (unsigned long long)r->env.job,
              r->env.restart, r->env.node, (long long)now_s());
     TRY(append(r, line, err));
-    TRY(note_nodes(r, err));
+    TRY(slurm_nodes_note(r->path, r->env.heterogeneous ? slurm_site_count(r->spec) : 0, err));
     return read_book(r, err);
 }
 
@@ -565,7 +513,7 @@ static int start_again(struct slurm_run *r, struct slurm_ending *end, enum slurm
 /* The next start books the end: accounting may know more by then, and the limits count there. */
 static int leave_to_next_start(const struct slurm_run *r, enum slurm_cause cause, struct err *err)
 {
-    if (cause == CAUSE_REQUEUED && has_lost_a_node(r))
+    if (cause == CAUSE_REQUEUED && slurm_nodes_any_down(r->path, r->book.node))
         cause = CAUSE_NODE_FAILURE;
     fprintf(stderr, "viaduct %s: %s: Slurm has requeued job %s\n", r->verb, slurm_cause_text(cause),
             r->job);
