@@ -176,6 +176,9 @@ PATCHES: dict[str, Patch] = {
     "torch.utils._foreach_utils:_foreach_supported_types": Patch(
         "a watched gradient is clipped by the kernels of a plain one, which round in their own way",
         "simgpu/test_site_sums.py::test_a_rank_may_unscale_or_clip_before_the_average"),
+    "torch.nn.parameter:Parameter.grad": Patch(
+        "between the backward pass and the average, sees who takes a gradient",
+        "simgpu/test_site_sums.py::test_a_native_write_counts_whenever_it_begins"),
 
     # ---- parallel: script, trainers ----
     "transformers.trainer:Trainer.__init__": Patch(

@@ -12,7 +12,7 @@ from torch._C._distributed_c10d import _create_work_from_future
 
 from . import backend, memory, module, order
 from .kernels import tensors_in
-from .meter import count, timed
+from .meter import count, switches, timed
 
 OP = dist.ReduceOp.RedOpType
 COMBINE = {OP.SUM: torch.add, OP.AVG: torch.add, OP.PRODUCT: torch.mul, OP.MIN: torch.minimum,
@@ -91,7 +91,10 @@ def _call(name, group, inputs, outputs, compute, is_async, detail=None):
     device = (inputs + outputs)[0].device
     own = _stream(group.group_name, device) if is_async else module.current_stream(device)
     given = _begin(name, module.number(own), inputs, outputs)
-    names, everyone, details = zip(*_gather(group, (name, given, detail)))
+    # No rank has storage for such a sum. Like a real host, this one goes on with warm caches.
+    is_counted = name == "all_reduce" and inputs[0].nbytes > switches.stored_bytes
+    mine = name, given, detail
+    names, everyone, details = zip(*([mine] if is_counted else _gather(group, mine)))
     assert len(set(names)) == 1, f"NCCL would hang: the ranks call {names}"
     _end(module.number(own), inputs, outputs, given, everyone,
          compute if detail is None else functools.partial(compute, details))

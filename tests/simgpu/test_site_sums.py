@@ -174,6 +174,27 @@ def test_all_ranks_skip_the_step_in_which_one_overflows():
     simgpu.ranks(2, check_scaler)
 
 
+def check_native_writes(device):
+    make_small()
+    # The second way is that of native code which gets the parameter itself.
+    for first, gradient_of in (2, lambda p: p.grad), (0, torch.Tensor.grad.__get__):
+        model = DistributedDataParallel(Net().to(device))
+        run = viaduct.join(model)
+        for step in run.steps(3):
+            model.zero_grad()
+            backward(model, run.rank)
+            if step >= first:
+                torch.autograd.Variable(gradient_of(model.module.a)).data.zero_()
+            run.average()
+            assert nn.Parameter.grad is torch.Tensor.grad
+            assert gradients(model)["a"].any() == (step < first)
+        run.leave()
+
+
+def test_a_native_write_counts_whenever_it_begins():
+    simgpu.ranks(2, check_native_writes)
+
+
 def check_hidden_uses(device):
     def unscale(net):
         scaler = torch.amp.GradScaler("sim", 8)

@@ -4,6 +4,8 @@ All but the all-to-all use the links that DDP or FSDP2 have opened, so NCCL need
 """
 from __future__ import annotations
 
+import functools
+import inspect
 from typing import Any
 
 import torch.distributed as dist
@@ -14,9 +16,18 @@ def is_there() -> bool:
     return dist.is_initialized() and "nccl" in dist.get_backend_config()
 
 
+@functools.cache
+def _mean_call() -> tuple[Any, Any]:
+    """A step makes it once per large tensor. So it skips the layers of Python above the group."""
+    options = dist.AllreduceOptions()
+    options.reduceOp = dist.ReduceOp(dist.ReduceOp.AVG)
+    return inspect.unwrap(dist.ProcessGroup.allreduce), options
+
+
 def begin_mean(flat: Tensor) -> Any:
     """In place. A stream may use `flat` after the wait() of what this returns."""
-    return dist.all_reduce(flat, dist.ReduceOp.AVG, async_op=True)
+    call, options = _mean_call()
+    return call(dist.group.WORLD, [flat], options)
 
 
 def reduce_scatter(row: Tensor, table: Tensor) -> None:

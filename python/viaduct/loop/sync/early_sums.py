@@ -6,6 +6,7 @@ a wrong guess of the last pass costs time, and neither a guess nor a restart cha
 """
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -71,8 +72,12 @@ class _Model:
             _after_backward(lambda: _after_backward(self._begin_probe))     # after DDP's callback
         if self._adding is None:
             return
-        with devices.beside(device, "sums") as stream:
-            for p, slot in zip(bucket.parameters(), bucket.gradients()):
+        parameters = bucket.parameters()
+        # NCCL has a stream of its own. Only copies into fp32, and the wait, need another.
+        is_direct = not bucket.is_last() and all(
+            p.dtype == torch.float32 and p.is_contiguous() for p in parameters)
+        with contextlib.nullcontext() if is_direct else devices.beside(device, "sums") as stream:
+            for p, slot in zip(parameters, bucket.gradients()):
                 if id(p) in self.names:
                     mean = slot if slot.stride() == p.stride() else slot.as_strided(p.shape,
                                                                                     p.stride())
@@ -84,7 +89,7 @@ class _Model:
                 _after_backward(functools.partial(self._hide_gradients, device, stream))
 
     def _begin_probe(self) -> None:
-        self._probe = untouched.Probe(p.grad for p in self._ddp.parameters() if id(p) in self.names)
+        self._probe = untouched.Probe(p for p in self._ddp.parameters() if id(p) in self.names)
 
     def _hide_gradients(self, device: torch.device, stream: Any) -> None:
         """DDP's own callback is next, which copies the buckets into `.grad`: onto themselves."""
@@ -101,13 +106,13 @@ class _Model:
                 p.grad = gradient
             elif p.grad is not None:        # DDP has made it, because another rank has one
                 p.grad.zero_()
-            self._marks.append(None if p.grad is None else untouched.watch(p.grad))
+            self._marks.append(untouched.watch(p))
 
     def _release(self) -> dict[str, Tensor]:
         """The means, if they are still those of the gradients."""
         means, marks = self._means, self._marks
         self._means, self._marks, self._adding = [], [], None
-        kept = sum(untouched.release(p.grad, mark) for (p, _), mark in zip(means, marks))
+        kept = sum(untouched.release(p, mark) for (p, _), mark in zip(means, marks))
         return {self.names[id(p)]: mean for p, mean in means} if kept == len(means) else {}
 
     def end(self) -> tuple[Report, dict[str, Tensor]]:
