@@ -32,6 +32,7 @@ class Metrics:
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
+        self._passed = 0        # the part of _taken whose pass has ended
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -41,6 +42,10 @@ class Metrics:
         """Of one batch."""
         self._open[0] += count
         self._taken += count
+
+    def end_pass(self) -> None:
+        """A loader has given its last batch. The script may have skipped that one."""
+        self._passed = self._taken
 
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
@@ -82,8 +87,16 @@ class Metrics:
 
     def tell_taken(self) -> int:
         """For a note that commits samples. Each is told once."""
-        taken, self._taken = self._taken, 0
+        taken, self._taken, self._passed = self._taken, 0, 0
         return taken
+
+    def tell_last_taken(self) -> int:
+        """For the last note, before tell(). A batch on which the script has left its loop was not
+        trained, so it does not count."""
+        passed, self._passed = self._passed, 0
+        self._taken -= passed
+        self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
+        return passed
 
     def state_dict(self) -> MetricsState:
         self._read_losses()
@@ -92,5 +105,5 @@ class Metrics:
     def restore(self, state: MetricsState | None) -> None:
         """None: the state is of another rank, which tells its own."""
         state = state or Metrics().state_dict()
-        self._unread, self._gpu_rate = [], None
+        self._unread, self._gpu_rate, self._passed = [], None, 0
         self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]
