@@ -3,10 +3,13 @@ import json
 
 import harness
 import pytest
+import torch
 from loop import forks
 from world import runs as world_runs
 
+import simgpu
 from simgpu import runs
+from viaduct.world.gradients.codec import Rounding
 
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
 
@@ -56,3 +59,30 @@ def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
     runs.assert_close(found, run("cpus", ranks, LOCAL, kind=kind, cpu="ab"))
     for result in found.values():
         assert result["copied"][4] == {"pinned": 0, "pageable": 0}
+
+
+def test_only_codes_reach_the_host_of_a_gpu_site_beside_a_cpu_site(run):
+    found = run("mixed", (2, 1), {"codec": "int4"}, kind="ddp", cpu="b")
+    code_bytes = 0.54 * len(found["a0"]["weights"])
+    for rank, codes in ("a0", 3), ("a1", 2):
+        assert found[rank]["copied"][-1] == pytest.approx(
+            {"pinned": codes * code_bytes, "pageable": 0}, rel=0.1)
+
+
+@pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+def test_a_gpu_makes_and_reads_the_codes_of_a_cpu(name, dtype):
+    sizes = [300, 1, 0, 127, 700, 65, 3]
+    codec, firsts = Rounding(name, sizes), range(256, sum(sizes), 256)
+    for odd in 0, 2e38, torch.inf, torch.nan:
+        row = torch.randn(sum(sizes), generator=torch.Generator().manual_seed(1)).to(dtype)
+        row[500:502] = odd
+        pieces, there = row[256:].split(256), row.to(simgpu.DEVICE)
+        codes = list(map(codec.encode, pieces, firsts))
+        with simgpu.counted() as counts:
+            made = codec.encode_pieces(there, firsts)
+            values = codec.decode_pieces(codes, there, firsts)
+        wanted = codes, torch.cat(list(map(codec.decode, codes, pieces))), row
+        torch.testing.assert_close((made, values.cpu(), there.cpu()), wanted, rtol=0, atol=0,
+                                   equal_nan=True)
+        assert odd or (counts["copies"] == 3 and counts["kernels"] < 40)

@@ -28,8 +28,12 @@ def check_collectives():
 
 device = simgpu.start(jobs.ON_GPU)
 rank, size = dist.get_rank(), dist.get_world_size()
-if jobs.ON_GPU and "switches" not in OPTIONS:
+if not {"cpu", "switches"} & set(OPTIONS):
     check_collectives()
+for dtype in torch.float32, torch.float16:      # whatever devices the other sites have
+    mean = torch.full((1,), 12.0 * rank, dtype=dtype, device=device)
+    dist.all_reduce(mean, dist.ReduceOp.AVG)
+    assert mean.item() == 6 * (size - 1), mean
 model = jobs.parallel(jobs.network().to(device), lambda: init_device_mesh(
     device.type, (2, size // 2), mesh_dim_names=("replicate", "shard")))
 optimizer, first, copied = torch.optim.SGD(model.parameters(), 0.1), 0, []

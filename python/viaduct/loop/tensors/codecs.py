@@ -53,6 +53,18 @@ def encode(codec: str, flat: torch.Tensor) -> torch.Tensor:
     return torch.cat([scales.view(torch.uint8)[:, -SCALE_BYTES:], integers], dim=1).view(-1)
 
 
+def decode(codec: str, code: torch.Tensor) -> torch.Tensor:
+    """Of whole groups, as fp32."""
+    group, bits, scale_bytes = FORMATS[codec]
+    if not scale_bytes:
+        return code.view(torch.bfloat16 if codec == "bf16" else torch.float32).float()
+    rows = code.view(-1, size_bytes(codec, group))
+    integers = rows.view(torch.int8)[:, SCALE_BYTES:]
+    if bits == 4:
+        integers = torch.stack([integers << 4, integers], dim=2).flatten(1) >> 4
+    return integers.float().mul_(rows.view(torch.bfloat16)[:, :1]).view(-1)
+
+
 def _scales(groups: torch.Tensor, largest: int) -> torch.Tensor:
     """A column of fp32 values that are rounded up to bf16."""
     bits = (groups.view(torch.int32) & MAGNITUDE_BITS).amax(dim=1, keepdim=True)

@@ -11,12 +11,13 @@ import ctypes as c
 import functools
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 
 from ... import library
+from .device_codec import Spans
 
 ENCODINGS = {"int8": 1, "int4": 2, "bf16": 4}      # enum encoding
 COUNT_BYTES = 4
@@ -44,14 +45,33 @@ class Rounding:
         self.name, self._encoding = name, ENCODINGS[name]
         self._ends = list(itertools.accumulate(sizes))
 
+    def _counts(self, first: int, end: int) -> list[int]:
+        """Of the spans of a piece."""
+        edges = [first, *self._ends[bisect.bisect_right(self._ends, first):
+                                    bisect.bisect_left(self._ends, end)], end]
+        return [high - low for low, high in zip(edges, edges[1:]) if high > low]
+
+    def _spans(self, firsts: range) -> Spans:
+        return Spans(self.name, [self._counts(first, min(first + firsts.step, firsts.stop))
+                                 for first in firsts])
+
+    def encode_pieces(self, row: torch.Tensor, firsts: range) -> list[torch.Tensor]:
+        values = row[firsts.start:firsts.stop]
+        return self._spans(firsts).encode(values) or list(map(
+            self.encode, values.cpu().split(firsts.step), firsts))
+
+    def decode_pieces(self, codes: Sequence[torch.Tensor], row: torch.Tensor,
+                      firsts: range) -> torch.Tensor:
+        values = self._spans(firsts).decode(codes, row.device)
+        if values is None:
+            values = torch.cat(list(map(self.decode, codes,
+                                        row[firsts.start:firsts.stop].split(firsts.step))))
+        return values.to(row.device, widened(row.dtype))
+
     def encode(self, piece: torch.Tensor, first: int) -> torch.Tensor:
-        inner = self._ends[bisect.bisect_right(self._ends, first):
-                           bisect.bisect_left(self._ends, first + piece.numel())]
         parts = [piece.new_empty(0, dtype=torch.uint8)]
-        for span in piece.contiguous().tensor_split([end - first for end in inner]):
-            if not (count := span.numel()):
-                continue
-            values = span.float()
+        for span in piece.contiguous().split(self._counts(first, first + piece.numel())):
+            count, values = span.numel(), span.float()
             if math.isfinite(values.sum()):
                 code = piece.new_empty(self._bytes(count), dtype=torch.uint8)
                 _load().viaduct_link_encoding_write(self._encoding, values.data_ptr(), count,

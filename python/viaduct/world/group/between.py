@@ -29,8 +29,9 @@ class Stretch(NamedTuple):
     finish: Callable[[], None]
 
 
-def _fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
-    total, *others = addends
+def fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
+    others = iter(addends)      # one at a time, if they are decoded meanwhile
+    total = next(others)
     for other in others:
         combine(total, other)
     return total
@@ -100,7 +101,14 @@ class Between:
     def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
         for site in self._others:
             self._send([site], "r", by_site[site])
-        return _fold(self._of_all("r", by_site[self._own]), combine)
+        return fold(self._of_all("r", by_site[self._own]), combine)
+
+    def send_addend(self, row: torch.Tensor, first: int, addend: torch.Tensor) -> None:
+        """Of the piece of `row` that begins there."""
+        self._send(self._others, f"a{first}", addend, row.nbytes > URGENT_BYTES_MAX)
+
+    def addends(self, first: int, own: torch.Tensor) -> list[torch.Tensor]:
+        return self._of_all(f"a{first}", own)
 
     def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> list[Stretch]:
         """In place. The caller sends all stretches, and then finishes all."""
@@ -114,15 +122,15 @@ class Between:
             for first in firsts:
                 piece = row[first:first + PIECE_ELEMS]
                 sent[first] = codec.encode(piece, first) if codec else piece
-                self._send(self._others, f"a{first}", sent[first], bulk)
+                self.send_addend(row, first, sent[first])
 
         def finish(firsts: range) -> None:
             self.agree()
             for first in firsts:
                 piece = row[first:first + PIECE_ELEMS]
-                addends = self._of_all(f"a{first}", sent.pop(first))
-                piece.copy_(_fold((codec.decode(each, piece) if codec else each
-                                   for each in addends), combine))
+                addends = self.addends(first, sent.pop(first))
+                piece.copy_(fold((codec.decode(each, piece) if codec else each
+                                  for each in addends), combine))
 
         def stretch(begin: int) -> Stretch:
             firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
@@ -138,7 +146,7 @@ class Between:
             self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
         for index, piece in enumerate(pieces):
             if owners[index] == self._own:
-                piece.copy_(_fold(self._of_all(f"a{index}", piece), combine))
+                piece.copy_(fold(self._of_all(f"a{index}", piece), combine))
                 self._send(self._others, f"s{index}", piece, bulk=True)
         for index in foreign:
             as_bytes(pieces[index]).copy_(self._receive(owners[index], f"s{index}"))

@@ -8,6 +8,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 import torch.distributed as dist
 
+from . import device_sum
 from .calls import Call, Calls, Turn
 from .members import Members
 from .observers import OBSERVERS, Treatment
@@ -34,6 +35,7 @@ class SiteSum(NamedTuple):
     """After add_up() of a part of row(), the first member has that sum on the host.
 
     Of a call that stays inside the site, all members have it, and it may be on their devices.
+    With a codec it may be on the device too.
     """
 
     row: Callable[[Turn], torch.Tensor]
@@ -49,10 +51,10 @@ class Collectives:
         for observer in OBSERVERS:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
 
-    def _site_sum(self, call: Call, how: Reduction, copy: bool) -> SiteSum:
+    def _site_sum(self, call: Call, how: Reduction, copy: bool, is_coded: bool = False) -> SiteSum:
         """Of call.reads."""
         if is_on_device(call.reads[0]) and not self._calls.is_in_callback():
-            return self._native_sum(call, how, copy)
+            return self._native_sum(call, how, copy, is_coded)
 
         def add_up(turn: Turn, values: torch.Tensor) -> None:
             turn.inside.reduce(values, how.combine)
@@ -60,7 +62,7 @@ class Collectives:
                 turn.inside.spread(values)
         return SiteSum(lambda turn: on_host(how.before(flat(call.reads, copy))), add_up)
 
-    def _native_sum(self, call: Call, how: Reduction, copy: bool) -> SiteSum:
+    def _native_sum(self, call: Call, how: Reduction, copy: bool, is_coded: bool) -> SiteSum:
         """The only call of NCCL: in the program's order, and before anything waits for the link."""
         for work in self._calls.before(call):
             work.settle()
@@ -76,7 +78,7 @@ class Collectives:
         def row(turn: Turn) -> torch.Tensor:
             if wait:
                 wait()
-            if not call.crosses:
+            if not call.crosses or (is_coded and len(summed)):
                 return summed
             return host_like(summed).copy_(summed) if turn.inside.is_first else host_like(summed)
         return SiteSum(row, lambda turn, values: None)
@@ -95,12 +97,15 @@ class Collectives:
                     crosses=not stays)
         if not stays:
             self._report(call.name, sum(each.nbytes for each in tensors), treatment)
-        site_sum = self._site_sum(call, how, copy=False)
+        site_sum = self._site_sum(call, how, copy=False, is_coded=codec is not None)
 
         def job(turn: Turn) -> None:
             row = site_sum.row(turn)
             if stays:
                 site_sum.add_up(turn, row)
+                how.after(row)
+            elif codec and not row.is_cpu:
+                device_sum.all_reduce(turn, row, how.combine, codec)
                 how.after(row)
             else:
                 stretches = turn.between.all_reduce(row, how.combine, codec)

@@ -21,6 +21,13 @@ class Codec(Protocol):
     def decode(self, code: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
         """A new tensor with as many elements as `like`. Its dtype may be wider."""
 
+    def encode_pieces(self, row: torch.Tensor, firsts: range) -> list[torch.Tensor]:
+        """encode() of the pieces that divide this range of `row`, which is on a GPU."""
+
+    def decode_pieces(self, codes: Sequence[torch.Tensor], row: torch.Tensor,
+                      firsts: range) -> torch.Tensor:
+        """The values of such codes, in one new tensor on that GPU."""
+
 
 class Treatment(NamedTuple):
     """Of an all_reduce of gradients or weights. All ranks of the group choose alike."""

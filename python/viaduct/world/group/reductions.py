@@ -43,8 +43,9 @@ class Reduction:
         self.native = dist.ReduceOp.SUM if self.adds else op
         self._factor = op.__getstate__()[1] if self.name == "PREMUL_SUM" else None
         self._divisor = count if self.name == "AVG" else 1
-        if self.name == "AVG" and like.is_floating_point() and not like.is_cpu:
-            self._factor, self._divisor = 1 / count, 1      # as NCCL: a sum of fp16 may overflow
+        # As NCCL, since the sum may overflow. Not by the device: another site may have CPUs.
+        if self.name == "AVG" and like.dtype == torch.float16:
+            self._factor, self._divisor = 1 / count, 1
 
     def before(self, row: torch.Tensor) -> torch.Tensor:
         return row if self._factor is None else row.mul_(self._factor)
@@ -53,4 +54,6 @@ class Reduction:
         if self._divisor == 1:
             return row
         exact = row.is_floating_point() or row.is_complex()
+        if row.is_floating_point() and not row.is_cpu:      # CUDA would multiply by 1 / number
+            return row.div_(row.new_full((1,), self._divisor, dtype=torch.float32))
         return row.div_(self._divisor, rounding_mode=None if exact else "trunc")
