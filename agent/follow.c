@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "agent/agent_private.h"
+#include "base/shell.h"
 #include "plan/plan.h"
 
 #define STORE_LOOK_MS 20
@@ -181,7 +182,7 @@ static int end_without_world(struct agent *a, unsigned ranks, struct err *err)
         return err_set(err, ERR_TEMPORARY,
                        "the MPI job of site '%s' has ended; resume with: %s viaduct run "
                        "%s/spec.yaml --resume --dir %s --site %s",
-                       a->site, words, a->run.path, a->run.path, a->site);
+                       a->site, words, SHELL_WORD(a->run.path), SHELL_WORD(a->run.path), a->site);
     log_error(&a->log, "the MPI job of this site has ended; the site leaves the run");
     a->goes_without_world = true;
     if (a->job.spec.own_loop) /* no drain: the others wait, and the seals stay for the next job */

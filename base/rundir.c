@@ -13,6 +13,7 @@
 #include "base/base.h"
 #include "base/security/patterns.h"
 #include "base/security/crypt.h"
+#include "base/shell.h"
 
 int rundir_denied(const char *path, struct err *err)
 {
@@ -351,7 +352,7 @@ int rundir_eval_data(const char *run_path, const char *sha256, const char *file,
                      "data.eval has changed since this run began: %s or its labels (sha256 %.12s, "
                      "was %.12s). Restore the old files, or measure the model on the new files "
                      "with `viaduct eval %s --data SPEC`",
-                     file, sha256, (const char *)was, run_path);
+                     file, sha256, (const char *)was, SHELL_WORD(run_path));
     free(was);
     return rc;
 }

@@ -55,7 +55,7 @@ int verb_login(int argc, char **argv)
                  : remote_login(token, dir, a.positional_count ? a.positional[0] : NULL, keep_last,
                                 (void *)&text, &err);
     if (rc == 0)
-        fprintf(stderr, "%s; try: viaduct status %s\n", text, dir);
+        fprintf(stderr, "%s; try: viaduct status %s\n", text, SHELL_WORD(dir));
     free(text);
     return rc < 0 ? err_print("login", &err) : 0;
 }

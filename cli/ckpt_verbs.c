@@ -157,13 +157,14 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
     if (crypt_folder_is_encrypted(dir))
         printf("  It is encrypted with age. Sizes and hashes are those of the plain files.\n");
     if (ckpt_is_folder(m)) {
-        printf("  To get the program's files: python3 -m viaduct.world.folder %s FOLDER\n", dir);
+        printf("  To get the program's files: python3 -m viaduct.world.folder %s FOLDER\n",
+               SHELL_WORD(dir));
         return;
     }
     printf("  model.h5 contains no weights: it reads them from the part files. Always copy the "
            "whole folder.\n"
            "  To write all weights into one file: viaduct ckpt convert %s model.safetensors\n",
-           dir);
+           SHELL_WORD(dir));
 }
 
 static int show(const char *dir, bool json, struct err *err)
@@ -172,7 +173,7 @@ static int show(const char *dir, bool json, struct err *err)
     if (!is_file(dir, "manifest.json") && is_file(dir, "ckpt"))
         return err_set(err, ERR_NOT_FOUND,
                        "%s is a run, not a checkpoint; `viaduct ckpt ls %s` lists its checkpoints",
-                       dir, dir);
+                       dir, SHELL_WORD(dir));
     TRY(store_is_address(dir) ? cli_store_manifest(dir, &m, err)
                               : ckpt_open(&fs_real, dir, &m, err));
     int rc = 0;

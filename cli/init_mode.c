@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/text_file.h"
 
 #define FILES_MAX 200
 #define SOURCE_BYTES (4u << 20)
@@ -156,7 +157,8 @@ static void read_source(struct reading *r, const char *file, struct init_mode *m
     char *rest = NULL;
     if (fs_read_file(&fs_real, file, SOURCE_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
         return;
-    for (char *line = strtok_r(text, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
+    text_file_decode(&text, &size);
+    for (char *line = strtok_r(text, "\r\n", &rest); line; line = strtok_r(NULL, "\r\n", &rest)) {
         line[strcspn(line, "#")] = '\0';
         const char *option = strstr(line, "--resume");
         if (option && !*mode->resume_option)

@@ -197,7 +197,7 @@ static int load(struct relay *r, struct err *err)
         return err_set(err, ERR_NOT_FOUND,
                        "%s is not a run directory, and no run was submitted with it; submit one: "
                        "viaduct submit SPEC --dir %s",
-                       r->dir, r->dir);
+                       r->dir, SHELL_WORD(r->dir));
     TRY(rc);
     if (!r->job->spec.coordinator_door)
         return err_set(err, ERR_USAGE,

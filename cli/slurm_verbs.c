@@ -461,7 +461,7 @@ static void say_relay(const struct job_spec *spec, const struct submitted *s)
         fprintf(stderr,
                 "so that other machines can join, keep this command running on the login node: "
                 "viaduct relay %s\n",
-                s->dir);
+                SHELL_WORD(s->dir));
 }
 
 static void print_submitted(const struct job_spec *spec, const struct submitted *s, bool json)

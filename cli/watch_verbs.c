@@ -285,7 +285,7 @@ int verb_stop(int argc, char **argv)
     if (strcmp(status, "running") == 0) {
         err_set(&err, ERR_TEMPORARY,
                 "%s is still saving a checkpoint before it stops; check with: viaduct status %s",
-                a.positional[0], a.positional[0]);
+                a.positional[0], SHELL_WORD(a.positional[0]));
         return err_print("stop", &err);
     }
     fprintf(stderr, "%s: %s\n", a.positional[0], status);

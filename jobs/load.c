@@ -12,6 +12,8 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
+#include "base/text_file.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 #include "jobs/tree.h"
@@ -452,11 +454,12 @@ int job_load(struct job *job, const char *file, const char *const *overrides,
         return err_set(err, ERR_USAGE,
                        "%s is a script, and a spec is needed here: `viaduct init --torch %s` "
                        "writes one that runs it",
-                       file, file);
+                       file, SHELL_WORD(file));
     int rc = read_spec(file, &text, &size, err);
     if (rc == ERR_CORRUPT) /* too large: a mistake of the spec, like any other */
         rc = err->code = ERR_USAGE;
     TRY(rc);
+    text_file_decode(&text, &size);
     char beside[PATH_MAX];
     *(realpath(file, beside) ? strrchr(beside, '/') : beside) = '\0';
     rc = load(job, strcmp(file, "-") == 0 ? "<stdin>" : file, text, size, beside, overrides,

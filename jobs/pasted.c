@@ -62,7 +62,7 @@ const char *pasted_cause(const char *text, size_t size, struct tree *at)
     const char *cause = NULL;
     const uint32_t failed = at->line;
     if (begins(text, size, "\xff\xfe") || begins(text, size, "\xfe\xff"))
-        return "the file is in UTF-16, as PowerShell's > writes it; save it as UTF-8";
+        return "the file begins like UTF-16, but is not valid; save it as UTF-8";
     for (uint32_t number = 1; number <= failed && size; number++) {
         const char *end = memchr(text, '\n', size), *found;
         size_t n = end ? (size_t)(end - text) + 1 : size;

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 
@@ -169,13 +170,19 @@ static void check_interpreter(struct job *job, const struct tree *t, const char 
     bool is_script = f && fgets(line, sizeof line, f) && strncmp(line, "#!", 2) == 0;
     if (f)
         fclose(f);
+    if (strncmp(line, "\xef\xbb\xbf#!", 5) == 0)
+        problem_at(job, t, "worker.program",
+                   job_text(job, "sed -i '1s/^[^#]*//' %.200s", SHELL_WORD(program)),
+                   "%s begins with a byte order mark, so Linux cannot find its interpreter",
+                   program);
     if (!is_script)
         return;
     char *interpreter = line + 2 + strspn(line + 2, " \t");
     bool windows = strstr(line, "\r\n") != NULL;
     interpreter[strcspn(interpreter, " \t\n")] = '\0';
     if (windows)
-        problem_at(job, t, "worker.program", job_text(job, "sed -i 's/\\r$//' %.200s", program),
+        problem_at(job, t, "worker.program",
+                   job_text(job, "sed -i 's/\\r$//' %.200s", SHELL_WORD(program)),
                    "%s has Windows line ends, so Linux cannot find its interpreter", program);
     else if (*interpreter == '/' && access(interpreter, X_OK) < 0)
         problem_at(job, t, "worker.program", NULL,

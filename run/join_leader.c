@@ -205,7 +205,7 @@ void join_leader_tell_seals(const char *job, const char *site)
     if (glob(pattern, GLOB_NOSORT, NULL, &found) == 0)
         fprintf(stderr,
                 "the state of site %s stays in memory for a while, for a restart or a takeover; "
-                "to free it now, on each node: rm %s\n",
-                site, pattern);
+                "to free it now, on each node: rm %s%s\n",
+                site, SHELL_WORD(shm_dir()), strrchr(pattern, '/'));
     globfree(&found);
 }

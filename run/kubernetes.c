@@ -120,13 +120,16 @@ static int look_at_job(struct kubernetes *k, bool *stays, struct err *err)
     return 0;
 }
 
+/* An empty option is left out. */
+#define PASTED(option) (*(option) ? SHELL_WORD(option) : "")
+
 static int refuse_deletion(const struct kubernetes *k, const char *cause, struct err *err)
 {
     return err_set(err, ERR_CONFLICT,
                    "the pods of site %s %s. They may have steps that no checkpoint has, or serve "
                    "another hub. If you need neither, remove them with: kubectl %s %s delete %s %s "
                    "--ignore-not-found",
-                   k->site->name, cause, k->context, k->space, k->job, k->secret);
+                   k->site->name, cause, PASTED(k->context), k->space, k->job, k->secret);
 }
 
 static int refuse_change(const struct kubernetes *k, struct err *err)
@@ -347,7 +350,7 @@ int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsi
             "site %s: %s %u pod%s with %u GPUs each; watch with: kubectl %s%s%s get pods -l "
             "job-name=%s\n",
             k->site->name, k->is_kept ? "kept its" : "submitted", k->site->nodes,
-            k->site->nodes == 1 ? "" : "s", job_required_gpus(k->site), k->context,
+            k->site->nodes == 1 ? "" : "s", job_required_gpus(k->site), PASTED(k->context),
             k->context[0] ? " " : "", k->space, k->name);
     return 0;
 }
@@ -500,7 +503,7 @@ void kubernetes_close(struct kubernetes *k, bool deletes)
         fprintf(stderr,
                 "viaduct run: warning: site %s may still have pods: %s. Remove them with: kubectl "
                 "%s %s delete %s %s\n",
-                k->site->name, why.text, k->context, k->space, k->job, k->secret);
+                k->site->name, why.text, PASTED(k->context), k->space, k->job, k->secret);
     free(k->output);
     free(k);
 }

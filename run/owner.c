@@ -36,11 +36,11 @@ static int in_use(const char *dir, struct err *err)
         return err_set(err, ERR_CONFLICT,
                        "%s is in use by %s; stop it first (viaduct stop %s, or scancel %llu), or "
                        "choose another --dir",
-                       dir, text, dir, (unsigned long long)owner.job);
+                       dir, text, SHELL_WORD(dir), (unsigned long long)owner.job);
     }
     return err_set(err, ERR_CONFLICT,
                    "%s is in use by another `viaduct run`; stop it first (viaduct stop %s)", dir,
-                   dir);
+                   SHELL_WORD(dir));
 }
 
 /* Another `viaduct run` holds it: one that was superseded ends when it is told, one that lost its
@@ -194,7 +194,7 @@ int rundirs_check_idle(const char *dir, bool resume, const struct holder *me, st
     return err_set(
         err, ERR_CONFLICT,
         "%s is training now; watch it with `viaduct top %s`, or stop it with `viaduct stop %s`",
-        dir, dir, dir);
+        dir, SHELL_WORD(dir), SHELL_WORD(dir));
 }
 
 /* Processes of the run may make folders in its place again, but never its identity. */
@@ -265,7 +265,8 @@ int rundirs_hold(const char *dir, int *lock, struct err *err)
         return 0;
     close(*lock);
     return err_set(err, ERR_CONFLICT,
-                   "%s is running; stop it first (viaduct stop %s), or use --out DIR", dir, dir);
+                   "%s is running; stop it first (viaduct stop %s), or use --out DIR", dir,
+                   SHELL_WORD(dir));
 }
 
 void rundirs_let_go(int lock)

@@ -118,7 +118,7 @@ int recovery_check_idle(const char *dir, struct err *err)
     return err_set(err, ERR_CONFLICT,
                    "the recovery run in %s is running, and reads this run's checkpoint; wait for "
                    "it, or stop it: viaduct stop %s",
-                   second, second);
+                   second, SHELL_WORD(second));
 }
 
 void recovery_link(const char *dir)
@@ -179,7 +179,7 @@ int recovery_prepare(struct recovery *r, const char *first, struct job *job, str
         return err_set(err, ERR_NOT_FOUND,
                        "the report of %s names no weights to recover; viaduct export %s writes "
                        "it again",
-                       first, first);
+                       first, SHELL_WORD(first));
     if (coordinator_base(first, &last, &steps, err) < 0)
         return err_wrap(err, "the recovery run needs the last checkpoint of %s as its teacher",
                         first);

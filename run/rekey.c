@@ -228,7 +228,8 @@ static int rekey_run(struct rekeying *r, const char *dir, struct err *err)
     TRY(add_keys_of(dir, &keys, err));
     int rc = rundirs_lives(dir) ? ERR_CONFLICT : rundirs_hold(dir, &lock, err);
     if (rc == ERR_CONFLICT)
-        return err_set(err, rc, "%s is running; stop it first: viaduct stop %s", dir, dir);
+        return err_set(err, rc, "%s is running; stop it first: viaduct stop %s", dir,
+                       SHELL_WORD(dir));
     TRY(rc);
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);

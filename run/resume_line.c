@@ -40,19 +40,6 @@ bool rundirs_had_world(const char *dir)
     return had;
 }
 
-size_t shell_quote(char *out, size_t size, const char *word)
-{
-    static const char plain[] =
-        "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_./-+=:,@%";
-    size_t n = 0;
-    if (word[strspn(word, plain)] == '\0' && *word)
-        return (size_t)snprintf(out, size, "%s", word);
-    n += (size_t)snprintf(out, size, "'");
-    for (const char *p = word; *p && n + 6 < size; p++)
-        n += (size_t)snprintf(out + n, size - n, *p == '\'' ? "'\\''" : "%c", *p);
-    return n + (size_t)snprintf(out + n, size - n, "'");
-}
-
 static bool is_same_file(const char *path, const struct stat *st)
 {
     struct stat found;

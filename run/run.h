@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <sys/types.h>
 #include "base/rundir.h"
+#include "base/shell.h"
 #include "jobs/jobs.h"
 
 /* ---- what commands print when they fail ---- */
@@ -142,8 +143,6 @@ bool rundirs_diverged(const char *dir);
 /* The command that goes on with DIR, and below it where that begins: one line each. How to start
  * anew when it diverged. */
 void rundirs_print_resume(const char *dir, FILE *out);
-/* One word of a shell's command line. Returns its length. */
-size_t shell_quote(char *out, size_t size, const char *word);
 /* The command alone. It names this program as a shell finds it, and the run's own spec.yaml:
  * overrides of the first start are in it. */
 #define RESUME_COMMAND_BYTES 8192

@@ -7,6 +7,7 @@
 
 #include "agent/agent.h"
 #include "base/base.h"
+#include "base/shell.h"
 #include "report/report.h"
 
 #define SHOWN_BYTES 32768
@@ -158,7 +159,8 @@ bool script_ends_tell(const char *run_dir, bool run_over, FILE *out)
             print_end(run_dir, &ends[i], out);
     }
     if (failed > 1)
-        fprintf(out, "%u more scripts failed; see viaduct logs %s\n", failed - 1, run_dir);
+        fprintf(out, "%u more scripts failed; see viaduct logs %s\n", failed - 1,
+                SHELL_WORD(run_dir));
     free(ends);
     return failed > 0;
 }

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "run/slurm_nodes.h"
 
 #define BOOK_BYTES_MAX (1 << 20)
@@ -303,7 +304,7 @@ void slurm_run_submitted_for(struct slurm_run *r, const char *first)
 {
     if (!realpath(first, r->job_dir))
         snprintf(r->job_dir, sizeof r->job_dir, "%s", first);
-    snprintf(r->go_on, sizeof r->go_on, "viaduct submit SPEC --dir %.512s", r->job_dir);
+    snprintf(r->go_on, sizeof r->go_on, "viaduct submit SPEC --dir %.512s", SHELL_WORD(r->job_dir));
 }
 
 int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *run,

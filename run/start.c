@@ -223,7 +223,7 @@ static int tell_completed(struct supervisor *s, int *code)
                         "resume with its new length: train.steps=N or train.epochs=N\n");
     if (s->job.spec.checkpoint_to_count)
         fprintf(stderr, "viaduct run: to bring a store up to date: viaduct ckpt upload %s\n",
-                s->dir_name);
+                SHELL_WORD(s->dir_name));
     supervisor_print_report(s->dir_name);
     return 0;
 }

@@ -395,7 +395,7 @@ static int expect_visitors(struct supervisor *s, struct err *err)
         TRY(access_holder(s->dir.run.path, spec->sites[i].name, &holder, err));
         if (holder.revoked) {
             fprintf(stderr, "site %s is revoked; to admit it again: viaduct token %s --site %s\n",
-                    holder.name, s->dir.run.path, holder.name);
+                    holder.name, SHELL_WORD(s->dir.run.path), holder.name);
             continue;
         }
         bool pods = spec->sites[i].kubernetes.on; /* a new token renews their spec and script */

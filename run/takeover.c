@@ -100,7 +100,7 @@ static int open_site(struct taking *t, struct err *err)
         return err_set(err, ERR_USAGE,
                        "%s is the folder of a coordinator, so nothing is lost; continue with: "
                        "viaduct run %s/spec.yaml --resume --dir %s",
-                       dir, dir, dir);
+                       dir, SHELL_WORD(dir), SHELL_WORD(dir));
     TRY(load_spec(t->site_dir.path, &t->before, NULL, err));
     if (!spec->own_loop)
         return err_set(err, ERR_USAGE,
@@ -348,8 +348,9 @@ static void tell_jobs(const struct taking *t)
         fprintf(stderr,
                 "to keep the old coordinator away from the Job of site %s: kubectl%s%s%s%s label "
                 "job/%s " KUBERNETES_TAKEN "=true\n",
-                was->sites[i].name, k->context ? " --context=" : "", k->context ? k->context : "",
-                k->space ? " --namespace=" : "", k->space ? k->space : "", name);
+                was->sites[i].name, k->context ? " --context=" : "",
+                k->context ? SHELL_WORD(k->context) : "", k->space ? " --namespace=" : "",
+                k->space ? k->space : "", name);
     }
 }
 
@@ -485,7 +486,8 @@ static int run_hub(struct taking *t, bool lives, struct err *err)
     if (rc < 0 && t->hub_pid)
         kill(t->hub_pid, SIGTERM);
     if (rc == 0 && lives) {
-        fprintf(stderr, "the hub already runs; follow it with: viaduct status %s\n", t->run);
+        fprintf(stderr, "the hub already runs; follow it with: viaduct status %s\n",
+                SHELL_WORD(t->run));
         while (t->join_pid)
             look_after_children(t);
     }

@@ -1,18 +1,66 @@
 #include "base/security/crypt_age.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <spawn.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "base/process.h"
+#include "base/text_file.h"
 
 #define BUFFER_BYTES (1 << 20)
+#define KEY_BYTES_MAX 65536
+enum { FIRST_KEY_FD = 3 };
+
+int age_read_key(const char *path, void **text, size_t *size, struct err *err)
+{
+    struct stat st;
+    if (stat(path, &st) < 0 || access(path, R_OK) < 0)
+        return err_set(err, ERR_DENIED, "cannot read the key %s: %s", path, strerror(errno));
+    if (!S_ISREG(st.st_mode))
+        return err_set(err, ERR_DENIED, "the key %s is no regular file", path);
+    if (fs_read_file(&fs_real, path, KEY_BYTES_MAX, text, size, err) < 0)
+        return err->code = ERR_DENIED;
+    bool decoded = text_file_decode(text, size);
+    /* age accepts blanks in an SSH key, whose ID must not change. */
+    return (strstr(*text, "AGE-SECRET-KEY-") && text_file_trim(*text, size)) || decoded;
+}
+
+/* Keys that age gets from memory, as its descriptors from FIRST_KEY_FD on. */
+struct tidied {
+    unsigned count;
+    int fd[CRYPT_KEYS_MAX];
+    char path[CRYPT_KEYS_MAX][32];
+};
+
+/* Returns the path for age, which reports what is wrong with a file that stays as it is. */
+static const char *tidy_key(struct tidied *t, const char *path)
+{
+    void *text = NULL;
+    size_t size = 0;
+    bool differs = age_read_key(path, &text, &size, &(struct err)ERR_INIT) == 1;
+    int made = differs ? memfd_create("age-key", MFD_CLOEXEC) : -1, fd = -1;
+    if (made >= 0 && pwrite(made, text, size, 0) == (ssize_t)size)
+        fd = fcntl(made, F_DUPFD_CLOEXEC, FIRST_KEY_FD + CRYPT_KEYS_MAX);
+    if (made >= 0)
+        close(made);
+    if (text)
+        explicit_bzero(text, size);
+    free(text);
+    if (fd < 0)
+        return path;
+    t->fd[t->count] = fd;
+    snprintf(t->path[t->count], sizeof t->path[0], "/proc/self/fd/%u", FIRST_KEY_FD + t->count);
+    return t->path[t->count++];
+}
 
 /* No fork, which would stop a training process while its page tables are copied. In a session of
  * its own, age gets no Ctrl-C and cannot ask for a passphrase. Returns an errno value. */
@@ -31,8 +79,15 @@ static int spawn(struct age *a, const char **argv, int input, int output)
     int why = 0;
     for (int i = 0; i < 3 && why == 0; i++)
         why = posix_spawn_file_actions_adddup2(&files, standard[i], i);
+    struct tidied keys = {0};
+    for (unsigned i = 2; argv[i]; i += 2) /* -i FILE */
+        argv[i + 1] = tidy_key(&keys, argv[i + 1]);
+    for (unsigned i = 0; i < keys.count && why == 0; i++)
+        why = posix_spawn_file_actions_adddup2(&files, keys.fd[i], FIRST_KEY_FD + (int)i);
     if (why == 0)
         why = posix_spawnp(&a->pid, argv[0], &files, &how, (char **)(void *)argv, environ);
+    for (unsigned i = 0; i < keys.count; i++)
+        close(keys.fd[i]);
     posix_spawnattr_destroy(&how);
     posix_spawn_file_actions_destroy(&files);
     return why;

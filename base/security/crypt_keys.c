@@ -9,10 +9,10 @@
 
 #include "base/base.h"
 #include "base/security/crypt.h"
+#include "base/security/crypt_age.h"
 
 #define HEAD "viaduct-encryption-1 "
 #define RECORD_BYTES_MAX (((size_t)CRYPT_KEYS_MAX + 1) * CRYPT_PATH_BYTES)
-#define KEY_BYTES_MAX 65536
 #define SPEC_BYTES_MAX ((size_t)16 << 20)
 
 static char expected[PATH_MAX]; /* the run of this process, if it encrypts */
@@ -176,15 +176,9 @@ void crypt_keys_expect(const char *run_dir)
 int crypt_key_id(const char *path, uint64_t *id, struct err *err)
 {
     uint8_t digest[SHA256_BYTES];
-    struct stat st;
     void *text;
     size_t size;
-    if (stat(path, &st) < 0 || access(path, R_OK) < 0)
-        return err_set(err, ERR_DENIED, "cannot read the key %s: %s", path, strerror(errno));
-    if (!S_ISREG(st.st_mode))
-        return err_set(err, ERR_DENIED, "the key %s is no regular file", path);
-    if (fs_read_file(&fs_real, path, KEY_BYTES_MAX, &text, &size, err) < 0)
-        return err->code = ERR_DENIED;
+    TRY(age_read_key(path, &text, &size, err));
     struct sha256 *sum = sha256_begin(err);
     for (const char *line = text; sum && *line; line += strspn(line, "\r\n")) {
         size_t n = strcspn(line, "\r\n");

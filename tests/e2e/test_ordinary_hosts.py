@@ -58,7 +58,7 @@ def validate(folder, text, *args, **env):
     (SPEC.replace("name: job", "name: \u201cjob\u201d"), "2:7", "typographic quotes"),
     (SPEC.replace("name", "\u200bname"), "2:1", "invisible character"),
     (SPEC.replace("train:", "<<<<<<< HEAD\ntrain:"), "5:1", "merge conflict"),
-    (SPEC.encode("utf-16"), "1:1", "UTF-16")], ids=lambda value: str(value)[:12])
+    (SPEC.encode("utf-16")[:-1], "1:1", "UTF-16")], ids=lambda value: str(value)[:12])
 def test_what_an_editor_left_in_a_spec_is_named(tmp_path, text, place, cause):
     done = validate(tmp_path, text)
     assert done.returncode == 2
