@@ -1,5 +1,6 @@
-"""Makes Accelerate and Lightning, which know devices by name, take the simulated one as a GPU."""
+"""Makes frameworks, which know devices by name, take the simulated one as a GPU."""
 import os
+import types
 
 import torch
 
@@ -22,3 +23,8 @@ def for_lightning():
         def get_parallel_devices(devices):
             return [torch.device("sim", index) for index in range(devices)]
     return Simulated()
+
+
+def for_torchtitan():
+    torch.sim.memory_stats = lambda _: {}
+    torch.sim.get_device_properties = lambda _: types.SimpleNamespace(total_memory=80 << 30)

@@ -107,6 +107,9 @@ def _call(name, group, inputs, outputs, compute, is_async, detail=None):
 def _reduced(boxed_op, everyone):
     """As in a ring, an element's position decides the order of its sum."""
     op, size = OP(boxed_op.op()), len(everyone)
+    if op == OP.PREMUL_SUM:
+        factor = dist.ReduceOp.unbox(boxed_op).__getstate__()[1]
+        op, everyone = OP.SUM, [[each * factor for each in given] for given in everyone]
     if op not in COMBINE:
         raise ValueError(f"Cannot use {op} with NCCL")
     results = []
