@@ -21,11 +21,12 @@ exec {python} "$@"
 
 
 @contextlib.contextmanager
-def server(*modules):
+def server(*modules, **variables):
     """The path of a socket at which preloaded.py serves."""
     with tempfile.TemporaryDirectory() as folder, subprocess.Popen(
             [sys.executable, PRELOADED, "serve", f"{folder}/socket", *modules],
-            stdout=subprocess.PIPE, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"}) as made:
+            stdout=subprocess.PIPE, text=True,
+            env={**os.environ, "OMP_NUM_THREADS": "1", **variables}) as made:
         try:
             assert "ready\n" in made.stdout
             yield f"{folder}/socket"

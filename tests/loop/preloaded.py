@@ -16,11 +16,23 @@ import sys
 import threading
 
 
+def pass_on(link, number):
+    with contextlib.suppress(OSError):      # the script has just ended
+        link.send(bytes([number]))
+
+
 def stand_in(path, *words):
     link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     link.connect(path)
     socket.send_fds(link, [json.dumps([words, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+    passed = ()
+    if os.environ.get("TEST_PASS_SIGNALS"):     # the last one is viaduct.ending.END_SIGNAL
+        passed = signal.SIGTERM, signal.SIGINT, signal.SIGRTMIN + 6
+    for each in passed:
+        signal.signal(each, lambda number, _: pass_on(link, number))
     code = int(link.recv(16))
+    if -code in passed:
+        signal.signal(-code, signal.SIG_DFL)
     if code < 0:
         os.kill(os.getpid(), -code)
     os._exit(code)
@@ -70,13 +82,16 @@ def attend(link):
         finally:
             os._exit(1)     # an error of our own is no success of the script
     reaping = threading.Lock()      # no kill once the child's number may be another's
-    threading.Thread(target=lambda: (link.recv(1), kill(child, reaping)), daemon=True).start()
+    threading.Thread(target=signal_child, args=(link, child, reaping), daemon=True).start()
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     reaping.acquire()
     link.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 
-def kill(child, reaping):
+def signal_child(link, child, reaping):
+    while number := link.recv(1):
+        with reaping:
+            os.kill(child, number[0])
     with reaping:
         os.kill(child, signal.SIGKILL)
 

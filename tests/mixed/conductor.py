@@ -1,0 +1,213 @@
+"""Runs a situation as its operator. Each event comes while all ranks wait at the gate of a step."""
+import hashlib
+import json
+import os
+import shutil
+import signal
+
+import harness
+from situations import away_after
+from stage import SCRIPTS, Broken, between, new_address, script_of
+
+
+def under_torchrun(stage, it):
+    """Returns the log of the script without its port."""
+    settings = stage.write_settings(it, it.samples)
+    stage.ends(stage.start(
+        "torchrun", SCRIPTS / "start_torchrun.py", f"--nproc-per-node={sum(it.ranks)}",
+        "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1",
+        "--no-python", stage.python, script_of(it.but(parallel="torchrun")), settings,
+        program=stage.python))
+    return stage.log()
+
+
+class Conductor:
+    """`it` is the situation with the changes so far, and `dir` the present run directory."""
+
+    def __init__(self, stage, situation):
+        self.stage, self.it, self.samples = stage, situation, situation.samples
+        self.dir, self.spec = stage.folder / "run", stage.write_spec(situation)
+        self.homes = {site: stage.folder / f"site-{site}" for site in situation.joining}
+        self.commands = {}      # by machine: "run", and the sites that join
+        self.away = set()
+
+    def play(self):
+        it, stage = self.it, self.stage
+        stage.write_settings(it, self.samples)
+        for event in it.events:
+            self._gate(event).touch()
+        late = set(it.sites) - {it.events[0].site} if it.has("late") else set()
+        self._start("run", self.spec, "--dir", self.dir,
+                    *["sync.between.wait=10m"] * bool(late and it.ported))
+        self._join(set(it.joining) - late)
+        if it.ported:
+            self.away = late
+        elif late:      # an unchanged program begins only with all sites
+            self._wait_for_sites({it.events[0].site}, "up")
+            self._join(late)
+        for event in it.events:
+            held = self._wait(f"all ranks reach step {event.step}", lambda e=event: self._held(e))
+            stage.note(what="event", **event._asdict())
+            getattr(self, f"_{event.kind}")(event, held)
+            self._gate(event).unlink()
+        stage.ends(*self.commands.values())
+
+    def _gate(self, event):
+        return self.stage.folder / f"hold-{event.step}"
+
+    def _wait(self, what, condition, **options):
+        return self.stage.wait_for(what, condition, self.commands.values(), **options)
+
+    def _held(self, event):
+        """The line of the last rank of the event's site, once all ranks wait."""
+        held = {line["rank"]: line for line in self.stage.log() if line["what"] == "held"
+                and line["step"] == event.step and not harness.has_exited(line["pid"])}
+        sites = [site for site, ranks in zip(self.it.sites, self.it.ranks) for _ in range(ranks)]
+        if held.keys() != {rank for rank, site in enumerate(sites) if site not in self.away}:
+            return None
+        return held[max(held, key=lambda rank: (sites[rank] == event.site, rank))]
+
+    def _start(self, *words):
+        address = self.dir / "state/coordinator.addr"
+        address.unlink(missing_ok=True)
+        self.commands["run"] = self.stage.start("run", *words)
+        self._wait("the coordinator listens", address.exists)
+
+    def _join_command(self, site):
+        return self.stage.start(site, "join", "--token", self.dir / f"state/tokens/{site}.token",
+                                "--dir", self.homes[site])
+
+    def _join(self, sites):
+        self.commands.update({site: self._join_command(site) for site in sorted(sites)})
+
+    def _status(self):
+        return json.loads(self.stage.ask("status", self.dir, "--json").stdout or "{}")
+
+    def _site_names(self):
+        """It waits for a coordinator that was killed, which local steps do not."""
+        return self._wait("the coordinator answers", lambda: [
+            each["name"] for each in self._status().get("sites", ())], every_s=0.2)
+
+    def _wait_for_sites(self, sites, key):
+        self._wait(f"the status has {key} for {sorted(sites)}", lambda: not sites or sites <= {
+            each["name"] for each in self._status().get("sites", ()) if each.get(key)}, every_s=0.2)
+
+    def _come_in(self, sites):
+        """The others would otherwise end the run while these still start."""
+        self._wait_for_sites(sites, "takes_part")
+        self.away = self.away - sites
+
+    def _stop(self):
+        self.stage.ends(self.stage.start("user", "stop", self.dir), *self.commands.values())
+        self.commands = {}
+
+    def _continue(self, *words, new_spec=False):
+        it = self.it
+        self.stage.write_settings(it, self.samples)
+        self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
+                    f"sync.between={json.dumps(between(it))}", *words)
+        if new_spec and it.layout == "joined":      # as docs/manual/join.md asks
+            for site in it.joining:
+                self.stage.ends(self.stage.start("user", "token", self.dir, "--site", site))
+                self.homes[site] = self.homes[site].with_name(f"{self.homes[site].name}-new")
+        self._join(it.joining)
+        self._come_in(self.away)
+
+    def _first_checkpoint(self):
+        return min(int(path.name[len("step-"):]) for path in self.dir.glob("ckpt/a/step-*"))
+
+    # ---- the events ----
+    def _crash(self, event, held):
+        (self.stage.folder / f"crash-{event.step}-{held['rank']}").touch()
+
+    def _kill(self, event, held):
+        machine = event.site if event.site in self.commands else "run"
+        if event.detail == "site":
+            self.stage.cut_power(machine)
+            self.commands.pop(machine).wait()
+            self._wait("the rank dies", lambda: harness.has_exited(held["pid"]))
+            self._join(event.site)
+            return
+        pid = held["pid"]
+        if event.detail != "rank":
+            machine = machine if event.detail == "agent" else "run"
+            _, pid = max(self._wait(f"there is a {event.detail}", lambda: [
+                (event.site in words, pid) for pid, words in self.stage.processes(machine)
+                if words[1:2] == [event.detail]]))
+        os.kill(pid, signal.SIGKILL)
+        self._wait(f"the {event.detail} dies", lambda: harness.has_exited(pid))
+
+    def _late(self, _event, _held):
+        self._join(self.away)
+        self._come_in(self.away)
+
+    def _drain(self, event, _held):
+        self._site_names()
+        command = self.commands.pop(event.site)
+        if event.detail == "signal":
+            command.send_signal(signal.SIGTERM)
+        else:
+            self.stage.ends(self.stage.start("user", "drain", self.dir, "--site", event.site))
+        self.stage.ends(command)
+        self.away = away_after(self.it, event, self.away)
+        self._join({event.site} - self.away)
+
+    def _return(self, event, _held):
+        self._join(event.site)
+        self._come_in({event.site})
+
+    def _resume(self, event, _held):
+        names = self._site_names()
+        self._stop()
+        self.it, words = self.it.after(event), []
+        if event.detail == "ranks":
+            words = [f"sites.{names.index(self.it.sites[-1])}.ranks={self.it.ranks[-1]}"]
+        elif event.detail == "back":
+            words = ["--from", self._first_checkpoint()]
+        elif event.detail == "store":
+            for home in self.dir, *self.homes.values():
+                shutil.rmtree(home / "ckpt", ignore_errors=True)
+        self._continue(*words, new_spec=event.detail in ("ranks", "mode", "codec"))
+
+    def _takeover(self, event, _held):
+        home = self.homes[event.site]
+        self._wait("the site has heard that the run trains", (home / "state/mirror").exists)
+        self.stage.cut_power("run")
+        shutil.rmtree(self.dir)
+        self.dir = self.stage.folder / f"hub-{event.step}"
+        self._start("takeover", home, "--door", new_address(), "--dir", self.dir)
+        for site in sorted(set(self.it.sites) - self.away - {event.site}):
+            self.stage.ends(self._join_command(site))       # it hands the token over
+        self._join(self.away)
+        self._come_in(self.away)
+
+    def _refuse(self, event, _held):
+        again = "run", self.dir / "spec.yaml", "--dir", self.dir
+        if event.detail == "live":
+            for words in (again, (*again, "--resume", "checkpoint.keep=1"),
+                          ("drain", self.dir, "--site", "z"), ("token", self.dir, "--site", "z")):
+                self._is_refused(words, "spec.yaml", "state/job", "state/tokens/*")
+            return
+        self._stop()
+        if event.detail == "spec":
+            commands = [again, (*again, "--resume", "sync.between.codec=zip"),
+                        (*again, "--resume", "--from", 1000, "checkpoint.keep=1")]
+        else:
+            self.stage.write_settings(self.it, self.samples, width=5)
+            back = ("--from", self._first_checkpoint()) if event.detail == "back" else ()
+            commands = [(*again, "--resume", *back, "checkpoint.keep=9")]
+        for words in commands:
+            self._is_refused(words, "spec.yaml", "report.json", "metrics.jsonl", "ckpt/*/*/*")
+        self._continue()
+
+    def _is_refused(self, words, *kept):
+        def look():
+            return {(str(path.relative_to(self.dir)), hashlib.sha256(path.read_bytes()).digest())
+                    for pattern in kept for path in self.dir.glob(pattern) if path.is_file()}
+
+        before = look()
+        command = " ".join(map(str, words))
+        if self.stage.code_of(self.stage.start("refused", *words)) <= 0:
+            raise Broken("refusal_changes_nothing", f"`{command}` was not refused")
+        if changed := sorted({name for name, _ in before ^ look()}):
+            raise Broken("refusal_changes_nothing", f"`{command}` has changed {changed[-4:]}")

@@ -1,0 +1,38 @@
+"""A loop with DDP that knows nothing of sites."""
+import contextlib
+
+import parts
+import torch
+import witness
+from parts import ACCUMULATE, DRAWN
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.distributed.init_process_group("gloo")
+net = parts.new_net()
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer, average = parts.new_optimizer(net), parts.new_average(net)
+scaler = torch.amp.GradScaler("cpu", growth_interval=5, enabled=DRAWN.precision == "scaler")
+options = parts.loader_options()
+sampler = DistributedSampler(parts.Rows(), shuffle=options.pop("shuffle"), seed=DRAWN.order)
+loader = (DataLoader(parts.Stream(), **options) if DRAWN.loader == "stream"
+          else DataLoader(parts.Rows(), sampler=sampler, **options))
+schedule = parts.new_schedule(optimizer, parts.steps_of(loader))
+objects = {"net": net, "optimizer": optimizer, "scaler": scaler, "schedule": schedule, **average}
+for epoch in range(parts.load(objects), DRAWN.epochs):
+    sampler.set_epoch(epoch)
+    for count, batch in enumerate(loader, 1):
+        witness.before_batch(net, schedule.last_epoch)
+        with model.no_sync() if count % ACCUMULATE else contextlib.nullcontext():
+            loss = model(**batch)["loss"]
+            scaler.scale(loss / ACCUMULATE).backward()
+        witness.after_batch(batch, loss)
+        if count % ACCUMULATE == 0:
+            scaler.step(optimizer)
+            scaler.update()
+            parts.after_step(net, average)
+            witness.after_step(net, optimizer, epoch)
+            optimizer.zero_grad()
+            schedule.step()
+    parts.save(objects, epoch + 1)
+witness.end(net, average)
+torch.distributed.barrier()

@@ -1,0 +1,63 @@
+"""A script's own log, and the gate at which it waits for the next event."""
+import json
+import os
+import signal
+import time
+import zlib
+from pathlib import Path
+
+from parts import DRAWN, RANK, SITE
+
+FOLDER = Path(DRAWN.folder)
+_step = {}
+
+
+def write(what, **facts):
+    line = json.dumps({"what": what, "site": SITE, "rank": RANK, "pid": os.getpid(), **facts})
+    with open(FOLDER / "log.jsonl", "ab", buffering=0) as log:
+        log.write(f"{line}\n".encode())
+
+
+def numbers(tensor):
+    return tensor.detach().flatten()[:64].tolist()
+
+
+def weights(net, average):
+    tensors = dict(net.state_dict())
+    if average:
+        tensors.update(average["ema"].state_dict(prefix="ema."))
+    return {name: numbers(each) for name, each in tensors.items()}
+
+
+def before_batch(net, step):
+    """step: those that are done."""
+    if _step:
+        return
+    if step == 0:
+        write("begin", weights=weights(net, None))
+    if (gate := FOLDER / f"hold-{step}").exists():
+        write("held", step=step)
+        while gate.exists():
+            time.sleep(0.03)
+    _step.update(step=step, batches=[], losses=[], before=numbers(net.head.weight))
+
+
+def after_batch(batch, loss):
+    _step["batches"].append(batch["labels"].tolist())
+    _step["losses"].append(loss.item())
+
+
+def after_step(net, optimizer, epoch):
+    gradient = numbers(net.head.weight.grad)
+    write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,
+          after=numbers(net.head.weight), probe=net.probe.grad.item(),
+          body=zlib.crc32(repr(numbers(net.body.weight)).encode()))
+    crash = FOLDER / f"crash-{_step['step']}-{RANK}"
+    _step.clear()
+    if crash.exists():
+        crash.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def end(net, average):
+    write("end", weights=weights(net, average))

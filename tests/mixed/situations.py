@@ -1,0 +1,250 @@
+"""Draws a situation from a seed, and shrinks one. Pure."""
+import dataclasses
+import json
+import random
+from typing import NamedTuple
+
+EPOCHS, EPOCH_STEPS, ROUND_STEPS, CHECKPOINT_STEPS, BATCH = 3, 7, 3, 6, 4
+STEPS = EPOCHS * EPOCH_STEPS
+SITES = "abc"
+
+# The first value is the simplest. A repeated value is more likely.
+CHOICES = {
+    "framework": ("own",) * 4 + ("accelerate", "trainer", "lightning"),
+    "parallel": ("script",) * 3 + ("torchrun",),
+    "ranks": ((1,), *[(1, 1)] * 8, (2,), (2, 1), (1, 2), (1, 1, 1)),
+    "layout": ("local", "joined", "hub", "hub", "local"),
+    "mode": ("sync", "sync", "sync", "local", "local", "overlap"),
+    "codec": ("none",) * 8 + ("bf16", "int8", "int4", "top-k"),
+    "store": (False,) * 11 + (True,),
+    "seal_every": (1, 1, 1, 2),
+    "optimizer": ("sgd", "momentum", "adamw", "master"),
+    "precision": ("fp32", "fp32", "autocast", "bf16", "scaler"),
+    "schedule": ("constant", "linear", "cosine", "onecycle", "progress"),
+    "average": ("none", "none", "beside", "inside"),
+    "buffers": ("none", "norm", "small", "large"),
+    "seeds": ("same", "same", "rank", "rank", "none"),
+    "loader": ("ordered", "shuffled", "ragged", "stream", "shards") * 2 + ("shuffled", "workers"),
+    "loop": ("epochs", "epochs", "steps"),
+    "accumulate": (1, 1, 2),
+    "last_site": ("equal",) * 4 + ("accumulates", "smaller"),      # both have half the batch
+    "wrapped": (False, True),
+    "dropout": (False, True),
+    "frozen": (False, False, True),
+    "clamp": (False, False, False, True),
+}
+DETAILS = {
+    "crash": ("rank",),     # after its optimizer's step; all other events come before a step
+    "kill": ("rank", "ps", "agent", "coordinator", "site"),
+    "late": ("others",),    # than the event's site
+    "drain": ("command", "signal"),
+    "return": ("same-folder",),
+    "resume": ("same", "longer", "order", "unfreeze", "average", "mode", "codec", "ranks", "batch",
+               "back", "store"),
+    "refuse": ("live", "spec", "shape", "back"),
+    "takeover": ("hub",),
+}
+KINDS = ("crash", "kill", "kill", "late", "drain", "drain", *["return"] * 8, "resume", "resume",
+         "resume", "refuse", "takeover")
+
+
+class Event(NamedTuple):
+    step: int       # those that are done
+    kind: str
+    detail: str
+    site: str = "a"
+
+
+@dataclasses.dataclass(frozen=True)
+class Situation(dataclasses.make_dataclass(
+        "Choices", [(name, object, values[0]) for name, values in CHOICES.items()], frozen=True)):
+    events: tuple = ()
+    # Only a resume changes these.
+    epochs: int = EPOCHS
+    order: int = 1
+    batch: int = BATCH
+
+    def but(self, **changes):
+        return dataclasses.replace(self, **changes)
+
+    @property
+    def sites(self):
+        return SITES[:len(self.ranks)]
+
+    @property
+    def joining(self):
+        return {"local": "", "joined": self.sites[1:], "hub": self.sites}[self.layout]
+
+    @property
+    def ported(self):
+        return self.parallel == "script"
+
+    @property
+    def batches(self):
+        """By site, the size and the number of a rank's batches in a step."""
+        found = dict.fromkeys(self.sites, (self.batch, self.accumulate))
+        if self.last_site != "equal":
+            times = 2 if self.last_site == "accumulates" else 1
+            found[self.sites[-1]] = self.batch // 2, times * self.accumulate
+        return found
+
+    @property
+    def samples(self):
+        per_step = sum(ranks * size * count
+                       for ranks, (size, count) in zip(self.ranks, self.batches.values()))
+        return EPOCH_STEPS * per_step - (self.loader == "ragged")
+
+    def has(self, kind, *details):
+        return any(each.kind == kind and each.detail in (details or DETAILS[kind])
+                   for each in self.events)
+
+    def after(self, event):
+        """With the change that a resume makes."""
+        return self.but(**{
+            "longer": {"epochs": self.epochs + 1},
+            "order": {"order": self.order + 1},
+            "unfreeze": {"frozen": False},
+            "average": {"average": "beside"},
+            "mode": {"mode": "local" if self.mode == "sync" else "sync"},
+            "codec": {"codec": "int8" if self.codec == "none" else "none"},
+            "ranks": {"ranks": (*self.ranks[:-1], 3 - self.ranks[-1])},
+            "batch": {"batch": 2 * self.batch},
+        }.get(event.detail, {}) if event.kind == "resume" else {})
+
+    def stages(self):
+        """At the start, and after each event."""
+        found = [self]
+        for event in self.events:
+            found.append(found[-1].after(event))
+        return found
+
+    def __str__(self):
+        plain = vars(Situation())
+        return json.dumps({name: each for name, each in vars(self).items() if each != plain[name]})
+
+
+def parse(text):
+    facts = json.loads(text)
+    return Situation(**{**facts, "ranks": tuple(facts.get("ranks", (1,))),
+                        "events": tuple(Event(*each) for each in facts.get("events", ()))})
+
+
+def _is_refused(it):
+    """By design: see "Which modes combine" in docs/limits.md."""
+    if it.loader == "shards" and it.last_site != "equal":
+        return True
+    return (it.codec == "top-k" and it.mode == "sync") or not it.ported and (
+        it.mode == "overlap" or it.codec == "top-k" or it.seal_every > 1
+        or (it.mode == "local" and it.optimizer == "master"))
+
+
+def _has_no_program(it):
+    """The choice means nothing here, or scripts/ does not have it for this framework."""
+    own = it.framework == "own"
+    return any((
+        len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
+        not (own and it.ported) and (it.schedule == "progress" or it.loader == "shards"
+                                     or it.wrapped),
+        it.schedule == "progress" and it.loop == "epochs" and it.loader in ("stream", "shards"),
+        not it.ported and it.last_site != "equal",
+        not own and (it.precision == "scaler" or it.loader == "stream"),
+        it.framework in ("trainer", "lightning") and it.average == "beside",
+        it.loop == "steps" and (it.framework == "accelerate" or (own and not it.ported)),
+    ))
+
+
+def _can_resume(it, event, is_last):
+    if event.detail in ("same", "codec"):
+        return True
+    if event.detail == "store":
+        return it.store and it.layout != "joined"       # joined sites upload only with a hub
+    # What the other changes do to an unchanged program is up to its own resume.
+    return it.ported and {
+        "unfreeze": it.frozen, "average": it.average == "none",
+        "ranks": is_last, "batch": is_last,     # a later step may never come
+        "back": it.layout != "hub" and event.step > 2 * CHECKPOINT_STEPS,
+    }.get(event.detail, True)
+
+
+def _can_happen(it, event, away):
+    here = event.site not in away
+    return event.site in it.sites and {
+        "crash": here,
+        "kill": here and (event.detail != "site" or event.site in it.joining),
+        "late": event == it.events[0] and len(it.sites) > 1
+        and set(it.sites) - {event.site} <= set(it.joining),
+        "drain": here and event.site in it.joining,
+        "return": not here,
+        "resume": _can_resume(it, event, event == it.events[-1]),
+        # With joining sites, such a script is sent away, and no command is refused.
+        "refuse": event.detail in ("live", "spec") or (it.ported and it.layout == "local" and (
+            event.detail == "shape" or event.step > 2 * CHECKPOINT_STEPS)),
+        "takeover": it.layout == "hub" and here,
+    }[event.kind]
+
+
+def away_after(it, event, away):
+    """A run that cannot train without a drained site gets it back at once."""
+    if event.kind == "drain" and it.ported and len(away) + 1 < len(it.sites):
+        return away | {event.site}
+    if event.kind == "return":
+        return away - {event.site}
+    restarts = event.kind in ("resume", "refuse", "takeover") and event.detail != "live"
+    return set() if restarts else away
+
+
+def is_possible(situation):
+    stages = situation.stages()
+    if any(_is_refused(it) or _has_no_program(it) for it in stages):
+        return False
+    away, earliest = set(), 2
+    for it, then, event in zip(stages, stages[1:], situation.events):
+        if event.step < earliest or not _can_happen(it, event, away):
+            return False
+        before, away = away, away_after(it, event, away)
+        # A site comes in after the exchange that has told the others of it.
+        entry_steps = 3 if it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
+        earliest = event.step + (entry_steps if event.kind == "late" or before - away else 2)
+    return earliest < STEPS
+
+
+def draw(seed, **fixed):
+    """Takes one choice after the other, each among those that are still possible."""
+    chance = random.Random(seed)
+    it = Situation(**fixed)
+    for name in (name for name in CHOICES if name not in fixed):
+        it = chance.choice([each for value in CHOICES[name]
+                            if is_possible(each := it.but(**{name: value}))])
+    for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
+        for kind in chance.sample(KINDS, len(KINDS)):
+            longer = [it.but(events=(*it.events, Event(step, kind, detail, site)))
+                      for detail in DETAILS[kind] for site in it.sites]
+            if longer := list(filter(is_possible, longer)):
+                it = chance.choice(longer)
+                break
+    return it
+
+
+def _simpler(it):
+    """Large cuts come first, because each try is a run."""
+    names = [name for name, values in CHOICES.items() if getattr(it, name) != values[0]]
+    yield it.but(events=())
+    for index in range(len(it.events)):
+        yield it.but(events=it.events[:index] + it.events[index + 1:])
+    if sum(it.ranks) > 2:
+        yield it.but(ranks=(1, 1))
+    for size in (6, 3, 1):
+        for end in range(len(names), 0, -size):
+            yield it.but(**{name: CHOICES[name][0] for name in names[max(end - size, 0):end]})
+
+
+def shrink(it, still_fails):
+    """Until the failure needs each event and each choice."""
+    tried = {it}
+    while True:
+        for each in filter(is_possible, _simpler(it)):
+            if each not in tried and (tried.add(each) or still_fails(each)):
+                it = each
+                break
+        else:
+            return it
