@@ -146,7 +146,8 @@ test-gpu: test-builds
 quick-packages:
 	@tests/cached_venv.sh lint pytest torch models
 all-packages:
-	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio deepspeed
+	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio deepspeed \
+	    rare_frameworks
 all-tools:
 	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
 # Makes that run side by side must not write the same file. So this one first writes the headers for
