@@ -303,7 +303,7 @@ static int check_start(const char *run, const struct job *job, const struct args
             return err_set(err, ERR_USAGE,
                            "the recovery run needs the Slurm job of site '%s'; submit it with the "
                            "same keys: viaduct submit %s/spec.yaml --dir %s KEY=VALUE",
-                           job->spec.sites[i].name, run, run);
+                           job->spec.sites[i].name, SHELL_WORD(run), SHELL_WORD(run));
     /* A resume waits by itself for what a killed start has left. */
     return recovery_matches(run, &job->spec) ? 0 : recovery_check_idle(run, err);
 }

@@ -20,6 +20,9 @@ int models_promote(const struct models_command *c, struct err *err);
 int models_rollout(const struct models_command *c, struct err *err);
 int models_rollback(const struct models_command *c, struct err *err);
 
+/* models_live.c: the number of running servers. out: gets a line for each, or NULL. */
+unsigned models_servers(const struct models_command *c, FILE *out);
+
 /* models_copies.c */
 int models_replicate(const struct models_command *c, struct err *err);
 int models_clone(const struct models_command *c, struct err *err);

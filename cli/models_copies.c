@@ -35,7 +35,8 @@ int models_sync(const struct models_command *c, struct err *err)
     int rc = registry_sync_all(c->r, args_value(c->a, "--repair") != NULL, &all, err);
     if (rc == 0 && !all.count)
         return err_set(err, ERR_NOT_FOUND,
-                       "%s has no copy; add one with `viaduct models replicate COPY`", c->root);
+                       "%s has no copy; add one with `viaduct models replicate COPY%s`", c->root,
+                       REGISTRY_OPTION(c->root));
     print_copies(c->a, all.copy, all.count);
     return rc;
 }
@@ -49,8 +50,9 @@ void models_warn_of_copies(struct registry *r)
         if (c->lines_behind || *c->failure)
             fprintf(stderr,
                     "viaduct models: warning: the copy %s is not up to date%s%s; run `viaduct "
-                    "models sync`\n",
-                    c->address, *c->failure ? ": " : "", c->failure);
+                    "models sync%s`\n",
+                    c->address, *c->failure ? ": " : "", c->failure,
+                    REGISTRY_OPTION(registry_root(r)));
 }
 
 int models_check_copy(const struct args *a, struct registry_copy *copy, struct err *err)

@@ -1,6 +1,5 @@
 /* `viaduct models promote`, `rollout` and `rollback`: the checks before an alias moves, and
  * whether the servers follow. Every result becomes a line of the audit log. */
-#include <dirent.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -165,15 +164,7 @@ static void print_move(const struct args *a, const struct registry_move *m, int6
 /* Without a server, no Python is needed. */
 static bool has_servers(const struct models_command *c)
 {
-    char dir[PATH_MAX];
-    bool found = args_value(c->a, "--server") != NULL;
-    snprintf(dir, sizeof dir, "%s/live/%s", c->root, c->a->positional[1]);
-    DIR *d = opendir(dir);
-    for (const struct dirent *e; d && (e = readdir(d));)
-        found = found || strncmp(e->d_name, "server-", 7) == 0;
-    if (d)
-        closedir(d);
-    return found;
+    return args_value(c->a, "--server") || models_servers(c, NULL);
 }
 
 /* A promotion that a server cannot load is taken back. A rollback stays. */
@@ -230,14 +221,17 @@ static int try_canary(const struct models_command *c, const struct promotion *p,
         note(c, p, "withdraw", err->text, &ignored);
         return err->code;
     }
-    TRY(note(c, p, v.outcome == REGISTRY_PASSED ? "canary" : "withdraw", v.text, err));
-    if (v.outcome != REGISTRY_PASSED)
+    bool is_forced = v.outcome == REGISTRY_UNMEASURED, /* only its replay was worse */
+        stays = is_forced || v.outcome == REGISTRY_PASSED;
+    TRY(note(c, p, is_forced ? "override" : stays ? "canary" : "withdraw", v.text, err));
+    if (!stays)
         return err_set(err, ERR_JOB,
                        "the canary, version %lld of '%s', is rolled back: %s. Version %lld has all "
                        "traffic",
                        (long long)p->move.version, p->move.model, v.text,
                        (long long)p->champion.version);
-    fprintf(stderr, "viaduct models: passed: %s\n", v.text);
+    fprintf(stderr, "viaduct models: %s: %s\n",
+            is_forced ? "warning: --force overrides the replay" : "passed", v.text);
     return 0;
 }
 
@@ -251,9 +245,9 @@ static int promote(const struct models_command *c, struct promotion *p, bool as_
     if (as_canary && !has_servers(c))
         return err_set(err, ERR_NOT_FOUND,
                        "no server of model '%.70s' is running; start one with `viaduct models "
-                       "serve`, or use `viaduct models promote`. `rollout` does not control pods: "
+                       "serve %.70s%s`, or use `promote`. `rollout` does not control pods: "
                        "for Kubernetes, see \"A new version\" in docs/manual/deploy.md",
-                       p->move.model);
+                       p->move.model, p->move.model, REGISTRY_OPTION(c->root));
     TRY(check(c, p, &is_new, err));
     if (as_canary && is_new)
         TRY(try_canary(c, p, err));

@@ -45,6 +45,7 @@ static void words_of(const struct models_command *c, const char *verb, int64_t v
     add_option(w, "--registry", c->root);
     add_option(w, "--model", c->a->positional[1]);
     add_option(w, "--version", number);
+    add_option(w, "--force", args_value(c->a, "--force") ? "yes" : NULL);
     for (unsigned i = 0; i < ARRAY_LEN(passed_on); i++)
         add_option(w, passed_on[i], args_value(c->a, passed_on[i]));
 }
@@ -123,9 +124,9 @@ static int version_or_champion(const struct models_command *c, struct registry_v
     TRY(registry_get(c->r, model, MAX(version, (int64_t)1), v, err));
     return version ? 0
                    : err_set(err, ERR_NOT_FOUND,
-                             "model '%s' has no champion yet; choose one with: viaduct models "
-                             "promote %s VERSION",
-                             model, model);
+                             "model '%s' has no champion yet; choose one, as in: viaduct models "
+                             "promote %s 1%s",
+                             model, model, REGISTRY_OPTION(c->root));
 }
 
 int models_serve(const struct models_command *c, struct err *err)

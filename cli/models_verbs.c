@@ -33,6 +33,15 @@ static void number(double v, char out[32])
     snprintf(out, 32, isnan(v) ? "-" : "%.4f", v);
 }
 
+static void quality_text(const struct registry_version *v, char out[48])
+{
+    if (*v->metric && !isnan(v->score))
+        snprintf(out, 48, "%s %.4f", strcmp(v->metric, "custom") == 0 ? "score" : v->metric,
+                 v->score);
+    else
+        snprintf(out, 48, isnan(v->accuracy) ? "-" : "accuracy %.4f", v->accuracy);
+}
+
 static void print_aliases_json(const char *aliases)
 {
     printf(",\"aliases\":[");
@@ -48,7 +57,7 @@ static int list_one(void *arg, const struct registry_version *v, const char *ali
                     struct err *err)
 {
     struct look *to = arg;
-    char accuracy[32];
+    char quality[48];
     (void)err;
     if (to->version && v->version != to->version)
         return 0;
@@ -59,11 +68,11 @@ static int list_one(void *arg, const struct registry_version *v, const char *ali
         printf("}");
     } else {
         if (!to->count)
-            printf("%-24s %7s  %-18s %-9s %8s %10s  %-20s %-11s %s\n", "MODEL", "VERSION",
-                   "ALIASES", "KIND", "ACCURACY", "BYTES", "CREATED", "FORMAT", "RUN");
-        number(v->accuracy, accuracy);
-        printf("%-24s %7lld  %-18s %-9s %8s %10lld  %.19sZ %-11s %s\n", v->model,
-               (long long)v->version, *aliases ? aliases : "-", v->kind, accuracy,
+            printf("%-24s %7s  %-18s %-9s %-19s %10s  %-20s %-11s %s\n", "MODEL", "VERSION",
+                   "ALIASES", "KIND", "QUALITY", "BYTES", "CREATED", "FORMAT", "RUN");
+        quality_text(v, quality);
+        printf("%-24s %7lld  %-18s %-9s %-19s %10lld  %.19sZ %-11s %s\n", v->model,
+               (long long)v->version, *aliases ? aliases : "-", v->kind, quality,
                (long long)v->bytes, v->created, v->format, v->run);
     }
     to->count++;
@@ -87,7 +96,8 @@ static int check_there(struct registry *r, const char *model, int64_t version, s
     TRY(registry_versions(r, model, count_one, &one, err));
     if (!all.count)
         return err_set(err, ERR_NOT_FOUND,
-                       "there is no model '%.70s'; `viaduct models ls` lists all models", model);
+                       "there is no model '%.70s'; `viaduct models ls%s` lists all models", model,
+                       REGISTRY_OPTION(registry_root(r)));
     return one.count ? 0
                      : err_set(err, ERR_NOT_FOUND,
                                "model '%.70s' has no version %lld; its versions are 1 to %u", model,
@@ -106,6 +116,8 @@ static int ls(struct registry *r, const char *model, bool json, struct err *err)
     TRY(registry_versions(r, model, list_one, &to, err));
     if (json)
         printf("]\n");
+    else if (!to.count)
+        fprintf(stderr, "viaduct models: the registry has no version yet\n");
     return 0;
 }
 
@@ -160,20 +172,18 @@ static int show_version(void *arg, const struct registry_version *v, const char 
                         struct err *err)
 {
     struct look *to = arg;
-    char accuracy[32], floats[32], gate[100] = "none", parent[32];
+    char accuracy[32], floats[32], gate[REGISTRY_CHANGE_BYTES] = "none", parent[32];
     (void)err;
     if (v->version != to->version)
         return 0;
     to->count++;
     number(v->accuracy, accuracy), number(v->accuracy_float, floats);
     if (!isnan(v->drop))
-        snprintf(gate, sizeof gate, "passed: %s %+.4f, lower 95 %% bound %+.4f, allowed %+.4f",
-                 *v->metric && strcmp(v->metric, "accuracy") != 0 ? "quality" : "accuracy",
-                 0 - v->drop, v->low95, 0 - v->max_drop);
+        registry_change_text(v->metric, v->drop, v->low95, v->max_drop, gate);
     printf("%s version %lld\n  aliases     %s\n  kind        %s, %lld bytes\n  accuracy    %s, in "
-           "float %s\n  gate        %s\n",
+           "float %s\n  gate        %s%s\n",
            v->model, (long long)v->version, *aliases ? aliases : "-", v->kind, (long long)v->bytes,
-           accuracy, floats, gate);
+           accuracy, floats, isnan(v->drop) ? "" : "passed: ", gate);
     if (*to->total)
         printf("  in total    %s\n", to->total);
     printf("  format      %s%s%s\n  base model  %s\n  evaluation  %s\n", v->format,
@@ -197,8 +207,10 @@ static int show_version(void *arg, const struct registry_version *v, const char 
     return 0;
 }
 
-static int show(struct registry *r, const struct args *a, struct err *err)
+static int show(const struct models_command *c, struct err *err)
 {
+    const struct args *a = c->a;
+    struct registry *r = c->r;
     const char *model = a->positional[1];
     bool json = args_value(a, "--json") != NULL;
     char head[SHA256_HEX];
@@ -216,6 +228,8 @@ static int show(struct registry *r, const struct args *a, struct err *err)
     TRY(registry_aliases(r, model, show_alias, &to, err));
     if (json)
         printf("},\"versions\":[");
+    else
+        models_servers(c, stdout);
     TRY(registry_versions(r, model, to.version && !json ? show_version : list_one, &to, err));
     to.comma = "";
     if (json)
@@ -244,7 +258,7 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
                 "viaduct models: warning: an earlier version wrote this model with 8-bit weights. "
                 "ONNX Runtime can be far less accurate with it on CPUs without VNNI.\n"
                 "Run `viaduct export %s` and register it again.\n",
-                v->run);
+                SHELL_WORD(v->run));
     if (rc == 0 && args_value(a, "--json")) {
         printf("{");
         registry_version_json(v, stdout);
@@ -303,7 +317,7 @@ static const struct job_spec *spec_of(const char *run, struct job *job)
     struct err ignored = ERR_INIT;
     bool loaded = snprintf(file, sizeof file, "%s/spec.yaml", run) < (int)sizeof file &&
                   job_load(job, file, NULL, 0, false, &ignored) == 0;
-    return loaded && job->spec.registry ? &job->spec : NULL;
+    return loaded ? &job->spec : NULL;
 }
 
 enum noun { LS, SHOW, REGISTER, VERIFY, PROMOTE, ROLLBACK, ROLLOUT, SERVE, DEPLOY };
@@ -370,7 +384,7 @@ static int carry_out(const struct models_command *c, unsigned n, const char *mod
         traits = 0; /* one wait is enough */
     int rc = n == LS         ? ls(c->r, a->positional_count > 1 ? a->positional[1] : NULL,
                                   args_value(a, "--json") != NULL, err)
-             : n == SHOW     ? show(c->r, a, err)
+             : n == SHOW     ? show(c, err)
              : n == REGISTER ? enter(c->r, a, model, err)
              : n == VERIFY   ? verify(c->r, c->root, a, err)
                              : nouns[n].run(c, err);
@@ -413,7 +427,7 @@ static int act(const struct args *a, struct job *job, struct err *err)
                         : spec                   ? spec->registry_model
                                                  : NULL;
     if (!root)
-        root = spec ? spec->registry : "models";
+        root = spec && spec->registry ? spec->registry : "models";
     const char *bad = failpoint_init(root);
     if (bad)
         return err_set(err, ERR_USAGE, "%s", bad);

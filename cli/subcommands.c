@@ -73,10 +73,11 @@ const struct subcommand ckpt_subcommands[] = {
 };
 
 const struct subcommand models_subcommands[] = {
-    {"ls", "[MODEL]", "lists versions with accuracy, aliases and origin",
+    {"ls", "[MODEL]", "lists versions with quality, aliases and origin",
      .options = "--registry|--json", .exits = "4 no such registry or model",
      .examples = {"viaduct models ls"}},
-    {"show", "MODEL [VERSION]", "prints the aliases and versions of a model, or one version",
+    {"show", "MODEL [VERSION]",
+     "prints the aliases, servers and versions of a model, or one version",
      .options = "--registry|--audit|--json", .exits = "4 no such registry, model or version",
      .examples = {"viaduct models show chat 2", "viaduct models show chat --audit"}},
     {"register", "RUN", "adds the model in RUN/export as the next version",
@@ -104,7 +105,8 @@ const struct subcommand models_subcommands[] = {
      .exits = "3 the server failed|4 no such model, champion or program",
      .examples = {"viaduct models serve chat --listen 127.0.0.1:8080"}},
     {"rollout", "MODEL VERSION", "tries a version as a canary, then promotes it or rolls back",
-     .more = "The canary gets a share of the requests of `viaduct models serve`.",
+     .more = "The canary gets a share of the requests of `viaduct models serve`. For a version "
+             "that is meant to answer differently, add --force: errors and latency then decide.",
      .options = "--registry|--expect|--reason|--force|--max-drop|--timeout|--share|--watch|--max-"
                 "slowdown|--json",
      .exits = ALIAS_EXITS, .examples = {"viaduct models rollout chat 3 --share 10 --watch 300"}},

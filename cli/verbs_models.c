@@ -116,7 +116,7 @@ const struct verb verbs_of_models[] = {
                   "none)",
                   .takes = TAKES_NUMBER},
                  {"--reason", "TEXT", "a reason for the audit log", .takes = TAKES_TEXT},
-                 {"--force", .help = "overrides a failed comparison or limit; needs "
+                 {"--force", .help = "overrides a failed comparison, replay score or limit; needs "
                                      "--reason, and is logged"},
                  {"--max-drop", "X", "largest loss of quality against the champion, default 0.02",
                   .takes = TAKES_NUMBER},

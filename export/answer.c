@@ -180,6 +180,9 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
         text_shorten(error, sizeof error, string(o, "error"));
         return err_set(err, ERR_JOB, "%s", error);
     }
+    snprintf(s->script.signature, sizeof s->script.signature, "%s", string(o, "signature"));
+    if (s->is_trial)
+        return *string(o, "untried") ? err_set(err, ERR_TEMPORARY, "%s", string(o, "untried")) : 0;
     if (s->job.spec.recovery.teacher && !json_is_object(json_object_get(o, "shrink")))
         return err_set(err, ERR_JOB,
                        "the script did not make a recovery run, so nothing is published; use the "
@@ -196,7 +199,6 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
     s->script.pretrained = truth(o, "pretrained");
     s->script.trained_pretrained = truth(o, "trained_pretrained");
     s->script.difference = real(json_object_get(o, "float"), "difference");
-    snprintf(s->script.signature, sizeof s->script.signature, "%s", string(o, "signature"));
     if (json_is_object(json_object_get(o, "shrink")))
         s->script.shrink = json_dumps(json_object_get(o, "shrink"), JSON_COMPACT);
     if (json_is_object(json_object_get(o, "tensors")))

@@ -19,6 +19,8 @@ int export_main(int argc, char **argv);
  * checkpoint's. */
 int export_run(const char *run_dir, const char *const *overrides, unsigned override_count,
                uint64_t *step, struct err *err);
+/* Before a run starts: an error if its export would fail whatever the training achieves. */
+int export_trial(const struct job *job, const char *run_dir, bool resume, struct err *err);
 /* ERR_USAGE: one of them would change the training. */
 int export_check_overrides(const char *const *overrides, unsigned count, struct err *err);
 

@@ -94,7 +94,7 @@ int registry_open(const char *root, bool create, struct registry **out, struct e
         rc = err_set(err, ERR_NOT_FOUND,
                      "%s is not a registry; create one with `viaduct models register RUN "
                      "--registry %s`, or with export.registry in a spec",
-                     root, root);
+                     root, SHELL_WORD(root));
     if (rc == 0 && create)
         rc = fs_mkdirs_shared(root, err);
     if (rc == 0 && create)
@@ -135,6 +135,17 @@ void registry_close(struct registry *r)
     if (r)
         registry_db_close(r->db);
     free(r);
+}
+
+const char *registry_root(const struct registry *r)
+{
+    return r->root;
+}
+
+const char *registry_option(const char *root, char out[PATH_MAX])
+{
+    snprintf(out, PATH_MAX, " --registry %s", SHELL_WORD(root));
+    return strcmp(root, "models") == 0 ? "" : out;
 }
 
 /* ---- the log ---- */
@@ -221,7 +232,7 @@ static int read_run(const char *run, const char *model, struct registry_version 
         return err_set(err, ERR_USAGE, "the path %s is too long", run);
     if (fs_read_file(&fs_real, path, CARD_MAX, &text, &size, err) < 0)
         return err_wrap(err, "%s has no exported model; create one with `viaduct export %s`", run,
-                        run);
+                        SHELL_WORD(run));
     int rc = registry_card_decode(text, size, out, from, err);
     free(text);
     if (rc < 0)
@@ -298,6 +309,22 @@ static int check_signature(struct registry *r, const struct registry_version *v,
                    v->model, (long long)scratch->channels, (long long)scratch->height,
                    (long long)scratch->width, (long long)scratch->classes, (long long)v->channels,
                    (long long)v->height, (long long)v->width, (long long)v->classes);
+}
+
+int registry_would_take(struct registry *r, const char *model, const char *signature,
+                        struct err *err)
+{
+    TRY(registry_permit(r, REGISTRY_OPERATOR, "register", err));
+    TRY(registry_check_home(r, "register", err));
+    if (!signature)
+        return 0;
+    struct registry_version *v = calloc(2, sizeof *v);
+    CHECK(v != NULL);
+    snprintf(v->model, sizeof v->model, "%s", model);
+    snprintf(v->signature, sizeof v->signature, "%s", signature);
+    int rc = check_signature(r, v, v + 1, err);
+    free(v);
+    return rc;
 }
 
 struct registration {
@@ -422,8 +449,8 @@ static int target_of(struct registry *r, const struct registry_move *m, const st
         return rc < 0 ? rc
                       : err_set(err, ERR_NOT_FOUND,
                                 "model '%s' has no alias '%s' yet; create it with: viaduct models "
-                                "promote %s VERSION --alias %s",
-                                m->model, m->alias, m->model, m->alias);
+                                "promote %s VERSION --alias %s%s",
+                                m->model, m->alias, m->model, m->alias, REGISTRY_OPTION(r->root));
     }
     return *to ? 0
                : err_set(err, ERR_NOT_FOUND,

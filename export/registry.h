@@ -4,6 +4,7 @@
  *   registry.db                       SQLite, the truth; synced before its files are rendered
  *   store/MODEL/VERSION/              every version, never changed: see registry_folder.h
  *   live/MODEL/                       what running servers report: python/viaduct/serve
+ *   scores/                           results of comparisons, which may be deleted
  *   triton/MODEL/                     a model repository with the version of alias `champion`
  *   triton/MODEL.ALIAS/               the same for every other alias
  *   serving/MODEL/                    manifests and Dockerfile of the champion
@@ -22,6 +23,7 @@
 #include "base/checksum.h"
 #include "base/security/crypt.h"
 #include "base/err.h"
+#include "base/shell.h"
 
 #define REGISTRY_NAME_MAX 64
 #define REGISTRY_REASON_MAX 400
@@ -83,6 +85,10 @@ int registry_open(const char *root, bool create, struct registry **out, struct e
  * nothing. */
 int registry_probe(const char *root, struct err *err);
 void registry_close(struct registry *r);
+const char *registry_root(const struct registry *r);
+/* For a printed command: " --registry ROOT", or "" for the default. */
+#define REGISTRY_OPTION(root) registry_option(root, (char[PATH_MAX]){0})
+const char *registry_option(const char *root, char out[PATH_MAX]);
 /* Renders what is behind: the files of a change whose process died before it made them. */
 int registry_complete(struct registry *r, struct err *err);
 
@@ -97,6 +103,9 @@ bool registry_name_ok(const char *name);
 int registry_check_run(const char *run, const char *model, struct err *err);
 int registry_register(struct registry *r, const char *run, const char *model,
                       struct registry_version *out, struct err *err);
+/* The refusals of registry_register that need no model. signature: a script's, or NULL. */
+int registry_would_take(struct registry *r, const char *model, const char *signature,
+                        struct err *err);
 
 /* Notes that the hub in `dir` has taken its run over, if it has. ERR_CONFLICT: a later hub has. */
 int registry_claim(struct registry *r, const char *dir, const char *model, struct err *err);
@@ -141,6 +150,10 @@ struct registry_verdict {
     enum registry_outcome outcome;
     char text[REGISTRY_REASON_MAX];
 };
+/* A gate's result. For perplexity and loss it names the rise of the loss, in percent. */
+#define REGISTRY_CHANGE_BYTES 100
+void registry_change_text(const char *metric, double drop, double low95, double max_drop,
+                          char out[REGISTRY_CHANGE_BYTES]);
 /* Scores both versions on one stored evaluation. max_drop: as export.gate.max_drop. */
 void registry_compare(const char *root, const struct registry_version *v,
                       const struct registry_version *champion, double max_drop,

@@ -191,7 +191,7 @@ int version_check_pruned(const char *run, const struct registry_version *v, stru
                    "with `viaduct export %s`",
                    isnan(trained - v->accuracy) ? "did not evaluate it"
                                                 : "it lost more than 2 points of accuracy",
-                   run);
+                   SHELL_WORD(run));
 }
 
 int registry_comparison_decode(const void *bytes, size_t size, struct comparison *out,

@@ -6,11 +6,13 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/text_file.h"
 #include "export/parts.h"
 #include "export/registry_db.h"
 #include "export/registry_folder.h"
 
 #define ANSWER_BYTES 4096
+#define LABELS_BYTES_MAX (64u << 20)
 #define SEED 1
 
 /* ---- deciding ---- */
@@ -23,7 +25,7 @@ static void say(struct registry_verdict *out, enum registry_outcome outcome, con
 static void judge_scores(const struct comparison *c, const struct registry_version *champion,
                          const struct registry_version *owner, struct registry_verdict *out)
 {
-    char text[2 * REGISTRY_REASON_MAX];
+    char text[2 * REGISTRY_REASON_MAX], change[REGISTRY_CHANGE_BYTES];
     /* On an evaluation with other labels the champion loses, although it is the right one. */
     if (owner != champion && strcmp(c->metric, "accuracy") == 0 &&
         c->champion < champion->accuracy / 2) {
@@ -34,11 +36,10 @@ static void judge_scores(const struct comparison *c, const struct registry_versi
         say(out, REGISTRY_UNKNOWN, text);
         return;
     }
-    snprintf(text, sizeof text,
-             "%s %.4f, champion %.4f, on %lld samples of version %lld: change %+.4f, lower 95 %% "
-             "bound %+.4f, allowed %+.4f",
+    registry_change_text(c->metric, c->gate.drop, c->gate.low95, c->gate.max_drop, change);
+    snprintf(text, sizeof text, "%s %.4f, champion %.4f, on %lld samples of version %lld: %s",
              c->metric, c->candidate, c->champion, (long long)c->samples, (long long)owner->version,
-             0 - c->gate.drop, c->gate.low95, 0 - c->gate.max_drop);
+             change);
     say(out, c->gate.passed ? REGISTRY_PASSED : REGISTRY_FAILED, text);
 }
 
@@ -83,6 +84,7 @@ static int predict(const char *dir, const struct dataset *data, uint8_t *predict
 struct folders {
     struct registry_plain candidate, champion;
     char evaluation[PATH_MAX];
+    char answer[ANSWER_BYTES]; /* of Python */
 };
 
 static int measure_built_in(const struct folders *f, const struct registry_version *v,
@@ -107,15 +109,53 @@ static int measure_built_in(const struct folders *f, const struct registry_versi
     return rc;
 }
 
-static int measure_in_python(const struct folders *f, double max_drop, struct comparison *out,
+static int measure_in_python(struct folders *f, double max_drop, struct comparison *out,
                              struct err *err)
 {
-    char limit[48], answer[ANSWER_BYTES];
+    char limit[48];
     snprintf(limit, sizeof limit, "--max-drop=%.17g", max_drop);
     const char *const words[] = {"compare", f->candidate.dir, f->champion.dir, f->evaluation, limit,
                                  NULL};
-    TRY(registry_python("viaduct.compress", words, answer, sizeof answer, err));
-    return registry_comparison_decode(answer, strlen(answer), out, err);
+    TRY(registry_python("viaduct.compress", words, f->answer, sizeof f->answer, err));
+    return registry_comparison_decode(f->answer, strlen(f->answer), out, err);
+}
+
+/* Versions never change, so the scores of a pair are kept for the next try. */
+struct kept {
+    char dir[PATH_MAX], file[PATH_MAX];
+};
+
+static int kept_place(const char *root, const struct registry_version *v,
+                      const struct registry_version *champion, const char *evaluation_sha256,
+                      struct kept *out, struct err *err)
+{
+    char name[160];
+    TRY(path_in(root, "scores", out->dir, err));
+    snprintf(
+        name, sizeof name, "%.32s-%.32s-%.32s.json", *v->files_sha256 ? v->files_sha256 : v->sha256,
+        *champion->files_sha256 ? champion->files_sha256 : champion->sha256, evaluation_sha256);
+    return path_in(out->dir, name, out->file, err);
+}
+
+static bool kept_read(const struct kept *k, double max_drop, struct comparison *out)
+{
+    struct err none = ERR_INIT;
+    void *text = NULL;
+    size_t size;
+    bool found = fs_read_file(&fs_real, k->file, ANSWER_BYTES, &text, &size, &none) == 0 &&
+                 registry_comparison_decode(text, size, out, &none) == 0 &&
+                 isfinite(out->gate.low95);
+    free(text);
+    out->gate.max_drop = max_drop;
+    out->gate.passed = found && out->gate.low95 >= -max_drop;
+    return found;
+}
+
+static void kept_write(const char *root, const struct kept *k, const char *answer)
+{
+    struct err ignored = ERR_INIT; /* the next try scores again */
+    if (registry_mkdirs(root, k->dir, &ignored) == 0)
+        (void)fs_publish_shared(k->file, answer, strlen(answer), &ignored);
 }
 
 static int measure(const char *root, const struct registry_version *v,
@@ -123,7 +163,11 @@ static int measure(const char *root, const struct registry_version *v,
                    double max_drop, struct comparison *out, struct err *err)
 {
     struct folders f = {0};
+    struct kept kept;
     TRY(version_verify(root, champion, err));
+    TRY(kept_place(root, v, champion, owner->evaluation_sha256, &kept, err));
+    if (kept_read(&kept, max_drop, out))
+        return 0;
     int rc = registry_plain(root, v, &f.candidate, err);
     if (rc == 0)
         rc = registry_plain(root, champion, &f.champion, err);
@@ -133,19 +177,32 @@ static int measure(const char *root, const struct registry_version *v,
     if (rc == 0)
         rc = v->classes ? measure_built_in(&f, v, max_drop, out, err)
                         : measure_in_python(&f, max_drop, out, err);
+    if (rc == 0 && *f.answer)
+        kept_write(root, &kept, f.answer);
     crypt_scratch_close(&f.candidate.scratch);
     crypt_scratch_close(&f.champion.scratch);
     return rc;
 }
 
+/* Of the names, whichever editor has saved them. */
 static int labels_sha256(const char *root, const struct registry_version *v, char out[SHA256_HEX])
 {
     char dir[PATH_MAX], file[PATH_MAX];
     struct err none = ERR_INIT;
-    int64_t bytes;
+    uint8_t digest[SHA256_BYTES];
+    void *text;
+    size_t size;
     TRY(version_dir(root, v, dir, &none));
     TRY(path_in(dir, VERSION_OWN "/labels.txt", file, &none));
-    return file_sha256(file, out, &bytes, &none);
+    TRY(fs_read_file(&fs_real, file, LABELS_BYTES_MAX, &text, &size, &none));
+    text_file_decode(&text, &size);
+    text_file_trim(text, &size);
+    while (size && ((const char *)text)[size - 1] == '\n')
+        size--;
+    sha256_of(text, size, digest);
+    hex_of(digest, sizeof digest, out);
+    free(text);
+    return 0;
 }
 
 /* Scores do not show class names in a wrong order. */

@@ -81,8 +81,8 @@ static int set_copy(struct registry *r, const struct registry_copy *c, enum regi
         known = known || strcmp(all.copy[i].address, c->address) == 0;
     if (!known && how == LINK_REMOVE)
         return err_set(err, ERR_NOT_FOUND,
-                       "%s is no copy of this registry; `viaduct models sync` lists them",
-                       c->address);
+                       "%s is no copy of this registry; `viaduct models sync%s` lists them",
+                       c->address, REGISTRY_OPTION(r->root));
     if (!known && all.count == REGISTRY_COPIES_MAX)
         return err_set(err, ERR_USAGE, "a registry has at most %d copies", REGISTRY_COPIES_MAX);
     TRY(registry_db_upgrade(r->db, err));

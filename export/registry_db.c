@@ -4,6 +4,7 @@
  * unix-dotfile). synchronous=EXTRA: what is committed is on the disk, its journal's end too. */
 #include "export/registry_db.h"
 
+#include <libgen.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -242,12 +243,15 @@ int registry_db_version(struct registry_db *d, const char *model, int64_t versio
     if (found)
         return 0;
     TRY(registry_db_next(d, model, &next, err));
-    return next == 1 ? err_set(err, ERR_NOT_FOUND,
-                               "the registry %s has no model '%s'; `viaduct models ls` lists them",
-                               d->path, model)
-                     : err_set(err, ERR_NOT_FOUND,
-                               "model '%s' has no version %lld; its versions are 1 to %lld", model,
-                               (long long)version, (long long)next - 1);
+    char file[PATH_MAX];
+    snprintf(file, sizeof file, "%s", d->path);
+    return next == 1
+               ? err_set(err, ERR_NOT_FOUND,
+                         "the registry %s has no model '%s'; `viaduct models ls%s` lists them",
+                         d->path, model, REGISTRY_OPTION(dirname(file)))
+               : err_set(err, ERR_NOT_FOUND,
+                         "model '%s' has no version %lld; its versions are 1 to %lld", model,
+                         (long long)version, (long long)next - 1);
 }
 
 int registry_db_insert(struct registry_db *d, const struct registry_version *v, struct err *err)

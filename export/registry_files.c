@@ -309,8 +309,8 @@ int registry_render_verify(const char *root, const struct registry_alias *a,
                            const struct registry_version *v, struct err *err)
 {
     int rc = verify_rendered(root, a, v, err);
-    return rc < 0 ? err_wrap(err, "`viaduct models promote %s %lld --alias %s` writes it again",
-                             v->model, (long long)v->version, a->name)
+    return rc < 0 ? err_wrap(err, "`viaduct models promote %s %lld --alias %s%s` writes it again",
+                             v->model, (long long)v->version, a->name, REGISTRY_OPTION(root))
                   : 0;
 }
 

@@ -388,8 +388,9 @@ int incoming_publish(const char *root, struct incoming *in, struct registry_vers
         return err_set(err, ERR_CONFLICT,
                        "version %lld is damaged or lacks its samples, and the run has another "
                        "evaluation, other labels or another encryption now; restore "
-                       "%s/store/%s/%lld from a backup, or with `viaduct models sync --repair`",
-                       (long long)v->version, root, v->model, (long long)v->version);
+                       "%s/store/%s/%lld from a backup, or with `viaduct models sync --repair%s`",
+                       (long long)v->version, root, v->model, (long long)v->version,
+                       REGISTRY_OPTION(root));
     memcpy(v->files_sha256, sha256, SHA256_HEX);
     return incoming_place(root, in, v, err);
 }

@@ -72,19 +72,21 @@ int registry_permit(struct registry *r, enum registry_role needed, const char *a
     (void)registry_note(r, "deny", "", 0, 0, action, &unlogged);
     return err_set(err, ERR_DENIED,
                    "`%s` needs the role %s, and %s is %s in %s; an owner can run `viaduct models "
-                   "grant %s %s`",
-                   action, names[needed], me.name, names[me.role], r->root, me.name, names[needed]);
+                   "grant %s %s%s`",
+                   action, names[needed], me.name, names[me.role], r->root, me.name, names[needed],
+                   REGISTRY_OPTION(r->root));
 }
 
 int registry_check_home(struct registry *r, const char *action, struct err *err)
 {
     struct registry_copies all;
     TRY(registry_copies(r, &all, err));
-    return all.is_clone ? err_set(err, ERR_CONFLICT,
-                                  "%s is a clone, so run `%s` in the registry at home. If that is "
-                                  "lost, `viaduct models restore COPY` puts this one in its place",
-                                  r->root, action)
-                        : 0;
+    return all.is_clone
+               ? err_set(err, ERR_CONFLICT,
+                         "%s is a clone, so run `%s` in the registry at home. If that is "
+                         "lost, `viaduct models restore COPY%s` puts this one in its place",
+                         r->root, action, REGISTRY_OPTION(r->root))
+               : 0;
 }
 
 int registry_grant(struct registry *r, const char *user, const char *role, struct err *err)

@@ -10,8 +10,8 @@
 
 #define RESULT_MAX (1u << 20)
 
-static void add_files(const char *name, const struct published *f, bool evaluated, double accuracy,
-                      struct page *p)
+static void add_files(const struct stage *s, const char *name, const struct published *f,
+                      bool evaluated, double accuracy, struct page *p)
 {
     page_add(p, "{\"accuracy\":");
     page_number(p, evaluated, accuracy);
@@ -21,7 +21,8 @@ static void add_files(const char *name, const struct published *f, bool evaluate
                  f->latency.p99);
     else
         page_add(p, "null"); /* a model without a graph does not run */
-    page_add(p, ",\"path\":\"export/%s/%s\",\"sha256\":\"%s\"", name, f->file, f->sha256);
+    page_add(p, ",\"path\":\"export/%s/%s%s\",\"sha256\":\"%s\"", name, f->file,
+             *s->disk_dir ? CRYPT_SUFFIX : "", f->sha256);
 }
 
 static void add_bounds(const struct gate *g, struct page *p)
@@ -85,7 +86,7 @@ void result_export(const struct stage *s, struct page *p)
     verdicts_json(&s->verdicts, p);
     page_add(p, ",\"trained\":%s,\"float\":", stage_pruned(s) ? "\"export/trained\"" : "null");
     if (s->floats.done) {
-        add_files("float", &s->floats, s->evaluated, s->eval.accuracy, p);
+        add_files(s, "float", &s->floats, s->evaluated, s->eval.accuracy, p);
         page_add(p, ",\"sparsity\":");
         page_number(p, stage_pruned(s), result_sparsity(s));
         page_add(p, "},");
@@ -99,7 +100,7 @@ void result_export(const struct stage *s, struct page *p)
         page_add(p, "null");
     page_add(p, ",\"quantized\":");
     if (s->integers.done) {
-        add_files("quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
+        add_files(s, "quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
         page_add(p, ",\"rung\":");
         page_quote(p, stage_rung(s)->name);
         page_add(p, "}");

@@ -140,7 +140,7 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
              schemes[q->scheme], q->bits, job_calibration_name(q->calibration), q->images);
 }
 
-static int ask(const struct stage *s, const char *request, const char *answer, struct err *err)
+int script_ask(const struct stage *s, const char *request, const char *answer, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
     const struct {
@@ -148,7 +148,7 @@ static int ask(const struct stage *s, const char *request, const char *answer, s
     } paths[] = {{"answer", NULL}, {"checkpoint", LAST}, {"trained", TRAINED}, {"dir", ""}};
     struct page p = {0};
     char path[PATH_MAX];
-    page_add(&p, "{");
+    page_add(&p, "{%s", s->is_trial ? "\"trial\":true," : "");
     for (unsigned i = 0; i < ARRAY_LEN(paths); i++) {
         page_add(&p, "\"%s\":", paths[i].key);
         TRY(path_in(s->attempt_dir, paths[i].file ? paths[i].file : "", path, err));
@@ -201,6 +201,16 @@ static void become(const struct worker_command *c, pid_t stage)
     _exit(127);
 }
 
+/* In the child, which must not use the terminal of `viaduct run`. */
+static void enter_trial(const struct stage *s)
+{
+    int nothing = open("/dev/null", O_RDONLY | O_CLOEXEC);
+    if (nothing < 0 || dup2(nothing, 0) < 0 || dup2(s->trial_output, 2) < 0)
+        _exit(127);
+    if (*s->scratch.path) /* an encrypted run leaves nothing on a disk */
+        setenv("TMPDIR", s->scratch.path, 1);
+}
+
 /* In the program's Python and environment, but not the program. A hub may lack its folder. */
 static int command_for_saved(struct job_worker w, struct worker_command *c, struct err *err)
 {
@@ -219,7 +229,7 @@ static int command_for_saved(struct job_worker w, struct worker_command *c, stru
     return rc;
 }
 
-static int run(struct stage *s, const char *request, struct process_end *end, struct err *err)
+int script_start(struct stage *s, const char *request, pid_t *pid, struct err *err)
 {
     struct job_worker w;
     struct worker_command c;
@@ -236,15 +246,17 @@ static int run(struct stage *s, const char *request, struct process_end *end, st
     c.tell.parallel = "";
     c.tell.phase = "export";
     c.tell.export_request = request;
-    log_info(&s->log, "starts %s for the export", saved ? c.program : w.program);
-    pid_t stage = getpid(), pid = process_fork();
-    if (pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
+    if (!s->is_trial)
+        log_info(&s->log, "starts %s for the export", saved ? c.program : w.program);
+    pid_t stage = getpid();
+    *pid = process_fork();
+    if (*pid == 0 && s->is_trial)
+        enter_trial(s);
+    if (*pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
         secrets_mask_output(&s->job.secrets);
-    if (pid == 0)
+    if (*pid == 0)
         become(&c, stage);
-    int rc = pid < 0 ? err_errno(err, errno, "cannot start %s", w.program) : 0;
-    if (rc == 0)
-        process_wait(pid, end);
+    int rc = *pid < 0 ? err_errno(err, errno, "cannot start %s", w.program) : 0;
     worker_command_free(&c);
     return rc;
 }
@@ -400,10 +412,13 @@ int script_run(struct stage *s, struct err *err)
     }
     TRY(path_in(s->attempt_dir, "request.json", request, err));
     TRY(path_in(s->attempt_dir, "answer.json", answer, err));
-    TRY(ask(s, request, answer, err));
-    int rc = run(s, request, &end, err);
-    if (rc == 0)
+    TRY(script_ask(s, request, answer, err));
+    pid_t pid = 0;
+    int rc = script_start(s, request, &pid, err);
+    if (rc == 0) {
+        process_wait(pid, &end);
         rc = read_answer(s, answer, &end, err);
+    }
     if (rc == 0 || job_export_needs_script(&s->job.spec))
         return rc;
     if (s->job.spec.torchrun)

@@ -281,8 +281,9 @@ static int enter(struct stage *s, struct err *err)
     free(v);
     return rc < 0 ? err_wrap(err,
                              "the model is in %s, but registering it failed; register it later "
-                             "with `viaduct models register %s`",
-                             s->export_dir, s->run)
+                             "with `viaduct models register %s --registry %s --model %s`",
+                             s->export_dir, SHELL_WORD(s->run), SHELL_WORD(s->job.spec.registry),
+                             s->job.spec.registry_model)
                   : result_publish(s, err);
 }
 

@@ -3,6 +3,7 @@
 #define VIADUCT_EXPORT_STAGE_H
 
 #include <limits.h>
+#include <sys/types.h>
 
 #include "export/page.h"
 #include "export/parts.h"
@@ -47,6 +48,8 @@ struct stage {
     const char *const *overrides; /* of a person */
     unsigned override_count;
     struct log log;
+    bool is_trial;    /* before the training: there is no checkpoint, run directory or log */
+    int trial_output; /* for what the script prints then */
 
     char export_dir[PATH_MAX], attempt_dir[PATH_MAX];
     /* Of an encrypted run, attempt_dir lies in `scratch`, and disk_dir is not "". */
@@ -120,6 +123,9 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
                 struct err *err);
 /* Starts the script, which writes a folder for each format, and reads its answer. */
 int script_run(struct stage *s, struct err *err);
+/* Its first two parts. request, answer: files. */
+int script_ask(const struct stage *s, const char *request, const char *answer, struct err *err);
+int script_start(struct stage *s, const char *request, pid_t *pid, struct err *err);
 /* Completes a folder that the script has written, and tells of its main file. */
 int script_files(struct stage *s, const char *name, struct published *out, struct err *err);
 /* Completes the folder `trained`. */

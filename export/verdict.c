@@ -95,6 +95,18 @@ static bool is_by_max_drop(const struct verdict *v)
     return v->quantized && v->total.passed && !v->own.passed;
 }
 
+void registry_change_text(const char *metric, double drop, double low95, double max_drop,
+                          char out[REGISTRY_CHANGE_BYTES])
+{
+    if (strcmp(metric, "perplexity") == 0 || strcmp(metric, "loss") == 0)
+        snprintf(out, REGISTRY_CHANGE_BYTES,
+                 "loss %+.2f %%, upper 95 %% bound %+.2f %%, allowed %+.2f %%", 100 * drop,
+                 0 - 100 * low95, 100 * max_drop);
+    else
+        snprintf(out, REGISTRY_CHANGE_BYTES, "change %+.4f, lower 95 %% bound %+.4f, allowed %+.4f",
+                 0 - drop, low95, 0 - max_drop);
+}
+
 void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
 {
     const struct gate *g = is_by_max_drop(v) ? &v->own : &v->total;
@@ -107,14 +119,9 @@ void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
     size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g%s, as trained %.4g; %s", name,
                                 v->score, strcmp(v->format, "gguf") == 0 ? " on plain text" : "",
                                 v->trained_score, against);
-    if (strcmp(v->metric, "perplexity") == 0 || strcmp(v->metric, "loss") == 0)
-        snprintf(out + n, VERDICT_TEXT_BYTES - n,
-                 "loss %+.2f %%, upper 95 %% bound %+.2f %%, allowed %+.2f %%", 100 * g->drop,
-                 0 - 100 * g->low95, 100 * g->max_drop);
-    else
-        snprintf(out + n, VERDICT_TEXT_BYTES - n,
-                 "change %+.4f, lower 95 %% bound %+.4f, allowed %+.4f", 0 - g->drop, g->low95,
-                 0 - g->max_drop);
+    char change[REGISTRY_CHANGE_BYTES];
+    registry_change_text(v->metric, g->drop, g->low95, g->max_drop, change);
+    snprintf(out + n, VERDICT_TEXT_BYTES - n, "%s", change);
 }
 
 static const char *way_out(const struct verdict *v, bool recovered)

@@ -26,6 +26,7 @@ from .compress.batches import Batch, Data, Inputs, Outputs, default_inputs, to_c
 from .compress.needs import ExportError, without_nan
 from .compress.pipeline import Pipeline
 from .compress.tensor_file import load_file
+from .compress.trial import Trial
 from .errors import describe
 from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
@@ -193,6 +194,7 @@ class Work:
         parallel.make_plain(self.trained)
         self.model = self.trained if module is None else module
         self.eval = None if eval_data is None else Data(eval_data, run.batch_size, run.collate)
+        self.offer: Any = None      # see compress/offered.py
         self.inputs = inputs or (lambda batch: default_inputs(self.model, batch))
         self.constants: Mapping[str, Any] = {}      # further arguments of the model
 
@@ -248,7 +250,7 @@ class Work:
         """Writes everything; returns the answer that export/answer.c reads."""
         self.trained.cpu().zero_grad(set_to_none=True)
         self.model.cpu().eval()
-        return Pipeline(self).run()
+        return (Trial if self.request.get("trial") else Pipeline)(self).run()
 
     def save_pretrained(self, name: str = "float") -> bool:
         """Makes it a folder for from_pretrained, if this is a model of transformers."""

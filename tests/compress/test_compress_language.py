@@ -50,7 +50,8 @@ def run(base, program):
             "export": {"to": ["huggingface", "gguf"], "quantize": {"scheme": "auto"},
                        "gate": {"max_drop": 0.1}},
             "serve": {"limits": {"p99_ms": 1e6, "memory_mib": 100_000}}}))
-        done = harness.run(spec, Path(top) / "run", timeout=300)
+        done = harness.run(spec, Path(top) / "run", timeout=300,
+                           VIADUCT_EXPORT_TRIAL="on" if harness.FULL else "off")
         assert done.returncode == 0, done.stderr + harness.logs(Path(top) / "run")
         yield Path(top) / "run", done.stdout + done.stderr
 

@@ -23,6 +23,8 @@ DATA = ROOT / "build" / "tests" / "data"
 TIMEOUT_S = 180     # against hangs only: a loaded machine is several times slower
 # With it, as in `make check-all`, a test also runs the variants for which CI has no time.
 FULL = bool(os.environ.get("TEST_FULL"))
+# A trial is a further start of the script. The tests of exports that want one remove the variable.
+os.environ["VIADUCT_EXPORT_TRIAL"] = "off"
 # The layers of the default model, with few channels and images of 8 x 8 pixels.
 TINY_CNN = {"family": "cnn", "classes": 10, "input": [1, 8, 8], "channels": [4, 4], "hidden": [32]}
 

@@ -88,6 +88,7 @@ def test_all_commands_read_it(made, run, workspace):
     assert opened(workspace / "b/export/float/model.onnx.age", made.key) == (
         workspace / "a/export/float/model.onnx").read_bytes()
     assert not list((workspace / "b").rglob("part-*.h5"))
+    assert (workspace / "b" / harness.report(workspace / "b")["export"]["float"]["path"]).exists()
     models = made.plain, run, run / "export/float/model.onnx.age"
     assert len({json.loads(command("eval", model, "--data", made.spec, "--json"))["loss"]
                 for model in models}) == 1

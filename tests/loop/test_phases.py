@@ -32,7 +32,7 @@ def trained(forking_path):
     """The folder of a run with FSDP2 over sites of two ranks and one."""
     with harness.workspace() as folder:
         spec = spec_in(Path(folder), "fsdp", ranks=(2, 1), export={"to": ["onnx", "safetensors"]})
-        own_runs.completed(spec, EXPORT="eval", PATH=forking_path)
+        own_runs.completed(spec, EXPORT="eval", PATH=forking_path, VIADUCT_EXPORT_TRIAL="on")
         yield Path(folder)
 
 

@@ -70,6 +70,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         load.all_get(second)
         models("rollback", "small")
         assert served.request("/health")[1] == 1
+        assert served.log.read_text().count("loading version 1 ") == 1
         assert [action for action, _ in models.log(2)] == ["rollback", "loaded"]
 
         assert "cannot load version" in models("promote", "small", cut, code=3).stderr
@@ -92,6 +93,20 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         assert [action for action, _ in models.log(5)] == [
             "compare", "rollout", "canary", "promote", "loaded"]
         load.all_get(third)
+
+        # The canary that does not load has taken the memory of version 1.
+        forced = "--force", "--reason", "meant so", "--watch", 1, *ANY_SPEED
+        models("rollout", "small", cut, *forced, code=3)
+        models("rollback", "small")
+        assert "answers with version 1" in models("show", "small").stdout
+        served.until(lambda status: len(status["baseline"]["values"]) > 1)
+        load.over.set()
+        for thread in load.threads:
+            thread.join()
+        models("rollout", "small", tokenizer, *forced)
+        action, text = models.log(3)[0]
+        assert action == "override" and "replayed perplexity" in text
+        assert served.request("/health")[1] == tokenizer
     assert not processes_with(str(workspace)) and not list(models.root.glob("live/*/server-*"))
     models("verify")
 

@@ -37,7 +37,7 @@ class Probe:
 
     def __init__(self) -> None:
         self._outputs: list[Tensors] = []
-        self.calls_model = False
+        self.calls_model = self.reads_output = False
 
     def recording(self, model: Model) -> Model:
         def call(*inputs: torch.Tensor) -> Tensors:
@@ -75,5 +75,6 @@ class Probe:
         finally:
             for hook in hooks:
                 hook.remove()
+        self.reads_output = bool(read)
         # A model that gets no sample right has the same scores as noise by an honest metric, too.
         return not (read and not self.calls_model and len(scores.unique()) == 1)

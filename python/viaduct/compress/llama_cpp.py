@@ -32,7 +32,7 @@ SAME_TOKENS = 0.95      # two tokenizers of one model differ in rare characters 
 def convert(source: Path, out: Path) -> None:
     """From a merged folder, with 16 bits."""
     out.parent.mkdir(parents=True, exist_ok=True)
-    config = json.loads((source / "config.json").read_text())
+    config = json.loads((source / "config.json").read_bytes())
     kind = "bf16" if "bfloat16" in (config.get("dtype"), config.get("torch_dtype")) else "f16"
     run_tool(CONVERTER, [sys.executable, llama(CONVERTER), str(source), "--outfile", str(out),
                          "--outtype", kind])
@@ -136,14 +136,14 @@ class Windows:
             return None
 
     def score_file(self, path: Path) -> Scores:
-        window = str(self.text.window)
+        window, count = str(self.text.window), len(self.tokens) // self.text.window
         table = run_tool("llama-perplexity", [
             llama("llama-perplexity"), "-m", str(path), "-f", str(self.text.path), "-c", window,
             "-b", window, "--no-escape", "--ppl-output-type", "1", "--no-warmup",
-            "-t", str(torch.get_num_threads())], read_log=self._notice_slow_build)
+            "--chunks", str(count), "-t", str(torch.get_num_threads())],
+            read_log=self._notice_slow_build)
         # A line for each window: its start, then perplexity, mean loss and error up to its end.
         rows = re.findall(r"(?m)(?:^|\s)\d+ +\S+ +(-?(?:\d+\.\d{6}|nan|inf)) +\S+$", table)
-        count = len(self.tokens) // self.text.window
         if len(rows) != count:
             raise ExportError(f"llama-perplexity reported {len(rows)} of {count} windows")
         sums = torch.tensor([0.0] + [float(mean) * (i + 1) for i, mean in enumerate(rows)],

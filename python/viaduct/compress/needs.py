@@ -5,6 +5,7 @@ import importlib.metadata
 import importlib.util
 import math
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from .. import versions
 from ..errors import ViaductError
 
 CONVERTER = "convert_hf_to_gguf.py"
+CONVERTER_COMMIT = "f5e6915c2"      # of llama.cpp, as tests/oracle/compress_tools.sh installs it
 LLAMA_PROGRAMS = ("llama-quantize", "llama-perplexity", "llama-tokenize")
 IMATRIX = "llama-imatrix"       # the export works without it
 PACKAGES = {"onnx": ("onnx", "onnxscript", "onnxruntime"), "quantize": ("onnx", "onnxruntime"),
@@ -51,7 +53,9 @@ def _how_to_get(names: list[str]) -> str:
     if set(names) - {CONVERTER}:
         ways.append("Install the programs, such as by: conda install -c conda-forge llama.cpp")
     if CONVERTER in names:
-        ways.append("For the converter, clone llama.cpp and set VIADUCT_LLAMA_CPP to that folder")
+        ways.append("For the converter: `git clone https://github.com/ggml-org/llama.cpp && git -C "
+                    f"llama.cpp checkout {CONVERTER_COMMIT} && "
+                    'export VIADUCT_LLAMA_CPP="$PWD/llama.cpp"`')
     what = "GGUF's importance matrix" if names == [IMATRIX] else "GGUF"
     return f"{what} needs {', '.join(names)} of llama.cpp, not found on the PATH. {'. '.join(ways)}"
 
@@ -109,7 +113,7 @@ def missing(formats: Iterable[str]) -> list[str]:
     packages = [name for name in needed if importlib.util.find_spec(name) is None]
     if packages:
         lacks.append(f"the export needs {' and '.join(packages)}, which this Python lacks. "
-                     f"Install: {sys.executable} -m pip install {' '.join(packages)}")
+                     f"Install: {shlex.quote(sys.executable)} -m pip install {' '.join(packages)}")
     programs = [name for name in (*LLAMA_PROGRAMS, CONVERTER) if not _find_llama(name)]
     if "gguf" in words and programs:
         lacks.append(_how_to_get(programs))

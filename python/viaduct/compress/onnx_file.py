@@ -130,7 +130,7 @@ def _export(module: Outputs, example: Tensors, shapes: Any, path: str, size_byte
         onnx_parts.join_files(Path(folder, "model.onnx"), Path(path))
 
 
-def write_onnx(module: Outputs, example: Tensors, path: str) -> float:
+def write_onnx(module: Outputs, example: Tensors, path: str, bound: float = BOUND) -> float:
     """Writes the graph with a dynamic batch, and for tokens a dynamic length if the model allows.
 
     example: inputs of at least two samples. Returns the largest difference to PyTorch, see
@@ -159,7 +159,7 @@ def write_onnx(module: Outputs, example: Tensors, path: str) -> float:
         except Exception as e:       # every stage of the exporter raises classes of its own
             reasons.append(cause_of(e))
             continue
-        if gap <= BOUND:
+        if gap <= bound:
             return gap
         reasons.append(f"ONNX Runtime's output differs from PyTorch's by {gap:.1e} of the largest "
                        f"value, {BOUND:.0e} is allowed")

@@ -2,20 +2,21 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from . import blind_metric, evaluation, importance, llama_cpp, memory, pretrained, speed
-from .batches import FirstBatches, Model, forward_names
+from . import blind_metric, evaluation, importance, llama_cpp, memory, offered, pretrained, speed
+from .batches import Batch, FirstBatches, Model, forward_names
 from .calibration import Samples
 from .layers import Layers
 from .llm_compressor import Compressor
 from .needs import ExportError, check_packages
-from .onnx_file import Session, difference, latency_ms, signature, write_onnx
+from .onnx_file import BOUND, Session, difference, latency_ms, signature, write_onnx
 from .onnx_quantize import Quantizer
 from .progress import say
 from .questions import Questions
@@ -31,8 +32,14 @@ MERGE_BOUND = 1e-3              # of the merged model's output, as a share of th
 SERVED_FIRST = ("gguf", "compressed-tensors", "onnx")       # as export/verdict.c prefers them
 
 
+class DivergedError(ExportError):
+    """The weights are at fault."""
+
+
 class Pipeline:
     """`answer` is what export/answer.c reads."""
+
+    onnx_bound = BOUND
 
     def __init__(self, work: Work) -> None:
         self.work, self.request, self.top = work, work.request, Path(work.request["dir"])
@@ -125,19 +132,39 @@ class Pipeline:
         if self._blind and unchanged and not (self._probe.calls_model and len(self._scored) == 1):
             raise ExportError(blind_metric.ADVICE)
 
+    def _judged_data(self) -> Iterable[Batch]:
+        work = self.work
+        return work.eval or FirstBatches(work.training_data(self.request["seed"] + 1), JUDGED)
+
+    def _questions_of(self, data: Iterable[Batch]) -> Questions:
+        work, name = self.work, type(self.inner or self.work.model).__name__
+        is_causal = name.endswith(("LMHeadModel", "ForCausalLM")) and (
+            self.inner is None or hasattr(work.model, "save_pretrained"))
+        return Questions(data, work.inputs, work.call, work.metric, is_causal, self.request["seed"])
+
+    def _take_offer(self) -> None:
+        """The script has not asked for this evaluation, so one that does not fit fails nothing."""
+        try:
+            data = offered.batches_of(self.work.offer, JUDGED)
+            if data:
+                first = self._questions_of(list(itertools.islice(data, 1)))
+                evaluate(self.work.call, first, first.metric, "one batch")
+            self.work.eval = data
+        except Exception as why:        # also of the framework, the collator or the model
+            say("the trainer's evaluation data is not used: "
+                + str(why).replace("run.leave(", "run.export("))
+
     def _score_references(self) -> None:
-        work, seed = self.work, self.request["seed"]
+        work = self.work
+        if work.offer:
+            self._take_offer()
         needed = work.eval or self.wants or "gguf" in self.request["formats"]
         if not needed and not self.request["trained"]:
             return
         if not work.eval:
             say(f"the script gave no eval=, so the gate uses up to {JUDGED} training samples")
         try:
-            self.questions = Questions(
-                work.eval or FirstBatches(work.training_data(seed + 1), JUDGED), work.inputs,
-                work.call, work.metric,
-                type(self.inner or work.model).__name__.endswith(("LMHeadModel", "ForCausalLM"))
-                and (self.inner is None or hasattr(work.model, "save_pretrained")), seed)
+            self.questions = self._questions_of(self._judged_data())
             self.references = self._both(functools.partial(self._measure_reference, work.call))
         except ExportError as why:
             if needed:
@@ -148,8 +175,8 @@ class Pipeline:
             return
         trained, floats = self.references
         if not math.isfinite(trained.value + (trained.loss or 0)):
-            raise ExportError("the trained model returns NaN or infinity for the evaluation data; "
-                              "train again with a smaller learning rate")
+            raise DivergedError("the trained model returns NaN or infinity for the evaluation "
+                                "data; train again with a smaller learning rate")
         self._check_metric(self.questions, self.references)
         self.stored = evaluation.store(self.questions, work.outputs.input_names, work.tokenizer,
                                        self.top / "evaluation")
@@ -173,7 +200,8 @@ class Pipeline:
         if onnx:
             say("onnx, float: writing")
             path = str(folder / "model.onnx")
-            self.answer["float"]["difference"] = write_onnx(self.work.outputs, self.example, path)
+            self.answer["float"]["difference"] = write_onnx(self.work.outputs, self.example, path,
+                                                            self.onnx_bound)
             memory.release_memory()
             self.speeds.append(told := self._onnx_speed(folder))
             self.answer["float"]["latency_ms"] = told["latency_ms"]
@@ -251,6 +279,9 @@ class Pipeline:
                     raise ExportError("the script's model computes more than the model of "
                                       "transformers in it. Export it as onnx")
 
+    def _windows(self, path: Path, text: evaluation.Text) -> llama_cpp.Windows:
+        return llama_cpp.Windows(path, text)
+
     def _gguf(self) -> None:
         source, path = self._merged, self.top / "converted/model.gguf"
         self._check_whole()
@@ -259,7 +290,7 @@ class Pipeline:
             raise ExportError("gguf needs a language model and its tokenizer: "
                               "run.leave(tokenizer=tokenizer)")
         llama_cpp.convert(source, path)
-        windows, names = llama_cpp.Windows(path, text), forward_names(self.inner)[:1]
+        windows, names = self._windows(path, text), forward_names(self.inner)[:1]
         references = self._both(lambda what: windows.score_model(
             pretrained.as_function(self.inner, names), names, what))
         modules = [name for name, each in self.inner.named_modules() if hasattr(each, "weight")]
@@ -267,7 +298,8 @@ class Pipeline:
         rows = functools.partial(self._samples.rows, self.questions.tokens_at)
         ways = llama_cpp.ways(path, self.wants.get("scheme"), self.wants.get("bits", 0), modules,
                               self.layers,
-                              lambda: importance.measure(path, rows, self.work.tokenizer))
+                              lambda: not self.gate.takes_first
+                              and importance.measure(path, rows, self.work.tokenizer))
         self.gate.search(self.top / "gguf", "gguf", ways,
                          lambda trial: (windows.score_file(trial / "model.gguf"), references),
                          lambda trial: windows.speed_of(trial / "model.gguf"))

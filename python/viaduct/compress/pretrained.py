@@ -58,7 +58,7 @@ def save(model: Any, tokenizer: Any, dtype: torch.dtype, folder: Path) -> None:
     if head is not None and not torch.equal(head.weight, model.get_input_embeddings().weight):
         model.config.tie_word_embeddings = False        # an adapter has replaced one of them
     model.save_pretrained(folder, state_dict=state)
-    config = json.loads((folder / "config.json").read_text())
+    config = json.loads((folder / "config.json").read_bytes())
     config.update({key: str(dtype).rpartition(".")[2] for key in ("dtype", "torch_dtype")
                    if key in config})
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
@@ -69,7 +69,7 @@ def save(model: Any, tokenizer: Any, dtype: torch.dtype, folder: Path) -> None:
 def load(folder: Path, dtype: Any = torch.float32) -> Any:
     """Only a class of transformers itself and safetensors: a stored folder runs no code."""
     import transformers
-    names = json.loads((folder / "config.json").read_text()).get("architectures") or [""]
+    names = json.loads((folder / "config.json").read_bytes()).get("architectures") or [""]
     kind: Any = getattr(transformers, names[0], None)
     if transformers.PreTrainedModel not in getattr(kind, "__mro__", ()):
         raise ExportError(f"{folder}: transformers has no class '{names[0]}', so a server cannot "

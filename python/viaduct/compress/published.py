@@ -21,7 +21,7 @@ def format_of(folder: Path) -> str:
     if not (folder / "config.json").is_file():
         raise ExportError(f"{folder} has no model.onnx, model.gguf or config.json, so only the "
                           "training script can run it")
-    quantized = "quantization_config" in json.loads((folder / "config.json").read_text())
+    quantized = "quantization_config" in json.loads((folder / "config.json").read_bytes())
     return "compressed-tensors" if quantized else "huggingface"
 
 

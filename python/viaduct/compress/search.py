@@ -57,6 +57,7 @@ class Gate:
     # For the format whose candidates must meet serve.limits: what `ask_server` answers.
     servers: dict[str, Callable[[Path], dict[str, Any]]] = field(default_factory=dict)
     records: list[dict[str, Any]] = field(default_factory=list)
+    takes_first: bool = False       # a trial needs only one way that works
 
     def judge(self, folder: Path, format_: str, method: str, scores: Scores | None,
               references: References | None, quantized: bool = False) -> dict[str, Any]:
@@ -108,13 +109,15 @@ class Gate:
                     continue
                 scores, references = measure(trial)
                 release_memory()
-                how_fast = speed(trial)
+                how_fast = None if self.takes_first else speed(trial)
             except OSError:         # a full disk is no reason to prefer another way
                 raise
             except Exception as why:        # a mask of -inf has no range, say; the next way may do
                 error = str(why) if isinstance(why, ExportError) else f"{type(why).__name__}: {why}"
                 say(f"{format_}, {way.method}: {error}")
                 continue
+            if self.takes_first:
+                return
             judged = True
             record = self.judge(trial, format_, way.method, scores, references, way.bits < 16)
             record["speed"] = how_fast

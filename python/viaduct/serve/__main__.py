@@ -22,7 +22,7 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="viaduct models")
     for name in ("verb", "program", "registry", "model"):
         parser.add_argument(f"--{name}", required=True)
-    for name in ("server", "out", "settings", "changes"):
+    for name in ("server", "out", "settings", "changes", "force"):
         parser.add_argument(f"--{name}")
     for name, default in (("share", 10), ("watch", 60), ("timeout", checks.LOAD_S),
                           ("max-drop", 0.02), ("max-slowdown", 2), ("replay-every", 600),
@@ -63,7 +63,8 @@ def _ask(registry: Registry, given: argparse.Namespace) -> Verdict:
     if given.verb == "limits":
         return checks.limits(registry.read().version(given.version), given.timeout)
     return canary.try_out(registry, given.version, canary.Options(
-        given.share, given.watch, given.max_drop, given.max_slowdown, given.timeout))
+        given.share, given.watch, given.max_drop, given.max_slowdown, given.timeout,
+        bool(given.force)))
 
 
 def _interrupt_once(*_: object) -> None:

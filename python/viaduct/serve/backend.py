@@ -1,6 +1,7 @@
 """One version in one model server, on ports of the loopback address."""
 from __future__ import annotations
 
+import codecs
 import shutil
 import tempfile
 import threading
@@ -11,7 +12,7 @@ from . import servers
 from .errors import USAGE, ServeError
 from .plain import Plain
 from .processes import Process, connections_to, find
-from .replay import Replay, replay
+from .replay import PROBE_PART, Replay, replay
 from .settings import Settings
 from .versions import OWN, Version, verify
 from .web import LOOPBACK, Client, Port
@@ -21,6 +22,13 @@ DRAIN_S = 600       # for the longest answer of a language model
 HUNG_S = 10
 
 
+def label_lines(data: bytes) -> str:
+    """Without what editors add: a byte order mark, CR, blanks at the ends of lines and file."""
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    lines = data.decode("utf-16" if is_wide else "utf-8-sig").rstrip().splitlines()
+    return "".join(f"{line.rstrip()}\n" for line in lines)
+
+
 def labels_of(version: Version, settings: Settings) -> str | None:
     """The copy in the version, unless the settings name another file."""
     if not settings.labels:
@@ -28,7 +36,7 @@ def labels_of(version: Version, settings: Settings) -> str | None:
     stored = version.folder / OWN / "labels.txt"
     own = settings.labels == version.settings.labels and stored.exists()
     try:
-        labels = (stored if own else Path(settings.labels)).read_text(encoding="utf-8-sig")
+        labels = label_lines((stored if own else Path(settings.labels)).read_bytes())
     except (OSError, ValueError) as why:
         raise ServeError(f"cannot read serve.labels: {why}", USAGE) from None
     servers.check_labels(version, labels)
@@ -46,7 +54,7 @@ class Backend:
         self.port, self.metrics_port = self._ports[0].number, self._ports[-1].number
         self.client = Client(f"http://{LOOPBACK}:{self.port}")
         self.baseline = Replay()
-        self.stand_in = False
+        self.stand_in = self.owes_replay = False
         self.process: Process | None = None
         self._folder = Path(tempfile.mkdtemp(prefix=f"viaduct-v{version.number}-", dir=work))
         self._lock, self._closed = threading.Lock(), False
@@ -79,8 +87,11 @@ class Backend:
                 self._folder / "server.log", servers.ENVIRONMENT)
             return self.process
 
-    def load(self, timeout_s: float) -> None:
-        """Returns when the server has answered the evaluation, which also warms it up."""
+    def load(self, timeout_s: float, hurries: bool = False) -> None:
+        """Returns when the server has answered the evaluation, which also warms it up.
+
+        hurries: it answers only a few samples, which give no baseline.
+        """
         if self._plain:
             self.version = self._plain.version()
         elif self.version.sha256:
@@ -97,7 +108,9 @@ class Backend:
             "libtriton_onnxruntime" in text for text in process.read_all("maps"))
         # A large model on CPUs can need minutes for one sample.
         patient = Client(self.client.url, max(self.client.timeout_s, timeout_s))
-        self.baseline = replay(patient, self.version, self.version.evaluation)
+        found = replay(patient, self.version, self.version.evaluation, PROBE_PART if hurries else 1)
+        self.baseline = Replay(latencies_ms=found.latencies_ms) if hurries else found
+        self.owes_replay = hurries
         slowest_s = max(self.baseline.latencies_ms, default=0) / 1e3
         self.client = Client(self.client.url, max(self.client.timeout_s, 3 * slowest_s))
 

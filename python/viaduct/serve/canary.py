@@ -11,7 +11,7 @@ from . import judge, live, routes
 from .errors import CONFLICT, NOT_FOUND, ServeError
 from .judge import Verdict
 from .plain import Plain
-from .replay import Replay, replay
+from .replay import PROBE_PART, Replay, replay
 from .supervisor import in_thread, say
 from .traffic import Traffic, traffic_of
 from .versions import Registry
@@ -20,7 +20,6 @@ from .web import Client
 POLL_S = 0.1
 LOOK_S = 1
 WITHDRAW_S = 30
-PROBE_PART = 1 / 64
 
 
 @dataclass(frozen=True)
@@ -30,6 +29,7 @@ class Options:
     max_drop: float
     max_slowdown: float
     timeout_s: float
+    force: bool = False     # the canary may answer worse than the champion
 
 
 class RejectedError(Exception):
@@ -51,9 +51,9 @@ class Trial:
         self.evaluation = self.champion.evaluation or self.canary.evaluation
         self.names = list(live.statuses(registry.live))
         if not self.names:
-            raise ServeError(f"no server of model '{registry.model}' is running; start one with "
-                             "`viaduct models serve`", NOT_FOUND)
+            raise ServeError(f"no server of model '{registry.model}' runs any more", NOT_FOUND)
         self.lease = live.Lease(secrets.token_hex(8), self.move, number)
+        self.overridden = ""        # what --force has let pass
 
     def _servers(self) -> list[live.Status]:
         """Raises if the trial cannot continue."""
@@ -127,15 +127,26 @@ class Trial:
             probe.result()
 
     def _quality(self, server: live.Status, reference: Replay) -> str:
-        return _passed(judge.quality(reference, self._ask_canary(server), self.options.max_drop))
+        return _passed(judge.quality(reference, self._ask_canary(server), self.options.max_drop,
+                                     "at first" if self.overridden else "champion"))
+
+    def _first_replay(self, server: live.Status) -> Replay:
+        """Returns the reference of the second one. A forced canary must keep its own score."""
+        reference, found = self._reference(server), self._ask_canary(server)
+        verdict = judge.quality(reference, found, self.options.max_drop)
+        if verdict.failed and not self.options.force:
+            raise RejectedError(f"{verdict.text}. If it is meant to answer differently, add "
+                                "--force --reason TEXT")
+        say(f"before any traffic: {verdict.text}")
+        if verdict.failed:
+            self.overridden = verdict.text
+        return found if verdict.failed else reference
 
     def run(self, beacon: live.Beacon) -> str:
         servers = self._await_routes()
         for server in servers:      # one that this machine cannot reach is no fault of the canary
             self._traffic(server)
-        references = [self._reference(server) for server in servers]
-        for server, reference in zip(servers, references):
-            say(f"before any traffic: {self._quality(server, reference)}")
+        references = [self._first_replay(server) for server in servers]
         watches = [judge.Watch(*self._traffic(server), self.options.max_slowdown)
                    for server in servers]
         self.lease = replace(self.lease, share=self.options.share)
@@ -148,7 +159,7 @@ class Trial:
                  for server, reference in zip(self._servers(), references)]
         self._watch(watches, only_in_doubt=True)
         traffic = [_passed(watch.verdict()) for watch in watches]
-        return f"in {servers[0].server}: {found[0]}; {traffic[0]}"
+        return f"in {servers[0].server}: {self.overridden or found[0]}; {traffic[0]}"
 
     def await_withdrawal(self) -> None:
         deadline = time.monotonic() + WITHDRAW_S
@@ -172,7 +183,7 @@ def _lease_and_run(registry: Registry, trial: Trial) -> Verdict:
     beacon, passed = live.request(registry.live, trial.lease), False
     try:
         text, passed = trial.run(beacon), True
-        return Verdict("passed", text)
+        return Verdict("unmeasured" if trial.overridden else "passed", text)
     except RejectedError as why:
         return Verdict("failed", str(why))
     finally:

@@ -12,11 +12,13 @@ from .backend import Backend
 from .errors import ServeError
 from .judge import Verdict
 from .replay import replay
+from .supervisor import say
 from .versions import Registry, Version
 from .web import Client
 
 POLL_S = 0.1
 LOAD_S = 600
+TELL_S = 3
 
 
 def measure_version(version: Version, timeout_s: float) -> dict[str, Any]:
@@ -60,6 +62,7 @@ def loaded(registry: Registry, number: int, url: str | None, timeout_s: float) -
     version = snapshot.version(number)
     if url and servers.BY_FORMAT.get(version.format) is not servers.TRITON:
         raise ServeError(f"--server asks Triton, which does not load the format {version.format}")
+    tell_at = time.monotonic() + TELL_S
     while True:
         done: list[str] = []
         waiting: list[str] = []
@@ -79,4 +82,7 @@ def loaded(registry: Registry, number: int, url: str | None, timeout_s: float) -
         if time.monotonic() > deadline:
             return Verdict("failed",
                            f"{waiting[0]} has not loaded version {number} after {timeout_s:g} s")
+        if time.monotonic() > tell_at:
+            tell_at = deadline
+            say(f"{waiting[0]} is loading version {number}; until then, its present one answers")
         time.sleep(POLL_S)

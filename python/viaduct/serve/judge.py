@@ -28,7 +28,7 @@ class Verdict(NamedTuple):
         return self.outcome in ("failed", "unknown")
 
 
-def quality(champion: Replay, canary: Replay, max_drop: float) -> Verdict:
+def quality(champion: Replay, canary: Replay, max_drop: float, other: str = "champion") -> Verdict:
     """Fails on a loss that is beyond max_drop and more than chance.
 
     The comparison of the files has used the whole evaluation. This small one looks for damage
@@ -45,7 +45,7 @@ def quality(champion: Replay, canary: Replay, max_drop: float) -> Verdict:
     drop = statistics.fmean(drops)
     chance = 1.75 * statistics.stdev(drops) / math.sqrt(len(drops)) if len(drops) > 1 else 0
     return Verdict("failed" if drop > max_drop and drop > chance else "passed",
-                   f"replayed {champion.metric} {canary.score:.4f}, champion {champion.score:.4f}")
+                   f"replayed {champion.metric} {canary.score:.4f}, {other} {champion.score:.4f}")
 
 
 def errors(champion: Traffic, canary: Traffic) -> Verdict:

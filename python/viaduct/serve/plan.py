@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from .live import Lease
 
+MOST_VERSIONS = 2       # that the machine has memory for
+
 
 class Plan(NamedTuple):
     """run: versions that need a server. champion, canary: versions that get requests, or 0."""
@@ -28,3 +30,10 @@ def plan(champion: int, move: int, lease: Lease | None, ready: Set[int], routed:
     if lease.canary not in ready:
         return Plan(run, champion)
     return Plan(run, champion, lease.canary, lease.share)
+
+
+def with_standby(wanted: Plan, previous: int, ready: Set[int]) -> Plan:
+    """The previous champion stays loaded for a rollback, until another version needs its memory."""
+    if previous in ready and len(wanted.run) < MOST_VERSIONS:
+        return wanted._replace(run=wanted.run | {previous})
+    return wanted

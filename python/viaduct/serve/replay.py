@@ -18,6 +18,7 @@ from .web import Client
 
 SAMPLES = 256
 PIECES = 16
+PROBE_PART = 1 / 64             # enough to show that a server answers
 OUTPUT_ELEMENTS = 20_000_000    # ends a replay early: Python scans each logit
 HEADER_LENGTH = "Inference-Header-Content-Length"
 IGNORED = -100

@@ -18,7 +18,7 @@ from . import judge, live
 from .backend import Backend
 from .errors import FAILED, ServeError
 from .exporter import Exporter, metrics_text
-from .plan import Plan, plan
+from .plan import MOST_VERSIONS, Plan, plan, with_standby
 from .proxy import Proxy
 from .replay import replay
 from .routes import Routes, Target
@@ -149,6 +149,11 @@ class Supervisor:
                 self._fail(number, why, 0 if number == self.status.champion else RETRY_S)
         self.retiring = [pair for pair in self.retiring if not pair[1].done()]
 
+    def _is_urgent(self, number: int) -> bool:
+        """Whether a version that was rolled back answers until this one is loaded."""
+        return (self.snapshot.rolled_back and number == self.snapshot.champion
+                and self.status.champion not in (0, number))
+
     def _start(self, number: int) -> None:
         try:
             stored = self.snapshot.version(number)
@@ -162,7 +167,12 @@ class Supervisor:
                 "replay it")
         say(f"loading version {number} into {backend.name}"
             + (", which must then answer a part of its evaluation" if version.evaluation else ""))
-        self.loading[number] = backend, in_thread(backend.load, self.options.timeout_s)
+        self.loading[number] = backend, in_thread(backend.load, self.options.timeout_s,
+                                                  self._is_urgent(number))
+
+    def _show_baseline(self, champion: Backend) -> None:
+        slowest = sorted(champion.baseline.latencies_ms)[-1:]
+        self.status.baseline = asdict(replace(champion.baseline, latencies_ms=slowest))
 
     def _route(self, wanted: Plan) -> None:
         def target(number: int) -> Target:
@@ -180,8 +190,7 @@ class Supervisor:
         status.champion, status.canary, status.share = wanted[1:]
         if not before or before.champion != routes.champion:
             status.server = champion.name
-            slowest = sorted(champion.baseline.latencies_ms)[-1:]
-            status.baseline = asdict(replace(champion.baseline, latencies_ms=slowest))
+            self._show_baseline(champion)
             self.replaying, self.replayed_at = None, time.monotonic()
             self.replay_passed, self.replay_score = True, champion.baseline.score
         canary = f"; version {wanted.canary} gets {wanted.share:g} %" if wanted.canary else ""
@@ -197,7 +206,9 @@ class Supervisor:
             backend = self.loading.pop(number)[0]
             self.retiring.append((backend, in_thread(backend.close, 0)))
         for number in wanted.run - set(self.ready) - set(self.loading):
-            if time.monotonic() >= self.retry_at.get(number, 0):
+            has_room = self._is_urgent(number) or (
+                len(self.ready) + len(self.loading) + len(self.retiring) < MOST_VERSIONS)
+            if has_room and time.monotonic() >= self.retry_at.get(number, 0):
                 self._start(number)
 
     # ---- watching ----
@@ -210,14 +221,18 @@ class Supervisor:
             if why:
                 verdict = judge.Verdict("failed", str(why))
             else:
+                if not backend.baseline.values:     # it was loaded in a hurry
+                    backend.baseline = self.replaying.result()
+                    self._show_baseline(backend)
                 self.replay_score = self.replaying.result().score
                 verdict = judge.quality(backend.baseline, self.replaying.result(), REPLAY_DROP)
             self.replay_passed = not verdict.failed
             self.replaying, self.replayed_at = None, time.monotonic()
             if verdict.failed:
                 say(f"warning: version {self.status.champion} fails its replay: {verdict.text}")
-        elif not self.replaying and 0 < self.options.replay_every_s < (
-                time.monotonic() - self.replayed_at):
+        elif not self.replaying and (backend.owes_replay or 0 < self.options.replay_every_s < (
+                time.monotonic() - self.replayed_at)):
+            backend.owes_replay = False
             self.replaying = in_thread(replay, backend.client, backend.version,
                                        backend.version.evaluation)
 
@@ -244,8 +259,9 @@ class Supervisor:
         while True:
             lease = self._read_wishes()
             self._collect()
-            self._carry_out(plan(self.snapshot.champion, self.snapshot.move, lease,
-                                 self.ready.keys(), self.status.champion))
+            wanted = plan(self.snapshot.champion, self.snapshot.move, lease, self.ready.keys(),
+                          self.status.champion)
+            self._carry_out(with_standby(wanted, self.snapshot.previous, self.ready.keys()))
             self._replay()
             self._report()
             time.sleep(TICK_S)

@@ -62,6 +62,8 @@ class Snapshot:
     champion: int
     move: int
     versions: Mapping[int, Version]
+    previous: int = 0       # where a rollback would go
+    rolled_back: bool = False
 
     def version(self, number: int) -> Version:
         if number not in self.versions:
@@ -92,11 +94,13 @@ class Registry:
             shown = json.loads(result.stdout)
         except ValueError:
             raise ServeError(f"cannot read the registry: {result.stderr.strip()}") from None
-        moves = [line["position"] for line in shown["audit"] if line["alias"] == "champion"]
-        return Snapshot(shown["aliases"].get("champion", {}).get("version", 0),
-                        max(moves, default=0),
+        moves = [(line["position"], line["action"]) for line in shown["audit"]
+                 if line["alias"] == "champion"]
+        alias, (move, action) = shown["aliases"].get("champion", {}), max(moves, default=(0, ""))
+        return Snapshot(alias.get("version", 0), move,
                         {row["version"]: _version_of(self.program, self.root, row)
-                         for row in shown["versions"]})
+                         for row in shown["versions"]},
+                        alias.get("previous") or 0, action == "rollback")
 
     def sync(self) -> str:
         """Exchanges changes with the registry's copies, if it has any. Returns the warnings."""

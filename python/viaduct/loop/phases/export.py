@@ -18,6 +18,7 @@ import torch
 from ... import export as files
 from ... import safetensors_header
 from ...compress.batches import is_indexed
+from ...compress.offered import is_offer
 from ...compress.pipeline import JUDGED
 from ...errors import describe, exit_now
 from ...export import ExportError
@@ -151,7 +152,11 @@ class ExportRun(ShortRun):
 
     @property
     def runs_model(self) -> bool:
-        return bool(self.request["formats"]) or self.options.get("eval") is not None
+        return bool(self.request["formats"]) or self.named_eval is not None
+
+    @property
+    def named_eval(self) -> object:
+        return None if is_offer(self.options.get("eval")) else self.options.get("eval")
 
     def step_begins(self) -> None:
         if not self.runs_model or (self.options.get("inputs") and self.source is not None):
@@ -179,24 +184,29 @@ class ExportRun(ShortRun):
             answer = {"error": str(why)}
         except Exception as why:        # a bug of ours or in the script's functions
             traceback.print_exc()
-            answer = {"error": f"{type(why).__name__}: {why}"}
+            answer = {self._key_of(why): f"{type(why).__name__}: {why}"}
         for key in answer.keys() & {"error", "failure"}:
             answer[key] = answer[key].replace("run.leave(", "run.export(")
         files.write_answer(self.request, answer)
         exit_now(1 if "error" in answer else 0)
 
+    def _key_of(self, why: BaseException) -> str:
+        """A file that a trial misses may be there after the training."""
+        return "untried" if self.request.get("trial") and isinstance(why, OSError) else "error"
+
     def _died(self, kind: type[BaseException], value: BaseException,
               trace: TracebackType | None) -> None:
         traceback.print_exception(kind, value, trace)
-        files.write_answer(self.request, {"error": (
+        files.write_answer(self.request, {self._key_of(value): (
             f"{describe(kind, value, trace)}. For the export, the script runs once more up to its "
             "first step, as the only rank of its site")})
 
     def _write(self) -> dict[str, Any]:
         others, folder = other_modules(self.model, self.state), Path(self.request["folder"])
-        is_average = not hdf5.files_of(folder)
-        if is_average or others or self.runs_model or hasattr(unwrap(self.model),
-                                                              "save_pretrained"):
+        is_trial = self.request.get("trial")
+        is_average = not is_trial and not hdf5.files_of(folder)
+        if not is_trial and (is_average or others or self.runs_model
+                             or hasattr(unwrap(self.model), "save_pretrained")):
             others = restore_modules(self._site, self.model, self.state,
                                      self.options.get("module"), folder)
         work = OwnWork(self, list(others.values()))
@@ -285,8 +295,10 @@ class OwnWork(files.Work):
         module = options.get("module")
         for other in others:
             files.parallel.make_plain(other)
-        super().__init__(run, options.get("eval"), options.get("metric"), options.get("inputs"),
+        super().__init__(run, run.named_eval, options.get("metric"), options.get("inputs"),
                          None if module is None else unwrap(module), options.get("tokenizer"))
+        if self.eval is None and self.request["formats"]:
+            self.offer = options.get("eval")
         restored = {id(tensor) for each in (self.trained, *others)
                     for tensor in each.state_dict(keep_vars=True).values()}
         self._strangers = {name for name, tensor in self.model.state_dict(keep_vars=True).items()
@@ -299,6 +311,8 @@ class OwnWork(files.Work):
 
     def load(self, path: str) -> None:
         """Only a copy of the model that the state does not name still lacks its weights."""
+        if self._strangers and self.request.get("trial"):
+            _save(self.trained, Path(path))
         if self._strangers and set(self.model.state_dict()) == set(files.load_file(path)):
             files.load_checkpoint(self.model, path)
         elif any(parameter.requires_grad and name in self._strangers

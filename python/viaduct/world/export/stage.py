@@ -18,6 +18,10 @@ from . import choice, files
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
 
+class _LacksFileError(Exception):
+    """export.script may read what the program saves, which a trial does not have."""
+
+
 def _options(script: str | None) -> dict[str, Any]:
     """The file is read before it runs, because it could be the training program."""
     if script is None:
@@ -29,7 +33,10 @@ def _options(script: str | None) -> dict[str, Any]:
                for node in ast.parse(path.read_bytes(), script).body):
         raise ExportError(f"export.script: {script} must define a function export()")
     sys.path.insert(0, str(path.parent))
-    options = runpy.run_path(str(path))["export"]()
+    try:
+        options = runpy.run_path(str(path))["export"]()
+    except (OSError, ValueError) as why:        # transformers raises both for a missing folder
+        raise _LacksFileError(f"{type(why).__name__}: {why}") from why
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
@@ -39,6 +46,11 @@ def _options(script: str | None) -> dict[str, Any]:
 def _export(request: dict[str, Any]) -> dict[str, Any]:
     check_packages(",".join(request["formats"]))
     options, top = _options(request.get("script")), Path(request["dir"])
+    if request.get("trial"):
+        if "model" not in options:      # only the program has it: see outlook.py
+            return {}
+        from .work import trial
+        return trial(request, options)
     copy = stored.Copy(Path(request["folder"]))
     found = {path: choice.Written(entry.step, entry.mtime_ns)
              for path, entry in copy.entries.items() if entry.kind in ("file", "log")}
@@ -70,6 +82,9 @@ def main() -> int:
         answer = _export(request)
     except ExportError as why:
         answer = {"error": str(why)}
+    except _LacksFileError as why:
+        traceback.print_exc()
+        answer = {"untried" if request.get("trial") else "error": str(why)}
     except Exception as why:        # of a library, or of the user's functions
         traceback.print_exc()
         answer = {"error": f"{type(why).__name__}: {why}"}

@@ -113,17 +113,33 @@ def _unjudged(request: dict[str, Any], model: torch.nn.Module, tokenizer: Any) -
     return [{**Gate(0, 0, 0).judge(folder, "huggingface", "float", None, None), "published": True}]
 
 
+def _writes_text(model: torch.nn.Module) -> bool:
+    return hasattr(model, "save_pretrained") and type(
+        pretrained.find(model)).__name__.endswith(("LMHeadModel", "ForCausalLM"))
+
+
+def trial(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
+    """With the model of export.script, before the program has saved weights or a tokenizer."""
+    model = options["model"].cpu().eval()
+    if "tokenizer" not in options and _writes_text(model):
+        request["formats"] = ["huggingface" if each == "gguf" else each
+                              for each in request["formats"]]
+    if "eval" in options:
+        return SavedWork(request, model, {"tokenizer": None, **options}).run_all()
+    if not _writes_text(model):
+        _unjudged(request, model, None)
+    return {}
+
+
 def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights: Path,
            plain: dict[str, Any]) -> dict[str, Any]:
     """plain: the answer for the saved files alone."""
     model = models.load(kind, weights, options.get("model")).cpu().eval()
     if "tokenizer" not in options:
         options["tokenizer"] = models.tokenizer_of(weights.parent)
-    writes_text = hasattr(model, "save_pretrained") and type(
-        pretrained.find(model)).__name__.endswith(("LMHeadModel", "ForCausalLM"))
     if "eval" in options:
         answer = SavedWork(request, model, options).run_all()
-    elif writes_text:
+    elif _writes_text(model):
         say("without samples from export.script, the gate uses text that the saved model writes")
         texts = {"eval": OwnText(pretrained.find(model), request["seed"]),
                  "calibration": OwnText(pretrained.find(model), request["seed"] + 1)}

@@ -12,6 +12,7 @@ from typing import Any, Callable
 from ... import patches
 from ...errors import ViaductError
 from .. import channel
+from ..export import outlook
 from ..group.observers import OBSERVERS, Gather, Observer, Treatment
 from ..place import Place
 from . import delivery, elsewhere, missing, stored
@@ -61,7 +62,7 @@ class Steps:
         self._watch, self._calls, self._pid = watch, calls, 0
         self._watcher: Watcher | None = None
         self.has_optimizer: bool | None = None
-        self.must_tell = self.has_gradients = False
+        self.must_tell = self.has_gradients = self.checks_export = False
         self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
         self._is_open = False
 
@@ -77,6 +78,8 @@ class Steps:
         """False: this is a fork of the process that trains."""
         if not self._pid:
             self._pid, self._watcher = os.getpid(), self._watch()
+            if self.checks_export:
+                outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
             self.must_tell = False
             channel.ask("first_step")
@@ -153,6 +156,7 @@ def attach(place: Place) -> None:
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: deliverer.calls)
         steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
         if place.rank == 0:
+            steps.checks_export = True
             elsewhere.install(journal.root)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
