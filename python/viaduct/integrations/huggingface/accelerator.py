@@ -21,6 +21,7 @@ except ImportError as why:
 from ... import Sources
 from ...adapter import SourceError
 from ..adapt import OR_TORCHRUN, in_run, naming_torchrun
+from ..export_defaults import of_accelerator
 from ..world import world
 from .collectives import Collectives, check_accelerator
 from .prepared import Counter, Loader, Optimizer, Scheduler
@@ -169,7 +170,7 @@ class InRun(Collectives, Alone):
             check_prepared(each.dataset for each in self._loaders if each is not lead)
         with naming_torchrun():
             lead.train().attach()
-            run.export(**export)
+            run.export(**of_accelerator(lead, self._loaders, export))
             for epoch in run.epochs(count):
                 self._lead, world().in_pass = lead, False       # the last may have been left open
                 yield epoch

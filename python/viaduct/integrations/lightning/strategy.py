@@ -19,6 +19,7 @@ from ... import Run, join
 from ...adapter import Hooks, launch
 from .. import collectives
 from ..adapt import OR_TORCHRUN, name_torchrun, refuse_sources
+from ..export_defaults import of_lightning
 from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
@@ -210,7 +211,8 @@ class _Strategy:
                              "with a run, use `viaduct run --resume`." + OR_TORCHRUN)
         if trainer.ckpt_path:       # "last", which the first start did not find; the seal is newer
             trainer._checkpoint_connector.resume_end()
-        run.export(**(self.export or _default_export(module, self.pl)))
+        run.export(**{**_default_export(module, self.pl),
+                      **of_lightning(module, self.export or {})})
         self.run, self._sigterm = run, signal.getsignal(signal.SIGTERM)
         self._set_zero(run.rank == 0)
         if self._early_broadcast:
