@@ -21,8 +21,9 @@ def install(folder, source, **variables):
     call(sys.executable, "-m", "venv", "--without-pip", venv)
     call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-cache-dir",
          source, cwd=variables.pop("cwd", folder), **variables)
-    next(venv.glob("lib/*/site-packages")).joinpath("torch.pth").write_text(
-        sysconfig.get_path("purelib"))
+    packages, of_tests = next(venv.glob("lib/*/site-packages")), sysconfig.get_path("purelib")
+    (packages / "torch.pth").write_text(of_tests)
+    shutil.copy(f"{of_tests}/quick_python.pth", packages)
     return venv
 
 
