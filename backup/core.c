@@ -170,6 +170,42 @@ bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s)
     return later >= h->keep || (later && counted_steps <= s->steps);
 }
 
+uint64_t landmark_step(uint64_t after, uint64_t last)
+{
+    const int bit = 63 - __builtin_clzll(after ^ last);
+    return last >> bit << bit;
+}
+
+/* The newest copy of the site that is furthest behind. One without the whole state has left. */
+static const struct backup_copy *slowest_of_others(const struct holdings *h)
+{
+    const struct backup_copy *slowest = NULL;
+    uint64_t seen = 0;
+    for (const struct backup_copy *s = h->stored; s < h->stored + h->stored_count; s++) {
+        const uint64_t bit = 1ULL << s->site_index % 64;
+        if (s->state != BACKUP_VERIFIED || strcmp(s->site, h->site) == 0 || seen & bit ||
+            (h->whole && state_order(s, h->whole) > 0))
+            continue;
+        seen |= bit;
+        slowest = s;
+    }
+    return slowest;
+}
+
+const struct backup_copy *holdings_awaited(const struct holdings *h)
+{
+    const struct backup_copy *slowest = h->site ? slowest_of_others(h) : NULL, *awaited = NULL;
+    uint64_t landmark = 0;
+    for (const struct backup_copy *s = h->stored; slowest && s < slowest; s++) {
+        if (s->state != BACKUP_VERIFIED || !is_mine(h, s) || s->steps <= slowest->steps ||
+            is_void(h->stored, s))
+            continue;
+        landmark = landmark ? landmark : landmark_step(slowest->steps, s->steps);
+        awaited = s->steps >= landmark ? s : awaited;
+    }
+    return awaited;
+}
+
 uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like)
 {
     uint32_t i = 0;

@@ -41,6 +41,18 @@ uint32_t holdings_next(const struct holdings *h);
 /* The sites of an own loop have different checkpoints of one state, and a resume needs all. */
 bool holdings_are_whole(const struct holdings *h, const struct backup_copy *s);
 bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
+/* The number in (after, last] that the highest power of two divides. after < last. */
+uint64_t landmark_step(uint64_t after, uint64_t last);
+/* With a hub: the own copy that a slower site will complete. NULL: there is none. */
+const struct backup_copy *holdings_awaited(const struct holdings *h);
+
+/* ---- landmarks.c: a thread that holds on to one new checkpoint of each site ---- */
+struct landmarks;
+/* NULL: it could not start. */
+struct landmarks *landmarks_start(const char *run_dir, const struct job_spec *spec);
+/* Those since the last call, as a bit for each site. Their folders last until the next call. */
+unsigned landmarks_take(struct landmarks *l, char dir[SITES_MAX][PATH_MAX]);
+void landmarks_stop(struct landmarks *l);
 
 /* ---- contents.c ---- */
 /* Gives each file of the checkpoint the hash that it must have, and drops other files. */
@@ -117,6 +129,7 @@ struct sync {
     uint64_t due_steps; /* of the run's last checkpoint, which a stopped hub does not have */
     bool awaits_sites;
     struct site_counts site_counts;
+    const struct job_spec *lockstep; /* its sites need copies of the same step; else NULL */
 };
 /* Until the store has all local checkpoints, or the first error. */
 int sync_store(struct sync *s, struct err *err);

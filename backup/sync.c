@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #include "backup/private.h"
 #include "base/base.h"
@@ -16,7 +17,8 @@ struct pass {
     struct backup_catalog catalog;
     struct holdings holdings;
     struct survey survey;
-    struct backup_copy sent; /* by the pass before; state: whether there is one */
+    struct backup_copy sent;     /* by the pass before; state: whether there is one */
+    struct landmarks *landmarks; /* from the first upload on */
 };
 
 static uint64_t key_of(const struct shelf *shelf, uint32_t i)
@@ -90,7 +92,7 @@ static int reread(struct pass *p, struct err *err)
 
 static void survey(struct pass *p)
 {
-    if (p->s->site)
+    if (p->s->site || (p->s->lockstep && p->s->behind))
         sites_survey(&p->s->site_counts, &p->catalog, &p->survey);
     p->holdings.whole = p->survey.whole;
 }
@@ -125,8 +127,10 @@ static int discard(const struct sync *s, struct backup_copy *copy, struct err *e
 
 static int prune(struct pass *p, struct err *err)
 {
+    const struct backup_copy *awaited = holdings_awaited(&p->holdings);
     for (uint32_t i = p->catalog.count; !p->survey.unsure && i-- > 0;)
-        if (holdings_may_delete(&p->holdings, &p->catalog.copy[i]))
+        if (&p->catalog.copy[i] != awaited &&
+            holdings_may_delete(&p->holdings, &p->catalog.copy[i]))
             TRY(discard(p->s, &p->catalog.copy[i], err));
     return 0;
 }
@@ -155,22 +159,64 @@ static int clear_place(struct pass *p, const struct backup_copy *local, struct e
     return 0;
 }
 
+static int send_checkpoint(struct pass *p, const char *dir, const struct backup_copy *local,
+                           struct err *err)
+{
+    char address[PATH_MAX];
+    struct sync *s = p->s;
+    TRY(clear_place(p, local, err));
+    TRY(send_copy(dir, s->root, local, err));
+    p->sent = *local;
+    s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
+    return AGAIN;
+}
+
+/* 0: it is of no use. The usual upload names any damage. */
+static int upload_landmark(struct pass *p, const char *dir, const char *site, struct err *err)
+{
+    struct err why = ERR_INIT;
+    struct backup_copy local = p->s->run;
+    struct holdings h = p->holdings;
+    (void)snprintf(local.site, sizeof local.site, "%s", site);
+    if (shelf_describe(dir, &local, &why) < 0)
+        return 0;
+    bool is_void = h.local_count && copy_order(h.local, &local) < 0 && h.local->steps < local.steps;
+    h.local = &local;
+    h.local_count = 1;
+    int rc = 0;
+    if (!is_void && holdings_lack(&h, &local) && check_local(dir, false, &why) == 0)
+        rc = send_checkpoint(p, dir, &local, err);
+    store_files_fini(&local.files);
+    return rc == ERR_CORRUPT ? 0 : rc;
+}
+
+/* When the run has ended, all sites have the same newest checkpoint, and that comes first. */
+static int upload_landmarks(struct pass *p, struct err *err)
+{
+    char dir[SITES_MAX][PATH_MAX], end_file[PATH_MAX + 32];
+    (void)snprintf(end_file, sizeof end_file, "%s/" BACKUP_END_FILE, p->s->run_dir);
+    const unsigned sites = p->landmarks ? landmarks_take(p->landmarks, dir) : 0;
+    int result = 0;
+    for (unsigned i = 0; i < SITES_MAX; i++)
+        if (sites >> i & 1 && access(end_file, F_OK) < 0) {
+            int rc = upload_landmark(p, dir[i], p->s->lockstep->sites[i].name, err);
+            TRY(rc);
+            result |= rc;
+        }
+    return result;
+}
+
 static int upload(struct pass *p, uint32_t i, struct err *err)
 {
     struct sync *s = p->s;
     const struct backup_copy *local = &p->shelf.copy[i];
     const char *dir = p->shelf.dir[i];
-    char address[PATH_MAX];
     struct err why = ERR_INIT;
     uint64_t key = key_of(&p->shelf, i);
+    if (!p->landmarks && s->lockstep && s->stage == SYNC_TRAINING)
+        p->landmarks = landmarks_start(s->run_dir, s->lockstep);
     if (check_local(dir, false, &why) == 0) {
-        TRY(clear_place(p, local, err));
-        int rc = send_copy(dir, s->root, local, err);
-        if (rc == 0) {
-            p->sent = *local;
-            s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
-            return AGAIN;
-        }
+        int rc = send_checkpoint(p, dir, local, err);
         if (rc != ERR_CORRUPT || check_local(dir, true, &why) == 0)
             return rc;
     }
@@ -252,6 +298,9 @@ static int one_pass(struct pass *p, struct err *err)
     find_newest(p);
     TRY(check_sent(p, err));
     int pruned = prune(p, &undeleted); /* a store that forbids it still gets new copies */
+    int rc = upload_landmarks(p, err);
+    if (rc)
+        return rc;
     uint32_t next = holdings_next(&p->holdings);
     if (next < p->shelf.count)
         return upload(p, next, err);
@@ -275,5 +324,6 @@ int sync_store(struct sync *s, struct err *err)
         shelf_fini(&p.shelf);
         backup_catalog_fini(&p.catalog);
     }
+    landmarks_stop(p.landmarks);
     return rc == AGAIN ? err_set(err, ERR_CORRUPT, "too many local checkpoints are damaged") : rc;
 }

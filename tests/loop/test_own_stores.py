@@ -95,6 +95,45 @@ def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch
     assert (store()["step"], store()["error"]) == (12, None) and "step-00000002" not in stored()
 
 
+@pytest.mark.parametrize("hub", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_slow_store_gets_the_same_step_of_all_sites(address, workspace, monkeypatch, hub):
+    job = Lost(workspace, (3, 9, 11), "ab", export=None,
+               checkpoint={"every": "2 steps", "keep": 1, "to": [address]})
+    jam, rclone = workspace / "jam", workspace / "bin/rclone"
+    jam.touch()
+    rclone.parent.mkdir()
+    rclone.write_text(f'#!/bin/sh\ncase "$*" in *step-*) echo >> {jam}med\n'
+                      f'while [ -e {jam} ]; do sleep 0.2; done; esac\n'
+                      f'exec {shutil.which("rclone")} "$@"\n')
+    rclone.chmod(0o755)
+    monkeypatch.setenv("PATH", str(rclone.parent), prepend=os.pathsep)
+    processes = [job.run(), job.join("a"), job.join("b")] if hub else [
+        job.run("sites=[{name: a}, {name: b}]", "coordinator={}")]
+
+    def found(pattern):
+        return glob.glob(f"{workspace}/{pattern}")
+
+    job.wait_for(lambda: found("jammed") and os.path.getsize(f"{jam}med") > hub)
+    job.release(3)
+    for site in "ab":       # the uploader holds on to step 8
+        folder, = job.wait_for(lambda site=site: found(f"*/ckpt/{site}/step-00000008"))
+        job.wait_for(lambda at=folder: all(file.stat().st_nlink > 1 for file in os.scandir(at)))
+    job.release(9)
+    job.wait_for(lambda: not found("*/ckpt/*/step-00000008"))
+    jam.unlink()
+
+    def stored():
+        return sorted(event["step"] for folder in ("a", "b", "run")
+                      for event in harness.events(workspace / folder, "stored"))
+
+    job.wait_for(lambda: stored().count(10) == 2)
+    assert stored()[-4:] == [8, 8, 10, 10]
+    job.release(11)
+    for process in processes:
+        job.ends(process)
+    assert not found("*/ckpt/*/.*store-*")
+
+
 @pytest.mark.full
 def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address, workspace):
     job = Lost(workspace, holds=(3,), checkpoint={"every": "1000000 steps", "to": [address]},

@@ -72,6 +72,21 @@ static void test_a_begun_state_is_completed_first(void **state)
     assert_int_equal(holdings_next(&h), 0);
 }
 
+static void test_a_fast_site_keeps_the_step_that_a_slow_one_will_send(void **state)
+{
+    struct backup_copy stored[] = {at(1, 90), at(1, 70), at(1, 60), at(1, 40), at(1, 40)};
+    struct holdings h = {stored, stored, 1, 5, 1, "a", &stored[3]};
+    (void)state;
+    assert_true(landmark_step(40, 90) == 64 && landmark_step(64, 90) == 80);
+    assert_true(landmark_step(6, 7) == 7 && landmark_step(0, UINT64_MAX) == 1ULL << 63);
+    assert_null(holdings_awaited(&h));
+    stored[4].site[0] = 'b';
+    stored[4].site_index = 1;
+    assert_ptr_equal(holdings_awaited(&h), &stored[1]);
+    h.whole = &stored[2]; /* site b has left the run */
+    assert_null(holdings_awaited(&h));
+}
+
 static void test_a_pruned_copy_needs_the_last_trained_one(void **state)
 {
     struct backup_copy stored[] = {at(1, 40), at(1, 30), at(1, 20), at(1, 10)};
@@ -116,6 +131,7 @@ int main(void)
         cmocka_unit_test(test_a_state_replaces_another_only_with_all_its_sites),
         cmocka_unit_test(test_the_present_history_leaves_out_what_was_abandoned),
         cmocka_unit_test(test_only_a_later_start_is_beyond_a_directory),
+        cmocka_unit_test(test_a_fast_site_keeps_the_step_that_a_slow_one_will_send),
         cmocka_unit_test(test_a_begun_state_is_completed_first),
         cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
     cmocka_set_message_output(CM_OUTPUT_TAP);
