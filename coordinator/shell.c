@@ -170,11 +170,29 @@ static void tell_view(struct shell *s, const struct view *v)
     shell_event(s, "view", "coordinator", core_round(s->core), "%s", text);
 }
 
+/* `--resume --from` of this start named that step (run/origin_back.c): nothing is lost. */
+static bool was_asked_back(const struct shell *s, uint64_t step)
+{
+    char path[700];
+    struct err none = ERR_INIT;
+    void *text;
+    size_t size;
+    snprintf(path, sizeof path, "%s/state/went-back", s->run.path);
+    if (step != s->config.checkpoint.step ||
+        fs_read_file(&fs_real, path, 100, &text, &size, &none) < 0)
+        return false;
+    bool asked = strtoull(text, NULL, 10) + 1 == core_view(s->core)->generation;
+    free(text);
+    return asked;
+}
+
 /* A newer generation: what was committed above its base is void. */
 static void rolled_back(struct shell *s, uint64_t lost)
 {
     struct err err = ERR_INIT;
     shell_scrape_rolled_back(s, lost);
+    if (s->history.own && s->fresh && was_asked_back(s, s->config.checkpoint.step))
+        shell_metrics_go_back(s, s->config.checkpoint.step);
     if (s->history.own) /* its sites say later whether steps are lost */
         return;
     if (lost)
@@ -272,22 +290,6 @@ void shell_sync(void *arg)
 }
 
 /* ---- actions ---- */
-/* `--resume --from` of this start named that step (run/origin_back.c): nothing is lost. */
-static bool was_asked_back(const struct shell *s, uint64_t step)
-{
-    char path[700];
-    struct err none = ERR_INIT;
-    void *text;
-    size_t size;
-    snprintf(path, sizeof path, "%s/state/went-back", s->run.path);
-    if (step != s->config.checkpoint.step ||
-        fs_read_file(&fs_real, path, 100, &text, &size, &none) < 0)
-        return false;
-    bool asked = strtoull(text, NULL, 10) + 1 == core_view(s->core)->generation;
-    free(text);
-    return asked;
-}
-
 static void on_own_committed(struct shell *s, const struct record *r)
 {
     int64_t moved = shell_metrics_step(s, r);

@@ -154,11 +154,11 @@ struct steps {     /* zeroed: none yet */
     unsigned first, count;
     struct metric newest, written; /* step 0: none */
     struct metric_sums sums;       /* of the written lines */
-    uint64_t loss_from;            /* their loss lacks the steps of its epoch up to this; 0: none */
 };
 /* By how many steps the record moves. Forwards: a line is due, and of more than STEPS_DUE the
  * oldest is dropped. Backwards: the file must be cut. */
 int64_t steps_record(struct steps *st, const struct record *r, double seconds, uint64_t now_ms);
+void steps_move_to(struct steps *st, uint64_t step);      /* no line above it is due any more */
 const struct due_line *steps_due(const struct steps *st); /* the oldest; NULL: none */
 void steps_next(struct steps *st);
 void steps_written(struct steps *st, const struct metric *m);
@@ -368,6 +368,8 @@ void shell_metrics_committed(struct shell *s, uint64_t round);
 /* own loop: a record from the log; a new one, which returns by how many steps it moves */
 void shell_metrics_replayed(struct shell *s, const struct record *r);
 int64_t shell_metrics_step(struct shell *s, const struct record *r);
+void shell_metrics_go_back(struct shell *s, uint64_t step); /* own loop: later lines are void */
+uint64_t shell_measured_from(const struct shell *s);        /* as in struct report */
 const struct steps *shell_metrics_steps(const struct shell *s);
 const struct time_book *shell_metrics_time_book(const struct shell *s);
 uint64_t shell_planned_steps(const struct shell *s); /* 0: not known */
@@ -439,6 +441,7 @@ int shell_recall_base(struct shell *s, struct err *err);
 
 /* shell_mirror.c: for a takeover */
 void shell_mirror(struct shell *s);
+uint64_t shell_stored_step(const struct shell *s); /* the newest with all its sites; 0: none */
 /* Tells agents the step below which their site must not begin without asking the stores. */
 void shell_tell_saved(struct shell *s, bool also_unchanged);
 const char *shell_hear_mirror(struct shell *s, const struct member *me, const struct msg_mirror *m);
@@ -467,6 +470,13 @@ void shell_own_event(struct shell *s, const struct core_action *a); /* some are 
 void shell_set_waits(struct shell *s);      /* config.wait_ms and source_sites */
 void shell_own_checkpoint(struct shell *s); /* `saved`, from the core */
 uint64_t shell_saved_step(const struct shell *s);
+
+/* shell_counts.c */
+/* Into saved.summary, for a checkpoint that only the sites of a hub have. */
+void shell_recall_summary(struct shell *s);
+void shell_hear_summary(struct shell *s, const struct msg_saved *m);
+void shell_fill_own(const struct shell *s, struct report *r);
+void shell_tell_partial_loss(struct shell *s);
 
 /* shell_report.c */
 /* "worker onprem/0" */

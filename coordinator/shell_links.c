@@ -197,6 +197,8 @@ static const char *on_saved(struct shell *s, const struct member *me, const stru
 {
     if (!s->history.own || me->who.role != ROLE_WORKER || m->site != me->who.site)
         return "reports a checkpoint that is not its own";
+    if (shell_is_current(s, me->who))
+        shell_hear_summary(s, m);
     core_on_saved(s->core, loop_now_ms(s->loop), me->who, m, s->out);
     return NULL;
 }

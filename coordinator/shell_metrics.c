@@ -18,8 +18,9 @@
 #define TRAINS_AGAIN "viaduct.trains_again" /* likewise: it has made its first step */
 
 struct shell_metrics {
-    FILE *file;       /* metrics.jsonl */
-    uint64_t written; /* rounds that have their line */
+    FILE *file;             /* metrics.jsonl */
+    uint64_t written;       /* rounds that have their line */
+    uint64_t measured_from; /* as in struct report */
     uint64_t led_ms;
     struct {
         uint64_t round, at_ms;
@@ -33,6 +34,7 @@ struct shell_metrics {
     struct steps steps;
     struct time_book times;
     struct metric_values newest_values; /* of the last line in the file */
+    struct metric_values kept_values;   /* of the line that the next one replaces */
     uint64_t planned_steps;
     bool last; /* the script has left its loop */
 };
@@ -214,6 +216,9 @@ static void write_own(struct shell *s, bool all)
         }
         times_of_line(&to->times, &s->job.spec, &m);
         values_close_all(&to->values, m.step - 1, &values);
+        metric_values_renew(&to->kept_values, &values);
+        values = to->kept_values;
+        to->kept_values.count = 0;
         report_metric(to->file, &m, &values);
         shell_scrape_metric(s, &m, &values);
         to->newest_values = values;
@@ -236,20 +241,53 @@ void shell_metrics_replayed(struct shell *s, const struct record *r)
     s->metrics->last = r->flags & RECORD_LAST;
 }
 
+void shell_metrics_go_back(struct shell *s, uint64_t step)
+{
+    struct err err = ERR_INIT;
+    steps_move_to(&s->metrics->steps, step);
+    s->metrics->kept_values.count = 0;
+    if (shell_metrics_cut(s, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+}
+
+/* With local steps, the record that shows a way back already ends a repeated round. */
+static void go_back_with(struct shell *s, const struct record *r, double seconds, uint64_t now_ms)
+{
+    struct shell_metrics *to = s->metrics;
+    const uint64_t step = r->totals.own.step;
+    shell_metrics_go_back(s, step);
+    if (s->job.spec.between.mode != BETWEEN_LOCAL || s->job.spec.torchrun ||
+        step <= to->measured_from || !(r->totals.samples || r->totals.weight > 0))
+        return;
+    struct metric_values kept = to->newest_values;
+    kept.count = to->steps.written.step == step ? kept.count : 0;
+    shell_metrics_go_back(s, step - 1);
+    to->kept_values = kept;
+    (void)steps_record(&to->steps, r, seconds, now_ms);
+}
+
+uint64_t shell_measured_from(const struct shell *s)
+{
+    return s->metrics->file ? s->metrics->measured_from : restarts_measured_from(s->restarts);
+}
+
 int64_t shell_metrics_step(struct shell *s, const struct record *r)
 {
     struct steps *st = &s->metrics->steps;
-    struct err err = ERR_INIT;
     uint64_t now = loop_now_ms(s->loop);
     double seconds = s->seconds_before + (double)(now - s->started_ms) / 1e3,
            before = shell_has_committed(s) ? st->newest.seconds : NAN;
+    if (!st->known && !st->written.step) /* each site that joins may know of a later step */
+        st->base = s->metrics->measured_from = MAX(st->base, core_takeover(s->core)->step);
     int64_t moved = steps_record(st, r, seconds, now);
+    if (st->known)
+        s->metrics->measured_from = MIN(s->metrics->measured_from, st->step);
     s->metrics->last = r->flags & RECORD_LAST;
     if (moved > 0)
         shell_scrape_steps(s, (uint64_t)moved, r->totals.samples,
                            (seconds - before) / (double)moved);
-    if (moved < 0 && shell_metrics_cut(s, &err) < 0)
-        log_warn(&s->log, "%s", err.text);
+    if (moved < 0)
+        go_back_with(s, r, seconds, now);
     write_own(s, false);
     return moved;
 }
@@ -352,6 +390,8 @@ static int cut_own(struct shell *s, struct metric *last, struct err *err)
         to->steps.base = s->config.checkpoint.step;
     TRY(steps_cut(&to->steps, s->run.path, &to->newest_values, err));
     *last = to->steps.written;
+    if (!to->file && !to->steps.newest.step)
+        to->steps.base = to->measured_from = MAX(to->steps.base, to->measured_from);
     return 0;
 }
 
@@ -361,6 +401,8 @@ static int cut_rounds(struct shell *s, struct metric *last, struct err *err)
     const struct history *h = &s->history;
     TRY(metrics_cut(s->run.path, history_steps(h, h->count), last, NULL, err));
     to->written = MIN(last->round ? last->round : last->step, h->count);
+    if (!last->step)
+        to->measured_from = history_steps(h, h->first);
     if (h->count)
         values_forget_above(&to->values, h->count - 1);
     else
@@ -377,6 +419,7 @@ int shell_metrics_cut(struct shell *s, struct err *err)
     struct metric last;
     struct shell_metrics *to = s->metrics;
     anomaly_forget(&to->anomaly);
+    to->measured_from = shell_measured_from(s);
     TRY((s->history.own ? cut_own : cut_rounds)(s, &last, err));
     open_tensorboard(s, last.step);
     snprintf(path, sizeof path, "%s/metrics.jsonl", s->run.path);

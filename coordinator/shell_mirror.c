@@ -24,17 +24,24 @@ void shell_mirror(struct shell *s)
     }
 }
 
+uint64_t shell_stored_step(const struct shell *s)
+{
+    struct store_status store;
+    uint64_t step = 0;
+    for (unsigned i = 0; i < s->job.spec.checkpoint_to_count; i++)
+        if (store_status_read(s->run.path, i, &store) && store.has_copy)
+            step = MAX(step, store.step);
+    return step;
+}
+
 /* `--give-up` gives up a site's disk, not its copies. A hub that was restored from a store is the
  * leader of site 0. */
 static uint64_t stored_step(const struct shell *s, bool has_saved)
 {
     const struct takeover *t = &s->config.takeover;
-    struct store_status store;
-    uint64_t step = !has_saved && t->leader % LEADER_SITES == 0 ? t->step : 0;
-    for (unsigned i = 0; i < s->job.spec.checkpoint_to_count; i++)
-        if (store_status_read(s->run.path, i, &store) && store.has_copy)
-            step = MAX(step, store.step);
-    return step;
+    const uint64_t restored = !has_saved && t->leader % LEADER_SITES == 0 ? t->step : 0,
+                   stored = shell_stored_step(s);
+    return MAX(restored, stored);
 }
 
 void shell_tell_saved(struct shell *s, bool also_unchanged)

@@ -87,6 +87,21 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
     tell_visitors(s, 1U << a->u.event.who.site, &m);
 }
 
+/* The core knows neither revocations nor stores. Its text ends with a command. */
+static void describe_need(const struct shell *s, const struct core_action *a, struct msg_notice *m)
+{
+    char store[48] = "";
+    const char *name = s->job.spec.sites[a->u.event.who.site].name;
+    const uint64_t stored = shell_stored_step(s);
+    const bool is_revoked =
+        access_check(loop_access(s->loop), name, NULL, &(struct err)ERR_INIT) < 0;
+    if (stored)
+        snprintf(store, sizeof store, "a store has step %llu, but ", (unsigned long long)stored);
+    snprintf(m->text, sizeof m->text, "site %.64s%s: %s%.420s", name,
+             is_revoked ? " is revoked, and can join only after `viaduct token`" : "", store,
+             a->u.event.text);
+}
+
 void shell_own_event(struct shell *s, const struct core_action *a)
 {
     static const char *const kinds[] = {"lane lost",         "steps lost", "few copies",
@@ -104,7 +119,9 @@ void shell_own_event(struct shell *s, const struct core_action *a)
             continue;
         snprintf(m.kind, sizeof m.kind, "%s", kinds[i]);
         *strchr(m.kind, ' ') = '_';
-        if (who.role == ROLE_AGENT)
+        if (strcmp(m.kind, "site_needed") == 0)
+            describe_need(s, a, &m);
+        else if (who.role == ROLE_AGENT)
             snprintf(m.text, sizeof m.text, "site %.64s: %.520s", s->job.spec.sites[who.site].name,
                      a->u.event.text);
         else if (s->job.spec.checkpoint_to_count && strcmp(m.kind, "few_copies") == 0)
@@ -169,6 +186,8 @@ void shell_own_checkpoint(struct shell *s)
         find_path(s);
     if (s->saved.have && !elsewhere && !s->job.spec.torchrun)
         read_summary(s);
+    else if (s->saved.have && elsewhere)
+        shell_recall_summary(s);
     shell_report_soon(s);
 }
 

@@ -19,7 +19,9 @@ struct wan {
 };
 struct shell_report {
     struct report values;
-    bool due; /* before its time */
+    bool due;          /* before its time */
+    bool page_is_ours; /* and not that of an earlier end */
+    uint64_t unlogged_rounds;
     /* topology.json as last written: when, of which view, with what was sent */
     struct {
         uint64_t at_ms, sent_before[SITES_LIMIT];
@@ -440,24 +442,12 @@ static void fill_ledger(struct shell *s)
     history_free(&h);
 }
 
-/* The script's own count is in its checkpoints; between them, the lines of the steps add up. */
-static void fill_own(struct shell *s, struct report *r)
+/* A log that was lost has taken its exchanges with it, but the last report has counted them. */
+static uint64_t own_rounds(struct shell *s)
 {
-    const struct steps *st = shell_metrics_steps(s);
-    const struct summary *saved = &s->saved.summary;
-    bool current = saved->have && saved->steps == r->steps;
-    r->samples = current ? saved->samples : steps_samples(st);
-    r->epochs = current ? saved->epochs : NAN;
-    r->batch = saved->batch;
-    r->split = times_split(shell_metrics_time_book(s), &s->job.spec, false);
-    r->sources_json = saved->sources_json;
-    r->have_ledger = saved->have_ledger;
-    r->passes = saved->passes;
-    r->missing = saved->missing;
-    r->duplicated = saved->duplicated;
-    r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
-    r->samples_per_second = s->report->samples_here ? r->samples_per_second : NAN;
-    r->wan_rounds = s->job.spec.site_count > 1 ? s->history.own_rounds : 0;
+    const uint64_t logged = s->history.own_rounds, before = restarts_rounds_before(s->restarts);
+    s->report->unlogged_rounds = MAX(s->report->unlogged_rounds, before - MIN(before, logged));
+    return logged + s->report->unlogged_rounds;
 }
 
 static void fill(struct shell *s, const char *status)
@@ -482,7 +472,7 @@ static void fill(struct shell *s, const char *status)
     /* Processes that live on count from their own start; those of an earlier start are gone with
      * their numbers. */
     r->have_wan = counted_before || wan_known(s);
-    r->wan_bytes_sent = s->fresh ? wan_before + wan : MAX(wan_before, wan);
+    r->wan_bytes_sent = s->fresh ? wan_before + wan : MAX(wan_before + wan_bytes(s, true), wan);
     r->wan_rounds = s->job.spec.site_count > 1 ? s->history.count : 0;
     r->have_checkpoint = s->saved.have;
     r->checkpoint_step = shell_saved_step(s);
@@ -491,8 +481,12 @@ static void fill(struct shell *s, const char *status)
     snprintf(r->checkpoint_path, sizeof r->checkpoint_path, "%s", s->saved.path);
     snprintf(r->kernels, sizeof r->kernels, "%s", s->kernels);
     snprintf(r->data_sha256, sizeof r->data_sha256, "%s", s->declaration.data_sha256);
-    if (s->history.own)
-        fill_own(s, r);
+    r->measured_from_step = shell_measured_from(s);
+    if (!s->history.own)
+        return;
+    r->samples_per_second = s->report->samples_here ? r->samples_per_second : NAN;
+    r->wan_rounds = s->job.spec.site_count > 1 ? own_rounds(s) : 0;
+    shell_fill_own(s, r);
 }
 
 /* ---- topology ---- */
@@ -520,13 +514,15 @@ static void write_topology(struct shell *s)
                          .shard_count = MIN(v->shard_count, REPORT_SHARDS_MAX)};
     struct err err = ERR_INIT;
     for (unsigned i = 0; i < t.site_count; i++) {
-        uint64_t sent = 0;
-        for (unsigned k = 0; k < s->report->wan_count; k++)
-            sent += s->report->wan[k].who.site == i ? s->report->wan[k].bytes : 0;
+        uint64_t sent = 0, unheard = 0, before = s->report->topology.sent_before[i];
+        for (unsigned k = 0; k < s->report->wan_count; k++) {
+            const struct wan *w = &s->report->wan[k];
+            sent += w->who.site == i ? w->bytes : 0;
+            unheard += w->who.site == i ? w->first : 0;
+        }
         t.site[i].name = s->report->values.site[i].name;
         t.site[i].ranks = v->gang[i].ranks;
-        t.site[i].wan_sent_bytes = s->fresh ? s->report->topology.sent_before[i] + sent
-                                            : MAX(s->report->topology.sent_before[i], sent);
+        t.site[i].wan_sent_bytes = s->fresh ? before + sent : MAX(before + sent - unheard, sent);
     }
     for (unsigned k = 0; k < t.shard_count; k++)
         fill_shard(v, k, &t);
@@ -546,21 +542,6 @@ static bool topology_is_due(const struct shell *s, bool running)
             loop_now_ms(s->loop) - s->report->topology.at_ms >= TOPOLOGY_MS);
 }
 
-/* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */
-static void tell_partial_loss(struct shell *s)
-{
-    char text[200];
-    const struct history *h = &s->history;
-    uint64_t after = h->own ? shell_metrics_steps(s)->loss_from : history_steps(h, h->loss_from);
-    const struct notice notice = {"partial_loss", NULL, text, after};
-    snprintf(text, sizeof text,
-             "the train loss is the mean of the steps after step %llu only, because this run "
-             "directory has no earlier losses",
-             (unsigned long long)after);
-    if (after && isfinite(s->report->values.train_loss) && notices_add(s->restarts, &notice))
-        report_notice(s->events, "coordinator", &notice);
-}
-
 void shell_report_soon(struct shell *s)
 {
     s->report->due = true;
@@ -576,14 +557,17 @@ void shell_report(struct shell *s, const char *status)
     if (topology_is_due(s, running))
         write_topology(s);
     fill(s, status);
-    if (s->core && !running)
-        tell_partial_loss(s);
+    if (s->core && !running && isfinite(s->report->values.train_loss))
+        shell_tell_partial_loss(s);
     if (s->core && !running && !s->history.own)
         fill_ledger(s);
     if (report_write(s->run.path, &s->report->values, s->restarts, &err) < 0)
         log_error(&s->log, "%s", err.text);
     else if (!running && page_write(s->run.path, &err) < 0)
         log_error(&s->log, "cannot write the HTML report: %s", err.text);
+    else if (running && shell_has_committed(s) && !s->report->page_is_ours)
+        page_renew(s->run.path);
+    s->report->page_is_ours = shell_has_committed(s);
 }
 
 void shell_report_due(struct shell *s)

@@ -23,6 +23,15 @@ static struct metric metric_of(const struct totals *t, double seconds)
     return m;
 }
 
+void steps_move_to(struct steps *st, uint64_t step)
+{
+    st->step = step;
+    st->known = true;
+    st->base = MIN(st->base, step); /* the sites may have less than this start expected */
+    while (st->count > 0 && due_at(st, st->count - 1)->metric.step > step)
+        st->count--;
+}
+
 int64_t steps_record(struct steps *st, const struct record *r, double seconds, uint64_t now_ms)
 {
     uint64_t step = r->totals.own.step;
@@ -30,11 +39,10 @@ int64_t steps_record(struct steps *st, const struct record *r, double seconds, u
     bool firm = own_record_is_firm(r);
     if (moved <= 0 && !firm)
         return 0;
-    st->step = step;
-    st->known = true;
-    while (st->count > 0 && due_at(st, st->count - 1)->metric.step > step)
-        st->count--;
-    if (moved <= 0 || step <= st->base)
+    steps_move_to(st, step);
+    /* A run may have ended between a checkpoint and the exchange that tells its step's loss. */
+    bool is_late = st->newest.step && (r->totals.samples > 0 || r->totals.weight > 0);
+    if (moved <= 0 || (step <= st->base && !is_late))
         return MIN(moved, (int64_t)0);
     st->base = 0;
     if (st->count == STEPS_DUE)
@@ -57,8 +65,6 @@ void steps_next(struct steps *st)
 
 void steps_written(struct steps *st, const struct metric *m)
 {
-    if (st->sums.epoch && m->epoch != st->sums.epoch)
-        st->loss_from = 0;
     metric_sums_add(&st->sums, m);
     st->written = *m;
 }
@@ -67,8 +73,6 @@ int steps_cut(struct steps *st, const char *run_dir, struct metric_values *newes
 {
     TRY(metrics_cut(run_dir, st->known ? st->step : UINT64_MAX, &st->written, newest, err));
     st->sums = metrics_sums(run_dir);
-    if (!st->written.step && st->base)
-        st->loss_from = st->base;
     while (st->count > 0 && steps_due(st)->metric.step <= st->written.step)
         steps_next(st);
     st->step = MAX(st->step, st->written.step);

@@ -69,6 +69,18 @@ bool metrics_newest(const char *run_dir, struct metric *out)
     return found;
 }
 
+bool metrics_oldest(const char *run_dir, struct metric *out)
+{
+    char path[PATH_MAX + 64], line[METRIC_LINE_BYTES];
+    snprintf(path, sizeof path, "%s/metrics.jsonl", run_dir);
+    FILE *f = fopen(path, "re");
+    if (!f)
+        return false;
+    bool found = fgets(line, sizeof line, f) && metric_read(line, out);
+    fclose(f);
+    return found;
+}
+
 int metrics_cut(const char *run_dir, uint64_t step, struct metric *last,
                 struct metric_values *values, struct err *err)
 {

@@ -3,9 +3,12 @@
 const STATUS = { completed: ['good', 'Completed'], failed: ['bad', 'Failed'], stopped: ['warn', 'Stopped'], running: ['', 'Running'] };
 const anyRestart = R.restart_count || 0;
 const world = R.world || { sites: [], ranks: 0, lanes: 0 };
+/* After a takeover or a restore, this directory has measured only the later steps. */
+const since = R.measured_from_step ? ` since step ${grouped(R.measured_from_step)}` : '';
+const measuredSteps = Math.max(R.steps - (R.measured_from_step || 0), 0);
 function head() {
   const [tone, word] = STATUS[R.status] || ['', R.status || 'unknown'];
-  const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${number(R.epochs, 3).replace(/\.?0+$/, '')} epochs)` : ''} in ${span(R.wall_seconds)}`,
+  const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${R.epochs < 1000 ? Number(R.epochs.toPrecision(3)) : grouped(R.epochs)} epochs)` : ''}${since ? ',' : ' in'} ${span(R.wall_seconds)}${since}`,
     `${plural(world.sites.length, 'site')}, ${plural(world.ranks, 'rank')}${is(world.lanes) ? `, ${plural(world.lanes, 'lane')}` : ''}`,
     ...(is(R.batch) ? [`global batch ${grouped(R.batch)}`] : []),
     `${R.status === 'running' ? 'as of' : 'ended'} ${when(D.events.length && R.status !== 'running' ? D.events[D.events.length - 1].time : D.made)}`];
@@ -33,14 +36,16 @@ function tiles() {
       : `${plural(R.ledger.passes, 'pass', 'passes')}, each sample once`);
   }
   if (world.sites.length > 1 && is(w.bytes_sent)) tile('Between sites', ...bytes(w.bytes_sent).split(' '),
-    (w.rounds || R.samples_counted === false) && R.steps ? `${bytes(w.bytes_sent / R.steps)} a step` : null);
-  if (w.rounds && w.rounds < R.steps) {
+    measuredSteps ? `${bytes(w.bytes_sent / measuredSteps)} a step${since}` : null);
+  // A script's exchanges also include its comparisons, meetings and calls of run.mean().
+  if (w.rounds && w.rounds < R.steps && !is(world.lanes)) tile('Exchanges', grouped(w.rounds), null, `one in ${number(R.steps / w.rounds, 3)} steps`);
+  else if (w.rounds && w.rounds < R.steps) {
     const open = R.discarded_steps ? `; a resume repeats ${grouped(R.discarded_steps)}` : '';
     tile('Rounds', grouped(w.rounds), null,
       `${number(R.steps / w.rounds, 3)} local steps on average${open}`);
   }
-  tile('Restarts', grouped(anyRestart), null, anyRestart ? `${plural((R.restarts || []).reduce((n, r) => n + (r.lost_steps || 0), 0), 'step')} lost`
-    : 'nothing died');
+  tile('Restarts', grouped(anyRestart), null, anyRestart ? `${plural((R.restarts || []).reduce((n, r) => n + (r.lost_steps || 0), 0), 'step')} lost${since}`
+    : `nothing died${since}`);
   return h('dl', { class: 'card tiles' }, out);
 }
 const failure = () => R.error ? h('div', { class: 'card failure', role: 'alert' }, h('h3', {}, 'Why it ended'), h('p', {}, R.error)) : null;
@@ -173,7 +178,7 @@ function arrow(x1, y1, x2, y2) {
 }
 function layout(sites, width) {
   const g = s('g'), narrow = width < 620, sent = (i) => is(sites[i].sent) ? bytes(sites[i].sent) : 'not measured';
-  const per = (i) => is(sites[i].sent) && R.wan && R.wan.rounds && R.steps ? `${bytes(sites[i].sent / R.steps)} a step` : '';
+  const per = (i) => is(sites[i].sent) && measuredSteps ? `${bytes(sites[i].sent / measuredSteps)} a step` : '';
   if (sites.length === 1) {
     const box = siteBox(sites[0], sites[0].shards, 0.5, 0.5, Math.min(width - 1, 360));
     g.append(box.g);

@@ -49,7 +49,7 @@ struct restarts {
     json_t *split_before; /* step_seconds, or NULL */
     bool added;
     uint64_t died_ms; /* of the newest entry, if one was added */
-    uint64_t planned_before;
+    uint64_t planned_before, rounds_before, measured_from;
     double wall_before;
     bool wan_known;
     uint64_t wan_before;
@@ -81,6 +81,8 @@ struct restarts *restarts_open(const char *run_dir, bool keep_old)
     b->omitted = json_is_object(list) ? json_incref(list) : json_object();
     b->split_before = json_incref(json_object_get(old, "step_seconds"));
     b->planned_before = count_at(old, "planned_steps");
+    b->rounds_before = count_at(json_object_get(old, "wan"), "rounds");
+    b->measured_from = count_at(old, "measured_from_step");
     b->wall_before = json_number_value(json_object_get(old, "wall_seconds"));
     const json_t *wan = json_object_get(json_object_get(old, "wan"), "bytes_sent");
     b->wan_known = json_is_integer(wan) && json_integer_value(wan) >= 0;
@@ -114,6 +116,16 @@ bool restarts_wan_before(const struct restarts *b, uint64_t *bytes)
 uint64_t restarts_planned_before(const struct restarts *b)
 {
     return b->planned_before;
+}
+
+uint64_t restarts_rounds_before(const struct restarts *b)
+{
+    return b->rounds_before;
+}
+
+uint64_t restarts_measured_from(const struct restarts *b)
+{
+    return b->measured_from;
 }
 
 bool restarts_added(const struct restarts *b)
@@ -363,7 +375,8 @@ static json_t *export_of(json_t *result)
 static json_t *wan_of(const struct report *r)
 {
     json_t *bytes = r->have_wan ? json_integer((json_int_t)r->wan_bytes_sent) : json_null();
-    json_t *rounds = r->torchrun ? json_null() : json_integer((json_int_t)r->wan_rounds);
+    bool unknown = r->torchrun || (r->own && r->measured_from_step && r->site_count > 1);
+    json_t *rounds = unknown ? json_null() : json_integer((json_int_t)r->wan_rounds);
     return json_pack("{s:o, s:o}", "bytes_sent", bytes, "rounds", rounds);
 }
 
@@ -372,7 +385,8 @@ static json_t *split_of(const struct report *r, const struct restarts *b)
     char text[TIME_SPLIT_BYTES];
     if (!r->split.steps && b->split_before)
         return json_incref(b->split_before);
-    return json_loads(time_split_json(&r->split, r, text), JSON_DECODE_ANY, NULL);
+    const struct time_split split = time_split_with(r, b->split_before);
+    return json_loads(time_split_json(&split, r, text), JSON_DECODE_ANY, NULL);
 }
 
 /* code: NULL when it is not known, as of a coordinator that was killed. */
@@ -393,6 +407,9 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
                   number_or_null(r->samples_per_second));
     if (r->error)
         set_error(all, r->error, r->error_code);
+    if (r->measured_from_step)
+        json_object_set_new(all, "measured_from_step",
+                            json_integer((json_int_t)r->measured_from_step));
     if (r->discarded_steps)
         json_object_set_new(all, "discarded_steps", json_integer(r->discarded_steps));
     if (r->torchrun)
@@ -525,7 +542,7 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
     json_object_set_new(all, "status", text_of(status));
     if (error)
         set_error(all, error, NULL);
-    return report_write_whole(run_dir, all, err);
+    return report_amend(run_dir, all, err);
 }
 
 int report_renew(const char *run_dir, struct err *err)
@@ -547,7 +564,7 @@ int report_renew(const char *run_dir, struct err *err)
     json_object_set_new(all, "state_sha256", from_result(result, "state_sha256"));
     json_object_set_new(all, "export", export_of(result));
     json_decref(result);
-    return report_write_whole(run_dir, all, err);
+    return report_amend(run_dir, all, err);
 }
 
 int report_link_recovery(const char *run_dir, struct err *err)
@@ -564,5 +581,5 @@ int report_link_recovery(const char *run_dir, struct err *err)
         json_pack("{s:s, s:o, s:o}", "dir", REPORT_RECOVERY_DIR, "status",
                   from_result(second, "status"), "error", from_result(second, "error")));
     json_decref(second);
-    return report_write_whole(run_dir, all, err);
+    return report_amend(run_dir, all, err);
 }

@@ -40,6 +40,8 @@ struct report { /* plain values; whoever fills them owns what they point to */
     /* false: no process that trains has said what it sent, null */
     bool have_wan;
     uint64_t wan_bytes_sent, wan_rounds;
+    /* Another directory has the times, traffic, restarts and metrics up to this step. */
+    uint64_t measured_from_step;
     bool have_checkpoint;
     char checkpoint_path[256];
     uint64_t checkpoint_step, checkpoint_sites; /* sites: bit set */
@@ -84,6 +86,8 @@ double restarts_wall_before(const struct restarts *b);
 /* wan.bytes_sent, likewise; false: null */
 bool restarts_wan_before(const struct restarts *b, uint64_t *bytes);
 uint64_t restarts_planned_before(const struct restarts *b); /* planned_steps, likewise; 0: null */
+uint64_t restarts_rounds_before(const struct restarts *b);  /* wan.rounds, likewise */
+uint64_t restarts_measured_from(const struct restarts *b);  /* measured_from_step, likewise */
 bool restarts_added(const struct restarts *b);              /* any, since the book was opened */
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms);
@@ -133,6 +137,8 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
 
 /* Merges a renewed RUN/export/result.json into the report of a run that is over. */
 int report_renew(const char *run_dir, struct err *err);
+/* After an export that has succeeded: a run that failed only in its export is completed. */
+int report_exported(const char *run_dir, struct err *err);
 
 uint64_t report_checkpoint_step(const char *run_dir); /* 0: the report names none */
 /* Writes the report of a run that is over again, with what its stores have now. */
@@ -186,6 +192,8 @@ uint64_t topology_sent_before(const char *run_dir, const char *site);
 /* RUN/report.html from the files of the run: one file that needs nothing else. Works on a run that
  * still goes or died. ERR_NOT_FOUND: no report.json. */
 int page_write(const char *run_dir, struct err *err);
+/* Only if the run has that file, which would else describe an earlier end. */
+void page_renew(const char *run_dir);
 /* Keeps in RUN/state what page_write and metrics_sums need of the lines so far. They read only the
  * lines that follow. */
 void page_keep_up(const char *run_dir);
@@ -249,6 +257,7 @@ void metric_values_renew(struct metric_values *of, const struct metric_values *n
 
 /* ---- RUN/metrics.jsonl as a whole. None of these takes longer for a longer file. ---- */
 bool metrics_newest(const char *run_dir, struct metric *out); /* false: it has no line */
+bool metrics_oldest(const char *run_dir, struct metric *out); /* likewise */
 /* Where the last whole line of that step or an earlier one ends. Without one: 0, and last->step is
  * 0. -1: it cannot be read. values may be NULL. */
 long metrics_find(FILE *f, uint64_t step, struct metric *last, struct metric_values *values);

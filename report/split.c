@@ -2,7 +2,31 @@
 #include <math.h>
 
 #include "base/base.h"
-#include "report/report.h"
+#include "report/whole.h"
+
+/* Of a part that was not measured, `now` is NAN. */
+static double mix(double now, const json_t *before, const char *key, double share)
+{
+    return now + (json_number_value(json_object_get(before, key)) - now) * share;
+}
+
+struct time_split time_split_with(const struct report *r, const json_t *before)
+{
+    struct time_split t = r->split;
+    const json_int_t steps = json_integer_value(json_object_get(before, "steps"));
+    if (steps <= 0)
+        return t;
+    t.steps += (uint64_t)steps;
+    const double share = (double)steps / (double)t.steps;
+    t.compute_s = mix(t.compute_s, before, "compute", share);
+    t.sums_s = mix(t.sums_s, before, "sums", share);
+    t.seals_s = mix(t.seals_s, before, "seals", share);
+    t.link_s = mix(t.link_s, before, "link", share);
+    for (unsigned i = 0; i < r->site_count; i++)
+        t.waiting_for_s[i] =
+            mix(t.waiting_for_s[i], json_object_get(before, "waiting_for"), r->site[i].name, share);
+    return t;
+}
 
 static void put_part(FILE *f, const char *name, double seconds)
 {

@@ -5,9 +5,15 @@
 #include <jansson.h>
 
 #include "base/err.h"
+#include "report/report.h"
 
 /* Takes `all`. */
 int report_write_whole(const char *run_dir, json_t *all, struct err *err);
 void report_add_stores(const char *run_dir, json_t *all);
+/* amend.c: the same for a run that is over. Its HTML report, if it has one, follows. */
+int report_amend(const char *run_dir, json_t *all, struct err *err);
+
+/* split.c: r->split together with step_seconds of earlier starts, which may be NULL. */
+struct time_split time_split_with(const struct report *r, const json_t *before);
 
 #endif

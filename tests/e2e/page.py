@@ -222,6 +222,7 @@ def poor_ones(b, w):
     long_run(unsure, 3)
     (unsure / "report.json").write_text(json.dumps({
         **report(unsure), "ledger": {"passes": 1, "missing": 0, "duplicated": 0}, "state_sha256": hashlib.sha256().hexdigest(),
+        "epochs": 100, "measured_from_step": 1, "wan": {"bytes_sent": 600, "rounds": None},
         "notices": [{"kind": "data_differ", "step": 0, "site": "b", "text": "other data"}]}))
     (unsure / "events.jsonl").write_text('{"time":"2026-11-25T00:00:00.000Z","event":"exported","who":"export a/0","step":3,"text":"no files, because the spec turns the export off"}\n')
     viaduct("report", unsure)
@@ -229,6 +230,8 @@ def poor_ones(b, w):
     text = b.value("document.getElementById('page').textContent")
     test("a page claims no exact ledger with other data, no export without files, no hash of nothing", "not reliable" in text and "measured" in text
          and not any(x in text for x in ("each sample once", "exported", "Running statistics")), text[:1500])
+    test("a page divides by the steps that its directory has measured",
+         "300 B a step since step 1" in text and "(100 epochs)" in text, text[:1500])
     result = viaduct("report", w)
     test("a folder that is no run: exit 4, no page", result.returncode == 4 and not (w / "report.html").exists(), (result.returncode, result.stderr))
 

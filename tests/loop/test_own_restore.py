@@ -254,3 +254,58 @@ def test_a_complete_run_gets_its_result_back(workspace):
         job.ends(process)
     assert job.weights() == weights and not (job.gates / "trained").exists()
     assert job.told_of_stores() == {"checkpoint_restored"}
+
+
+@pytest.mark.full
+def test_a_revoked_site_that_is_ahead_of_the_store_is_named(workspace):
+    job = Stored(workspace, "ab", sync={"between": {"wait": "1s"}})
+    job.train("a")
+    job.power_cut("a", "run")
+    job.remove("store/*/a/step-00000008-*")
+    job.ends(job.start("revoke", job.dir, "--site", "a"))
+    hub = job.run("--resume")
+    job.wait_for(lambda: [each["step"] for each in (
+        harness.report(job.dir)["checkpoint"] or {}).get("stores", ())] == [4])
+    site = job.join("b")
+    needed, = job.wait_for(lambda: job.notices("site_needed"))
+    assert "is revoked" in needed and "a store has step 4" in needed
+    job.ends(job.start("drain", job.dir, "--site", "a", "--give-up"))
+    assert job.finish(hub, site) == 4
+    assert [line["step"] for line in harness.json_lines(job.dir / "metrics.jsonl")] == [
+        *range(1, 11)]
+
+
+@pytest.mark.full
+def test_a_hub_that_was_stopped_idle_restores_for_more_ranks(workspace):
+    job = Stored(workspace)
+    job.train("a")
+    job.power_cut("a", "run")
+    job.remove("a", "run")
+    for process in job.run("--resume"), job.start("stop", job.dir):
+        job.ends(process)
+    assert harness.report(job.dir)["steps"] == 8
+    assert job.finish(job.run("--resume"), job.join("a", "--ranks", 2)) == 8
+    report = harness.report(job.dir)
+    assert (report["measured_from_step"], report["world"]["ranks"]) == (8, 2)
+    assert job.notices("partial_loss")
+
+
+@pytest.mark.full
+def test_the_store_replaces_what_a_directory_cannot_use(workspace):
+    job = Stored(workspace)
+    job.spec.write_text(json.dumps({**json.loads(job.spec.read_text()), "coordinator": {},
+                                    "sites": [{"name": "a"}]}))
+    process = job.start("run", job.spec, "--dir", job.dir)
+    job.await_copies("a")
+    job.finish(process)
+    for fault in "manifest", "state", "site":
+        (job.dir / "report.json").unlink()
+        job.remove("store/*/*/step-00000010-*", "run/ckpt/a/step-00000010")
+        if fault == "site":
+            job.remove("run/ckpt/a")
+        else:
+            pattern = "manifest.json" if fault == "manifest" else "*.safetensors"
+            os.truncate(min(job.dir.glob(f"ckpt/a/step-00000008/{pattern}")), 10)
+        renamed = ["sites=[{name: other}]"] * (fault == "site")
+        assert job.finish(job.start("run", job.spec, "--dir", job.dir, "--resume", *renamed)) == 8
+        assert job.copies(8), fault

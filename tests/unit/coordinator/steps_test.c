@@ -74,6 +74,15 @@ static void test_the_checkpoint_of_a_start_has_no_line_and_memory_is_bounded(voi
     assert_int_equal(steps_due(&st)->metric.step, 1000 - STEPS_DUE);
 }
 
+static void test_steps_below_the_expected_start_get_lines(void **state)
+{
+    (void)state;
+    st = (struct steps){.base = 8};
+    assert_int_equal(commit(4, 0), 0);
+    assert_int_equal(commit(5, 0), 1);
+    assert_true(st.count == 1 && steps_due(&st)->metric.step == 5);
+}
+
 static void test_an_entry_comes_back_whole_or_is_refused(void **state)
 {
     uint8_t bytes[1024];
@@ -100,6 +109,7 @@ int main(void)
         cmocka_unit_test(test_lines_that_only_the_log_has_are_due),
         cmocka_unit_test(test_the_file_is_cut_where_the_sites_went_back_and_not_in_a_meeting),
         cmocka_unit_test(test_the_checkpoint_of_a_start_has_no_line_and_memory_is_bounded),
+        cmocka_unit_test(test_steps_below_the_expected_start_get_lines),
         cmocka_unit_test(test_an_entry_comes_back_whole_or_is_refused),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -1,0 +1,84 @@
+/* The samples, the ledger and the loss of the report, where the log does not have them all. */
+#include <math.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "coordinator/shell.h"
+
+/* A hub has no manifest before the last one, so sites send the summary with each checkpoint. */
+#define SUMMARY_FILE "%s/state/summary.json"
+
+void shell_hear_summary(struct shell *s, const struct msg_saved *m)
+{
+    char path[700];
+    struct summary heard;
+    struct err err = ERR_INIT;
+    if (!s->config.placement.hub || !m->ok || !summary_read(m->text, &heard) ||
+        m->step < core_own_checkpoint(s->core).step)
+        return;
+    snprintf(path, sizeof path, SUMMARY_FILE, s->run.path);
+    if (fs_publish_file(&fs_real, path, m->text, strlen(m->text), &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+}
+
+void shell_recall_summary(struct shell *s)
+{
+    char path[700];
+    void *text;
+    size_t size;
+    struct summary heard;
+    snprintf(path, sizeof path, SUMMARY_FILE, s->run.path);
+    if (fs_read_file(&fs_real, path, TEXT_LIMIT, &text, &size, &(struct err)ERR_INIT) < 0)
+        return;
+    if (summary_read(text, &heard) && heard.steps == s->saved.step)
+        s->saved.summary = heard;
+    free(text);
+}
+
+/* The script's own count is in its checkpoints. Between them, the lines of the steps add up, if
+ * this directory has all of them. */
+void shell_fill_own(const struct shell *s, struct report *r)
+{
+    const struct steps *st = shell_metrics_steps(s);
+    const struct summary *saved = &s->saved.summary;
+    if (!st->known) /* a new hub still waits for its sites */
+        r->steps = MAX(r->steps, r->measured_from_step);
+    bool current = saved->have && saved->steps == r->steps;
+    r->samples = current ? saved->samples : r->measured_from_step ? 0 : steps_samples(st);
+    r->epochs = current ? saved->epochs : NAN;
+    r->batch = saved->batch;
+    r->split = times_split(shell_metrics_time_book(s), &s->job.spec, false);
+    r->sources_json = saved->sources_json;
+    r->have_ledger = saved->have_ledger;
+    r->passes = saved->passes;
+    r->missing = saved->missing;
+    r->duplicated = saved->duplicated;
+    r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
+    for (unsigned i = 0; s->core && i < r->site_count; i++)
+        if (shell_visits(s, i) && core_view(s->core)->gang[i].wanted) /* `join --ranks` */
+            r->site[i].ranks = core_view(s->core)->gang[i].ranks;
+}
+
+static uint64_t loss_from(const struct shell *s)
+{
+    struct metric oldest;
+    if (!s->history.own)
+        return history_steps(&s->history, s->history.loss_from);
+    bool in_first_epoch =
+        metrics_oldest(s->run.path, &oldest) && oldest.epoch == shell_metrics_steps(s)->sums.epoch;
+    return in_first_epoch ? shell_measured_from(s) : 0;
+}
+
+/* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */
+void shell_tell_partial_loss(struct shell *s)
+{
+    char text[200];
+    const uint64_t after = loss_from(s);
+    const struct notice notice = {"partial_loss", NULL, text, after};
+    snprintf(text, sizeof text,
+             "the train loss is the mean of the steps after step %llu only, because this run "
+             "directory has no earlier losses",
+             (unsigned long long)after);
+    if (after && notices_add(s->restarts, &notice))
+        report_notice(s->events, "coordinator", &notice);
+}
