@@ -474,7 +474,7 @@ uint64_t shell_saved_step(const struct shell *s);
 /* shell_counts.c */
 /* Into saved.summary, for a checkpoint that only the sites of a hub have. */
 void shell_recall_summary(struct shell *s);
-void shell_hear_summary(struct shell *s, const struct msg_saved *m);
+void shell_hear_summary(struct shell *s, struct process_id who, const struct msg_saved *m);
 void shell_fill_own(const struct shell *s, struct report *r);
 void shell_tell_partial_loss(struct shell *s);
 
@@ -502,9 +502,10 @@ struct site_up shell_site_up(const struct shell *s, unsigned site);
 /* bytes, since each process was first heard; NAN: none that trains was */
 double shell_wan_sent(const struct shell *s, unsigned site);
 const char *shell_outcome(const struct shell *s); /* running, completed, stopped, failed */
-size_t shell_status(const struct shell *s, char *out, size_t size); /* one JSON object */
-void shell_report_soon(struct shell *s);                            /* with the next tick */
-void shell_report_due(struct shell *s);                             /* on every tick */
+/* One JSON object. */
+size_t shell_status(const struct shell *s, bool for_agent, char *out, size_t size);
+void shell_report_soon(struct shell *s); /* with the next tick */
+void shell_report_due(struct shell *s);  /* on every tick */
 /* report.json and topology.json; the run page too unless it is running */
 void shell_report(struct shell *s, const char *status);
 

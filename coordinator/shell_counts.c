@@ -8,13 +8,13 @@
 /* A hub has no manifest before the last one, so sites send the summary with each checkpoint. */
 #define SUMMARY_FILE "%s/state/summary.json"
 
-void shell_hear_summary(struct shell *s, const struct msg_saved *m)
+void shell_hear_summary(struct shell *s, struct process_id who, const struct msg_saved *m)
 {
     char path[700];
     struct summary heard;
     struct err err = ERR_INIT;
-    if (!s->config.placement.hub || !m->ok || !summary_read(m->text, &heard) ||
-        m->step < core_own_checkpoint(s->core).step)
+    if (!s->config.placement.hub || !shell_is_current(s, who) || !m->ok ||
+        !summary_read(m->text, &heard) || m->step < core_own_checkpoint(s->core).step)
         return;
     snprintf(path, sizeof path, SUMMARY_FILE, s->run.path);
     if (fs_publish_file(&fs_real, path, m->text, strlen(m->text), &err) < 0)
@@ -33,6 +33,11 @@ void shell_recall_summary(struct shell *s)
     if (summary_read(text, &heard) && heard.steps == s->saved.step)
         s->saved.summary = heard;
     free(text);
+}
+
+static bool has_saved_loss(const struct shell *s)
+{
+    return s->saved.summary.have_loss && s->saved.summary.steps == s->history.own_step;
 }
 
 /* The script's own count is in its checkpoints. Between them, the lines of the steps add up, if
@@ -54,8 +59,11 @@ void shell_fill_own(const struct shell *s, struct report *r)
     r->missing = saved->missing;
     r->duplicated = saved->duplicated;
     r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
+    if (has_saved_loss(s))
+        r->train_loss = saved->train_loss;
     for (unsigned i = 0; s->core && i < r->site_count; i++)
-        if (shell_visits(s, i) && core_view(s->core)->gang[i].wanted) /* `join --ranks` */
+        if (shell_visits(s, i) &&
+            core_view(s->core)->gang[i].wanted) /* an MPI job has its own size */
             r->site[i].ranks = core_view(s->core)->gang[i].ranks;
 }
 
@@ -66,7 +74,7 @@ static uint64_t loss_from(const struct shell *s)
         return history_steps(&s->history, s->history.loss_from);
     bool in_first_epoch =
         metrics_oldest(s->run.path, &oldest) && oldest.epoch == shell_metrics_steps(s)->sums.epoch;
-    return in_first_epoch ? shell_measured_from(s) : 0;
+    return in_first_epoch && !has_saved_loss(s) ? shell_measured_from(s) : 0;
 }
 
 /* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */

@@ -197,8 +197,7 @@ static const char *on_saved(struct shell *s, const struct member *me, const stru
 {
     if (!s->history.own || me->who.role != ROLE_WORKER || m->site != me->who.site)
         return "reports a checkpoint that is not its own";
-    if (shell_is_current(s, me->who))
-        shell_hear_summary(s, m);
+    shell_hear_summary(s, me->who, m);
     core_on_saved(s->core, loop_now_ms(s->loop), me->who, m, s->out);
     return NULL;
 }
@@ -294,7 +293,8 @@ static void answer_status(struct shell *s, struct link *link)
     char text[8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES];
     struct err err = ERR_INIT;
     struct msg_statusreply reply = {.phase = (uint8_t)core_phase(s->core)};
-    struct bytes payload = {text, shell_status(s, text, sizeof text)};
+    bool for_agent = link_peer(link)->who.role == ROLE_AGENT;
+    struct bytes payload = {text, shell_status(s, for_agent, text, sizeof text)};
     if (link_queued(link) > ANSWERS_MAX)
         shell_refuse(s, link, "sends requests, but does not read the answers");
     else if (link_send(link, MSG_STATUSREPLY, 0, &reply, &payload, 1, &err) < 0)

@@ -144,7 +144,7 @@ static int execute(struct caller *c, const struct msg_command *m, const char *wh
     char status[8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES];
     switch (m->action) {
     case ACTION_STATUS:
-        (void)fwrite(status, 1, shell_status(s, status, sizeof status), out);
+        (void)fwrite(status, 1, shell_status(s, false, status, sizeof status), out);
         return 0;
     case ACTION_LOGS: return start_logs(c, m, err);
     case ACTION_STOP:

@@ -216,8 +216,8 @@ static void rates(const struct shell *s, double *samples, double *wan)
     *samples = (double)(s->report->window[last].samples - s->report->window[0].samples) / seconds;
     if (s->report->round.ms) { /* the window may hold one commit, or none */
         uint64_t since_ms = loop_now_ms(s->loop) - s->report->last_commit_ms;
-        *samples =
-            (double)s->report->round.samples * 1e3 / (double)MAX(s->report->round.ms, since_ms);
+        *samples = (double)s->report->round.samples * 1e3 /
+                   (double)MAX(s->report->round.ms, s->history.own ? 0 : since_ms);
     }
     if (wan_known(s))
         *wan = (double)(s->report->window[last].wan - s->report->window[0].wan) / seconds;
@@ -365,11 +365,17 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     add_number(t, "loss", m->step ? m->loss : NAN);
     number_text_float(lr, (float)m->lr);
     add(t, "\"lr\":%s,", known && isfinite(m->lr) ? lr : "null");
-    add_number(t, "samples_per_second", r->samples_here ? rate : NAN);
+    /* Steps are reported at seals. If the next one is overdue, the speed is unknown. */
+    uint64_t age_ms = loop_now_ms(s->loop) - r->last_commit_ms;
+    bool is_overdue = age_ms > MAX(2 * r->round.ms, (uint64_t)WINDOW_MS / 2);
+    double left_ms = timed ? (double)(steps - step) *
+                                 (double)(r->last_commit_ms - r->first_commit_ms) /
+                                 (double)(step - r->first_step)
+                           : 0;
+    add_number(t, "step_age_seconds", r->last_commit_ms ? (double)age_ms / 1e3 : NAN);
+    add_number(t, "samples_per_second", r->samples_here && !is_overdue ? rate : NAN);
     add_number(t, "eta_seconds",
-               timed ? (double)(steps - step) * (double)(r->last_commit_ms - r->first_commit_ms) /
-                           1e3 / (double)(step - r->first_step)
-                     : NAN);
+               timed ? fmax(left_ms - (double)MIN(age_ms, r->round.ms), 0) / 1e3 : NAN);
 }
 
 static void add_progress(const struct shell *s, struct text *t, double rate)
@@ -396,7 +402,7 @@ static void add_progress(const struct shell *s, struct text *t, double rate)
                         : NAN);
 }
 
-size_t shell_status(const struct shell *s, char *out, size_t size)
+size_t shell_status(const struct shell *s, bool for_agent, char *out, size_t size)
 {
     static const char *const words[] = {"starting", "running", "finishing",
                                         "stopping", "done",    "failed"};
@@ -419,7 +425,8 @@ size_t shell_status(const struct shell *s, char *out, size_t size)
     add_number(&t, "wan_bytes_per_second", wan);
     add_checkpoint(s, &t);
     add_waiting(s, &t);
-    add_cause(&t, "last_death", s->last_death);
+    if (!for_agent) /* it stores the status, and the last words may be of another site */
+        add_cause(&t, "last_death", s->last_death);
     char url[ADDRESS_BYTES];
     add(&t, shell_scrape_url(s, url) ? "\"metrics\":\"%s\"," : "\"metrics\":null,", url);
     add(&t, "\"sites\":[");

@@ -297,6 +297,8 @@ bool summary_read(const char *script_json, struct summary *out)
                             .passes = count_at(ledger, "passes"),
                             .missing = count_at(ledger, "missing"),
                             .duplicated = count_at(ledger, "duplicated")};
+    out->have_loss = json_is_number(json_object_get(all, "train_loss"));
+    out->train_loss = json_number_value(json_object_get(all, "train_loss"));
     const json_t *sources = json_object_get(all, "sources");
     if (json_is_array(sources)) /* one that is cut off does not load */
         json_dumpb(sources, out->sources_json, sizeof out->sources_json - 1, JSON_COMPACT);

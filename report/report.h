@@ -70,6 +70,8 @@ struct summary {
     bool have, have_ledger;
     uint64_t steps, samples, batch; /* 0: not known */
     double epochs;                  /* NAN: not known */
+    bool have_loss;                 /* at the end of a run with local steps */
+    double train_loss;
     uint64_t passes, missing, duplicated;
     char sources_json[8192]; /* an array with the counts of data.sources, or empty */
 };

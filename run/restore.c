@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "base/leader.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
@@ -26,7 +27,7 @@ void restore_warn_of_stored_run(const struct job_spec *spec)
                       "viaduct run: warning: this new run starts at step 1, but the store has step "
                       "%" PRIu64 " of an earlier run named '%s'. Its copies stay. To continue that "
                       "run instead, use an empty --dir, and add: --resume --from %s\n",
-                      newest->steps, spec->name, backup_run_address(newest, address));
+                      newest->steps, spec->name, SHELL_WORD(backup_run_address(newest, address)));
     backup_stores_close(&s);
 }
 
@@ -135,7 +136,7 @@ static int check_not_continued(const struct on_disk *d, const struct job_spec *s
                            "know, such as a takeover or a restore. Resume in the directory of that "
                            "start, or in an empty --dir with --resume --from %s. To continue here "
                            "without those steps, give checkpoint.to another address",
-                           c->steps, d->dir, backup_run_address(c, address));
+                           c->steps, d->dir, SHELL_WORD(backup_run_address(c, address)));
     return 0;
 }
 
@@ -223,12 +224,12 @@ static int select_by_name(const char *dir, const char *name, struct backup_store
             err, ERR_CONFLICT,
             "checkpoint.to has %u runs named '%s', which `viaduct ckpt ls %s` shows. For "
             "the one with the most steps (%" PRIu64 "), add: --from %s",
-            runs, name, found.root, found.steps, address);
+            runs, name, SHELL_WORD(found.root), found.steps, SHELL_WORD(address));
     if (s->unread.code)
         return err_set(err, s->unread.code,
                        "%.400s. That store may have a newer checkpoint. To continue after step "
                        "%" PRIu64 " anyway, add: --from %s",
-                       s->unread.text, found.steps, address);
+                       s->unread.text, found.steps, SHELL_WORD(address));
     s->count = backup_select_history(s->copy, s->count, found.job, BACKUP_ANY, UINT32_MAX);
     return 0;
 }

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "ckpt/ckpt.h"
 #include "launch/launch.h"
 #include "report/report.h"
@@ -206,7 +207,7 @@ void uploads_close(struct uploads *u)
             (void)fprintf(stderr,
                           "warning: %s may lack the last checkpoint; catch up with: viaduct ckpt "
                           "upload %s\n",
-                          u->to[i].address, u->dir);
+                          u->to[i].address, SHELL_WORD(u->dir));
     }
     u->count = 0;
 }

@@ -284,7 +284,8 @@ def test_a_hub_that_was_stopped_idle_restores_for_more_ranks(workspace):
     for process in job.run("--resume"), job.start("stop", job.dir):
         job.ends(process)
     assert harness.report(job.dir)["steps"] == 8
-    assert job.finish(job.run("--resume"), job.join("a", "--ranks", 2)) == 8
+    job.spec.write_text(job.spec.read_text().replace('"via": "join"', '"via": "join", "ranks": 2'))
+    assert job.finish(job.run("--resume"), job.join("a")) == 8
     report = harness.report(job.dir)
     assert (report["measured_from_step"], report["world"]["ranks"]) == (8, 2)
     assert job.notices("partial_loss")

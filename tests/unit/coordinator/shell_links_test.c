@@ -315,7 +315,7 @@ static void bytes_that_nobody_has_told_are_unknown(void **state)
     char text[8192];
     agent(r, HOME);
     struct peer *p = rank(r, HOME, "aaaa");
-    shell_status(r->s, text, sizeof text);
+    shell_status(r->s, false, text, sizeof text);
     assert_non_null(strstr(text, "\"wan_bytes_per_second\":null"));
     assert_true(isnan(shell_wan_sent(r->s, HOME)));
     for (uint64_t sent = 100; sent <= 150; sent += 50) {
