@@ -1,18 +1,23 @@
 """A rank's samples, losses and learning rate, on their way into the commit records."""
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TypedDict
+from collections.abc import Collection, Sequence
+from typing import Any, TypedDict
 
 import torch
 
 from ..tensors import devices
+from .epoch_loss import EpochLoss
 from .notes import ReaderFields
 
 MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
 
 
-class MetricsState(TypedDict):
+class _LaterState(TypedDict, total=False):
+    epoch_loss: dict[str, Any]      # absent: not known
+
+
+class MetricsState(_LaterState):
     """Each list has samples, the sum of losses, and the weight of that sum."""
 
     open: list[float]
@@ -33,6 +38,7 @@ class Metrics:
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
         self._passed = 0        # the part of _taken whose pass has ended
+        self._epoch: EpochLoss | None = EpochLoss()     # None: not known, or no local steps
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -50,6 +56,8 @@ class Metrics:
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
         self._open[2] += weight
+        if self._epoch:
+            self._epoch.own_weight += weight
         if type(total) is torch.Tensor and devices.is_gpu(total.device) and total.numel() == 1:
             if self._unread and (len(self._unread) == MOST_UNREAD
                                  or self._unread[0].device != total.device):
@@ -57,12 +65,17 @@ class Metrics:
             self._unread.append(total.detach().reshape(()).to(torch.float64, copy=True))
         else:
             self._read_losses()
-            self._open[1] += float(total.detach() if isinstance(total, torch.Tensor) else total)
+            self._add(float(total.detach() if isinstance(total, torch.Tensor) else total))
+
+    def _add(self, total: float) -> None:
+        self._open[1] += total
+        if self._epoch:
+            self._epoch.own_sum += total
 
     def _read_losses(self) -> None:
         unread, self._unread = self._unread, []
         for loss in torch.stack(unread).cpu().tolist() if unread else ():
-            self._open[1] += loss
+            self._add(loss)
 
     def _rate(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
@@ -98,12 +111,35 @@ class Metrics:
         self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
         return passed
 
+    def tell_round(self, merges: bool, epoch: int, factor: float) -> ReaderFields:
+        """For a note that commits samples. factor: the weight of this rank among all."""
+        if not merges:
+            self._epoch = None
+            return {}
+        self._read_losses()
+        self._epoch = self._epoch or EpochLoss(is_whole=False)
+        told = self._epoch.tell(epoch, factor)
+        return {"round_loss": told} if told[1] else {}      # of a pipeline, one stage knows it
+
+    def hear_round(self, readers: Collection[ReaderFields]) -> None:
+        if self._epoch:
+            self._epoch.hear(readers)
+
+    def summary(self) -> dict[str, float]:
+        """For the report, after the last round."""
+        mean = self._epoch.mean if self._epoch else None
+        return {} if mean is None else {"train_loss": mean}
+
     def state_dict(self) -> MetricsState:
         self._read_losses()
-        return {"open": self._open, "sealed": self._sealed, "taken": self._taken}
+        state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken}
+        if self._epoch:
+            state["epoch_loss"] = dict(vars(self._epoch))
+        return state
 
     def restore(self, state: MetricsState | None) -> None:
         """None: the state is of another rank, which tells its own."""
+        self._epoch = EpochLoss(**state["epoch_loss"]) if state and "epoch_loss" in state else None
         state = state or Metrics().state_dict()
         self._unread, self._gpu_rate, self._passed = [], None, 0
         self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]
