@@ -6,7 +6,8 @@ conclusion from the sum (restart_policy.py). So any site may restart in the midd
 from __future__ import annotations
 
 import json
-from typing import NamedTuple, cast
+from collections.abc import Mapping
+from typing import Any, NamedTuple, cast
 
 from ..mesh.site import Site
 from ..native.link import Totals
@@ -30,6 +31,8 @@ class Outcome(NamedTuple):
     label: Label | None
     members: Members | None
     borrowers: tuple[str, ...] = ()     # sites whose state has open steps of other readers
+    # By site, the hashes of the script's first tensors. Sites that train come first.
+    tables: Mapping[str, Any] = {}
 
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
@@ -66,8 +69,9 @@ class StateSync:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
     def __init__(self, settings: Settings, site: Site, exchanges: Exchanges,
-                 manager: CheckpointManager) -> None:
-        self._settings, self._site = settings, site
+                 manager: CheckpointManager, table: Mapping[str, object]) -> None:
+        """table: the hashes of the script's first tensors."""
+        self._settings, self._site, self._table = settings, site, table
         self._exchanges, self._manager = exchanges, manager
         self._stored: dict[Key, Label] = {}
         self._foreign: set[Key] = set()     # in the folders of other sites only
@@ -161,7 +165,9 @@ class StateSync:
         notes = _fields(result)
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
                        [(site, note["size"]) for site, note in notes.items()],
-                       tuple(site for site, note in notes.items() if "borrows" in note))
+                       tuple(site for site, note in notes.items() if "borrows" in note),
+                       {site: result.notes[site].fields.get("table", {})
+                        for site in sorted(notes, key=lambda site: not notes[site]["running"])})
 
     def _borrows(self) -> bool:
         """Open steps count only if all readers that made them are here to commit them."""
@@ -198,7 +204,8 @@ class StateSync:
                 self._ready = NOT_READY
             if self._settings.hub and not running:
                 totals = totals._replace(offered=self._newest_step())
-            result = exchanges.exchange(Note(self._own_fields(running, back, piece), data), totals)
+            fields = {**self._own_fields(running, back, piece), "table": self._table}
+            result = exchanges.exchange(Note(fields, data), totals)
             if not back and self._site.rank == 0:
                 _hear_back(result)
             _check_one_spec(result, spec, self._settings.hub)

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from ..checkpoint import origin
-from ..checkpoint.manager import CheckpointManager
+from ..checkpoint.manager import CheckpointManager, memory_prefix
 from ..checkpoint.state_sync import Outcome, StateSync
 from ..mesh.site import Site
 from ..mesh.sums import Sums
@@ -21,14 +21,18 @@ from ..position import Position
 from ..progress import Progress
 from ..settings import Settings, rehearsal_orders
 from ..state.capture import State
+from ..sync.beginning import Beginning
 from ..sync.buffers import Buffers
+from ..sync.by_notes import table_of
 from ..sync.communicator import Communicator
 from ..sync.ddp import Handover
 from ..sync.duplicate_data import DuplicateCheck
 from ..sync.exchanges import Exchanges
+from ..sync.followers import Followers
 from ..sync.grad_hooks import GradHooks
 from ..sync.group import Group
 from ..sync.late_outer import LateOuter
+from ..sync.merge_watch import MergeWatch
 from ..sync.metrics import Metrics
 from ..sync.overlap import Overlap
 from ..sync.topk_exchange import TopKExchange
@@ -58,10 +62,12 @@ class Prepared:
         self.parameters = self.state.parameters()
         self.sums = Sums(site, self.parameters, modules)
         self.topk = TopKExchange(self.sums, settings.density) if settings.density else None
+        self.beginning = Beginning(site, named, self.parameters, self.state.frozen, share_buffers)
         self.sums.equalize()
+        self.beginning.at_join()
         self.state.check()
         self.hooks = GradHooks(self.state, self.parameters)
-        self.buffers = Buffers(site, self.state.buffers if share_buffers else dict)
+        self.buffers = Buffers(site, self.state.buffers if share_buffers else None)
         self.ddp = Handover([site.model, *modules])
         self.duplicates = DuplicateCheck(site.model if settings.across else None)
 
@@ -86,7 +92,10 @@ class _Joined(NamedTuple):
 def _find_start(prepared: Prepared, exchanges: Exchanges) -> _Joined:
     settings, site = prepared.settings, prepared.site
     manager = CheckpointManager(settings, site, exchanges.link, prepared.state.frozen)
-    new_meeting = functools.partial(StateSync, settings, site, exchanges, manager)
+    if settings.across:
+        prepared.beginning.before_meeting(memory_prefix(exchanges.link, settings))
+    new_meeting = functools.partial(StateSync, settings, site, exchanges, manager,
+                                    prepared.beginning.table)
     outcome = new_meeting().after_start()
     gpus = {p.device for p in prepared.parameters.values() if devices.is_gpu(p.device)}
     exchanges.journal.reuses_files = bool(gpus)
@@ -118,10 +127,16 @@ class Parts:
             loaders=self.loaders, notices=self.notices, sealer=joined.manager if joined else None,
             pacer=joined.pace if joined else None,
             started_at=(label["step"], label["epoch"]) if label else (0, 0))
+        self._begin_equal(joined)
+        watch = (MergeWatch(settings.site, prepared.parameters, progress, self.notices)
+                 if settings.local else None)
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
-            duplicates=prepared.duplicates)
+            duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
+            followers=Followers(settings, prepared.named, prepared.parameters, frozen=state.frozen,
+                                buffers=prepared.buffers, group=self.group, comm=self.comm,
+                                notices=self.notices))
         self.snapshots = Snapshots(
             (settings.site, site.rank, site.size), state=state, named=prepared.named,
             progress=progress, comm=self.comm, metrics=self.metrics, loaders=self.loaders,
@@ -132,12 +147,29 @@ class Parts:
             metrics=self.metrics, weights=self.weights, overlap=self._overlap(),
             snapshots=self.snapshots, sealing=self._sealing(joined) if joined else None,
             start=self.start, notices=self.notices)
+        if watch:
+            self.steps.observe(watch.end_step)
 
     def feeds(self, kind: type[FeedsT], on_batch: Callable[[object], None] | None) -> FeedsT:
         return kind(self.steps, start=self.start, position=self.position, progress=self._progress,
                     loaders=self.loaders, metrics=self.metrics, hooks=self._prepared.hooks,
                     duplicates=self._prepared.duplicates, notices=self.notices,
                     peers=Peers(self.group, self.comm, self.settings.seed), on_batch=on_batch)
+
+    def _begin_equal(self, joined: _Joined | None) -> None:
+        if not joined or not joined.outcome.tables:
+            return
+        beginning, label = self._prepared.beginning, joined.outcome.label
+        tables = {site: table_of(each) for site, each in joined.outcome.tables.items()}
+        if label:
+            beginning.from_saved(next(iter(tables.values())),
+                                 functools.partial(joined.manager.open, label))
+            return
+        beginning.from_first_site(tables, self.group, self.comm)
+        if beginning.uneven:
+            self.notices.tell("buffers_differ", (
+                f"the buffer '{beginning.uneven[0]}' differs between the ranks, and each rank of a "
+                "sharded model keeps its own. If it must be equal, build it with one seed"))
 
     def _start(self, joined: _Joined) -> Start:
         prepared, outcome, label = self._prepared, joined.outcome, joined.outcome.label

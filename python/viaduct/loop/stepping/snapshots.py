@@ -101,4 +101,4 @@ class Snapshots:
             if isinstance(outer, LateOuter) and saved["who"][0] != self._who[0]:
                 outer.drop_residual()
             if borrows:
-                outer.drop_steps()
+                self._weights.drop_steps()

@@ -52,6 +52,7 @@ class Steps:
             self._overlap.settle()
         else:
             self._weights.merge(last=False)
+        self._weights.settle()
 
     def boundary(self) -> None:
         """Collective. Before the first batch of a step."""
@@ -61,7 +62,7 @@ class Steps:
             if not self._start.resumed:
                 self._state.check()
             self._metrics.follow(self._state.optimizers())
-            self._weights.buffers.remember()
+            self._weights.begin(self._start.resumed)
         self._progress.note_boundary()
         if self._sealing:
             self._decide_and_act(self._sealing, first)

@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import ctypes
 import json
+import zlib
+from collections.abc import Mapping
 from typing import Callable
 
 import torch
@@ -39,12 +41,14 @@ def shares_by_default(model: torch.nn.Module) -> bool:
 class Buffers:
     """find(): the buffers by name. Modules may replace them, so it is called each time."""
 
-    def __init__(self, site: Site, find: Callable[[], dict[str, torch.Tensor]]) -> None:
-        """Collective."""
-        self._find = find
+    def __init__(self, site: Site, find: Callable[[], dict[str, torch.Tensor]] | None) -> None:
+        """Collective. None: each rank keeps its own."""
+        self._find: Callable[[], dict[str, torch.Tensor]] = find or dict
+        self.are_shared = find is not None
         sizes = {name: buffer.nbytes for name, buffer in self._plain().items()}
         held = [json.loads(text) for text in site.gather(json.dumps(sizes).encode())]
         self.size_bytes = sum({k: v for each in held for k, v in each.items()}.values())
+        self.names = {name for each in held for name in each}       # at the join
         self._gives = set(sizes).difference(*held[:site.rank])
         self._rank = site.rank
         self.rank_0_has_all = bool(held[0]) and all(set(each) <= set(held[0]) for each in held)
@@ -98,14 +102,21 @@ class Buffers:
         buckets.from_first(list(map(_bytes_in, rooms)), gpu, self._rank)
         buckets.copy_all(scattered)
 
-    def take(self, note: Note) -> None:
-        """From the note of the first site. A cache that has grown to another shape stays."""
+    def checksums(self) -> dict[str, int]:
+        return {name: zlib.crc32(bytes_of(buffer)) for name, buffer in self._plain().items()}
+
+    def take(self, note: Note, then: Mapping[str, int] | None = None) -> None:
+        """From the note of the first site. A cache that has grown to another shape stays.
+
+        then: the checksums() at the time of an old note. What agreed then, as a counter, stays too.
+        """
         if not note.data:
             return
         buffers, data, at = self._plain(), bytearray(note.data), 0
         for name, shape, size_bytes in note.fields["buffers"]:
             buffer = buffers.get(name)
-            if buffer is not None and _fits(buffer, shape, size_bytes):
+            if buffer is not None and _fits(buffer, shape, size_bytes) and not (
+                    then and then.get(name) == zlib.crc32(data[at:at + size_bytes])):
                 value = torch.frombuffer(data[at:at + size_bytes], dtype=buffer.dtype).view(shape)
                 # Through .data, because a graph that is still needed may hold the buffer.
                 buffer.data.copy_(value)

@@ -14,7 +14,7 @@ from .. import timing
 from ..settings import Settings
 from ..tensors.local_shards import local
 from . import tensor_lists
-from .outer import Outer, OuterState
+from .outer import Outer, OuterState, as_held
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
@@ -58,13 +58,13 @@ class LateOuter(Outer):
 
     @timing.part("link")
     @torch.no_grad()
-    def depart(self, trains_on: bool, coded: bool) -> dict[str, torch.Tensor]:
+    def depart(self, trains_on: bool, coded: bool, last: bool = False) -> dict[str, torch.Tensor]:
         """Ends the round. coded: returns the residuals; take what is sent out of them."""
         self._sent_steps, self.steps = self.steps, 0
         trained, self._trained = self._trained, set()
         self._sent = self._copy_weights() if trains_on else None
         if not coded:
-            return self.changes()
+            return self.changes(last)
         self._hold(())      # after drop_residual()
         # A frozen one must come to rest. But a GAN freezes its parts between their steps.
         self._moving = {name for name in self.common
@@ -74,7 +74,7 @@ class LateOuter(Outer):
                     (self._residual[name], self.common[name], self._parameters[name])
                     for name in self.common if (name in self._moving) == moves):
                 torch._foreach_mul_(residual, RESIDUAL_DECAY * moves)
-                torch._foreach_add_(residual, torch._foreach_sub(common, weights))
+                torch._foreach_add_(residual, torch._foreach_sub(as_held(common, weights), weights))
         return self._residual
 
     def _copy_weights(self) -> dict[str, torch.Tensor]:

@@ -18,8 +18,11 @@ SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
 
 
 class _LateState(TypedDict, total=False):
-    """What LateOuter adds."""
+    """What followers.py and LateOuter add."""
 
+    twins: list[str]
+    twins_wait: bool
+    shares: dict[str, float]
     residual: dict[str, torch.Tensor]
     unsettled: bool
     merged_steps: int
@@ -37,6 +40,17 @@ def _wide(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
 
 
+def as_held(common: list[torch.Tensor], weights: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Rounded as the weights were when they got these values. If that rounding counted as a site's
+    change, it would take back each mean that is less than half a step of a 16-bit weight."""
+    if common[0].element_size() <= weights[0].element_size():
+        return common
+    narrow, wide = ([torch.empty_like(each) for each in some] for some in (weights, common))
+    torch._foreach_copy_(narrow, common)
+    torch._foreach_copy_(wide, narrow)
+    return wide
+
+
 class Outer:
     """Has the common weights, and their momentum, of each parameter that was ever trained."""
 
@@ -45,6 +59,10 @@ class Outer:
         self.steps = 0      # of the open round
         self.common: dict[str, torch.Tensor] = {}
         self._momentum: dict[str, torch.Tensor] = {}
+        # For followers.py:
+        self.twins: set[str] = set()
+        self.twins_wait = False                 # some lack a merge that the weights have
+        self.shares: dict[str, float] = {}      # of the sites, in the newest merge
 
     def track(self, names: Iterable[str]) -> None:
         """Before the first step that changes these."""
@@ -79,13 +97,19 @@ class Outer:
 
     @timing.part("link")
     @torch.no_grad()
-    def changes(self) -> dict[str, torch.Tensor]:
-        """Of this rank's elements, with the sign of a gradient."""
-        if not self.common:
-            return {}
-        return dict(zip(self.common, torch._foreach_sub(
-            [local(common) for common in self.common.values()],
-            [local(self._parameters[name]) for name in self.common])))
+    def changes(self, last: bool = False) -> dict[str, torch.Tensor]:
+        """Of this rank's elements, with the sign of a gradient. last: as in apply()."""
+        narrow = {name: torch.empty_like(local(common)) for name, common in self.common.items()
+                  if not last and common.dtype != self._parameters[name].dtype}
+        for change, common, weights in tensor_lists.columns(
+                (narrow[name], self.common[name], self._parameters[name]) for name in narrow):
+            torch._foreach_copy_(change, as_held(common, weights))
+            torch._foreach_sub_(change, weights)
+        if not (others := [name for name in self.common if name not in narrow]):
+            return narrow
+        return {**narrow, **dict(zip(others, torch._foreach_sub(
+            [local(self.common[name]) for name in others],
+            [local(self._parameters[name]) for name in others])))}
 
     def no_changes(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
         """Of those that only others have trained. In 16 bits, their mean would be rounded."""
@@ -127,11 +151,13 @@ class Outer:
 
     def state_dict(self) -> OuterState:
         """For a seal."""
-        return {"steps": self.steps, "common": self.common, "momentum": self._momentum}
+        return {"steps": self.steps, "common": self.common, "momentum": self._momentum,
+                "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares}
 
     def load_state_dict(self, state: OuterState) -> None:
         """From a seal."""
-        self.steps = state["steps"]
+        self.steps, self.shares = state["steps"], state.get("shares", {})
+        self.twins, self.twins_wait = set(state.get("twins", ())), state.get("twins_wait", False)
         self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
 
     def _placed(self, saved: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

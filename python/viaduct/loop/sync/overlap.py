@@ -19,6 +19,7 @@ from ..progress import Progress
 from ..settings import Settings
 from . import drift
 from .communicator import Communicator
+from .followers import Look
 from .group import Group, Pending, Result
 from .late_outer import LateOuter
 from .notes import BufferList, ReaderFields
@@ -37,6 +38,8 @@ class Flight:
     pending: Pending
     merge_step: int
     marks: list[Any]        # of the loaders
+    look: Look
+    buffers: dict[str, int]     # their checksums at the departure; none at the first site
     result: Result | None = None
 
 
@@ -80,7 +83,7 @@ class Overlap:
         if flight := self._flight:
             result, self._flight = self._group.again(flight.pending, self._land(flight)), None
             models.reshard(self._group.site.model)
-            self._apply(result, last=False)
+            self._apply(result, False, flight.look, flight.buffers)
 
     def settle(self) -> None:
         """Afterwards all sites have the common weights."""
@@ -125,30 +128,38 @@ class Overlap:
 
     def _exchange(self, kind: str, last: bool) -> None:
         listed, data = self._buffers()
-        changes = self._outer.depart(trains_on=False, coded=kind == CODED)
-        result = self._comm.exchange(kind, fields={"buffers": listed}, data=data, values=changes)
+        look = self._weights.end_round(self._outer)
+        changes = self._outer.depart(trains_on=False, coded=kind == CODED, last=last)
+        result = self._comm.exchange(kind, fields={"buffers": listed, "value": look.value},
+                                     data=data, values=changes)
         del changes
-        self._apply(result, last)
+        self._apply(result, last, look, {})
         self._outer.unsettled = False
 
-    def _apply(self, result: Result, last: bool) -> None:
+    def _apply(self, result: Result, last: bool, look: Look, buffers: dict[str, int]) -> None:
         room = self._outer.room_for(result.used)
-        self._outer.apply(self._group.mean(result, room, result.total_weight), last)
-        if not self._outer.steps:        # else they would undo this site's newer ones
-            self._weights.take_buffers(result)
+        with self._weights.merging(self._outer, look, result):
+            self._outer.apply(self._group.mean(result, room, result.total_weight), last)
+            del room
+            if not self._outer.steps:
+                self._weights.take_buffers(result)
+            elif buffers:       # they are some steps old, but a codebook must not drift for ever
+                self._weights.buffers.take(next(iter(result.sites.values())), then=buffers)
 
     def _depart(self, merge_step: int) -> None:
         outer, progress = self._outer, self._progress
         marks = [loader.depart() for loader in self._loaders]
         listed, data = self._buffers()
-        fields: ReaderFields = {"buffers": listed}
+        look = self._weights.end_round(outer)
+        fields: ReaderFields = {"buffers": listed, "value": look.value}
         if drift.is_due(progress.step, max(progress.compared_step, outer.checked_step)):
             fields["first"] = self._weights.sound_digest(progress.step, outer.common)
             outer.checked_step = progress.step
         changes = outer.depart(trains_on=True, coded=self._kind == CODED)
         pending = self._comm.begin(self._kind, fields=fields, data=data, values=changes,
                                    make_way=self._make_way)
-        self._flight = Flight(pending, merge_step, marks)
+        self._flight = Flight(pending, merge_step, marks, look,
+                              {} if self._group.leads else self._weights.buffers.checksums())
 
     def _land(self, flight: Flight) -> Result:
         if flight.result:

@@ -1,7 +1,8 @@
 """What the sites do to their gradients and weights together: average, merge, compare, copy."""
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
@@ -9,14 +10,17 @@ from ..mesh import models, transport_check
 from ..settings import Settings
 from ..state.capture import State
 from . import drift, duplicate_data
+from .beginning import Beginning
 from .buffers import Buffers
 from .communicator import Communicator
 from .ddp import Handover
 from .duplicate_data import DuplicateCheck
 from .early_sums import EarlySums
+from .followers import Followers, Look
 from .grad_hooks import GradHooks
 from .group import Group, Result, Tensors
 from .late_outer import LateOuter
+from .merge_watch import MergeWatch
 from .notes import ReaderFields
 from .outer import Outer
 
@@ -26,7 +30,9 @@ class Weights:
 
     def __init__(self, settings: Settings, state: State, parameters: Tensors, *, group: Group,
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
-                 duplicates: DuplicateCheck) -> None:
+                 duplicates: DuplicateCheck, beginning: Beginning, followers: Followers,
+                 watch: MergeWatch | None) -> None:
+        self._beginning, self._followers, self._watch = beginning, followers, watch
         self._state, self._group, self._comm = state, group, comm
         self.parameters, self.hooks, self.buffers = parameters, hooks, buffers
         self._ddp, self._duplicates = ddp, duplicates
@@ -46,6 +52,14 @@ class Weights:
         self.hooks.close()
         self._ddp.close()
         self._duplicates.close()
+        if self._watch:
+            self._watch.close()
+
+    def begin(self, resumed: bool) -> None:
+        """At the first boundary of a process."""
+        if not resumed:
+            self._beginning.inside_site()
+        self.buffers.remember()
 
     def average(self, only: Iterable[torch.Tensor] | None, count: float | None,
                 look: Callable[[], None] | None = None) -> None:
@@ -103,12 +117,45 @@ class Weights:
         if not self.outer or not self.outer.steps:
             return
         models.reshard(self._group.site.model)
-        changes = self.outer.changes()
+        look = self.end_round(self.outer)
+        changes = self.outer.changes(last)
         listed, data = self.buffers.pack(whole=True) if self._group.leads else ([], b"")
-        result = self._comm.exchange("merge", fields={"buffers": listed}, data=data, values=changes)
+        result = self._comm.exchange("merge", fields={"buffers": listed, "value": look.value},
+                                     data=data, values=changes)
         changes.update(self.outer.no_changes(result.used))
-        self.outer.apply(self._group.mean(result, changes, result.total_weight), last)
-        self.take_buffers(result)
+        with self.merging(self.outer, look, result):
+            self.outer.apply(self._group.mean(result, changes, result.total_weight), last)
+            del changes
+            self.take_buffers(result)
+
+    def end_round(self, outer: Outer) -> Look:
+        """Before its change leaves the site."""
+        look = self._followers.look(outer)
+        if self._watch:
+            self._watch.end_round(outer.common, look.wrapped)
+        return look
+
+    @contextlib.contextmanager
+    def merging(self, outer: Outer, look: Look, result: Result) -> Iterator[None]:
+        """Around the outer step. Afterwards, the sum of `result` is gone."""
+        if self._watch:
+            self._watch.before_merge(outer.common)
+        with self._followers.moving(look.copies):
+            yield
+        if self._watch:
+            self._watch.undoing.after_merge()
+        self._followers.follow(outer, result)
+
+    def settle(self) -> None:
+        """After a merge, where the script may evaluate: also averages of the weights agree."""
+        if self.outer:
+            self._followers.settle(self.outer)
+
+    def drop_steps(self) -> None:
+        """Those of the open round are another site's. Not collective."""
+        if self.outer:
+            with self._followers.moving(self._followers.copies(self.outer.common)):
+                self.outer.drop_steps()
 
     def take_buffers(self, result: Result) -> None:
         """Those of the first site."""
@@ -130,13 +177,23 @@ class Weights:
         digest = self.sound_digest(step)
         if len(self._group.members) == 1:
             return ""
-        if self.outer and step:     # an average of the weights, say, follows its own site
+        if self.outer and step:     # the others are followers
             digest = {name: digest[name] for name in digest if name in self.outer.common}
-        result = self._comm.exchange("last" if last else "compare", fields={"first": digest})
+        fields: ReaderFields = {"first": digest}
+        if not step:
+            fields["value"] = self._beginning.rest()
+        elif self.outer and last:
+            fields["value"] = self._followers.look(self.outer, last=True).value
+        result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         names = drift.differing(digests)
+        if not step:
+            taken = self._beginning.take_rest(result, self._group.name, self._comm)
+            names = [name for name in names if name not in taken]
         if names:
             self._copy(names, next(iter(digests)))
+        if self.outer and step and last:
+            self._followers.follow(self.outer, result, last=True)
         return drift.describe(digests, names) if names and step else ""
 
     @torch.no_grad()
@@ -149,7 +206,8 @@ class Weights:
                                    "each site.")
         result = self._comm.exchange("copy", values=held if source == self._group.name else {})
         if source in result.sites:       # else the next comparison finds another source
-            self._group.mean(result, held, 1)
+            with self._followers.moving(self._followers.copies(held)):
+                self._group.mean(result, held, 1)
             if self.outer:
                 self.outer.adopt(held)
 

@@ -1,0 +1,231 @@
+"""With local steps: merges what changes beside the trained weights.
+
+A copy, such as a master weight, moves with its weight, and does not cross the link. An optimizer's
+twins, and parameters without a gradient, are averaged at each merge. Other twins do not act on the
+weights, so they wait until the script may read them: the end of an epoch, of a loop or of the run.
+"""
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from ..mesh import param_views
+from ..notices import Notices
+from ..settings import Settings
+from ..state.frozen import Frozen
+from ..tensors import likeness
+from ..tensors.companions import BUFFERS, Companions
+from ..tensors.local_shards import local
+from . import by_notes
+from .buffers import Buffers
+from .by_notes import Table
+from .communicator import Communicator
+from .group import Group, Result, Tensors
+from .outer import Outer
+
+EACH_MERGE, PAUSE, END, NAMED = range(4)    # when a tensor is merged; or it only gets a notice
+NAMED_ELEMENTS = 32     # a smaller tensor has a weight's shape by chance
+TOLD_ELEMENTS = 1 << 20
+TOLD_SHARE = 0.1        # of the trained elements, if it crosses beside each merge
+
+
+class Look(NamedTuple):
+    """What a rank has found at the end of a round."""
+
+    copies: dict[str, str]      # with the name of their weight
+    value: object               # for its note
+    wrapped: set[str]           # weights that a wrapper of their optimizer writes
+
+
+class _Sorted(NamedTuple):
+    companions: Companions
+    copies: dict[str, str]
+    times: dict[str, int]       # of the whole site
+    hashes: dict[str, int]
+
+
+class Followers:
+    """All methods but copies() and moving() are collective."""
+
+    def __init__(self, settings: Settings, named: Mapping[str, object], parameters: Tensors, *,
+                 frozen: Frozen, buffers: Buffers, group: Group, comm: Communicator,
+                 notices: Notices) -> None:
+        self._across, self._named, self._parameters = settings.across, named, parameters
+        self._frozen, self._buffers, self._notices = frozen, buffers, notices
+        self._site, self._group, self._comm = group.site, group, comm
+        self._told: set[str] = set()
+
+    def _find(self, common: Tensors) -> tuple[Companions, likeness.Likeness]:
+        companions = Companions(self._site.model, self._named, common)
+        inventory = companions.inventory
+        tensors = {**inventory.parameters, **inventory.buffer_tensors()}
+        return companions, likeness.Likeness(
+            companions.found, {n: p for n, p in self._parameters.items() if n in common}, common,
+            (each.shape for name, each in tensors.items()
+             if name in common or not name.startswith("state/")))
+
+    def copies(self, common: Tensors) -> dict[str, str]:
+        """Of the weights that `common` names, which has their values at the last merge."""
+        return self._find(common)[1].copies
+
+    @contextlib.contextmanager
+    def moving(self, copies: Mapping[str, str]) -> Iterator[None]:
+        """Around a change of the weights. Each copy keeps its distance, which has its low bits."""
+        if not copies:
+            yield
+            return
+        companions = Companions(self._site.model, self._named, ())
+        rows = [(local(each), weight := local(self._parameters[copies[name]]),
+                 each.element_size() >= weight.element_size() and not name.startswith(BUFFERS))
+                for name, each in companions.tensors(copies).items()]
+        masters = [likeness.agree(copy, weight).all() for copy, weight, _ in rows]
+        for copy, weight, _ in (row for row in rows if row[2]):
+            copy.sub_(weight.to(copy.device))
+        yield
+        for (copy, weight, has_distance), is_master in zip(rows, masters):
+            new = weight.to(copy)
+            if has_distance:    # the low bits of a large weight may exceed those of a small one
+                new = torch.where(likeness.agree(copy.add_(new), weight) | ~is_master, copy, new)
+            copy.copy_(new)
+        companions.keep(copies)
+
+    def look(self, outer: Outer, last: bool = False) -> Look:
+        """Before the exchange of a merge, or of the last comparison."""
+        found = self._sort(outer, last)
+        table = self._table(found, NAMED if last else EACH_MERGE)
+        value = [hashlib.sha256(json.dumps(table).encode()).hexdigest()[:16] if table else "",
+                 PAUSE in found.times.values()]
+        companions = found.companions
+        keeping = {each.optimizer for name, each in companions.found.items()
+                   if name in outer.twins or name in found.copies}
+        return Look(found.copies, value if any(value) and self._site.rank == 0 else None,
+                    {name for name, optimizer in companions.wrappers.items()
+                     if optimizer in keeping})
+
+    def follow(self, outer: Outer, result: Result, last: bool = False) -> None:
+        """After that exchange. It makes further ones only if the sites differ."""
+        values = [each or ["", False] for each in by_notes.values_of(result).values()]
+        outer.twins_wait = not last and any(waits for _, waits in values)
+        if not last:
+            outer.shares = {site: len(note.fields["readers"]) * result.weight(f"{site}/0")
+                            for site, note in result.sites.items()}
+        if len({bits for bits, _ in values}) > 1:
+            self._merge(outer, NAMED if last else EACH_MERGE)
+
+    def settle(self, outer: Outer) -> None:
+        """After a round that has ended so that the script can evaluate."""
+        if outer.twins_wait:
+            outer.twins_wait = False
+            self._merge(outer, PAUSE)
+
+    def _sort(self, outer: Outer, thorough: bool) -> _Sorted:
+        companions, alike = self._find(outer.common)
+        if not self._across:
+            return _Sorted(companions, alike.copies, {}, {})
+        parameters, found = companions.inventory.parameters, companions.found
+        hashes = self._frozen.unchanged(parameters, thorough)
+        # Once a twin, always one: a slow average may fall far behind.
+        outer.twins = (outer.twins | alike.twins) & found.keys()
+        mirrors = {found[name].group for name in outer.twins}
+        mine = {}
+        for name, each in found.items():
+            if name in alike.copies and each.optimizer:
+                mine.update({name: END} if name in parameters else {})
+            elif name in parameters:
+                waits = name in alike.shaped and each.group in mirrors and not each.optimizer
+                mine[name] = PAUSE if waits and name not in hashes else EACH_MERGE
+            elif name.startswith(BUFFERS) and self._buffers.are_shared:
+                mine.update({} if name[len(BUFFERS):] in self._buffers.names else {name: PAUSE})
+            elif name in outer.twins:
+                mine[name] = EACH_MERGE if each.optimizer else PAUSE
+            elif (name in alike.shaped and not each.optimizer and each.tensor.dim() > 1
+                  and each.tensor.numel() >= NAMED_ELEMENTS):
+                mine[name] = NAMED
+        return _Sorted(companions, alike.copies, _earliest(self._site.share(lambda: mine)), hashes)
+
+    def _table(self, found: _Sorted, time: int) -> Table:
+        names = [name for name, its in found.times.items() if its <= time]
+        return by_notes.survey(self._site, found.companions.tensors(names),
+                               found.hashes) if names else {}
+
+    def _merge(self, outer: Outer, time: int) -> None:
+        found = self._sort(outer, time == NAMED)
+        companions, table = found.companions, self._table(found, time)
+        ranks = self._site.share(lambda: [
+            [name for name in table if name in companions.inventory.parameters
+             or (name.startswith(BUFFERS) and self._buffers.are_shared)],
+            [name for name in table if self._fits_sums(name, outer)]])
+        value = {"table": table, "times": {name: found.times[name] for name in table},
+                 "replicas": sorted({name for each in ranks for name in each[0]}),
+                 "sums": sorted({name for each in ranks for name in each[1]})}
+        result = self._comm.exchange("compare", fields={} if self._site.rank else {"value": value})
+        told = list(by_notes.values_of(result).values())
+        merged, named = decide(told)
+        summed = [name for name in merged if all(name in each["sums"] for each in told)]
+        if summed:
+            self._add_up(companions.tensors(summed), outer.shares)
+        by_notes.unite(self._site, {name: merged[name] for name in merged.keys() - summed},
+                       companions.tensors(merged), by_notes.across(self._comm, outer.shares))
+        companions.keep(merged)
+        if named and time == NAMED:
+            self._tell("state_not_merged", (
+                f"'{named[0]}' has the shape of a weight, and differs between the sites. Local "
+                "steps do not merge it. If it belongs to the model, make it a buffer or a "
+                "frozen parameter"))
+        sizes = {name: math.prod(row.shape) for name, row in merged.items()}
+        if time == EACH_MERGE and sum(sizes.values()) > max(
+                TOLD_ELEMENTS, TOLD_SHARE * sum(each.numel() for each in outer.common.values())):
+            self._tell("state_crosses", (
+                f"'{max(sizes, key=sizes.__getitem__)}' changes at each site, and must be merged "
+                f"with the weights. So {sum(sizes.values())} more numbers cross the link in each "
+                "round, without a codec or overlap. If that is slow, raise sync.between.every"))
+
+    def _fits_sums(self, name: str, outer: Outer) -> bool:
+        each = self._parameters.get(name)
+        return (each is not None and name in outer.twins and not param_views.is_fixed(each)
+                and each.element_size() <= 4)
+
+    @torch.no_grad()
+    def _add_up(self, tensors: Tensors, shares: Mapping[str, float]) -> None:
+        """Whole models take the way of the gradients, on which all ranks send side by side."""
+        share = shares.get(self._group.name, 1.0)
+        result = self._comm.exchange("copy", values={
+            name: each if share == 1 else local(each).float() * share
+            for name, each in tensors.items()})
+        if total := sum(shares.get(site, 1.0) for site in result.sites):
+            self._group.mean(result, tensors, total)
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told and self._site.rank == 0:
+            self._told.add(kind)
+            self._notices.tell(kind, text)
+
+
+def _earliest(lists: list[dict[str, int]]) -> dict[str, int]:
+    return dict(sorted((pair for each in lists for pair in each.items()), key=lambda p: -p[1]))
+
+
+def decide(told: list[dict[str, Any]]) -> tuple[Table, list[str]]:
+    """From the values of all sites: what they merge, and what differs but stays. Pure.
+
+    Ranks of one site that disagree on a plain tensor mean different things by its name.
+    """
+    tables = [by_notes.table_of(each["table"]) for each in told]
+    replicas = {name for each in told for name in each["replicas"]}
+    merged, named = {}, []
+    for name, time in sorted(_earliest([each["times"] for each in told]).items()):
+        rows = [table[name] for table in tables if name in table]
+        if len(rows) == len(tables) and len({row.bits for row in rows}) == 1:
+            continue
+        is_one = name in replicas or all(row.is_even for row in rows)
+        if time != NAMED and is_one:
+            merged[name] = rows[0]
+        elif time != NAMED or is_one:
+            named.append(name)
+    return merged, named

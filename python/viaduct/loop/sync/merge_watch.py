@@ -1,0 +1,121 @@
+"""With local steps: sees from the weights alone what would spoil a merge. It changes no value.
+
+It looks at a few steps. Its measurements stay on their device until the round ends.
+"""
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from ..notices import Notices
+from ..progress import Progress
+from ..tensors.likeness import on_host
+from ..tensors.local_shards import local
+from .group import Tensors
+from .undoing import Undoing
+
+FIRST_STEPS = 32        # of a process: it looks at all of these
+EVERY_STEPS = 97        # a prime, so it meets what a script does periodically
+REPEATS = 3
+OUTSIDE = "changed_outside_optimizer"
+Measured = list[tuple[list[str], torch.Tensor]]
+
+
+def norms(tensors: Tensors) -> Measured:
+    """With a few kernels for each device and type."""
+    alike: dict[object, dict[str, torch.Tensor]] = {}
+    for name, each in tensors.items():
+        part = local(each)
+        if part.numel() and part.is_floating_point():
+            alike.setdefault((part.device, part.dtype), {})[name] = part
+    found = []
+    for some in alike.values():
+        parts = list(some.values())
+        wide = torch.promote_types(parts[0].dtype, torch.float32)
+        found.append((list(some), torch.stack(torch._foreach_norm(parts, 2, dtype=wide))))
+    return found
+
+
+def not_finite(site: str, step: int, name: str) -> str:
+    return (f"after step {step}, '{name}' is NaN or infinite at site {site}. No other site has got "
+            "that change. Check the site's data and GPUs, or lower the learning rate.")
+
+
+class MergeWatch:
+    """Nothing here is collective."""
+
+    def __init__(self, site: str, parameters: Tensors, progress: Progress,
+                 notices: Notices) -> None:
+        self._site, self._parameters = site, parameters
+        self._progress, self._notices = progress, notices
+        self._names = {id(each): name for name, each in parameters.items()}
+        self._steps = 0
+        self._stepped: dict[str, Measured] = {}     # the norms after this step's optimizers
+        self._changes: Measured = []                # of those norms, until the step's end
+        self.undoing = Undoing()
+        self._outside: Counter[str] = Counter()
+        self._told: set[str] = set()
+        self._hook = register_optimizer_step_post_hook(self._after_optimizer)
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def _some(self, names: Iterable[str]) -> Tensors:
+        return {name: self._parameters[name] for name in names}
+
+    def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        step = self._progress.step
+        if OUTSIDE in self._told or not self._progress.averaged or not (
+                self._steps < FIRST_STEPS or step % EVERY_STEPS == 0 or step == self.undoing.step):
+            return
+        names = [self._names[id(each)] for group in optimizer.param_groups
+                 for each in group["params"] if id(each) in self._names and each.requires_grad]
+        self._stepped.update(dict.fromkeys(names, norms(self._some(names))))
+
+    def end_step(self) -> None:
+        """After each boundary, and before anything here changes the weights."""
+        stepped, self._stepped = self._stepped, {}
+        self._steps += bool(stepped)
+        for measured in {id(each): each for each in stepped.values()}.values():
+            for names, before in measured:
+                _, now = norms(self._some(names))[0]
+                if now.shape == before.shape:       # a later optimizer may share some weights
+                    self._changes.append(([name if stepped[name] is measured else ""
+                                           for name in names], now.to(before) - before))
+        self.undoing.end_step(self._progress.step)
+
+    def end_round(self, trained: Iterable[str], wrapped: Collection[str]) -> None:
+        """Raises if a weight is not finite. wrapped: these may change after their step."""
+        self.end_step()
+        sizes, changes, self._changes = norms(self._some(trained)), self._changes, []
+        found = iter(on_host([each for _, each in (*sizes, *changes)]))
+        for names, _ in sizes:
+            for name, is_finite in zip(names, next(found).isfinite().tolist()):
+                if not is_finite:
+                    raise RuntimeError(not_finite(self._site, self._progress.step, name))
+        for names, _ in changes:
+            self._outside.update(name for name, change in zip(names, next(found).tolist())
+                                 if name and change and name not in wrapped)
+        if undone := self.undoing.verdict():
+            self._tell("merge_undone", (
+                f"the step after each merge puts '{undone}' back, so the sites train unrelated "
+                "models. The script or its optimizer has a copy of the weights that Viaduct cannot "
+                "find. Keep it in state= as tensors of the weights' shapes, or remove "
+                "`mode: local` from sync.between"))
+        if outside := [name for name, count in self._outside.items() if count >= REPEATS]:
+            self._tell(OUTSIDE, (
+                f"the script changes '{outside[0]}' outside its optimizer. A merge of local steps "
+                "does not keep a clamp, a mask or a norm. Apply it again after the loop, before "
+                "run.leave(), and before each evaluation"))
+
+    def before_merge(self, trained: Iterable[str]) -> None:
+        self.end_step()
+        self.undoing.before_merge(self._some(trained), self._progress.step)
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._notices.tell(kind, text)

@@ -1,0 +1,85 @@
+"""Finds a weight whose merges do not last, whatever puts it back.
+
+The first step after such a merge is an ordinary step minus the merge. The second step shows what an
+ordinary one is.
+"""
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+import torch
+
+from ..tensors.likeness import is_real
+from ..tensors.local_shards import local
+
+FIRST_ROUNDS, EVERY_ROUNDS = 64, 7      # the merges that it follows
+LARGEST, ELEMENTS = 16, 128             # the weights that it follows, and how much of each
+TOLERANCE = 0.3         # of the share of a merge that is taken back
+LEFT = 0.1              # of a merge, if the round has no second step
+LEAST_MERGES, MOST = 4, 0.8
+
+
+class Undoing:
+    """Only verdict() waits for a GPU."""
+
+    def __init__(self) -> None:
+        self.step = -1      # of the newest merge that it follows
+        self._rounds = 0
+        self._followed: Mapping[str, torch.Tensor] = {}
+        self._samples: list[torch.Tensor] = []      # before, merged, and after each step
+        self._ready: tuple[list[str], list[torch.Tensor]] | None = None
+        self._judged: Counter[str] = Counter()
+        self._undone: Counter[str] = Counter()
+
+    def before_merge(self, weights: Mapping[str, torch.Tensor], step: int) -> None:
+        self._finish()
+        self._rounds += 1
+        if self._rounds <= FIRST_ROUNDS or self._rounds % EVERY_ROUNDS == 0:
+            names = sorted((name for name in weights if local(weights[name]).numel() > 1),
+                           key=lambda name: -weights[name].numel())[:LARGEST]
+            self._followed = {name: weights[name] for name in names if is_real(weights[name])
+                              and local(weights[name]).numel() >= ELEMENTS}
+            self.step = step
+            if self._followed:
+                self._sample()
+
+    def after_merge(self) -> None:
+        if self._samples:
+            self._sample()
+
+    def end_step(self, step: int) -> None:
+        if len(self._samples) > 1 and step == self.step + len(self._samples) - 1:
+            self._sample()
+        if len(self._samples) == 4:
+            self._finish()
+
+    def _sample(self) -> None:
+        parts = [local(each).reshape(-1) for each in self._followed.values()]
+        self._samples.append(torch.cat([
+            each[::(len(each) // ELEMENTS - 1) | 1][:ELEMENTS].to(parts[0].device)
+            for each in parts]))
+
+    def _finish(self) -> None:
+        if len(self._samples) > 2:
+            self._ready = list(self._followed), self._samples
+        self._samples = []
+
+    def verdict(self) -> str:
+        """The name of such a weight, or nothing."""
+        if not self._ready:
+            return ""
+        (names, samples), self._ready = self._ready, None
+        before, merged, first, *second = torch.stack(
+            [each.to(samples[0]) for each in samples]).cpu().float().unflatten(1, (-1, ELEMENTS))
+        jump = merged - before
+        counts = (jump != 0).sum(1) >= ELEMENTS // 8        # a few may return by rounding
+        if second:
+            share = ((second[0] - 2 * first + merged) * jump).sum(1) / jump.square().sum(1)
+            undone = (share - 1).abs() < TOLERANCE
+        else:
+            undone = counts = counts & ((first - before).norm(dim=1) < LEFT * jump.norm(dim=1))
+        self._judged.update(dict(zip(names, counts.tolist())))
+        self._undone.update(dict(zip(names, (counts & undone).tolist())))
+        return next((name for name in names
+                     if self._undone[name] >= max(LEAST_MERGES, MOST * self._judged[name])), "")
