@@ -258,7 +258,7 @@ bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, uint64_t *ste
 }
 
 int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final, const char *why_not,
-                       struct viaduct_error *error)
+                       const char *summary_json, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     struct msg_saved m = {.site = l->is->who.site,
@@ -267,6 +267,8 @@ int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final, const 
                           .final = final,
                           .ok = !*why_not};
     letter_text(l->is->run.path, m.text, why_not);
+    if (m.ok) /* for the report of a hub, which has no manifest */
+        snprintf(m.text, sizeof m.text, "%s", summary_json);
     return result(membership_letter(l->member, MSG_SAVED, &m, &err), &err, error);
 }
 

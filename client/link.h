@@ -65,7 +65,8 @@ VIADUCT_API int viaduct_link_give(struct viaduct_link *l, uint64_t round,
 /* False: the link has ended. */
 VIADUCT_API bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, uint64_t *step);
 VIADUCT_API int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final,
-                                   const char *why_not, struct viaduct_error *error);
+                                   const char *why_not, const char *summary_json,
+                                   struct viaduct_error *error);
 VIADUCT_API int viaduct_link_finish(struct viaduct_link *l, struct viaduct_error *error);
 VIADUCT_API int viaduct_link_value(struct viaduct_link *l, const char *name, double value,
                                    uint64_t step, struct viaduct_error *error);

@@ -68,7 +68,8 @@ with workspace() as w:
     test("with the same bytes in every model file", not same, same)
 
     failed = w / "failed"
-    result = run(spec(w, export=dict(EXPORT, gate={"max_drop": -1})), failed)
+    result = run(spec(w, export=dict(EXPORT, gate={"max_drop": -1})), failed,
+                 "coordinator.metrics=127.0.0.1:0")
     r = report(failed)
     test("a gate that cannot be passed fails the job with exit code 3 and says so", result.returncode == 3 and r.get("status") == "failed" and
          "the gate failed" in r.get("error", "") and "the gate failed" in result.stderr, f"{result.returncode} {r.get('error')}\n{result.stderr[-800:]}\n{logs(failed)}")
@@ -79,6 +80,11 @@ with workspace() as w:
     result = viaduct("export", failed, "export.gate.max_drop=0.05", "--json")
     test("`viaduct export RUN` with another gate publishes it", result.returncode == 0 and not missing(failed) and
          any(f.endswith("quantized/model.onnx") for f in json.loads(result.stdout)["files"]), result.stderr)
+    r = report(failed)
+    test("the run is then completed, in all its records",
+         r["status"] == "completed" and "error" not in r
+         and ": completed</title>" in (failed / "report.html").read_text()
+         and 'phase="done"} 1' in (failed / "metrics.prom").read_text(), r.get("error"))
     result = viaduct("export", failed, "export.gate.max_drop=-1")
     test("and with the old one ends with 3 again", result.returncode == 3 and "the gate failed" in result.stderr and not (failed / "export/quantized").exists(), result.stderr)
 

@@ -133,7 +133,7 @@ static void save(struct stub *s)
     snprintf(dir + length, sizeof dir - (size_t)length, "/step-%08u", s->rounds);
     mkdir(dir, S_IRWXU);
     must(s, viaduct_ckpt_write(dir, &config, &s->error));
-    must(s, viaduct_link_saved(s->link, s->rounds, true, "", &s->error));
+    must(s, viaduct_link_saved(s->link, s->rounds, true, "", "", &s->error));
 }
 
 int main(int argc, char **argv)

@@ -21,4 +21,4 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     kept = manager.CheckpointManager(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
     kept.save(label)        # for a meeting
     kept.save(label, final=True)
-    assert link.saved.call_args_list == [mock.call(6, False, ""), mock.call(6, True, "")]
+    assert [call.args[:3] for call in link.saved.call_args_list] == [(6, False, ""), (6, True, "")]

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import threading
 from concurrent.futures import Future, wait
@@ -31,7 +32,7 @@ class Coordinator(Protocol):
 
     def order(self) -> tuple[int, int] | None: ...
 
-    def saved(self, step: int, final: bool, error: str = "") -> None: ...
+    def saved(self, step: int, final: bool, error: str = "", summary: str = "") -> None: ...
 
     def progress(self) -> None: ...
 
@@ -162,8 +163,10 @@ class CheckpointManager:
         if final:
             self._last_saving.set_result(saving)
         if self._site.rank == 0:
+            # A hub has no manifest. The counts of the sources would not fit the message.
+            summary = json.dumps({"summary": {**label["summary"], "sources": None}})
             saving.add_done_callback(lambda done: self._link.saved(
-                label["step"], final, str(done.exception() or "")))
+                label["step"], final, str(done.exception() or ""), summary))
         return saving
 
     def _obey(self) -> None:

@@ -86,7 +86,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "wait": (c.c_int, [_LINK, c.c_uint64, _OUT, _ERROR]),
     "give": (c.c_int, [_LINK, c.c_uint64, _OUT, c.c_uint32, c.POINTER(_Totals), c.c_bool, _ERROR]),
     "order": (c.c_bool, [_LINK, _OUT, _OUT]),
-    "saved": (c.c_int, [_LINK, c.c_uint64, c.c_bool, c.c_char_p, _ERROR]),
+    "saved": (c.c_int, [_LINK, c.c_uint64, c.c_bool, c.c_char_p, c.c_char_p, _ERROR]),
     "finish": (c.c_int, [_LINK, _ERROR]),
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
@@ -265,9 +265,9 @@ class Link:
                 return version.value, step.value
         return None
 
-    def saved(self, step: int, final: bool, error: str = "") -> None:
+    def saved(self, step: int, final: bool, error: str = "", summary: str = "") -> None:
         """Rank 0: the site's checkpoint of that step is published, or `error` says why not."""
-        self._tell(self._lib.viaduct_link_saved, step, final, _text(error))
+        self._tell(self._lib.viaduct_link_saved, step, final, _text(error), _text(summary))
 
     def finish(self) -> None:
         """Waits until the coordinator knows the site's last checkpoint; the loop is then over."""
