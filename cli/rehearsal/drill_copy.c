@@ -8,6 +8,7 @@
 
 #include "backup/backup.h"
 #include "base/base.h"
+#include "base/shell.h"
 #include "cli/rehearsal/drill.h"
 #include "cli/rehearsal/scratch.h"
 
@@ -47,7 +48,7 @@ static int find_in_folder(struct drill *d, struct err *err)
         return err_set(err, ERR_USAGE,
                        "%s is a run, and a drill proves one copy. Name a site's folder, such as "
                        "%s/ckpt/SITE, or a store; `viaduct ckpt ls %s` shows them",
-                       d->copy, d->copy, d->copy);
+                       d->copy, d->copy, SHELL_WORD(d->copy));
     DIR *dir = opendir(d->copy);
     if (!dir)
         return err_errno(err, errno, "cannot open %s", d->copy);

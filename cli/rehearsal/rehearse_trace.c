@@ -148,8 +148,8 @@ static json_t *differing(const json_t *index, const json_t *line, const json_t *
                    *found = json_object_get(sides[1], name);
             noise_key(line, name, key);
             /* a restarted script has not yet set what its loop sets */
-            bool unset =
-                !(calm && found) && (is_kind(line, "variable") || is_kind(line, "unnamed"));
+            bool unset = !(calm && found) && (is_kind(line, "variable") ||
+                                              is_kind(line, "unnamed") || is_kind(line, "carried"));
             if (!json_equal(calm, found) && !unset && !json_object_get(noise, key))
                 json_object_set_new(
                     all, name,
@@ -167,7 +167,7 @@ void trace_noise(const json_t *calm, const json_t *other, json_t *noise)
         json_array_foreach(lines_of(other, json_object_iter_key(rank), LIFE_FIRST), i, line)
         {
             if (!is_kind(line, "variable") && !is_kind(line, "named") &&
-                !is_kind(line, "generator"))
+                !is_kind(line, "generator") && !is_kind(line, "carried"))
                 continue;
             json_t *names = differing(index, line, noise);
             for (void *at = first_of(names); at; at = next_of(names, at)) {
@@ -187,7 +187,7 @@ struct finding {
     size_t order; /* of the line in its step */
 };
 
-static void find_first(const json_t *index, const json_t *lines, const json_t *noise,
+static void find_first(const json_t *index, const json_t *lines, const json_t *noise, bool carried,
                        struct finding *first)
 {
     const json_t *line;
@@ -198,7 +198,8 @@ static void find_first(const json_t *index, const json_t *lines, const json_t *n
         json_int_t step = number_at(line, "step");
         if (first->what && (step > first->step || (step == first->step && order >= first->order)))
             return;
-        json_t *names = order ? differing(index, line, noise) : NULL;
+        bool counts = order && is_kind(line, "carried") == carried;
+        json_t *names = counts ? differing(index, line, noise) : NULL;
         json_t *what = json_incref(json_object_iter_value(first_of(names)));
         json_decref(names);
         if (!what)
@@ -212,19 +213,27 @@ static void find_first(const json_t *index, const json_t *lines, const json_t *n
     }
 }
 
-json_t *trace_difference(const json_t *calm, const json_t *other, enum life first, enum life last,
-                         const json_t *noise)
+static json_t *difference(const json_t *calm, const json_t *other, enum life first, enum life last,
+                          const json_t *noise, bool carried)
 {
     struct finding f = {0};
     for (unsigned life = first; life <= last && !f.what; life++)
         for (void *at = first_of(calm); at; at = next_of(calm, at)) {
             const char *rank = json_object_iter_key(at);
             json_t *index = index_of(calm, rank);
-            find_first(index, lines_of(other, rank, life), noise, &f);
+            find_first(index, lines_of(other, rank, life), noise, carried, &f);
             json_object_update_missing_new(f.what, json_pack("{sssi}", "rank", rank, "life", life));
             json_decref(index);
         }
     return f.what;
+}
+
+/* A carried value counts last: an effect that these steps show says more than a possible one. */
+json_t *trace_difference(const json_t *calm, const json_t *other, enum life first, enum life last,
+                         const json_t *noise)
+{
+    json_t *effect = difference(calm, other, first, last, noise, false);
+    return effect ? effect : difference(calm, other, first, last, noise, true);
 }
 
 /* ---- hints ---- */

@@ -4,9 +4,12 @@
 #include "base/base.h"
 #include "cli/rehearsal/rehearse.h"
 
+#define IN_FRAMEWORKS                                                                    \
+    " With Accelerate, use accelerator.register_for_checkpointing(). With a Trainer or " \
+    "Lightning, use an attribute of a callback."
 #define NAME_IT                                                                             \
     "Keep such a value in a dict, and name that: my = {\"count\": 0}; viaduct.join(model, " \
-    "state={..., \"my\": my})."
+    "state={..., \"my\": my})." IN_FRAMEWORKS
 #define SAMPLES                                                                                    \
     "Take batches from run.loader(...), or name the script's own loader, sampler or generator in " \
     "state=. Take each batch when its step needs it: one that was read ahead is in no snapshot."
@@ -42,7 +45,9 @@ static const struct kind {
      "Either its state_dict() lacks something, or it follows a value that a restart does not "
      "restore. " NAME_IT},
     {"unnamed", "the state of ",
-     "A restart begins it anew. Name it: viaduct.join(model, state={..., \"NAME\": it})."},
+     "A restart begins it anew. Name it: viaduct.join(model, state={..., \"NAME\": "
+     "it})." IN_FRAMEWORKS},
+    {"carried", "the variable ", "A restart begins it anew, and the script uses it. " NAME_IT},
     {"loss", "the ", COMPUTED},
     {"gradient", "the gradient of ", COMPUTED},
     {"optimizer", "the state of ", UPDATED},

@@ -71,6 +71,8 @@ for epoch in run.epochs(2 if "short" in words else 50):
         for mean, weight in zip(average.parameters(), model.parameters()):
             mean.lerp_(weight.detach(), 0.1)
         it += 1
+        if "limit" in words and it == 1000:
+            break
     my["seconds"] += time.monotonic() - began       # differs in any two runs, and is harmless
     my["epochs"] = epochs_done = epochs_done + 1 if "epochs" in words else epoch + 1
     if "break" in words:

@@ -63,7 +63,8 @@ FOREIGN = {
     "accelerate/utils/operations.py": "_reduce_across_processes",
     # To go on inside an epoch of Lightning, with its logged values.
     "lightning/pytorch/callbacks/model_checkpoint.py": """_last_global_step_saved
-        _defer_save_until_validation""",
+        _defer_save_until_validation _last_checkpoint_saved _last_time_checked""",
+    "lightning/fabric/loggers/tensorboard.py": "_experiment _version",
     "lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams _hparams_initial",
     "lightning/pytorch/utilities/parsing.py": "_hparams_name",
     "lightning/pytorch/core/module.py": "_trainer",

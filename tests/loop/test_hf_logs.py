@@ -1,14 +1,13 @@
-"""A Trainer's log_history in seals: the newest entries, and no more."""
-import json
+"""A Trainer's log_history in seals: all entries, and few of them as strings."""
 from types import SimpleNamespace
 
 from viaduct.integrations.huggingface import state as hf_state
 
 
-def test_a_seal_has_the_newest_logs(monkeypatch):
+def test_a_seal_has_all_logs(monkeypatch):
     told, logs = [], []
     hooks = SimpleNamespace(notice=lambda kind, _: told.append(kind))
-    monkeypatch.setattr(hf_state, "LOGS_KEPT", 3)
+    monkeypatch.setattr(hf_state, "BLOCK_LOGS", 3)
     monkeypatch.setattr(hf_state, "world", lambda: SimpleNamespace(hooks=hooks))
     monkeypatch.setattr(hf_state, "Attributes", lambda _: SimpleNamespace(
         state_dict=dict, load_state_dict=dict))
@@ -17,7 +16,13 @@ def test_a_seal_has_the_newest_logs(monkeypatch):
     for length in (0, 1, 2, 4, 4, 5, 11, 10, 2, 7):
         logs[:] = [{"step": step} for step in range(length)]
         saved = progress.state_dict()
-        assert list(map(json.loads, saved["history"])) == logs[-3:]
-    progress.load_state_dict(saved)
-    assert (logs, told) == ([{"step": 4}, {"step": 5}, {"step": 6}], ["log_history_cut"])
-    assert progress.state_dict() == saved
+        assert len(saved["history"]) <= 3
+        logs.clear()
+        progress.load_state_dict(saved)
+        assert (logs, told) == ([{"step": step} for step in range(length)], [])
+    progress.load_state_dict({**saved, "runtime_s": 1000.0})
+    assert progress.state_dict()["runtime_s"] >= 1000
+    of_earlier_release = {key: value for key, value in saved.items()
+                          if key not in ("blocks", "held", "runtime_s")}
+    progress.load_state_dict({**of_earlier_release, "lost_logs": 6})
+    assert (logs, told) == ([{"step": 6}], ["log_history_cut"])

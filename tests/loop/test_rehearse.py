@@ -32,6 +32,12 @@ def test_a_counter_that_is_not_named_is_found(workspace):
     assert "run.step" in result.stdout
 
 
+def test_a_counter_that_acts_only_after_the_rehearsal_is_found(workspace):
+    found = verdict(workspace, "limit", "differs")["difference"]
+    assert [found[key] for key in ("kind", "name", "undisturbed", "found")] == [
+        "carried", "it", "6", "1"]
+
+
 @pytest.mark.parametrize(("args", "top", "words"), [
     ((), {"parallel": None}, "lacks `parallel: script`"), (("--steps", 2), {}, "at least 3"),
     ((), {"parallel": "torchrun"}, "resumes from its own files")])

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import base64
 import copy
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from ..loop.position import EPOCHS
@@ -26,6 +26,7 @@ class Hooks:
     Args:
         run: What `viaduct.join` returned.
         end_call: What the script calls instead of `run.leave()`, for the error that misses it.
+        words: Replacements in the advice of notices and errors, such as for "in state=".
 
     Example:
         ```python
@@ -33,8 +34,10 @@ class Hooks:
         ```
     """
 
-    def __init__(self, run: Run, *, end_call: str | None = None) -> None:
+    def __init__(self, run: Run, *, end_call: str | None = None,
+                 words: Mapping[str, str] | None = None) -> None:
         self._run, self._parts = run, run._parts
+        self._parts.notices.words.update(words or {})
         if end_call:
             run._end_call = end_call
 

@@ -16,6 +16,8 @@ from ..adapter import Hooks, launch
 from .adapt import OR_TORCHRUN, naming_torchrun
 from .torch_objects import all_to, bytes_of, tensor_of
 
+TRAINER_WORDS = {"in state=": "in a callback's attribute or state_dict()"}
+
 
 def site_of(rank: str) -> str:
     """rank: one of Hooks.ranks."""
@@ -49,9 +51,10 @@ class World:
 
     @naming_torchrun()
     def join(self, model: torch.nn.Module, state: Mapping[str, object], *,
-             broadcast_buffers: bool, end_call: str | None = None) -> None:
+             broadcast_buffers: bool, end_call: str | None = None,
+             words: Mapping[str, str] = TRAINER_WORDS) -> None:
         self._run = join(model, state=state, broadcast_buffers=broadcast_buffers)
-        self.hooks = Hooks(self._run, end_call=end_call)
+        self.hooks = Hooks(self._run, end_call=end_call, words=words)
 
     @naming_torchrun()
     def leave(self) -> None:

@@ -13,11 +13,18 @@ class Notices:
 
     def __init__(self, link: Link | None, rank: int, progress: Progress) -> None:
         self._link, self._rank, self._progress = link, rank, progress
+        self.words: dict[str, str] = {}     # of a framework, for those of a script's own loop
         self.expected_steps: int | None = None
         self._boundary: tuple[int, timing.Times] | None = None     # the newest, with its step
 
+    def reworded(self, text: str) -> str:
+        for own, other in self.words.items():
+            text = text.replace(own, other)
+        return text
+
     def tell(self, kind: str, text: str) -> None:
         """For the terminal and the report."""
+        text = self.reworded(text)
         if self._link:
             self._link.notice(kind, self._progress.step, text)
         elif self._rank == 0:

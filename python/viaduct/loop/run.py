@@ -17,11 +17,13 @@ from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
 from .checks.agreement import Agreement
 from .checks.egress import Egress
+from .checks.forgotten import Forgotten, Script
 from .checks.site_only import SiteOnly
 from .checks.torchrun_trace import trace
 from .data.loader import Loader
 from .data.options import UNSET
 from .errors import SourceError
+from .logged_loss import LoggedLoss
 from .mesh.site import Site, lost_peer
 from .mixture import Mixture, Openers, check_openers
 from .native.link import Link
@@ -87,6 +89,7 @@ class Run:
         self._rehearsal: Rehearsal | None = None
         self._agreement: Agreement | None = None
         self._site_only: SiteOnly | None = None
+        self._forgotten: Forgotten | None = None
         self._mixture: Mixture | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
@@ -101,6 +104,8 @@ class Run:
         self._parts = Parts(prepared, self._progress, exchanges,
                             self._egress.check_state if self._egress else None)
         self._steps = self._parts.steps
+        self._logged_loss = LoggedLoss(lambda loss: self._parts.metrics.add_loss(loss, 1.0),
+                                       functools.partial(self._record, "logged_loss"))
         if self._link or self._as_in_run:
             seeds.seed_apart(self.rank)
         if self._trace:
@@ -118,6 +123,10 @@ class Run:
             self._site_only = SiteOnly(
                 link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group)
             self._steps.observe(self._site_only.boundary)
+        script = Script(self._site.model, prepared.state, self.state, parts.loaders)
+        if self.step:
+            self._forgotten = Forgotten(script, parts.position, parts.notices.tell)
+            self._steps.observe(self._forgotten.boundary)
         if orders := os.environ.get("VIADUCT_REHEARSAL"):
             from .checks.drill import Drill
             from .checks.rehearsal import Rehearsal
@@ -125,7 +134,7 @@ class Run:
             self._rehearsal = kind(
                 orders, self._steps, site=self._site, site_name=self.site, resumed=self.resumed,
                 state=prepared.state, named=self.state, position=parts.position,
-                progress=self._progress, comm=parts.comm)
+                progress=self._progress, comm=parts.comm, script=script)
 
     def _new_feeds(self, kind: type[FeedsT]) -> FeedsT:
         return self._parts.feeds(kind, self._rehearsal.delivered if self._rehearsal else None)
@@ -400,6 +409,8 @@ class Run:
                 check_agrees(key, getattr(self._settings, key), None, "has a framework's loop")
             if self._agreement:
                 self._agreement.loop_begins(leads=self._site.rank == 0 and self._parts.group.leads)
+            if self._forgotten:
+                self._forgotten.loop_begins()
             position.enter(MANUAL, None)
             position.begin(0)
         self._begin_step()
@@ -441,6 +452,8 @@ class Run:
                 "the script has several loops. After a restart in a later one, the code between "
                 "them runs with the first weights. Save no model there, and name in state= what "
                 "that code takes from the trained model."))
+        if self._forgotten:
+            self._forgotten.loop_begins()
         self._parts.start.loop_begins(count, at)
         for index in itertools.count(at) if count is None else range(at, count):
             if position.loop != loop:
@@ -457,6 +470,8 @@ class Run:
                 raise
         steps.end_round()
         position.end(max(at, count or 0))
+        if self._forgotten:
+            self._forgotten.loop_ends()
         if self._site_only:
             self._site_only.loop_ends()
 
@@ -491,6 +506,7 @@ class Run:
         elif isinstance(only, torch.optim.Optimizer):
             only = [p for group in only.param_groups for p in group["params"]]
         amount = None if count is None else _number(count)
+        self._logged_loss.averages(has_loss=loss is not None)
         if loss is not None:
             self._parts.metrics.add_loss(loss, 1.0 if amount is None else amount)
         if self._link:
@@ -575,7 +591,8 @@ class Run:
         """Records numbers in `metrics.jsonl`, for TensorBoard and on the run page.
 
         Args:
-            **values: Numbers by name. Each is averaged over the ranks that give it.
+            **values: Numbers by name. Each is averaged over the ranks that give it. In a step,
+                `loss` is the training loss, or `logged_loss` if `average` gets a loss too.
 
         Example:
             ```python
@@ -591,12 +608,15 @@ class Run:
             self._egress.check_texts("run.log", list(values))
         for name, value in values.items():
             if name == "loss" and not self._progress.due:
-                self._parts.metrics.add_loss(value, 1.0)
-            elif self._link and self._agreement and math.isfinite(number := _number(value)):
-                step = max(self.step - (self._progress.due and not self._progress.averaged), 0)
-                self._agreement.metrics.record(
-                    "epoch_loss" if name == "loss" else name,
-                    functools.partial(self._link.value, value=number, step=step))
+                self._logged_loss.add(value)
+            else:
+                self._record("epoch_loss" if name == "loss" else name, value)
+
+    def _record(self, name: str, value: Number) -> None:
+        if self._link and self._agreement and math.isfinite(number := _number(value)):
+            step = max(self.step - (self._progress.due and not self._progress.averaged), 0)
+            self._agreement.metrics.record(
+                name, functools.partial(self._link.value, value=number, step=step))
 
     # ---- the end ----
     def export(self, *, eval: Samples | None = None, metric: Callable[..., object] | None = None,
@@ -668,6 +688,8 @@ class Run:
 
     def _fail(self, text: str, code: int = JOB_FAILED) -> None:
         assert self._link
+        if hasattr(self, "_parts"):     # the join itself may fail
+            text = self._parts.notices.reworded(text)
         self._link.fail(f"worker {self.site}/{self._site.rank}: {text}", code)
 
     def _on_exit(self, pid: int) -> None:

@@ -7,6 +7,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -34,6 +36,9 @@ Batch = TypeVar("Batch")
 LOOP = ("Write the loop as `for epoch in accelerator.epochs(N)` around `for batch in loader`, so "
         "that a restart finds its place. The loader is the first that was prepared, or the one "
         "in accelerator.epochs(N, loader).")
+WORDS = {"in state=": "in an object for accelerator.register_for_checkpointing()",
+         "loader.enumerate()": "accelerator.enumerate(loader)",
+         "run.mean(loss)": 'accelerator.reduce(loss, "mean")'}
 
 
 class Alone(accelerate.Accelerator):
@@ -137,7 +142,7 @@ class InRun(Collectives, Alone):
         handler = self.ddp_handler
         shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)
         world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
-                     broadcast_buffers=shares, end_call="accelerator.end_training()")
+                     broadcast_buffers=shares, end_call="accelerator.end_training()", words=WORDS)
 
     # ---- the loop ----
     def epochs(self, count: int, loader: Iterable[object] | None = None,
@@ -300,7 +305,20 @@ class InRun(Collectives, Alone):
             super().save_model(*args, **options)
 
     def save_state(self, output_dir: str | None = None, *args: object, **options: object) -> Any:
-        return super().save_state(output_dir, *args, **options) if world().writes else output_dir
+        if not world().writes:
+            self.project_configuration.iteration += 1       # this site may become the first
+            return output_dir
+        if self.project_configuration.automatic_checkpoint_naming and (
+                world().joined and world().run.resumed):
+            self._set_aside(f"checkpoint_{self.save_iteration}")
+        return super().save_state(output_dir, *args, **options)
+
+    def _set_aside(self, name: str) -> None:
+        """A restart repeats steps, and Accelerate refuses a folder that exists."""
+        folder = os.path.join(self.project_dir, "checkpoints", name)
+        if world().site_rank == 0 and os.path.exists(folder):
+            os.rename(folder, tempfile.mkdtemp(prefix=f"{name}.set-aside.", dir=self.project_dir))
+        self.wait_for_everyone()
 
     def load_state(self, *args: object, **options: object) -> None:
         raise RuntimeError("a run restores its own state, and only its first site has the files "

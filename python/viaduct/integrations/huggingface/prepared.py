@@ -8,6 +8,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 
 from ..adapt import naming_torchrun
+from ..held import Held
 from ..world import World, world
 from .batches import Evaluation, Prepared, Training
 from .order import give_generator
@@ -72,13 +73,21 @@ class Loader(Prepared):
 
 
 class Counter:
-    """accelerator.step, by which accumulate() counts batches."""
+    """accelerator.step, by which accumulate() counts batches, and what else the loop changes."""
 
     def __init__(self, owner: InRun) -> None:
         self._owner = owner
+        self._held = Held({}, {"project": (owner.project_configuration, ["iteration"]),
+                               "accumulation": (owner.gradient_state.plugin_kwargs, ["num_steps"])})
 
-    def state_dict(self) -> dict[str, int]:
-        return {"step": self._owner.step}
+    def kept_objects(self) -> list[object]:
+        return self._held.kept_objects()
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._owner.step, "held": self._held.save(),
+                "trigger": self._owner.flag_tensor}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._held.load(state.get("held", {}))
+        self._owner.flag_tensor = state.get("trigger")
         self._owner.step = state["step"]

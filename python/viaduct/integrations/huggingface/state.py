@@ -5,12 +5,14 @@ import collections
 import copy
 import json
 import numbers
+import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import numpy
 import torch
 
+from ..held import Held, numbers_of
 from ..torch_objects import is_stateful
 from ..world import to_json, world
 
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
             "best_global_step", "best_model_checkpoint")
-LOGS_KEPT = 2000    # of log_history: each seal copies them, so steps would get slower and slower
+BLOCK_LOGS = 500    # older entries of log_history are in blocks of bytes, which a seal copies fast
 NOT_STATE = ("train_dataset", "eval_dataset", "is_in_train", "_signature_columns",
              "model_preparation_time", "_viaduct")
 # These show or upload values, and hold nothing that the training depends on.
@@ -71,6 +73,10 @@ class Attributes:
                 changed[name] = value
         return changed
 
+    def kept_objects(self) -> list[object]:
+        """A restart need not name their plain attributes."""
+        return [self._owner]
+
     def parts(self) -> Iterator[tuple[str, Any]]:
         """For the residency guard."""
         yield from self.state_dict().items()
@@ -91,17 +97,32 @@ class Progress:
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._attributes = trainer, Attributes(trainer)
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
-        self._first = 0     # where they begin in log_history
-        self._lost = 0      # by restarts
-        self._checked: set[str] = set()     # of the history, by the residency guard
+        self._blocks: list[bytes] = []      # the entries before those
+        self._lost = 0      # entries that an earlier release did not keep
+        self._checked: set[str | bytes] = set()     # of the history, by the residency guard
+        self._held: Held | None = None
+        self._began_s = time.monotonic()
+        self.earlier_s = 0.0        # of training, before this process
         self._ended: dict[str, Any] | None = None
         self.max_steps: int = trainer.state.max_steps       # when the state was saved
         self.ended = False
         self.writes = False     # this site writes into output_dir
 
+    def hold(self) -> None:
+        """After on_train_begin, in which callbacks make their meters. Those may have samples."""
+        trainer = self._trainer
+        self._held = Held(
+            {} if world().hooks.guard else {"trainer": trainer, **named_callbacks(trainer)},
+            {"args": numbers_of(trainer.args, but=("max_steps", "num_train_epochs")),
+             "state": (trainer.state, ("logging_steps", "eval_steps", "save_steps"))})
+
+    def kept_objects(self) -> list[object]:
+        return [self._trainer, *(self._held.kept_objects() if self._held else ())]
+
     def end(self) -> None:
         self.ended, self._ended = True, None
-        self._ended = copy.deepcopy(self.state_dict())
+        self._ended = {key: value if key == "held" else copy.deepcopy(value)
+                       for key, value in self.state_dict().items()}
 
     def state_dict(self) -> dict[str, Any]:
         if self._ended:
@@ -110,36 +131,45 @@ class Progress:
         self._follow_logs(state.log_history)
         return {"counters": json.loads(to_json({name: getattr(state, name) for name in COUNTERS})),
                 "history": list(self._history), "attributes": self._attributes.state_dict(),
-                "lost_logs": self._lost + self._first,
+                "lost_logs": self._lost, "blocks": list(self._blocks),
+                "held": self._held.save() if self._held else {},
+                "runtime_s": self.earlier_s + time.monotonic() - self._began_s,
                 "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
 
     def parts(self) -> Iterator[tuple[str, Any]]:
         """For the residency guard."""
         saved = self.state_dict()
         yield from saved["attributes"].items()
-        for entry in set(saved["history"]) - self._checked:
-            yield "log_history", json.loads(entry)
-        self._checked = set(saved["history"])
+        present = {*saved["history"], *saved["blocks"]}
+        for entries in present - self._checked:
+            yield from (("log_history", json.loads(entry)) for entry in entries.splitlines())
+        self._checked = present
 
     def _follow_logs(self, logs: list[object]) -> None:
         """The last known entry is taken again, because a callback may have added to it."""
-        first = max(len(logs) - LOGS_KEPT, 0)
-        known = max(min(self._first + len(self._history), len(logs)) - 1, first)
-        moved = first - self._first
-        kept = self._history[moved:known - self._first] if moved >= 0 else []
-        self._history, self._first = [*kept, *map(to_json, logs[first + len(kept):])], first
+        if len(logs) < BLOCK_LOGS * len(self._blocks) + len(self._history):    # a callback cut it
+            self._blocks, self._history = [], []
+        del self._history[-1:]
+        self._history += map(to_json, logs[BLOCK_LOGS * len(self._blocks) + len(self._history):])
+        while len(self._history) > BLOCK_LOGS:
+            self._blocks.append("\n".join(self._history[:BLOCK_LOGS]).encode())
+            del self._history[:BLOCK_LOGS]
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state = self._trainer.state
         for name in COUNTERS:
             setattr(state, name, saved["counters"][name])
-        self._history, self._first = list(saved["history"]), 0
+        self._history, self._blocks = list(saved["history"]), list(saved.get("blocks", ()))
         self._lost = saved.get("lost_logs", 0)
         if self._lost:
             world().hooks.notice("log_history_cut", (
-                f"after a restart, trainer.state.log_history has its newest {LOGS_KEPT} entries "
-                "only. metrics.jsonl of the run has all steps"))
-        state.log_history[:] = map(json.loads, self._history)
+                f"trainer.state.log_history lacks its first {self._lost} entries, which an earlier "
+                "release did not save. metrics.jsonl of the run has all steps"))
+        older = [entry.decode() for block in self._blocks for entry in block.splitlines()]
+        state.log_history[:] = map(json.loads, older + self._history)
+        self.earlier_s = saved.get("runtime_s", 0.0)
+        if self._held:
+            self._held.load(saved.get("held", {}))
         self._attributes.load_state_dict(saved["attributes"])
         self.max_steps, self.ended = saved["max_steps"], saved["ended"]
         if self.ended:      # else this start has chosen, and the state may be another site's

@@ -144,11 +144,15 @@ class _Trainer(Base):
             flow.makes_batches = False
         return batches
 
-    def _run_epoch(self, **given: object) -> None:
+    def _run_epoch(self, **given: Any) -> None:
         """All epochs: their number and length change when sites go or come."""
+        progress = self._viaduct.progress
+        assert progress
+        progress.hold()
         for epoch in self._viaduct.epochs():
             super()._run_epoch(**{**given, "epoch": epoch, "steps_in_epoch": ENDLESS,
-                                  "num_update_steps_per_epoch": ENDLESS})
+                                  "num_update_steps_per_epoch": ENDLESS,
+                                  "start_time": given["start_time"] - progress.earlier_s})
         self.control.should_training_stop = True
 
     def get_batch_samples(self, epoch_iterator: Iterator[object], num_batches: int,
@@ -316,13 +320,17 @@ class _Trainer(Base):
     def _folder(self, step: int) -> str:
         return os.path.join(self.args.output_dir, f"checkpoint-{step}")
 
-    def _finalize_training(self, *args: object, **options: object) -> Any:
+    def _finalize_training(self, trial: object, num_train_samples: float, start_time: float,
+                           *args: object, **options: object) -> Any:
+        """The runtime and the speeds are those of the whole run, as the steps are."""
+        start_time -= self._viaduct.progress.earlier_s if self._viaduct.progress else 0
         best = self.state.best_model_checkpoint
         if best and self.args.should_save and not self.args.load_best_model_at_end and (
                 not os.path.isdir(best)):
             self.state.best_model_checkpoint = None     # from before this site came
         with world().inside_site():
-            return super()._finalize_training(*args, **options)
+            return super()._finalize_training(trial, num_train_samples, start_time, *args,
+                                              **options)
 
     def _load_best_model(self) -> None:
         self._viaduct.best.load()

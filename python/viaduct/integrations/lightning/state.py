@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any, Callable
 import torch
 
 from ...adapter import has_state
+from ..held import Held, is_meter, numbers_of
 from ..torch_objects import is_stateful
+from .logs import Logs
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -29,7 +31,9 @@ OF_TRAINER = ("should_stop", "accumulate_grad_batches", "fit_loop.epoch_loop._ba
               *(f"_logger_connector._{name}" for name in (
                   "callback_metrics", "logged_metrics", "progress_bar_metrics", "current_fx",
                   "first_loop_iter")))
-OF_CHECKPOINT = ("_last_global_step_saved", "_defer_save_until_validation", "current_score")
+OF_CHECKPOINT = ("_last_global_step_saved", "_defer_save_until_validation", "current_score",
+                 "_last_checkpoint_saved")
+SETTINGS = ("gradient_clip_val", "check_val_every_n_epoch", "log_every_n_steps")
 OF_METRIC = ("_update_count", "_computed")
 OF_RESULT = (*OF_METRIC, "has_reset", "cumulated_batch_size")
 OF_META = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph",
@@ -81,9 +85,14 @@ class Attributes:
         self._owner, self._ignored, self._tell = owner, ignored, tell
         self._first = {name: (value, _mark(value)) for name, value in self._all().items()}
         self._changed: set[str] = set()
-        self._told: set[str] = set()
+        # Held restores the meters.
+        self._told = {name for name, value in self._all().items() if is_meter(value)}
         #: Modules, generators and whatever has a state_dict().
         self.helpers = {name: value for name, value in self._all().items() if has_state(value)}
+
+    def kept_objects(self) -> list[object]:
+        """A restart need not name their plain attributes."""
+        return [self._owner]
 
     def _all(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self._owner).items()
@@ -112,12 +121,16 @@ class Attributes:
 
 
 class Loops:
-    """The trainer's counters, and the values of self.log and of torchmetrics."""
+    """The trainer's counters, the values of self.log and of torchmetrics, and the logs."""
 
-    def __init__(self, trainer: Trainer, package: str, metrics: Mapping[str, Metric]) -> None:
-        self._trainer, self._metrics = trainer, metrics
+    def __init__(self, trainer: Trainer, package: str, metrics: Mapping[str, Metric], held: Held,
+                 logs: Logs | None) -> None:
+        self._trainer, self._metrics, self._held, self._logs = trainer, metrics, held, logs
         self._result: Any = importlib.import_module(
             f"{package}.trainer.connectors.logger_connector.result")
+
+    def kept_objects(self) -> list[object]:
+        return [*self._metrics.values(), *self._held.kept_objects()]
 
     def _collections(self) -> list[Any]:
         loop = self._trainer.fit_loop.epoch_loop
@@ -130,6 +143,7 @@ class Loops:
                 "trainer": {path: operator.attrgetter(path)(trainer) for path in OF_TRAINER},
                 "metrics": {name: {**metric.metric_state, **_get(metric, OF_METRIC)}
                             for name, metric in self._metrics.items()},
+                "held": self._held.save(), "logs": self._logs.save() if self._logs else {},
                 # With their order, in which the ranks reduce them.
                 "logged": [{key: self._describe(result) for key, result in results.items()}
                            for results in self._collections()]}
@@ -138,6 +152,9 @@ class Loops:
         for path, value in state["progress"].items():
             operator.attrgetter(path)(self._trainer.fit_loop).load_state_dict(value)
         _set(self._trainer, state["trainer"])
+        self._held.load(state.get("held", {}))
+        if self._logs and "logs" in state:
+            self._logs.load(state["logs"])
         for name, metric in self._metrics.items():
             _set(metric, state["metrics"][name])
         for results, saved in zip(self._collections(), state["logged"]):
@@ -184,28 +201,41 @@ class Saver:
 
         own["best_k_models"] = {moved(path): score for path, score in own["best_k_models"].items()}
         callback.load_state_dict({key: moved(value) for key, value in own.items()})
-        _set(callback, state["more"])
+        more = {"_last_checkpoint_saved": own["best_model_path"] or own["last_model_path"],
+                **state["more"]}        # earlier releases did not save it
+        _set(callback, {key: moved(value) for key, value in more.items()})
 
 
 def state_of(trainer: Trainer, pl: ModuleType, site: str, metrics: Mapping[str, Metric],
-             tell: Callable[[str], None]) -> dict[str, Any]:
+             tell: Callable[[str], None], logs: Logs | None) -> dict[str, Any]:
     """The entries of run.state. `pl` is Lightning's package."""
     module = trainer.lightning_module
+    state: dict[str, Any]
     state = {"optimizers": list(trainer.optimizers), "precision": trainer.precision_plugin,
              "schedules": [config.scheduler for config in trainer.lr_scheduler_configs],
-             "loops": Loops(trainer, pl.__name__, metrics), "datamodule": trainer.datamodule}
+             "loops": None, "datamodule": trainer.datamodule}
     inherited = {*vars(pl.LightningModule()), "_hparams", "_hparams_name", "_hparams_initial"}
     attributes = {"module": Attributes(module, inherited, tell)}
+    owners: dict[str, object] = {"module": module}
+    settings: dict[str, tuple[object, list[str]]]
+    settings = {"trainer": (trainer, list(SETTINGS)), "hparams": numbers_of(module.hparams)}
+    if trainer.datamodule is not None:
+        settings["datamodule"] = numbers_of(trainer.datamodule)
     for i, callback in enumerate(trainer.callbacks):
         kind = type(callback)
         name = f"{kind.__name__}-{[type(each) for each in trainer.callbacks[:i]].count(kind)}"
+        is_scripts = not (kind.__module__.startswith(pl.__name__)
+                          or isinstance(callback, pl.callbacks.ProgressBar))
+        if is_scripts:
+            owners[name] = callback
         if isinstance(callback, pl.callbacks.ModelCheckpoint):
+            settings[name] = numbers_of(callback, but=("_last_time_checked", *OF_CHECKPOINT))
             state[name] = Saver(callback, site)
         elif kind.state_dict is not pl.Callback.state_dict:
             state[name] = callback
-        elif not (kind.__module__.startswith(pl.__name__)
-                  or isinstance(callback, pl.callbacks.ProgressBar)):
+        elif is_scripts:
             attributes[name] = Attributes(callback, set(), tell)
+    state["loops"] = Loops(trainer, pl.__name__, metrics, Held(owners, settings), logs)
     for name, each in attributes.items():
         state.update({name: each, f"{name}-helpers": each.helpers})
     return state

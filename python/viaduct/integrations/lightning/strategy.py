@@ -23,6 +23,7 @@ from ..export_defaults import of_lightning
 from ..torch_objects import nested
 from . import state as lightning_state
 from .fit import Fit, hooks_of
+from .logs import Logs
 
 if TYPE_CHECKING:
     from types import FrameType, ModuleType
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from lightning.pytorch.strategies import DDPStrategy
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+WORDS = {"in state=": "in a buffer or an attribute of the LightningModule"}
 TUNE_BEFORE = "It trains and then rewinds. Find the value without this strategy, and set it."
 CALLBACKS = {       # that cannot work, and the way out
     "BatchSizeFinder": TUNE_BEFORE, "LearningRateFinder": TUNE_BEFORE,
@@ -258,9 +260,11 @@ class _Strategy:
         if launch().site and self._sigterm is not None:
             # Lightning would end the script in an orderly way, which the run takes for a failure.
             signal.signal(signal.SIGTERM, self._sigterm)
-        tell = functools.partial(Hooks(self.run).notice, "state_not_named")
+        notice = Hooks(self.run, words=WORDS).notice
+        tell = functools.partial(notice, "state_not_named")
+        logs = None if _is_trial() else Logs(trainer, self.pl, self.run.site, notice)
         self.run.state.update(lightning_state.state_of(trainer, self.pl, self.run.site,
-                                                       self._metrics, tell))
+                                                       self._metrics, tell, logs))
         self.fit.start()
 
     @contextlib.contextmanager

@@ -24,6 +24,7 @@ from ..stepping.steps import Steps
 from ..sync.communicator import Communicator
 from ..tensors import devices, generators
 from . import rehearsal_values
+from .forgotten import Script
 from .rehearsal_values import flatten, text_of
 
 TIMED_PARAMETERS = 1_000_000    # on CPUs, the step of a smaller model shows only fixed costs
@@ -34,11 +35,11 @@ class Rehearsal:
 
     def __init__(self, orders: str, steps: Steps, *, site: Site, site_name: str, resumed: bool,
                  state: State, named: Mapping[str, object], position: Position, progress: Progress,
-                 comm: Communicator) -> None:
+                 comm: Communicator, script: Script) -> None:
         fields = json.loads(orders)
         self._steps, self._site, self._comm = steps, site, comm
         self._state, self._named, self._parameters = state, named, state.parameters()
-        self._position, self._progress = position, progress
+        self._position, self._progress, self._script = position, progress, script
         self._halt_step = fields["halt"]
         self._kill_step = None if resumed else fields["kill"] or None
         life = fields["life"] + (resumed and bool(fields["kill"]))
@@ -88,10 +89,12 @@ class Rehearsal:
     def boundary(self) -> None:
         if self._step == self._progress.step:       # the script has left a loop for the next
             return
-        self._step = self._progress.step
+        has_stepped, self._step = self._step is not None, self._progress.step
         self._counts.clear()
         if not self._is_timed:
             self._write_state()
+            if has_stepped:     # by now, a restart has made again what each step overwrites
+                self._write("carried", self._script.lasting(), at_boundary=True)
         if self._step >= self._halt_step:
             self.halt()
 
@@ -133,6 +136,7 @@ class Rehearsal:
 
     def watch(self, loop: Iterator[int]) -> Iterator[int]:
         """What stands behind a loop must not run: it would save a half-trained model."""
+        self._script.loop_begins()
         try:
             yield from loop
         except GeneratorExit:

@@ -115,7 +115,7 @@ def breaks() -> bool:
         "POP_TOP", "POP_ITER")
 
 
-def _is_scripts(kind: type) -> bool:
+def is_scripts(kind: type) -> bool:
     path = getattr(sys.modules.get(kind.__module__), "__file__", None)
     return bool(path) and not _is_library(str(path))
 
@@ -128,7 +128,7 @@ def _reachable(name: str, value: object, depth: int) -> Iterator[tuple[str, obje
         inner = ((f"{name}[{text_of(key)}]", item) for key, item in value.items())
     elif isinstance(value, SEQUENCES) and len(value) <= SHOWN_ITEMS:
         inner = ((f"{name}[{i}]", item) for i, item in enumerate(value))
-    elif _is_scripts(type(value)):
+    elif is_scripts(type(value)):
         inner = ((f"{name}.{key}", item) for key, item in getattr(value, "__dict__", {}).items()
                  if not (isinstance(value, torch.nn.Module) and key.startswith("_")))
     for path, item in list(inner) if depth else ():

@@ -1,0 +1,221 @@
+"""Which values a script's source carries from one step to the next. Pure."""
+from __future__ import annotations
+
+import argparse
+import ast
+import contextlib
+import operator
+import re
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+LOOPS = (ast.For, ast.While)
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+COMPARISONS: dict[type, Any] = {
+    ast.Eq: operator.eq, ast.NotEq: operator.ne, ast.Gt: operator.gt, ast.Is: operator.is_,
+    ast.IsNot: operator.is_not, ast.In: lambda item, items: item in items}
+SETTINGS = (type(None), bool, int, float, str, argparse.Namespace)
+SHOWS = re.compile(r"p?print.*|log|log_(metric|dict|scalar).*|info|debug|warning|write|flush|plot"
+                   r"|display|add_scalars?|set_postfix.*|set_description.*")
+
+
+class Loop(NamedTuple):
+    line: int
+    in_body: bool           # the line that was asked for, as opposed to the header
+    assigned: set[str]
+    carried: set[str]       # an iteration, or the code behind the loop, reads an earlier value
+    index: str | None       # of a plain enumerate()
+
+
+def _names(node: ast.AST, context: type) -> set[str]:
+    """Of this scope."""
+    if isinstance(node, ast.Name):
+        return {node.id} if isinstance(node.ctx, context) else set()
+    if isinstance(node, (*FUNCTIONS, ast.ClassDef)):
+        return set()
+    found = {name for child in ast.iter_child_nodes(node) for name in _names(child, context)}
+    for each in node.generators if isinstance(node, COMPREHENSIONS) else ():
+        found -= _names(each.target, ast.Store)
+    if isinstance(node, ast.AugAssign):
+        found |= _names(node.target, ast.Store)
+    return found
+
+
+def _read_first(block: Iterable[ast.AST], known: set[str]) -> set[str]:
+    """The names that a block reads before it sets them. Adds those that it always sets to `known`.
+
+    An inner loop counts as running at least once.
+    """
+    found: set[str] = set()
+    for node in block:
+        if isinstance(node, ast.If):
+            found |= _read_first([node.test], known)
+            one, other = set(known), set(known)
+            found |= _read_first(node.body, one) | _read_first(node.orelse, other)
+            known |= one & other
+        elif isinstance(node, ast.For):
+            found |= _read_first([node.iter, node.target, *node.body, *node.orelse], known)
+        elif isinstance(node, (ast.While, ast.With, ast.Try, ast.ExceptHandler)):
+            found |= _read_first(ast.iter_child_nodes(node), known)
+        else:
+            found |= _names(node, ast.Load) - known
+            known |= _names(node, ast.Store)
+    return found
+
+
+def _word(node: ast.AST) -> str:
+    """`best` of best, self.best, my["best"] and best[i]."""
+    if isinstance(node, ast.Subscript):
+        key = getattr(node.slice, "value", None)
+        return key if isinstance(key, str) else _word(node.value)
+    return str(getattr(node, "attr", None) or getattr(node, "id", ""))
+
+
+def _root(node: ast.AST) -> str:
+    while isinstance(node, (ast.Attribute, ast.Subscript)):
+        node = node.value
+    return str(getattr(node, "id", ""))
+
+
+def _shows(node: ast.AST) -> bool:
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and bool(
+        SHOWS.fullmatch(_word(node.value.func)))
+
+
+class Source:
+    """One file. Text that is no Python has no loops and no names."""
+
+    def __init__(self, text: str) -> None:
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")     # Python has shown them when it ran the file
+                self._nodes = list(ast.walk(ast.parse(text)))
+        except (SyntaxError, ValueError):
+            self._nodes = []
+        self._parents = {child: node for node in self._nodes
+                         for child in ast.iter_child_nodes(node)}
+        self._stores = [node for node in self._nodes
+                        if isinstance(getattr(node, "ctx", None), ast.Store)]
+        #: The variables, attributes and keys that a function or a loop reads and then sets.
+        self.updated = {word for node in self._nodes if isinstance(node, (*FUNCTIONS, *LOOPS))
+                        for word in self._updated_in(node)}
+
+    def _above(self, node: ast.AST) -> Iterator[ast.AST]:
+        while node in self._parents:
+            node = self._parents[node]
+            yield node
+
+    def _statement(self, node: ast.AST) -> ast.stmt:
+        return next(each for each in self._above(node) if isinstance(each, ast.stmt))
+
+    def _updated_in(self, scope: ast.AST) -> Iterator[str]:
+        nodes = list(ast.walk(scope))
+        shared = {name for node in nodes if isinstance(node, (ast.Global, ast.Nonlocal))
+                  for name in node.names}
+        places = [node for node in nodes if isinstance(node, (ast.Attribute, ast.Subscript))
+                  or (isinstance(node, ast.Name) and node.id in shared)]
+        stored = {_word(node) for node in places if isinstance(node.ctx, ast.Store)}
+        is_read: dict[str, bool] = {}       # at its first use
+        for node in sorted((node for node in places if _word(node) in stored), key=lambda node: (
+                self._statement(node).lineno, isinstance(node.ctx, ast.Store))):
+            reads = isinstance(node.ctx, ast.Load) or isinstance(self._parents[node], ast.AugAssign)
+            if is_read.setdefault(ast.unparse(node), reads) and isinstance(node.ctx, ast.Store):
+                yield _word(node)
+
+    def loops_at(self, line: int) -> list[Loop]:
+        """Those around a line in its function, the innermost first."""
+        around = [node for node in self._nodes if isinstance(node, (*LOOPS, ast.FunctionDef))
+                  and node.lineno <= line <= (node.end_lineno or 0)]
+        found = []
+        for node in reversed(around):
+            if not isinstance(node, LOOPS):
+                break
+            found.append(self._loop(node, line))
+        return found
+
+    def _loop(self, node: ast.For | ast.While, line: int) -> Loop:
+        always: set[str] = set()
+        head = node.target if isinstance(node, ast.For) else node.test
+        read = _read_first([head, *node.body, *self._behind(node)], always)
+        assigned, index = _names(node, ast.Store), None
+        if isinstance(node, ast.For) and isinstance(head, ast.Tuple) and any(
+                isinstance(call, ast.Call) and getattr(call.func, "id", "") == "enumerate"
+                and all(isinstance(start, ast.Constant) for start in (
+                    *call.args[1:], *(each.value for each in call.keywords)))
+                for call in ast.walk(node.iter)):
+            index = _word(head.elts[0])
+        return Loop(node.lineno, line >= node.body[0].lineno, assigned, assigned & read, index)
+
+    def _behind(self, node: ast.AST) -> Iterator[ast.AST]:
+        for above in self._above(node):
+            for block in getattr(above, "body", []), getattr(above, "orelse", []):
+                if node in block:
+                    yield from block[block.index(node) + 1:]
+            if isinstance(above, FUNCTIONS):
+                return
+            node = above
+
+    def _setting(self, node: ast.AST, variables: Mapping[str, object]) -> Any:
+        """The value of a simple expression of options. LookupError: it may change."""
+        if isinstance(node, ast.Constant):
+            return node.value
+        if isinstance(node, ast.Compare) and len(node.ops) == 1:
+            return COMPARISONS[type(node.ops[0])](*(
+                self._setting(each, variables) for each in (node.left, *node.comparators)))
+        stores = [each for each in self._stores if _word(each) == _word(node)]
+        value: Any = self
+        if isinstance(node, ast.Attribute) and not stores:
+            value = vars(self._setting(node.value, variables))[node.attr]
+        elif isinstance(node, ast.Name) and len(stores) == 1 and not any(
+                isinstance(each, LOOPS) for each in self._above(stores[0])):
+            value = variables[node.id]
+        if type(value) in SETTINGS or (type(value) is list and stores and (
+                "argv" in ast.unparse(self._statement(stores[0])))):
+            return value
+        raise LookupError
+
+    def _is_turned_off(self, node: ast.AST, variables: Mapping[str, object]) -> bool:
+        """Whether an option of the script keeps this code from running."""
+        for above in self._above(node):
+            tests: list[ast.expr] = []
+            if isinstance(above, ast.BoolOp) and isinstance(above.op, ast.And):
+                tests = above.values
+            elif (isinstance(above, ast.If) and node in above.body) or (
+                    isinstance(above, ast.IfExp) and node is above.body):
+                tests = [above.test]
+            for test in tests:
+                with contextlib.suppress(LookupError, TypeError):
+                    if not self._setting(test, variables):
+                        return True
+            node = above
+        return False
+
+    def acts(self, name: str, variables: Mapping[str, object]) -> bool:
+        """Whether the script does more with a variable than to update it and to show it."""
+        followed: set[str] = set()
+
+        def is_used(name: str) -> bool:
+            if name in followed:
+                return False
+            followed.add(name)
+            return any(does(self._statement(node)) for node in self._nodes
+                       if isinstance(node, ast.Name) and node.id == name
+                       and isinstance(node.ctx, ast.Load)
+                       and not self._is_turned_off(node, variables))
+
+        def does(node: ast.AST) -> bool:
+            if isinstance(node, ast.If):
+                return any(map(does, node.body + node.orelse))
+            if isinstance(node, (ast.Assign, ast.AugAssign)):
+                targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+                return any(is_used(each.id) if isinstance(each, ast.Name)
+                           else _root(each) not in followed
+                           for target in targets for each in getattr(target, "elts", [target]))
+            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and (
+                    _word(node.value.func) in ("append", "extend", "update", "reset", "clear")):
+                return is_used(_root(node.value.func))
+            return not _shows(node)
+
+        return is_used(name)

@@ -1,0 +1,97 @@
+"""A restart restores what a framework holds, and names what else has begun again."""
+import argparse
+import csv
+import json
+import random
+import re
+
+import harness
+import own_runs
+import pytest
+from loop import forks
+
+from viaduct.loop.checks.carried import Source
+
+
+@pytest.fixture(scope="module")
+def path(frameworks):
+    with forks.path("lightning.pytorch", "transformers.trainer") as made:
+        yield made
+
+
+@pytest.fixture
+def restarted(path, workspace):
+    def run(kind, advice):
+        """The script's result, and the names in the notices."""
+        spec = own_runs.write_spec(workspace, own_runs.HERE / "forgetting_job.py", workspace, kind)
+        report = own_runs.completed(spec, PATH=path)
+        assert (report["steps"], len(list(workspace.glob("killed-?")))) == (12, 2)
+        names = set()
+        for notice in report["notices"]:
+            found = re.search(r"these variables: (.*)\. If", notice["text"])
+            assert found and advice in notice["text"], notice
+            names.update(found[1].split(", "))
+        first, other = (json.loads(each.read_text()) for each in workspace.glob("result-?.json"))
+        assert first == other
+        return first, names
+
+    return run
+
+
+def test_own_loop(restarted, workspace):
+    assert restarted("own", "in state=") == ({"steps": 12}, {
+        "best", "total", "history", "meter.count", "half.lost", "twin.bias", "noise", "calls",
+        "net.passes"})
+    lines = harness.json_lines(workspace / "run/metrics.jsonl")
+    assert {line["loss"] for line in lines if "loss" in line} == {2.0}
+    assert set(re.findall(r'"logged_loss": ([\d.]+)', json.dumps(lines))) == {"5"}
+
+
+def test_accelerate(restarted, workspace):
+    assert restarted("accelerate", "register_for_checkpointing") == (
+        {"trigger": True}, {"updates", "half.kept", "calls", "net.module.passes"})
+    assert sorted(each.name for each in workspace.glob("checkpoints/*")) == [
+        f"checkpoint_{i}" for i in range(3)]
+
+
+def test_trainer(restarted):
+    chance = random.Random(1)
+    drawn = [chance.random() for _ in range(12)][-1]
+    assert restarted("trainer", "a callback's attribute") == (
+        {"is_whole": True, "count": 12, "drawn": drawn, "norm": 13}, {"calls", "made.model.passes"})
+
+
+def test_lightning(restarted, workspace):
+    assert restarted("lightning", "LightningModule") == (
+        {"count": 12, "beta": 12, "level": 12, "last": 4}, {"calls", "module.net.passes"})
+    assert len(list(workspace.glob("board/version_0/events.*"))) == 2, "one of each start"
+    for name, column in ("next", "rising"), ("next", "extra"), ("set", "rising"):
+        (file,) = workspace.glob(f"{name}/*/metrics.csv")
+        rows = csv.DictReader(file.read_text().splitlines())
+        assert [int(row["step"]) for row in rows if row[column]] == list(range(12))
+
+
+@pytest.mark.parametrize(("body", "carries", "acts"), [
+    ("n += 1; print(n)", True, False),
+    ("n += 1\n if n % 9 == 0: mean = 1 / n; run.log(mean=mean)", True, False),
+    ("n += 1\n if n > 9: break", True, True),
+    ("n += 1\n if args.limit is not None and n > args.limit: break", True, False),
+    ("n += 1\n if args.warm: use(n)", True, True),
+    ("n += 1\n if x: use(n)", True, True),
+    ("rate = 1 / n; group['lr'] = rate; n = x", True, True),
+    ("if x: n = x\nsave(n)", True, True),
+    ("n = x\nsave(n)", False, True),
+    ("if x: n = 1\n else: n = 2\n use(n)", False, True),
+    ("with open(x) as n: use(n)", False, True),
+    ("use([n for n in x]); n = 1", False, True)])
+def test_what_a_loop_carries_and_uses(body, carries, acts):
+    source = Source(f"args = parse()\nfor x in loader:\n {body}")
+    variables = {"args": argparse.Namespace(limit=None, warm=True), "x": 0}
+    assert ("n" in source.loops_at(2)[0].carried, source.acts("n", variables)) == (carries, acts)
+
+
+@pytest.mark.parametrize(("batches", "index"), [
+    ("tqdm(enumerate(loader, 1))", "i"), ("loader.enumerate()", None),
+    ("enumerate(loader, start=run.step)", None)])
+def test_only_a_plain_enumerate_begins_again(batches, index):
+    assert Source(f"for i, x in {batches}:\n pass").loops_at(1)[0].index == index
