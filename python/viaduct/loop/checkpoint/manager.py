@@ -77,6 +77,10 @@ class CheckpointManager:
         self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
+        self.reached_step = 0       # of the newest boundary
+        self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
+        if site.rank == 0:
+            self._stop_note.unlink(missing_ok=True)
         threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
 
     @property
@@ -171,7 +175,8 @@ class CheckpointManager:
 
     def _obey(self) -> None:
         order = self._link.order()
-        if order is None:
+        if order is None:       # a checkpoint may have the committed seal already
+            self._note_stop(self._kept)
             return
         version, step = order
         with self._lock:
@@ -179,6 +184,7 @@ class CheckpointManager:
                                                leaves=self._last_step is not None)
             label = None if slot is None else self.slots[slot]
             saving = self.save(label) if label else None
+        self._note_stop(slot)
         if not saving and step == self._last_step:       # the script's thread is saving that
             saving = self._last_saving.result()
         if saving and self._site.rank:      # rank 0 sees the files of all
@@ -189,6 +195,14 @@ class CheckpointManager:
             saved = any(found["step"] == step for found in self.checkpoints.labels(True))
             self._link.saved(step, False, "" if saved else
                              "this site had not finished that step, so it saved nothing")
+
+    def _note_stop(self, slot: int | None) -> None:
+        """run/resume_line.c tells from this file how many steps a resume repeats."""
+        label = None if slot is None else self.slots[slot]
+        if label and self._site.rank == 0 and self.reached_step > label["step"]:
+            with contextlib.suppress(OSError):
+                self._stop_note.touch(0o600)
+                self._stop_note.write_text(f"{label['step']} {self.reached_step}\n")
 
     def _show_progress(self, saving: Future[None]) -> None:
         """The coordinator waits for a checkpoint as long as its files change, or are hashed."""
