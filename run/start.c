@@ -255,6 +255,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         return err_wrap(err, "checkpoint.to");
     TRY(check_gpus(&s->job.spec, err));
     TRY(kubernetes_check(&s->job.spec, err));
+    TRY(export_trial(&s->job, dir, resume, err));
     TRY(recovery_check_idle(dir, err));
     if (resume)
         TRY(takeover_fence(dir, &s->job.spec, err));
