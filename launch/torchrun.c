@@ -43,10 +43,24 @@ static void print_text(FILE *f, const char *before, const char *text)
     fputs(text ? "\"" : "", f);
 }
 
+/* For python/viaduct/world/export/outlook.py. */
+static void print_export(FILE *f, const struct job_spec *s)
+{
+    const char *formats[SCRIPT_FORMATS];
+    if (!s->has_export || !job_export_needs_script(s))
+        return;
+    job_script_formats(s, formats);
+    fputs(", \"export\": {\"formats\": \"", f);
+    for (unsigned i = 0; i < SCRIPT_FORMATS; i++)
+        fprintf(f, " %s", formats[i] ? formats[i] : "");
+    fprintf(f, "\", \"script\": %s}", s->export_file ? "true" : "false");
+}
+
 static void print_torchrun(FILE *f, const struct job_spec *s)
 {
     const struct job_worker *w = &s->worker;
     print_text(f, ", \"torchrun\": {\"folder\": ", s->checkpoint_folder);
+    print_export(f, s);
     fprintf(f, ", \"resume_args\": %s", w->resume_args ? "[" : "null");
     for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++)
         print_text(f, i ? ", " : "", w->resume_args[i]);

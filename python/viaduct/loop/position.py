@@ -29,6 +29,7 @@ class Position:
     def __init__(self, goal: Place | None = None) -> None:
         self.goal = goal
         self.kind: str | None = None     # of the loop that is under way
+        self.last_kind: str | None = None   # also when it is over
         self.loop = 0                       # counts the loops that the script has entered
         self.count: int | None = None
         self.at = 0
@@ -52,7 +53,7 @@ class Position:
     def enter(self, kind: str, count: int | None, step: int = 0) -> int | None:
         """The first index of a loop; None: the goal lies behind this loop."""
         self.kind, self.count, self.at, self.broke = kind, count, 0, False
-        self.loop += 1
+        self.loop, self.last_kind = self.loop + 1, kind
         goal = self.goal
         self.first_steps = list(goal["first_steps"]) if goal else [*self.first_steps, step]
         if goal and self.loop < goal["loop"]:

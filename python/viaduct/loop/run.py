@@ -15,6 +15,7 @@ import torch
 
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
+from .checks import step_limit
 from .checks.agreement import Agreement
 from .checks.egress import Egress
 from .checks.forgotten import Forgotten, Script
@@ -32,6 +33,7 @@ from .progress import Progress
 from .settings import DataSource, Settings, check_agrees
 from .stepping.assembly import FeedsT, Parts, Prepared
 from .stepping.batches import Feeds, RunLoader
+from .stepping.schedules import Schedules
 from .sync.buffers import shares_by_default
 
 if TYPE_CHECKING:
@@ -106,6 +108,11 @@ class Run:
         self._steps = self._parts.steps
         self._logged_loss = LoggedLoss(lambda loss: self._parts.metrics.add_loss(loss, 1.0),
                                        functools.partial(self._record, "logged_loss"))
+        self._schedules = Schedules(
+            self.state, position=self._parts.position, progress=self._progress,
+            loaders=self._parts.loaders, group=self._parts.group, notices=self._parts.notices,
+            has_step_limit=step_limit.in_callers)
+        self._steps.observe(self._schedules.boundary)
         if self._link or self._as_in_run:
             seeds.seed_apart(self.rank)
         if self._trace:
@@ -197,6 +204,21 @@ class Run:
         return self._progress.step
 
     @property
+    def progress(self) -> float:
+        """The part of the loop that lies before the present step, however many sites take part.
+
+        Returns:
+            From 0 to 1, and the same on all ranks. In `epochs`, it counts the samples of
+                `loader`; with data that have no length, whole epochs. In `steps`, it counts steps.
+
+        Example:
+            ```python
+            optimizer.param_groups[0]["lr"] = 0.01 * (1 - run.progress)
+            ```
+        """
+        return self._schedules.fraction()
+
+    @property
     def resumed(self) -> bool:
         """Whether this process goes on from a saved state.
 
@@ -213,7 +235,7 @@ class Run:
     # ---- data ----
     def loader(self, data: Samples | Shards, batch_size: int | None = UNSET,
                shuffle: bool | None = None, seed: int | None = None, **options: object) -> Loader:
-        """Divides data among the ranks of all sites. Call it once, before the loop.
+        """Divides data among the ranks of all sites. Call it before the loop, or in each epoch.
 
         Args:
             data: A data set, a stream, `viaduct.Shards`, or a DataLoader, whose options it takes.
@@ -231,12 +253,9 @@ class Run:
             ```
         """
         self._check_no_sources("run.loader")
-        if self._parts.position.kind == EPOCHS:
-            raise RuntimeError("run.loader(...) was called inside the loop. Call it once, before "
-                               "the loop: each `for batch in loader` is the next pass.")
         loader = RunLoader(self._feeds, data, batch_size=batch_size, shuffle=shuffle, seed=seed,
                            **options)
-        self._parts.loaders.append(loader)
+        self._feeds.add(loader)
         return loader
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
@@ -435,6 +454,8 @@ class Run:
         self._check_sources()
         steps, position = self._steps, self._parts.position
         steps.end_step()
+        self._feeds.drop_epoch_loaders()
+        self._schedules.loop_begins()
         if not self.resumed:
             batch = self._parts.comm.global_batch()
             check_agrees("batch", self._settings.batch, batch,
@@ -468,6 +489,7 @@ class Run:
                 if position.loop == loop and not self._left:
                     position.end(index + (kind == EPOCHS or self._progress.averaged), broke=True)
                 raise
+            self._feeds.drop_epoch_loaders()
         steps.end_round()
         position.end(max(at, count or 0))
         if self._forgotten:
@@ -517,6 +539,7 @@ class Run:
         look = functools.partial(self._rehearsal.averages, loss) if self._rehearsal else None
         self._parts.weights.average(only, amount, look)
         self._progress.note_average(self._present_epoch())
+        self._schedules.averaged()
         if self._agreement:
             self._agreement.averaged(self.step)
         if self._trace:
@@ -673,6 +696,7 @@ class Run:
             self._trace.halt()
         if self._rehearsal:
             self._rehearsal.end()
+        self._schedules.leave()
         self._steps.leave()
         self._left = True
         self._parts.weights.close()

@@ -50,6 +50,7 @@ class Settings(NamedTuple):
     sources: tuple[DataSource, ...] = ()
     home: str = ""                  # with sources: the site of the machine that starts the run
     paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
+    ranks: tuple[int, ...] = ()     # of each of `sites`
 
     @property
     def restricts(self) -> bool:
@@ -92,7 +93,7 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
-                    paced=not checkpoint["ram_every"],
+                    paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),
                                              each["waits"]) for each in spec.get("sources", ())))

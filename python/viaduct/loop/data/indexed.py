@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import Subset
 
 from ..errors import DataError
-from .fetching import Draws, mixed, pipeline, seed_host
+from .fetching import Draws, mixed, pinned, pipeline, seed_host
 from .options import Recipe, nested
 from .records import Notes
 from .sampler import Deal, Dealer, batch_count
@@ -116,6 +116,7 @@ class IndexedFeed:
         self._pipeline = pipeline(Batches(recipe), recipe.workers, recipe.fetching, self._tasks)
         self._batches: Iterator[Any] | None = None
         self._expected: Any = None
+        self.newest: list[Any] = []     # the pass and the places of that batch
         if recipe.chooser is not None and Order(recipe, 0).mark != Order(recipe, 0).mark:
             raise DataError(
                 f"run.loader: {type(recipe.chooser).__name__} gives another order each time, so "
@@ -167,9 +168,17 @@ class IndexedFeed:
                                             reader)
             self._batches = iter(self._pipeline)
         self._expected = deal.number, deal.mark(), index + 1
-        samples = self._weigh(deal.number, deal.places(index, reader))
+        self.newest = [deal.number, deal.places(index, reader)]
+        samples = self._weigh(*self.newest)
         self.book.take(deal)
         return next(self._batches), samples
+
+    def again(self, number: int, places: list[int]) -> Any:
+        """A batch that was taken before a restart. The sealed generators have drawn for it."""
+        seed = mixed(self._run_seed, self._recipe.seed, number, places[0])
+        with Draws(seed).active():
+            batch = Batches(self._recipe)[seed, self._order(number).indices(places)]
+        return pinned(batch, self._recipe.fetching)
 
     def compare(self, notes: Notes) -> None:
         """The book compares all that there is."""

@@ -14,9 +14,10 @@ import torch
 
 from ..errors import DataError
 from .indexed import IndexedFeed
-from .options import UNSET, Recipe, recipe_of
+from .options import UNSET, Recipe, attributes_of, recipe_of
+from .portions import Portions, among, site_of
 from .records import LoaderNote, Notes
-from .sampler import Json
+from .sampler import Dealer, Json, batch_count
 from .shard_batches import ShardedFeed
 from .source_batches import MixedFeed
 from .streams import StreamFeed
@@ -57,6 +58,8 @@ def _setup_of(recipe: Recipe) -> dict[str, Json]:
              "shuffle": recipe.shuffle,
              "seed": recipe.seed if recipe.shuffle or recipe.is_stream else None,
              "batch_size": recipe.batch_size, "drop_last": recipe.drop_last}
+    if recipe.is_stream and getattr(recipe.dataset, "orders_by_batch_size", False) is True:
+        setup["batch size of the stream"] = recipe.batch_size
     if recipe.shards:
         setup.update({"kind of data": "shards", SHARDS: recipe.shards.mark,
                       "num_workers": recipe.workers, "lookahead": recipe.lookahead})
@@ -66,9 +69,12 @@ def _setup_of(recipe: Recipe) -> dict[str, Json]:
 def _compare(host: Host, setup: Mapping[str, object], notes: Notes) -> None:
     for name, note in notes.items():
         for (key, own), other in zip(setup.items(), note["setup"]):
-            if own != other:
+            if own != other and not (key == "batch_size" and own and other and "portion" in note
+                                     and site_of(name) != site_of(host.reader)):
                 raise DataError(f"the loader's {key} is {other} at reader {name}, but {own} at "
-                                f"reader {host.reader}. Use the same on all ranks.")
+                                f"reader {host.reader}. Use the same on all ranks"
+                                + (" of a site." if key == "batch_size" and "portion" in note
+                                   else "."))
 
 
 def _agree(host: Host, setup: Mapping[str, object], value: LoaderNote) -> dict[str, Json]:
@@ -93,6 +99,9 @@ class Pass(Iterator[Any]):
 class Loader:
     """This rank's batches. `run.loader` and `run.sources` make it.
 
+    It also has the other public attributes of a DataLoader. Its samplers are those of the whole
+    data set: the loader deals the samples.
+
     Attributes:
         dataset: The data set or stream. None for `run.sources`.
         batch_size: The samples in a batch of this rank. None if the script forms the batches.
@@ -115,13 +124,16 @@ class Loader:
         # Workers that the garbage collector ends take seconds to stop.
         weakref.finalize(self, self._feed.drop)
         self.dataset, self.batch_size = recipe.dataset, recipe.batch_size
-        self.sampler, self.drop_last = recipe.sampler, recipe.drop_last
+        vars(self).update(attributes_of(recipe, data, options))
+        self.drop_last = recipe.drop_last
         self.collate_fn, self.num_workers = recipe.collate, recipe.workers
         self.samples = 0        # that this process has taken
         self.position = 0       # batches that the present pass has given
         self._iterator: weakref.ref[Pass] | None = None
         self._restored = False  # and no iterator has gone on from there
         self._changes = 0
+        self._is_new = True
+        self.rebatched = False  # the restored position is of another batch size
         self._told: set[str] = set()
 
     def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
@@ -135,7 +147,8 @@ class Loader:
         """Counts the batches of a pass.
 
         Returns:
-            Their number for this rank. It changes when sites go or come.
+            Their number for this rank. Outside the loop, it is that with all sites of the spec.
+                Inside, it changes when sites go or come.
 
         Raises:
             TypeError: The data is a stream without a length.
@@ -147,9 +160,63 @@ class Loader:
         """
         self._notice_break()
         remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
-        if remaining is None or self._recipe.is_stream:
+        if remaining is not None and not self._recipe.is_stream:
+            return self.position + remaining
+        if isinstance(self._book, Dealer) and self._book.portions:
+            return self._book.length(self._units())
+        return self._feed.length()
+
+    def _units(self) -> int:
+        recipe = self._recipe
+        return len(recipe.dataset if recipe.chooser is None else recipe.chooser)
+
+    def length_for(self, readers: int) -> int:
+        """With so many readers that all have this batch size."""
+        if not isinstance(self._book, Dealer):
             return self._feed.length()
-        return self.position + remaining
+        recipe, units = self._recipe, self._units()
+        return batch_count(units - units % readers * recipe.even, readers, recipe.units,
+                           recipe.drop_last)
+
+    @functools.cached_property
+    def _first_units(self) -> int:
+        """0: the length does not depend on the readers, or nobody knows it."""
+        try:
+            return self._units() if isinstance(self._book, Dealer) else 0
+        except (TypeError, NotImplementedError):
+            return 0
+
+    def fraction(self) -> float | None:
+        """Of the newest pass that all readers have taken, by samples; None without a length."""
+        if not (isinstance(self._book, Dealer) and self._first_units):
+            return None
+        return self._book.fraction(self._first_units)
+
+    def pass_samples(self) -> int:
+        return len(self.dataset) if self._recipe.chooses_batches else self._first_units
+
+    @property
+    def portions(self) -> Portions:
+        return self._book.portions if isinstance(self._book, Dealer) else {}
+
+    @property
+    def awaits_commit(self) -> bool:
+        return isinstance(self._book, Dealer) and self._book.awaits_commit
+
+    @property
+    def step_batches(self) -> int:
+        return self._book.step_batches if isinstance(self._book, Dealer) else 0
+
+    def count_step(self, batches: int) -> None:
+        """A step has taken so many. A whole pass between two steps is an evaluation."""
+        if isinstance(self._book, Dealer):
+            self._book.step_batches = batches * self._book.is_open
+
+    def begin_at(self, epoch: int, found: Portions) -> None:
+        """For the loader of one epoch, which must not repeat the order of the last."""
+        self._book.number = epoch - 1
+        if isinstance(self._book, Dealer):
+            self._book.portions = among(found, self._book.readers)
 
     def __iter__(self) -> Iterator[Any]:
         """Begins the next pass, and ends any earlier one.
@@ -220,7 +287,7 @@ class Loader:
         return self._ready()
 
     def _begin(self) -> None:
-        recipe, first = self._recipe, self._book.number < 0
+        recipe, first, self._is_new = self._recipe, self._is_new, False
         self._feed.drop()
         self._book.begin()
         self.position = 0
@@ -364,5 +431,7 @@ class Loader:
                                 "seed, and create the loaders in the same order.")
         self._book.load(state["book"])
         self.position, self._restored = state["position"], True
+        self._is_new = self._book.number < 0
+        self.rebatched = state["book"].get("portion", [self._recipe.units])[0] != self._recipe.units
         self._changes += 1
         self._feed.drop()

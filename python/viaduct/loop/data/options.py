@@ -183,3 +183,22 @@ def recipe_of(data: Any, batch_size: int | None, shuffle: bool | None, seed: int
         batches is not None, given.get("collate_fn") or plain, generator is not None,
         {name: given[name] for name in FETCHING if given.get(name) is not None}, shards,
         lookahead)
+
+
+def attributes_of(recipe: Recipe, data: object, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Those of the DataLoader that the script has given, or would have made."""
+    found: dict[str, Any] = {
+        "sampler": None, "batch_sampler": None, "generator": None, "pin_memory": False,
+        "pin_memory_device": "", "timeout": 0, "worker_init_fn": None, "in_order": True,
+        "multiprocessing_context": None, "persistent_workers": False,
+        "prefetch_factor": 2 if recipe.workers else None}
+    if isinstance(data, DataLoader):
+        found = {name: getattr(data, name, value) for name, value in found.items()}
+    found.update({name: options[name] for name in found if options.get(name) is not None})
+    if recipe.sampler is not None:
+        found["sampler"] = recipe.sampler
+    elif found["sampler"] is None and not recipe.is_stream:
+        found["sampler"] = DistributedSampler(recipe.dataset, 1, 0, recipe.shuffle, recipe.seed)
+    if recipe.batch_size and getattr(found["batch_sampler"], "batch_size", 0) != recipe.batch_size:
+        found["batch_sampler"] = BatchSampler(found["sampler"], recipe.batch_size, recipe.drop_last)
+    return found

@@ -19,11 +19,11 @@ class ShardReport(TypedDict):
 # A reader's progress in one pass. "pass" is a keyword, so these two cannot be classes.
 PassNote = TypedDict("PassNote", {
     "pass": int, "mark": object, "size": Optional[int], "order": object, "probe": Any,
-    "over": bool, "batches": list[int]})
+    "over": bool, "batches": list[int], "units": list[int]})
 LoaderNote = TypedDict("LoaderNote", {
     "setup": list[object],
     # of map-style data and whole streams
-    "pass": int, "deals": list[PassNote],
+    "pass": int, "deals": list[PassNote], "portion": list[int],
     # of sharded streams
     "place": list[int], "report": Optional[ShardReport], "row": Optional[Checksum],
     # of data.sources

@@ -4,15 +4,20 @@ A pass is a queue of units (samples, or the batches of a batch sampler). Unit j 
 j mod W, as with DistributedSampler. When the readers change, the units that were used are cut out
 of the queue, and the rest is dealt in the same way. A cut is one number per reader, so the state
 does not grow with the data.
+
+If sites take unequal portions, a reader has several columns of the queue instead of one, and a cut
+has one number per column. A deal then counts everybody's progress in batches of its own reader.
 """
 from __future__ import annotations
 
+import functools
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Callable
 
 from ..errors import DataError
+from . import portions
 from .records import LoaderNote, Notes, PassNote
 
 Json = Any
@@ -52,6 +57,13 @@ def uncut(index: int, used: Sequence[int]) -> int:
     return levels[-1] * len(used) + index
 
 
+@functools.lru_cache(maxsize=8)
+def _unequal(left: int, shares: tuple[tuple[int, ...], ...], drops: bool) -> tuple[list[int], int]:
+    """Each reader's units, and the turns."""
+    units = portions.units_of(left, [share[0] for share in shares])
+    return units, portions.turn_count(units, [share[1:] for share in shares], drops)
+
+
 @dataclass
 class Deal:
     """One pass. Readers that take their batches in step have equal deals."""
@@ -68,6 +80,38 @@ class Deal:
     size: int | None = None  # units; a stream tells near its end
     order: Json = None          # a checksum of the order
     probe: Json = None          # of a stream: places and checksum of some recent rows
+    # With unequal portions:
+    shares: tuple[tuple[int, ...], ...] = ()    # per reader: columns, batch size, batches in a turn
+    turn: int = 1               # this reader's batches in a turn
+
+    def __post_init__(self) -> None:
+        self.shares = tuple(map(tuple, self.shares))
+
+    def share_out(self, found: portions.Portions, reader: str) -> None:
+        """At the start, or right after a cut."""
+        found = portions.among(found, self.readers)
+        each = [found[portions.site_of(name)] for name in self.readers] if found else []
+        own = portions.site_of(reader)
+        # The others hear of a new batch size with the next commit. Until then the columns stay.
+        self.shares = tuple(
+            (width, self.batch if portions.site_of(name) == own else batch, count)
+            for name, width, (batch, count) in zip(self.readers, portions.widths(each), each))
+        self.turn = found.get(own, [0, 1])[1]
+
+    def turn_of(self, reader: int) -> int:
+        return self.shares[reader][2] if self.shares else 1
+
+    def columns(self, reader: int) -> tuple[int, int, int]:
+        """The first of a reader, their number, and that of all."""
+        if not self.shares:
+            return reader, 1, len(self.readers)
+        widths = [share[0] for share in self.shares]
+        return sum(widths[:reader]), widths[reader], sum(widths)
+
+    def places_of(self, units: range, reader: int) -> list[int]:
+        """Of some of a reader's own units."""
+        first, width, row = self.columns(reader)
+        return [self.place(unit // width * row + first + unit % width) for unit in units]
 
     def left(self) -> int | None:
         """The units of the queue behind the last cut."""
@@ -77,6 +121,8 @@ class Deal:
         left, count = self.left(), len(self.readers)
         if left is None:
             return None
+        if self.shares:
+            return _unequal(left, self.shares, self.drop_last)[1] * self.turn
         return batch_count(left - left % count * self.even, count, self.batch, self.drop_last)
 
     def has(self, index: int) -> bool:
@@ -86,6 +132,12 @@ class Deal:
 
     def before(self, index: int, reader: int) -> int:
         left, batches = self.left(), self.batches()
+        if self.shares:
+            portion, index = self.shares[reader][1:], index * self.turn_of(reader) // self.turn
+            if left is None:
+                return index * portion[0]
+            owned, turns = _unequal(left, self.shares, self.drop_last)
+            return portions.units_before(index, turns, owned[reader], portion)
         if left is None or batches is None:
             return index * self.batch
         units, more = divmod(left, len(self.readers))
@@ -102,17 +154,30 @@ class Deal:
 
     def places(self, index: int, reader: int) -> list[int]:
         rows = range(self.before(index, reader), self.before(index + 1, reader))
-        return [self.place(row * len(self.readers) + reader) for row in rows]
+        return self.places_of(rows, reader)
 
     def taken(self, reader: str) -> int:
         return self.done[self.readers.index(reader)] + self.ahead
 
     def mark(self) -> int:
-        return zlib.crc32(repr((self.readers, self.batch, self.cuts)).encode())
+        return zlib.crc32(repr((self.readers, self.shares or self.batch, self.cuts)).encode())
 
     def cut(self, batches: Sequence[int], readers: Sequence[str], batch: int) -> None:
         """Deals all but each reader's first `batches` to `readers`."""
-        used = [self.before(count, reader) for reader, count in enumerate(batches)]
+        self.cut_units([self.before(count, reader) for reader, count in enumerate(batches)],
+                       readers, batch)
+
+    def counted_units(self, batches: int, reader: int) -> list[int]:
+        """The number of cuts, a reader's units in the last one, and those in `batches` since."""
+        first, width, _ = self.columns(reader)
+        return [len(self.cuts), sum(self.cuts[-1][first:first + width]) if self.cuts else 0,
+                self.before(batches, reader)]
+
+    def cut_units(self, used: list[int], readers: Sequence[str], batch: int) -> None:
+        if self.shares:
+            used = [(units + width - 1 - column) // width
+                    for units, (width, _, _) in zip(used, self.shares) for column in range(width)]
+        self.shares, self.turn = (), 1
         if any(used):
             self.cuts = [*self.cuts, used]
         self.readers, self.batch = list(readers), batch
@@ -130,7 +195,16 @@ class Deal:
         return found
 
     def copy(self) -> dict[str, Json]:
-        return {**vars(self), "readers": list(self.readers), "done": list(self.done)}
+        fields = {**vars(self), "readers": list(self.readers), "done": list(self.done)}
+        if not self.shares:
+            del fields["shares"], fields["turn"]
+        return fields
+
+
+def _is_out_of_step(deal: Deal, entries: Mapping[str, PassNote]) -> bool:
+    """Whether the sites have made different numbers of turns."""
+    return len({entries[name]["batches"][1] / deal.turn_of(reader)
+                for reader, name in enumerate(deal.readers) if name in entries}) > 1
 
 
 class Dealer:
@@ -143,6 +217,9 @@ class Dealer:
         self.reader, self.readers = reader, list(readers)
         self._batch, self._drop_last, self._even, self._weigh = batch, drop_last, even, weigh
         self.deals: list[Deal] = []
+        self.portions: portions.Portions = {}
+        self.step_batches = 0   # that the newest step took; 0: not known
+        self.awaits_commit = False      # confirm() has seen portions that it cannot deal
         self.number = -1        # of the newest pass
         self._trains = False    # a commit came in the middle of a pass; not so in validation
         self._counts = {"passes": 0, "missing": 0, "duplicated": 0}
@@ -156,6 +233,7 @@ class Dealer:
         self.number += 1
         self.deals.append(Deal(self.number, list(self.readers), self._batch, self._drop_last,
                                self._even, [0] * len(self.readers)))
+        self.deals[-1].share_out(self.portions, self.reader)
 
     def close(self) -> None:
         if self.is_open:
@@ -185,10 +263,28 @@ class Dealer:
                 total += batches - deal.taken(self.reader)
         return total
 
+    def length(self, units: int) -> int:
+        """The batches of a new pass."""
+        deal = Deal(0, self.readers, self._batch, self._drop_last, self._even, [], size=units)
+        deal.share_out(self.portions, self.reader)
+        return deal.batches() or 0
+
+    def fraction(self, units: int) -> float:
+        """Of the newest pass that is taken; equal at all readers. units: if its size is unknown."""
+        rest = 0.0
+        for deal in self.deals:
+            if deal.status in (OPEN, OWED) and self.reader in deal.readers:
+                sized = deal if deal.size is not None else replace(deal, size=units)
+                if (batches := sized.batches() or 0) > 0 and sized.size:
+                    rest += (sized.left() or 0) * (batches - deal.taken(self.reader)) / (
+                        batches * sized.size)
+        return min(max(1 - rest, 0.0), 1.0)
+
     def note(self) -> LoaderNote:
-        return {"pass": self.number, "deals": [
+        return {"pass": self.number, "portion": [self._batch, self.step_batches], "deals": [
             {"pass": deal.number, "mark": deal.mark(), "size": deal.size, "order": deal.order,
              "probe": deal.probe, "over": deal.status in (ENDED, LEFT),
+             "units": deal.counted_units(deal.taken(self.reader), deal.readers.index(self.reader)),
              "batches": [deal.taken(self.reader) - deal.ahead, deal.taken(self.reader)]}
             for deal in self.deals]}
 
@@ -202,9 +298,18 @@ class Dealer:
         self._commit(notes, deals_again=False)
 
     def _commit(self, notes: Notes, deals_again: bool) -> None:
+        found, counted = portions.told(notes, self.portions)
+        changed, self.awaits_commit = found != portions.among(self.portions, notes), False
         for deal in list(self.deals):
             entries = {name: entry for name, note in notes.items() for entry in note["deals"]
                        if entry["pass"] == deal.number}
+            if len(entries) == len(notes) and len({e["over"] for e in entries.values()}) == 1 and (
+                    changed or (counted and _is_out_of_step(deal, entries))):
+                if not deals_again:
+                    self.awaits_commit = True
+                    return
+                self._deal_by_portions(deal, entries, found)
+                continue
             self._count(deal, entries)
             over = [name for name, entry in entries.items() if entry["over"]]
             idle = [name for name, note in notes.items() if note["pass"] < deal.number]
@@ -220,9 +325,28 @@ class Dealer:
                     self._deal_again(deal, list(notes), deal.readers)
             elif len(over) == len(notes):
                 self._retire(deal, deal.done)
+        if changed:
+            self.portions = found
 
-    def _count(self, deal: Deal, entries: Mapping[str, PassNote]) -> None:
-        taken, mark = deal.taken(self.reader), deal.mark()
+    def _deal_by_portions(self, deal: Deal, entries: Mapping[str, PassNote],
+                          found: portions.Portions) -> None:
+        """Each reader has taken from its own columns, at a pace that only it knew."""
+        self._compare(deal, entries)
+        units = [entries[name]["units"] if name in entries else deal.counted_units(done, reader)
+                 for reader, (name, done) in enumerate(zip(deal.readers, deal.done))]
+        # A reader that resumed with another batch size has made a cut by itself.
+        common = min(cuts for cuts, _, _ in units)
+        deal.cuts = deal.cuts[:common]
+        deal.cut_units([since + last * (cuts > common) for cuts, last, since in units],
+                       list(entries), self._batch)
+        deal.share_out(found, self.reader)
+        self._trains |= deal.status == OPEN
+        if deal.status == ENDED and self._trains and deal.has(0):
+            deal.status = OWED
+        elif deal.status in (ENDED, LEFT):
+            self._retire(deal, deal.done)
+
+    def _compare(self, deal: Deal, entries: Mapping[str, PassNote]) -> None:
         for name, entry in entries.items():
             if entry["size"] is not None and deal.size is None:
                 deal.size = entry["size"]
@@ -232,11 +356,17 @@ class Dealer:
             if None not in (entry["order"], deal.order) and entry["order"] != deal.order:
                 raise DataError(f"readers {name} and {self.reader} have different orders in pass "
                                 f"{deal.number}. {SAME_DATA}")
+
+    def _count(self, deal: Deal, entries: Mapping[str, PassNote]) -> None:
+        self._compare(deal, entries)
+        taken, mark = deal.taken(self.reader), deal.mark()
+        for name, entry in entries.items():
             if entry["mark"] != mark:
                 raise DataError(f"readers {name} and {self.reader} disagree on the samples that "
                                 f"remain in pass {deal.number}. Take equally many batches on all "
                                 "ranks.")
-            reader, (first, end) = deal.readers.index(name), entry["batches"]
+            reader = deal.readers.index(name)
+            first, end = (each * deal.turn // deal.turn_of(reader) for each in entry["batches"])
             gap = deal.before(first, reader) - deal.before(deal.done[reader], reader)
             self._counts["missing" if gap > 0 else "duplicated"] += abs(gap)
             deal.done[reader] = end
@@ -245,7 +375,7 @@ class Dealer:
     def regroup(self, readers: Sequence[str], lost: Collection[str] = ()) -> None:
         """Readers that stay keep the batches that they hold, unless they are `lost`. Those of
         others are dealt again."""
-        self.readers = list(readers)
+        self.readers, self.portions = list(readers), portions.among(self.portions, readers)
         for deal in list(self.deals):
             if deal.readers != self.readers or lost:
                 self._deal_again(deal, [name for name in readers if name not in lost], readers)
@@ -258,6 +388,7 @@ class Dealer:
             self._retire(deal, batches)
             return
         deal.cut(batches, readers, self._batch)
+        deal.share_out(self.portions, self.reader)
         if deal.status != OPEN:
             deal.status = OWED if deal.has(0) else ENDED
 
@@ -279,19 +410,30 @@ class Dealer:
         """As if the run ended now."""
         counts = dict(self._counts)
         for deal in self.deals:
-            if deal.status == OWED or not deal.has(min(deal.done)):
+            # No commit follows batches that the script has skipped at the end of its last pass.
+            done = [count + deal.ahead * (deal.status == ENDED) for count in deal.done]
+            if deal.status == OWED or not deal.has(min(done)):
                 counts["passes"] += 1
-                counts["missing"] += self._missing(deal, deal.done)
+                counts["missing"] += self._missing(deal, done)
         return counts
 
     def state(self) -> Json:
         return {"readers": list(self.readers), "number": self.number, "trains": self._trains,
-                "counts": dict(self._counts), "deals": [deal.copy() for deal in self.deals]}
+                "counts": dict(self._counts), "deals": [deal.copy() for deal in self.deals],
+                "portions": dict(self.portions), "portion": [self._batch, self.step_batches],
+                "awaits_commit": self.awaits_commit}
 
     def load(self, state: Json) -> None:
         self.readers, self.number = list(state["readers"]), state["number"]
         self._trains, self._counts = state["trains"], dict(state["counts"])
         self.deals = [Deal(**Deal(**deal).copy()) for deal in state["deals"]]
+        self.portions = dict(state.get("portions", {}))
+        self.step_batches = state.get("portion", (0, 0))[1]
+        self.awaits_commit = state.get("awaits_commit", False)
         for deal in list(self.deals):
+            if deal.shares and self.reader in deal.readers:     # it may be another site's state
+                _, deal.batch, turn = deal.shares[deal.readers.index(self.reader)]
+                deal.ahead, *deal.done = (n * turn // deal.turn for n in (deal.ahead, *deal.done))
+                self.step_batches, deal.turn = self.step_batches * (turn == deal.turn), turn
             if deal.batch != self._batch:       # a resume with another batch size
                 self._deal_again(deal, deal.readers, deal.readers)

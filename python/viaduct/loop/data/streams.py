@@ -71,25 +71,27 @@ def _produce(recipe: Recipe, deal: Deal, name: str, run_seed: int) -> Iterator[R
         deal.probe = list(trial.sums.items())
         del trial
     rows, draws = _Rows(recipe, deal), Draws(seed)
-    reader, count, first = deal.readers.index(name), len(deal.readers), deal.taken(name)
-    group = count * deal.batch
+    reader, first = deal.readers.index(name), deal.taken(name)
+    own, (_, width, columns) = deal.batch * deal.turn, deal.columns(reader)
+    group = -(-own // width) * columns      # rows of one turn
 
     def probed(index: int) -> list[int]:
         return [deal.place(index * group + group * i // PROBES) for i in range(PROBES)]
 
     for index in itertools.count(first):
         # The rule for the tail needs to see one batch further. The last batch borrows rows.
-        coming = range(max(0, index - 1) * deal.batch, (index + 2) * deal.batch)
+        turn = index // deal.turn
+        coming = range(max(0, turn - 1) * own, (turn + 2) * own)
         with draws.active():
-            rows.read(deal.place((index + 2) * group - 1) + 1,
-                      {deal.place(row * count + reader) for row in coming},
-                      {*probed(index), *probed(index + 1)})
+            rows.read(deal.place((turn + 2) * group - 1) + 1, set(deal.places_of(coming, reader)),
+                      {*probed(turn), *probed(turn + 1)})
         if not deal.has(index):
             yield Read(None, 0, deal.size, None)
             return
         places = deal.places(index, reader)
         batch = [rows.kept.pop(place) for place in places]
-        probe = [[place, rows.sums.pop(place)] for place in probed(index) if place in rows.sums]
+        take = rows.sums.get if (index + 1) % deal.turn else rows.sums.pop
+        probe = [[place, take(place)] for place in probed(turn) if place in rows.sums]
         if recipe.workers:
             seed_host(mixed(run_seed, recipe.seed, deal.number, places[0]))
             batch = recipe.batch_of(batch)

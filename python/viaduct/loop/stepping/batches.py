@@ -1,14 +1,17 @@
 """Joins loaders to the steps. Inside run.epochs(), asking for a batch is what begins a step."""
 from __future__ import annotations
 
+import collections
 import contextlib
 import random
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from types import CodeType, FrameType
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 
+from ..data.indexed import IndexedFeed
 from ..data.loader import Loader
 from ..notices import Notices
 from ..position import EPOCHS, MANUAL, Position
@@ -23,6 +26,7 @@ from .resume import Start
 from .steps import Steps
 
 Batch = TypeVar("Batch")
+HELD_MAX = 16       # batches that a restart gives again
 
 
 class Peers(NamedTuple):
@@ -40,7 +44,7 @@ class Feeds:
                  loaders: LoaderSet, metrics: Metrics, hooks: GradHooks, duplicates: DuplicateCheck,
                  notices: Notices, peers: Peers, on_batch: Callable[[object], None] | None) -> None:
         self.position, self.progress, self.notices, self.peers = position, progress, notices, peers
-        self._steps, self._start, self._loaders, self._metrics = steps, start, loaders, metrics
+        self._steps, self._start, self.loaders, self._metrics = steps, start, loaders, metrics
         self._hooks, self._duplicates, self._on_batch = hooks, duplicates, on_batch
         self._lead: object | None = None
         self._opened: list[object] = []     # in this epoch
@@ -52,6 +56,23 @@ class Feeds:
     def new_epoch(self) -> None:
         """Any source may lead it."""
         self._lead, self._ended, self._dry, self._opened = None, False, False, []
+
+    def add(self, loader: Loader) -> None:
+        """One that is made in an epoch ends with it, because a restart skips the earlier epochs."""
+        if self.position.kind != EPOCHS:
+            self.drop_epoch_loaders()
+            self.loaders.append(loader)
+        elif self._lead is not None and not self._ended:
+            raise RuntimeError("run.loader(...) was called inside the loop over the batches. A "
+                               "restart skips that place. Call it at the top of the epoch.")
+        else:
+            self.loaders.add_for_epoch(loader, self.position.at)
+
+    def drop_epoch_loaders(self) -> None:
+        """Collective. After an epoch."""
+        if len(self.loaders.lasting) < len(self.loaders):
+            self._steps.end_round()     # which counts their samples
+        self.loaders.end_epoch()
 
     def epoch_ends(self) -> None:
         """The script asks for the next epoch."""
@@ -75,6 +96,10 @@ class Feeds:
                 "an epoch of run.epochs() has one loop over the run's batches, and this is its "
                 "second. Evaluate with a torch.utils.data.DataLoader and run.mean(), or write the "
                 "loop with run.steps().")
+        if isinstance(source, RunLoader) and source.epoch_only and source not in self.loaders:
+            raise RuntimeError(
+                "this loader was made in an earlier epoch, which a restart skips. Call "
+                "run.loader(...) at the top of every epoch, or before the loop.")
         if kind == EPOCHS:
             self._opened.append(source)
 
@@ -87,9 +112,13 @@ class Feeds:
                     "would not find its place. Write `for batch in loader` in each epoch, or loop "
                     "with `for step in run.steps(N)`.")
             self._lead = source
+            self.loaders.lead = source if isinstance(source, Loader) else None
             self.position.begin_body()
         if source is self._lead:
             self._start.arrive()
+            if self.loaders.expected > len(self.loaders) - len(self.loaders.lasting):
+                raise RuntimeError(f"after a restart, epoch {self.position.at} makes fewer loaders "
+                                   "than at first. Name what decides that in state=.")
 
     def boundary(self, source: object) -> None:
         """A batch is about to be taken."""
@@ -106,10 +135,11 @@ class Feeds:
         """The first step shows how many batches a step takes."""
         with contextlib.suppress(TypeError):        # a stream has no length
             position = self.position
-            if self._batches < len(source) and source.position == 0:
+            length = Loader.__len__(source) if isinstance(source, Loader) else len(source)
+            if self._batches < length and source.position == 0:
                 self._batches = 0       # the last step of a pass may be short: take the next
             elif position.count:
-                left = (position.count - position.at) * len(source) - source.position
+                left = (position.count - position.at) * length - source.position
                 self.notices.expect(self.progress.step + -(-left // self._batches))
 
     def delivered(self, batch: object) -> None:
@@ -123,6 +153,7 @@ class Feeds:
         # A framework reads a short last group of batches before it computes them.
         self._dry = self.position.kind != MANUAL
         self._hooks.forget_backward()
+        self._metrics.end_pass()
         if source is self._lead and self.position.kind == EPOCHS:
             self._ended = True
             self._steps.end_round()
@@ -134,16 +165,26 @@ class Feeds:
 
     def check_average(self) -> None:
         """A batch that waits in the script across a boundary is in no seal."""
-        if self._dry and self._hooks.computed and not self._told:
+        for loader in self.loaders:
+            if isinstance(loader, RunLoader):
+                loader.end_step()
+        computed = self._hooks.computed
+        self._hooks.forget_backward()
+        if self._dry and computed and not self._told and not self.loaders.course.held:
             self._told = True
             self.notices.tell("batches_held", (
                 "the script trains on a batch after the loader's pass has ended. If it reads "
                 "ahead, or repeats batches with itertools.cycle, a restart loses or changes them. "
                 "Take each batch when its step needs it: `while True: yield from loader`."))
 
+    @property
+    def has_computed(self) -> bool:
+        """Whether a backward pass has run since the last average."""
+        return self._hooks.computed
+
     def own(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Of a loader that the script keeps itself. It is opened after its state is restored."""
-        loaders, source = self._loaders, object()
+        loaders, source = self.loaders, object()
         self.opened(source)
         self.settle(source)
         name = loaders.admit_own(batches)
@@ -216,25 +257,128 @@ class _Host:
         self._feeds.notices.tell(kind, text)
 
 
+def _frames() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(1)
+    while frame:
+        yield frame
+        frame = frame.f_back
+
+
+class _Batches(Iterator[Any]):
+    """As the iterator of a DataLoader, it has a length."""
+
+    def __init__(self, batches: Generator[Any, None, None], loader: Loader) -> None:
+        self._batches, self._loader, self.close = batches, loader, batches.close
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __bool__(self) -> bool:
+        return True
+
+
 class RunLoader(Loader):
     """What run.loader returns."""
 
     def __init__(self, feeds: Feeds, data: object, **options: Any) -> None:
         self._feeds, self._run_host = feeds, _Host(feeds, self)
+        self._given = data if isinstance(data, torch.utils.data.DataLoader) else None
+        self.epoch_only = feeds.position.kind == EPOCHS
+        # Since the last average: all batches, those before a backward pass, and those given again.
+        self._taken = self._early = self._again = 0
+        self._asker: CodeType | None = None
+        self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
         super().__init__(self._run_host, data, **options)
+
+    def __getattr__(self, name: str) -> Any:
+        """What the script has added to its DataLoader, such as `num_batches`."""
+        if name.startswith("_") or not hasattr(self._given, name):
+            raise AttributeError(f"the run's loader has no attribute '{name}'")
+        return getattr(self._given, name)
+
+    def planned_length(self) -> int:
+        """With all sites of the spec; 0 without a length."""
+        with contextlib.suppress(TypeError):
+            return self.length_for(self._feeds.peers.group.planned_readers)
+        return 0
+
+    def __len__(self) -> int:
+        loaders = self._feeds.loaders
+        if self._feeds.position.kind is None or loaders.is_planning:
+            loaders.length_asked = True
+            return self.length_for(self._feeds.peers.group.planned_readers)
+        loaders.length_followed = True
+        return super().__len__()
+
+    @property
+    def _trains(self) -> bool:
+        loaders = self._feeds.loaders
+        return self is (loaders[0] if loaders and loaders.lead is None else loaders.lead)
+
+    def end_step(self) -> None:
+        """At each average."""
+        taken, early, again = self._taken, self._early, self._again
+        self._taken = self._early = self._again = 0
+        if not taken:
+            return
+        course = self._feeds.loaders.course
+        if self._trains and self._book.is_open and self._book.remaining() != 0:
+            wrapped = course.ahead.usual is None and self is self._feeds.loaders.lead and not any(
+                frame.f_code is self._asker for frame in _frames())
+            if lost := course.ahead.step(taken + again, early + again, wrapped):
+                course.lost += lost * self._recipe.units
+                self._host.notice("samples_missing", (
+                    "the script reads batches ahead, and a restart has lost those that it held. "
+                    "The report counts them. To read ahead safely, give run.loader num_workers"))
+        if self._trains:
+            held = course.ahead.held
+            course.held = list(self._recent)[-held:] if 0 < held <= len(self._recent) else []
+            if course.ahead.usual is None and not again and taken > held:
+                taken -= held       # a wrapper has filled up
+        self.count_step(taken)
+
+    def _held(self, resumes: bool) -> list[Any]:
+        """With the first batch of an iterator: those that the script held before a restart."""
+        course, kind = self._feeds.loaders.course, self._feeds.position.kind
+        if not self._trains:
+            return []
+        held = course.held if resumes and kind == EPOCHS else []
+        if resumes or kind == EPOCHS:       # a loop over steps may keep its wrapper
+            # What a site held when it left was counted then.
+            counted = course.ahead.held and isinstance(self._feed, IndexedFeed)
+            course.ahead.begin(restarted=resumes and not held and not counted)
+        self._asker = next((frame.f_code for frame in _frames() if not str(
+            frame.f_globals.get("__name__")).startswith(("viaduct.", "tqdm"))), None)
+        self._recent.clear()
+        self._recent.extend(held)
+        self._again = len(held)
+        feed = self._feed
+        return [feed.again(*each) for each in held] if isinstance(feed, IndexedFeed) else []
 
     def __iter__(self) -> Iterator[Any]:
         early = self._feeds.position.kind is None     # iter() may precede run.steps()
         if not early:
             self._feeds.opened(self)
-        return self._counted(super().__iter__(), early)
+        return _Batches(self._counted(super().__iter__(), early), self)
 
-    def _counted(self, batches: Iterator[Batch], early: bool) -> Iterator[Batch]:
+    def _counted(self, batches: Iterator[Batch], early: bool) -> Generator[Batch, None, None]:
         if early and self._feeds.position.kind != EPOCHS:
             self._feeds.opened(self)
         with self._feeds.dealing():
-            for batch in batches:
+            for index, batch in enumerate(batches):
                 self._feeds.took(self.samples - self._run_host.samples)
+                again = [] if index else self._held(resumes=self.position > 1)
+                self._taken += 1
+                self._early += not self._feeds.has_computed
+                if isinstance(self._feed, IndexedFeed):
+                    self._recent.append(self._feed.newest)
+                self.position -= len(again)
+                while again:
+                    yield again.pop(0)
+                    self.position += 1
                 self._feeds.delivered(batch)
                 yield batch
         self._feeds.ended(self)

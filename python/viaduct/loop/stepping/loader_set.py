@@ -1,10 +1,49 @@
 """The loaders of a run: those that it has made, and its place in those of the script."""
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import dataclasses
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
 
 from ..data.loader import Loader
+from ..data.portions import Portions, site_of
 from ..sync.grad_hooks import flat
+from .read_ahead import ReadAhead
+from .schedule_policy import Track
+
+
+@dataclasses.dataclass
+class Course:
+    """What a seal keeps about all loaders and schedules. The fields are a stored format."""
+
+    off_plan: bool = False      # some step has had other sites or batches than planned
+    # At the newest boundary, for schedules.py:
+    loop: int = 0
+    epochs: float = 0
+    epoch: int = -1
+    place: float = 0.0
+    samples: int = 0            # of an epoch
+    step_limit: bool = False
+    read: float = 0.0           # with that limit: the place after the newest step
+    tracks: list[Track] = dataclasses.field(default_factory=list)
+    has_ended: bool = False
+    unread: int = 0             # samples, at that end
+    # Of the loaders of past epochs:
+    ledger: dict[str, int] | None = None
+    batch_size: int | None = None
+    portions: Portions = dataclasses.field(default_factory=dict)
+    # Of the sites' portions:
+    alike: list[str] = dataclasses.field(default_factory=list)      # sites that had equal ones
+    doubted_step: int | None = None     # this step shows new ones
+    # Of batches that the script reads ahead:
+    ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
+    held: list[Any] = dataclasses.field(default_factory=list)       # by this rank
+    lost: int = 0               # samples of this rank, which no exchange has told
+    missing: int = 0            # of all ranks
 
 
 class LoaderSet(list[Loader]):
@@ -15,6 +54,101 @@ class LoaderSet(list[Loader]):
         self._named = named
         self.open_batches: dict[str, int] = {}      # own loaders: batches of the open pass
         self.counted = True                         # every batch came from a listed loader
+        self.course = Course()
+        self.lead: Loader | None = None             # of the present epoch
+        self.length_asked = self.length_followed = False    # outside the loop, and inside
+        self.is_planning = False
+        self._of_epoch = 0          # so many of the last loaders end with their epoch
+        self.expected = 0           # and so many are in the restored state
+
+    @property
+    def lasting(self) -> list[Loader]:
+        return self[:len(self) - self._of_epoch]
+
+    def add_for_epoch(self, loader: Loader, epoch: int) -> None:
+        loader.begin_at(epoch, {} if self._of_epoch else self.course.portions)
+        self.append(loader)
+        self._of_epoch += 1
+
+    def end_epoch(self) -> None:
+        """Its own loaders leave only their counts."""
+        course, ending = self.course, self[len(self.lasting):]
+        if self.lead is not None:
+            course.batch_size, course.portions = self.lead.batch_size, self.lead.portions
+        if ending:
+            course.ledger = _added([course.ledger, *(each.ledger() for each in ending)])
+        self[:], self._of_epoch, self.expected, self.lead = self.lasting, 0, 0, None
+
+    @contextlib.contextmanager
+    def planning(self) -> Iterator[None]:
+        """For a schedule that asks for a loader's length in each of its steps."""
+        self.is_planning = True
+        try:
+            yield
+        finally:
+            self.is_planning = False
+
+    # ---- for the exchanges ----
+    @property
+    def portions(self) -> Portions:
+        """Of the loader that the steps train on."""
+        if self.lead is not None:
+            return self.lead.portions
+        return next((each.portions for each in self if each.step_batches), self.course.portions)
+
+    @property
+    def batch_size(self) -> int | None:
+        return self[0].batch_size if self else self.course.batch_size
+
+    def groups(self) -> list[dict[str, Any]]:
+        return [group for each in flat(self._named.values())
+                if isinstance(each, torch.optim.Optimizer) for group in each.param_groups]
+
+    def tell_lost(self) -> int:
+        lost, self.course.lost = self.course.lost, 0
+        return lost
+
+    def count_missing(self, samples: int) -> None:
+        self.course.missing += samples
+
+    def doubt_portions(self, step: int) -> None:
+        self.course.doubted_step = step
+
+    def must_commit(self, step: int) -> bool:
+        doubted = self.course.doubted_step
+        return any(each.awaits_commit or (
+            each.step_batches and doubted is not None and step > doubted) for each in self)
+
+    def committed(self, sites: Collection[str]) -> None:
+        course = self.course
+        course.alike = [] if self.portions else sorted({*course.alike, *sites})
+        course.doubted_step = None
+
+    def readers_changed(self, before: Collection[str], now: Collection[str], step: int) -> None:
+        """One that has gone takes the batches with it that it had read ahead."""
+        self.course.off_plan |= len(before) != len(now)
+        if set(map(site_of, now)) - {*map(site_of, before), *self.course.alike}:
+            self.doubt_portions(step)
+        gone = len(set(before) - set(now))
+        self.count_missing(gone * self.course.ahead.held * (self.batch_size or 1))
+
+    # ---- for a seal ----
+    def state_dict(self, who: Sequence[object]) -> dict[str, Any]:
+        """One text costs a seal less than its fields."""
+        return {"who": list(who), "fields": json.dumps(self.course, default=vars),
+                "loaders": [each.state_dict() for each in self[len(self.lasting):]]}
+
+    def load_state_dict(self, state: Mapping[str, Any], who: Sequence[object]) -> None:
+        """After the lasting loaders. Those of the epoch exist only at the second restore."""
+        fields = json.loads(state.get("fields", "{}"))
+        fields.update(tracks=[Track(**each) for each in fields.get("tracks", ())],
+                      ahead=ReadAhead(**fields.get("ahead", {})))
+        self.course, self.expected = Course(**fields), len(state.get("loaders", ()))
+        if list(state.get("who", ()))[:2] != list(who)[:2]:
+            self.course.held, self.course.lost = [], 0
+        for loader, saved in zip(self[len(self.lasting):], state.get("loaders", ())):
+            loader.load_state_dict(saved)
+        self.course.off_plan |= any(each.rebatched and each.step_batches for each in self)
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:
         self.open_batches, self.counted = dict(open_batches), counted
@@ -43,8 +177,18 @@ class LoaderSet(list[Loader]):
     def summary(self, samples: int) -> dict[str, object]:
         """For the report. samples: those that the exchanges have counted."""
         ledgers = [loader.ledger() or {} for loader in self if self.counted]
-        ledger = {key: sum(each[key] for each in ledgers) for key in ledgers[0]} if (
-            ledgers and all(ledgers)) else None
+        ledgers += [self.course.ledger] if self.course.ledger and self.counted else []
+        ledger = _added(ledgers) if all(ledgers) else None
+        if ledger:
+            ledger["missing"] += self.course.missing + self.course.unread
+        renews = bool(self._of_epoch or self.course.ledger) and self.course.loop == 1
+        is_epochs = len(ledgers) == 1 or (
+            renews and ledger and ledger["passes"] <= self.course.epoch + 1)
         return {"ledger": ledger,
-                "epochs": ledger["passes"] if ledger and len(ledgers) == 1 else None,
+                "epochs": ledger["passes"] if ledger and is_epochs else None,
                 "samples": samples if ledger else None, **(self[0].summary() if self else {})}
+
+
+def _added(ledgers: Sequence[Mapping[str, int] | None]) -> dict[str, int] | None:
+    found = [each for each in ledgers if each]
+    return {key: sum(each[key] for each in found) for key in found[0]} if found else None

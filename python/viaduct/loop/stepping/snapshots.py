@@ -33,7 +33,11 @@ class Counters(_LaterCounters):
     counted: bool
 
 
-class LoopState(TypedDict):
+class _LaterState(TypedDict, total=False):
+    course: dict[str, Any]
+
+
+class LoopState(_LaterState):
     who: list[str | int]        # wrote it: site, rank, ranks of the site
     progress: Counters
     tally: MetricsState
@@ -75,20 +79,22 @@ class Snapshots:
             counters["pace"] = comm.pace
         return {"who": [site, rank, size], "progress": counters,
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
-                "loaders": [loader.state_dict() for loader in loaders],
+                "loaders": [loader.state_dict() for loader in loaders.lasting],
+                "course": loaders.state_dict(self._who),
                 "gradients": self._weights.hooks.kept(),
                 "outer": outer.state_dict() if outer else None}
 
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""
         counters, loaders, outer = saved["progress"], self._loaders, self._weights.outer
-        if len(saved["loaders"]) != len(loaders):
+        if len(saved["loaders"]) != len(loaders.lasting):
             raise RuntimeError(f"the script had {len(saved['loaders'])} loaders at step "
-                               f"{counters['step']}, and has {len(loaders)} now. Call "
+                               f"{counters['step']}, and has {len(loaders.lasting)} now. Call "
                                "run.loader(...) once for each data set, before the loop.")
         for loader, state in zip(loaders, saved["loaders"]):
             loader.load_state_dict(state)
         loaders.restore(open_batches=saved["batches"], counted=counters["counted"])
+        loaders.load_state_dict(saved.get("course", {}), self._who)
         self._progress.restore(step=counters["step"], epoch=counters["epoch"],
                                compared_step=counters["compared_step"],
                                saved_step=counters["saved_step"])

@@ -99,7 +99,8 @@ class Steps:
             epoch_ended=self._epoch() != self._last_epoch,
             round_left=outer.length(progress.step - outer.steps) - outer.steps if outer else 0,
             round_open=bool(outer and outer.is_open),
-            round_due=bool(outer and outer.steps and outer.is_due(progress.step)),
+            round_due=bool(outer and outer.steps and (outer.is_due(progress.step) or (
+                self._comm.must_commit and not (overlap and overlap.in_flight)))),
             in_flight=bool(overlap and overlap.in_flight),
             merge_due=bool(overlap and overlap.is_merge_due),
             just_merged=bool(overlap and overlap.has_just_merged))
@@ -107,6 +108,8 @@ class Steps:
     def _act(self, action: Action, sealing: Sealing) -> None:
         if action in (Action.SEAL, Action.SEAL_THOROUGHLY):
             sealing.seal(thorough=action is Action.SEAL_THOROUGHLY)
+        elif action is Action.END_ROUND and self._overlap and self._comm.must_commit:
+            self._overlap.settle()
         elif action is Action.END_ROUND and self._overlap:
             self._overlap.end_due_round()
         elif action is Action.END_ROUND:
@@ -151,4 +154,5 @@ class Steps:
             self._overlap.tell_of_unsent()
         self._compare(last=True)
         self._notices.expect(self._progress.step)
+        self._comm.note_end()
         self._sealing.leave()

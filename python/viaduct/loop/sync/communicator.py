@@ -5,16 +5,19 @@ result shows which sites have gone, and which wait to come in.
 """
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import math
+from collections.abc import Callable, Collection, Iterator
 from typing import Protocol
 
 from ...errors import EXIT_AGAIN, exit_now
+from ..data import portions
 from ..data.loader import Loader
 from ..errors import SourceError
 from ..native.link import Totals
 from ..notices import Notices
 from ..progress import Progress
 from ..settings import Settings
+from . import rates
 from .group import Group, Pending, Result, Tensors
 from .metrics import Metrics
 from .notes import LEAVE, Members, Note, ReaderFields
@@ -46,17 +49,46 @@ class Pacer(Protocol):
     def hear(self, kind: str, readers: Collection[ReaderFields]) -> int: ...
 
 
+class Loaders(Protocol):
+    """What it needs of stepping/loader_set.py."""
+
+    def __iter__(self) -> Iterator[Loader]: ...
+
+    @property
+    def portions(self) -> portions.Portions: ...
+
+    @property
+    def batch_size(self) -> int | None: ...
+
+    def groups(self) -> rates.Groups: ...
+
+    def end_epoch(self) -> None: ...
+
+    def tell_lost(self) -> int: ...
+
+    def count_missing(self, samples: int) -> None: ...
+
+    def readers_changed(self, before: Collection[str], now: Collection[str], step: int) -> None: ...
+
+    def doubt_portions(self, step: int) -> None: ...
+
+    def must_commit(self, step: int) -> bool: ...
+
+    def committed(self, sites: Collection[str]) -> None: ...
+
+
 class Communicator:
     """exchange(), begin() and finish() are collective."""
 
     def __init__(self, settings: Settings, *, group: Group, progress: Progress, metrics: Metrics,
-                 loaders: Sequence[Loader], notices: Notices, sealer: Sealer | None,
+                 loaders: Loaders, notices: Notices, sealer: Sealer | None,
                  pacer: Pacer | None, started_at: tuple[int, int]) -> None:
         """sealer: None outside a run. started_at: the step and the epoch of the first state."""
         self._settings, self._group, self._progress = settings, group, progress
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
         self._make_way: Callable[[str], None] | None = None
+        self._told_weights = False
         # What the exchanges have shown, so it is equal on all ranks.
         self.samples = 0
         self.save_asked = False     # by some site's timer
@@ -69,6 +101,10 @@ class Communicator:
 
     def note_saved(self) -> None:
         self.save_asked = False
+
+    def note_end(self) -> None:
+        """After the last commit. A resume begins the next epoch, also after a `break`."""
+        self._loaders.end_epoch()
 
     def note_meeting(self, members: Members, borrowers: Collection[str] = ()) -> None:
         """The batches that `borrowers` had taken since their last commit are dealt again."""
@@ -84,11 +120,46 @@ class Communicator:
         if self._make_way:
             self._make_way(kind)
         result = self.finish(self._give(kind, fields or {}, data, values or {}))
-        if kind in COMMITS_SAMPLES:
-            for i, loader in enumerate(self._loaders):
-                loader.commit({who: each["loaders"][i] for who, each in result.readers.items()})
-            self._regroup([member for member in self._group.members if member[0] in result.sites])
+        if kind not in COMMITS_SAMPLES:
+            if len({each.get("batch") for each in result.readers.values()} - {None}) > 1:
+                self._loaders.doubt_portions(self._progress.step)
+            return result
+        self._commit(result)
+        if (fields or {}).get("count") is None and self._has_other_weights(result):
+            if kind == CODED:       # each site's code arrives by itself
+                return result._replace(sites={
+                    site: Note({**note.fields, "weight": self._group.weight_of(site)}, note.data)
+                    for site, note in result.sites.items()})
+            result = self.finish(self._give(kind, fields or {}, data, values or {}))
+            self._commit(result)
+        if told := next(iter(result.readers.values())).get("rates"):
+            rates.take(self._loaders.groups(), told)
         return result
+
+    def _commit(self, result: Result) -> None:
+        before = self._loaders.portions
+        for i, loader in enumerate(self._loaders):
+            loader.commit({who: each["loaders"][i] for who, each in result.readers.items()})
+        self._regroup([member for member in self._group.members if member[0] in result.sites])
+        self._loaders.committed(result.sites)
+        if not before and not self._told_weights and (found := self._loaders.portions):
+            self._told_weights = True
+            self._notices.tell("sites_weighted", (
+                "the sites have their own batches, and each counts by its samples. A rank takes "
+                + ", ".join(f"{count} of {batch} samples at {site}"
+                            for site, (batch, count) in found.items())))
+
+    def _weigh(self) -> None:
+        group, found = self._group, self._loaders.portions
+        group.sample_weights = portions.weights(found, group.readers)
+        group.turn_samples = math.prod(found.get(group.name, ()))
+
+    def _has_other_weights(self, result: Result) -> bool:
+        """Whether the notes have shown other batches than the sum was weighted for."""
+        group, before = self._group, self._group.sample_weights
+        self._weigh()
+        ratios = [before.get(site, 1) / group.sample_weights.get(site, 1) for site in result.sites]
+        return not math.isclose(min(ratios), max(ratios))
 
     def begin(self, kind: str, *, fields: ReaderFields, data: bytes, values: Tensors,
               make_way: Callable[[str], None]) -> Pending:
@@ -110,11 +181,20 @@ class Communicator:
         if self._pacer:
             self.pace = self._pacer.hear(pending.note.kind, result.readers.values())
         self.newcomers |= result.newcomers
+        self._loaders.count_missing(sum(each.get("lost", 0) for each in result.readers.values()))
         if pending.note.kind in COMMITS_SAMPLES:
             self._check_sources(result)
+            self._metrics.hear_round(result.readers.values())
             self.save_asked |= any("save" in each for each in result.readers.values())
             self.samples += sum(each["taken"] for each in result.readers.values())
+        elif pending.note.kind == LEAVE:        # a site of an earlier release tells none
+            self.samples += sum(each.get("taken", 0) for each in result.readers.values())
         return result
+
+    @property
+    def must_commit(self) -> bool:
+        """Whether the loaders need the end of a round now, to learn the sites' portions."""
+        return self._loaders.must_commit(self._progress.step)
 
     def totals(self) -> Totals:
         """The steps that the next contribution commits."""
@@ -123,16 +203,31 @@ class Communicator:
 
     def global_batch(self) -> int | None:
         """Samples in one batch of all readers, if run.loader makes them."""
-        size = self._loaders[0].batch_size if self._loaders else None
+        size, found = self._loaders.batch_size, self._loaders.portions
+        if size and found:
+            return sum(math.prod(found.get(site, [size])) * ranks
+                       for site, ranks in self._group.members)
         return size * len(self._group.readers) if size else None
 
     def _give(self, kind: str, fields: ReaderFields, data: bytes, values: Tensors) -> Pending:
         fields, progress, pacer = fields.copy(), self._progress, self._pacer
+        self._weigh()
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
             fields["taken"] = self._metrics.tell_taken()
+            fields.update(self._metrics.tell_round(kind != "average", progress.epoch,
+                                                   self._group.weight_of(self._group.name)))
             if self._sealer and self._sealer.is_save_due and not (pacer and pacer.must_not_ask):
                 fields["save"] = True
+        elif kind == LEAVE:
+            fields["taken"] = self._metrics.tell_last_taken()
+        elif kind == "compare" and not progress.step:
+            fields["batch"] = self._loaders.batch_size
+        if lost := self._loaders.tell_lost():
+            fields["lost"] = lost
+        if kind == "average" and self._loaders.portions and (
+                self._group.reader == self._group.readers[0]):
+            fields["rates"] = rates.of(self._loaders.groups())
         fields.update(self._metrics.tell())
         if pacer:
             fields.update(pacer.tell(self.pace, fields["loss"]))
@@ -159,8 +254,10 @@ class Communicator:
         group = self._group
         if members == group.members and not borrowers:
             return
-        before, batch = group.members, self.global_batch()
+        before, readers, batch = group.members, group.readers, self.global_batch()
         group.set_members(members)
+        if self._progress.step or self._progress.begun and len(group.readers) < len(readers):
+            self._loaders.readers_changed(readers, group.readers, self._progress.step)
         for loader in self._loaders:
             loader.regroup([reader for reader in group.readers
                             if reader.rpartition("/")[0] in borrowers])

@@ -43,7 +43,7 @@ class Result(NamedTuple):
     newcomers: bool = False                 # some site waits for a meeting
 
     def weight(self, reader: str) -> float:
-        """In the sum. Only the shares of data.sources make it other than 1."""
+        """In the sum. The shares of data.sources, or unequal batches, make it other than 1."""
         return float(self.sites[reader.rpartition("/")[0]].fields.get("weight", 1))
 
     @property
@@ -81,6 +81,9 @@ class Group:
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: Members = []
         self.readers: list[str] = []
+        self.sample_weights: Mapping[str, float] = {}       # by site, if their batches differ
+        self.turn_samples = 1       # then: those of this reader's portion
+        self._planned = {name: size for name, size in zip(settings.sites, settings.ranks) if size}
         self.set_members(members)
         held = site.gather(json.dumps(list(names)).encode())
         self._names = sorted({name for each in held for name in json.loads(each)})
@@ -95,10 +98,21 @@ class Group:
         """Whether this is the first site, whose weights and buffers count."""
         return bool(self.members[0][0] == self.name)
 
+    @property
+    def lacks_sites(self) -> bool:
+        return len(self.members) < len(self._planned)
+
+    @property
+    def planned_readers(self) -> int:
+        """With all sites of the spec. One that is away is taken to divide a model as this one."""
+        away = {name: max(ranks * self.site.data_size // self.site.size, 1)
+                for name, ranks in self._planned.items()}
+        return sum({**away, **dict(self.members)}.values())
+
     def weight_of(self, site: str) -> float:
         """Of each reader of a member, in the next sum."""
         if not self._sources:
-            return 1.0
+            return self.sample_weights.get(site, 1.0)
         return float(source_quotas.parts(self._sources, self.members)[site].weight)
 
     def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Pending:
@@ -114,10 +128,14 @@ class Group:
         exchanges, readers = self._exchanges, note.fields["readers"]
         while devices.fallbacks:
             exchanges.link.notice("gpu_fallback", 0, devices.fallbacks.pop())
-        weight = self.weight_of(self.name)
+        # A count weighs the samples already.
+        weight = 1.0 if "count" in readers[0] and not self._sources else self.weight_of(self.name)
         if weight != 1 and note.kind in WEIGHTED:
             note = Note({**note.fields, "weight": weight}, note.data)
         losses = [fields["loss"] for fields in readers if fields.get("loss")]
+        if self.sample_weights and "count" not in readers[0]:   # one may tell more, smaller ones
+            turns = [each["samples"] / self.turn_samples for each in readers if each.get("loss")]
+            losses = [[total / count * n, n] for (total, count), n in zip(losses, turns)]
         totals = totals._replace(samples=sum(fields.get("samples", 0) for fields in readers),
                                  loss_sum=weight * sum(loss[0] for loss in losses),
                                  weight=weight * sum(loss[1] for loss in losses),

@@ -30,9 +30,13 @@ class ReaderFields(TypedDict, total=False):
     # The communicator adds these.
     loaders: list[LoaderNote]
     taken: int
+    batch: int | None       # before the first step: its size
+    lost: int               # samples that were read ahead before a restart
+    rates: list[dict[str, Any]]     # of the first reader's groups, if the sites' batches differ
     save: bool
     samples: float
     loss: list[float] | None    # its sum and its weight
+    round_loss: list[float]     # likewise, of a round of local steps
     lr: float | None
     # And these, where seals come by time.
     pace: Sequence[int]         # a Wish of checkpoint/pace_policy.py

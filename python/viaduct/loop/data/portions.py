@@ -1,0 +1,85 @@
+"""Sites with their own batch size or accumulation. A pure core, equal at all readers.
+
+A portion is what each reader of a site takes in one turn: a batch size and a count of batches. The
+counts have no common divisor, so a step is one turn or several.
+"""
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+
+from .records import Notes
+
+Portions = dict[str, list[int]]     # by site; empty if all are equal
+
+
+def site_of(reader: str) -> str:
+    return reader.rpartition("/")[0]
+
+
+def among(portions: Mapping[str, Sequence[int]], readers: Iterable[str]) -> Portions:
+    """Those of these readers. Empty while one is unknown: the next commit shows all again."""
+    sites = dict.fromkeys(map(site_of, readers)) if portions else {}
+    if any(site not in portions for site in sites) or len({tuple(portions[s]) for s in sites}) < 2:
+        return {}
+    common = math.gcd(*(portions[site][1] for site in sites))
+    return {site: [portions[site][0], portions[site][1] // common] for site in sites}
+
+
+def told(notes: Notes, known: Portions) -> tuple[Portions, bool]:
+    """What the newest step has shown, and whether that includes the counts. If not, they stay."""
+    said = {(site_of(name), *note.get("portion", (0, 0))) for name, note in notes.items()}
+    found = {str(site): [int(batch), int(count)] for site, batch, count in said}
+    if not all(batch for batch, _ in found.values()):       # a site of an earlier release
+        return {}, False
+    counted = len(found) == len(said) and all(count for _, count in found.values())
+    if not counted:
+        found = {site: [batch, known.get(site, [0, 1])[1]] for site, (batch, _) in found.items()}
+    return among(found, notes), counted
+
+
+def widths(portions: Iterable[Sequence[int]]) -> list[int]:
+    """The smallest whole numbers in the ratio of the samples."""
+    shares = [batch * count for batch, count in portions]
+    common = math.gcd(*shares)
+    return [share // common for share in shares]
+
+
+def weights(portions: Portions, readers: Sequence[str]) -> dict[str, float]:
+    """Of a reader of each site. Their mean over the readers is 1."""
+    shares = {site: batch * count for site, (batch, count) in among(portions, readers).items()}
+    total = sum(shares[site_of(reader)] for reader in readers) if shares else 0
+    return {site: share * len(readers) / total for site, share in shares.items()}
+
+
+def units_of(left: int, widths: Sequence[int]) -> list[int]:
+    """Of each reader, if the queue is laid out in rows, and each has `width` of their columns."""
+    (rows, more), found = divmod(left, sum(widths)), []
+    for width in widths:
+        found.append(rows * width + min(max(more, 0), width))
+        more -= width
+    return found
+
+
+def turn_count(units: Sequence[int], portions: Sequence[Sequence[int]], drop_last: bool) -> int:
+    """All readers make equally many turns, and no batch is empty."""
+    each = [(own, batch * count, count) for own, (batch, count) in zip(units, portions)]
+    if drop_last:
+        return min(own // share for own, share, _ in each)
+    return min(max(-(-own // share) for own, share, _ in each),
+               *(own // count for own, _, count in each))
+
+
+def units_before(index: int, turns: int, units: int, portion: Sequence[int]) -> int:
+    """Where batch `index` begins among a reader's units. The batches of a short last turn are
+    equally short. If they would have less than two units, so are those of the turn before."""
+    batch, count = portion
+    batches = turns * count
+    units, full = min(units, batches * batch), batches - count
+    if index >= batches:
+        return units
+    if full and units - full * batch < 2 * count:
+        full -= count
+    whole = min(index, full)
+    start = min(whole * batch, units - (batches - whole))
+    return start + (units - start) * (index - whole) // (batches - full)

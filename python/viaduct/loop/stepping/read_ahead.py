@@ -1,0 +1,40 @@
+"""Finds batches that a wrapper of the script holds between two steps. Pure.
+
+Such a wrapper takes more batches before its first backward pass than in any later step.
+"""
+from __future__ import annotations
+
+import dataclasses
+
+
+@dataclasses.dataclass
+class ReadAhead:
+    """Of the loader that the steps train on. The fields are a stored format."""
+
+    held: int = 0       # batches
+    # Batches of a step, and those of them before its first backward pass:
+    first: list[int] | None = None      # of the wrapper's first step
+    usual: list[int] | None = None      # of the steps since
+    varies: bool = False        # so the first step shows nothing
+    restarted: bool = False     # the wrapper began inside a pass, and got no batch again
+
+    def begin(self, restarted: bool) -> None:
+        """The script has made a new wrapper, if it has any."""
+        self.first, self.usual, self.restarted = None, None, restarted
+
+    def step(self, batches: int, early: int, wrapped: bool) -> int:
+        """After each step but the last of a pass. Returns the batches that a restart has lost.
+
+        wrapped: a function that has returned took them. Else the loop may have skipped one.
+        """
+        taken = [batches, early]
+        if self.first is None:
+            self.first = taken
+        elif self.usual is None and not self.varies:
+            self.usual, more = taken, self.first[1] - early
+            more = more if 0 < more <= self.first[0] - batches else 0
+            self.held = more * wrapped
+            return more * self.restarted
+        elif taken != self.usual:
+            self.held, self.varies = 0, True
+        return 0

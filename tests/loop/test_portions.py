@@ -1,0 +1,104 @@
+"""Sites with their own batch size or accumulation read each sample once, in equally many steps."""
+import collections
+import random
+
+import harness
+import pytest
+import torch.utils.data as tud
+from readers import Host, through_json
+
+from viaduct.loop.data.loader import Loader
+from viaduct.loop.errors import DataError
+
+
+class Rows(tud.IterableDataset):
+    def __init__(self, count):
+        self.count = count
+
+    def __iter__(self):
+        return iter(range(self.count))
+
+
+class Sites:
+    """shapes: by site, its ranks, its batch size, and the batches of a step."""
+
+    def __init__(self, data, shapes):
+        self.data, self.loaders, self.seen, self.open = data, {}, collections.Counter(), {}
+        self.start(shapes)
+
+    def start(self, shapes, borrows=False):
+        states = {name: through_json(each.state_dict()) for name, each in self.loaders.items()}
+        names = [f"{site}/{i}" for site, shape in shapes.items() for i in range(shape[0])]
+        self.shapes, self.loaders = shapes, {
+            name: Loader(Host(names, name), self.data, shapes[name[0]][1], collate_fn=list)
+            for name in names}
+        for name, loader in self.loaders.items() if states else ():
+            loader.load_state_dict(states[name if name in states and not borrows else "a/0"])
+            loader.regroup()
+        self.begin()
+
+    def begin(self):
+        self.iterators = {name: iter(loader) for name, loader in self.loaders.items()}
+
+    def step(self):
+        goes_on = set()
+        for name, loader in self.loaders.items():
+            taken = 0
+            while taken < self.shapes[name[0]][2] and loader.has_next():
+                batch, taken = next(self.iterators[name]), taken + 1
+                assert 0 < len(batch) <= loader.batch_size
+                self.open.setdefault(name, []).extend(batch)
+            if taken:
+                loader.count_step(taken)
+            goes_on.add(taken / self.shapes[name[0]][2])
+        assert len(goes_on) == 1, "the sites' passes end in different steps"
+        return goes_on.pop()
+
+    def commit(self, without=""):
+        self.loaders = {name: each for name, each in self.loaders.items() if name[0] != without}
+        self.shapes = {site: shape for site, shape in self.shapes.items() if site != without}
+        notes = through_json({name: each.note() for name, each in self.loaders.items()})
+        for name, loader in self.loaders.items():
+            loader.commit(notes)
+            loader._host.readers = list(notes)
+            loader.regroup()
+            self.seen.update(self.open.get(name, ()))
+        self.open = {}
+        assert len({each.fraction() for each in self.loaders.values()}) == 1
+
+
+def test_each_sample_counts_once_whatever_happens():
+    for seed in range(300 if harness.FULL else 24):
+        draw = random.Random(seed)
+
+        def shape(draw=draw):
+            return draw.randint(1, 2), draw.choice([2, 3, 4, 8]), draw.choice([1, 1, 2, 3])
+
+        count = draw.randint(1100, 1200)
+        sites = Sites(Rows(count) if seed % 4 == 0 else range(count),
+                      {site: shape() for site in "abc"[:draw.randint(2, 3)]})
+        for event in draw.choices(["restart", "borrow", "lose", "come", "change", "round"], k=3):
+            for _ in range(1 + (event == "round")):
+                sites.step()
+            sites.commit(without="b" * (event == "lose"))
+            other = {"come": {"d": shape()}, "change": {"a": (sites.shapes["a"][0], *shape()[1:])}}
+            if event not in ("lose", "round"):
+                sites.start({**sites.shapes, **other.get(event, {})}, borrows=event == "borrow")
+        for passes in (1, 2):
+            while sites.step():
+                sites.commit()
+            assert all(next(sites.iterators[name], None) is None for name in sites.loaders)
+            sites.commit()
+            assert sites.seen == dict.fromkeys(range(count), passes), seed
+            for loader in sites.loaders.values():
+                assert loader.ledger() == {"passes": passes, "missing": 0, "duplicated": 0}, seed
+            sites.begin()
+
+
+def test_a_stream_whose_order_follows_the_batch_size_needs_the_same_everywhere():
+    rows = Rows(99)
+    rows.orders_by_batch_size = True
+    sites = Sites(rows, {"a": (1, 2, 1), "b": (1, 4, 1)})
+    sites.step()
+    with pytest.raises(DataError, match="batch size of the stream is 4 at reader b/0"):
+        sites.commit()

@@ -1,0 +1,221 @@
+"""Schedules end with the samples; sites with their own batches; wrapped and renewed loaders."""
+import contextlib
+import json
+import math
+import pickle
+import warnings
+
+import own_runs
+import pytest
+import torch
+from torch.optim import lr_scheduler as lr
+from torch.utils.data import DataLoader
+
+import viaduct
+from viaduct.loop.checks import step_limit
+
+DATA = torch.ones(120, 1)
+WHOLE = {"passes": 2, "missing": 0, "duplicated": 0}
+
+
+class Alone:
+    """One rank in this process, whose spec has `away` more. `told` gets the notices."""
+
+    def __init__(self, away, data=DATA):
+        self.model = torch.nn.Linear(1, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0, momentum=0.5)
+        self.run = viaduct.join(self.model, state={"optimizer": self.optimizer})
+        self.run._parts.group._planned = {"": 1, "b": away} if away else {}
+        self.loader, self.rates, self.told = self.run.loader(data, 2), [], ""
+
+    def step(self, x):
+        (0 * self.model(x)).sum().backward()
+        self.run.average()
+        self.optimizer.step()
+        self.rates.append(self.optimizer.param_groups[0]["lr"])
+
+    def train(self, schedule, limit=None, parts=1):
+        self.run.state["schedule"] = schedule
+        for _ in self.run.epochs(3):
+            for index, x in self.loader.enumerate():
+                if (index + 1) % parts == 0:
+                    self.step(x)
+                    schedule.step()
+                steps = len(self.rates)
+                if limit and steps >= limit:
+                    return
+
+    @property
+    def missing(self):
+        return self.run._parts.loaders.summary(0)["ledger"]["missing"]
+
+
+@contextlib.contextmanager
+def alone(*args):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        job = Alone(*args)
+        yield job
+        job.run.leave()
+    job.told = " ".join(str(each.message) for each in caught)
+
+
+SCHEDULES = {       # from the optimizer, and a function that gives the steps of an epoch
+    "one cycle": lambda o, n: lr.OneCycleLR(o, 1.0, epochs=3, steps_per_epoch=n()),
+    "warm-up": lambda o, n: lr.SequentialLR(
+        o, [lr.LinearLR(o, total_iters=4), lr.CosineAnnealingLR(o, 3 * n() - 4)], [4]),
+    "chained": lambda o, n: lr.ChainedScheduler([lr.LinearLR(o), lr.PolynomialLR(o, 3 * n())]),
+    "asks each time": lambda o, n: lr.LambdaLR(o, lambda step: 1 - step / (3 * n())),
+    "restarts": lambda o, n: lr.CosineAnnealingWarmRestarts(o, n()),
+    "stairs": lambda o, n: lr.MultiStepLR(o, [n(), 2 * n()])}
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_third_of_the_ranks_takes_three_steps_with_each_planned_rate(name, parts):
+    with alone(0, DATA[:40]) as planned:
+        planned.train(SCHEDULES[name](planned.optimizer, lambda: 20 // parts), parts=parts)
+    with alone(2) as job:
+        job.train(SCHEDULES[name](job.optimizer, lambda: len(job.loader) // parts), parts=parts)
+    assert len(job.rates) == 3 * len(planned.rates)
+    assert job.rates[9::3] == planned.rates[3:]
+    assert job.rates[-1] == planned.rates[-1]
+    assert job.told == planned.told == ""
+
+
+def test_a_schedule_by_epochs_stays_and_one_that_follows_can_be_saved():
+    with alone(1) as job:
+        slow, quick = job.run.state["schedules"] = [
+            lr.StepLR(job.optimizer, 1), lr.CosineAnnealingLR(job.optimizer, 3 * len(job.loader))]
+        keys = quick.state_dict().keys()
+        for _ in job.run.epochs(3):
+            for x in job.loader:
+                job.step(x), quick.step()
+            slow.step()
+            assert type(pickle.loads(pickle.dumps(quick))) is lr.CosineAnnealingLR
+    assert (slow.last_epoch, quick.last_epoch, quick.state_dict().keys()) == (3, 90, keys)
+
+
+@pytest.mark.parametrize("away", [0, 1])
+def test_planned_steps_that_end_the_loop_leave_samples_missing(away):
+    with alone(away) as job:
+        total = 3 * len(job.loader)
+        job.train(lr.CosineAnnealingLR(job.optimizer, total), limit=total)
+    assert job.rates[-1] < 0.001 < job.rates[-5]
+    with alone(away) as by_steps:
+        batches = (x for _ in range(3) for x in by_steps.loader)
+        for _ in by_steps.run.steps(3 * len(by_steps.loader)):
+            by_steps.step(next(batches))
+    for each in (job, by_steps):
+        assert each.missing == 180 * away
+        assert "have read only 1.50" in each.told if away else not each.told
+
+
+@pytest.mark.parametrize(("away", "by_progress"), [(1, False), (1, True), (0, False)])
+def test_a_formula_of_the_script_needs_the_progress(away, by_progress):
+    with alone(away) as job:
+        total = 3 * len(job.loader)
+        for _ in job.run.epochs(3):
+            for x in job.loader:
+                done = job.run.progress if by_progress else job.run.step / total
+                job.optimizer.param_groups[0]["lr"] = 1 - done
+                job.step(x)
+    is_right = job.rates == pytest.approx([1 - step / 180 for step in range(180)])
+    assert is_right == (by_progress or not away)
+    assert not job.told if is_right else "from run.progress" in job.told
+
+
+def test_a_schedule_that_cannot_follow_is_named():
+    with alone(0) as job:
+        job.train(lr.OneCycleLR(job.optimizer, 1.0, 400))
+    assert "at step 180 of its schedule of the learning rate, but OneCycleLR has 400" in job.told
+    with alone(1, viaduct.Shards([DATA], lambda shard, _: shard)) as job:
+        job.train(lr.OneCycleLR(job.optimizer, 1.0, 90))
+    assert job.rates[-1] < 0.001 and "data have no length" in job.told
+
+
+@pytest.mark.parametrize(("test", "limits"), [
+    ("step >= most", True), ("done or i == 100", True), ("step >= unset", False),
+    ("loss > 9", False), ("steps_since_best > most", False)])
+def test_a_limit_of_steps_is_found_in_the_source(test, limits):
+    source = f"for x in loader:\n    if {test}:\n        break"
+    assert step_limit.in_source(source, 1, {"most": 5, "unset": None}) == limits
+
+
+def test_the_loader_has_the_attributes_of_a_data_loader():
+    given = DataLoader(DATA, 8, shuffle=True, timeout=0)
+    given.num_batches = 15
+    names = [name for name in dir(given) if name[0] != "_" and not name.startswith("check_")]
+    with alone(0) as job:
+        loader = job.run.loader(given)
+        assert [name for name in names if getattr(loader, name) is not getattr(given, name)] == []
+        assert [name for name in names if not hasattr(job.loader, name)] == ["num_batches"]
+        job.loader.sampler.set_epoch(1)
+        assert len(job.loader.batch_sampler) == len(iter(job.loader)) == 60
+
+
+def test_a_loader_of_an_earlier_epoch_is_refused():
+    with alone(0) as job, pytest.raises(RuntimeError, match="made in an earlier epoch"):
+        for epoch in job.run.epochs(2):
+            job.loader = job.loader if epoch else job.run.loader(DATA, 60)
+            for x in job.loader:
+                job.step(x)
+
+
+# ---- in runs ----
+def spec_of(folder, ranks=(1, 1), top=None, **options):
+    return own_runs.write_spec(folder, own_runs.HERE / "schedule_job.py", folder,
+                               json.dumps(options), ranks=ranks, **(top or {}))
+
+
+def trained(folder, *words, **options):
+    report = own_runs.completed(spec_of(folder, **options), *words)
+    a, b = (json.loads((folder / f"{site}.json").read_text()) for site in "ab")
+    assert a["weights"] == b["weights"]
+    return report, a, b
+
+
+def kinds(report):
+    return {each["kind"] for each in report["notices"]}
+
+
+def assert_follows(log, within):
+    for step in log:
+        done = step["progress"]
+        assert step["rates"][:2] == pytest.approx(
+            [1 - done, (1 + math.cos(math.pi * done)) / 2], abs=within), log
+
+
+def test_a_resume_with_more_ranks_keeps_its_place_in_the_schedules(forked, workspace):
+    own_runs.failed(spec_of(workspace, fail=["a", 18], top={"checkpoint": {"every": 6}}))
+    report, a, b = trained(workspace, "--resume", ranks=(2, 1), kill=[["b", 20]],
+                           top={"checkpoint": {"every": 6}})
+    assert report["ledger"] == WHOLE and report["steps"] < 24
+    assert_follows(a["log"], 0.07)
+    assert [each["rates"] for each in a["log"]] == [each["rates"] for each in b["log"]]
+    assert a["log"][-1]["rates"][2] < 0.01 and "schedule_unfinished" not in kinds(report)
+
+
+LOCAL = {"mode": "local", "every": 2, "growth": 0, "outer": {"lr": 1, "momentum": 0}}
+
+
+@pytest.mark.parametrize("between", [{}, LOCAL], ids=["sync", "local"])
+def test_each_sample_weighs_the_same_at_sites_with_their_own_batches(forked, workspace, between):
+    report, a, b = trained(workspace, portions={"a": [2, 2], "b": [2, 1]} if between else {
+        "a": [4, 1], "b": [1, 2]}, each_epoch=True, kill=[["b", 1], ["a", 8], ["b", 11]],
+        top={"sync": {"between": between}})
+    assert a["weights"] == pytest.approx([2 / 6] * 48)
+    assert (report["steps"], report["samples"], report["ledger"]) == (16, 96, WHOLE)
+    assert kinds(report) == {"sites_weighted"}
+    assert a["log"][4]["rows"] != a["log"][12]["rows"], "each epoch has its own order"
+    assert_follows(a["log"][3:] + b["log"][3:], 0.2)
+    assert between or all(x["rates"] == y["rates"] for x, y in zip(a["log"], b["log"]))
+
+
+def test_a_batch_that_was_read_ahead_is_kept_or_counted(forked, workspace):
+    report, a, _ = trained(workspace / "kept", ahead=True, kill=[["a", 4], ["b", 11], ["b", 13]])
+    assert (a["weights"], report["ledger"], kinds(report)) == ([0.5] * 48, WHOLE, set())
+    # One step does not show a wrapper yet.
+    report, a, _ = trained(workspace / "lost", ahead=True, kill=[["a", 1], ["b", 1]])
+    assert report["ledger"]["missing"] == a["weights"].count(0.25)
+    assert ("samples_missing" in kinds(report)) == (0.25 in a["weights"])
